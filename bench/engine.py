@@ -64,7 +64,7 @@ class NullHost:
         self.batches = 0
         self.applied = 0
 
-    def next_batch(self, term: int) -> bytes | None:
+    def next_entry_payload(self, term: int) -> bytes | None:
         if not self.waiting:
             return None
         batch, self.waiting = self.waiting, []
@@ -81,12 +81,12 @@ class NullHost:
                 future.set_result(None)
         return ()
 
-    def restore(self, index: int, term: int, payload: bytes) -> Generator[None, None, None]:
+    def load_snapshot(self, index: int, term: int, payload: bytes) -> Generator[None, None, None]:
         yield
 
     def on_message(self, peer: str, payload: bytes) -> None: ...
     def on_peer_connected(self, peer: str) -> None: ...
-    def on_leader(self, leader: str | None, term: int) -> None: ...
+    def on_leader_change(self, leader: str | None, term: int) -> None: ...
 
 
 async def run_node(arguments: argparse.Namespace) -> None:
@@ -127,7 +127,7 @@ async def _null(config: EngineConfig) -> tuple[Engine, Propose, Callable[[], Awa
         future = loop.create_future()
         operation = ["acq", f"key{worker}", f"owner-{worker}", 30000, number]
         host.waiting.append((operation, future))
-        engine.wake()
+        engine.request_round()
         await future
 
     return engine, propose, engine.stop

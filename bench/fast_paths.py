@@ -66,7 +66,11 @@ LOADS: Final[dict[str, Load]] = {
     "wrk, 64 connections": http_load,
 }
 PATHS: Final = {
-    "client": ("holdfast.connection.requester.Requester.send", "lambda *_: None", "256 tasks"),
+    "client": (
+        "holdfast.connection.requester.Requester.send_on_fast_path",
+        "lambda *_: None",
+        "256 tasks",
+    ),
     "http": (
         "holdfast_coordinator.http.server.connections.can_use_fast_path",
         "lambda: False",

@@ -33,7 +33,7 @@ class Loop:
         self.log = ScriptedLog()
         self.node = Node(
             "n1",
-            lambda node: self.log.attach("n1", node),
+            lambda node: self.log.attach_host("n1", node),
             clock_ns=boot_time_ns,
             limits=Limits(),
             cluster="bench",
@@ -46,7 +46,7 @@ class Loop:
     async def turn(self) -> None:
         before = time.thread_time()
         while True:
-            self.log.step()
+            self.log.deliver_append_and_apply()
             await asyncio.sleep(0)
             now = time.thread_time()
             self.longest, before = max(self.longest, now - before), now

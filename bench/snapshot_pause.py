@@ -40,7 +40,7 @@ from holdfast_coordinator.local_cluster import find_free_ports
 from holdfast_coordinator.node import Node, compaction
 from holdfast_coordinator.node.gc_tuning import GcTuner
 from holdfast_coordinator.raft import CompactionConfig, Engine, EngineConfig
-from holdfast_coordinator.raft.snapshot.compactor import SnapshotJob, compact
+from holdfast_coordinator.raft.snapshot.compactor import SnapshotJob, build_snapshot
 from holdfast_coordinator.raft.snapshot.snapshots import HEADER_BYTES
 from holdfast_coordinator.raft.storage.disk import OsDirectory
 
@@ -162,7 +162,7 @@ def install(node: Node, payload: bytes) -> str:
     """What a node that lags does with a leader's snapshot, without the network."""
     longest, count = 0.0, 0
     begun = before = time.perf_counter()
-    for _ in node.restore(0, 0, payload):
+    for _ in node.load_snapshot(0, 0, payload):
         now = time.perf_counter()
         longest, before, count = max(longest, now - before), now, count + 1
     ended = time.perf_counter()
@@ -186,7 +186,7 @@ def replayed(directory: Path, engine: Engine, node: Node) -> bytes:
         output="snapshot-compared.tmp",
         parameters=compaction.serialize_limits(LIMITS),
     )
-    compact(OsDirectory(directory), job, compaction.LockTableReplayer)
+    build_snapshot(OsDirectory(directory), job, compaction.LockTableReplayer)
     return (directory / job.output).read_bytes()[HEADER_BYTES:]
 
 

@@ -25,7 +25,7 @@ def scripted_node(
     more = {} if steps_per_turn is None else {"steps_per_turn": steps_per_turn}
     return Node(
         name,
-        lambda node: log.attach(name, node),
+        lambda node: log.attach_host(name, node),
         clock_ns=clock_ns,
         limits=Limits(),
         cluster="test",

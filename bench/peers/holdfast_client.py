@@ -62,7 +62,7 @@ async def idle(
     clients: list[AsyncClient] = []
     for number in range(sessions):
         if number % CLIENTS_PER_TRANSPORT == 0:
-            transport = client_module._transport(settings, Ports())  # what `connect` makes
+            transport = client_module._create_transport(settings, Ports())  # what `connect` makes
         clients.append(AsyncClient(settings, Ports(transport=transport)))
     for first in range(0, sessions, OPENED_AT_ONCE):
         some = enumerate(clients[first : first + OPENED_AT_ONCE], first)

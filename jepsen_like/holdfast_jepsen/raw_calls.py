@@ -47,7 +47,7 @@ async def raw_call(
             request = Decoder(_TYPES[path]).decode(msgspec.json.encode(body), msgpack=False)
         except Problem as problem:
             return RawResponse(problem.status, msgspec.to_builtins(problem.body()))
-    response = await transport.attempt(endpoint, request, seconds=seconds)
+    response = await transport.send_once(endpoint, request, seconds=seconds)
     if response.code is not None:
         return RawResponse(http_status_of_error(response), response.body)
     return RawResponse(CALLS[path].status if path in CALLS else 200, response.body)

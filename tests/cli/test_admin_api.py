@@ -179,7 +179,7 @@ async def test_a_change_of_members_that_is_forbidden_is_not_tried_again(node: No
     async with aiohttp.ClientSession() as http:
         world = membership.HttpMembershipApi(http, [f"http://{node.address}"], 9)
         node.refuses(409, "conflict")
-        assert await world.remove("n4") == "because of conflict"
+        assert await world.remove_member("n4") == "because of conflict"
         node.refuses(403, "forbidden")
         with pytest.raises(admin_api.AdminRequestError, match="because of forbidden"):
-            await world.remove("n4")
+            await world.remove_member("n4")

@@ -65,7 +65,7 @@ async def test_the_status_of_the_command_is_told() -> None:
 
 async def test_death_by_a_signal_is_told_as_the_shell_tells_it() -> None:
     """Signal 9 is 137."""
-    assert exit_codes.from_child_status(await run("kill -9 $$")) == 137
+    assert exit_codes.from_child_return_code(await run("kill -9 $$")) == 137
 
 
 async def test_the_command_has_a_process_group_of_its_own(line: Any) -> None:

@@ -74,7 +74,7 @@ def test_the_log_of_a_node_is_escaped(form: str) -> None:
     import structlog
 
     stream = io.StringIO()
-    logs.configure(LogSettings(format=form), "n1", stream)  # type: ignore[arg-type]
+    logs.configure_logging(LogSettings(format=form), "n1", stream)  # type: ignore[arg-type]
     try:
         structlog.get_logger("holdfast.audit").warning("audit", reason=EVIL, tokens=[1])
     finally:

@@ -153,7 +153,7 @@ class FakeCluster:
     @property
     def sessions(self) -> dict[str, int]:
         """The open ones of clients, with their TTL in milliseconds."""
-        return self._node.read(
+        return self._node.query_table(
             lambda machine: {
                 each.id: each.ttl_ms
                 for each in machine.state.sessions.values()
@@ -164,7 +164,7 @@ class FakeCluster:
     @property
     def holds(self) -> dict[str, tuple[int, str]]:
         """Key to token and session."""
-        return self._node.read(
+        return self._node.query_table(
             lambda machine: {
                 key: (hold.token, hold.session)
                 for hold in machine.state.holds.values()
@@ -175,12 +175,12 @@ class FakeCluster:
     @property
     def waiters(self) -> list[Waiter]:
         """In their order."""
-        return self._node.read(lambda machine: list(machine.state.waiters.values()))
+        return self._node.query_table(lambda machine: list(machine.state.waiters.values()))
 
     @property
     def last_token(self) -> int:
         """The newest grant's."""
-        return self._node.read(lambda machine: machine.last_token)
+        return self._node.query_table(lambda machine: machine.last_token)
 
     # -- for tests
 
@@ -199,7 +199,7 @@ class FakeCluster:
     def expire(self, session: str | None = None) -> None:
         """The cluster ends a session (all of them)."""
         for each in [session] if session else list(self.sessions):
-            self._node.expire(each)
+            self._node.expire_session(each)
 
     def time_out(self, waiter: Waiter) -> None:
         """The wait ends in vain."""

@@ -20,7 +20,7 @@ async def test_a_failure_whose_caller_has_gone_is_not_reported_as_a_defect() -> 
         raise RuntimeError("the client was closed")
 
     chores.spawn(fail(), "open", awaited=True)
-    await chores.finish()
+    await chores.wait_for_all()
     await asyncio.sleep(0)
     gc.collect()
     await asyncio.sleep(0)
@@ -41,6 +41,6 @@ async def test_tasks_are_cancelled_in_the_order_in_which_they_began() -> None:
     for number in range(100):
         chores.spawn(wait(number), "wait")
     await asyncio.sleep(0)
-    chores.cancel()
-    await chores.finish()
+    chores.cancel_all()
+    await chores.wait_for_all()
     assert ended == list(range(100))

@@ -19,7 +19,7 @@ RENEW = "sessions/renew"
 class CutOff:
     """No connection comes about."""
 
-    async def attempt(self, endpoint: str, request: object, *, seconds: float) -> Response:
+    async def send_once(self, endpoint: str, request: object, *, seconds: float) -> Response:
         raise NotSent(f"{endpoint} cannot be reached")
 
     async def aclose(self) -> None: ...
@@ -253,8 +253,10 @@ class TestGuard:
     @pytest.mark.parametrize("ttl", [1.0, 10.0, 60.0, 3600.0])
     def test_what_is_usable_at_any_moment_really_is(self, ttl: float) -> None:
         """Just before a renewal is due, at the worst moment, that much is left; and 60 % of the TTL is less (as documented)."""
-        lease = Lease.opened(ttl, sent_at=0.0, remaining=ttl)
-        assert lease.remaining(lease.renew_at()) == pytest.approx(guaranteed_lease_seconds(ttl))
+        lease = Lease.for_new_session(ttl, sent_at=0.0, remaining=ttl)
+        assert lease.remaining(lease.renewal_due_at()) == pytest.approx(
+            guaranteed_lease_seconds(ttl)
+        )
         assert ttl < 2 or guaranteed_lease_seconds(ttl) > 0.6 * ttl
         assert guaranteed_lease_seconds(suggest_ttl(ttl)) >= ttl
 
@@ -276,7 +278,7 @@ class TestBound:
         assert bound.ends_at() == 107.0
         bound.record_progress(109.0)
         assert bound.ends_at() == 110.0
-        assert bound.risk_at(ttl=30.0) == pytest.approx(110.0 - 4.0 / 3)
+        assert bound.warning_due_at(ttl=30.0) == pytest.approx(110.0 - 4.0 / 3)
         assert not bound.has_exceeded_max_hold(109.9)
         assert bound.has_exceeded_max_hold(110.0)
 

@@ -76,7 +76,7 @@ class TestLooksLikeAnother:
             bodies.ReadLocksBody(key=key), 100
         ) == requests.SingleLockQuery(key)
         force = bodies.ForceReleaseBody(key=key, reason="r", operator="o")
-        assert requests.force_release(force).key == key
+        assert requests.parse_force_release_request(force).key == key
         resolve = bodies.ResolveClosedKeyBody(key=key, token=1, reason="r", operator="o")
         assert requests.parse_resolve_request(resolve).key == key
 

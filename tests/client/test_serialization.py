@@ -212,7 +212,9 @@ def test_the_keywords_of_a_partial_count():
 
 
 def digest(function, *args, payload=None, **kwargs):
-    return ArgumentHasher(function, payload)(KeyTemplates(function, "k").bind(args, kwargs))
+    return ArgumentHasher(function, payload)(
+        KeyTemplates(function, "k").bind_arguments(args, kwargs)
+    )
 
 
 def test_the_digest_is_pinned():

@@ -97,7 +97,7 @@ def test_a_grant_may_be_looked_up_while_others_come_and_go() -> None:
     first, mine = Shared(1, elsewhere), Shared(2, here)
     for each in (first, mine):
         books.add(each)
-    books.mark_manual(mine)
+    books.mark_manually_acquired(mine)
     first._meanwhile = another
     assert books.find_manual_grant("k", here) is mine
 
@@ -162,11 +162,11 @@ def test_an_interruption_just_after_the_grant_gives_it_back(hf: Any, threaded_cl
     """Nothing falls between finishing and being abandoned."""
     core = hf._ensure_loop_thread()
     lock = hf.lock("k")
-    work = core.client._acquire(lock._keys, lock._options, hf._holder())
+    work = core.client._acquire(lock._keys, lock._options, hf._thread_holder())
     call = loop_thread.CrossThreadCall(work, core.client._release, set())
     core._loop.call_soon_threadsafe(call.start)
     assert call.done.get(timeout=50)[0].key == "k"
-    core._loop.call_soon_threadsafe(call.abandon)
+    core._loop.call_soon_threadsafe(call.cancel_or_undo)
     wait_for(core, lambda: not threaded_cluster.holds)
 
 
@@ -419,7 +419,7 @@ def test_a_call_that_meets_the_end_of_the_loop_is_told(threaded_cluster: Any) ->
     hf.close()
     core.is_stopped = False  # as a thread saw it a moment before
     with pytest.raises(holdfast.ClientClosed):
-        core.run(core.client.status())
+        core.run_coroutine(core.client.status())
     core.is_stopped = True
 
     async def nothing() -> None: ...

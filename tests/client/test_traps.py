@@ -61,7 +61,7 @@ class TestLosing:
         hf = cluster.connect(ttl=10.0)
         sent_at = cluster.now()
         entering = asyncio.create_task(hf.acquire_lock("k"))
-        while not cluster._node.read(lambda machine: machine.state.sessions):  # noqa: ASYNC110
+        while not cluster._node.query_table(lambda machine: machine.state.sessions):  # noqa: ASYNC110
             await asyncio.sleep(0)  # the turn itself is meant
         cluster.pause(hf)  # the cluster has opened the session, and the answer is on its way
         await cluster.advance(3.0)
@@ -474,13 +474,13 @@ class TestCost:
         hf, other = cluster.connect(), cluster.connect()
         assert await hf.acquire_lock("k")
         sent: list[str] = []
-        real = other._requester.transport.attempt
+        real = other._requester.transport.send_once
 
         async def attempt(endpoint: str, request: object, *, seconds: float) -> object:
             sent.append(type(request).__name__)
             return await real(endpoint, request, seconds=seconds)  # type: ignore[arg-type]
 
-        other._requester.transport.attempt = attempt  # type: ignore[method-assign, assignment]
+        other._requester.transport.send_once = attempt  # type: ignore[method-assign, assignment]
         waiting = asyncio.create_task(other.acquire_lock("k", wait=None))
         await cluster.advance(60.0)
         assert sent.count("AcquireBody") == 7

@@ -44,27 +44,27 @@ def test_the_new_addresses_of_one_other_node_are_taken_over(
     """Once: asked again, nothing has changed."""
     file.write_text(text(epoch=1, n3=9))
     moved = MovedMember("n3", "http://127.0.0.1:7609", "127.0.0.1:7709", ("127.0.0.1", 7709))
-    assert book.reread(frozenset({"n2"})) == (moved,)
+    assert book.reload_addresses(frozenset({"n2"})) == (moved,)
     assert book.epoch == 1
-    assert book.reread(frozenset({"n2", "n3"})) == ()
+    assert book.reload_addresses(frozenset({"n2", "n3"})) == ()
 
 
 def test_a_change_after_a_change(book: ConfigAddressBook, file: Path) -> None:
     """It is held against what was taken over last, not against what the node was started with."""
     file.write_text(text(epoch=1, n3=9))
-    book.reread(NOBODY)
+    book.reload_addresses(NOBODY)
     file.write_text(text(epoch=2, n3=9, n2=8))
-    assert [each.name for each in book.reread(NOBODY)] == ["n2"]
+    assert [each.name for each in book.reload_addresses(NOBODY)] == ["n2"]
 
 
 def test_the_file_may_name_another_node_than_before(book: ConfigAddressBook, file: Path) -> None:
     """One that joined. It can move later, as any other."""
     more = "  - {name: n4, http: '127.0.0.1:7604', raft: '127.0.0.1:7704'}"
     file.write_text(text(more=more))
-    assert book.reread(NOBODY) == ()
+    assert book.reload_addresses(NOBODY) == ()
     file.write_text(text(epoch=1, more=more.replace("4',", "5',").replace("4'}", "5'}")))
     moved = MovedMember("n4", "http://127.0.0.1:7605", "127.0.0.1:7705", ("127.0.0.1", 7705))
-    assert book.reread(NOBODY) == (moved,)
+    assert book.reload_addresses(NOBODY) == (moved,)
 
 
 @pytest.mark.parametrize(
@@ -87,21 +87,21 @@ def test_anything_else_is_refused_and_nothing_is_taken_over(
 ) -> None:
     file.write_text(new)
     with pytest.raises(AdminRefused, match=words) as caught:
-        book.reread(NOBODY)
+        book.reload_addresses(NOBODY)
     assert caught.value.code == "conflict"
     assert book.epoch == 0
     file.write_text(text(epoch=1, n3=9))
-    assert [each.name for each in book.reread(NOBODY)] == ["n3"]
+    assert [each.name for each in book.reload_addresses(NOBODY)] == ["n3"]
 
 
 def test_a_secret_is_not_shown_when_it_has_changed(book: ConfigAddressBook, file: Path) -> None:
     file.write_text(text(epoch=1, more="secret: 0123456789abcdef0123"))
     with pytest.raises(AdminRefused) as caught:
-        book.reread(NOBODY)
+        book.reload_addresses(NOBODY)
     assert "0123456789abcdef0123" not in str(caught.value)
 
 
 def test_a_node_that_is_connected_is_not_moved(book: ConfigAddressBook, file: Path) -> None:
     file.write_text(text(epoch=1, n3=9))
     with pytest.raises(AdminRefused, match="n3 is connected at its old address; stop it first"):
-        book.reread(frozenset({"n2", "n3"}))
+        book.reload_addresses(frozenset({"n2", "n3"}))

@@ -25,7 +25,11 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from holdfast.cli.app import command
 from holdfast_coordinator import config
 from holdfast_coordinator.config import ClusterConfig, ConfigError
-from holdfast_coordinator.config.certificates import CertificateError, CertificateFiles, load
+from holdfast_coordinator.config.certificates import (
+    CertificateError,
+    CertificateFiles,
+    load_peer_tls_contexts,
+)
 
 LONG_AGO = {
     "not_before": datetime(2019, 1, 1, tzinfo=UTC),
@@ -73,7 +77,7 @@ def loaded(directory: Path, **changes: Any) -> ClusterConfig:
 def test_good_files_are_two_contexts_that_demand_a_certificate_and_tls_1_3(
     files: CertificateFiles,
 ) -> None:
-    contexts = load(files, "n1")
+    contexts = load_peer_tls_contexts(files, "n1")
     for context in (contexts.acceptor, contexts.dialer):
         assert context.verify_mode is ssl.CERT_REQUIRED
         assert context.minimum_version is ssl.TLSVersion.TLSv1_3
@@ -83,7 +87,7 @@ def test_good_files_are_two_contexts_that_demand_a_certificate_and_tls_1_3(
 
 def test_capitals_of_a_nodes_name_do_not_matter(ca: trustme.CA, files: CertificateFiles) -> None:
     """No two nodes differ in them alone, and whoever makes certificates may lower them."""
-    load(files, "N1")
+    load_peer_tls_contexts(files, "N1")
 
 
 def test_the_text_above_a_certificate_may_be_in_any_encoding(files: CertificateFiles) -> None:
@@ -92,7 +96,7 @@ def test_the_text_above_a_certificate_may_be_in_any_encoding(files: CertificateF
         path.write_bytes(
             b"\xef\xbb\xbfBag Attributes\n    friendlyName: Z\xfcrich\n" + path.read_bytes()
         )
-    assert len(load(files, "n1").acceptor.get_ca_certs()) == 1
+    assert len(load_peer_tls_contexts(files, "n1").acceptor.get_ca_certs()) == 1
 
 
 Break = Callable[[trustme.CA, CertificateFiles], None]
@@ -195,7 +199,7 @@ def test_each_fault_is_named_with_its_setting_and_its_file(
     """By the loader, by `holdfast config check`, and by `holdfast serve`, which does not start."""
     spoil(ca, files)
     with pytest.raises(CertificateError) as caught:
-        load(files, "n1")
+        load_peer_tls_contexts(files, "n1")
     assert (caught.value.field, caught.value.file) == (field, getattr(files, field))
     found = loaded(tmp_path)
     with pytest.raises(ConfigError) as refused:

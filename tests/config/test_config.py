@@ -73,7 +73,7 @@ def test_the_file_of_the_project_runs_as_it_stands():
     assert loaded.cluster == "holdfast-local"
     assert [node.name for node in loaded.nodes] == ["n1", "n2", "n3"]
     assert loaded.endpoints == "http://127.0.0.1:7601,http://127.0.0.1:7602,http://127.0.0.1:7603"
-    assert loaded.members == {f"n{n}": ("127.0.0.1", 7700 + n) for n in (1, 2, 3)}
+    assert loaded.raft_addresses == {f"n{n}": ("127.0.0.1", 7700 + n) for n in (1, 2, 3)}
     assert loaded.data_dir == ROOT / "data"
     assert loaded.node("n2").data_dir == ROOT / "data" / "n2"
     assert loaded.timing == config.RaftTiming(100, 400, 800)

@@ -11,7 +11,7 @@ import pytest
 import trustme
 import yaml
 
-from holdfast.reading.certificate_dates import not_after_ms
+from holdfast.reading.certificate_dates import earliest_expiry_ms
 from holdfast.table.levels import HIGHEST_LEVEL
 from holdfast_coordinator import config
 from holdfast_coordinator.config import ClusterConfig
@@ -46,10 +46,10 @@ def test_the_end_of_a_certificate_is_read(tmp_path: Path, ends: datetime) -> Non
     leaf = ca.issue_cert("n1", not_after=ends).cert_chain_pems[0].bytes()
     file = tmp_path / "n1.pem"
     file.write_bytes(leaf)
-    assert not_after_ms(file) == int(ends.timestamp() * 1000)
+    assert earliest_expiry_ms(file) == int(ends.timestamp() * 1000)
     other = ca.issue_cert("n1", not_after=LATER).cert_chain_pems[0].bytes()
     file.write_bytes(b"a remark\n" + other + b"\n" + leaf)
-    assert not_after_ms(file) == int(ends.timestamp() * 1000)
+    assert earliest_expiry_ms(file) == int(ends.timestamp() * 1000)
 
 
 def test_the_end_of_a_ca_is_what_the_tls_library_says(tmp_path: Path) -> None:
@@ -57,7 +57,7 @@ def test_the_end_of_a_ca_is_what_the_tls_library_says(tmp_path: Path) -> None:
     trustme.CA().cert_pem.write_to_path(file)
     context = ssl.create_default_context(cafile=str(file))
     (found,) = context.get_ca_certs()
-    assert not_after_ms(file) == ssl.cert_time_to_seconds(str(found["notAfter"])) * 1000
+    assert earliest_expiry_ms(file) == ssl.cert_time_to_seconds(str(found["notAfter"])) * 1000
 
 
 def test_what_is_no_certificate_is_refused_and_never_a_fault(tmp_path: Path) -> None:
@@ -65,18 +65,18 @@ def test_what_is_no_certificate_is_refused_and_never_a_fault(tmp_path: Path) -> 
     file = tmp_path / "n1.pem"
     file.write_text("no certificate")
     with pytest.raises(ValueError, match="no certificate in PEM form"):
-        not_after_ms(file)
+        earliest_expiry_ms(file)
     der = ssl.PEM_cert_to_DER_cert(trustme.CA().cert_pem.bytes().decode())
     for cut in range(0, 200, 3):
         file.write_text(ssl.DER_cert_to_PEM_cert(der[:cut]))
         with pytest.raises(ValueError):  # noqa: PT011 - whatever it says
-            not_after_ms(file)
+            earliest_expiry_ms(file)
     for at in range(200):
         damaged = bytearray(der)
         damaged[at] ^= 0xFF
         file.write_text(ssl.DER_cert_to_PEM_cert(bytes(damaged)))
         try:
-            assert type(not_after_ms(file)) is int
+            assert type(earliest_expiry_ms(file)) is int
         except ValueError:
             continue
 
@@ -88,7 +88,7 @@ def test_certificates_of_the_configuration_are_told_with_the_reason_if_they_cann
     (tmp_path / "n1.pem").write_bytes(leaf.cert_chain_pems[0].bytes())
     tls = {"ca": "ca.pem", "certificate": "{node}.pem", "key": "n1.key"}
     signs = HealthCollector(written(tmp_path, raft_tls=tls), "n1")
-    certificate, ca = signs.read().certificates
+    certificate, ca = signs.collect().certificates
     assert (certificate.use, certificate.error) == ("raft_tls.certificate", None)
     assert certificate.not_after_ms == int(ENDS.timestamp() * 1000)
     assert (ca.use, ca.not_after_ms, ca.error) == ("raft_tls.ca", None, "No such file or directory")
@@ -99,10 +99,10 @@ def test_the_last_syncs_are_kept_and_passed_on(tmp_path: Path) -> None:
     passed_on: list[float] = []
     signs = HealthCollector(written(tmp_path), "n1", stalls=lambda: 7)
     observe = signs.wrap_sync_observer(passed_on.append)
-    assert signs.read().syncs == DiskSyncTimes()
+    assert signs.collect().syncs == DiskSyncTimes()
     for number in range(SYNC_SAMPLES_MAX + 50):
         observe(number / 1000)
-    told = signs.read()
+    told = signs.collect()
     assert len(passed_on) == SYNC_SAMPLES_MAX + 50
     assert told.syncs == DiskSyncTimes(SYNC_SAMPLES_MAX, 550_000, 1_040_000, 1_049_000)
     assert (told.stalls, told.certificates) == (7, ())

@@ -54,8 +54,8 @@ class Locks:
         """Every session ends, as if its client had been frozen for longer than its lease. Clients learn of it at their next
         renewal."""
         node = get_memory_node(self.address)
-        for session in node.read(lambda machine: list(machine.state.sessions)):
-            node.expire(session)
+        for session in node.query_table(lambda machine: list(machine.state.sessions)):
+            node.expire_session(session)
 
     def client(self) -> holdfast.Client:
         return holdfast.connect_sync(self.address)

@@ -12,7 +12,7 @@ import holdfast
 from holdfast_demo import link, provider, provider_server
 from holdfast_demo.books import FencedBooks
 from holdfast_demo.faults import BODY_STEPS, RECOVERY_STEPS, Fault, Step
-from holdfast_demo.link import Outcome
+from holdfast_demo.link import DeliveryOutcome
 from holdfast_demo.message_store import Message
 from holdfast_demo.worker import Worker
 
@@ -34,7 +34,7 @@ class Shop:
 
     async def deliver(self, message, step=None, fault=Fault.EXCEPTION, **settings):
         worker = self.worker(lambda _, reached: fault if reached is step else None, **settings)
-        return (await worker.process(1, message)).outcome
+        return (await worker.process_message(1, message)).outcome
 
     async def in_doubt(self):
         return [each.key for each in (await self.client.closures(by="in_doubt")).closed]
@@ -59,21 +59,21 @@ async def test_each_order_happens_once_after_a_fault_at_any_step(shop, step, fau
     """The provider remembers no idempotency key. SIGTERM needs a process, so `test_demo` covers it."""
     for message in ORDERS:
         if step in RECOVERY_STEPS:
-            assert await shop.deliver(message, Step.AFTER_PROVIDER) is Outcome.RETRY
-        assert await shop.deliver(message, step, fault) is Outcome.RETRY
+            assert await shop.deliver(message, Step.AFTER_PROVIDER) is DeliveryOutcome.RETRY
+        assert await shop.deliver(message, step, fault) is DeliveryOutcome.RETRY
         assert await shop.in_doubt() == ([] if step is Step.BEFORE_ACK else [message.order.key])
         await shop.deliver(message)
-        assert await shop.deliver(message) is Outcome.ALREADY_DONE
-    assert shop.statement.movements == shop.books.movements() == ORDERS
+        assert await shop.deliver(message) is DeliveryOutcome.ALREADY_DONE
+    assert shop.statement.movements == shop.books.charges_and_refunds() == ORDERS
 
 
 @pytest.mark.parametrize("step", [Step.AFTER_PROVIDER, Step.AFTER_WRITE])
 async def test_the_control_moves_money_twice_and_its_ledger_does_not_show_it(shop, step):
     for message in (COLLECT, REFUND):
-        assert await shop.deliver(message, step, without_once=True) is Outcome.RETRY
-        assert await shop.deliver(message, without_once=True) is Outcome.DONE
+        assert await shop.deliver(message, step, without_once=True) is DeliveryOutcome.RETRY
+        assert await shop.deliver(message, without_once=True) is DeliveryOutcome.DONE
     assert shop.statement.movements == [COLLECT, COLLECT, REFUND, REFUND]
-    assert shop.books.movements() == [COLLECT, REFUND]
+    assert shop.books.charges_and_refunds() == [COLLECT, REFUND]
     assert shop.books.is_balanced()
 
 
@@ -82,23 +82,23 @@ async def test_the_control_is_correct_while_the_provider_remembers_its_keys(shop
     for message in ORDERS:
         await shop.deliver(message, Step.AFTER_PROVIDER, without_once=True)
         await shop.deliver(message, without_once=True)
-        assert await shop.deliver(message, without_once=True) is Outcome.ALREADY_DONE
-    assert shop.statement.movements == shop.books.movements() == ORDERS
+        assert await shop.deliver(message, without_once=True) is DeliveryOutcome.ALREADY_DONE
+    assert shop.statement.movements == shop.books.charges_and_refunds() == ORDERS
 
 
 async def test_refusals_move_no_money_and_leave_no_doubt(shop):
     declined = replace(COLLECT, payment="p-2", customer=provider.DECLINED_CUSTOMER)
     for message, outcome in (
-        (declined, Outcome.DECLINED),
-        (REFUND, Outcome.NOT_COLLECTED),
-        (COLLECT, Outcome.DONE),
-        (replace(COLLECT, amount=501), Outcome.MISMATCH),
-        (REFUND, Outcome.DONE),
-        (replace(EQUAL_REFUND, amount=301), Outcome.DECLINED),
+        (declined, DeliveryOutcome.DECLINED),
+        (REFUND, DeliveryOutcome.NOT_COLLECTED),
+        (COLLECT, DeliveryOutcome.DONE),
+        (replace(COLLECT, amount=501), DeliveryOutcome.MISMATCH),
+        (REFUND, DeliveryOutcome.DONE),
+        (replace(EQUAL_REFUND, amount=301), DeliveryOutcome.DECLINED),
     ):
         assert await shop.deliver(message) is outcome
         assert await shop.in_doubt() == []
-    assert shop.statement.movements == shop.books.movements() == [COLLECT, REFUND]
+    assert shop.statement.movements == shop.books.charges_and_refunds() == [COLLECT, REFUND]
 
 
 async def test_the_write_of_an_overtaken_worker_is_reported_as_stale(shop):
@@ -110,10 +110,13 @@ async def test_the_write_of_an_overtaken_worker_is_reported_as_stale(shop):
 
     def gate(_delivery, step):
         if step is Step.IN_WRITE:
-            assert asyncio.run_coroutine_threadsafe(overtake(), loop).result(30) is Outcome.DONE
+            assert (
+                asyncio.run_coroutine_threadsafe(overtake(), loop).result(30)
+                is DeliveryOutcome.DONE
+            )
 
-    report = await shop.worker(gate).process(1, COLLECT)
-    assert (report.outcome, report.booked) == (Outcome.RETRY, False)
+    report = await shop.worker(gate).process_message(1, COLLECT)
+    assert (report.outcome, report.booked) == (DeliveryOutcome.RETRY, False)
     fence, highest = report.stale
     assert fence < highest
-    assert shop.statement.movements == shop.books.movements() == [COLLECT]
+    assert shop.statement.movements == shop.books.charges_and_refunds() == [COLLECT]

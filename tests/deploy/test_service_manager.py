@@ -91,7 +91,7 @@ async def test_the_watchdog_hears_from_a_node_only_while_it_is_alive(manager: Ma
     """The status, which changes here with every look, goes on being told; the watchdog's word does not, until all is well again."""
     alive, looks = True, iter(range(1_000_000))
     told = SystemdNotifier(manager.address, watchdog_seconds=0.03)
-    told.ready(lambda: alive, lambda: f"look {next(looks)}")
+    told.notify_ready(lambda: alive, lambda: f"look {next(looks)}")
     assert await manager.hear() == {"READY": "1", "STATUS": "look 0"}
     assert (await manager.hear())["WATCHDOG"] == "1"
     alive = False
@@ -101,7 +101,7 @@ async def test_the_watchdog_hears_from_a_node_only_while_it_is_alive(manager: Ma
     ] * 10  # the first were on their way
     alive = True
     assert await manager.hear_until("WATCHDOG")
-    told.stopping()
+    told.notify_stopping()
     assert (await manager.hear_until("STOPPING"))["STOPPING"] == "1"
     assert told._timer is None, "nothing is told after the end"
 
@@ -109,22 +109,22 @@ async def test_the_watchdog_hears_from_a_node_only_while_it_is_alive(manager: Ma
 async def test_an_abstract_address_is_understood() -> None:
     """systemd may use one; `@` stands for the byte 0."""
     with contextlib.closing(Manager(f"@holdfast-test-{os.getpid()}")) as manager:
-        SystemdNotifier(manager.address).stopping()
+        SystemdNotifier(manager.address).notify_stopping()
         assert "STOPPING" in await manager.hear()
 
 
 async def test_a_manager_that_is_not_there_or_does_not_listen_costs_nothing(tmp_path: Path) -> None:
     """Nothing raises and nothing waits: with no socket at all, and with one whose queue is full."""
-    SystemdNotifier(str(tmp_path / "none")).stopping()
+    SystemdNotifier(str(tmp_path / "none")).notify_stopping()
     with contextlib.closing(Manager(str(tmp_path / "deaf"))) as deaf:
         told = SystemdNotifier(deaf.address)
         for _ in range(10_000):
-            told.stopping()
+            told.notify_stopping()
 
 
 async def test_the_status_is_one_short_line(manager: Manager) -> None:
     """Whatever is in it: a second line would be another word to the manager."""
-    SystemdNotifier(manager.address).ready(lambda: True, lambda: "x\nWATCHDOG=1 " * 100)
+    SystemdNotifier(manager.address).notify_ready(lambda: True, lambda: "x\nWATCHDOG=1 " * 100)
     heard = await manager.hear()
     assert set(heard) == {"READY", "STATUS"}
     assert len(heard["STATUS"]) == 200
@@ -134,7 +134,7 @@ async def test_a_node_whose_housekeeping_has_died_is_not_alive() -> None:
     """time 0: the timer runs; time 1: an error ends it; the loop turns on, but who waits would wait for ever."""
     log = ScriptedLog()
     node = Node(
-        "n1", lambda node: log.attach("n1", node), clock_ns=lambda: 0, limits=Limits(), cluster="c",
+        "n1", lambda node: log.attach_host("n1", node), clock_ns=lambda: 0, limits=Limits(), cluster="c",
         members={"n1": ("h", "r")}, session_ref_key=b"",
     )  # fmt: skip
     assert not node.is_housekeeping_alive

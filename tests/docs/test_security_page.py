@@ -66,7 +66,7 @@ def test_its_commands_make_certificates_that_nodes_and_strict_clients_take(tmp_p
     )
     nodes, callers = tmp_path / "nodes-ca.pem", tmp_path / "callers-ca.pem"
     files = (tmp_path / "n1.pem", tmp_path / "n1.key")
-    certificates.load(certificates.CertificateFiles(nodes, *files), "n1")
+    certificates.load_peer_tls_contexts(certificates.CertificateFiles(nodes, *files), "n1")
     for authority, name in (("nodes", "n1"), ("nodes", "n1-http"), ("callers", "worker")):
         chain = ["-CAfile", f"{authority}-ca.pem", f"{name}.pem"]
         strict = ["openssl", "verify", "-x509_strict", *chain]

@@ -198,7 +198,7 @@ class FakeNode:
             ),
         )
 
-    def report(self) -> NodeReport:
+    def diagnostic_report(self) -> NodeReport:
         peers = (PeerReport("n2", connected=False), PeerReport("n3", True, "0.2", 3))
         vitals = ProcessHealth(
             DiskSyncTimes(1_000, 700, 2_000, 9_000),
@@ -228,7 +228,7 @@ class FakeNode:
             raise self.admin_refusal
         self.changes.append((name,))
 
-    async def reload(self) -> int:
+    async def reload_addresses(self) -> int:
         if self.admin_refusal is not None:
             raise self.admin_refusal
         return 7

@@ -122,7 +122,7 @@ def test_the_disk_is_asked_and_not_the_journal() -> None:
 
 def test_an_honest_product_is_not_accused() -> None:
     """The control of the above."""
-    assert run_with(Journal, "failed", Journal.failed).verdict == "valid"
+    assert run_with(Journal, "is_failed_or_closed", Journal.is_failed_or_closed).verdict == "valid"
 
 
 def test_the_harness_syncs_nothing_in_place_of_the_product(monkeypatch: pytest.MonkeyPatch) -> None:

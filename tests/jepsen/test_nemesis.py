@@ -178,18 +178,18 @@ def test_a_full_disk_counts_once() -> None:
 def test_a_file_decays_whether_or_not_it_is_on_the_platter_yet(*, is_synced: bool) -> None:
     """time 0: a process writes a file; time 1: it is killed; time 2: the file, which may be in the cache alone, ends early."""
     disk, path = MemoryDisk(), Path("data")
-    file = disk.directory(path).create("a")
+    file = disk.open_directory(path).create("a")
     file.write(0, b"whole")
     if is_synced:
         file.sync()
-        disk.directory(path).sync()
+        disk.open_directory(path).sync()
     disk = disk.copy_after_process_kill()
     assert disks.decay(disk, Rng(1, "decay"), truncate=True)
-    left = disk.contents(path, "a")
+    left = disk.file_contents(path, "a")
     assert b"whole".startswith(left)
     assert left != b"whole"
     if is_synced:
-        assert disk.copy_after_power_cut().contents(path, "a") == left
+        assert disk.copy_after_power_cut().file_contents(path, "a") == left
 
 
 def test_a_crash_at_a_step_counts_when_it_comes_to_that_step() -> None:

@@ -34,7 +34,7 @@ def no_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
 def contents(directory: Directory) -> dict[str, bytes]:
     """What is in it, file by file."""
     found = {}
-    for name in directory.names():
+    for name in directory.list_files():
         file = directory.open(name)
         found[name] = file.read(0, 1_000)
         assert file.size() == len(found[name])
@@ -49,7 +49,7 @@ def take(directory: Directory, step: tuple[object, ...]) -> None:
             directory.sync()
         case ("create", str(name)):
             directory.create(name).close()
-        case (_, str(name), *_) if name not in directory.names():
+        case (_, str(name), *_) if name not in directory.list_files():
             pass
         case ("remove", str(name)):
             directory.remove(name)
@@ -62,7 +62,7 @@ def take(directory: Directory, step: tuple[object, ...]) -> None:
                 case [int(offset), bytes(data)]:
                     file.write(offset, data)
                 case _ if step[0] == "reserve":
-                    file.reserve(12)
+                    file.preallocate(12)
                 case _:
                     file.sync()
             file.close()
@@ -75,24 +75,24 @@ def test_it_loses_what_the_disk_in_memory_loses(
     """The same steps on both: the process sees the same files, and so does the next one after a loss of power."""
     path = tmp_path_factory.mktemp("power") / "n1"
     memory = MemoryDisk()
-    real, model = VolatileDisk().directory(path), memory.directory(path)
+    real, model = VolatileDisk().open_directory(path), memory.open_directory(path)
     for step in steps:
         take(real, step)
         take(model, step)
         assert contents(real) == contents(model)
-    left = memory.copy_after_power_cut().directory(path)
+    left = memory.copy_after_power_cut().open_directory(path)
     real.close()
-    assert contents(VolatileDisk().directory(path)) == contents(left)
+    assert contents(VolatileDisk().open_directory(path)) == contents(left)
     shutil.rmtree(path.parent)
 
 
 def test_whoever_ends_the_process_knows_what_was_lost(tmp_path: Path) -> None:
     """Writes that are held back are counted beside the directory; of an older life nothing is."""
-    directory = VolatileDisk().directory(tmp_path / "n1")
+    directory = VolatileDisk().open_directory(tmp_path / "n1")
     replace_file(directory, "vote", b"for n2")
     assert unsynced(tmp_path / "n1") == 0
     directory.open("vote").write(4, b"n3")
     assert unsynced(tmp_path / "n1") == 1
     assert (tmp_path / "n1" / "vote").read_bytes() == b"for n2"
-    VolatileDisk().directory(tmp_path / "n1")
+    VolatileDisk().open_directory(tmp_path / "n1")
     assert unsynced(tmp_path / "n1") == 0

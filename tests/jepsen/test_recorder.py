@@ -36,7 +36,7 @@ class Script:
         self.told = list(told)
         self.now = 0
 
-    async def attempt(self, endpoint: str, request: Request, *, seconds: float) -> Response:
+    async def send_once(self, endpoint: str, request: Request, *, seconds: float) -> Response:
         self.now += SECOND
         told = self.told.pop(0)
         if isinstance(told, Exception):
@@ -67,7 +67,7 @@ def made(history: History, script: Script) -> Recorder:
 
 async def attempt(recorder: Recorder, call: type, body: dict[str, Any]) -> None:
     with contextlib.suppress(NotSent, NoResponse):
-        await recorder.attempt("n1", call(**body), seconds=9.0)
+        await recorder.send_once("n1", call(**body), seconds=9.0)
 
 
 ACQUIRING = {"session": SESSION, "request_id": 3, "key": "k", "wait_ms": 0}

@@ -68,7 +68,7 @@ def test_a_grant_says_the_same_when_it_is_asked_for_again() -> None:
 
 def test_a_lock_that_is_over_is_in_no_book_of_the_library() -> None:
     """Else it would be renewed, and lost once more."""
-    session = SimpleNamespace(tokens=lambda: [7])
+    session = SimpleNamespace(held_tokens=lambda: [7])
     library: Any = SimpleNamespace(
         _sessions=SimpleNamespace(_open=[session]), _holds=SimpleNamespace(_by_key={})
     )

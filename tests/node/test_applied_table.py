@@ -34,7 +34,7 @@ class Pair:
 
     async def turn(self) -> None:
         await asyncio.sleep(0)
-        self.log.step()
+        self.log.deliver_append_and_apply()
 
     async def ask(self, node: Node, *operations: Operation) -> list[object]:
         tasks = [asyncio.ensure_future(node.submit(each)) for each in operations]
@@ -115,9 +115,9 @@ async def test_no_entry_begins_before_a_waiting_reader_has_looked(pair: Pair) ->
         await pair.turn()
     assert not slow.is_table_readable
     while not slow.is_table_readable:
-        pair.log.step()
+        pair.log.deliver_append_and_apply()
     index = slow.engine.applied_index
-    pair.log.step()
+    pair.log.deliver_append_and_apply()
     assert slow.engine.applied_index == index < pair.log.committed
     assert (await reading).counts().holds == 0
     assert closing.done()
@@ -133,7 +133,7 @@ async def test_a_state_that_is_taken_over_ends_what_was_half_done(pair: Pair) ->
     await pair.turn()
     pair.log.frozen.add("slow")
     index = pair.log.committed
-    for _ in slow.restore(index, 1, quick.machine.snapshot()):
+    for _ in slow.load_snapshot(index, 1, quick.machine.snapshot()):
         pass
     pair.log.engines["slow"].applied_index = index
     pair.log.frozen.clear()
@@ -157,7 +157,7 @@ async def test_many_short_entries_do_not_keep_the_loop_either(pair: Pair) -> Non
     before, pauses = engine.applied_index, 0
     while engine.applied_index < len(pair.log.entries):
         began_ns = pair.now_ns
-        pair.log.apply()
+        pair.log.commit_and_apply()
         assert pair.now_ns - began_ns < 2 * TURN_NS_MAX
         pauses += 1
     assert engine.applied_index - before == 2_000

@@ -16,7 +16,7 @@ from holdfast_coordinator.node.batch_delay import (
     NEXT_REQUEST_WINDOW_NS,
     BatchDelay,
 )
-from holdfast_coordinator.node.batcher import Batcher
+from holdfast_coordinator.node.batcher import LogEntryBatcher
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -117,7 +117,7 @@ async def test_after_a_pause_nobody_is_expected() -> None:
 
 async def test_a_leader_appends_what_has_gathered(leader: Leader) -> None:
     now_ns = 0
-    batcher = Batcher(lambda: now_ns, wake=leader.looked.set)
+    batcher = LogEntryBatcher(lambda: now_ns, wake=leader.looked.set)
 
     def entry() -> int | None:
         data = batcher.build_next_entry_if_due(1, last_index=1, commit_index=1, has_deadlines=False)
@@ -136,7 +136,7 @@ async def test_a_leader_appends_what_has_gathered(leader: Leader) -> None:
 
 
 async def test_a_new_term_waits_for_nobody(leader: Leader) -> None:
-    batcher = Batcher(lambda: AN_HOUR_NS, wake=leader.looked.set)
+    batcher = LogEntryBatcher(lambda: AN_HOUR_NS, wake=leader.looked.set)
     batcher.batch_delay.expect_follow_up_requests(outcomes(MANY))
     batcher.begin_term(2)
     assert not batcher.batch_delay.should_delay(1, AN_HOUR_NS)

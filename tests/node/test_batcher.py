@@ -13,7 +13,7 @@ from holdfast_coordinator.node.batcher import (
     ENTRY_BYTES_MAX,
     OPERATIONS_PER_ENTRY_MAX,
     TICK_INTERVAL_MS,
-    Batcher,
+    LogEntryBatcher,
 )
 from holdfast_coordinator.raft import EngineConfig
 
@@ -32,7 +32,7 @@ class Clock:
 
 
 def cut(
-    batcher: Batcher, *, last: int = 0, commit: int = 0, deadlines: bool = False
+    batcher: LogEntryBatcher, *, last: int = 0, commit: int = 0, deadlines: bool = False
 ) -> Entry | None:
     data = batcher.build_next_entry_if_due(
         batcher.term, last_index=last, commit_index=commit, has_deadlines=deadlines
@@ -43,8 +43,8 @@ def cut(
 BARRIER = encode_operation(Barrier())
 
 
-def leader(clock: Clock) -> Batcher:
-    batcher = Batcher(clock)
+def leader(clock: Clock) -> LogEntryBatcher:
+    batcher = LogEntryBatcher(clock)
     batcher.begin_term(1)
     return batcher
 
@@ -71,7 +71,7 @@ def test_an_entry_carries_the_whole_milliseconds_since_the_last_one_and_keeps_th
 def test_an_entry_says_what_the_leaders_wall_clock_said_whatever_it_said() -> None:
     """It is for people who read the event log. That it jumps back changes nothing of the time that counts."""
     clock, wall = Clock(), [1_700_000_000_000]
-    batcher = Batcher(clock, lambda: wall[0])
+    batcher = LogEntryBatcher(clock, lambda: wall[0])
     batcher.begin_term(1)
     stamps = []
     for sequence in (1, 2):
@@ -87,7 +87,7 @@ def test_an_entry_says_what_the_leaders_wall_clock_said_whatever_it_said() -> No
 def test_time_starts_when_the_leadership_starts() -> None:
     """What passed before this node led is not counted: a lease never ends early by an election."""
     clock = Clock()
-    batcher = Batcher(clock)
+    batcher = LogEntryBatcher(clock)
     clock.advance_ms(400)
     batcher.begin_term(2)
     batcher.enqueue("n1", 1, 1, [BARRIER])
@@ -164,7 +164,7 @@ def test_a_gap_at_the_beginning_of_a_term_is_filled_by_its_origin() -> None:
 
 def test_what_an_earlier_leadership_was_sent_may_come_late() -> None:
     """Time 0: n2 forwards 3 to this node, which leads no more. Time 1: 6 is applied, this node leads again, and 3 arrives."""
-    batcher = Batcher(Clock(), applied=lambda node, boot: {("n2", 7): 6}[node, boot])
+    batcher = LogEntryBatcher(Clock(), applied=lambda node, boot: {("n2", 7): 6}[node, boot])
     batcher.begin_term(1)
     batcher.enqueue("n2", 7, 3, [BARRIER])
     batcher.enqueue("n2", 7, 8, [BARRIER])
@@ -181,7 +181,7 @@ def test_what_arrives_while_enough_is_on_its_way_is_gathered_into_one_bounded_en
         len(sequences(cut(batcher, last=ENTRIES_IN_FLIGHT_MAX, commit=1)))
         == OPERATIONS_PER_ENTRY_MAX
     )
-    assert batcher.backlog == 10
+    assert batcher.queued_count == 10
 
 
 def test_an_entry_stays_within_what_the_engine_takes_however_large_the_operations() -> None:

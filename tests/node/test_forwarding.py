@@ -10,7 +10,7 @@ import pytest
 
 from holdfast.table import decode_entry, encode_operation
 from holdfast.table.operations import Acquire, Barrier, Operation, Withdraw
-from holdfast_coordinator.node.batcher import Batcher
+from holdfast_coordinator.node.batcher import LogEntryBatcher
 from holdfast_coordinator.node.forwarding import (
     FORWARD_AGAIN_MS,
     OPERATIONS_PER_MESSAGE_MAX,
@@ -30,7 +30,7 @@ class Line(ScriptedEngine):
 
     def __init__(self) -> None:
         super().__init__(ScriptedLog(), "n1", None)  # type: ignore[arg-type]  # nobody applies anything here
-        self.boot = BOOT
+        self.boot_number = BOOT
         self.sent: list[tuple[str, int, int, int]] = []
         """Peer, boot, first sequence, how many."""
         self.takes = 10**9
@@ -38,11 +38,11 @@ class Line(ScriptedEngine):
         self.woken = 0
         self.on_wake: Callable[[], None] = lambda: None
 
-    def wake(self) -> None:
+    def request_round(self) -> None:
         self.woken += 1
         self.on_wake()
 
-    def send(self, peer: str, payload: bytes) -> bool:
+    def send_to_peer(self, peer: str, payload: bytes) -> bool:
         if self.takes <= 0:
             return False
         self.takes -= 1
@@ -58,7 +58,7 @@ class Node:
         self.now_ns = 10**12
         self.line = Line()
         self.submissions = SubmissionTracker()
-        self.batcher = Batcher(lambda: self.now_ns)
+        self.batcher = LogEntryBatcher(lambda: self.now_ns)
         self.forwarding = OperationForwarder(
             "n1", self.line, self.submissions, self.batcher, lambda: self.now_ns
         )
@@ -87,12 +87,12 @@ async def test_what_is_submitted_in_one_turn_travels_together() -> None:
     node = Node("n2")
     for _ in range(3):
         node.admit(Barrier())
-        node.forwarding.schedule()
+        node.forwarding.forward_soon()
     assert node.line.sent == []
     await asyncio.sleep(0)
     assert node.line.sent == [("n2", BOOT, 1, 3)]
     node.admit(Barrier())
-    node.forwarding.schedule()
+    node.forwarding.forward_soon()
     await asyncio.sleep(0)
     assert node.line.sent[1:] == [("n2", BOOT, 4, 1)]
     assert node.line.woken == 0
@@ -103,13 +103,13 @@ async def test_a_leader_takes_its_own_into_its_next_entry() -> None:
     node = Node("n1")
     node.forwarding.reset_batcher_if_new_leader(1)
     node.admit(Barrier(), Barrier())
-    node.forwarding.schedule()
+    node.forwarding.forward_soon()
     assert node.line.woken == 1
     await asyncio.sleep(0)
-    assert node.batcher.backlog == 0
-    node.forwarding.forward()
+    assert node.batcher.queued_count == 0
+    node.forwarding.forward_unsent()
     assert node.entry(1) == [("n1", BOOT, 1), ("n1", BOOT, 2)]
-    node.forwarding.forward()
+    node.forwarding.forward_unsent()
     assert node.entry(1) == []
     assert node.line.sent == []
 
@@ -118,16 +118,16 @@ async def test_a_new_leader_begins_with_what_the_last_one_may_not_have_appended(
     """Time 0: n1 forwards an operation to n2. Time 1: n2 dies, and n1 leads; a caller asks for something else."""
     node = Node("n2")
     node.admit(Barrier())
-    node.forwarding.forward()
+    node.forwarding.forward_unsent()
     node.forwarding.leader = "n1"
     node.forwarding.reset_batcher_if_new_leader(2)
-    node.forwarding.forward_again()
+    node.forwarding.resend_outstanding()
     node.admit(Barrier())
-    node.forwarding.forward()
+    node.forwarding.forward_unsent()
     assert node.entry(2) == [("n1", BOOT, 1), ("n1", BOOT, 2)]
     assert node.submissions.forwarded == 2
     node.admit(Barrier())
-    node.forwarding.forward()
+    node.forwarding.forward_unsent()
     assert node.entry(2) == [("n1", BOOT, 3)]
     assert node.submissions.forwarded == 3
 
@@ -137,7 +137,7 @@ async def test_a_node_with_nothing_to_forward_is_left_alone() -> None:
     node = Node("n1")
     for _ in range(3):
         node.now_ns += FORWARD_AGAIN_MS * MS
-        node.forwarding.retry_stalled(node.now_ns)
+        node.forwarding.resend_if_stalled(node.now_ns)
     assert node.line.woken == 0
 
 
@@ -145,7 +145,7 @@ async def test_without_a_leader_nothing_gets_a_number() -> None:
     """So it can be refused for certain."""
     node = Node(None)
     node.admit(Barrier())
-    node.forwarding.forward()
+    node.forwarding.forward_unsent()
     assert node.submissions.last_sequence == 0
     assert len(node.submissions.admitted) == 1
 
@@ -155,9 +155,9 @@ async def test_a_connection_that_is_full_gets_the_rest_later() -> None:
     node = Node("n2")
     node.admit(*[Barrier()] * (2 * OPERATIONS_PER_MESSAGE_MAX + 1))
     node.line.takes = 1
-    node.forwarding.forward()
+    node.forwarding.forward_unsent()
     node.line.takes = 5
-    node.forwarding.forward()
+    node.forwarding.forward_unsent()
     most = OPERATIONS_PER_MESSAGE_MAX
     assert node.line.sent == [
         ("n2", BOOT, 1, most),
@@ -171,7 +171,7 @@ async def test_large_operations_go_in_as_many_messages_as_they_need() -> None:
     node = Node("n2")
     keys = tuple("k" * 500 + str(number) for number in range(64))
     node.admit(*[Acquire(keys, "s" * 32, ttl_ms=1_000)] * 20)
-    node.forwarding.forward()
+    node.forwarding.forward_unsent()
     assert len(node.line.sent) > 1
     following = 1
     for _, _, first, count in node.line.sent:
@@ -184,12 +184,12 @@ async def test_an_operation_without_progress_is_sent_again_after_a_while() -> No
     """And once more after the same time; as long as something is applied, nothing is."""
     node = Node("n2")
     node.admit(Barrier(), Barrier())
-    node.forwarding.forward()
+    node.forwarding.forward_unsent()
     assert len(node.line.sent) == 1
 
     async def look(elapsed_ms: int) -> int:
         node.now_ns += elapsed_ms * MS
-        node.forwarding.retry_stalled(node.now_ns)
+        node.forwarding.resend_if_stalled(node.now_ns)
         await asyncio.sleep(0)
         return len(node.line.sent)
 
@@ -213,16 +213,16 @@ async def test_an_operation_without_progress_is_sent_again_after_a_while() -> No
 async def test_an_operation_of_the_node_itself_waits_for_a_leader_with_its_number() -> None:
     """So it is not refused, however long that takes."""
     node = Node(None)
-    future = node.forwarding.propose(Withdraw("n1", BOOT, 5))
+    future = node.forwarding.submit_internal_operation(Withdraw("n1", BOOT, 5))
     await asyncio.sleep(0)
     assert list(node.submissions.outstanding) == [1]
     assert not future.done()
     node.forwarding.leader = "n3"
-    node.forwarding.forward_again()
+    node.forwarding.resend_outstanding()
     await asyncio.sleep(0)
     assert node.line.sent == [("n3", BOOT, 1, 1)]
     node.forwarding.leader = "n2"
-    node.forwarding.forward_again()
+    node.forwarding.resend_outstanding()
     await asyncio.sleep(0)
     assert node.line.sent[1:] == [("n2", BOOT, 1, 1)]
 
@@ -271,7 +271,7 @@ async def test_renewals_go_with_what_is_forwarded_before(timers: list[Timer]) ->
     node.forwarding.stop()
     node.admit(Barrier())
     node.forwarding.schedule_delayed_forward()
-    node.forwarding.forward()
+    node.forwarding.forward_unsent()
     assert timers[0].is_cancelled
     node.forwarding.schedule_delayed_forward()
     node.forwarding.stop()
@@ -283,9 +283,9 @@ async def test_a_leader_collects_from_several_nodes_for_one_entry() -> None:
     node = Node("n1")
     node.line.log.term = 4
     found: list[int] = []
-    node.line.on_wake = lambda: found.append(node.batcher.backlog)
-    node.forwarding.receive("n2", message(1, 2))
-    node.forwarding.receive("n3", message(5, boot=9))
+    node.line.on_wake = lambda: found.append(node.batcher.queued_count)
+    node.forwarding.receive_forwarded("n2", message(1, 2))
+    node.forwarding.receive_forwarded("n3", message(5, boot=9))
     node.forwarding.reset_batcher_if_new_leader(4)
     assert found == [2, 3], "the engine may ask for an entry as soon as it is woken"
     assert node.entry(4) == [("n2", 1, 1), ("n2", 1, 2), ("n3", 9, 5)]
@@ -296,12 +296,12 @@ async def test_what_an_earlier_term_has_collected_is_dropped(is_told_first: bool
     """Those who sent it send it again. What comes in the new term stays, even before this node is told that it leads."""
     node = Node("n1")
     node.line.log.term = 4
-    node.forwarding.receive("n2", message(1))
+    node.forwarding.receive_forwarded("n2", message(1))
     node.line.log.term = 6
     if is_told_first:
         node.forwarding.reset_batcher_if_new_leader(6)
-        assert node.batcher.backlog == 0
-    node.forwarding.receive("n3", message(1))
+        assert node.batcher.queued_count == 0
+    node.forwarding.receive_forwarded("n3", message(1))
     assert node.entry(6) == [("n3", 1, 1)]
 
 
@@ -313,5 +313,5 @@ async def test_what_is_no_message_of_a_peer_is_refused_whole(payload: bytes) -> 
     """It neither wakes the engine nor leaves anything."""
     node = Node("n1")
     with pytest.raises(UnreadableMessage):
-        node.forwarding.receive("n2", payload)
-    assert (node.batcher.backlog, node.line.woken) == (0, 0)
+        node.forwarding.receive_forwarded("n2", payload)
+    assert (node.batcher.queued_count, node.line.woken) == (0, 0)

@@ -21,7 +21,7 @@ def collector() -> Iterator[GcTuner]:
     made = GcTuner(collections_per_sweep=3)
     made.install()
     yield made
-    made.remove()
+    made.uninstall()
 
 
 def test_what_survived_a_full_collection_is_set_aside(collector: GcTuner) -> None:

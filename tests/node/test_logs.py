@@ -14,7 +14,7 @@ import structlog
 
 from holdfast.table import Limits
 from holdfast_coordinator.config import ConfigError, load
-from holdfast_coordinator.logs import LogSettings, configure, resolve_log_format
+from holdfast_coordinator.logs import LogSettings, configure_logging, resolve_log_format
 from holdfast_coordinator.node import Node
 from holdfast_coordinator.node.readiness import ReadinessLog, format_status_line, why_not_ready
 from holdfast_coordinator.raft.testing.scripted import ScriptedLog
@@ -49,7 +49,7 @@ def lines(stream: io.StringIO) -> list[dict[str, Any]]:
 
 def test_an_event_is_a_line_of_json_with_its_node_and_its_reason(stream: io.StringIO) -> None:
     """From structlog and from the standard library alike."""
-    configure(LogSettings(), "n1", stream)
+    configure_logging(LogSettings(), "n1", stream)
     structlog.get_logger("holdfast.node").warning("leader_lost", leader="n2", reason="silence")
     engine = logging.getLogger("holdfast_coordinator.raft.transport")
     engine.info("peer_lost", extra={"peer": "n2", "reason": "silent peer"})
@@ -67,7 +67,7 @@ def test_an_event_is_a_line_of_json_with_its_node_and_its_reason(stream: io.Stri
 
 def test_an_exception_is_part_of_its_line(stream: io.StringIO) -> None:
     """Whoever collects logs gets one record, not thirty."""
-    configure(LogSettings(), "n1", stream)
+    configure_logging(LogSettings(), "n1", stream)
     try:
         raise RuntimeError("broken")
     except RuntimeError:
@@ -83,7 +83,7 @@ def test_an_exception_is_part_of_its_line(stream: io.StringIO) -> None:
 def test_nothing_below_the_level_is_written(
     stream: io.StringIO, level: Any, events: list[str]
 ) -> None:
-    configure(LogSettings(level=level), "n1", stream)
+    configure_logging(LogSettings(level=level), "n1", stream)
     for log in (
         structlog.get_logger("holdfast.node"),
         logging.getLogger("holdfast_coordinator.raft"),
@@ -96,7 +96,7 @@ def test_nothing_below_the_level_is_written(
 
 def test_the_chatter_of_libraries_is_left_out(stream: io.StringIO) -> None:
     """Their warnings are not."""
-    configure(LogSettings(level="debug"), "n1", stream)
+    configure_logging(LogSettings(level="debug"), "n1", stream)
     logging.getLogger("somebody.else").info("hello")
     logging.getLogger("somebody.else").warning("careful")
     assert [line["event"] for line in lines(stream)] == ["careful"]
@@ -104,14 +104,14 @@ def test_the_chatter_of_libraries_is_left_out(stream: io.StringIO) -> None:
 
 def test_auto_is_for_people_on_a_terminal_and_json_elsewhere(stream: io.StringIO) -> None:
     terminal = Terminal()
-    configure(LogSettings(), "n1", terminal)
+    configure_logging(LogSettings(), "n1", terminal)
     structlog.get_logger("holdfast.node").info("ready")
     assert "ready" in terminal.getvalue()
     assert "{" not in terminal.getvalue()
-    configure(LogSettings(format="json"), "n1", terminal)
+    configure_logging(LogSettings(format="json"), "n1", terminal)
     structlog.get_logger("holdfast.node").info("again")
     assert json.loads(terminal.getvalue().splitlines()[-1])["event"] == "again"
-    configure(LogSettings(format="console"), "n1", stream)
+    configure_logging(LogSettings(format="console"), "n1", stream)
     structlog.get_logger("holdfast.node").info("plain", reason="asked")
     assert "reason=asked" in stream.getvalue()
     assert "\x1b" not in stream.getvalue(), "no colours where there is no terminal"
@@ -159,7 +159,7 @@ class Scene:
         self.now_ns = 10**12
         self.node = Node(
             "n1",
-            lambda node: self.log.attach("n1", node),
+            lambda node: self.log.attach_host("n1", node),
             clock_ns=lambda: self.now_ns,
             limits=Limits(),
             cluster="c",
@@ -173,7 +173,7 @@ async def test_a_change_of_leader_is_told_once_with_its_reason() -> None:
     scene = Scene()
     with structlog.testing.capture_logs() as told:
         for leader, term in (("n2", 4), ("n2", 4), (None, 4), ("n1", 5), (None, 5)):
-            scene.node.on_leader(leader, term)
+            scene.node.on_leader_change(leader, term)
     assert [(each["event"], each["leader"], each["term"]) for each in told] == [
         ("leader_elected", "n2", 4),
         ("leader_lost", "n2", 4),

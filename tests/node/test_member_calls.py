@@ -61,7 +61,7 @@ class Cluster:
     async def settle(self) -> None:
         for _ in range(6):
             await asyncio.sleep(0)
-            self.log.step()
+            self.log.deliver_append_and_apply()
 
     async def set_members(self) -> None:
         """Each hears which levels the other one knows."""
@@ -75,7 +75,7 @@ async def test_a_change_of_members_reaches_the_engine_as_it_was_asked() -> None:
     cluster = Cluster()
     await cluster.set_members()
     for name, node in cluster.nodes.items():
-        assert node.report().format_level == HIGHEST_LEVEL
+        assert node.diagnostic_report().format_level == HIGHEST_LEVEL
         await node.add_member("n3", ("there", 7), "http://there:1")
         await node.remove_member("n2")
         await node.replace_node("n1")
@@ -91,7 +91,7 @@ async def test_members_stay_as_they_are_while_an_older_version_may_run() -> None
     cluster = Cluster()
     node = cluster.nodes["n1"]
     await cluster.settle()
-    assert node.report().format_level < MEMBERSHIP_CHANGES_LEVEL
+    assert node.diagnostic_report().format_level < MEMBERSHIP_CHANGES_LEVEL
     for change in (node.add_member("n3", ("there", 7), ""), node.remove_member("n2")):
         with pytest.raises(AdminRefused, match="every node of the cluster runs this version"):
             await change

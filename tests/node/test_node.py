@@ -52,7 +52,7 @@ class Cluster:
     def _node(self, name: str) -> Node:
         return Node(
             name,
-            lambda node: self.log.attach(name, node),
+            lambda node: self.log.attach_host(name, node),
             clock_ns=lambda: self.now_ns,
             wall_ms=lambda: WALL_MS,
             limits=Limits(),
@@ -63,9 +63,9 @@ class Cluster:
 
     def restart(self, name: str) -> None:
         """The process is killed and started again: a later boot, a machine made from the log, no callers."""
-        boot = self.log.engines[name].boot + 1
+        boot = self.log.engines[name].boot_number + 1
         self.nodes[name] = self._node(name)
-        self.log.engines[name].boot = boot
+        self.log.engines[name].boot_number = boot
 
     def advance_ms(self, elapsed_ms: int) -> None:
         self.now_ns += elapsed_ms * 1_000_000
@@ -74,7 +74,7 @@ class Cluster:
         """Let everything run until nothing moves: at most four hops, each with a turn of the loop before and after."""
         for _ in range(12):
             await asyncio.sleep(0)
-            self.log.step()
+            self.log.deliver_append_and_apply()
 
     def run_housekeeping(self) -> None:
         for name in self.names:
@@ -132,7 +132,7 @@ async def test_whoever_follows_the_trail_is_told_of_each_apply_on_every_node(
     assert [(record.kind, record.wall_ms) for record in records[0]] == [("granted", WALL_MS)]
     before = dict(told)
     snapshot = cluster.nodes["n1"].machine.snapshot()
-    for _ in cluster.nodes["n3"].restore(9, 1, snapshot):
+    for _ in cluster.nodes["n3"].load_snapshot(9, 1, snapshot):
         assert told == before
     assert told == {**before, "n3": before["n3"] + 1}
     for end in ends:
@@ -174,7 +174,7 @@ async def test_a_leader_that_is_elected_again_serves_those_who_have_not_heard_of
     late = ask(cluster, "n3", Acquire(("b",), SESSION, request_id=2))
     await cluster.settle()
     cluster.log.frozen.clear()
-    cluster.nodes["n3"].on_leader("n1", cluster.log.term)
+    cluster.nodes["n3"].on_leader_change("n1", cluster.log.term)
     await cluster.settle()
     assert [lost.result().token, late.result().token] == [1, 2]
 
@@ -190,8 +190,8 @@ async def test_what_the_old_leader_appended_and_the_new_one_is_sent_again_acts_o
     cluster.log.frozen.clear()
     cluster.log.elect("n3")
     await asyncio.sleep(0)
-    cluster.log.deliver()
-    cluster.log.propose()
+    cluster.log.deliver_messages()
+    cluster.log.append_pending_entries()
     await cluster.settle()
     assert task.result().token == 1
     assert all(node.machine.last_token == 1 for node in cluster.nodes.values())
@@ -237,7 +237,7 @@ async def test_callers_of_a_removed_node_are_sent_away_at_once(cluster: Cluster)
     assert not before.done()
     engine = cluster.log.engines["n3"]
     engine.members = tuple(Member(name, (name, 7701)) for name in ("n1", "n2"))
-    engine.host.on_leader(None, cluster.log.term)
+    engine.host.on_leader_change(None, cluster.log.term)
     assert isinstance(await before, Unknown)
     refused = await cluster.nodes["n3"].submit(anonymous())
     assert (refused.code, refused.retry_after_ms) == ("no_leader", 0)
@@ -273,7 +273,7 @@ async def test_a_grant_that_its_caller_never_received_is_released(cluster: Clust
     task = ask(cluster, "n1", anonymous())
     while not cluster.nodes["n1"].machine.last_token:
         await asyncio.sleep(0)
-        cluster.log.step()
+        cluster.log.deliver_append_and_apply()
     task.cancel()
     await cluster.settle()
     assert task.cancelled()
@@ -285,7 +285,7 @@ async def test_what_cannot_be_sent_to_the_leader_waits(
 ) -> None:
     """The node knows who leads, and is not connected with it yet."""
     with monkeypatch.context() as cut:
-        cut.setattr(cluster.log.engines["n2"], "send", lambda peer, payload: False)
+        cut.setattr(cluster.log.engines["n2"], "send_to_peer", lambda peer, payload: False)
         task = ask(cluster, "n2", anonymous())
         await cluster.settle()
         assert not task.done()
@@ -518,7 +518,7 @@ async def test_a_grant_that_was_skipped_with_a_taken_over_state_is_given_back(
     assert leader.machine.lock("k").holders
     cluster.log.frozen.clear()
     cluster.log.engines["n2"].applied_index = cluster.log.committed
-    for _ in cluster.nodes["n2"].restore(cluster.log.committed, 1, leader.machine.snapshot()):
+    for _ in cluster.nodes["n2"].load_snapshot(cluster.log.committed, 1, leader.machine.snapshot()):
         pass
     assert isinstance(await task, Unknown)
     await cluster.settle()
@@ -572,7 +572,7 @@ async def test_a_node_goes_by_new_addresses_of_others_when_it_is_told_to(cluster
         epoch = 3
         refusal: AdminRefused | None = AdminRefused("conflict", "not this one")
 
-        def reread(self, connected: frozenset[str]) -> tuple[MovedMember, ...]:
+        def reload_addresses(self, connected: frozenset[str]) -> tuple[MovedMember, ...]:
             assert connected == {"n2", "n3"}
             if self.refusal is not None:
                 raise self.refusal
@@ -581,14 +581,14 @@ async def test_a_node_goes_by_new_addresses_of_others_when_it_is_told_to(cluster
 
     node, book = cluster.nodes["n1"], Book()
     with pytest.raises(AdminRefused, match="no configuration"):
-        await node.reload()
+        await node.reload_addresses()
     node._members.book = book
     with pytest.raises(AdminRefused, match="not this one"):
-        await node.reload()
+        await node.reload_addresses()
     assert node.status().epoch == 3
     assert cluster.log.engines["n1"].moved == {}
     book.refusal = None
-    assert await node.reload() == 4
+    assert await node.reload_addresses() == 4
     status = node.status()
     assert status.epoch == 4
     assert [(each.http, each.raft) for each in status.nodes if each.name == "n3"] == [
@@ -617,7 +617,7 @@ class Moving(Cluster):
     def hear(self, name: str) -> None:
         if self.heard[name] != self.log.term:
             self.heard[name] = self.log.term
-            self.nodes[name].on_leader(self.log.leader, self.log.term)
+            self.nodes[name].on_leader_change(self.log.leader, self.log.term)
 
     def operation(self, name: str) -> Operation:
         draw, number = self.random, len(self.asked)
@@ -634,7 +634,14 @@ class Moving(Cluster):
             for _ in range(draw.choice((1, 1, 3, 12))):
                 self.asked.append(ask(self, name, self.operation(name)))
         elif kind < 0.8:
-            draw.choice((log.step, log.deliver, log.propose, log.apply))()
+            draw.choice(
+                (
+                    log.deliver_append_and_apply,
+                    log.deliver_messages,
+                    log.append_pending_entries,
+                    log.commit_and_apply,
+                )
+            )()
         elif kind < 0.95:
             if draw.random() < 0.4:
                 del log.entries[log.committed :]  # no majority had them

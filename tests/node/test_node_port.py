@@ -63,7 +63,7 @@ class Pair:
     async def settle(self) -> None:
         for _ in range(8):
             await asyncio.sleep(0)
-            self.log.step()
+            self.log.deliver_append_and_apply()
 
 
 @pytest.fixture
@@ -133,7 +133,8 @@ async def test_an_apply_says_which_other_nodes_wait_for_it(pair: Pair) -> None:
     applied: list[object] = []
     apply = pair.one.apply
     pair.log.engines["n1"].host = cast("Any", SimpleNamespace(
-        apply=lambda *entry: applied.append(apply(*entry)) or applied[-1], next_batch=pair.one.next_batch,
+        apply=lambda *entry: applied.append(apply(*entry)) or applied[-1],
+        next_entry_payload=pair.one.next_entry_payload,
         on_message=pair.one.on_message,
     ))  # fmt: skip
     for node in (pair.one, pair.two, pair.one):
@@ -248,7 +249,7 @@ async def test_what_a_node_says_of_itself(pair: Pair) -> None:
     status = pair.two.status()
     assert (status.leader_changes, status.leader, status.term, status.node) == (3, "n2", 5, "n2")
     assert (status.has_changed, status.epoch) == (False, 0)
-    assert pair.two.report().clock_us == pair.now_ns // 1_000
+    assert pair.two.diagnostic_report().clock_us == pair.now_ns // 1_000
     assert len(pair.two.session_ref(SESSION)) == 16
 
 
@@ -260,8 +261,8 @@ async def test_outcomes_of_an_earlier_life_answer_nobody(pair: Pair) -> None:
     entries = len(pair.log.entries)
     again = pair._node("n2")
     engine = pair.log.engines["n2"]
-    engine.boot = 2
-    again.on_leader("n1", pair.log.term)
+    engine.boot_number = 2
+    again.on_leader_change("n1", pair.log.term)
     call = Call(Acquire(("k",), SESSION))
     again.submit_all([call])
     await asyncio.sleep(0)
@@ -278,7 +279,7 @@ async def test_a_state_that_is_taken_over_is_the_state(pair: Pair) -> None:
     pair.two.submit_all([Call(OpenSession(SESSION, 10_000)), Call(Acquire(("k",), SESSION))])
     await pair.settle()
     fresh = pair._node("n3")
-    for _ in fresh.restore(len(pair.log.entries), 1, pair.one.machine.snapshot()):
+    for _ in fresh.load_snapshot(len(pair.log.entries), 1, pair.one.machine.snapshot()):
         pass
     assert fresh.machine.state_hash() == pair.one.machine.state_hash()
     assert fresh.machine.is_key_held_by_token("k", 1)

@@ -115,7 +115,7 @@ def test_files_and_directories_go_through_the_cache_of_the_drive(
     monkeypatch.setattr(fcntl, "fcntl", fcntl_)
     for name in ("fsync", "fdatasync"):
         monkeypatch.setattr(os, name, lambda descriptor: plain.append(os.fstat(descriptor).st_ino))
-    directory = OsDisk().directory(tmp_path)
+    directory = OsDisk().open_directory(tmp_path)
     file = directory.create("journal")
     file.sync()
     directory.sync()
@@ -133,4 +133,4 @@ def test_an_error_of_the_disk_is_no_reason_to_promise_less(
     monkeypatch.setattr(fcntl, "F_FULLFSYNC", F_FULLFSYNC, raising=False)
     monkeypatch.setattr(fcntl, "fcntl", broken)
     with pytest.raises(OSError, match="broken"):
-        OsDisk().directory(tmp_path).sync()
+        OsDisk().open_directory(tmp_path).sync()

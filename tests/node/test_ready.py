@@ -20,7 +20,7 @@ class Started:
         self.log = ScriptedLog()
         self.node = Node(
             "n1",
-            lambda node: self.log.attach("n1", node),
+            lambda node: self.log.attach_host("n1", node),
             clock_ns=lambda: self.now_ns,
             limits=Limits(),
             cluster="test",

@@ -66,7 +66,7 @@ async def test_a_leader_is_sent_what_it_has_not_got_in_pieces() -> None:
     books.forwarded = 5
     assert books.next_unsent_batch(2) == (0, [])
     books.record_outcome(1, Passed())
-    books.forward_again()
+    books.mark_outstanding_unsent()
     assert books.next_unsent_batch(9) == (2, [Barrier()] * 4)
     for sequence in range(2, 6):
         books.record_outcome(sequence, Passed())
@@ -122,7 +122,7 @@ class TestACallerThatHasGone:
         books = Books()
         (gone,) = books.admit(operation)
         books.assign_sequences_to_admitted()
-        assert books.abandon(gone) is None
+        assert books.mark_caller_disconnected(gone) is None
         gone.future.cancel()
         orphan = books.record_outcome(1, outcome)
         assert orphan == (OrphanedAcquire(gone, granted()) if is_given_back else None)
@@ -133,8 +133,8 @@ class TestACallerThatHasGone:
         waiting, late = books.admit(NAMELESS, NAMELESS)
         books.assign_sequences_to_admitted()
         books.record_outcome(1, Queued(0))
-        assert books.abandon(waiting) == OrphanedAcquire(waiting)
-        assert books.abandon(late) is None
+        assert books.mark_caller_disconnected(waiting) == OrphanedAcquire(waiting)
+        assert books.mark_caller_disconnected(late) is None
         assert books.record_outcome(2, Queued(0)) == OrphanedAcquire(late)
 
     async def test_after_the_outcome_which_it_has_not_taken(self) -> None:
@@ -145,9 +145,9 @@ class TestACallerThatHasGone:
         for sequence in (1, 2):
             books.record_outcome(sequence, granted(sequence))
         books.record_outcome(3, Refused("held", ""))
-        assert books.abandon(nameless) == OrphanedAcquire(nameless, granted(1))
-        assert books.abandon(named) is None
-        assert books.abandon(refused) is None
+        assert books.mark_caller_disconnected(nameless) == OrphanedAcquire(nameless, granted(1))
+        assert books.mark_caller_disconnected(named) is None
+        assert books.mark_caller_disconnected(refused) is None
 
 
 class TestTime:

@@ -33,7 +33,7 @@ class Place:
         self, node: str, *, bootstrap: bool, members: tuple[str, ...] = NAMES
     ) -> PeerRegistry:
         return PeerRegistry.open(
-            self.disk.directory(WHERE),
+            self.disk.open_directory(WHERE),
             node=node,
             directory=self.id,
             members=members,
@@ -89,8 +89,8 @@ class Gated(Cluster):
                 if (one, other) not in self._links:
                     self._connect(one, other)
 
-    def round(self, name: str) -> None:
-        super().round(name)
+    def run_round_on_node(self, name: str) -> None:
+        super().run_round_on_node(name)
         node = self.kernel(name)
         while node.to_disconnect:
             self._disconnect(name, node.to_disconnect.pop())
@@ -105,7 +105,7 @@ class Gated(Cluster):
 
     def propose(self, name: str, payload: bytes) -> None:
         self.hosts[name].queue.append(payload)
-        self.round(name)
+        self.run_round_on_node(name)
 
     def lose_disk(self, name: str) -> None:
         """The node dies, and its disk with it."""

@@ -58,7 +58,7 @@ class Node:
         self.stamps: dict[str, int] = {}
         """Of the last append to each peer."""
         for peer in peers:
-            self.kernel.peer_connected(peer)
+            self.kernel.on_peer_connected(peer)
         self._say()
 
     def _say(self) -> list[tuple[str, Message]]:

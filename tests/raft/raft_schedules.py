@@ -48,7 +48,7 @@ def kernel(
         book=book,
     )
     for peer in peers:
-        made.peer_connected(peer)
+        made.on_peer_connected(peer)
     return made
 
 
@@ -56,7 +56,7 @@ def stock(name: str, peers: Sequence[str], *, clock: Callable[[], float], **more
     """The unmodified library; `peers` are connected."""
     made = StockNode(name, peers, clock=clock, **more)
     for peer in peers:
-        made.peer_connected(peer)
+        made.on_peer_connected(peer)
     return made
 
 
@@ -149,9 +149,9 @@ class Shielded:
 
     def propose(self, name: str, payload: bytes) -> None:
         self.hosts[name].queue.append(payload)
-        self.cluster.round(name)
+        self.cluster.run_round_on_node(name)
 
     def crash(self, name: str) -> None:
         """Power loss: what was not synced is gone."""
         self.cluster.crash(name)
-        self.journals[name] = self.journals[name].crash()
+        self.journals[name] = self.journals[name].copy_after_crash()

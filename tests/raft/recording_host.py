@@ -21,7 +21,7 @@ class RecordingHost:
     asked_in_terms: list[int] = field(default_factory=list)
     awaited_at: tuple[str, ...] = ()
 
-    def next_batch(self, term: int) -> bytes | None:
+    def next_entry_payload(self, term: int) -> bytes | None:
         self.asked_in_terms.append(term)
         return self.queue.popleft() if self.queue else None
 
@@ -29,7 +29,7 @@ class RecordingHost:
         self.applied.append((index, term, payload))
         return self.awaited_at
 
-    def restore(self, index: int, term: int, payload: bytes) -> Generator[None, None, None]:
+    def load_snapshot(self, index: int, term: int, payload: bytes) -> Generator[None, None, None]:
         """Snapshots of this host are the payloads applied so far, msgpack-encoded."""
         yield
         self.applied[:] = [(0, 0, each) for each in msgpack.unpackb(payload)]
@@ -40,7 +40,7 @@ class RecordingHost:
     def on_peer_connected(self, peer: str) -> None:
         self.connected.append(peer)
 
-    def on_leader(self, leader: str | None, term: int) -> None:
+    def on_leader_change(self, leader: str | None, term: int) -> None:
         self.leaders.append((leader, term))
 
     @property

@@ -110,11 +110,11 @@ class StockNode:
         self._enter()
         self.raft.put(item, callback=callback)
 
-    def peer_connected(self, peer: str) -> None:
+    def on_peer_connected(self, peer: str) -> None:
         self._enter()
         self.wire._onNodeConnected(self.peers[peer])
 
-    def peer_disconnected(self, peer: str) -> None:
+    def on_peer_disconnected(self, peer: str) -> None:
         self._enter()
         self.wire._onNodeDisconnected(self.peers[peer])
         self.wire.sent = [item for item in self.wire.sent if item[0] != peer]

@@ -46,8 +46,8 @@ class NoisyHost(RecordingHost):
         super().on_message(peer, payload)
         self.news.set()
 
-    def on_leader(self, leader: str | None, term: int) -> None:
-        super().on_leader(leader, term)
+    def on_leader_change(self, leader: str | None, term: int) -> None:
+        super().on_leader_change(leader, term)
         self.news.set()
 
     def on_peer_connected(self, peer: str) -> None:
@@ -130,7 +130,7 @@ async def test_three_engines_agree_and_report(three: Nodes) -> None:
     leader = await three.leader()
     engine = three.engines[leader]
     three.hosts[leader].queue.extend(b"%d" % number for number in range(20))
-    engine.wake()
+    engine.request_round()
     for host in three.hosts.values():
         await host.until(lambda host=host: len(host.applied) == 20)  # type: ignore[misc]
         assert host.payloads == [b"%d" % number for number in range(20)]
@@ -141,7 +141,7 @@ async def test_three_engines_agree_and_report(three: Nodes) -> None:
     assert engine.connected_peers == frozenset(three.members) - {leader}
     assert engine.stats.fsync_count > 0
     assert engine.stats.frames_rejected == {}
-    storage = engine.storage
+    storage = engine.storage_status
     segments = list((three.path / leader).glob("*.segment"))
     assert storage.journal_segments == len(segments)
     assert storage.journal_bytes == sum(path.stat().st_size for path in segments)
@@ -157,18 +157,18 @@ async def test_application_messages_arrive_in_order_and_only_when_connected(thre
     """`send` says whether there was a connection with room."""
     one, two = three.engines["n1"], three.hosts["n2"]
     await three.hosts["n1"].until(lambda: "n2" in three.hosts["n1"].connected)
-    assert all(one.send("n2", b"%d" % number) for number in range(100))
+    assert all(one.send_to_peer("n2", b"%d" % number) for number in range(100))
     await two.until(lambda: len(two.messages) == 100)
     assert two.messages == [("n1", b"%d" % number) for number in range(100)]
-    assert not one.send("n9", b"x")
-    assert one.send("n2", bytes(one.config.max_entry_bytes))
+    assert not one.send_to_peer("n9", b"x")
+    assert one.send_to_peer("n2", bytes(one.config.max_entry_bytes))
     with pytest.raises(ValueError, match="over the limit"):
-        one.send("n2", bytes(one.config.max_entry_bytes + 1))
+        one.send_to_peer("n2", bytes(one.config.max_entry_bytes + 1))
     await three.stop("n2")
     async with asyncio.timeout(50):
         while "n2" in one.connected_peers:  # noqa: ASYNC110 - one round of the loop at a time
             await asyncio.sleep(0)
-    assert not one.send("n2", b"x")
+    assert not one.send_to_peer("n2", b"x")
 
 
 async def test_messages_to_a_peer_that_does_not_read_are_refused(three: Nodes) -> None:
@@ -176,7 +176,7 @@ async def test_messages_to_a_peer_that_does_not_read_are_refused(three: Nodes) -
     one = three.engines["n1"]
     await three.hosts["n1"].until(lambda: "n2" in three.hosts["n1"].connected)
     sent = 0
-    while one.send("n2", bytes(500_000)):
+    while one.send_to_peer("n2", bytes(500_000)):
         sent += 1
         assert sent < 100
     assert sent > 3
@@ -188,22 +188,22 @@ async def test_the_buffer_may_be_full_to_the_last_byte(
     one = three.engines["n1"]
     await three.hosts["n1"].until(lambda: "n2" in three.hosts["n1"].connected)
     monkeypatch.setattr(PeerNetwork, "unsent_bytes", lambda *_: SEND_BUFFER_HIGH_BYTES - 10)
-    assert [one.send("n2", bytes(size)) for size in (11, 10)] == [False, True]
+    assert [one.send_to_peer("n2", bytes(size)) for size in (11, 10)] == [False, True]
 
 
 async def test_a_restarted_node_has_a_new_boot_and_everything_it_had(three: Nodes) -> None:
     """It replays its journal, and follows the present leader."""
     leader = await three.leader()
     three.hosts[leader].queue.append(b"x")
-    three.engines[leader].wake()
+    three.engines[leader].request_round()
     await three.hosts[leader].until(lambda: three.hosts[leader].payloads == [b"x"])
-    assert three.engines[leader].boot == 1
+    assert three.engines[leader].boot_number == 1
     await three.stop(leader)
     other = await three.leader()
     three.hosts[other].queue.append(b"y")
-    three.engines[other].wake()
+    three.engines[other].request_round()
     engine = await three.start(leader)
-    assert engine.boot == 2
+    assert engine.boot_number == 2
     host = three.hosts[leader]
     await host.until(lambda: host.payloads == [b"x", b"y"])
 
@@ -215,7 +215,7 @@ async def test_a_cluster_of_one_starts_serves_and_restarts(tmp_path: Path) -> No
         engine = await nodes.start("n1")
         await nodes.leader()
         nodes.hosts["n1"].queue.append(b"%d" % number)
-        engine.wake()
+        engine.request_round()
         host = nodes.hosts["n1"]
         await host.until(lambda host=host: len(host.applied) == number + 1)  # type: ignore[misc]  # noqa: B023
         await nodes.stop("n1")
@@ -235,7 +235,7 @@ async def test_d12_a_host_that_raises_stops_the_engine(tmp_path: Path) -> None:
     engine = await nodes.start("n1", host)
     await nodes.leader()
     host.queue.append(b"x")
-    engine.wake()
+    engine.request_round()
     async with asyncio.timeout(50):
         with pytest.raises(EngineFailure, match="half of the work"):
             await engine.failed
@@ -259,9 +259,9 @@ async def test_an_error_of_the_disk_stops_the_engine(three: Nodes) -> None:
         raise OSError(28, "No space left on device")
 
     assert engine._resources.journal is not None
-    engine._resources.journal._write = fails  # type: ignore[method-assign]
+    engine._resources.journal._write_pending_changes = fails  # type: ignore[method-assign]
     nodes.hosts[leader].queue.append(b"x")
-    engine.wake()
+    engine.request_round()
     async with asyncio.timeout(50):
         with pytest.raises(EngineFailure, match="No space left"):
             await engine.failed
@@ -282,7 +282,7 @@ async def test_an_error_of_the_disk_while_an_operator_asks_stops_the_engine(thre
         raise JournalError("No space left on device")
 
     assert engine._resources.journal is not None
-    engine._resources.journal._write = fails  # type: ignore[method-assign]
+    engine._resources.journal._write_pending_changes = fails  # type: ignore[method-assign]
     with pytest.raises(AdminRefused, match="No space left") as refused:
         await engine.add_member(Member("n9", ("127.0.0.1", 9)))
     assert refused.value.code == "unknown"
@@ -349,7 +349,7 @@ async def test_d25_after_a_stall_sockets_are_read_before_an_election(three: Node
     elections, stalls = engine.stats.kernel.elections, engine.stats.stalls
     kernel = engine._resources.kernel
     engine._scheduler._clock = kernel._clock = kernel._replica.clock = lambda: boot_clock() + 30
-    engine.wake()
+    engine.request_round()
     async with asyncio.timeout(50):
         while engine.stats.stalls == stalls:  # noqa: ASYNC110 - one round of the loop at a time
             await asyncio.sleep(0)
@@ -386,13 +386,13 @@ def test_a_round_is_made_at_the_earliest_deadline(tmp_path: Path) -> None:
     """Time 0: a node alone has none. Time 1: it connects, and would stand for election after the longest time."""
     node = Node("n2", "n3")
     scheduler = driven(node, tmp_path)
-    node.kernel.peer_disconnected("n2")
-    node.kernel.peer_disconnected("n3")
+    node.kernel.on_peer_disconnected("n2")
+    node.kernel.on_peer_disconnected("n3")
     scheduler._run_round()
     assert scheduler._due_at > node.clock.now + 9 * LONGEST
     node.dice.falls = 1.0
     node.kernel.postpone_election()
-    node.kernel.peer_connected("n2")
+    node.kernel.on_peer_connected("n2")
     scheduler._run_round()
     assert scheduler._due_at == pytest.approx(node.clock.now + LONGEST, abs=JUST * 2)
 

@@ -42,7 +42,7 @@ async def test_nothing_is_replicated_over_a_full_connection(three: Nodes) -> Non
     engine._resources.network.receiver.on_send_buffer_full(slow)
     for number in range(5):
         three.hosts[leader].queue.append(b"%d" % number)
-        engine.wake()
+        engine.request_round()
         await three.hosts[quick].until(
             lambda count=number + 1: len(three.hosts[quick].applied) == count
         )  # type: ignore[misc]
@@ -91,7 +91,7 @@ async def test_a_peer_that_refuses_is_dialed_less_often_than_one_that_is_away() 
             await asyncio.sleep(0)
     await one.stop()
     await two.stop()
-    assert one.connected == two.connected == frozenset()
+    assert one.connected_peers == two.connected_peers == frozenset()
 
 
 @pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="needs the list of descriptors")

@@ -64,7 +64,7 @@ async def test_a_peer_is_dialed_where_it_is_now() -> None:
     await ears.until(lambda connected: not connected)
     moved, _ = network("n2", (here, new))
     await moved.start()
-    one.move("n2", ("127.0.0.1", new))
+    one.set_peer_address("n2", ("127.0.0.1", new))
     await ears.until(lambda connected: connected == {"n2"})
     await one.stop()
     await moved.stop()
@@ -77,7 +77,7 @@ async def test_an_address_makes_nobody_a_peer() -> None:
     stranger, _ = network("n2", (here, new), secret=b"another")
     await stranger.start()
     await one.start()
-    one.move("n2", ("127.0.0.1", new))
+    one.set_peer_address("n2", ("127.0.0.1", new))
     async with asyncio.timeout(30):
         while not one.stats.rejected:  # noqa: ASYNC110 - the other end of a socket decides when
             await asyncio.sleep(0.01)

@@ -14,16 +14,16 @@ from holdfast_coordinator.raft.testing.scripted import ScriptedEngine, ScriptedL
 
 class _Engine(ScriptedEngine):
     @property
-    def rejected(self) -> dict[str, int]:
+    def rejection_counts(self) -> dict[str, int]:
         return {"schema": 1}
 
     @property
-    def storage(self) -> StorageStatus:
+    def storage_status(self) -> StorageStatus:
         return StorageStatus(snapshots={"taken": 1})
 
 
 class _Log(ScriptedLog):
-    def attach(self, name: str, host: Any) -> ScriptedEngine:
+    def attach_host(self, name: str, host: Any) -> ScriptedEngine:
         self.engines[name] = _Engine(self, name, host)
         return self.engines[name]
 
@@ -33,7 +33,7 @@ def metrics_of_a_node() -> Metrics:
     log = _Log()
     node = Node(
         "n1",
-        lambda node: log.attach("n1", node),
+        lambda node: log.attach_host("n1", node),
         clock_ns=lambda: 0,
         limits=Limits(),
         cluster="test",

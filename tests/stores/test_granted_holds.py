@@ -20,10 +20,10 @@ def test_what_is_given_back_while_a_renewal_runs_is_not_missing() -> None:
     for request_id, token in enumerate((7, 8, 9)):
         holds.add("s", request_id, hold(token, "a", "b"))
     assert holds.keys_by_token("s") == {7: ("a", "b"), 8: ("a", "b"), 9: ("a", "b")}
-    holds.released("s", 7)
-    holds.cancelled("s", 1)
+    holds.forget_token("s", 7)
+    holds.forget_request("s", 1)
     assert holds.filter_unreleased_tokens("s", {7, 8, 9}) == {9}
-    holds.ended("s")
+    holds.forget_session("s")
     assert holds.keys_by_token("s") == {}
 
 

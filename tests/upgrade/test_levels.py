@@ -27,7 +27,7 @@ from holdfast.table import (
 )
 from holdfast.table.levels import HIGHEST_LEVEL
 from holdfast_coordinator.node import Node
-from holdfast_coordinator.node.batcher import Batcher
+from holdfast_coordinator.node.batcher import LogEntryBatcher
 from holdfast_coordinator.node.peer_levels import (
     FormatLevelTracker,
     InvalidVersionReport,
@@ -47,10 +47,10 @@ class Log(ScriptedLog):
         super().__init__()
         self.away: set[str] = set()
 
-    def attach(self, name: str, host: Any) -> ScriptedEngine:
+    def attach_host(self, name: str, host: Any) -> ScriptedEngine:
         before = self.engines.get(name)
         self.engines[name] = Engine(self, name, host)
-        self.engines[name].boot = 1 if before is None else before.boot + 1
+        self.engines[name].boot_number = 1 if before is None else before.boot_number + 1
         return self.engines[name]
 
 
@@ -61,9 +61,9 @@ class Engine(ScriptedEngine):
         assert isinstance(log, Log)
         return frozenset(log.engines) - {self.name} - log.away
 
-    def send(self, peer: str, payload: bytes) -> bool:
+    def send_to_peer(self, peer: str, payload: bytes) -> bool:
         assert isinstance(self.log, Log)
-        return not {peer, self.name} & self.log.away and super().send(peer, payload)
+        return not {peer, self.name} & self.log.away and super().send_to_peer(peer, payload)
 
 
 class Cluster:
@@ -78,7 +78,7 @@ class Cluster:
         """With everything that was applied before, as from its journal; then it is connected with all that are there."""
         node = Node(
             name,
-            lambda node: self.log.attach(name, node),
+            lambda node: self.log.attach_host(name, node),
             clock_ns=lambda: self.now_ns,
             limits=Limits(),
             cluster="test",
@@ -99,7 +99,7 @@ class Cluster:
     async def settle(self) -> None:
         for _ in range(12):
             await asyncio.sleep(0)
-            self.log.step()
+            self.log.deliver_append_and_apply()
 
     async def done(self, name: str, operation: Operation) -> Any:
         task = asyncio.ensure_future(self.nodes[name].submit(operation))
@@ -179,7 +179,7 @@ async def test_what_a_node_said_on_an_earlier_connection_does_not_count(cluster:
 
 def test_a_level_that_is_due_is_worth_an_entry_of_its_own() -> None:
     """Where nothing else is to be said, and no lease runs. One at a time: without a majority they would pile up."""
-    batcher = Batcher(lambda: 0)
+    batcher = LogEntryBatcher(lambda: 0)
     batcher.begin_term(3)
 
     def build_next_entry_if_due(commit_index: int, *, raises: bool) -> bytes | None:
@@ -209,7 +209,7 @@ async def test_a_node_that_does_not_know_the_level_stops_with_a_sentence(cluster
     raised = Machine(Limits())
     raised.apply(Entry(1, 0, level=2))
     with pytest.raises(EngineFailure, match=f"the snapshot of entry 9 {newer}"):
-        list(node.restore(9, 1, raised.snapshot()))
+        list(node.load_snapshot(9, 1, raised.snapshot()))
     held = FormatLevelRange(highest=1, held=True).explain_unsupported(2) or ""
     assert "remove format_level_max" in held
 
@@ -224,7 +224,7 @@ async def test_a_node_that_is_too_new_for_the_log_stops_with_a_sentence(cluster:
     with pytest.raises(EngineFailure, match=f"log entry 9 {older}"):
         node.apply(9, 1, encode_entry(Entry(1, 0)))
     with pytest.raises(EngineFailure, match=f"the snapshot of entry 9 {older}"):
-        list(node.restore(9, 1, Machine(Limits()).snapshot()))
+        list(node.load_snapshot(9, 1, Machine(Limits()).snapshot()))
 
 
 async def test_a_peer_that_says_nonsense_is_counted_and_changes_nothing(cluster: Cluster) -> None:

@@ -37,10 +37,10 @@ class WatchedHost:
         self._unfinished = 0
         """The entry that the node has begun and not finished; 0: none."""
         node.outcomes_observer = self._look
-        self.next_batch = node.next_batch
+        self.next_entry_payload = node.next_entry_payload
         self.on_message = node.on_message
         self.on_peer_connected = node.on_peer_connected
-        self.on_leader = node.on_leader
+        self.on_leader_change = node.on_leader_change
 
     def apply(self, index: int, term: int, payload: bytes) -> Collection[str] | PartlyAppliedMarker:
         if index != self._unfinished:
@@ -79,6 +79,6 @@ class WatchedHost:
             if isinstance(outcome, Granted):
                 self._watch.on_grant(outcome)
 
-    def restore(self, index: int, term: int, payload: bytes) -> Generator[None, None, None]:
-        yield from self._node.restore(index, term, payload)
+    def load_snapshot(self, index: int, term: int, payload: bytes) -> Generator[None, None, None]:
+        yield from self._node.load_snapshot(index, term, payload)
         self._expected = index

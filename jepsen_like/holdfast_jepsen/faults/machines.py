@@ -175,7 +175,7 @@ class Machines:
         server = next((s for s in servers if s.name == self._spoilt), None) or rng.choice(servers)
         books = [each.engine.book for each in servers if each.engine is not None]
         if len(books) < len(servers) or any(
-            b is None or b.founding or not b.is_complete for b in books
+            b is None or b.founding or not b.knows_all_voter_directories for b in books
         ):
             return None
         if self._spoilt is not None:

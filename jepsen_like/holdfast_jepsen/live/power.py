@@ -45,8 +45,8 @@ def _counter(path: Path) -> Path:
 class VolatileDisk:
     """Fulfils `disk.Disk`."""
 
-    def directory(self, path: Path) -> VolatileDirectory:
-        return VolatileDirectory(OsDisk().directory(path))
+    def open_directory(self, path: Path) -> VolatileDirectory:
+        return VolatileDirectory(OsDisk().open_directory(path))
 
 
 class VolatileDirectory:
@@ -63,8 +63,8 @@ class VolatileDirectory:
         self._counter = os.open(_counter(self.path), os.O_RDWR | os.O_CREAT, 0o600)
         self.count()
 
-    def names(self) -> list[str]:
-        real = self._real.names()
+    def list_files(self) -> list[str]:
+        real = self._real.list_files()
         known = {*real, *(new for _, new in self._changes if new is not None)}
         return sorted(n for n in known if not n.endswith(UNNAMED) and self._on_disk(n) in real)
 
@@ -100,7 +100,7 @@ class VolatileDirectory:
     def lock(self, name: str, holder: str) -> None:
         """The lock itself is no data, and real."""
         self._real.lock(name, holder)
-        for left in self._real.names():
+        for left in self._real.list_files():
             if left.endswith(UNNAMED):
                 self._real.remove(left)
 
@@ -162,7 +162,7 @@ class VolatileFile:
         self.writes.append((offset, bytes(data)))
         self._directory.count()
 
-    def reserve(self, size: int) -> None:
+    def preallocate(self, size: int) -> None:
         if size > self.size():
             self.write(size, b"")
 
@@ -175,7 +175,7 @@ class VolatileFile:
             if data:
                 self._real.write(offset, data)
             else:
-                self._real.reserve(offset)
+                self._real.preallocate(offset)
         self._real.sync()
 
     def close(self) -> None:

@@ -128,7 +128,7 @@ def _any_term(self: Replication, peer: str, ack: Ack) -> None:
 
 def _fresh(self: Replication, peer: str, ack: Ack) -> None:
     """Whatever arrives is news of now."""
-    stamp = self._replica.new_stamp()
+    stamp = self._replica.next_timestamp()
     _on_ack(self, peer, Ack(ack.term, ack.next_index, ack.success, ack.reset, stamp))
 
 
@@ -152,7 +152,7 @@ def _goes_on(self: EntryApplier) -> None:
 
 def _stamps_without_leading(self: Kernel) -> None:
     self._notify_host_of_leader_change()
-    self._replication.propose()
+    self._replication.append_pending_entries()
 
 
 def _unverified(self: SnapshotWriter) -> None:
@@ -163,7 +163,7 @@ def _unverified(self: SnapshotWriter) -> None:
 
 def _ignores_damage(journal: Any, store: SnapshotStore) -> Any:
     """As the library: what cannot be read is passed over, and the state is empty."""
-    for index in store.indices():
+    for index in store.snapshot_indices():
         with contextlib.suppress(Exception):
             header, payload = store.load(index)
             return recovery.RestoredSnapshot(header.info, payload)
@@ -256,7 +256,7 @@ BY_TEST = (
            (Replica, "log_matches_up_to", lambda self, index, term: False)),
     ByTest("unverified-snapshot", "D11", "a snapshot is acknowledged without a look at it",
            f"{SNAPSHOTS}/test_transfer.py::test_d11_a_snapshot_of_which_a_piece_is_wrong_is_never_acknowledged",
-           (SnapshotWriter, "finish", _unverified)),
+           (SnapshotWriter, "verify_and_close", _unverified)),
     ByTest("applies-again", "D12", "an entry whose apply raised is applied again",
            f"{DEVIATIONS}::TestD12CallbackThatRaises::test_ours_never_does", (EntryApplier, "apply_committed", _applies_again),
            errors=("RuntimeError",)),  # what its entry raises, a second time
@@ -267,7 +267,7 @@ BY_TEST = (
            "test_ours_has_neither_versions_nor_numbers", ACCEPTS),
     ByTest("damaged-snapshot", "D16", "a damaged snapshot is passed over, and the state is empty",
            f"{SNAPSHOTS}/test_recovery.py::test_d16_a_damaged_snapshot_without_the_entries_in_its_place_stops_the_start",
-           (recovery, "recover", _ignores_damage)),
+           (recovery, "recover_from_snapshot", _ignores_damage)),
     ByTest("no-stickiness", "D19", "whoever comes back deposes the leader",
            "tests/raft/core/test_cluster_in_memory.py::TestD19Elections::test_a_node_that_was_cut_off_does_not_depose_the_leader",
            (Election, "pre_vote_if_due", lambda self: None),
@@ -276,7 +276,7 @@ BY_TEST = (
            "tests/raft/core/test_cluster_in_memory.py::TestD20OldAnswersAreNoNews", (Replication, "on_ack", _fresh)),
     ByTest("never-again", "D21", "what was forwarded and lost is not sent again",
            "tests/node/test_node.py::test_a_lost_message_is_sent_again_and_acts_once",
-           (OperationForwarder, "retry_stalled", lambda self, now_ns: None), errors=("InvalidStateError",)),  # no response yet
+           (OperationForwarder, "resend_if_stalled", lambda self, now_ns: None), errors=("InvalidStateError",)),  # no response yet
     ByTest("one-by-one", "D22", "a follower names one entry before the conflict, not its term",
            f"{DEVIATIONS}::TestD22BacktrackingOneIndexAProbe::test_ours_is_corrected_in_two_answers",
            (shield, "_first_uncommitted_index_of_term", _first_only)),

@@ -57,15 +57,15 @@ def _counts_when_committed(membership: Membership) -> None:
     _use(membership)
     replica, committed = membership._replica, membership._history[0]
     replica.voter_set = VoterSet(replica.config.node, committed.voters)
-    voters = {replica.peers[name] for name in replica.voter_set.others}
-    replica.raft.reconfigure(voters, set(replica.peers.values()) - voters)
+    voters = {replica.peers[name] for name in replica.voter_set.other_voters}
+    replica.raft.set_voters_and_learners(voters, set(replica.peers.values()) - voters)
 
 
 def _has_caught_up(membership: Membership) -> None:
     learner = membership._history[-1].learner
     leads = membership._replica.raft.is_leader
     if learner is not None and leads and membership._find_change_blocker() is None:
-        membership._append_members(
+        membership._append_members_entry(
             membership._next_configuration().with_promoted_learner(learner.name)
         )
 

@@ -97,7 +97,7 @@ class AnswersBeforeSync(Kernel):
         super().sync_and_send(deliver)
 
 
-_open_journal = Journal._open
+_open_journal = Journal._open_and_replay
 
 
 def _forgetting_votes(journal: Journal) -> None:
@@ -121,7 +121,7 @@ def _clearing(journal: Any, store: Any) -> Any:
     return restored
 
 
-_recover = recovery.recover
+_recover = recovery.recover_from_snapshot
 
 
 _election_timeout = Election.random_timeout
@@ -303,7 +303,8 @@ MUTANTS: tuple[Mutant, ...] = (
            _patch(shield, "compare_append_with_log", _truncating, kinds=REORDERING)),
     Mutant("journal-cleared", "D1", "a journal that is longer than its snapshot is cleared at a start",
            lambda: Variant(settings=lambda s: replace(s, compact_after=50), around=lambda: _patched(
-               recovery, "recover", _clearing), kinds=("kill", "kill-at-point", "crash-at-step"), workload="hot-key")),
+               recovery, "recover_from_snapshot", _clearing),
+               kinds=("kill", "kill-at-point", "crash-at-step"), workload="hot-key")),
     Mutant("suspended-clock", "D30", "a client's clock stops while its machine sleeps",
            _client(ClockStopsInSuspend, kinds=("pause-client",), workload="short-leases")),
     Mutant("lost-disk-votes", "D37", "a node on an empty disk votes and is counted",
@@ -316,9 +317,9 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant("damage-unnoticed", "frames", "the code of a frame is not compared",
            _patch(frames, "verify_frame", lambda key, sequence, frame: frame[frames.MAC_BYTES:], kinds=("corrupt", "kill"))),
     Mutant("votes-forgotten", "D6", "a restart forgets for whom it voted",
-           _patch(Journal, "_open", _forgetting_votes, size=5, kinds=ELECTIONS)),
+           _patch(Journal, "_open_and_replay", _forgetting_votes, size=5, kinds=ELECTIONS)),
     Mutant("votes-counted", "D17", "votes are counted, not voters",
-           lambda: Variant(size=5, kinds=ELECTIONS, around=lambda: _patched(shield.VoteTally, "add", _count_votes))),
+           lambda: Variant(size=5, kinds=ELECTIONS, around=lambda: _patched(shield.VoteTally, "record_vote", _count_votes))),
     Mutant("grants-twice", "G1", "a held key is sometimes taken away",
            _patch(rules, "are_keys_available", _takes_away)),
     Mutant("one-permit-too-many", "G1", "a semaphore grants one more than its limit",
@@ -349,7 +350,7 @@ MUTANTS: tuple[Mutant, ...] = (
            _patch(origins.OriginDeduplicator, "admit", lambda book, origin: True,
                   kinds=DEPOSED, workload="implicit")),
     Mutant("boots-again", "D15", "a node on a replaced disk counts its boots from 1 again",
-           _patch(PeerRegistry, "boot", lambda book, opened: opened, kinds=("truncate", "kill-leader"))),
+           _patch(PeerRegistry, "boot_id", lambda book, opened: opened, kinds=("truncate", "kill-leader"))),
     Mutant("deadline-from-receipt", "G3", "a client's lease counts from the answer",
            _client(DeadlineFromReceipt, kinds=STALLS)),
     Mutant("hopeful-renewals", "G3", "a client trusts a renewal nobody answered",

@@ -78,7 +78,7 @@ class SimTransport:
         self._pace = pace
         self._hangs_up = hangs_up
 
-    async def attempt(self, endpoint: str, request: Request, *, seconds: float) -> Response:
+    async def send_once(self, endpoint: str, request: Request, *, seconds: float) -> Response:
         """One request to one node."""
         body = {
             name: value * self._pace if name in ASKED_MS else value
@@ -189,7 +189,7 @@ class SimClient(Client):
             shop=gateway.shop,
         )
         if self.odds.chance(STREAMING):
-            attempt = self._recorder.attempt
+            attempt = self._recorder.send_once
             self._recorder.connections = {
                 each: Sender(each, clock, attempt) for each in gateway.servers
             }

@@ -106,11 +106,11 @@ def decay(disk: MemoryDisk, rng: Rng, *, truncate: bool) -> str:
     if not files:
         return ""
     path, name = rng.choice(files)
-    data = bytearray(disk.contents(path, name))
+    data = bytearray(disk.file_contents(path, name))
     at = rng.below(len(data))
     if truncate:
         del data[at:]
     else:
         data[at] ^= 1 << rng.below(8)
-    disk.damage(path, name, bytes(data))
+    disk.corrupt_file(path, name, bytes(data))
     return f"{name} at {at}"

@@ -55,7 +55,7 @@ class InlineCompactor(Compactor):
     """The compactor's work is done in this process, at once, some time after it was asked for."""
 
     def _run_subprocess(self, job: SnapshotJob) -> SnapshotInfo:
-        return compactor.compact(self._directory.files, job, compaction.LockTableReplayer)
+        return compactor.build_snapshot(self._directory.files, job, compaction.LockTableReplayer)
 
 
 class SimEngine:
@@ -85,8 +85,8 @@ class SimEngine:
     # What the node sees.
 
     @property
-    def boot(self) -> int:
-        return 0 if self.book is None else self.book.boot(self._opened)
+    def boot_number(self) -> int:
+        return 0 if self.book is None else self.book.boot_id(self._opened)
 
     @property
     def is_leader(self) -> bool:
@@ -124,18 +124,18 @@ class SimEngine:
 
     @property
     def members_index(self) -> int:
-        return 0 if self.kernel is None else self.kernel.configuration.index
+        return 0 if self.kernel is None else self.kernel.latest_membership.index
 
     @property
     def connected_peers(self) -> frozenset[str]:
         return frozenset(self.epochs)
 
     @property
-    def rejected(self) -> Counter[str]:
+    def rejection_counts(self) -> Counter[str]:
         return Counter() if self.kernel is None else self.kernel.stats.dropped
 
     @property
-    def storage(self) -> StorageStatus:
+    def storage_status(self) -> StorageStatus:
         return StorageStatus()
 
     async def start(self) -> None:
@@ -196,17 +196,17 @@ class SimEngine:
                 clock=server.clock_seconds,
                 fail=self.fail,
             )
-        self.wake()
+        self.request_round()
 
     async def stop(self) -> None:
         """Simulated processes are killed; none stops."""
 
-    def wake(self) -> None:
+    def request_round(self) -> None:
         if not self._is_scheduled and self.server.actor is not None:
             self._is_scheduled = True
             self.server.world.at(self.server.world.now, self._round, actor=self.server.actor)
 
-    def send(self, peer: str, payload: bytes) -> bool:
+    def send_to_peer(self, peer: str, payload: bytes) -> bool:
         if peer not in self.epochs:
             return False
         return self._transmit(peer, "application", payload)
@@ -220,7 +220,7 @@ class SimEngine:
         """An operator wants a node to belong with the disk that it has come with."""
         if self.kernel is not None:
             self.server.survives(self.kernel.propose_directory_admission, name, directory)
-            self.wake()
+            self.request_round()
 
     def begin_snapshot(self) -> None:
         """Of everything applied so far, and cut the log to it, if this node takes snapshots at all."""
@@ -248,15 +248,15 @@ class SimEngine:
         if self.kernel is None or self.failure is not None or epoch < self.epochs.get(peer, 0):
             return
         self.epochs[peer] = epoch
-        self._guarded(self.kernel.peer_connected, peer)
+        self._guarded(self.kernel.on_peer_connected, peer)
         self._guarded(self._host.on_peer_connected, peer)
-        self.wake()
+        self.request_round()
 
     def on_disconnected(self, peer: str, epoch: int) -> None:
         if self.kernel is not None and self.epochs.get(peer) == epoch:
             del self.epochs[peer]
-            self._guarded(self.kernel.peer_disconnected, peer)
-            self.wake()
+            self._guarded(self.kernel.on_peer_disconnected, peer)
+            self.request_round()
 
     def on_delivery(self, peer: str, epoch: int, kind: str, content: Any) -> None:
         if self.kernel is None or self.failure is not None or self.epochs.get(peer) != epoch:
@@ -273,7 +273,7 @@ class SimEngine:
             return
         self.server.watch.after_event(self.server)
         if needs_tick:
-            self.wake()
+            self.request_round()
 
     # Rounds.
 
@@ -351,7 +351,7 @@ class SimEngine:
         world = self.server.world
         self._timer = None
         if world.now >= self._due:
-            self.wake()
+            self.request_round()
         elif self._due < NEVER:
             self._timer = world.at(self._due, self._on_timer, actor=self.server.actor)
 

@@ -40,7 +40,7 @@ class Front:
 
     async def barrier(self) -> Machine:
         """As every linearizable read: what may be read before the next `await`. Raises `Problem`."""
-        return await self._calls.barrier()
+        return await self._calls.wait_for_linearizable_read()
 
     def operation_of(self, request: bytes, *, is_frame: bool) -> Operation:
         """What the node is asked. Raises `Problem`."""

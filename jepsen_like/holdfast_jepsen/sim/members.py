@@ -174,12 +174,12 @@ class ChangingCluster(Cluster):
         except AdminRefused as refused:
             self.world.note(f"{leader.name} refuses: {refused}")
         if leader.engine is not None:
-            leader.engine.wake()
+            leader.engine.request_round()
 
     @staticmethod
     def _ask_for_another(leader: Server, kernel: Kernel) -> None:
         """A second operator wants to remove a node at the same moment, which has to be refused."""
-        configuration = kernel.configuration
+        configuration = kernel.latest_membership
         others = sorted(configuration.voters - {leader.name})
         if others and configuration.index > kernel.commit_index:
             other = place_of(others[0])

@@ -96,7 +96,7 @@ class Nodes:
         first, second = books[0], books[1]
         dialer, dialed = sorted((one, other))
         kernel = by_name[dialer].engine.kernel  # type: ignore[union-attr]
-        if kernel is not None and dialed not in kernel.contacts:
+        if kernel is not None and dialed not in kernel.allowed_peers:
             return False  # it does not know where the other is
         theirs, ours = second.build_introduction(), first.build_introduction()
         by_first, by_second = first.check_peer(other, theirs), second.check_peer(one, ours)

@@ -1,4 +1,4 @@
-"""The usual acquire, release and complete of the library: sent at once on an open stream, without a coroutine (`Requester.send`).
+"""The usual acquire, release and complete: sent at once on an open stream, without a coroutine (`send_on_fast_path`).
 
 Rule: what is sent takes the way of every other request, through the recorder. Here a call only gets the form in which the library
 gives and takes it.
@@ -68,8 +68,8 @@ class Sender:
         """See `Carrier`."""
         return asyncio.get_running_loop()
 
-    def send(self, entry: Entry, seconds: float) -> PendingCall:
-        """See `StreamConnection.send`."""
+    def try_queue_request(self, entry: Entry, seconds: float) -> PendingCall:
+        """See `StreamConnection.try_queue_request`."""
         now = self._clock.now()
         sent = PendingCall(self, next(self._numbers), now, now + seconds)
         sent.is_wait = entry[0] == numbers.ACQUIRE and entry[5] != 0
@@ -95,7 +95,7 @@ class Sender:
         if not sent.future.done():
             sent.future.set_result(result)
 
-    def forget(self, sent: PendingCall) -> None:
+    def abandon_call(self, sent: PendingCall) -> None:
         """See `Carrier`."""
         asking = self._asking.pop(sent.number, None)
         if asking is not None:

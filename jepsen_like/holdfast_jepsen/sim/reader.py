@@ -1,6 +1,6 @@
 """Somebody who reads linearizably, at any node: who holds a key, the history of one, where a watch begins, and backups.
 
-Rule: a read goes the way of a real one (`HandlerContext.barrier`, then the machine of that node). It must show at least what had
+Rule: a read goes the way of a real one (a read barrier, then the machine of that node). It must show at least what had
 been committed anywhere when it was asked for; what it says of a key stands in the history as an operation, and is judged with those
 of the clients. A read may fail, and a node may die over it; then it has said nothing.
 

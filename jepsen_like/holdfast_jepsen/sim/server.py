@@ -196,7 +196,7 @@ class Server:
     def is_founded(self) -> bool:
         """Whether it runs, and has met all others."""
         book = None if self.engine is None else self.engine.book
-        return book is not None and book.is_complete and not book.founding
+        return book is not None and book.knows_all_voter_directories and not book.founding
 
     def is_well_since(self, instant: int) -> bool:
         """Whether it has run since then without standing still, on the disk that it was founded with."""
@@ -387,7 +387,7 @@ class Server:
         if self.engine is not None:
             self.handed_over_at = self.world.now
             self.engine.hand_over()
-            self.engine.wake()
+            self.engine.request_round()
 
     def on_failure(self, failure: EngineFailure) -> None:
         """The product stopped itself. Only a disk that failed, or was damaged, is a reason."""

@@ -71,7 +71,7 @@ class StockEngine(SimEngine):
         self._nodes = {name: Peer(name, place) for name, place in places.items()}
 
     @property
-    def boot(self) -> int:
+    def boot_number(self) -> int:
         return self.server.lives
 
     @property
@@ -97,7 +97,7 @@ class StockEngine(SimEngine):
     async def start(self) -> None:
         """Open what is on the disk."""
         server = self.server
-        files = server.disk.directory(DATA_DIR)
+        files = server.disk.open_directory(DATA_DIR)
         self.book = Anybody(files, node=server.name, directory="", members=self._nodes)
         self._enter()
         try:
@@ -110,7 +110,7 @@ class StockEngine(SimEngine):
             )
         except Exception as error:  # noqa: BLE001 - its journal may be one that it cannot read (D9)
             self.fail(error)
-        self.wake()
+        self.request_round()
 
     def hand_over(self) -> None:
         if self._replica is not None:
@@ -124,20 +124,20 @@ class StockEngine(SimEngine):
         self.epochs[peer] = epoch
         self._tell(self._replica.wire._onNodeConnected, self._nodes[peer])
         self._tell(self._host.on_peer_connected, peer)
-        self.wake()
+        self.request_round()
 
     def on_disconnected(self, peer: str, epoch: int) -> None:
         if self._replica is not None and self.epochs.get(peer) == epoch:
             del self.epochs[peer]
             self._tell(self._replica.wire._onNodeDisconnected, self._nodes[peer])
-            self.wake()
+            self.request_round()
 
     def on_delivery(self, peer: str, epoch: int, kind: str, content: Any) -> None:
         if self._replica is None or self.failure is not None or self.epochs.get(peer) != epoch:
             return
         if kind == MESSAGE:
             self._tell(self._replica.wire._onMessageReceived, self._nodes[peer], *content)
-            self.wake()
+            self.request_round()
         else:
             self._tell(self._host.on_message, peer, content)
 
@@ -149,7 +149,7 @@ class StockEngine(SimEngine):
         uncommitted = self.last_index - self.commit_index
         if not self.is_leader or uncommitted >= self.server.settings.uncommitted_max:
             return None
-        return self._host.next_batch(self.term)
+        return self._host.next_entry_payload(self.term)
 
     def apply(self, term: int, payload: bytes) -> None:
         """The next committed entry."""
@@ -166,7 +166,7 @@ class StockEngine(SimEngine):
         if self._timer is not None:
             cancel(self._timer)
         world = self.server.world
-        self._timer = world.after(TICK * world.pace, self.wake, actor=self.server.actor)
+        self._timer = world.after(TICK * world.pace, self.request_round, actor=self.server.actor)
 
     def _tell(self, call: Any, *args: Any) -> None:
         """Whatever the library raises, its own thread would log, and go on with the next tick."""
@@ -196,7 +196,7 @@ class StockEngine(SimEngine):
         state = None if leader is None else leader.id, self.term
         if state != self._published:
             self._published = state
-            self._host.on_leader(*state)
+            self._host.on_leader_change(*state)
 
 
 class Replica(SyncObj):  # type: ignore[misc]  # pysyncobj ships no types
@@ -236,7 +236,7 @@ class Wire(Transport):  # type: ignore[misc]  # pysyncobj ships no types
 class Anybody(PeerRegistry):
     """The library does not know disks: whoever has the name of a node is taken for it (D37)."""
 
-    is_complete = True
+    knows_all_voter_directories = True
 
     def check_peer(self, *_: object) -> HandshakeVerdict:
         return HandshakeVerdict()
@@ -280,16 +280,16 @@ class MappedFile:
     """In place of `pysyncobj.journal.ResizableFile`: what is written is in the page cache, and nobody syncs it."""
 
     def __init__(self, place: Place, defaultContent: bytes) -> None:
-        is_new = place.name not in place.files.names()
+        is_new = place.name not in place.files.list_files()
         self._file = (place.files.create if is_new else place.files.open)(place.name)
         if is_new:
             self._file.write(0, defaultContent)
-        self._file.reserve(1024)
+        self._file.preallocate(1024)
 
     def write(self, offset: int, values: bytes) -> None:
         end = offset + len(values)
         if end > self._file.size():
-            self._file.reserve(max(2 * self._file.size(), end))
+            self._file.preallocate(max(2 * self._file.size(), end))
         self._file.write(offset, values)
 
     def read(self, offset: int, size: int) -> bytes:

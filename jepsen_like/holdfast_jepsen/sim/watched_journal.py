@@ -49,10 +49,10 @@ class WatchedJournal(Journal):
         super().deleteEntriesTo(entryTo)
         self._is_trimming = True
 
-    def _write(self) -> None:
+    def _write_pending_changes(self) -> None:
         self._server.pass_point("before sync")
         before, begin = self._file, self._offset
-        super()._write()
+        super()._write_pending_changes()
         self._server.spend(self._server.settings.sync_ns * self._server.sync_slowdown)
         self._compare(begin if self._file is before else 0)
         self._server.pass_point("after sync")

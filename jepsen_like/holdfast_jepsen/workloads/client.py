@@ -377,7 +377,7 @@ class Client:
         note = asked["context"] = self._new_note()
         seconds = self.mix.timeout_ns / SECOND / pace + self._seconds(wait_ms)
         try:
-            answer = await self._recorder.attempt(
+            answer = await self._recorder.send_once(
                 self.rng.choice(self._endpoints),
                 recorder.ACQUIRE(**asked),
                 seconds=seconds,
@@ -399,13 +399,15 @@ class Client:
             about = {"session": asked["session"], "token": granted.token}
             give_up_at = self._clock.now() + library._settings.timeout
             with contextlib.suppress(Unreachable, UnknownOutcome):
-                await library._requester.request(recorder.RELEASE(**about), give_up_at=give_up_at)
+                await library._requester.send_and_retry(
+                    recorder.RELEASE(**about), give_up_at=give_up_at
+                )
 
         await body(Hold(granted.token, lambda: self._clock.now() < ends_at, release=release))
 
 
 def _is_in_no_book(library: AsyncClient, token: int) -> None:
     """The library has no trace of a lock that is over: it would be renewed, warned of and lost once more."""
-    sessions = [each for each in library._sessions._open if token in each.tokens()]
+    sessions = [each for each in library._sessions._open if token in each.held_tokens()]
     if sessions or any(token in held for held in library._holds._by_key.values()):
         raise AssertionError(f"the library still has token {token} in its books, which is over")

@@ -100,7 +100,7 @@ class Recorder:
         self._attempts: set[int] = set()
         """The tokens of attempts, which complete only their first key."""
 
-    async def attempt(self, endpoint: str, request: Request, *, seconds: float) -> Response:
+    async def send_once(self, endpoint: str, request: Request, *, seconds: float) -> Response:
         """See `Transport`."""
         if self.is_over:
             raise NotSent("the process is gone")
@@ -110,7 +110,7 @@ class Recorder:
         self.observer(type(request), "request")
         record.open += 1
         try:
-            answer = await self._inner.attempt(endpoint, request, seconds=seconds)
+            answer = await self._inner.send_once(endpoint, request, seconds=seconds)
         except NotSent:
             record.open -= 1
             raise

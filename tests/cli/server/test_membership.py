@@ -36,7 +36,7 @@ class Nodes:
     async def fetch_membership(self) -> Membership | None:
         return Membership("c", dict(self.members)) if self.has_leader else None
 
-    async def add(self, node: str, addresses: NodeAddresses) -> str | None:
+    async def add_member(self, node: str, addresses: NodeAddresses) -> str | None:
         if self.refusals:
             return self.refusals.pop(0)
         assert all(each.votes for each in self.members.values()), "one node joins at a time"
@@ -44,14 +44,14 @@ class Nodes:
         self.members[node] = Member(addresses, False)
         return None
 
-    async def remove(self, node: str) -> str | None:
+    async def remove_member(self, node: str) -> str | None:
         if self.refusals:
             return self.refusals.pop(0)
         self.done.append(f"-{node}")
         del self.members[node]
         return None
 
-    async def wait(self) -> bool:
+    async def wait_for_next_poll(self) -> bool:
         self.patience -= 1
         if self.on_wait:
             self.on_wait()

@@ -62,14 +62,14 @@ class Cluster:
         addresses = {name: place(name) for name in self.names} | {"n3": n3}
         return NodeStatus(self.cluster, epoch, self.leader, states, addresses, is_ready)
 
-    async def reload(self, node: str) -> str | None:
+    async def reload_node_config(self, node: str) -> str | None:
         if node in self.reload_refusals:
             return self.reload_refusals[node]
         self.done.append(f"reload {node}")
         self.epochs[node] = 8
         return None
 
-    async def admit(self, by: str, node: str) -> str | None:
+    async def admit_replacement(self, by: str, node: str) -> str | None:
         if not self.has_come:
             return f"{node} has not come with another data directory"
         self.done.append(f"admit by {by}")
@@ -79,7 +79,7 @@ class Cluster:
     async def is_listening(self, address: str) -> bool:
         return address in self.listening
 
-    async def wait(self) -> bool:
+    async def wait_for_next_poll(self) -> bool:
         self.patience -= 1
         if callable(self.on_wait):
             self.on_wait()
@@ -269,13 +269,13 @@ async def test_a_node_that_does_not_take_over_the_address_ends_it() -> None:
 
 async def test_a_node_that_goes_down_between_two_steps_ends_it() -> None:
     cluster = started(Cluster())
-    reload = cluster.reload
+    reload = cluster.reload_node_config
 
     async def reload_and_die(node: str) -> str | None:
         cluster.down.add("n2")
         return await reload(node)
 
-    cluster.reload = reload_and_die  # type: ignore[method-assign]
+    cluster.reload_node_config = reload_and_die  # type: ignore[method-assign]
     with pytest.raises(UnsafeReplacementError, match="n2 does not respond"):
         await cluster.replace()
     assert cluster.done == STEPS[:1]

@@ -48,10 +48,10 @@ class Door:
         self.is_open = False
         self.knocks = 0
         self._transport = client._requester.transport
-        self._send_once_and_classify = self._transport.attempt
-        self._transport.attempt = self.attempt
+        self._send_once_and_classify = self._transport.send_once
+        self._transport.send_once = self.send_once
 
-    async def attempt(self, endpoint: str, request: Any, *, seconds: float) -> Any:
+    async def send_once(self, endpoint: str, request: Any, *, seconds: float) -> Any:
         self.knocks += 1
         if not self.is_open:
             raise NotSent("there is nobody", is_lasting=True, may_be_starting=True)

@@ -91,7 +91,7 @@ async def node(ca: trustme.CA) -> AsyncIterator[Callable[..., Any]]:
 async def ask(endpoint: str, shown: holdfast.Credentials) -> None:
     transport = HttpTransport(clock=BootClock(), **shown.keywords)
     try:
-        await transport.attempt(endpoint, StatusBody(), seconds=10)
+        await transport.send_once(endpoint, StatusBody(), seconds=10)
     finally:
         await transport.aclose()
 

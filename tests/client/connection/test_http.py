@@ -37,10 +37,10 @@ def test_a_client_stays_with_an_endpoint_until_it_fails() -> None:
     """Where it begins is random; a failure that somebody else has noticed before moves nothing."""
     endpoints = Endpoints(("a", "b", "c"), draw=lambda: 0.99)
     assert endpoints.current == "c"
-    endpoints.failed("c")
-    endpoints.failed("c")
+    endpoints.fail_over_from("c")
+    endpoints.fail_over_from("c")
     assert endpoints.current == "a"
-    assert endpoints.after("c") == "a"
+    assert endpoints.next_after("c") == "a"
 
 
 @pytest.mark.parametrize(
@@ -98,7 +98,7 @@ async def test_no_connection_means_not_sent(clock: Any, monkeypatch: pytest.Monk
     transport = HttpTransport(clock=clock)
     for endpoint in ("http://127.0.0.1:1", "http://[", "http://no-such-host.invalid"):
         with pytest.raises(NotSent):
-            await transport.attempt(endpoint, CLUSTER, seconds=10.0)
+            await transport.send_once(endpoint, CLUSTER, seconds=10.0)
     await transport.aclose()
 
 
@@ -119,7 +119,7 @@ async def test_an_answer_that_is_not_ours_is_no_answer(
     cluster.script("cluster", step(raw=raw))
     transport = HttpTransport(clock=clock)
     with pytest.raises(NoResponse):
-        await transport.attempt(cluster.urls[0], CLUSTER, seconds=10.0)
+        await transport.send_once(cluster.urls[0], CLUSTER, seconds=10.0)
     await transport.aclose()
 
 
@@ -128,4 +128,4 @@ async def test_a_closed_transport_opens_no_connection(clock: Any) -> None:
     transport = HttpTransport(clock=clock)
     await transport.aclose()
     with pytest.raises(holdfast.ClientClosed):
-        await transport.attempt("http://127.0.0.1:1", CLUSTER, seconds=1.0)
+        await transport.send_once("http://127.0.0.1:1", CLUSTER, seconds=1.0)

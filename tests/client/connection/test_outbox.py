@@ -51,9 +51,9 @@ def test_what_is_withdrawn_does_not_leave() -> None:
     """It says whether that was in time."""
     box = Box()
     box.ask(1, 2)
-    assert box.outbox.withdraw(1)
+    assert box.outbox.remove_if_unsent(1)
     assert box.leaves() == [2]
-    assert not box.outbox.withdraw(2)
+    assert not box.outbox.remove_if_unsent(2)
 
 
 @pytest.mark.parametrize(("kind", "left"), [("waits", 5), ("renewals", 2)])

@@ -150,8 +150,10 @@ async def transport() -> AsyncIterator[StreamTransport]:
 async def test_what_tasks_ask_in_one_turn_of_the_loop_leaves_in_one_frame(serve, transport):
     """And one connection serves all of them."""
     node = await serve(Node())
-    await transport.attempt(node.url, renewal(), seconds=50)
-    asked = [transport.attempt(node.url, renewal(f"{SESSION}-{n}"), seconds=50) for n in range(20)]
+    await transport.send_once(node.url, renewal(), seconds=50)
+    asked = [
+        transport.send_once(node.url, renewal(f"{SESSION}-{n}"), seconds=50) for n in range(20)
+    ]
     answers = await asyncio.gather(*asked)
     assert {each.code for each in answers} == {None}
     assert [len(frame) for frame in node.frames] == [1, 20]
@@ -162,12 +164,12 @@ async def test_what_tasks_ask_in_one_turn_of_the_loop_leaves_in_one_frame(serve,
 async def test_what_is_asked_while_frames_are_on_their_way_gathers(serve, transport):
     """Two frames are on their way; the rest leaves as one, as soon as one of them is answered, given up, or cancelled."""
     node = await serve(Node())
-    await transport.attempt(node.url, renewal(), seconds=50)
+    await transport.send_once(node.url, renewal(), seconds=50)
     node.answer = lambda entry: None
     node.frames.clear()
 
     async def ask(number: int) -> asyncio.Task[Response]:
-        return asyncio.ensure_future(transport.attempt(node.url, releasing(number), seconds=20))
+        return asyncio.ensure_future(transport.send_once(node.url, releasing(number), seconds=20))
 
     async def frames(count: int) -> None:
         while len(node.frames) < count:
@@ -195,16 +197,16 @@ async def test_what_is_asked_while_frames_are_on_their_way_gathers(serve, transp
 async def test_what_has_not_left_in_time_took_no_effect(serve, transport):
     """`NotSent`, and it does not leave later: by then its caller has asked elsewhere."""
     node = await serve(Node())
-    await transport.attempt(node.url, renewal(), seconds=50)
+    await transport.send_once(node.url, renewal(), seconds=50)
     node.answer = lambda entry: None
     node.frames.clear()
     first = []
     for number in range(2):
         node.heard.clear()
-        attempt = transport.attempt(node.url, releasing(number), seconds=20)
+        attempt = transport.send_once(node.url, releasing(number), seconds=20)
         first.append(asyncio.ensure_future(attempt))
         await asyncio.wait_for(node.heard.wait(), 50)
-    late = asyncio.ensure_future(transport.attempt(node.url, releasing(7), seconds=0.2))
+    late = asyncio.ensure_future(transport.send_once(node.url, releasing(7), seconds=0.2))
     while not late.done():  # the connection goes on to speak, so it is not taken for dead
         await node.push([99, 0, "alive"])
         await asyncio.wait({late}, timeout=0.02)
@@ -220,10 +222,10 @@ async def test_what_has_not_left_in_time_took_no_effect(serve, transport):
 async def test_what_cannot_be_packed_is_told_to_its_caller_alone(serve, transport):
     """Others of the same moment are answered; the connection goes on."""
     node = await serve(Node())
-    await transport.attempt(node.url, renewal(), seconds=50)
+    await transport.send_once(node.url, renewal(), seconds=50)
     bad, good = await asyncio.gather(
-        transport.attempt(node.url, renewal("\ud800" * 16), seconds=50),
-        transport.attempt(node.url, renewal(), seconds=50),
+        transport.send_once(node.url, renewal("\ud800" * 16), seconds=50),
+        transport.send_once(node.url, renewal(), seconds=50),
         return_exceptions=True,
     )
     assert isinstance(bad, ValueError)
@@ -235,11 +237,11 @@ async def test_what_cannot_be_packed_is_told_to_its_caller_alone(serve, transpor
 async def test_a_call_that_no_frame_can_carry_is_refused_alone(serve, transport, behind):
     """Definite, as by the plain call. A frame of it would end the connection, and leave the outcomes of all others unknown."""
     node = await serve(Node())
-    await transport.attempt(node.url, renewal(), seconds=50)
+    await transport.send_once(node.url, renewal(), seconds=50)
     body = {"session": SESSION, "token": 1, "value": "x" * 65_536}
     checkpoint = build_request("/v1/locks/checkpoint", body)
-    asked = [transport.attempt(node.url, releasing(n), seconds=50) for n in range(2)]
-    asked.insert(int(behind), transport.attempt(node.url, checkpoint, seconds=50))
+    asked = [transport.send_once(node.url, releasing(n), seconds=50) for n in range(2)]
+    asked.insert(int(behind), transport.send_once(node.url, checkpoint, seconds=50))
     answers = await asyncio.gather(*asked)
     refused = answers.pop(int(behind))
     assert (http_status_of_error(refused), refused.body["code"]) == (413, "too_large")
@@ -251,14 +253,14 @@ async def test_a_call_that_no_frame_can_carry_is_refused_alone(serve, transport,
 async def test_renewals_gather_but_hold_up_nothing_else(serve, transport):
     """A node gathers them too, for 50 ms, and answers at once when something else comes."""
     node = await serve(Node())
-    await transport.attempt(node.url, renewal(), seconds=50)
+    await transport.send_once(node.url, renewal(), seconds=50)
     node.answer = lambda entry: None
     node.frames.clear()
     tasks = []
 
     async def ask(request: Request, frames: int) -> None:
         node.heard.clear()
-        tasks.append(asyncio.ensure_future(transport.attempt(node.url, request, seconds=20)))
+        tasks.append(asyncio.ensure_future(transport.send_once(node.url, request, seconds=20)))
         while len(node.frames) < frames:
             await asyncio.wait_for(node.heard.wait(), 50)
             node.heard.clear()
@@ -288,7 +290,7 @@ async def test_acquires_that_wait_hold_up_no_frame(serve, transport):
     asked = []
     for number in range(4):
         node.heard.clear()
-        attempt = transport.attempt(node.url, acquiring(number), seconds=20)
+        attempt = transport.send_once(node.url, acquiring(number), seconds=20)
         asked.append(asyncio.ensure_future(attempt))
         await asyncio.wait_for(node.heard.wait(), 50)
     for each in asked:
@@ -300,7 +302,7 @@ async def test_each_answer_finds_who_asked(serve, transport):
     """In whatever order they come."""
     node = await serve(Node(answer=lambda entry: None))
     asked = [
-        asyncio.ensure_future(transport.attempt(node.url, acquiring(n), seconds=50))
+        asyncio.ensure_future(transport.send_once(node.url, acquiring(n), seconds=50))
         for n in range(3)
     ]
     while sum(map(len, node.frames)) < 3:
@@ -329,11 +331,11 @@ async def test_where_there_is_no_stream_plain_calls_do_it(serve, transport, monk
     """An old node, or a proxy that lets no WebSocket through. It is tried again later."""
     node = await serve(Node(refuses_with=status))
     for _ in range(3):
-        assert (await transport.attempt(node.url, renewal(), seconds=50)).code is None
+        assert (await transport.send_once(node.url, renewal(), seconds=50)).code is None
     assert node.plain == ["/v1/sessions/renew"] * 3
     node.refuses_with = 0
     transport._refused_until.clear()  # the minute is over
-    assert (await transport.attempt(node.url, renewal(), seconds=50)).code is None
+    assert (await transport.send_once(node.url, renewal(), seconds=50)).code is None
     assert len(node.plain) == 3
     assert len(node.frames) == 1
 
@@ -344,7 +346,7 @@ async def test_where_there_is_no_stream_plain_calls_do_it(serve, transport, monk
 async def test_a_node_that_speaks_another_stream_is_asked_by_plain_calls(serve, transport, hello):
     """A version that this client does not know, or something else altogether."""
     node = await serve(Node(hello=hello))
-    assert (await transport.attempt(node.url, renewal(), seconds=50)).code is None
+    assert (await transport.send_once(node.url, renewal(), seconds=50)).code is None
     assert node.plain == ["/v1/sessions/renew"]
 
 
@@ -360,7 +362,7 @@ async def test_a_proxy_that_swallows_the_upgrade_delays_one_call(serve, transpor
     node = Node()
     node.stream = swallow
     await serve(node)
-    assert (await transport.attempt(node.url, renewal(), seconds=50)).code is None
+    assert (await transport.send_once(node.url, renewal(), seconds=50)).code is None
     assert node.plain == ["/v1/sessions/renew"]
     never.set()
 
@@ -370,9 +372,9 @@ async def test_what_an_entry_cannot_carry_goes_as_a_plain_call(serve, transport)
     node = await serve(Node())
     implicit = bodies.AcquireBody("k", session=SESSION, request_id=1, ttl_ms=1_000)
     for request in (implicit, bodies.OpenSessionBody(1_000)):
-        await transport.attempt(node.url, request, seconds=50)
+        await transport.send_once(node.url, request, seconds=50)
     nameless = build_request("/v1/locks/acquire", {"session": SESSION, "key": "k"})
-    await transport.attempt(node.url, nameless, seconds=50)
+    await transport.send_once(node.url, nameless, seconds=50)
     assert len(node.plain) == 3
     assert node.frames == []
 
@@ -380,14 +382,15 @@ async def test_what_an_entry_cannot_carry_goes_as_a_plain_call(serve, transport)
 async def test_a_node_that_is_not_there_took_nothing(transport):
     """`NotSent`: the caller may say that nothing happened."""
     with pytest.raises(NotSent):
-        await transport.attempt("http://127.0.0.1:1", renewal(), seconds=50)
+        await transport.send_once("http://127.0.0.1:1", renewal(), seconds=50)
 
 
 async def test_a_connection_that_breaks_leaves_outcomes_unknown(serve, transport):
     """`NoResponse`, for each that was on its way; the next call connects anew."""
     node = await serve(Node(answer=lambda entry: None))
     asked = [
-        asyncio.ensure_future(transport.attempt(node.url, acquiring(n), seconds=50)) for n in (1, 2)
+        asyncio.ensure_future(transport.send_once(node.url, acquiring(n), seconds=50))
+        for n in (1, 2)
     ]
     await asyncio.wait_for(node.heard.wait(), 50)
     transport_of_node = node.sockets[0]._req.transport
@@ -395,7 +398,7 @@ async def test_a_connection_that_breaks_leaves_outcomes_unknown(serve, transport
     for outcome in await asyncio.gather(*asked, return_exceptions=True):
         assert isinstance(outcome, NoResponse)
     node.answer = lambda entry: [numbers.RENEW, entry[1], 10_000, []]
-    assert (await transport.attempt(node.url, renewal(), seconds=50)).code is None
+    assert (await transport.send_once(node.url, renewal(), seconds=50)).code is None
     assert len(node.sockets) == 2
 
 
@@ -403,25 +406,25 @@ async def test_a_connection_that_breaks_leaves_outcomes_unknown(serve, transport
 async def test_a_connection_whose_tasks_are_cancelled_is_over(serve, transport, which):
     """The end of `asyncio.run` cancels them with everything else; a body that then gives its lock back must not wait in vain."""
     node = await serve(Node(answer=lambda entry: None))
-    asked = asyncio.ensure_future(transport.attempt(node.url, acquiring(1), seconds=60))
+    asked = asyncio.ensure_future(transport.send_once(node.url, acquiring(1), seconds=60))
     await asyncio.wait_for(node.heard.wait(), 50)
     transport.connections[node.url]._tasks[which].cancel()
     with pytest.raises(NoResponse, match="cancelled"):
         await asyncio.wait_for(asked, 50)
     node.answer = lambda entry: [numbers.RENEW, entry[1], 10_000, []]
-    assert (await transport.attempt(node.url, renewal(), seconds=50)).code is None
+    assert (await transport.send_once(node.url, renewal(), seconds=50)).code is None
     assert len(node.sockets) == 2
 
 
 async def test_a_node_that_says_nothing_is_given_up(serve, transport):
     """A frozen node: the call has no answer in its time, and the connection is not used again."""
     node = await serve(Node())
-    assert (await transport.attempt(node.url, renewal(), seconds=50)).code is None
+    assert (await transport.send_once(node.url, renewal(), seconds=50)).code is None
     node.answer = lambda entry: None
     with pytest.raises(NoResponse, match="did not respond within"):
-        await transport.attempt(node.url, renewal(), seconds=0.05)
+        await transport.send_once(node.url, renewal(), seconds=0.05)
     node.answer = lambda entry: [numbers.RENEW, entry[1], 10_000, []]
-    assert (await transport.attempt(node.url, renewal(), seconds=50)).code is None
+    assert (await transport.send_once(node.url, renewal(), seconds=50)).code is None
     assert len(node.sockets) == 2
 
 
@@ -430,14 +433,14 @@ async def test_one_late_answer_does_not_end_a_connection_that_speaks(serve, tran
     node = await serve(
         Node(answer=lambda entry: None if entry[2].endswith("late") else [2, entry[1], 10_000, []])
     )
-    assert (await transport.attempt(node.url, renewal(), seconds=50)).code is None
+    assert (await transport.send_once(node.url, renewal(), seconds=50)).code is None
     late = asyncio.ensure_future(
-        transport.attempt(node.url, renewal(f"{SESSION}-late"), seconds=0.3)
+        transport.send_once(node.url, renewal(f"{SESSION}-late"), seconds=0.3)
     )
     while not late.done():
-        assert (await transport.attempt(node.url, renewal(), seconds=50)).code is None
+        assert (await transport.send_once(node.url, renewal(), seconds=50)).code is None
     assert isinstance(late.exception(), NoResponse)
-    assert (await transport.attempt(node.url, renewal(), seconds=50)).code is None
+    assert (await transport.send_once(node.url, renewal(), seconds=50)).code is None
     assert len(node.sockets) == 1
 
 
@@ -450,14 +453,14 @@ async def test_waiting_acquires_never_stand_in_the_way_of_a_renewal(serve, trans
             answer=lambda entry: [2, entry[1], 10_000, []] if entry[0] == numbers.RENEW else None,
         )
     )
-    await transport.attempt(node.url, renewal(), seconds=50)
+    await transport.send_once(node.url, renewal(), seconds=50)
     asked = [
-        asyncio.ensure_future(transport.attempt(node.url, acquiring(n), seconds=20))
+        asyncio.ensure_future(transport.send_once(node.url, acquiring(n), seconds=20))
         for n in range(room + 1)
     ]
     node.heard.clear()
     await asyncio.wait_for(node.heard.wait(), 50)
-    assert (await transport.attempt(node.url, renewal(), seconds=50)).code is None
+    assert (await transport.send_once(node.url, renewal(), seconds=50)).code is None
     sent = [entry for frame in node.frames for entry in frame if entry[0] == numbers.ACQUIRE]
     assert [entry[3] for entry in sent] == [0, 1, 2], node.frames
     node.heard.clear()
@@ -472,12 +475,12 @@ async def test_waiting_acquires_never_stand_in_the_way_of_a_renewal(serve, trans
 async def test_closing_ends_what_is_on_its_way(serve, transport):
     """Nobody waits for an answer that cannot come."""
     node = await serve(Node(answer=lambda entry: None))
-    asked = asyncio.ensure_future(transport.attempt(node.url, acquiring(1), seconds=20))
+    asked = asyncio.ensure_future(transport.send_once(node.url, acquiring(1), seconds=20))
     await asyncio.wait_for(node.heard.wait(), 50)
     await transport.aclose()
     assert isinstance((await asyncio.gather(asked, return_exceptions=True))[0], NoResponse)
     with pytest.raises(holdfast.ClientClosed):
-        await transport.attempt(node.url, renewal(), seconds=50)
+        await transport.send_once(node.url, renewal(), seconds=50)
 
 
 async def test_a_node_that_says_nothing_of_a_watch_is_given_up(serve, transport):
@@ -595,7 +598,7 @@ async def test_a_client_may_do_without(serve):
     """`stream=False`: a request for each call."""
     node = await serve(Node())
     hf = holdfast.connect(node.url, stream=False)
-    answer = await hf._requester.transport.attempt(node.url, renewal(), seconds=50)
+    answer = await hf._requester.transport.send_once(node.url, renewal(), seconds=50)
     assert isinstance(answer, Response)
     assert node.plain == ["/v1/sessions/renew"]
     assert node.frames == []
@@ -615,7 +618,7 @@ async def test_the_credential_is_shown_at_the_handshake(serve):
     node.stream = look
     await serve(node)
     hf = holdfast.connect(node.url, token="secret")  # noqa: S106 - a word
-    await hf._requester.transport.attempt(node.url, renewal(), seconds=50)
+    await hf._requester.transport.send_once(node.url, renewal(), seconds=50)
     await hf.aclose()
     assert shown == ["Bearer secret"]
 
@@ -637,11 +640,11 @@ async def test_a_client_goes_to_the_leader(serve, transport, endpoints):
     """Once it has a stream there. What waits on the old one is answered on it, and then that is over."""
     node, leader = await serve(Node(answer=lambda entry: None)), await serve(Node())
     chosen = endpoints(node.url, leader.url)
-    waiting = asyncio.ensure_future(transport.attempt(node.url, acquiring(1), seconds=20))
+    waiting = asyncio.ensure_future(transport.send_once(node.url, acquiring(1), seconds=20))
     await asyncio.wait_for(node.heard.wait(), 50)
     await node.push([numbers.LEADER, 0, "n2", leader.url])
     await until(lambda: chosen.current == leader.url)
-    assert (await transport.attempt(leader.url, renewal(), seconds=50)).code is None
+    assert (await transport.send_once(leader.url, renewal(), seconds=50)).code is None
     assert not waiting.done()
     await node.push([numbers.ACQUIRE, node.frames[0][0][1], 7, 10_000, 7, 0, [None]])
     assert (await waiting).body["token"] == 7
@@ -673,7 +676,7 @@ async def test_what_is_held_is_made_known_to_the_leader_at_once(serve, monkeypat
 
     node, leader = await serve(Node(answer=answer)), await serve(Node(answer=answer))
     async with holdfast.connect([node.url, leader.url], ttl=3_600.0) as hf:
-        hf._requester.endpoints.prefer(node.url)
+        hf._requester.endpoints.switch_to(node.url)
         with pytest.raises(holdfast.LockLost):
             async with hf.lock("k"):
                 await lose()
@@ -699,7 +702,7 @@ async def test_a_client_that_is_told_at_the_beginning_goes_too(serve, transport,
     hello = [[numbers.HELLO, 0, told], [numbers.LEADER, 0, "n2", leader.url]]
     node = await serve(Node(hello=hello))
     chosen = endpoints(node.url, leader.url)
-    assert (await transport.attempt(node.url, renewal(), seconds=50)).code is None
+    assert (await transport.send_once(node.url, renewal(), seconds=50)).code is None
     await until(lambda: chosen.current == leader.url)
     await until(lambda: node.sockets[0].closed)
 
@@ -708,9 +711,9 @@ async def test_a_client_goes_nowhere_but_to_its_own_endpoints(serve, transport, 
     """It would show its credential there."""
     node, stranger = await serve(Node()), await serve(Node())
     chosen = endpoints(node.url)
-    await transport.attempt(node.url, renewal(), seconds=50)
+    await transport.send_once(node.url, renewal(), seconds=50)
     await node.push([numbers.LEADER, 0, "n2", stranger.url])
-    await transport.attempt(node.url, renewal(), seconds=50)
+    await transport.send_once(node.url, renewal(), seconds=50)
     assert transport._leader_tracker._switch_task is None
     assert chosen.current == node.url
     assert stranger.sockets == []
@@ -720,7 +723,7 @@ async def test_a_client_learns_where_new_nodes_are(serve, transport, endpoints):
     """From a node that it uses. It goes there when its own has gone."""
     node, new = await serve(Node()), await serve(Node())
     chosen = endpoints(node.url, "http://127.0.0.1:1")
-    await transport.attempt(node.url, renewal(), seconds=50)
+    await transport.send_once(node.url, renewal(), seconds=50)
     await node.push([numbers.MEMBERS, 0, [node.url, new.url]])
     await until(lambda: new.url in chosen.all)
     await node.push([numbers.LEADER, 0, "n4", new.url])
@@ -747,9 +750,9 @@ def test_an_endpoint_of_a_removed_node_is_left():
     """It was learnt, and is no member any more."""
     chosen = Endpoints(("http://a",), lambda: 0.0)
     chosen.update_members("http://a", ["http://a", "http://d"])
-    chosen.prefer("http://d")
+    chosen.switch_to("http://d")
     chosen.update_members("http://a", ["http://a"])
-    chosen.failed("http://d")
+    chosen.fail_over_from("http://d")
     assert chosen.current == "http://a"
 
 
@@ -763,7 +766,7 @@ async def test_a_client_stays_while_the_leader_takes_no_stream(
     if refuses_with is not None:
         url = (await serve(Node(refuses_with=refuses_with))).url
     chosen = endpoints(node.url, url)
-    await transport.attempt(node.url, renewal(), seconds=50)
+    await transport.send_once(node.url, renewal(), seconds=50)
     asked, can_stream = [], transport._leader_tracker._ensure_stream
     transport._leader_tracker._ensure_stream = lambda endpoint: (
         asked.append(endpoint) or can_stream(endpoint)
@@ -771,7 +774,7 @@ async def test_a_client_stays_while_the_leader_takes_no_stream(
     await node.push([numbers.LEADER, 0, "n2", url])
     await until(lambda: len(asked) > 1)
     assert chosen.current == node.url
-    assert (await transport.attempt(node.url, renewal(), seconds=50)).code is None
+    assert (await transport.send_once(node.url, renewal(), seconds=50)).code is None
     assert len(node.sockets) == 1
 
 
@@ -786,7 +789,7 @@ async def test_nodes_that_point_at_each_other_move_a_client_seldom(clock):
     made = leader_endpoint.LeaderTracker(clock, opened, left.append)
     made.track_leader(chosen)
     for _ in range(300):
-        made.set_leader(chosen.after(chosen.current))  # "not me, the other one"
+        made.set_leader(chosen.next_after(chosen.current))  # "not me, the other one"
         clock.advance(0.1)
         for _ in range(5):
             await asyncio.sleep(0)
@@ -862,7 +865,7 @@ async def test_a_client_that_leaves_a_leader_for_overload_comes_back(opening, cl
     clock.advance(1)
     await until(lambda: one.left == ["b", "c"])
     assert chosen.current == "a"
-    chosen.failed("a")  # it does not answer: nothing is tried there unasked
+    chosen.fail_over_from("a")  # it does not answer: nothing is tried there unasked
     assert made._switch_task is None or made._switch_task.done()
 
 
@@ -872,7 +875,7 @@ async def test_who_is_told_that_a_node_is_overloaded_may_come_back(clock, code, 
     refusal = response_from_http(503, {"code": code}, 0.0, "a")
 
     class Refusing:
-        async def attempt(self, endpoint: str, request: Request, *, seconds: float) -> Response:
+        async def send_once(self, endpoint: str, request: Request, *, seconds: float) -> Response:
             return refusal if endpoint == "a" else response_from_http(200, {}, 0.0, endpoint)
 
         async def aclose(self) -> None: ...
@@ -882,6 +885,6 @@ async def test_who_is_told_that_a_node_is_overloaded_may_come_back(clock, code, 
     chosen.on_overloaded = lambda: told.append(True)
     policy = retry.RetryPolicy(backoff_first=0.0)
     requester = Requester(Refusing(), chosen, clock, lambda: 0.0, policy)
-    conclusion = await requester.request(renewal(), give_up_at=clock.now() + 5)
+    conclusion = await requester.send_and_retry(renewal(), give_up_at=clock.now() + 5)
     assert (conclusion.response.endpoint, chosen.current) == ("b", "b")
     assert told == [True] * comes_back

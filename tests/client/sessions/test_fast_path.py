@@ -1,4 +1,4 @@
-"""The fast path of a session (`Requester.send`) sends the same entries and returns the same results as the general path."""
+"""The fast path of a session sends the same entries and returns the same results as the general path."""
 
 from __future__ import annotations
 
@@ -50,13 +50,13 @@ class ScriptedNode:
         kind = entry[0]
         return self._first.pop(kind, None) or [kind, 0, *self._replies.get(kind, [1])]
 
-    def send(self, entry: list[Any], seconds: float) -> PendingCall:
+    def try_queue_request(self, entry: list[Any], seconds: float) -> PendingCall:
         self.fast_operations.append(entry[0])
         call = PendingCall(self, 0, self._clock.now(), self._clock.now() + seconds)
         call.future.set_result(self._reply(entry))
         return call
 
-    async def attempt(self, endpoint: str, request: Request, *, seconds: float) -> Response:
+    async def send_once(self, endpoint: str, request: Request, *, seconds: float) -> Response:
         entry = stream_frames.encode_request(request)
         if entry is None:
             self.plain.append(request_fields(request))
@@ -65,7 +65,7 @@ class ScriptedNode:
             raise reply
         return stream_frames.decode_response(reply, request, self._clock.now(), endpoint)
 
-    def forget(self, sent: PendingCall) -> None:
+    def abandon_call(self, sent: PendingCall) -> None:
         assert sent.future.done()
 
     async def aclose(self) -> None:

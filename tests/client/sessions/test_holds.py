@@ -53,7 +53,7 @@ class Books(HoldRegistry):
         )  # fmt: skip
         self.add(made)
         if plain:
-            self.mark_manual(made)
+            self.mark_manually_acquired(made)
         return made
 
 
@@ -63,11 +63,11 @@ def test_a_holder_has_what_it_acquired_until_all_of_it_is_forgotten() -> None:
     assert books.counts == {}
     one, two = books.grant("a", "b"), books.grant("c")
     assert (len(books), books.counts) == (3, {ME: 2})
-    assert books.forget(one)
+    assert books.unregister(one)
     assert (len(books), books.counts) == (1, {ME: 1})
-    assert not books.forget(one)
+    assert not books.unregister(one)
     assert (len(books), books.counts) == (1, {ME: 1})
-    assert books.forget(two)
+    assert books.unregister(two)
     assert (len(books), books.counts) == (0, {})
 
 
@@ -76,9 +76,9 @@ def test_only_plain_grants_that_are_valid_are_listed() -> None:
     books = Books()
     plain, block = books.grant("a"), books.grant("b", plain=False)
     assert books.manual_grants() == [plain]
-    assert books.are_manual([plain.token])
-    assert not books.are_manual([plain.token, block.token])
-    assert books.are_manual([])
+    assert books.are_manually_acquired([plain.token])
+    assert not books.are_manually_acquired([plain.token, block.token])
+    assert books.are_manually_acquired([])
     books.clock.time = 10.0
     assert books.manual_grants() == []
 
@@ -131,7 +131,7 @@ class TestWhatIsReleased:
         books = Books()
         grant = books.grant("k")
         assert books.find_grant_to_release(grant, OTHER) is grant
-        books.forget(grant)
+        books.unregister(grant)
         assert books.find_grant_to_release(grant, ME) == NOT_HELD_MESSAGE
 
     def test_a_lost_lock_says_why_once(self) -> None:
@@ -140,11 +140,11 @@ class TestWhatIsReleased:
         lost = [books.grant(f"k{number}") for number in range(LOST_REMEMBERED_MAX + 1)]
         for grant in lost:
             grant._mark_lost(LossCode.FORCED, f"reason {grant.token}")
-            books.forget(grant)
+            books.unregister(grant)
         assert books.find_grant_to_release("k0", ME) == NOT_HELD_MESSAGE
         assert books.find_grant_to_release("k1", ME) == "it was lost: reason 2"
         assert books.find_grant_to_release("k1", ME) == NOT_HELD_MESSAGE
-        books.forget(books.grant("k2"))
+        books.unregister(books.grant("k2"))
         assert books.find_grant_to_release("k2", ME) == NOT_HELD_MESSAGE
 
 

@@ -38,9 +38,9 @@ def test_no_delay_and_no_small_skew_makes_the_client_believe_too_long(
 
 def test_a_lease_goes_from_good_to_at_risk_to_ended() -> None:
     """A third of the TTL before the deadline the holder is at risk; at the deadline it is over."""
-    lease = Lease.opened(9.0, sent_at=0.0, remaining=9.0)
+    lease = Lease.for_new_session(9.0, sent_at=0.0, remaining=9.0)
     assert lease.deadline == pytest.approx(8.9)
-    assert lease.renew_at() == pytest.approx(3.0)
+    assert lease.renewal_due_at() == pytest.approx(3.0)
     assert lease.phase(5.8) is LeasePhase.GOOD
     assert lease.phase(5.95) is LeasePhase.AT_RISK
     assert lease.phase(8.9) is LeasePhase.ENDED
@@ -49,7 +49,7 @@ def test_a_lease_goes_from_good_to_at_risk_to_ended() -> None:
 
 def test_a_late_answer_never_shortens_a_lease() -> None:
     """An older request that is acknowledged after a younger one changes nothing."""
-    lease = Lease.opened(10.0, sent_at=0.0, remaining=10.0)
+    lease = Lease.for_new_session(10.0, sent_at=0.0, remaining=10.0)
     lease.record_renewal(5.0, 10.0)
     deadline = lease.deadline
     lease.record_renewal(3.0, 10.0)
@@ -60,15 +60,15 @@ def test_a_late_answer_never_shortens_a_lease() -> None:
 def test_ids_count_up_and_settle_in_order() -> None:
     """The mark stands below the oldest id that is still open, however many later ones are done."""
     ids = RequestIdAllocator()
-    assert [ids.take() for _ in range(4)] == [1, 2, 3, 4]
-    assert ids.settled == 0
-    ids.settle(2)
-    ids.settle(4)
-    assert (ids.settled, ids.retained_outcome_count) == (0, 4)
-    ids.settle(1)
-    assert ids.settled == 2
-    ids.settle(3)
-    assert (ids.settled, ids.retained_outcome_count) == (4, 0)
+    assert [ids.allocate() for _ in range(4)] == [1, 2, 3, 4]
+    assert ids.settled_up_to == 0
+    ids.mark_settled(2)
+    ids.mark_settled(4)
+    assert (ids.settled_up_to, ids.retained_outcome_count) == (0, 4)
+    ids.mark_settled(1)
+    assert ids.settled_up_to == 2
+    ids.mark_settled(3)
+    assert (ids.settled_up_to, ids.retained_outcome_count) == (4, 0)
 
 
 @given(st.lists(st.integers(0, 9)))
@@ -78,12 +78,12 @@ def test_the_mark_is_the_definition(order: list[int]) -> None:
     done: set[int] = set()
     for number in order:
         if number >= ids.last:
-            ids.take()
+            ids.allocate()
         elif number + 1 not in done:
-            ids.settle(number + 1)
+            ids.mark_settled(number + 1)
             done.add(number + 1)
-        assert all(each in done for each in range(1, ids.settled + 1))
-        assert ids.settled == ids.last or ids.settled + 1 not in done
+        assert all(each in done for each in range(1, ids.settled_up_to + 1))
+        assert ids.settled_up_to == ids.last or ids.settled_up_to + 1 not in done
 
 
 def ask(failure: FailureKind, attempts: int, **changes: float) -> float | None:
@@ -121,7 +121,7 @@ def test_it_ends_with_the_time_or_the_attempts() -> None:
 
 def test_an_acknowledged_renewal_moves_the_deadline_by_what_was_left_of_the_session() -> None:
     """Any answer that says so does. A renewal also counts as success after failures."""
-    lease = Lease.opened(8.0, sent_at=0.0, remaining=8.0)
+    lease = Lease.for_new_session(8.0, sent_at=0.0, remaining=8.0)
     lease.renewals_failed = 3
     lease.extend_deadline(2.0, 8.0)
     assert (lease.deadline, lease.renewed_at) == (safe_lease_deadline(2.0, 8.0), 0.0)
@@ -130,7 +130,10 @@ def test_an_acknowledged_renewal_moves_the_deadline_by_what_was_left_of_the_sess
     assert (lease.deadline, lease.renewed_at) == (safe_lease_deadline(4.0, 8.0), 4.0)
     assert lease.renewals_failed == 0
     assert lease.remaining(5.0) == lease.deadline - 5.0
-    for at, phase in ((lease.risk_at(), LeasePhase.AT_RISK), (lease.deadline, LeasePhase.ENDED)):
+    for at, phase in (
+        (lease.warning_due_at(), LeasePhase.AT_RISK),
+        (lease.deadline, LeasePhase.ENDED),
+    ):
         assert lease.phase(at) is phase
         assert lease.phase(at - 0.001) is not phase
 
@@ -138,9 +141,13 @@ def test_an_acknowledged_renewal_moves_the_deadline_by_what_was_left_of_the_sess
 def test_a_bound_ends_with_whatever_comes_first() -> None:
     """The whole time, which nothing moves, or the time without progress."""
     bound = HoldTimeLimit(100.0, max_hold=60.0, progress_within=9.0)
-    assert (bound.ends_at(), bound.risk_at(30.0)) == (109.0, 106.0)
+    assert (bound.ends_at(), bound.warning_due_at(30.0)) == (109.0, 106.0)
     bound.record_progress(155.0)
-    assert (bound.ends_at(), bound.risk_at(30.0), bound.risk_at(6.0)) == (160.0, 157.0, 158.0)
+    assert (bound.ends_at(), bound.warning_due_at(30.0), bound.warning_due_at(6.0)) == (
+        160.0,
+        157.0,
+        158.0,
+    )
     assert [bound.has_exceeded_max_hold(at) for at in (159.9, 160.0)] == [False, True]
     assert HoldTimeLimit(100.0).ends_at() == float("inf")
 
@@ -149,8 +156,8 @@ def test_an_id_is_open_until_it_is_settled() -> None:
     """Also behind one that is: those are withdrawn when a loop has ended."""
     ids = RequestIdAllocator()
     for _ in range(4):
-        ids.take()
-    ids.settle(2)
-    assert ids.unsettled() == [1, 3, 4]
-    ids.settle(1)
-    assert ids.unsettled() == [3, 4]
+        ids.allocate()
+    ids.mark_settled(2)
+    assert ids.unsettled_ids() == [1, 3, 4]
+    ids.mark_settled(1)
+    assert ids.unsettled_ids() == [3, 4]

@@ -13,7 +13,9 @@ from holdfast.sessions.lease_keeper import RETRY_FRACTION, fail_over_and_back_of
 async def test_it_pauses_for_a_part_of_the_lease(clock: Any) -> None:
     """Clients that asked again at once would be a storm."""
     failed: list[str] = []
-    requester = SimpleNamespace(clock=clock, endpoints=SimpleNamespace(failed=failed.append))
+    requester = SimpleNamespace(
+        clock=clock, endpoints=SimpleNamespace(fail_over_from=failed.append)
+    )
     answer = Response({}, 0.0, "n1", "limit_reached")
     trying = asyncio.create_task(fail_over_and_back_off(cast("Any", requester), answer, 10.0))
     await asyncio.sleep(0)

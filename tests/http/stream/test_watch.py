@@ -75,7 +75,7 @@ async def test_a_watch_goes_on_at_another_node_without_gap_or_repeat(node, serve
     callers = [await serve(each) for each in (node, other)]
     async with holdfast.connect([each.url for each in callers]) as hf:
         watch = hf.watch(after=0)
-        watch._source.endpoints.prefer(callers[0].url)
+        watch._source.endpoints.switch_to(callers[0].url)
         async with watch:
             assert await take(watch, 4) == [1, 2, 3, 4]
             await callers[0].server.close()

@@ -80,10 +80,12 @@ class TestD19Elections:
         term = three.kernel(leader).term
         other = next(n for n in three.names if n != leader)
         third = next(n for n in three.names if n not in (leader, other))
-        three.cluster.cut(leader, other)  # but not from the third, through which it could disturb
+        three.cluster.cut_link(
+            leader, other
+        )  # but not from the third, through which it could disturb
         three.cluster.run_for(10)
         assert three.leader() == leader
-        three.cluster.heal(leader, other)
+        three.cluster.heal_link(leader, other)
         three.cluster.run_for(1)
         assert three.leader() == leader
         assert {three.kernel(n).term for n in three.names} == {term}
@@ -151,9 +153,9 @@ def test_a_connection_to_the_leader_that_breaks_for_one_node_changes_nothing() -
     term = three.kernel(leader).term
     follower = next(n for n in three.names if n != leader)
     for _ in range(10):
-        three.cluster.cut(leader, follower)
+        three.cluster.cut_link(leader, follower)
         three.cluster.run_for(0.3)
-        three.cluster.heal(leader, follower)
+        three.cluster.heal_link(leader, follower)
         three.cluster.run_for(0.2)
     assert (three.leader(), three.kernel(leader).term) == (leader, term)
 
@@ -218,7 +220,7 @@ class TestD2InAWholeCluster:
         def put(item: int) -> None:
             text = f"item {item}, " + "x" * 60
             node(leader).put(text, lambda result, error: error or told.append(result))
-            cluster.round(leader)
+            cluster.run_round_on_node(leader)
 
         follower = _open_a_gap(cluster, leader, put)
         while len(told) < TOLD:
@@ -257,14 +259,14 @@ class TestD2InAWholeCluster:
 def _open_a_gap(cluster: Cluster, leader: str, put: Callable[[int], None]) -> str:
     """The beginning of the schedule; gives F. What L sends to F from now on is held."""
     follower, third = (n for n in cluster.names if n != leader)
-    cluster.cut(leader, third)
-    cluster.cut(follower, third)
+    cluster.cut_link(leader, third)
+    cluster.cut_link(follower, third)
     cluster.pause_link(leader, follower)
     for item in range(20):
         put(item)
-    cluster.cut(leader, follower)
+    cluster.cut_link(leader, follower)
     cluster.resume_link(leader, follower)
-    cluster.heal(leader, follower)
+    cluster.heal_link(leader, follower)
     for item in range(20, 23):
         put(item)
         cluster.run_for(0.0005)
@@ -289,7 +291,7 @@ def _disturb(cluster: Cluster, chance: random.Random, journals: dict[str, Memory
     dice = chance.random()
     one, other = chance.sample(cluster.names, 2)
     if dice < 0.06:
-        cluster.cut(one, other)
+        cluster.cut_link(one, other)
     elif dice < 0.10:
         cluster.pause_link(one, other)
     elif dice < 0.20:
@@ -298,7 +300,7 @@ def _disturb(cluster: Cluster, chance: random.Random, journals: dict[str, Memory
             cluster.resume_link(*pair)
     elif dice < 0.23 and len(cluster.nodes) == len(cluster.names):
         cluster.crash(one)
-        journals[one] = journals[one].crash()
+        journals[one] = journals[one].copy_after_crash()
     elif dice < 0.35:
         for name in cluster.names:
             if name not in cluster.nodes:
@@ -383,7 +385,7 @@ def test_a_host_is_not_asked_for_more_than_may_be_uncommitted() -> None:
     leader = three.elect()
     three.cluster.isolate(leader)
     three.hosts[leader].queue.extend(b"%d" % number for number in range(100))
-    three.cluster.round(leader)
+    three.cluster.run_round_on_node(leader)
     node = three.kernel(leader)
     assert node.last_index - node.commit_index == 8
     assert len(three.hosts[leader].queue) == 92

@@ -310,7 +310,7 @@ class TestD5NothingIsPromisedBeforeItIsOnDisk:
         stand(candidate, clock, "n2")
         said = say(candidate)
         assert [peer for peer, message in said if isinstance(message, VoteRequest)] == ["n2", "n3"]
-        after = journal.crash()
+        after = journal.copy_after_crash()
         assert (after.getCurrentTerm(), after.getVotedForNodeId()) == (1, "n1")
 
     def test_a_cluster_of_one_applies_only_what_is_on_disk(self, clock: VirtualClock) -> None:
@@ -322,7 +322,7 @@ class TestD5NothingIsPromisedBeforeItIsOnDisk:
         alone.tick()
         assert alone.is_leader
         assert host.payloads == []
-        assert journal.crash().getVotedForNodeId() == "n1"
+        assert journal.copy_after_crash().getVotedForNodeId() == "n1"
         say(alone)
         alone.tick()
         assert host.payloads == [b"x"]
@@ -621,8 +621,8 @@ class TestD35StaleStamps:
         """So it can begin to account time at the right moment."""
         host = RecordingHost()
         order: list[str] = []
-        host.on_leader = lambda leader, _term: order.append(f"leader {leader}")  # type: ignore[method-assign]
-        host.next_batch = lambda term: order.append(f"asked in {term}")  # type: ignore[method-assign]
+        host.on_leader_change = lambda leader, _term: order.append(f"leader {leader}")  # type: ignore[method-assign]
+        host.next_entry_payload = lambda term: order.append(f"asked in {term}")  # type: ignore[method-assign]
         alone = kernel("n1", (), clock=clock, host=host)
         clock.now += 1
         alone.tick()
@@ -757,7 +757,7 @@ class TestNeedlessRounds:
         follower = kernel("n1", TWO, clock=clock)
         follower.receive("n2", append(1, 3))
         say(follower)
-        follower.peer_connected("n2")
+        follower.on_peer_connected("n2")
         follower.receive("n2", append(3, 3, commit=3, stamp=2))
         assert say(follower) == [("n2", ack(4, term=1, stamp=2))]
 

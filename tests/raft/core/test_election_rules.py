@@ -52,7 +52,7 @@ class TestWhenItStarts:
         """And tries again soon, as long as that was less than an election time ago."""
         node = follower()
         node.dice.falls = falls
-        node.kernel.peer_disconnected("n2")
+        node.kernel.on_peer_disconnected("n2")
         low, high = EARLY_ELECTION_TIMEOUT_FRACTIONS
         first = node.kernel.next_deadline()
         assert first == pytest.approx(node.clock.now + low + falls * (high - low))
@@ -72,7 +72,7 @@ class TestWhenItStarts:
         """Its callers are told so; it has nobody to ask for a vote, and waits for a connection."""
         node = follower()
         for peer in ("n2", "n3"):
-            node.kernel.peer_disconnected(peer)
+            node.kernel.on_peer_disconnected(peer)
         deadline = node.kernel.next_deadline()
         assert deadline is not None
         assert node.after(deadline - node.clock.now + JUST) == []
@@ -82,23 +82,23 @@ class TestWhenItStarts:
     def test_a_leader_that_connects_again_has_an_election_time(self) -> None:
         """Its process was there all the time."""
         node = follower()
-        node.kernel.peer_disconnected("n2")
-        node.kernel.peer_connected("n2")
+        node.kernel.on_peer_disconnected("n2")
+        node.kernel.on_peer_connected("n2")
         assert node.kernel.next_deadline() == node.clock.now + SHORTEST
         node.clock.now += SHORTEST / 2
-        node.kernel.peer_connected("n3")
+        node.kernel.on_peer_connected("n3")
         assert node.kernel.next_deadline() == 1000 + SHORTEST
 
     def test_another_peer_that_disconnects_changes_nothing(self) -> None:
         """Only the leader is waited for."""
         node = follower()
-        node.kernel.peer_disconnected("n3")
+        node.kernel.on_peer_disconnected("n3")
         assert node.kernel.next_deadline() == node.clock.now + SHORTEST
 
     def test_a_leader_that_loses_a_peer_goes_on(self) -> None:
         """It stands for no election against itself."""
         node = leader()
-        node.kernel.peer_disconnected("n2")
+        node.kernel.on_peer_disconnected("n2")
         assert [peer for peer, _ in node.after(HEARTBEAT + JUST)] == ["n3"]
         assert node.kernel.is_leader
 
@@ -115,7 +115,7 @@ class TestWhenItStarts:
     def test_the_time_after_the_next_leader_is_the_usual_one(self) -> None:
         """That the one before was lost a moment ago does not hurry anybody any more."""
         node = follower()
-        node.kernel.peer_disconnected("n2")
+        node.kernel.on_peer_disconnected("n2")
         node.hears("n3", append(2, 3, term=2, prev_term=1))
         assert node.kernel.next_deadline() == node.clock.now + SHORTEST
 
@@ -140,8 +140,8 @@ class TestWhenItStarts:
     def test_nobody_is_asked_by_a_node_that_is_alone(self) -> None:
         """Nothing but a message can change that, so there is no deadline either."""
         node = follower()
-        node.kernel.peer_disconnected("n2")
-        node.kernel.peer_disconnected("n3")
+        node.kernel.on_peer_disconnected("n2")
+        node.kernel.on_peer_disconnected("n3")
         assert node.after(10 * LONGEST) == []
         assert node.kernel.term == 1
         assert node.kernel.next_deadline() is None
@@ -229,7 +229,7 @@ class TestTheLeaderLease:
     def test_it_ends_with_the_connection(self) -> None:
         """A closed socket says that the process has gone."""
         node = follower()
-        node.kernel.peer_disconnected("n2")
+        node.kernel.on_peer_disconnected("n2")
         assert node.hears("n3", PreVoteRequest(2, 2, 1)) == [("n3", PreVote(2))]
 
     def test_a_transfer_that_the_leader_wants_is_exempt(self) -> None:

@@ -52,9 +52,9 @@ class TestAClosedConnectionIsAReasonToStand:
         term = three.kernel(leader).term
         one, _ = others(three, leader)
         for _ in range(20):
-            three.cluster.cut(leader, one)
+            three.cluster.cut_link(leader, one)
             three.cluster.run_for(0.2)
-            three.cluster.heal(leader, one)
+            three.cluster.heal_link(leader, one)
             three.cluster.run_for(0.05)
         assert three.leader() == leader
         assert {three.kernel(name).term for name in three.names} == {term}
@@ -170,7 +170,7 @@ class TestD22Backtracking:
         three.crash(late)
         for _ in range(20):
             three.hosts[leader].queue.extend([b"x"] * 5000)
-            three.cluster.round(leader)
+            three.cluster.run_round_on_node(leader)
             three.cluster.run_for(0.2)
         assert three.kernel(leader).commit_index > 100_000
         three.cluster.start(late)

@@ -45,9 +45,9 @@ def test_a_node_that_starts_again_does_not_believe_its_own_disk() -> None:
 def test_what_was_heard_on_an_earlier_connection_does_not_count() -> None:
     three, leader, follower = settled()
     assert three.kernel(follower).leader_commit_index is not None
-    three.cluster.cut(leader, follower)
+    three.cluster.cut_link(leader, follower)
     assert three.kernel(follower).leader_commit_index is None
-    three.cluster.heal(leader, follower)
+    three.cluster.heal_link(leader, follower)
     three.cluster.run_until(
         lambda: three.kernel(follower).leader_commit_index is not None, within=1
     )
@@ -71,7 +71,7 @@ def test_a_new_leader_that_does_not_know_yet_what_was_committed_is_not_believed(
     three.crash(leader)
     heard_too_little = False
     while three.leader() is None:
-        three.cluster.step()
+        three.cluster.run_due_rounds()
         three.clock.now += 0.001
         for name in others:
             node = three.kernel(name)

@@ -87,11 +87,11 @@ def test_a_leader_goes_back_to_where_the_peer_wants_it(
 def test_votes_are_of_one_term() -> None:
     """A new term begins without any."""
     voters = VoteTally()
-    assert voters.names(-1) == frozenset()
-    assert [voters.add(3, name) for name in ("a", "b", "a")] == [True, True, False]
-    assert (voters.names(3), voters.names(2)) == ({"a", "b"}, frozenset())
-    assert voters.add(4, "a")
-    assert (voters.names(4), voters.names(3)) == ({"a"}, frozenset())
+    assert voters.voter_names(-1) == frozenset()
+    assert [voters.record_vote(3, name) for name in ("a", "b", "a")] == [True, True, False]
+    assert (voters.voter_names(3), voters.voter_names(2)) == ({"a", "b"}, frozenset())
+    assert voters.record_vote(4, "a")
+    assert (voters.voter_names(4), voters.voter_names(3)) == ({"a"}, frozenset())
 
 
 def test_the_last_entry_may_be_committed_too() -> None:

@@ -62,9 +62,9 @@ class TestWhatIsSent:
         assert sorted(sent) == ["n2", "n3"]
         assert [command[1:] for _, command in sent["n2"].entries] == [b"a", b"b"]
         assert (sent["n2"].prev_index, sent["n2"].prev_term) == (last, 1)
-        node.kernel.peer_disconnected("n3")
+        node.kernel.on_peer_disconnected("n3")
         assert sorted(appends(propose(node, b"c"))) == ["n2"]
-        node.kernel.peer_connected("n3")
+        node.kernel.on_peer_connected("n3")
         missed = appends(node.after(0))["n3"]
         assert (missed.prev_index, len(missed.entries)) == (last + 2, 1)
 
@@ -130,8 +130,8 @@ class TestWhatIsSent:
         node = established()
         node.host.queue.append(b"a")
         node.kernel.tick()
-        node.kernel.peer_disconnected("n3")
-        node.kernel.peer_connected("n3")
+        node.kernel.on_peer_disconnected("n3")
+        node.kernel.on_peer_connected("n3")
         first = [each for each in node.hears("n2", TermNotice(0)) if isinstance(each[1], Append)]
         assert [peer for peer, _ in first] == ["n2"]
 
@@ -141,8 +141,8 @@ class TestWhatIsSent:
         node.clock.now += SHORTEST
         for peer in ("n2", "n3"):
             node.kernel.receive(peer, PreVoteRequest(2, 2, 1))
-        node.kernel.peer_disconnected("n3")
-        node.kernel.peer_connected("n3")
+        node.kernel.on_peer_disconnected("n3")
+        node.kernel.on_peer_connected("n3")
         assert node.hears("n2", TermNotice(0)) == [("n2", PreVote(2))]
 
 
@@ -287,7 +287,7 @@ def test_a_peer_that_lags_still_needs_old_entries() -> None:
     acknowledge(node, "n2")
     assert not node.kernel.has_follower_behind_index(has + 1)
     assert node.kernel.has_follower_behind_index(has + 2)
-    node.kernel.peer_disconnected("n3")
+    node.kernel.on_peer_disconnected("n3")
     assert not node.kernel.has_follower_behind_index(has + 2)
 
 

@@ -107,14 +107,14 @@ class TestD21CallbacksThatAreNeverCalled:
         outcomes: list[Any] = []
         three.node(follower).put("lost", lambda _result, error: outcomes.append(error))
         three.cluster.pause_link(follower, leader)
-        three.cluster.round(follower)
+        three.cluster.run_round_on_node(follower)
         assert any(
             message["type"] == "apply_command"
             for message in three.cluster.messages_in_flight(follower, leader)
         )
-        three.cluster.cut(leader, follower)
+        three.cluster.cut_link(leader, follower)
         three.cluster.resume_link(follower, leader)
-        three.cluster.heal(leader, follower)
+        three.cluster.heal_link(leader, follower)
         three.cluster.run_for(60)
         assert three.leaders() == [leader]
         assert outcomes == []

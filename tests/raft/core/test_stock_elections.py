@@ -48,7 +48,7 @@ def test_d19_stock_deposes_a_healthy_leader_for_a_node_that_was_cut_off() -> Non
     leader = three.elect()
     term = three.node(leader).term
     away, third = (name for name in NAMES if name != leader)
-    three.cluster.cut(leader, away)  # but not from the third, through which it disturbs
+    three.cluster.cut_link(leader, away)  # but not from the third, through which it disturbs
     three.cluster.run_for(5)
     assert three.node(third).term > term
 

@@ -95,7 +95,7 @@ async def test_a_lost_directory_is_refused_counted_admitted_and_caught_up(cluste
     await other.replace_node("n3")
     await cluster.until(lambda: newcomer.connected_peers == {"n1", "n2"})
     cluster.hosts[leader.node].queue.append(b"x")
-    leader.wake()
+    leader.request_round()
     await cluster.until(lambda: cluster.hosts["n3"].payloads == [b"x"])
     await cluster.until(lambda: leader.match_index["n3"] == leader.last_index)
 
@@ -125,5 +125,5 @@ async def test_the_leadership_moves_when_any_node_is_asked(cluster: Engines) -> 
     follower = next(e for e in cluster.engines.values() if e is not first)
     second = await follower.step_down()
     assert second != first.node
-    assert await cluster.engines[second].leave_leadership(50.0)
+    assert await cluster.engines[second].hand_over_leadership(50.0)
     assert not cluster.engines[second].is_leader

@@ -155,7 +155,7 @@ class TestD37ALostDiskVotes:
         cluster.start(follower)
         cluster.heal_all()
         cluster.kernel(leader).propose_directory_admission(follower, cluster.places[follower].id)
-        cluster.round(leader)
+        cluster.run_round_on_node(leader)
         old = HandshakeIdentity(
             bytes.fromhex(directory_id(NAMES.index(follower) + 1)), state=MEMBER
         )
@@ -219,7 +219,7 @@ class TestWhatAnAdmittedNodeMayDo:
             book=book,
         )
         for peer in ("n2", "n3"):
-            made.peer_connected(peer)
+            made.on_peer_connected(peer)
         say(made)
         return made, book
 
@@ -289,7 +289,7 @@ def test_a_leader_counts_an_admitted_node_from_its_admission_on() -> None:
     assert leader.is_leader
     leader.receive("n3", Ack(1, 3, True, False, 1))
     assert leader.match_index["n3"] == 2
-    leader.peer_disconnected("n3")
+    leader.on_peer_disconnected("n3")
     assert leader.propose_directory_admission("n3", directory_id(33))
     assert leader.match_index["n3"] == 0
     leader.tick()
@@ -297,7 +297,7 @@ def test_a_leader_counts_an_admitted_node_from_its_admission_on() -> None:
     leader.receive("n2", Ack(1, 4, True, False, 1))
     leader.tick()
     assert leader.commit_index == 3  # by n1 and n2, without n3
-    leader.peer_connected("n3")
+    leader.on_peer_connected("n3")
     leader.receive("n3", Ack(1, 3, True, False, 1))
     assert leader.match_index["n3"] == 0
     leader.receive("n3", Ack(1, 4, True, False, 2))
@@ -326,13 +326,13 @@ class TestThePeerBook:
         """Callers are told of outcomes by (node, boot, sequence): a new directory must not name one again."""
         place = Place(1)
         founder = place.open_book("n1", bootstrap=True)
-        assert [founder.boot(1), founder.boot(2)] == [1, 2]
+        assert [founder.boot_id(1), founder.boot_id(2)] == [1, 2]
         newcomer = Place(2).open_book("n1", bootstrap=False)
-        newcomer.admit("n1", 7, newcomer.directory)
-        assert newcomer.boot(1) > founder.boot(5_000)
+        newcomer.record_new_directory("n1", 7, newcomer.directory)
+        assert newcomer.boot_id(1) > founder.boot_id(5_000)
         again = Place(3).open_book("n1", bootstrap=False)
-        again.admit("n1", 9, again.directory)
-        assert again.boot(1) > newcomer.boot(2_000)
+        again.record_new_directory("n1", 9, again.directory)
+        assert again.boot_id(1) > newcomer.boot_id(2_000)
 
     def test_a_founder_votes_when_it_has_met_all(self) -> None:
         """Not before: whoever votes must know which directories to refuse."""
@@ -367,9 +367,9 @@ class TestThePeerBook:
         """With a sentence: guessing would mean trusting anybody."""
         place = Place(1)
         place.open_book("n1", bootstrap=True)
-        data = bytearray(place.disk.contents(WHERE, PEERS_FILE_NAME))
+        data = bytearray(place.disk.file_contents(WHERE, PEERS_FILE_NAME))
         data[20] ^= 1
-        place.disk.damage(WHERE, PEERS_FILE_NAME, bytes(data))
+        place.disk.corrupt_file(WHERE, PEERS_FILE_NAME, bytes(data))
         with pytest.raises(EngineFailure, match="peers has a wrong checksum"):
             place.open_book("n1", bootstrap=True)
 
@@ -377,15 +377,15 @@ class TestThePeerBook:
         """The log tells it, should its old directory come back."""
         book = self.founders()["n3"]
         with pytest.raises(EngineFailure, match="n3 was replaced"):
-            book.admit("n3", 9, directory_id(33))
+            book.record_new_directory("n3", 9, directory_id(33))
 
     def test_an_older_admission_does_not_undo_a_newer_one(self) -> None:
         """When a journal is replayed after a restart."""
         book = self.founders()["n1"]
-        assert book.admit("n3", 9, directory_id(33))
-        assert book.admit("n3", 12, directory_id(34))
-        assert not book.admit("n3", 9, directory_id(33))
-        assert book.admissions() == [("n3", 12, directory_id(34))]
+        assert book.record_new_directory("n3", 9, directory_id(33))
+        assert book.record_new_directory("n3", 12, directory_id(34))
+        assert not book.record_new_directory("n3", 9, directory_id(33))
+        assert book.admitted_directories() == [("n3", 12, directory_id(34))]
 
     def test_whether_a_directory_belongs_to_a_cluster_can_be_seen_from_outside(
         self, tmp_path: Path
@@ -394,7 +394,7 @@ class TestThePeerBook:
         from holdfast_coordinator.raft.storage.disk import OsDisk
 
         assert not is_bootstrapped(tmp_path / "n1")
-        files = OsDisk().directory(tmp_path / "n1")
+        files = OsDisk().open_directory(tmp_path / "n1")
         book = PeerRegistry.open(
             files, node="n1", directory=directory_id(1), members=("n1", "n2"), bootstrap=True
         )

@@ -29,13 +29,13 @@ def joining() -> Node:
     acknowledge(node, "n2", "n3", up_to=node.kernel.last_index - 1)
     node.after(0)
     acknowledge(node, "n2", "n3")
-    node.kernel.peer_connected("n4")
+    node.kernel.on_peer_connected("n4")
     node.after(JUST)
     return node
 
 
 def voters(node: Node) -> str:
-    return " ".join(sorted(node.kernel.configuration.voters))
+    return " ".join(sorted(node.kernel.latest_membership.voters))
 
 
 def beat(node: Node) -> None:
@@ -87,7 +87,7 @@ class TestALearner:
         for _ in range(int(SHORTEST / HEARTBEAT) + 1):
             acknowledge(node, "n2")
             beat(node)
-        node.kernel.peer_disconnected("n2")
+        node.kernel.on_peer_disconnected("n2")
         acknowledge(node, "n4")
         beat(node)
         assert voters(node) == "n1 n2 n3"
@@ -97,7 +97,7 @@ class TestALearner:
         cluster = Changing()
         cluster.change("n4", adds=True)
         cluster.live(0.3)
-        assert "n4" in cluster.kernel(cluster.elect()).configuration.names
+        assert "n4" in cluster.kernel(cluster.elect()).latest_membership.names
         cluster.change("n4", adds=False)
         cluster.live(0.3)
         assert cluster.voters(cluster.elect()) == {"n1", "n2", "n3"}
@@ -129,7 +129,7 @@ class TestWhatIsRefused:
             with pytest.raises(AdminRefused, match="n4 already uses that address"):
                 node.kernel.change_members(adds=True, member=wrong)
         node.kernel.change_members(adds=True, member=Member("n5", ("else", 5)))
-        assert node.kernel.configuration.learner == Member("n5", ("else", 5), votes=False)
+        assert node.kernel.latest_membership.learner == Member("n5", ("else", 5), votes=False)
 
 
 def test_what_a_peer_says_of_the_members_is_good_for_finding_them() -> None:
@@ -141,13 +141,13 @@ def test_what_a_peer_says_of_the_members_is_good_for_finding_them() -> None:
         node.hears("n2", MembershipNotice(Configuration(index, members)))
 
     told(17, "n2", "n3", "n7")
-    assert sorted(node.kernel.contacts) == ["n2", "n3", "n7"]
+    assert sorted(node.kernel.allowed_peers) == ["n2", "n3", "n7"]
     told(9, "n2", "n8")
-    assert sorted(node.kernel.contacts) == ["n2", "n3", "n7"]
+    assert sorted(node.kernel.allowed_peers) == ["n2", "n3", "n7"]
     told(18, "n3", "n9")
-    assert sorted(node.kernel.contacts) == ["n2", "n3", "n9"]
+    assert sorted(node.kernel.allowed_peers) == ["n2", "n3", "n9"]
     assert voters(node) == "n1 n2 n3"
-    node.kernel.peer_connected("n3")
+    node.kernel.on_peer_connected("n3")
     told_on = [
         each for peer, each in node.after(0) if peer == "n3" and isinstance(each, MembershipNotice)
     ]
@@ -206,7 +206,7 @@ class TestTheBookOnDisk:
             ]
 
         check()
-        book.admit("n1", 7, book.directory)
+        book.record_new_directory("n1", 7, book.directory)
         check()
         theirs = HandshakeIdentity(
             bytes.fromhex(directory_id(2)), book.build_introduction().limits, MEMBER
@@ -215,7 +215,7 @@ class TestTheBookOnDisk:
         check()
         book.record_initial_member_directory("n3", directory_id(3))
         check()
-        book.admit("n3", 9, directory_id(33))
+        book.record_new_directory("n3", 9, directory_id(33))
         check()
         book.enable_voting_if_caught_up(6, 4)
         assert not book.may_vote(8)
@@ -231,7 +231,7 @@ class TestTheBookOnDisk:
             bytes.fromhex(directory_id(2)), book.build_introduction().limits, FOUNDER
         )
         book.on_peer_accepted("n2", theirs, HandshakeVerdict())
-        book.admit("n3", 9, directory_id(33))
+        book.record_new_directory("n3", 9, directory_id(33))
         assert book.can_count_ack("n2", 1, 1)
         assert not book.can_count_ack("n9", 99, 99)
         assert [book.can_count_ack("n3", *at) for at in ((9, 9), (8, 9), (9, 8), (10, 10))] == [

@@ -25,7 +25,7 @@ class Changing(Gated):
 
     def _connect(self, one: str, other: str) -> None:
         one, other = sorted((one, other))
-        if one in self.nodes and other in self.kernel(one).contacts:
+        if one in self.nodes and other in self.kernel(one).allowed_peers:
             super()._connect(one, other)
 
     def join(self, name: str, *, bootstrap: bool = False) -> None:
@@ -40,7 +40,7 @@ class Changing(Gated):
         """An operator asks the leader."""
         leader = self.elect()
         self.kernel(leader).change_members(adds=adds, member=place_of(name))
-        self.round(leader)
+        self.run_round_on_node(leader)
 
     def live(self, seconds: float) -> None:
         """Time passes, and nodes dial."""
@@ -49,7 +49,7 @@ class Changing(Gated):
             self.knock()
 
     def voters(self, name: str) -> set[str]:
-        return set(self.kernel(name).configuration.voters)
+        return set(self.kernel(name).latest_membership.voters)
 
     def grow(self, name: str) -> None:
         self.join(name)
@@ -61,7 +61,7 @@ class Changing(Gated):
         leader = self.elect()
         self.propose(leader, payload)
         self.live(0.5)
-        for name in self.kernel(leader).configuration.names & self.nodes.keys():
+        for name in self.kernel(leader).latest_membership.names & self.nodes.keys():
             assert self.hosts[name].payloads[-1] == payload
 
 
@@ -94,7 +94,7 @@ def test_a_cluster_moves_to_three_other_machines() -> None:
         cluster.change(name, adds=False)
         cluster.live(1)
         assert name not in cluster.voters(cluster.elect())
-        assert not cluster.kernel(name).configuration.member(name)
+        assert not cluster.kernel(name).latest_membership.member(name)
     for name in NAMES:
         cluster.crash(name)
     cluster.serves(b"Z")
@@ -127,7 +127,7 @@ def test_a_node_that_learns_counts_in_no_majority() -> None:
     others = [name for name in NAMES if name != leader]
     cluster.live(0.1)  # n4 is connected; nobody has given it a vote yet
     kernel: Kernel = cluster.kernel(leader)
-    assert kernel.configuration.learner is not None
+    assert kernel.latest_membership.learner is not None
     for name in others:
         cluster.isolate(name)
     commit = kernel.commit_index
@@ -169,7 +169,7 @@ def test_a_removed_node_learns_that_it_is() -> None:
     removed = next(name for name in cluster.names if name != leader)
     cluster.change(removed, adds=False)
     cluster.live(1)
-    assert removed not in cluster.kernel(removed).configuration.names
+    assert removed not in cluster.kernel(removed).latest_membership.names
     assert not any(removed in pair for pair in cluster._links)
     assert cluster.kernel(removed).leader is None, "its callers have to go elsewhere"
     cluster.serves(b"E")
@@ -181,14 +181,14 @@ def test_a_change_is_undone_with_its_entry() -> None:
     leader = cluster.elect()
     cluster.isolate(leader)
     cluster.kernel(leader).change_members(adds=True, member=place_of("n4"))
-    assert cluster.kernel(leader).configuration.member("n4")
+    assert cluster.kernel(leader).latest_membership.member("n4")
     cluster.live(2)
     assert cluster.elect() != leader
     cluster.heal_all()
     cluster.live(1)
     cluster.serves(b"E")
-    assert all(cluster.kernel(name).configuration.names == set(NAMES) for name in NAMES)
-    assert "n4" not in cluster.kernel(leader).contacts
+    assert all(cluster.kernel(name).latest_membership.names == set(NAMES) for name in NAMES)
+    assert "n4" not in cluster.kernel(leader).allowed_peers
 
 
 def test_members_change_while_entries_come_without_a_pause() -> None:
@@ -211,11 +211,11 @@ def test_a_log_that_is_cut_behind_a_change_keeps_it() -> None:
     membership = kernel._membership
     for index, name in ((7, "n4"), (9, "n5")):
         membership.on_entry_appended(
-            index, encode_members_entry([*kernel.configuration.members, place_of(name)], 0)
+            index, encode_members_entry([*kernel.latest_membership.members, place_of(name)], 0)
         )
     membership.on_log_truncated(7)
-    assert kernel.configuration.index == 7
-    assert kernel.configuration.names == {*NAMES, "n4"}
+    assert kernel.latest_membership.index == 7
+    assert kernel.latest_membership.names == {*NAMES, "n4"}
 
 
 def test_a_second_change_waits_for_the_first() -> None:
@@ -327,9 +327,9 @@ def test_another_cluster_yml_at_the_upgrade_makes_no_other_majority() -> None:
     del fields["founders"]
     book._to_json_fields = lambda: fields  # type: ignore[method-assign]
     book._save()
-    before = place.disk.contents(WHERE, PEERS_FILE_NAME)
+    before = place.disk.file_contents(WHERE, PEERS_FILE_NAME)
     for members in ((*NAMES, "n4", "n5"), NAMES, ("n1", "n2")):
-        place.disk.damage(WHERE, PEERS_FILE_NAME, before)
+        place.disk.corrupt_file(WHERE, PEERS_FILE_NAME, before)
         again = place.open_book("n1", bootstrap=True, members=members)
         assert again.founders == set(NAMES)
         assert again.may_vote(1)
@@ -355,7 +355,7 @@ def test_a_node_without_a_vote_is_no_candidate_however_time_passes() -> None:
         rng=random.Random(1),  # noqa: S311 - a seeded run
         book=book,
     )
-    kernel.peer_connected("n2")
+    kernel.on_peer_connected("n2")
     for _ in range(20_000):
         kernel.tick()
     assert kernel.term == 0

@@ -14,7 +14,7 @@ import msgpack
 from holdfast_coordinator.raft.core.kernel import Kernel, KernelConfig
 from holdfast_coordinator.raft.core.messages import Message, decode, encode
 from holdfast_coordinator.raft.snapshot.compaction import CompactionConfig, trim_journal
-from holdfast_coordinator.raft.snapshot.compactor import SnapshotJob, compact
+from holdfast_coordinator.raft.snapshot.compactor import SnapshotJob, build_snapshot
 from holdfast_coordinator.raft.snapshot.snapshots import SnapshotInfo, SnapshotStore
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_coordinator.raft.storage.journal import Journal
@@ -40,7 +40,7 @@ class ListHost:
         self.state: list[list[Any]] = []
         self.restored: list[int] = []
 
-    def next_batch(self, term: int) -> bytes | None:
+    def next_entry_payload(self, term: int) -> bytes | None:
         return self.queue.popleft() if self.queue else None
 
     def apply(self, index: int, term: int, payload: bytes) -> tuple[()]:
@@ -49,7 +49,7 @@ class ListHost:
         self.state.append([index, term, payload.decode()])
         return ()
 
-    def restore(self, index: int, term: int, payload: bytes) -> Generator[None, None, None]:
+    def load_snapshot(self, index: int, term: int, payload: bytes) -> Generator[None, None, None]:
         state = json.loads(payload)
         for _ in range(RESTORE_STEPS):
             yield
@@ -61,14 +61,14 @@ class ListHost:
 
     def on_message(self, peer: str, payload: bytes) -> None: ...
     def on_peer_connected(self, peer: str) -> None: ...
-    def on_leader(self, leader: str | None, term: int) -> None: ...
+    def on_leader_change(self, leader: str | None, term: int) -> None: ...
 
 
 def replayer(_parameters: dict[str, Any], payload: bytes | None) -> ListHost:
     """The host, as a compactor makes it."""
     host = ListHost()
     if payload is not None:
-        for _ in host.restore(0, 0, payload):
+        for _ in host.load_snapshot(0, 0, payload):
             pass
     return host
 
@@ -112,7 +112,7 @@ class Life:
 
     @property
     def names(self) -> list[str]:
-        return [each for each in self.directory.files.names() if each.startswith("snapshot-")]
+        return [each for each in self.directory.files.list_files() if each.startswith("snapshot-")]
 
     def read_snapshot(self) -> None:
         """The rounds in which the host reads a snapshot that has arrived."""
@@ -146,7 +146,7 @@ class Life:
     def take_snapshot(self, keep: int = KEEP) -> SnapshotInfo:
         """What the compactor process and its parent do, step by step, on this disk."""
         job = self.job()
-        info = compact(self.directory.files, job, replayer)
+        info = build_snapshot(self.directory.files, job, replayer)
         self.commit_temporary(job, info, keep)
         return info
 
@@ -198,7 +198,7 @@ class Nodes:
     def propose(self, name: str, *payloads: bytes) -> None:
         life = self.lives[name]
         life.host.queue.extend(payloads)
-        self.cluster.round(name)
+        self.cluster.run_round_on_node(name)
 
     def settle(self, *names: str, within: float = 20) -> None:
         """Until these nodes have applied everything that the leader has."""

@@ -17,7 +17,7 @@ def far_behind() -> tuple[Nodes, str, str]:
     nodes.settle(*nodes.names)
     nodes.cluster.isolate(away)
     nodes.lives[leader].host.queue.extend(b"%d" % number for number in range(ENTRIES))
-    nodes.cluster.round(leader)
+    nodes.cluster.run_round_on_node(leader)
     nodes.cluster.run_until(lambda: not nodes.lives[leader].host.queue, within=60)
     nodes.settle(*(name for name in nodes.names if name != away), within=60)
     return nodes, leader, away

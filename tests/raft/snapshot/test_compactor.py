@@ -26,7 +26,11 @@ from holdfast_coordinator.raft.snapshot.compaction import (
     first_retained_index,
     is_snapshot_due,
 )
-from holdfast_coordinator.raft.snapshot.compactor import EXIT_PARENT_GONE, SnapshotJob, compact
+from holdfast_coordinator.raft.snapshot.compactor import (
+    EXIT_PARENT_GONE,
+    SnapshotJob,
+    build_snapshot,
+)
 from holdfast_coordinator.raft.snapshot.snapshot_transfer import SnapshotReceiver
 from holdfast_coordinator.raft.snapshot.snapshots import (
     SnapshotInfo,
@@ -104,7 +108,7 @@ def test_the_machines_process_gets_the_state_hash_of_the_machine(tmp_path: Path)
             digest = bytes.fromhex(said["digest"])
             made = SnapshotInfo(said["index"], said["term"], said["length"], digest)
         else:
-            made = compact(directory.files, job, machine_compaction.LockTableReplayer)
+            made = build_snapshot(directory.files, job, machine_compaction.LockTableReplayer)
         store.commit_temporary(job.output, made)
         payload = store.load(made.index)[1]
         assert Machine.restore(payload, limits).state_hash() == machine.state_hash()
@@ -192,7 +196,7 @@ def test_a_gap_behind_the_base_is_noticed() -> None:
     life.take_snapshot()
     job = replace(life.job(), base=0)
     with pytest.raises(SnapshotError, match="no snapshot of entry"):
-        compact(life.directory.files, job, replayer)
+        build_snapshot(life.directory.files, job, replayer)
 
 
 # When, and what stays.
@@ -319,7 +323,7 @@ async def test_the_node_starts_the_process_uses_the_result_and_cuts_its_journal(
     assert info == life.store.newest
     assert life.journal[0][1] == info.index - 3
     assert compactor.stats.taken == 1
-    assert compactor.stats.outcomes() == {"taken": 1, "failed": 0, "superseded": 0}
+    assert compactor.stats.counts_by_outcome() == {"taken": 1, "failed": 0, "superseded": 0}
     assert told == [compactor.stats.last_seconds]
     assert compactor.stats.last_bytes == info.length
     assert len(life.names) == 1
@@ -378,11 +382,11 @@ async def test_a_leaders_snapshot_that_was_installed_meanwhile_wins(
     receiver = SnapshotReceiver(life.store)
     receiver.accept_offer(compute_snapshot_info(90, 1, payload))
     receiver.receive_chunk(90, 0, payload)
-    life.kernel._installer.begin(receiver.finish_if_complete(), "n2", 1)
+    life.kernel._installer.begin_loading(receiver.finish_if_complete(), "n2", 1)
     life.propose()
     assert await taken is None
     assert (life.store.newest.index, life.failures) == (90, [])
-    assert compactor.stats.outcomes() == {"taken": 0, "failed": 0, "superseded": 1}
+    assert compactor.stats.counts_by_outcome() == {"taken": 0, "failed": 0, "superseded": 1}
     assert life.names == [f"snapshot-{90:020d}"]
 
 
@@ -419,4 +423,4 @@ def test_entries_that_are_not_the_hosts_are_passed_over_and_unknown_ones_are_not
     other.journal.sync()
     job = replace(life.job(), base=0, index=2, term=0)
     with pytest.raises(SnapshotError, match="entry 2 is of an unknown type"):
-        compact(other.directory.files, job, replayer)
+        build_snapshot(other.directory.files, job, replayer)

@@ -33,7 +33,7 @@ PAYLOAD = b"the state after entry 12"
 
 @pytest.fixture
 def files() -> MemoryDirectory:
-    return MemoryDisk().directory(PATH)
+    return MemoryDisk().open_directory(PATH)
 
 
 def store(files: MemoryDirectory) -> SnapshotStore:
@@ -53,20 +53,20 @@ def test_what_is_written_is_read_back(files: MemoryDirectory) -> None:
     assert made.newest == compute_snapshot_info(12, 3, PAYLOAD)
     header, payload = made.load(12)
     assert (header, payload) == (SnapshotHeader(made.newest, "c", installed=False), PAYLOAD)
-    assert made.open(made.newest).read(4, 5) == b"state"
-    assert files.names() == [file_name(12)]
+    assert made.open_reader(made.newest).read(4, 5) == b"state"
+    assert files.list_files() == [file_name(12)]
 
 
 def test_every_flipped_bit_and_every_missing_end_is_noticed(files: MemoryDirectory) -> None:
     made = write(files)
     disk = files._disk
-    whole = disk.contents(PATH, file_name(12))
+    whole = disk.file_contents(PATH, file_name(12))
     for at in range(len(whole)):
         for damaged in (whole[:at], whole[:at] + bytes([whole[at] ^ 0x10]) + whole[at + 1 :]):
-            disk.damage(PATH, file_name(12), damaged)
+            disk.corrupt_file(PATH, file_name(12), damaged)
             with pytest.raises(SnapshotFileError):
                 made.load(12)
-    disk.damage(PATH, file_name(12), whole + b"\0")
+    disk.corrupt_file(PATH, file_name(12), whole + b"\0")
     with pytest.raises(SnapshotFileError, match="the header says"):
         made.load(12)
 
@@ -102,8 +102,8 @@ def test_names_that_are_not_exactly_ours_are_left_alone(files: MemoryDirectory) 
         files.create(name)
     made.remove_older_snapshots()
     made.remove_temporary_files()
-    assert files.names() == sorted([*strangers, file_name(20)])
-    assert made.indices() == [20]
+    assert files.list_files() == sorted([*strangers, file_name(20)])
+    assert made.snapshot_indices() == [20]
 
 
 def test_a_temporary_file_that_is_not_the_one_reported_is_not_adopted(
@@ -147,8 +147,8 @@ def test_a_disk_that_refuses_is_a_sentence_and_leaves_the_old_snapshot(
     with pytest.raises(SnapshotError, match="No space left"):
         arrive()
     assert made.newest == compute_snapshot_info(12, 3, PAYLOAD)
-    found = store(files._disk.copy_after_power_cut().directory(PATH))
-    assert found.indices() == [12]
+    found = store(files._disk.copy_after_power_cut().open_directory(PATH))
+    assert found.snapshot_indices() == [12]
     assert found.load(12)[1] == PAYLOAD
 
 

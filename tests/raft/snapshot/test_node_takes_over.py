@@ -32,7 +32,7 @@ class Cluster:
     async def settle(self) -> None:
         for _ in range(12):
             await asyncio.sleep(0)
-            self.log.step()
+            self.log.deliver_append_and_apply()
 
     def ask(self, name: str, operation: Operation) -> asyncio.Future[Outcome | Unknown]:
         return asyncio.ensure_future(self.nodes[name].submit(operation))
@@ -55,7 +55,7 @@ class Cluster:
         """n2 gets the state of n1 instead of the entries, and goes on."""
         engine = self.log.engines["n2"]
         payload = self.nodes["n1"].machine.snapshot()
-        for _ in self.nodes["n2"].restore(self.log.committed, self.log.term, payload):
+        for _ in self.nodes["n2"].load_snapshot(self.log.committed, self.log.term, payload):
             pass
         engine.applied_index = self.log.committed
         self.log.frozen.clear()

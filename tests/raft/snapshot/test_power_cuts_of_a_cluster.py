@@ -114,7 +114,7 @@ class Unreliable(Nodes):
         if dice < 0.15:
             self._take_snapshot(one)
         elif dice < 0.2:
-            self.cluster.cut(one, other)
+            self.cluster.cut_link(one, other)
         elif dice < 0.4:
             self.cluster.heal_all()
         self.cluster.run_for(self.chance.choice((0.005, 0.05, 0.5)))

@@ -13,7 +13,7 @@ import pytest
 from holdfast.table import Limits, Machine, check_invariants
 from holdfast_coordinator.local_cluster import LocalCluster
 from holdfast_coordinator.node import compaction
-from holdfast_coordinator.raft.snapshot.compactor import SnapshotJob, compact
+from holdfast_coordinator.raft.snapshot.compactor import SnapshotJob, build_snapshot
 from holdfast_coordinator.raft.snapshot.snapshots import HEADER_BYTES, parse_snapshot_index
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_coordinator.raft.storage.journal import Journal
@@ -99,7 +99,7 @@ async def locks(tmp_path: Path) -> Any:
 
 def state_at(directory: DataDirectory, index: int, term: int) -> bytes:
     """What the node would be at this entry, from its files alone."""
-    names = directory.files.names()
+    names = directory.files.list_files()
     job = SnapshotJob(
         data_dir=str(directory.path),
         directory_id=directory.id,
@@ -110,7 +110,7 @@ def state_at(directory: DataDirectory, index: int, term: int) -> bytes:
         output="snapshot-compared.tmp",
         parameters=compaction.serialize_limits(Limits()),
     )
-    compact(directory.files, job, compaction.LockTableReplayer)
+    build_snapshot(directory.files, job, compaction.LockTableReplayer)
     return (directory.path / job.output).read_bytes()[HEADER_BYTES:]
 
 

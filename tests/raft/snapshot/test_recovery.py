@@ -17,7 +17,7 @@ from holdfast_coordinator.raft.core.messages import (
     SnapshotOffer,
 )
 from holdfast_coordinator.raft.errors import SnapshotError
-from holdfast_coordinator.raft.snapshot.compactor import compact
+from holdfast_coordinator.raft.snapshot.compactor import build_snapshot
 from holdfast_coordinator.raft.snapshot.snapshots import (
     HEADER_BYTES,
     SnapshotHeader,
@@ -92,7 +92,7 @@ def test_d1_what_an_orphaned_compactor_does_later_changes_nothing() -> None:
     job = life.job()
     life.propose(*WORDS[4:])
     second = alone(life.disk.copy_after_process_kill())
-    compact(second.directory.files, job, replayer)
+    build_snapshot(second.directory.files, job, replayer)
     for _ in range(2):
         second = alone(second.disk.copy_after_process_kill())
         second.propose()
@@ -115,7 +115,7 @@ class Followed:
     def __init__(self, disk: MemoryDisk) -> None:
         self.life = Life(disk, peers=("n2", "n3"))
         for peer in ("n2", "n3"):
-            self.life.kernel.peer_connected(peer)
+            self.life.kernel.on_peer_connected(peer)
 
     def say(self) -> list[Message]:
         said: list[Message] = []
@@ -213,7 +213,7 @@ def two_snapshots(keep: int) -> Life:
     life = alone(MemoryDisk())
     life.propose(*WORDS[:4])
     life.take_snapshot(keep)
-    first = life.disk.contents(PATH, life.names[0])
+    first = life.disk.file_contents(PATH, life.names[0])
     index = life.store.newest.index
     life.propose(*WORDS[4:])
     life.take_snapshot(keep)
@@ -225,9 +225,9 @@ def two_snapshots(keep: int) -> Life:
 
 
 def flip(life: Life, name: str, at: int) -> None:
-    data = bytearray(life.disk.contents(PATH, name))
+    data = bytearray(life.disk.file_contents(PATH, name))
     data[at] ^= 1
-    life.disk.damage(PATH, name, bytes(data))
+    life.disk.corrupt_file(PATH, name, bytes(data))
 
 
 @pytest.mark.parametrize("at", [0, 9, 20, 40, 400, 511, 512, -1])
@@ -240,7 +240,7 @@ def test_d16_a_damaged_snapshot_without_the_entries_in_its_place_stops_the_start
     before = life.disk.copy_after_power_cut()
     with pytest.raises(SnapshotError, match=r"snapshot-0.*Nothing was changed.*replace the node"):
         alone(life.disk.copy_after_power_cut())
-    assert before.contents(PATH, life.names[0]) == life.disk.contents(PATH, life.names[0])
+    assert before.file_contents(PATH, life.names[0]) == life.disk.file_contents(PATH, life.names[0])
 
 
 def test_a_damaged_snapshot_is_passed_over_while_an_older_one_and_the_journal_say_the_same() -> (
@@ -287,7 +287,7 @@ def test_a_snapshot_whose_journal_is_missing_stops_the_start() -> None:
     life = alone(MemoryDisk())
     life.propose(*WORDS)
     life.take_snapshot()
-    for name in life.directory.files.names():
+    for name in life.directory.files.list_files():
         if name.startswith(("journal-", "vote")):
             life.directory.files.remove(name)
     life.directory.files.sync()
@@ -299,10 +299,10 @@ def test_a_snapshot_of_another_cluster_is_not_used() -> None:
     life = alone(MemoryDisk())
     life.propose(*WORDS)
     life.take_snapshot()
-    data = life.disk.contents(PATH, life.names[0])
+    data = life.disk.file_contents(PATH, life.names[0])
     info = decode_header(data).info
     foreign = encode_header(SnapshotHeader(info, "other", installed=False)) + data[HEADER_BYTES:]
-    life.disk.damage(PATH, life.names[0], foreign)
+    life.disk.corrupt_file(PATH, life.names[0], foreign)
     with pytest.raises(SnapshotError, match="belongs to cluster other"):
         alone(life.disk.copy_after_power_cut())
 
@@ -312,19 +312,19 @@ def test_a_journal_that_lost_its_end_is_not_taken_for_an_interrupted_installatio
     life = alone(MemoryDisk())
     life.propose(*WORDS[:4])
     old = {
-        name: life.disk.contents(PATH, name)
-        for name in life.directory.files.names()
+        name: life.disk.file_contents(PATH, name)
+        for name in life.directory.files.list_files()
         if name != "lock"
     }
     life.propose(*WORDS[4:])
     life.take_snapshot(keep=100)
     left = life.disk.copy_after_power_cut()
-    for name in left.directory(PATH).names():
+    for name in left.open_directory(PATH).list_files():
         if name.startswith(("journal-", "vote")):
             if name in old:
-                left.damage(PATH, name, old[name])
+                left.corrupt_file(PATH, name, old[name])
             else:
-                left.directory(PATH).remove(name)
-    left.directory(PATH).sync()
+                left.open_directory(PATH).remove(name)
+    left.open_directory(PATH).sync()
     with pytest.raises(SnapshotError, match="taken from this journal, which now ends at entry"):
         alone(left)

@@ -104,7 +104,7 @@ def test_a_cluster_goes_on_from_the_state_that_it_was_given(names: tuple[str, ..
     cluster = Founding(names, seeded(names))
     leader = cluster.elect()
     cluster.hosts[leader].queue.append(b"new")
-    cluster.round(leader)
+    cluster.run_round_on_node(leader)
     cluster.run_for(1)
     for name in names:
         assert [each[2] for each in cluster.hosts[name].state] == ["old", "new"]
@@ -138,7 +138,7 @@ def test_nodes_that_were_restored_differently_do_not_found_a_cluster() -> None:
     cluster.run_for(10)
     assert cluster.leader() is None
     assert LIMITS_MISMATCH in cluster.verdicts
-    assert not cluster.books["n1"].is_complete
+    assert not cluster.books["n1"].knows_all_voter_directories
 
 
 def test_a_node_that_has_met_all_is_met_by_one_that_has_not_heard_of_it() -> None:
@@ -150,7 +150,7 @@ def test_a_node_that_has_met_all_is_met_by_one_that_has_not_heard_of_it() -> Non
     cluster.crash("n2")
     cluster.disks["n2"] = before
     cluster.start("n2")
-    assert cluster.books["n2"].is_complete
+    assert cluster.books["n2"].knows_all_voter_directories
     cluster.elect()
     cluster.run_for(1)
     assert cluster.hosts["n2"].state == cluster.hosts["n1"].state
@@ -178,7 +178,7 @@ def admitted(cluster: Founding, name: str) -> None:
     for other in set(cluster.names) - {name}:
         cluster._connect(other, name)  # it tries again, as the transport does
     cluster.hosts[leader].queue.append(b"new")
-    cluster.round(leader)
+    cluster.run_round_on_node(leader)
     cluster.run_for(1)
 
 
@@ -221,7 +221,7 @@ def test_a_directory_that_is_not_empty_is_refused_and_no_other_is_touched() -> N
     DataDirectory.open(place("n2"), cluster="c", node="n2", disk=disk).close()
     with pytest.raises(EngineFailure, match=r"data directory /data/n2 is not empty \(boot\)"):
         seed_data_directories(SEED, {"n1": place("n1"), "n2": place("n2")}, THREE, disk=disk)
-    assert set(disk.directory(place("n1")).names()) <= {"lock"}
+    assert set(disk.open_directory(place("n1")).list_files()) <= {"lock"}
 
 
 def test_a_directory_in_use_is_refused(tmp_path: Path) -> None:
@@ -259,7 +259,7 @@ def test_a_restore_that_was_interrupted_leaves_nothing_that_starts() -> None:
     """At whatever step: a node takes the directory for empty, or refuses it, until it is whole."""
     found = []
     while (disk := interrupted(len(found) + 1)) is not None:
-        names = set(disk.directory(place("n1")).names()) - {"lock"}
+        names = set(disk.open_directory(place("n1")).list_files()) - {"lock"}
         if not names:
             found.append("empty")
         elif "identity.json" in names:

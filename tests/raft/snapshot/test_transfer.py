@@ -216,9 +216,9 @@ def test_after_a_broken_connection_the_transfer_goes_on_where_it_was() -> None:
     nodes.carry = carry
     nodes.cluster.heal_all()
     nodes.cluster.run_until(lambda: len(offsets) > 12, within=5)
-    nodes.cluster.cut(leader, away)
+    nodes.cluster.cut_link(leader, away)
     nodes.cluster.run_for(0.2)
-    nodes.cluster.heal(leader, away)
+    nodes.cluster.heal_link(leader, away)
     nodes.settle(*nodes.names)
     assert_equal(nodes)
     assert offsets.count(0) == 1
@@ -257,7 +257,7 @@ def test_a_newer_snapshot_takes_the_place_of_the_one_that_is_on_its_way(
 def follower(disk: MemoryDisk | None = None) -> Life:
     life = Life(disk or MemoryDisk(), name="n1", peers=("n2", "n3"), segment_bytes=1 << 20)
     for peer in ("n2", "n3"):
-        life.kernel.peer_connected(peer)
+        life.kernel.on_peer_connected(peer)
     return life
 
 
@@ -409,9 +409,9 @@ def test_a_leader_whose_own_file_has_decayed_stops_instead_of_offering_it_for_ev
     life = nodes.lives[leader]
     name = life.names[0]
     path = life.directory.files.path
-    data = bytearray(life.disk.contents(path, name))
+    data = bytearray(life.disk.file_contents(path, name))
     data[-10] ^= 1
-    life.disk.damage(path, name, bytes(data))
+    life.disk.corrupt_file(path, name, bytes(data))
     nodes.cluster.heal_all()
     with pytest.raises(EngineFailure, match="SHA-256"):
         nodes.cluster.run_for(5)

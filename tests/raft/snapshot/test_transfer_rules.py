@@ -42,7 +42,7 @@ class Leader:
     """It has a snapshot of everything up to entry 12, and speaks with n2."""
 
     def __init__(self) -> None:
-        self.files = MemoryDisk().directory(PATH)
+        self.files = MemoryDisk().open_directory(PATH)
         self.store = SnapshotStore(self.files, cluster="c", life=1)
         self.sender = SnapshotSender(self.store, EVERY)
         self.stamps = itertools.count(1)
@@ -96,7 +96,7 @@ class TestTheLeader:
         assert (first.index, newer.index) == (12, 20)
 
     def test_it_offers_nothing_where_there_is_none(self) -> None:
-        empty = SnapshotStore(MemoryDisk().directory(PATH), cluster="c", life=1)
+        empty = SnapshotStore(MemoryDisk().open_directory(PATH), cluster="c", life=1)
         sender = SnapshotSender(empty, EVERY)
         assert sender.next_offer("n2", term=4, first_index=5, now=1.0, new_stamp=lambda: 1) is None
         assert sender.transfers == {}
@@ -134,8 +134,8 @@ class TestTheLeader:
         leader.offer()
         leader.sends(40, stamp=1)
         assert leader.sends(0, refused=True) == [0, 10, 20, 30]
-        whole = leader.files._disk.contents(PATH, file_name(12))
-        leader.files._disk.damage(PATH, file_name(12), whole[:-1] + b"x")
+        whole = leader.files._disk.file_contents(PATH, file_name(12))
+        leader.files._disk.corrupt_file(PATH, file_name(12), whole[:-1] + b"x")
         with pytest.raises(SnapshotError, match="A peer refused this corrupt snapshot"):
             leader.sends(0, refused=True)
 
@@ -151,13 +151,15 @@ class TestTheLeader:
         leader.offer(after=EVERY)
         assert not leader.sender.finish_if_caught_up("n2", 13)
         leader.offer(after=EVERY)
-        leader.sender.close()
+        leader.sender.cancel_all_transfers()
         assert leader.sender.transfers == {}
 
 
 class TestTheFollower:
     def receiver(self) -> SnapshotReceiver:
-        return SnapshotReceiver(SnapshotStore(MemoryDisk().directory(PATH), cluster="c", life=1))
+        return SnapshotReceiver(
+            SnapshotStore(MemoryDisk().open_directory(PATH), cluster="c", life=1)
+        )
 
     def test_it_takes_the_next_piece_and_no_other(self) -> None:
         """Of the snapshot that was offered last, and not beyond its end."""
@@ -173,7 +175,7 @@ class TestTheFollower:
         assert receiver.receive_chunk(12, 40, PAYLOAD[40:]) == len(PAYLOAD)
         writer = receiver.finish_if_complete()
         assert writer is not None
-        assert receiver.store.payload(writer) == PAYLOAD
+        assert receiver.store.read_payload(writer) == PAYLOAD
         assert receiver.finish_if_complete() is None
 
     def test_another_offer_takes_its_place(self) -> None:
@@ -182,10 +184,10 @@ class TestTheFollower:
         receiver.accept_offer(compute_snapshot_info(12, 3, PAYLOAD))
         receiver.receive_chunk(12, 0, PAYLOAD[:40])
         assert receiver.accept_offer(compute_snapshot_info(13, 3, PAYLOAD)) == 0
-        assert len(receiver.store._files.names()) == 1
+        assert len(receiver.store._files.list_files()) == 1
         receiver.discard()
         receiver.discard()
-        assert receiver.store._files.names() == []
+        assert receiver.store._files.list_files() == []
 
     def test_what_is_not_what_was_offered_is_thrown_away(self) -> None:
         receiver, info = self.receiver(), compute_snapshot_info(12, 3, PAYLOAD)
@@ -193,7 +195,7 @@ class TestTheFollower:
         receiver.receive_chunk(12, 0, PAYLOAD[::-1])
         with pytest.raises(SnapshotFileError):
             receiver.finish_if_complete()
-        assert receiver.store._files.names() == []
+        assert receiver.store._files.list_files() == []
         assert receiver.accept_offer(info) == 0
         receiver.close()
         receiver.close()
@@ -202,15 +204,15 @@ class TestTheFollower:
 def test_a_snapshot_is_synced_as_it_comes() -> None:
     """In steps, or the last sync would hold up the loop for as long as the whole disk takes."""
     disk = MemoryDisk()
-    store = SnapshotStore(disk.directory(PATH), cluster="c", life=1)
+    store = SnapshotStore(disk.open_directory(PATH), cluster="c", life=1)
     piece = bytes(SYNC_BYTES // 2)
-    writer = store.receive(compute_snapshot_info(12, 3, piece * 5))
+    writer = store.create_writer(compute_snapshot_info(12, 3, piece * 5))
     calls: list[str] = []
     disk.before = lambda step: calls.append(step.call)
     for _ in range(5):
         writer.write(piece)
     assert calls == ["write", "write", "sync", "write", "write", "sync", "write"]
-    writer.finish()
+    writer.verify_and_close()
     assert calls[-1] == "sync"
 
 
@@ -232,7 +234,7 @@ def test_no_file_stays_open(tmp_path: Path) -> None:
         store.commit_temporary(name, info)
         assert store.load(index)[1] == PAYLOAD
         assert sender.next_offer("n2", term=4, first_index=index, now=index, new_stamp=lambda: 1)
-    sender.close()
+    sender.cancel_all_transfers()
     receiver.accept_offer(compute_snapshot_info(30, 3, PAYLOAD))
     receiver.receive_chunk(30, 0, PAYLOAD[::-1])
     with pytest.raises(SnapshotFileError):

@@ -50,7 +50,7 @@ class Store:
         return self.again(self.disk.copy_after_power_cut())
 
     def names(self) -> list[str]:
-        return self.directory.files.names()
+        return self.directory.files.list_files()
 
     def add(self, *commands: bytes, term: int = 1) -> None:
         for command in commands:

@@ -22,9 +22,9 @@ def filled(big_store):
 
 
 def flip(store, name: str, offset: int) -> None:
-    data = bytearray(store.disk.contents(store.path, name))
+    data = bytearray(store.disk.file_contents(store.path, name))
     data[offset] ^= 0x10
-    store.disk.damage(store.path, name, bytes(data))
+    store.disk.corrupt_file(store.path, name, bytes(data))
 
 
 def refused(store) -> str:
@@ -35,7 +35,7 @@ def refused(store) -> str:
 
 def test_a_flipped_bit_anywhere_in_the_log_is_refused(filled) -> None:
     """Each byte of a log: never another one, never a shorter one."""
-    data = filled.disk.contents(filled.path, SEGMENT)
+    data = filled.disk.file_contents(filled.path, SEGMENT)
     expected = filled.killed().journal[:]
     end = data.rindex(segments.GROUP_MAGIC)  # the seal, an empty group
     for offset in range(end + segments.GROUP_HEADER_BYTES):
@@ -46,11 +46,11 @@ def test_a_flipped_bit_anywhere_in_the_log_is_refused(filled) -> None:
             message = refused(filled)
             assert f"{filled.path}/{SEGMENT}, offset " in message
             assert "Restore the file" in message
-        filled.disk.damage(filled.path, SEGMENT, data)
+        filled.disk.corrupt_file(filled.path, SEGMENT, data)
 
 
 def test_the_message_names_the_damaged_entry_and_its_offset(filled) -> None:
-    data = filled.disk.contents(filled.path, SEGMENT)
+    data = filled.disk.file_contents(filled.path, SEGMENT)
     offset = data.index(b"C" * 20)
     flip(filled, SEGMENT, offset + 3)
     message = refused(filled)
@@ -61,27 +61,33 @@ def test_the_message_names_the_damaged_entry_and_its_offset(filled) -> None:
 def test_a_refused_journal_is_left_as_it_is(filled) -> None:
     """The operator may want to look at it, or send it to somebody."""
     flip(filled, SEGMENT, 200)
-    before = filled.disk.contents(filled.path, SEGMENT), filled.disk.contents(filled.path, "vote")
+    before = (
+        filled.disk.file_contents(filled.path, SEGMENT),
+        filled.disk.file_contents(filled.path, "vote"),
+    )
     with pytest.raises(JournalError):
         filled.open_journal()
-    after = filled.disk.contents(filled.path, SEGMENT), filled.disk.contents(filled.path, "vote")
+    after = (
+        filled.disk.file_contents(filled.path, SEGMENT),
+        filled.disk.file_contents(filled.path, "vote"),
+    )
     assert before == after
 
 
 def test_an_end_that_is_cut_off_or_zeroed_is_missed(filled) -> None:
     """The vote file names a group that was on disk: a shorter log is not a torn tail."""
-    data = filled.disk.contents(filled.path, SEGMENT)
+    data = filled.disk.file_contents(filled.path, SEGMENT)
     second = data.index(segments.GROUP_MAGIC, data.index(segments.GROUP_MAGIC) + 1)
     for left, why in (
         (data[:second], "has been truncated"),
         (data[: second + 30], "has been truncated"),
         (data[:second].ljust(len(data), b"\0"), "was once on disk"),
     ):
-        filled.disk.damage(filled.path, SEGMENT, left)
+        filled.disk.corrupt_file(filled.path, SEGMENT, left)
         refusing = filled.disk.copy_after_process_kill()
         with pytest.raises(JournalError, match=why):
             filled.again(refusing)
-        assert refusing.contents(filled.path, SEGMENT) == left, "it is kept as it was found"
+        assert refusing.file_contents(filled.path, SEGMENT) == left, "it is kept as it was found"
 
 
 @pytest.mark.parametrize(
@@ -94,14 +100,14 @@ def test_an_end_that_is_cut_off_or_zeroed_is_missed(filled) -> None:
     ],
 )
 def test_a_foreign_or_newer_segment_is_refused(filled, damage, what) -> None:
-    data = filled.disk.contents(filled.path, SEGMENT)
-    filled.disk.damage(filled.path, SEGMENT, damage(data))
+    data = filled.disk.file_contents(filled.path, SEGMENT)
+    filled.disk.corrupt_file(filled.path, SEGMENT, damage(data))
     assert what in refused(filled)
 
 
 def test_a_segment_of_another_directory_is_refused(filled) -> None:
     header = segments.encode_segment_header(segments.SegmentHeader(1, 1, 1, 0), b"\xcc" * 16)
-    filled.disk.damage(filled.path, SEGMENT, header)
+    filled.disk.corrupt_file(filled.path, SEGMENT, header)
     assert "another data directory (id " + "cc" * 16 in refused(filled)
 
 
@@ -113,7 +119,7 @@ def test_a_missing_segment_is_noticed_wherever_it_was(store) -> None:
     assert len(names) >= 4
     for name in names:
         left = store.disk.copy_after_process_kill()
-        left.directory(store.path).remove(name)
+        left.open_directory(store.path).remove(name)
         with pytest.raises(JournalError, match="missing") as caught:
             store.again(left)
         if name != names[0]:
@@ -125,8 +131,8 @@ def test_segments_in_the_wrong_place_are_refused(store) -> None:
     for number in range(12):
         store.add(b"%d" % number * 60)
         store.journal.sync()
-    second = store.disk.contents(store.path, "journal-00000002.segment")
-    store.disk.damage(store.path, "journal-00000003.segment", second)
+    second = store.disk.file_contents(store.path, "journal-00000002.segment")
+    store.disk.corrupt_file(store.path, "journal-00000003.segment", second)
     assert "does not continue the segment before it" in refused(store)
 
 
@@ -134,21 +140,21 @@ def test_damage_in_an_older_segment_is_never_a_torn_tail(store) -> None:
     for number in range(6):
         store.add(b"%d" % number * 100)
         store.journal.sync()
-    data = store.disk.contents(store.path, SEGMENT)
+    data = store.disk.file_contents(store.path, SEGMENT)
     flip(store, SEGMENT, data.rindex(segments.GROUP_MAGIC) + 30)
     assert "a later segment follows" in refused(store)
 
 
 def test_one_unreadable_vote_slot_is_repaired_from_its_equal(filled) -> None:
     """Both slots hold what was acted upon, so neither can bring back an older vote."""
-    good = filled.disk.contents(filled.path, "vote")
+    good = filled.disk.file_contents(filled.path, "vote")
     for offset in (0, 40, 511, 4096, 4140, 4607):
         flip(filled, "vote", offset)
         again = filled.killed()
         assert again.journal.getVotedForNodeId() == "n2"
         assert again.journal.getCurrentTerm() == ord("e")
-        assert again.disk.contents(again.path, "vote") == good
-        filled.disk.damage(filled.path, "vote", good)
+        assert again.disk.file_contents(again.path, "vote") == good
+        filled.disk.corrupt_file(filled.path, "vote", good)
 
 
 @pytest.mark.parametrize(
@@ -163,8 +169,8 @@ def test_one_unreadable_vote_slot_is_repaired_from_its_equal(filled) -> None:
 )
 def test_a_vote_file_that_does_not_check_stops_the_node(filled, damage) -> None:
     """Guessing would be to vote twice in a term."""
-    data = filled.disk.contents(filled.path, "vote")
-    filled.disk.damage(filled.path, "vote", damage(data))
+    data = filled.disk.file_contents(filled.path, "vote")
+    filled.disk.corrupt_file(filled.path, "vote", damage(data))
     message = refused(filled)
     assert "/data/n1/vote: both slots are unreadable (offset 0: " in message
     assert "replace the node" in message
@@ -172,12 +178,12 @@ def test_a_vote_file_that_does_not_check_stops_the_node(filled, damage) -> None:
 
 def test_vote_slots_that_no_crash_can_leave_are_refused(filled) -> None:
     """An older file copied over half of it: slot 1 must never be ahead of slot 0."""
-    good = filled.disk.contents(filled.path, "vote")
+    good = filled.disk.file_contents(filled.path, "vote")
     again = filled.killed()
     again.journal.setCurrentTerm(200, "n3")
     again.journal.sync()
-    newer = again.disk.contents(again.path, "vote")
-    again.disk.damage(again.path, "vote", good[:4096] + newer[4096:])
+    newer = again.disk.file_contents(again.path, "vote")
+    again.disk.corrupt_file(again.path, "vote", good[:4096] + newer[4096:])
     assert "which no crash can explain" in refused(again)
 
 
@@ -188,10 +194,10 @@ def test_a_missing_vote_file_stops_the_node(filled) -> None:
 
 def test_a_vote_file_older_than_the_log_stops_the_node(big_store) -> None:
     """Somebody restored the vote file alone from a backup."""
-    old = big_store.disk.contents(big_store.path, "vote")
+    old = big_store.disk.file_contents(big_store.path, "vote")
     big_store.add(b"a", term=4)
     big_store.journal.sync()
-    big_store.disk.damage(big_store.path, "vote", old)
+    big_store.disk.corrupt_file(big_store.path, "vote", old)
     assert "it has term 0, but the log ends in term 4" in refused(big_store)
 
 
@@ -227,10 +233,10 @@ def test_a_group_of_another_history_is_refused(big_store) -> None:
         store.journal.sync()
         store.add(b"last")
         store.journal.sync()
-    mine, theirs = (store.disk.contents(store.path, SEGMENT) for store in (big_store, other))
+    mine, theirs = (store.disk.file_contents(store.path, SEGMENT) for store in (big_store, other))
     assert len(mine) == len(theirs)
     third = mine.rindex(segments.GROUP_MAGIC)
-    big_store.disk.damage(big_store.path, SEGMENT, mine[:third] + theirs[third:])
+    big_store.disk.corrupt_file(big_store.path, SEGMENT, mine[:third] + theirs[third:])
     assert (
         f"offset {third}: record group 3 is out of sequence (expected group 3) or from another copy of the journal"
         in refused(big_store)
@@ -239,10 +245,10 @@ def test_a_group_of_another_history_is_refused(big_store) -> None:
 
 def test_a_segment_that_was_cut_anywhere_is_refused(filled) -> None:
     """Also within what was written last, where only its length tells a cut from an end that was never synced."""
-    data = filled.disk.contents(filled.path, SEGMENT)
+    data = filled.disk.file_contents(filled.path, SEGMENT)
     for length in range(segments.GROUPS_OFFSET + 1, len(data)):
         if length % filled.reserve_bytes:
-            filled.disk.damage(filled.path, SEGMENT, data[:length])
+            filled.disk.corrupt_file(filled.path, SEGMENT, data[:length])
             with pytest.raises(JournalError, match=r"has been truncated|was once on disk"):
                 filled.again(filled.disk.copy_after_process_kill())
 
@@ -254,7 +260,7 @@ def unsealed(store, payload: bytes) -> tuple[int, bytes]:
     begins = store.journal._offset
     store.add(payload)
     store.journal.sync()
-    return begins, store.disk.contents(store.path, SEGMENT)
+    return begins, store.disk.file_contents(store.path, SEGMENT)
 
 
 def test_a_flipped_bit_in_the_group_that_was_synced_last_is_refused(big_store) -> None:
@@ -266,7 +272,7 @@ def test_a_flipped_bit_in_the_group_that_was_synced_last_is_refused(big_store) -
         changed[offset] ^= 0x40
         if not changed[ends - 1]:
             continue  # the one flip that looks as if the last byte had not been written
-        big_store.disk.damage(big_store.path, SEGMENT, bytes(changed))
+        big_store.disk.corrupt_file(big_store.path, SEGMENT, bytes(changed))
         with pytest.raises(
             JournalError,
             match=r"has changed since|from another copy of the journal|where entry \d+ was expected",
@@ -283,5 +289,5 @@ def test_a_group_of_which_a_sector_or_the_end_never_arrived_is_dropped(big_store
         for missing in (range(first, min(at + 512, ends)), range(first, ends)):
             torn = bytearray(data)
             torn[missing.start : missing.stop] = bytes(len(missing))
-            big_store.disk.damage(big_store.path, SEGMENT, bytes(torn))
+            big_store.disk.corrupt_file(big_store.path, SEGMENT, bytes(torn))
             assert big_store.again(big_store.disk.copy_after_process_kill()).commands == [b"before"]

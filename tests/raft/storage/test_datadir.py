@@ -72,7 +72,7 @@ def test_a_directory_with_somebody_elses_files_is_refused(tmp_path) -> None:
 def test_an_unreadable_identity_is_never_guessed(content) -> None:
     disk = MemoryDisk()
     opened(disk).close()
-    disk.damage(PATH, "identity.json", content)
+    disk.corrupt_file(PATH, "identity.json", content)
     with pytest.raises(EngineFailure, match=r"identity\.json cannot be read"):
         opened(disk)
 
@@ -80,8 +80,8 @@ def test_an_unreadable_identity_is_never_guessed(content) -> None:
 def test_a_newer_format_asks_for_the_newer_program() -> None:
     disk = MemoryDisk()
     opened(disk).close()
-    fields = json.loads(disk.contents(PATH, "identity.json")) | {"format": 2}
-    disk.damage(PATH, "identity.json", json.dumps(fields).encode())
+    fields = json.loads(disk.file_contents(PATH, "identity.json")) | {"format": 2}
+    disk.corrupt_file(PATH, "identity.json", json.dumps(fields).encode())
     with pytest.raises(EngineFailure, match="has format 2"):
         opened(disk)
 
@@ -90,7 +90,7 @@ def test_a_newer_format_asks_for_the_newer_program() -> None:
 def test_an_unreadable_boot_counter_is_never_guessed(content) -> None:
     disk = MemoryDisk()
     opened(disk).close()
-    disk.damage(PATH, "boot", content)
+    disk.corrupt_file(PATH, "boot", content)
     with pytest.raises(EngineFailure, match="boot cannot be read"):
         opened(disk)
 
@@ -100,11 +100,11 @@ def test_a_flipped_bit_in_the_boot_counter_is_refused() -> None:
     disk = MemoryDisk()
     for _ in range(3):
         opened(disk).close()
-    content = disk.contents(PATH, "boot")
+    content = disk.file_contents(PATH, "boot")
     for bit in range(8 * len(content)):
         flipped = bytearray(content)
         flipped[bit // 8] ^= 1 << bit % 8
-        disk.damage(PATH, "boot", bytes(flipped))
+        disk.corrupt_file(PATH, "boot", bytes(flipped))
         with pytest.raises(EngineFailure, match="boot cannot be read"):
             opened(disk)
 
@@ -113,7 +113,7 @@ def test_a_boot_counter_that_was_mended_by_hand_is_taken() -> None:
     """As the sentence of the refusal says."""
     disk = MemoryDisk()
     opened(disk).close()
-    disk.damage(PATH, "boot", b"70\n")
+    disk.corrupt_file(PATH, "boot", b"70\n")
     assert opened(disk).boot == 71
 
 

@@ -32,7 +32,7 @@ def test_a_large_file_is_whole_for_those_who_still_read_it(tmp_path: Path) -> No
     file = files.create("snapshot")
     file.write(SIZE - 3, b"end")
     remove(files, "snapshot")
-    assert files.names() == []
+    assert files.list_files() == []
     assert (file.size(), file.read(SIZE - 3, 3)) == (SIZE, b"end")
     file.close()
 
@@ -61,7 +61,7 @@ def test_a_large_file_that_nobody_reads_goes_in_steps(
     file.write(SIZE - 3, b"end")
     file.close()
     remove(files, "segment")
-    assert files.names() == []
+    assert files.list_files() == []
     steps = [before - after for before, after in itertools.pairwise([*sizes, 0])]
     assert len(steps) > 3
     assert all(0 < step <= TRUNCATE_STEP_BYTES for step in steps)

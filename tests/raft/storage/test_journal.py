@@ -193,7 +193,7 @@ def test_the_journal_knows_how_much_of_the_disk_it_takes(store) -> None:
         return [name for name in store.names() if name.endswith(".segment")]
 
     def check(store) -> None:
-        sizes = [len(store.disk.contents(store.path, name)) for name in segments(store)]
+        sizes = [len(store.disk.file_contents(store.path, name)) for name in segments(store)]
         assert store.journal.segment_count == len(sizes)
         assert store.journal.disk_bytes == sum(sizes)
 
@@ -264,7 +264,7 @@ def test_after_an_error_of_the_disk_nothing_is_ever_durable_again(store, call, c
     durable = store.journal.durable_index
     acknowledged = store.commands[:durable]
     store.disk.before = None
-    assert store.journal.failed
+    assert store.journal.is_failed_or_closed
     for use in (
         store.journal.sync,
         store.journal.onOneSecondTimer,

@@ -114,7 +114,7 @@ class Against(RuleBasedStateMachine):
         try:
             self.journal.sync()
         except (JournalError, KeyboardInterrupt):
-            assert self.journal.failed
+            assert self.journal.is_failed_or_closed
         else:
             self.safe()
         new_log = list(self.log), self.next

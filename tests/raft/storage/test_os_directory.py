@@ -75,10 +75,10 @@ class TestADirectory:
         self, tmp_path: Path, system: System
     ) -> None:
         """Each name is on disk in the directory above it."""
-        OsDisk().directory(tmp_path / "data" / "n1")
+        OsDisk().open_directory(tmp_path / "data" / "n1")
         assert [stat.S_IMODE(path.stat().st_mode) for path in tmp_path.rglob("*")] == [0o700] * 2
         assert system.synced == [tmp_path.name, "data"]
-        OsDisk().directory(tmp_path / "data" / "n1")
+        OsDisk().open_directory(tmp_path / "data" / "n1")
         assert len(system.synced) == 2
 
     def test_a_file_in_its_place_is_refused(self, tmp_path: Path) -> None:
@@ -97,7 +97,7 @@ class TestADirectory:
         for name in ("c", "a", "b"):
             files.create(name).close()
         files.rename("c", "a")
-        assert files.names() == ["a", "b"]
+        assert files.list_files() == ["a", "b"]
         assert system.synced == []
         files.sync()
         assert system.synced == [tmp_path.name]
@@ -145,7 +145,7 @@ class TestADirectory:
             begun = set(threading.enumerate()) - before
             for thread in begun:
                 thread.join()
-            assert files.names() == []
+            assert files.list_files() == []
             assert len(begun) <= threads
             assert all(thread.daemon for thread in begun), "a node that ends does not wait for it"
 
@@ -191,7 +191,7 @@ class TestAFile:
         files = OsDirectory(tmp_path)
         replace_file(files, "f", b"1")
         assert system.synced == ["f" + TEMPORARY_SUFFIX, tmp_path.name]
-        assert (files.names(), read_file(files, "f")) == (["f"], b"1")
+        assert (files.list_files(), read_file(files, "f")) == (["f"], b"1")
 
     def test_a_file_is_closed_also_when_it_cannot_be_written(
         self, tmp_path: Path, system: System, monkeypatch: pytest.MonkeyPatch
@@ -232,7 +232,7 @@ class TestAFile:
         file = OsDirectory(tmp_path).create("f")
         file.write(0, b"abc")
         for wanted, size in ((2, 3), (3, 3), (4, 4), (9, 9), (5, 9)):
-            file.reserve(wanted)
+            file.preallocate(wanted)
             assert file.size() == size
         assert file.read(0, 99) == b"abc" + bytes(6)
         file.close()
@@ -252,7 +252,7 @@ class TestAFile:
         file = OsDirectory(tmp_path).create("f")
         file.write(0, b"abc")
         with pytest.raises(OSError, match="no space"):
-            file.reserve(10)
+            file.preallocate(10)
         assert file.size() == 3
         file.close()
 

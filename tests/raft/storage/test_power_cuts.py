@@ -260,5 +260,5 @@ def test_nothing_of_a_torn_tail_is_left_behind_the_log(store) -> None:
         found = store.again(left)
         found.add(b"next")
         found.journal.sync()
-        data = found.disk.contents(found.path, "journal-00000001.segment")
+        data = found.disk.file_contents(found.path, "journal-00000001.segment")
         assert not data[data.rindex(b"next") + len(b"next") :].strip(b"\0")

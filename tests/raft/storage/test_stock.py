@@ -106,7 +106,7 @@ def test_d6_stock_forgets_its_vote_when_the_file_is_empty(stock, tmp_path) -> No
 def test_d6_ours_does_not_start_without_its_vote(store) -> None:
     store.journal.setCurrentTerm(7, "n2")
     store.journal.sync()
-    store.disk.damage(store.path, "vote", b"")
+    store.disk.corrupt_file(store.path, "vote", b"")
     with pytest.raises(JournalError, match="could vote twice"):
         store.killed()
 
@@ -183,8 +183,8 @@ def test_d9_ours_refuses_both(store) -> None:
         store.journal.add(b"pay 100", 3, 1)
     store.journal._destroy()
     name = "journal-00000001.segment"
-    data = store.disk.contents(store.path, name)
-    store.disk.damage(store.path, name, data.replace(b"pay 100", b"pay 900"))
+    data = store.disk.file_contents(store.path, name)
+    store.disk.corrupt_file(store.path, name, data.replace(b"pay 100", b"pay 900"))
     with pytest.raises(JournalError, match="checksum of entry 1 is wrong"):
         store.killed()
 

@@ -13,12 +13,12 @@ class Told:
     def __init__(self, caplog: pytest.LogCaptureFixture) -> None:
         self.rejections, self._log = RejectionLog("n1"), caplog
 
-    def add(
+    def record(
         self, reason: str, *, peer: str | None = "n2", detail: str = "", now: float = 0.0
     ) -> str:
         """What is said of this one."""
         self._log.clear()
-        self.rejections.add(reason, peer=peer, at="10.0.0.9", detail=detail, now=now)
+        self.rejections.record(reason, peer=peer, at="10.0.0.9", detail=detail, now=now)
         return "\n".join(self._log.messages)
 
 
@@ -29,35 +29,35 @@ def told(caplog: pytest.LogCaptureFixture) -> Told:
 
 def test_it_says_who_and_why_and_what_to_do(told: Told) -> None:
     """A stranger has an address only."""
-    assert told.add("wrong secret") == (
+    assert told.record("wrong secret") == (
         "n1 closed a connection with n2 (10.0.0.9): wrong secret; "
         "the peer has another cluster secret; configure the same secret on all nodes"
     )
-    said = told.add("certificate expired", peer=None, detail="yesterday")
+    said = told.record("certificate expired", peer=None, detail="yesterday")
     assert said.startswith(
         "n1 closed a connection with 10.0.0.9: certificate expired (yesterday); "
     )
 
 
 def test_noise_is_counted_only(told: Told) -> None:
-    assert told.add("malformed hello") == told.add("malformed hello") == ""
+    assert told.record("malformed hello") == told.record("malformed hello") == ""
     assert told.rejections.counts == {"malformed hello": 2}
 
 
 def test_the_same_is_said_again_after_a_while(told: Told) -> None:
     """Not before. Another reason, and another peer, are something else."""
-    assert told.add("wrong secret")
-    assert not told.add("wrong secret", now=LOG_REPEAT_SECONDS - 1)
-    assert told.add("another cluster", now=1)
-    assert told.add("wrong secret", peer="n3", now=1)
-    assert told.add("wrong secret", now=LOG_REPEAT_SECONDS)
-    assert not told.add("wrong secret", now=LOG_REPEAT_SECONDS + 1)
+    assert told.record("wrong secret")
+    assert not told.record("wrong secret", now=LOG_REPEAT_SECONDS - 1)
+    assert told.record("another cluster", now=1)
+    assert told.record("wrong secret", peer="n3", now=1)
+    assert told.record("wrong secret", now=LOG_REPEAT_SECONDS)
+    assert not told.record("wrong secret", now=LOG_REPEAT_SECONDS + 1)
 
 
 def test_after_a_connection_the_next_rejection_is_news(told: Told) -> None:
     """Of that peer."""
     for peer in ("n2", "n3"):
-        assert told.add("wrong secret", peer=peer)
-    told.rejections.forget("n2")
-    assert told.add("wrong secret", peer="n2")
-    assert not told.add("wrong secret", peer="n3")
+        assert told.record("wrong secret", peer=peer)
+    told.rejections.reset_suppression("n2")
+    assert told.record("wrong secret", peer="n2")
+    assert not told.record("wrong secret", peer="n3")

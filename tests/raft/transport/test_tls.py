@@ -370,13 +370,13 @@ async def test_a_peer_that_comes_again_is_news(make: Make) -> None:
             (0.0, "n1"), (1.0, "n1"), (1.0, None), (2.0, None), (rejections.LOG_REPEAT_SECONDS, "n1"),
         ]  # fmt: skip
         for now, peer in add:
-            told.add(tls.NO_TLS, peer=peer, at="192.0.2.1", detail="", now=now)
+            told.record(tls.NO_TLS, peer=peer, at="192.0.2.1", detail="", now=now)
         assert len(records) == 3
-        told.forget("n1")
-        told.add(
+        told.reset_suppression("n1")
+        told.record(
             tls.NO_TLS, peer="n1", at="192.0.2.1", detail="", now=rejections.LOG_REPEAT_SECONDS
         )
-        told.add("frame code", peer="n1", at="192.0.2.1", detail="", now=0.0)
+        told.record("frame code", peer="n1", at="192.0.2.1", detail="", now=0.0)
     finally:
         rejections.log.removeHandler(handler)
     assert len(records) == 4

@@ -414,7 +414,7 @@ async def test_a_peer_that_does_not_read_is_cut_off(
     await ears.until(lambda: ("disconnected", "n1") in ears.events)
     assert ("full", "n1") in ears.events
     assert network.stats.rejected == {"send buffer overflow": 1}
-    assert network.connected == frozenset()
+    assert network.connected_peers == frozenset()
     peer.writer.close()
 
 

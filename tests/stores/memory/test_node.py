@@ -73,7 +73,7 @@ async def test_a_lease_ends_to_the_moment_and_the_waiter_is_granted(
         await turns()
         assert waiting.outcome is None
         time.move_to(START_SECONDS + 10.0)
-        outcome = await node.wait(waiting)
+        outcome = await node.wait_for_outcome(waiting)
     assert isinstance(outcome, Granted)
     assert (outcome.token, outcome.previous) == (2, (Previous(1, "expired"),))
 
@@ -89,7 +89,9 @@ async def test_waiters_are_granted_in_their_order_at_their_instants(
     second = waits(node.submit(ask(TWO, "k", wait=30.0)))
     third = waits(node.submit(ask(THREE, "k", number=2, wait=30.0)))
     time.move_to(START_SECONDS + 20.0)
-    assert node.read(lambda machine: [each.token for each in machine.lock("k").holders]) == [3]
+    assert node.query_table(lambda machine: [each.token for each in machine.lock("k").holders]) == [
+        3
+    ]
     assert isinstance(gave_up.outcome, Refused)
     assert gave_up.outcome.code == "wait_timeout"
     assert isinstance(second.outcome, Granted)
@@ -118,7 +120,7 @@ def test_an_idle_table_does_not_pay_for_the_time_that_has_passed(
     opened(node, 10.0)
     time.move_to(time.now() + 9.9)
     assert node.submit(RenewSession(ONE)) == Renewed(10_000)
-    assert node.read(lambda machine: machine.cluster_time_ms) == 9_900
+    assert node.query_table(lambda machine: machine.cluster_time_ms) == 9_900
 
 
 def test_a_result_that_is_kept_for_a_month_costs_no_time_either(
@@ -131,13 +133,14 @@ def test_a_result_that_is_kept_for_a_month_costs_no_time_either(
     assert isinstance(granted, Granted)
     node.submit(Complete(ONE, granted.token, "done", month * 1000))
     applied = []
-    node._apply = lambda *a, apply=node._apply: (applied.append(a), apply(*a))[1]  # type: ignore[method-assign]
+    node._apply_entry = lambda *a, apply=node._apply_entry: (applied.append(a), apply(*a))[1]  # type: ignore[method-assign]
     time.move_to(START_SECONDS + month - 1)
     assert (
-        node.read(lambda machine: machine.closures("", None, None, 9)[0][0].remaining_ms) == 1_000
+        node.query_table(lambda machine: machine.closures("", None, None, 9)[0][0].remaining_ms)
+        == 1_000
     )
     time.move_to(START_SECONDS + month)
-    assert node.read(lambda machine: machine.closures("", None, None, 9)) == ([], None)
+    assert node.query_table(lambda machine: machine.closures("", None, None, 9)) == ([], None)
     assert len(applied) == 2  # the end of the lease, and that of the result
 
 
@@ -148,7 +151,7 @@ async def test_a_shorter_lease_that_comes_later_wakes_the_timekeeper(
     opened(node, 600.0)
     node.submit(ask(ONE, "long"))
     told = []
-    subscription = node.watch(lambda: told.append(node))
+    subscription = node.add_event_listener(lambda: told.append(node))
     with ExpiryTimer(node):
         await turns()
         node.submit(OpenSession(TWO, 2_000))
@@ -158,7 +161,7 @@ async def test_a_shorter_lease_that_comes_later_wakes_the_timekeeper(
         time.move_to(START_SECONDS + 2.0)
         await turns()
         assert len(told) == 2
-    node.unwatch(subscription)
+    node.remove_event_listener(subscription)
 
 
 async def test_who_watches_an_idle_table_is_not_woken_by_what_is_over(
@@ -182,22 +185,22 @@ async def test_a_caller_that_goes_away_leaves_nothing(node: MemoryNode) -> None:
     assert isinstance(token, Granted)
     for decided_first in (False, True):
         asking = asyncio.create_task(
-            node.wait(waits(node.submit(ask(TWO, "k", number=None, wait=9))))
+            node.wait_for_outcome(waits(node.submit(ask(TWO, "k", number=None, wait=9))))
         )
         await turns()
         if decided_first:
             node.submit(Release(ONE, 1))
         asking.cancel()
         await asyncio.wait({asking})
-        assert node.read(lambda machine: machine.lock("k").waiters) == ()
-    assert node.read(lambda machine: machine.lock("k").holders) == ()
+        assert node.query_table(lambda machine: machine.lock("k").waiters) == ()
+    assert node.query_table(lambda machine: machine.lock("k").holders) == ()
 
 
 async def test_what_was_decided_stays_for_a_caller_that_can_ask_again(node: MemoryNode) -> None:
     """With a request id the grant is kept: the client asks again, or cancels."""
     opened(node, 10.0, 10.0)
     node.submit(ask(ONE, "k"))
-    asking = asyncio.create_task(node.wait(waits(node.submit(ask(TWO, "k", wait=9)))))
+    asking = asyncio.create_task(node.wait_for_outcome(waits(node.submit(ask(TWO, "k", wait=9)))))
     await turns()
     node.submit(Release(ONE, 1))
     asking.cancel()
@@ -224,4 +227,4 @@ def test_threads_change_it_one_at_a_time(node: MemoryNode) -> None:
     for each in threads:
         each.join()
     assert sorted(tokens) == list(range(1, 801))
-    assert node.read(lambda machine: machine.counts().done) == 800
+    assert node.query_table(lambda machine: machine.counts().done) == 800

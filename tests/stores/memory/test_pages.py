@@ -25,7 +25,7 @@ async def dead_client(
             await grant.checkpoint(checkpoint)
         session = grant._session
         assert session is not None
-        session._background.cancel()
+        session._background.cancel_all()
         yield
 
 

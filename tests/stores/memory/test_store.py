@@ -206,6 +206,6 @@ async def test_what_is_given_out_was_written_down_before(tmp_path: Path) -> None
     address = f"memory://{path}"
     async with holdfast.connect(address) as client:
         for _ in range(3):
-            get_memory_node(address).raise_floor(int(path.read_text()) - 1)
+            get_memory_node(address).raise_token_floor(int(path.read_text()) - 1)
             async with client.lock("k") as grant:
                 assert grant.token < int(path.read_text())

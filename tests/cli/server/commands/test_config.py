@@ -62,7 +62,7 @@ def test_init_never_writes_over_a_file() -> None:
 
 def test_the_defaults_of_up_and_the_written_file_are_one_cluster() -> None:
     """Who begins without a file and writes one later goes on with the same data."""
-    kept = load(first_config.ensure_config_in(Path("data")), {})
+    kept = load(first_config.ensure_default_config(Path("data")), {})
     first_config.write_default_config(Path("cluster.yml"))
     written = load(Path("cluster.yml"), {})
     assert (kept.cluster_id, kept.nodes) == (written.cluster_id, written.nodes)
