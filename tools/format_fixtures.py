@@ -29,6 +29,7 @@ from typing import Any, Final
 import aiohttp
 import msgpack
 import msgspec
+import redis.asyncio
 
 from holdfast.table import (
     Acquire,
@@ -58,7 +59,21 @@ from holdfast.table import (
     encode_entry,
     encode_operation,
 )
-from holdfast.table.levels import ATTEMPTS_LEVEL, HIGHEST_LEVEL, MEMBERSHIP_CHANGES_LEVEL
+from holdfast.table.levels import (
+    ATTEMPTS_LEVEL,
+    HIGHEST_LEVEL,
+    MEMBERSHIP_CHANGES_LEVEL,
+    REDIS_KEYS_LEVEL,
+)
+from holdfast.table.operations import (
+    FlushRedisScripts,
+    LoadRedisScript,
+    RedisListing,
+    RedisRead,
+    RedisTransaction,
+    RedisWrite,
+    SetRedisDatabases,
+)
 from holdfast_coordinator.local_cluster import LocalCluster
 from holdfast_coordinator.raft.core import messages
 from holdfast_coordinator.raft.membership.configuration import Configuration, Member
@@ -143,6 +158,27 @@ def attempt_operations(last_token: int) -> list[Operation]:
     ]
 
 
+def redis_operations() -> list[Operation]:
+    """Return the operations of level 6, which leave every new kind of record in the state."""
+    writes = (
+        RedisWrite("redis/timed", b"\x00\xff", DAY_MS),
+        RedisWrite("redis/endless", b"me"),
+        RedisWrite("redis/reentrant", b"client:1 (2)", DAY_MS, "hash"),
+        RedisWrite("redis/brief", b"me", 100),
+    )
+    reads = (RedisRead("redis/timed", (0, 0), 1_000),)
+    return [
+        RedisTransaction(writes, reads, "redis-py at 10.0.0.7"),
+        FlushRedisScripts(),
+        LoadRedisScript(b"return 1"),
+        SetRedisDatabases(True),
+        RedisTransaction((RedisWrite("redis-db/2/k", b"you", DAY_MS),), epoch=1),
+        RedisTransaction(
+            (RedisWrite("redis/stale", b"me"),), epoch=1, listing=RedisListing(b"redis/", 1)
+        ),
+    ]
+
+
 def entries(level: int) -> list[bytes]:
     """A few operations each; then time passes, and sessions expire."""
     made, sequence, kinds = [], 0, operations()
@@ -153,7 +189,9 @@ def entries(level: int) -> list[bytes]:
             addressed.append((Origin("n1", 1, sequence), operation))
         made.append(encode_entry(_entry(level, 7, 25, tuple(addressed), 1_700_000_000_000 + begin)))
     if level >= ATTEMPTS_LEVEL:
-        further = enumerate(attempt_operations(machine_after(made).last_token), sequence + 1)
+        later = attempt_operations(machine_after(made).last_token)
+        later += redis_operations() if level >= REDIS_KEYS_LEVEL else []
+        further = enumerate(later, sequence + 1)
         numbered = tuple((Origin("n1", 1, number), each) for number, each in further)
         made.append(encode_entry(_entry(level, 7, 25, numbered)))
     made += [encode_entry(_entry(level, 7, 500)) for _ in range(6)]
@@ -239,7 +277,7 @@ async def data_directories(directory: Path, level: int) -> dict[str, Any]:
     """Run three nodes, hold locks, and stop them. What was held."""
     settings = f"{SETTINGS}\nformat_level_max: {level}"
     async with (
-        KeptCluster(directory, settings=settings) as cluster,
+        KeptCluster(directory, settings=settings, redis=level >= REDIS_KEYS_LEVEL) as cluster,
         aiohttp.ClientSession() as http,
     ):
 
@@ -270,6 +308,10 @@ async def data_directories(directory: Path, level: int) -> dict[str, Any]:
             for call, fields in (("complete", done), ("release", {"outcome": "failed"})):
                 grant = await post("locks/acquire", {"key": f"once/{call}", **attempt})
                 await post(f"locks/{call}", {"session": session, "token": grant["token"], **fields})
+        if level >= REDIS_KEYS_LEVEL:
+            async with redis.asyncio.from_url(f"redis://{cluster.redis['n1']}/2") as client:
+                await client.set("kept", b"\xff", nx=True)
+                held["redis-db/2/kept"] = await client.execute_command("FENCE", "kept")
         async with asyncio.timeout(SNAPSHOT_WITHIN_SECONDS):
             while not all(_has_snapshot(cluster, name) for name in cluster.names):
                 await post("sessions/renew", {"session": session})

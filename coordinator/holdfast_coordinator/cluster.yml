@@ -56,6 +56,9 @@ nodes:
   - {name: n2, http: 127.0.0.1:7602, raft: 127.0.0.1:7702, redis: 127.0.0.1:7802}
   - {name: n3, http: 127.0.0.1:7603, raft: 127.0.0.1:7703, redis: 127.0.0.1:7803}
 
+# Each database number of the Redis port has its own locks, as in Redis (docs/guide/redis-port.md).
+redis_databases: separate
+
 # How soon the nodes detect a dead leader. Raise all three together if the nodes are far apart.
 # timing:
 #   heartbeat_ms: 100         # interval of the leader's heartbeats

@@ -119,6 +119,8 @@ async def _serve(
             console=config.console,
         )
         redis = await _start_redis_listener(config, name, node, http, certificate)
+        if redis is not None:
+            signs.shared_redis_databases = redis.list_shared_databases
     except (EngineFailure, HttpListenError, CertificateError, RedisListenError) as failure:
         sys.stderr.write(f"holdfast: node {name} cannot start: {failure}\n")
         await node.stop()
@@ -168,6 +170,8 @@ async def _start_redis_listener(
             address.host,
             address.port,
             machine_limits=config.machine_limits,
+            unix_ms=wall_time_ms,
+            databases=config.redis_databases,
             access=config.access,
             certificate=certificate,
             nodes=len(config.nodes),
@@ -241,7 +245,7 @@ def build_node(config: ClusterConfig, name: str, *, bootstrap: bool = False) -> 
 
 
 def wall_time_ms() -> int:
-    """Return Unix time in milliseconds, used only for timestamps in the event log."""
+    """Return Unix time in milliseconds, for timestamps in the event log and for the Redis port's EXPIREAT."""
     return time.time_ns() // 1_000_000
 
 

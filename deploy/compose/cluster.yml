@@ -1,6 +1,7 @@
 # The cluster of compose.yml. A container's name is its address; the secret comes from HOLDFAST_SECRET.
 cluster: holdfast-compose
 data_dir: /var/lib/holdfast
+redis_databases: separate
 nodes:
   - {name: n1, http: "n1:7601", raft: "n1:7701"}
   - {name: n2, http: "n2:7601", raft: "n2:7701"}

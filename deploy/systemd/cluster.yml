@@ -2,6 +2,7 @@
 # the certificates are made.
 cluster: payments
 data_dir: /var/lib/holdfast
+redis_databases: separate
 # Callers use the names, which are those in the certificates. On n1 itself, n1.example must be 10.0.0.1 too, and not 127.0.1.1.
 nodes:
   - {name: n1, http: n1.example:7601, raft: 10.0.0.1:7701}

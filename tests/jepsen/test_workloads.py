@@ -6,6 +6,7 @@ from collections import Counter
 
 import pytest
 
+from holdfast.table import redis_rules
 from holdfast_coordinator.redis.view import KeyspaceView
 from holdfast_jepsen.sim.rng import Rng
 from holdfast_jepsen.sim.run import Variant, run
@@ -22,7 +23,8 @@ def test_every_workload_is_drawn() -> None:
     drawn = Counter(mix.draw(Rng(n, "run"), Rng(n, "ledgers")).name for n in range(3000))
     seldom = (*mix.SELDOM, REDIS_PORT)
     assert set(drawn) == {*mix.NAMES, *seldom, mix.ledger.FENCED, mix.once.ONCE}
-    assert all(0 < drawn[each] < drawn["queue"] / 2 for each in seldom)
+    assert all(0 < drawn[each] < drawn["queue"] / 2 for each in mix.SELDOM)
+    assert drawn[REDIS_PORT] > 3000 / 15
 
 
 @pytest.mark.slow
@@ -56,6 +58,8 @@ def test_redis_clients_and_the_library_take_the_same_locks() -> None:
     results = Counter((each.kind, each.result) for each in outcome.history.operations)
     for seen in (("acquire", "ok"), ("acquire", "held"), ("release", "ok"), ("read", "ok")):
         assert results[seen], seen
+    answered = [each for each in outcome.history.transactions if each.seen and any(each.seen)]
+    assert {what for each in answered for _, what in each.reads} == {"value", "ttl"}
 
 
 @pytest.mark.slow
@@ -67,3 +71,13 @@ def test_a_redis_port_that_answers_before_the_log_does_is_found(
     variant = Variant(workload=REDIS_PORT, kinds=("isolate-leader",))
     verdicts = (run(seed, variant=variant, fault_seconds=8.0).verdict for seed in range(5))
     assert "invalid" in verdicts
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("condition", ["is_read_current", "is_listing_current"])
+def test_a_redis_transaction_that_skips_a_condition_is_found(monkeypatch, condition) -> None:
+    """Planted: the table applies writes although what their script has read is outdated."""
+    monkeypatch.setattr(redis_rules, condition, lambda *_: True)
+    variant = Variant(workload=REDIS_PORT, kinds=("pause",), refereed=0.0)
+    outcomes = (run(seed, variant=variant, fault_seconds=SECONDS) for seed in range(20))
+    assert any("no order of the Redis transactions" in str(each.reasons) for each in outcomes)

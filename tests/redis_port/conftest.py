@@ -11,14 +11,27 @@ from typing import TYPE_CHECKING, Any, cast
 import aiohttp
 import pytest
 
-from holdfast.table import Barrier, Entry, Limits, Machine, Operation, Origin, Outcome
-from holdfast.table.levels import HIGHEST_LEVEL
+from holdfast.table import (
+    Barrier,
+    Entry,
+    Limits,
+    Machine,
+    Operation,
+    Origin,
+    Outcome,
+    Refused,
+    check_invariants,
+)
+from holdfast.table.levels import HIGHEST_LEVEL, required_level
+from holdfast.table.operations import RedisTransaction, RedisWrite
 from holdfast_coordinator.http import Metrics
 from holdfast_coordinator.http.server.rate_limits import RateLimiter
 from holdfast_coordinator.local_cluster import LocalCluster, LocalClusterError
 from holdfast_coordinator.node.applied_table import HalfAppliedError
 from holdfast_coordinator.redis.connection import CommandDispatcher
+from holdfast_coordinator.redis.databases import DatabaseMode
 from holdfast_coordinator.redis.handshake import ClientConnectionState
+from holdfast_coordinator.redis.protocol import ErrorReply
 from holdfast_coordinator.redis.requests import SharedRequestServices
 from holdfast_coordinator.redis.signals import ReleaseNotifier
 from servers.absent import cannot_run
@@ -28,7 +41,8 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 
     from holdfast_coordinator.access import IdentityRegistry
-    from holdfast_coordinator.node.types import Submission
+    from holdfast_coordinator.config.types import RedisDatabases, TenantRateLimit
+    from holdfast_coordinator.node.types import Submission, Unknown
     from holdfast_coordinator.redis.protocol import Response
 
 
@@ -36,9 +50,16 @@ class OneNode:
     """A node whose log is its table: each operation is an entry, applied at once. `before` are applied ahead of the next one, as
     operations of others that came first."""
 
-    def __init__(self) -> None:
-        self._machine = Machine(Limits())
+    is_connected_to_quorum = True
+
+    def __init__(self, limits: Limits = Limits(), level: int = HIGHEST_LEVEL) -> None:  # noqa: B008 - frozen
+        self._machine = Machine(limits)
+        self.level = level
+        self.failure: Outcome | Unknown | None = None
+        """The outcome of every submission, which is then not applied."""
         self.before: list[Operation] = []
+        self.before_write: list[Operation] = []
+        """The same, but ahead of the next operation that is not a read barrier."""
         self.submitted: list[Operation] = []
         self._sequence = 0
         self._told: list[Callable[[], None]] = []
@@ -55,9 +76,10 @@ class OneNode:
     def apply(self, operation: Operation, elapsed_ms: int = 0) -> Outcome:
         self._sequence += 1
         origin = Origin("n1", 1, self._sequence)
-        entry = Entry(1, elapsed_ms, ((origin, operation),), level=HIGHEST_LEVEL)
+        entry = Entry(1, elapsed_ms, ((origin, operation),), level=self.level)
         outcomes = dict(self.machine.apply(entry))
-        for told in self._told:
+        check_invariants(self.machine)
+        for told in list(self._told):
             told()
         return outcomes[origin]
 
@@ -66,8 +88,13 @@ class OneNode:
         return lambda: self._told.remove(told)
 
     def pass_time(self, ms: int) -> None:
-        for _ in range(ms // 500):
-            self.apply(Barrier(), 500)
+        for begin in range(0, ms, 500):
+            self.apply(Barrier(), min(500, ms - begin))
+
+    def skip_time(self, ms: int) -> None:
+        """Advance cluster time without an entry for each half second."""
+        self.machine.state.cluster_time_ms += ms
+        self.apply(Barrier())
 
     async def readable_table(self) -> Machine:
         while not self.is_table_readable:  # noqa: ASYNC110 - a test changes it
@@ -79,9 +106,17 @@ class OneNode:
 
     def submit_all(self, submissions: Sequence[Submission], tenant: str = "") -> None:
         for submission in submissions:
+            if required_level(submission.operation) > self.machine.level:
+                submission.respond(Refused("conflict", "unavailable until every node is upgraded"))
+                continue
+            if self.failure is not None:
+                submission.respond(self.failure)
+                continue
             while self.before:
                 self.apply(self.before.pop(0))
             if not isinstance(submission.operation, Barrier):
+                while self.before_write:
+                    self.apply(self.before_write.pop(0))
                 self.submitted.append(submission.operation)
             submission.respond(self.apply(submission.operation))
 
@@ -96,14 +131,82 @@ class Speaker:
         self._answers: asyncio.Queue[Response] = asyncio.Queue()
         self._client = client_of(self)
 
-    def respond(self, answer: Response) -> None:
-        self._answers.put_nowait(answer)
+    def respond(self, answers: Sequence[Response]) -> None:
+        for answer in answers:
+            self._answers.put_nowait(answer)
 
     async def __call__(self, *words: str | bytes | int) -> Any:
-        self._client.handle_request(
-            [word if isinstance(word, bytes) else str(word).encode() for word in words]
+        return (await self.pipeline(words))[0]
+
+    async def pipeline(self, *requests: Sequence[str | bytes | int]) -> list[Any]:
+        """Send requests together, as far as the connection would start them together."""
+        replies = []
+        encoded = [encode_words(words) for words in requests]
+        for can_share, run in itertools.groupby(encoded, self._client.can_share_commit):
+            for group in [list(run)] if can_share else [[each] for each in run]:
+                self._client.handle_requests(group)
+                replies += [await self._answers.get() for _ in group]
+        return replies
+
+
+def encode_words(words: Sequence[str | bytes | int]) -> list[bytes]:
+    return [word if isinstance(word, bytes) else str(word).encode() for word in words]
+
+
+UNIX_MS = 2_000_000_000_000
+"""The wall time of a `Port`."""
+
+
+class Port:
+    """The Redis port of a `OneNode`, without sockets."""
+
+    def __init__(
+        self,
+        node: OneNode,
+        databases: RedisDatabases | None = None,
+        rates: Sequence[TenantRateLimit] = (),
+        unix_ms: Callable[[], int] = lambda: UNIX_MS,
+    ) -> None:
+        self._numbers = itertools.count(1)
+        port = cast("Any", node)
+        self._notifier = ReleaseNotifier(port)
+        self.databases = DatabaseMode(port, databases)
+        self._services = SharedRequestServices(
+            port,
+            Metrics(),
+            RateLimiter(rates, lambda: 0.0),
+            self.databases,
+            lambda: f"{next(self._numbers):032}",
+            unix_ms,
         )
-        return await self._answers.get()
+
+    def connect(self, access: IdentityRegistry | None = None) -> Speaker:
+        handshake = ClientConnectionState(access, None, "127.0.0.1", next(self._numbers), 3)
+        return Speaker(
+            lambda speaker: CommandDispatcher(
+                self._services,
+                self._notifier,
+                handshake,
+                speaker.disconnected,
+                speaker.respond,
+                speaker.sent.put_nowait,
+            )
+        )
+
+    def stop(self) -> None:
+        self._notifier.stop()
+        self.databases.stop()
+
+
+def set_elsewhere(key: str, value: str | None, ttl_ms: int | None = None) -> RedisTransaction:
+    """Return the operation by which a client of another node sets a key, or deletes it."""
+    return RedisTransaction((RedisWrite(key, None if value is None else value.encode(), ttl_ms),))
+
+
+def said(reply: Any) -> str:
+    """Return the text of an error reply."""
+    assert isinstance(reply, ErrorReply), reply
+    return reply.text
 
 
 @pytest.fixture
@@ -114,28 +217,9 @@ def node() -> OneNode:
 @pytest.fixture
 async def connect(node: OneNode) -> AsyncIterator[Callable[..., Speaker]]:
     """Another client of `node`."""
-    numbers = itertools.count(1)
-    metrics, notifier = Metrics(), ReleaseNotifier(cast("Any", node))
-    requests = SharedRequestServices(
-        cast("Any", node), metrics, RateLimiter((), metrics.now), lambda: f"{next(numbers):032}"
-    )
-
-    def connect(access: IdentityRegistry | None = None) -> Speaker:
-        number = next(numbers)
-        handshake = ClientConnectionState(access, None, "127.0.0.1", number, 3)
-        return Speaker(
-            lambda speaker: CommandDispatcher(
-                requests,
-                notifier,
-                handshake,
-                speaker.disconnected,
-                speaker.respond,
-                speaker.sent.put_nowait,
-            )
-        )
-
-    yield connect
-    notifier.stop()
+    port = Port(node)
+    yield port.connect
+    port.stop()
 
 
 @pytest.fixture

@@ -34,15 +34,13 @@ OVER_REDIS_PY: Final = (
     "python-redis-lock==4.0.1",
     "pottery==3.0.1",
     "redlock-py==1.0.8",
+    "celery-singleton==0.3.1",
     "mmh3",  # of pottery
 )
 """Without what they require: that is the newest redis-py, which the tests have anyway."""
 
-REDIS_PY_WITH_TESTS: Final = ("redis==8.2.1",)
-"""Its source distribution, which has its tests."""
-
-TOO_BRIEF: Final = "test_context_manager_not_raise_on_release_lock_not_owned_error"
-"""Of these tests, the only one that fails: it takes a lock for 0.1 s, and a lock lasts a second at least."""
+REDIS_PY_WITH_TESTS: Final = ("6.4.0", "8.2.1")
+"""The versions whose source distributions are fetched, because they have its tests."""
 
 OVER_IOREDIS: Final = (
     "ioredis@5",
@@ -69,6 +67,7 @@ STORIES: Final = (
     Story("redis_py.py", installed="old"),
     Story("redis_py.py"),
     Story("python_redis_lock.py"),
+    Story("celery_singleton_backend.py"),
     Story("pottery_redlock.py"),
     Story("redlock_py.py"),
     *(
@@ -106,20 +105,20 @@ class Libraries:
             text=True,
         )
 
-    def fault_of_redis_py(self, port: int) -> str:
+    def fault_of_redis_py(self, version: str, port: int) -> str:
         """What its own tests of locks find wrong with the server at this port. Some of them give it half a second for all that they
         ask, which a busy machine may need for nothing: those that fail are run again."""
-        chosen = ["tests/test_lock.py", "tests/test_asyncio/test_lock.py", "-k", f"not {TOO_BRIEF}"]
+        chosen = ["tests/test_lock.py", "tests/test_asyncio/test_lock.py"]
         for _ in range(TRIES):
-            said = self._said_by_redis_py(port, chosen)
+            said = self._said_by_redis_py(version, port, chosen)
             chosen = re.findall(r"^FAILED (\S+)", said, re.MULTILINE)
             if not chosen:
                 break
         return said
 
-    def _said_by_redis_py(self, port: int, chosen: list[str]) -> str:
+    def _said_by_redis_py(self, version: str, port: int, chosen: list[str]) -> str:
         """Empty: these tests of it pass."""
-        (source,) = (self._target / "source").iterdir()
+        source = self._target / "source" / f"redis-{version}"
         command = [sys.executable, "-m", "pytest", "-q", "-p", "no_flush", "-p", "no:cacheprovider"]
         command += chosen
         # Both, or it looks for a second server at an address of its own.
@@ -158,15 +157,15 @@ class Libraries:
             [*pip, str(target / "old"), *OLD_REDIS_PY],
             [*pip, str(target / "new"), *OVER_REDIS_PY],
             [*npm, str(target / "node"), *OVER_IOREDIS],
-            [*source, str(target / "source"), *REDIS_PY_WITH_TESTS],
+            *([*source, str(target / "source"), f"redis=={each}"] for each in REDIS_PY_WITH_TESTS),
         ]
         with ThreadPoolExecutor() as threads:
             for fault in threads.map(_fault_of, commands):
                 if fault:
                     cannot_run("lock_clients", fault)
-        (archive,) = (target / "source").iterdir()
-        unpack(archive, target / "source")
-        archive.unlink()
+        for archive in list((target / "source").iterdir()):
+            unpack(archive, target / "source")
+            archive.unlink()
         target.rename(self._target)
 
 

@@ -1,130 +1,189 @@
-"""A real Redis answers the same: commands about locks and scripts, drawn at random, given to both."""
+"""The port and a real Redis give the same replies and reach the same state."""
 
 from __future__ import annotations
 
 import asyncio
-import random
-from typing import TYPE_CHECKING, Any
+import io
+import os
+import socket
+import time
+from urllib.parse import urlsplit
 
 import pytest
-import redis
+from hypothesis import HealthCheck, example, given, note, seed, settings
+from hypothesis import strategies as st
 
-from holdfast_coordinator.redis.protocol import ErrorReply, NullArray, Reply, StatusReply
+from holdfast_coordinator.redis.command_names import REDIS_COMMANDS
+from holdfast_coordinator.redis.protocol import encode_reply
 
-from .test_scripts import EXTEND, RELEASE, TAKE_ALL
+from . import generated
+from .conftest import UNIX_MS, OneNode, Port, encode_words
+from .lua_snippets import SNIPPETS
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator
+SCALE = int(os.environ.get("HOLDFAST_TEST_REDIS_SCALE", "1"))
+"""A factor for the number of examples, which also selects the seed."""
 
-    from .conftest import Speaker
 
-SCRIPTS = [
-    "return {1, 2.9, 'x', true, false, {3, {4}}}",
-    "return {10 % 3, -7 % 3, 7 % -3, 2 ^ 10, 7 / 2 * 2}",
-    "return {1 < 2 and 'a' or 'b', nil == false, 'a' < 'b', not 0}",
-    "return tostring(0.1) .. tostring(1e15) .. tostring(1e14) .. tostring(-0.5) .. 2^53 .. 1/3",
-    "return {tonumber('0x1F'), tonumber(' 12 '), tonumber('z', 36), tonumber('1e2')}",
-    "local s = 'holdfast' return {s:sub(3), s:sub(-4, -2), s:sub(0, 2), s:sub(9), s:sub(2, 99), #s}",
-    "local t = {5, 6, 7} table.insert(t, 8) table.insert(t, 1, 4) return {#t, t[1], t[5], table.concat(t, ',')}",
-    "local a, b, c = (function() return 1, 2, 3 end)() return {a, b, c}",
-    "local t = {(function() return 1, 2, 3 end)(), (function() return 1, 2 end)()} return t",
-    "local r = {} for i = 1, 3 do local x = i r[i] = function() x = x + 1 return x end end return {r[1](), r[1](), r[2]()}",
-    "return 2 .. 3 == '23' and 1 or 0",
-    "return -3 ^ 2 .. 'x' .. 2 ^ 3 ^ 0",
-    "return math.floor(-2.5) + math.ceil(2.1) * math.abs(-3) - math.min(4, 2)",
-    "local ok = redis.call('set', KEYS[1], 'v') return ok",
-    "return redis.call('set', KEYS[1], ARGV[1], 'NX') or 'no'",
-    "return {redis.call('get', KEYS[1]), redis.call('exists', KEYS[1])}",
-    "return redis.call('get', KEYS[1]) == false",
-    "return redis.status_reply('GOOD')",
-    "return {ok = 'GOOD'}",
-    "for i, k in ipairs(KEYS) do if i == 2 then return k end end",
-    "local n = 3 while n > 0 do n = n - 1 if n == 1 then break end end return n",
-    "if ARGV[1] == 'x' then return 1 elseif ARGV[1] then return 2 else return 3 end",
-]
+def examples(count):
+    def decorate(test):
+        checks = list(HealthCheck)
+        configure = settings(
+            max_examples=count * SCALE, deadline=None, database=None, suppress_health_check=checks
+        )
+        return seed(SCALE)(configure(test))
+
+    return decorate
+
+
+def read_reply(readline, read):
+    """Parse one RESP2 reply. An error is reduced to its code, since its wording may differ."""
+    line = readline()
+    kind, text = line[:1], line[1:-2]
+    if kind == b"-":
+        return ("error", text.split(b" ")[0])
+    if kind == b"+":
+        return ("status", text)
+    if kind == b":":
+        return int(text)
+    if text == b"-1":
+        return None if kind == b"$" else "null array"
+    if kind == b"$":
+        return read(int(text) + 2)[:-2]
+    return [read_reply(readline, read) for _ in range(int(text))]
+
+
+class RealRedis:
+    """A plain connection, without the conversions of a client library."""
+
+    def __init__(self, url: str) -> None:
+        address = urlsplit(url)
+        self._socket = socket.create_connection((address.hostname, address.port), timeout=30)
+        self._file = self._socket.makefile("rb")
+
+    def pipeline(self, *requests):
+        self._socket.sendall(b"".join(encode_reply(encode_words(each), 2) for each in requests))
+        return [read_reply(self._file.readline, self._file.read) for _ in requests]
+
+    def close(self) -> None:
+        self._file.close()
+        self._socket.close()
+
+
+class Pair:
+    """One client of the port and one of Redis."""
+
+    def __init__(self, port: Port, real: RealRedis) -> None:
+        self._ours, self.real = port.connect(), real
+
+    async def ask_port(self, *requests):
+        encoded = (
+            io.BytesIO(encode_reply(each, 2)) for each in await self._ours.pipeline(*requests)
+        )
+        return [read_reply(each.readline, each.read) for each in encoded]
+
+    async def compare(self, *requests):
+        ours, theirs = await self.ask_port(*requests), self.real.pipeline(*requests)
+        for request, one, other in zip(requests, ours, theirs, strict=True):
+            assert normalize(request, one) == normalize(request, other), request
+
+
+def normalize(request, reply):
+    return sorted(reply) if request[0] == "KEYS" and isinstance(reply, list) else reply
 
 
 @pytest.fixture
-def server(redis_url: str) -> Iterator[redis.Redis]:
-    with redis.Redis.from_url(redis_url) as client:
-        # Replies as they come, without the conversions of each command.
-        client.response_callbacks.clear()
-        yield client
+def real(redis_url):
+    connections = [RealRedis(redis_url), RealRedis(redis_url)]
+    yield connections
+    for each in connections:
+        each.close()
 
 
-def asked(server: redis.Redis, words: tuple[Any, ...]) -> Any:
-    try:
-        return server.execute_command(*words)
-    except redis.ResponseError:
-        return "an error"
+@pytest.fixture
+async def pair(real):
+    port = Port(OneNode())
+    yield Pair(port, real[0])
+    port.stop()
 
 
-def as_told(reply: Reply) -> Any:
-    """As redis-py gives it."""
-    if isinstance(reply, StatusReply):
-        return reply.text.encode()
-    if isinstance(reply, ErrorReply):
-        return "an error"
-    if isinstance(reply, NullArray):
-        return None
-    return [as_told(each) for each in reply] if isinstance(reply, list) else reply
+def shift_unix_times(request, by_ms):
+    """Move the absolute times of a request, also those inside a script, from `UNIX_MS` to the present."""
+    shifted = []
+    for word in request:
+        for hours in (2, 100):
+            old = UNIX_MS // 1000 + hours * generated.HOUR
+            if isinstance(word, int | str):
+                word = type(word)(str(word).replace(str(old), str(old + by_ms // 1000)))  # noqa: PLW2901
+        shifted.append(word)
+    return shifted
 
 
-@pytest.mark.parametrize("script", SCRIPTS)
-async def test_a_script_answers_the_same(say: Speaker, server: redis.Redis, script: str) -> None:
-    words = ("EVAL", script, 2, "a", "b", "x", "y")
-    assert as_told(await say(*words)) == asked(server, words)
-
-
-@pytest.mark.parametrize("seed", range(60))
-async def test_any_commands_answer_the_same(say: Speaker, server: redis.Redis, seed: int) -> None:
-    """Time does not pass in the lock table, so times may differ by what has passed in Redis."""
-    now = asyncio.get_running_loop().time
-    began = now()
-    chance = random.Random(seed)  # noqa: S311
-    for _ in range(40):
-        key, value = chance.choice("abc"), chance.choice(("me", "you"))
-        time_ms = chance.choice((60_000, 90_000))
-        words: tuple[Any, ...] = chance.choice(
-            (
-                ("SET", key, value, "NX", "PX", time_ms),
-                ("SET", key, value, "NX"),
-                ("SET", key, value, "XX", "EX", time_ms // 1000),
-                ("SET", key, value, "XX", "KEEPTTL"),
-                ("SET", key, value, "GET", "PX", time_ms),
-                ("SETNX", key, value),
-                ("GET", key),
-                ("GETRANGE", key, chance.randint(-3, 3), chance.randint(-3, 3)),
-                ("EXISTS", key, "a"),
-                ("MGET", key, "a"),
-                ("PTTL", key),
-                ("TTL", key),
-                ("PEXPIRE", key, time_ms),
-                ("EXPIRE", key, chance.choice((-1, 0, 60))),
-                ("PERSIST", key),
-                ("DEL", key),
-                ("UNLINK", key, key),
-                ("EVAL", RELEASE, 1, key, value),
-                ("EVAL", EXTEND, 1, key, value, 1_000),
-                ("EVAL", TAKE_ALL, 2, key, "d", value, time_ms),
-                ("SET", key, value, "NX", "XX"),
-                ("PEXPIRE", key, "soon"),
+async def run_scenario(real, scenario):
+    now_ms = int(time.time()) * 1000
+    port = Port(OneNode(), "separate", unix_ms=lambda: now_ms)
+    for each in real:
+        each.pipeline(["RESET"], ["FLUSHALL"])
+    pairs, is_open = [Pair(port, each) for each in real], [False, False]
+    for client, requests in scenario:
+        sent = []
+        for request in requests:
+            if request[0] in ("SELECT", "KEYS") and is_open[client]:
+                continue  # the port refuses the one, and the order of the other's reply is unspecified
+            if request[0] in ("MULTI", "EXEC") or request == ["DISCARD"]:
+                is_open[client] = request[0] == "MULTI"
+            sent.append(shift_unix_times(request, now_ms - UNIX_MS))
+        note(f"client {client}: {sent}".replace("v" * 4_096, "v..."))
+        await pairs[client].compare(*sent)
+    await pairs[0].compare(["DISCARD"])
+    for database in (0, 1):
+        await pairs[0].compare(["SELECT", database], ["KEYS", "*"])
+        for key in generated.KEYS:
+            await pairs[0].compare(["TYPE", key], ["GET", key], ["HGET", key, "owner"])
+            (ours,), (theirs,) = (
+                await pairs[0].ask_port(["PTTL", key]),
+                real[0].pipeline(["PTTL", key]),
             )
+            assert ours == theirs if theirs < 0 else 0 <= ours - theirs < 300_000, key
+    port.stop()
+
+
+@examples(120)
+@given(scenario=generated.scenario)
+def test_commands_transactions_and_scripts(real, scenario):
+    asyncio.run(run_scenario(real, scenario))
+
+
+async def test_lua_snippets(pair):
+    for snippet in SNIPPETS:
+        await pair.compare(
+            ["DEL", "a", "b"], ["EVAL", snippet, 2, "a", "b", "x", "y", "z"], ["MGET", "a", "b"]
         )
-        reply = await say(*words)
-        ours, theirs = as_told(reply), asked(server, words)
-        if "TTL" in words[0] and theirs > 0:
-            unit = 1_000 if words[0] == "PTTL" else 1
-            assert 0 <= ours - theirs + unit <= (now() - began + 2) * unit, (words, ours, theirs)
-        elif ours == "an error" and theirs != "an error":
-            # Two keys that were taken together are changed together, and two locks in two requests.
-            assert isinstance(reply, ErrorReply)
-            assert "together" in reply.text or "one request changes one lock" in reply.text
-            server.delete("a", "b", "c", "d")
-            for each in "abc":
-                await say("EVAL", "redis.call('del', KEYS[1], KEYS[2])", 2, each, "d")
-                await say("DEL", each)
-            await say("DEL", "d")
-            assert await say("EXISTS", "a", "b", "c", "d") == 0
-        else:
-            assert ours == theirs, words
+
+
+@examples(300)
+@given(text=generated.json_text | generated.damaged_json)
+@example(text='{"a":[1,2,{"b":null}],"c":"\\ud83d\\ude00/\\u00e9"}')
+async def test_cjson(pair, text):
+    await pair.compare(["EVAL", "return cjson.encode(cjson.decode(ARGV[1]))", 0, text])
+
+
+@examples(200)
+@given(number=st.floats() | st.decimals(-(10**12), 10**12, places=3))
+async def test_numbers_as_arguments(pair, number):
+    """Redis sometimes prints a seventeenth digit where sixteen identify the number, so longer ones are compared by value."""
+    request = ["EVAL", "return redis.call('echo', tonumber(ARGV[1]))", 0, str(number)]
+    (ours,), (theirs,) = await pair.ask_port(request), pair.real.pipeline(request)
+    assert ours == theirs or (len(theirs) > 16 and float(ours) == float(theirs))
+
+
+@examples(300)
+@given(pattern=generated.glob)
+async def test_glob_patterns(pair, pattern):
+    names = [*generated.KEYS, "ab", "aab", "*", "[", "]", "^", "-", "\\", "a-", "é"]
+    await pair.compare(["MSET", *(word for name in names for word in (name, 1))], ["KEYS", pattern])
+
+
+def test_every_command_of_redis_is_known_by_name(real):
+    """A script could otherwise catch the error for a command that Redis would have run."""
+    (names,) = real[0].pipeline(["COMMAND", "LIST"])
+    assert {name.upper() for name in names if b"|" not in name} <= REDIS_COMMANDS

@@ -22,7 +22,7 @@ import holdfast
 from holdfast.cli.app import command
 from holdfast_coordinator.local_cluster import LocalCluster
 
-from .libraries import STORIES, Libraries, Story
+from .libraries import REDIS_PY_WITH_TESTS, STORIES, Libraries, Story
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -69,8 +69,11 @@ def test_a_client_has_its_locks(faults: dict[Story, str], story: Story) -> None:
     assert not faults[story]
 
 
-def test_redis_py_passes_its_own_tests(cluster: Cluster, libraries: Libraries) -> None:
-    assert not libraries.fault_of_redis_py(cluster.ports[0])
+@pytest.mark.parametrize("version", REDIS_PY_WITH_TESTS)
+def test_redis_py_passes_its_own_tests(
+    cluster: Cluster, libraries: Libraries, version: str
+) -> None:
+    assert not libraries.fault_of_redis_py(version, cluster.ports[0])
 
 
 async def test_redis_py_with_asyncio(cluster: Cluster) -> None:

@@ -15,9 +15,10 @@ from holdfast_coordinator.access import (
     PermissionSettings,
     parse_access,
 )
-from holdfast_coordinator.redis.lease_renewal import renew_locks_without_ttl
-from holdfast_coordinator.redis.protocol import NULL_ARRAY, ErrorReply, StatusReply, encode_reply
-from holdfast_coordinator.redis.scripts import RELEASE_SCRIPTS
+from holdfast_coordinator.redis.protocol import NULL_ARRAY, StatusReply, encode_reply
+
+from .conftest import UNIX_MS, said, set_elsewhere
+from .test_scripts import RELEASE
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -29,11 +30,6 @@ if TYPE_CHECKING:
 
 OK = StatusReply("OK")
 DAY_MS = 24 * 3600 * 1000
-
-
-def said(reply: Reply) -> str:
-    assert isinstance(reply, ErrorReply), reply
-    return reply.text
 
 
 async def test_a_lock_from_set_to_del(say: Speaker, node: OneNode) -> None:
@@ -62,15 +58,42 @@ async def test_a_lock_ends_with_its_time(say: Speaker, node: OneNode) -> None:
 async def test_without_a_time_a_lock_has_no_end(say: Speaker, node: OneNode) -> None:
     await say("SET", "k", "me", "NX")
     await say("SET", "timed", "me", "PX", DAY_MS)
-    for _ in range(30):  # hours
-        node.pass_time(3_600_000)
-        await renew_locks_without_ttl(node)  # type: ignore[arg-type]  # as much of a node as it needs
+    node.skip_time(30 * DAY_MS)
     assert (await say("TTL", "k"), await say("GET", "k")) == (-1, b"me")
     assert await say("GET", "timed") is None
     assert await say("EXPIRE", "k", 10) == 1
     assert await say("TTL", "k") == 10
     assert (await say("PERSIST", "k"), await say("TTL", "k")) == (1, -1)
     assert await say("PERSIST", "k") == 0
+
+
+@pytest.mark.parametrize("ttl_ms", [1, 100, 999, DAY_MS, 30 * DAY_MS, 400 * DAY_MS])
+@pytest.mark.parametrize("option", ["PX", "PXAT"])
+async def test_a_ttl_is_honoured_to_the_millisecond(
+    say: Speaker, node: OneNode, option: str, ttl_ms: int
+) -> None:
+    assert await say("SET", "k", "me", option, ttl_ms + UNIX_MS * (option == "PXAT")) == OK
+    assert await say("PTTL", "k") == ttl_ms
+    node.skip_time(ttl_ms - 1)
+    assert await say("PTTL", "k") == 1
+    node.pass_time(1)
+    assert await say("EXISTS", "k") == 0
+
+
+async def test_a_redisson_owner_keeps_one_fence(say: Speaker) -> None:
+    fences = []
+    for by in (1, 1, -1):
+        await say(
+            "EVAL",
+            "redis.call('hincrby', 'k', 'c:1', ARGV[1]) redis.call('pexpire', 'k', 9000)",
+            0,
+            by,
+        )
+        fences.append(await say("FENCE", "k", "c:1"))
+    assert fences == [1, 1, 1]
+    assert await say("FENCE", "k", "c:2") is None
+    await say("EVAL", "redis.call('del', 'k') redis.call('hincrby', 'k', 'c:1', 1)", 0)
+    assert await say("FENCE", "k", "c:1") == 2
 
 
 async def test_set_takes_a_lock_from_another_client(say: Speaker, node: OneNode) -> None:
@@ -105,19 +128,18 @@ async def test_holdfast_clients_and_redis_clients_exclude_each_other(
 async def test_what_was_read_is_what_is_changed(say: Speaker, node: OneNode) -> None:
     """The lock ends, and somebody else takes it, between the look at the table and the operation."""
     await say("SET", "k", "me", "PX", 5_000)
-    another = Acquire(("k",), "redis:another", 5_000, context="you")
+    another = set_elsewhere("k", "you", 5_000)
     node.before = [ForceRelease("k", None, "test", "test"), another]
     assert await say("DELEX", "k", "IFEQ", "me") == 0
     assert await say("GET", "k") == b"you"
-    node.before = [Release("redis:another", 3)]
+    node.before = [set_elsewhere("k", None)]
     assert await say("SET", "k", "me", "NX", "PX", 5_000) == OK
 
 
 async def test_only_one_of_two_releases_counts(say: Speaker, node: OneNode) -> None:
     """The same lock is released at another node, which this one does not know yet."""
     await say("SET", "k", "me", "PX", 5_000)
-    (holder,) = node.machine.lock("k").holders
-    node.before = [Release(holder.session, holder.token)]
+    node.before = [set_elsewhere("k", None)]
     assert await say("DELEX", "k", "IFEQ", "me") == 0
 
 
@@ -133,26 +155,28 @@ async def test_only_one_of_two_releases_counts(say: Speaker, node: OneNode) -> N
         b"a\nb",
         b"v" * 129,  # as of ShedLock on a host with a name of 61 letters
         "ë".encode() * 128,
+        b"v" + "ë".encode() * 128,
+        bytes(range(256)) * 16,
     ],
 )
-async def test_any_short_value_comes_back(say: Speaker, value: bytes) -> None:
+async def test_any_value_of_up_to_4_kib_comes_back(say: Speaker, value: bytes) -> None:
     assert await say("SET", "k", value) == OK
     assert await say("GET", "k") == value
     assert await say("SET", "k", "me", "IFEQ", value) == OK
     assert await say("SET", "k", value, "XX") == OK
-    assert await say("EVAL", RELEASE_SCRIPTS[0], 1, "k", value) == 1
+    assert await say("EVAL", RELEASE, 1, "k", value) == 1
 
 
 @pytest.mark.parametrize(
     ("words", "reason"),
     [
-        (("SET", "k", "v" * 257), "limited to 256 bytes"),
-        (("SET", "k", b"\xff" * 100), "90 of binary data"),
+        (("SET", "k", "v" * 4_097), "limited to 4096"),
+        (("SET", "lock-signal:k", "v"), "reserved for the signals"),
         (("SET", "k", "v", "PX", 0), "invalid expire time"),
         (("SET", "k", "v", "PX", "1e3"), "not an integer"),
-        (("SET", "k", "v", "PX", DAY_MS + 1), "omit it for a lock that never expires"),
+        (("SET", "k", "v", "PX", 2**60), "exceeds the maximum"),
         (("SET", "k", "v", "NX", "XX"), "syntax error"),
-        (("SET", "k", "v", "PXAT", 5), "(EXAT, PXAT) are not supported"),
+        (("SET", "k", "v", "IFDEQ", "5"), "IFDEQ is not supported"),
         (("SET", "", "v"), "empty"),
         (("SET", " k", "v"), "space"),
         (("SET", b"\xff", "v"), "UTF-8"),
@@ -160,10 +184,13 @@ async def test_any_short_value_comes_back(say: Speaker, value: bytes) -> None:
         (("LPUSH", "k", "v"), "serves locks"),
         (("PUBLISH", "news", "v"), "not messages"),
         (("CLIENT", "LIST"), "not supported"),
-        (("KEYS", "*"), "use `holdfast ls`"),
-        (("EXPIRE", "k", 5, "GT"), "NX, XX, GT and LT of EXPIRE are not supported"),
+        (("FLUSHDB",), "serves locks"),
         (("CLUSTER", "SLOTS"), "without Redis Cluster or Sentinel mode"),
-        (("MSET", "a", "1", "b", "2"), "one request changes one lock"),
+        (("EVAL", "for i = 1, 60 do redis.call('set', i, ('v'):rep(4096)) end", 0), "split it"),
+        (
+            ("EVAL", "redis.call('set', 'k', 1) return redis.call('fence', 'k')", 0),
+            "send FENCE after",
+        ),
         (("EVALSHA", "0" * 40, 0), "NOSCRIPT"),
     ],
 )
@@ -194,7 +221,7 @@ async def test_a_transaction_acts_as_one_or_not_at_all(
     await say("SET", "k", "me")
     assert await release_if_mine() == [1]
     await say("MULTI")
-    assert "cannot be used" in said(await say("HSET", "a", "b", "c"))
+    assert "serves locks" in said(await say("HSET", "a", "b", "c"))
     assert "EXECABORT" in said(await say("EXEC"))
 
 
@@ -271,7 +298,7 @@ async def test_redisson_counts_how_often_its_owner_has_entered(say: Speaker) -> 
     assert "a hash has one field" in said(await say("HINCRBY", "k", "thread 8", 1))
     assert await say("SET", "k", "me", "NX") is None
     assert await say("SET", "text", "me") == OK
-    assert await say("HEXISTS", "text", "me") == 0
+    assert said(await say("HEXISTS", "text", "me")).startswith("WRONGTYPE")
     latch = "redisson_unlock_latch:{k}:1"
     assert await say("SET", latch, 1, "PX", 5_000) == OK
     assert (await say("GET", latch), await say("DEL", latch)) == (None, 0)

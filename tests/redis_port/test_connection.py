@@ -4,32 +4,31 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-import itertools
 import random
 from typing import TYPE_CHECKING, Any, cast
 
 import pytest
 
-from holdfast.table.operations import Acquire, CloseSession
-from holdfast.table.records import Hold
+from holdfast.table.operations import Acquire, CloseSession, LoadRedisScript
 from holdfast_coordinator.http import Metrics
 from holdfast_coordinator.node.types import Unknown
 from holdfast_coordinator.redis import request_batcher as module
 from holdfast_coordinator.redis.connection import CommandDispatcher
+from holdfast_coordinator.redis.databases import DatabaseMode
 from holdfast_coordinator.redis.handshake import ClientConnectionState
 from holdfast_coordinator.redis.requests import SharedRequestServices
-from holdfast_coordinator.redis.scripts import RELEASE_SCRIPTS
 from holdfast_coordinator.redis.signals import ReleaseNotifier
 from holdfast_coordinator.redis.stream import RedisConnectionProtocol
 from redis_port.conftest import OneNode
+
+from .test_scripts import RELEASE
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from holdfast_coordinator.node.types import Submission
 
-RELEASE = RELEASE_SCRIPTS[0]
-DIGEST = hashlib.sha1(RELEASE, usedforsecurity=False).hexdigest()
+DIGEST = hashlib.sha1(RELEASE.encode(), usedforsecurity=False).hexdigest()
 
 
 class Slow(OneNode):
@@ -85,12 +84,11 @@ class Port:
 
     def __init__(self) -> None:
         self.node = Slow()
-        numbers = itertools.count(1)
         node = cast("Any", self.node)
         self.requests = SharedRequestServices(
-            node, Metrics(), cast("Any", ()), lambda: f"{next(numbers):032}"
+            node, Metrics(), cast("Any", ()), DatabaseMode(node, None), str, int
         )
-        self.requests.scripts.load(RELEASE)
+        self.node.apply(LoadRedisScript(RELEASE.encode()))
         self._notifier = ReleaseNotifier(node)
 
     def connect(self) -> tuple[RedisConnectionProtocol, Socket]:
@@ -112,8 +110,7 @@ class Port:
 
     @property
     def locks(self) -> dict[str, str | None]:
-        occupants = self.node.machine.state.occupants
-        return {key: hold.context for key, hold in occupants.items() if isinstance(hold, Hold)}
+        return {each.key: each.value.decode() for each in self.node.machine.state.redis}
 
 
 def packed(*words: str | int) -> bytes:

@@ -42,7 +42,7 @@ SENT = [
     (b"PING\r\n", [b"PING"]),
     (request(b"SET", b"k", b"x" * (REQUEST_BYTES_MAX + 1)), "too large"),
     (request(b"GET", b""), [b"GET", b""]),
-    (request(*[b"x"] * 300), "too large"),
+    (request(*[b"x"] * 3_000), "too large"),
     (b"*0\r\n\r\n", None),
     (request(b"QUIT"), [b"QUIT"]),
 ]
@@ -134,7 +134,7 @@ def test_any_bytes_end_in_requests_or_an_error(seed: int) -> None:
         (7, b":7\r\n", b":7\r\n"),
         (b"a\r\n", b"$3\r\na\r\n\r\n", b"$3\r\na\r\n\r\n"),
         (StatusReply("OK"), b"+OK\r\n", b"+OK\r\n"),
-        (ErrorReply("ERR a\r\n+b"), b"-ERR a +b\r\n", b"-ERR a +b\r\n"),
+        (ErrorReply("ERR a\r\n+b"), b"-ERR a  +b\r\n", b"-ERR a  +b\r\n"),
         ([1, [b"x"]], b"*2\r\n:1\r\n*1\r\n$1\r\nx\r\n", b"*2\r\n:1\r\n*1\r\n$1\r\nx\r\n"),
         ({b"a": 1}, b"*2\r\n$1\r\na\r\n:1\r\n", b"%1\r\n$1\r\na\r\n:1\r\n"),
     ],

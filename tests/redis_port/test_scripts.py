@@ -2,27 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import time
 
 import pytest
+from structlog.testing import capture_logs
 
-from holdfast.table import Acquire, CloseSession, OpenSession, SetLease
-from holdfast_coordinator.access import UNRESTRICTED_IDENTITY
-from holdfast_coordinator.redis.protocol import ErrorReply, StatusReply
-from holdfast_coordinator.redis.scripts import (
-    RELEASE_SCRIPTS,
-    ScriptCache,
-    interpret_script,
-    run_script,
-)
-from holdfast_coordinator.redis.view import FOREIGN_LOCK_VALUE, Caller, CommandError, KeyspaceView
+from holdfast.table import redis_keys
+from holdfast.table.operations import LoadRedisScript
+from holdfast.table.redis_rules import hash_script
+from holdfast_coordinator.redis.protocol import OK, ErrorReply, Reply, StatusReply
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from holdfast_coordinator.redis.protocol import Reply
-
-    from .conftest import OneNode, Speaker
+from .conftest import OneNode, Port, Speaker, said, set_elsewhere
 
 RELEASE = """
 if redis.call("get", KEYS[1]) == ARGV[1] then
@@ -77,12 +67,15 @@ return #KEYS
         ("return string.sub('holdfast', 2, -3) .. ('X'):lower()", b"oldfax"),
         ("return tonumber('0x10') + tonumber('  5 ')", 21),
         ("return tostring(tonumber('1_0'))", b"nil"),
-        ("return {pcall(function() error('no') end)}", [None, b"no"]),
+        ("return {pcall(function() error('no') end)}", [None, b"user_script:1: no"]),
         ("return type(redis.pcall('nonsense')['err'])", b"string"),
         ("return math.floor(-1.5) + math.max(1, 7, 3)", 5),
         ("local t = {3} table.insert(t, 1, 2) return table.concat(t, '-')", b"2-3"),
         ('-- a comment\n--[[ a long\none ]] return "a\\n\\065"', b"a\nA"),
         ("local k, n = nil, 0 for a, b in pairs({x = 1, y = 2}) do n = n + b end return n", 3),
+        ("return {table.unpack({1, 2})}", [1, 2]),
+        ("for i = 1, 300 do redis.call('exists', 'k') end return 1", 1),
+        ("local s = 'x' for i = 1, 16 do s = s .. s end return #s:upper()", 65_536),
         ("return 1 == '1'", None),
         ("", None),
     ],
@@ -91,91 +84,133 @@ async def test_what_a_script_answers(say: Speaker, script: str, answer: Reply) -
     assert await say("EVAL", script, 0) == answer
 
 
+LONG = "run longer than 30 ms"
+LIMITS = [
+    ("while true do end", LONG),
+    ("while true do pcall(function() while true do end end) end", LONG),
+    ("xpcall(function() while true do end end, function() while true do end end)", LONG),
+    ("error(setmetatable({}, {__index = function() while true do end end}))", "unknown error"),
+    ("local function f() return f() end return f()", LONG),
+    ("local s = ('\\0'):rep(5e5) while s <= s do end", LONG),
+    ("local s = ('x'):rep(3e5) while true do s:upper() end", LONG),
+    ("local t = {} for i = 1, 1e4 do t[i] = -i end while true do table.sort(t) end", LONG),
+    ("while true do string.find(('a'):rep(800), '.-b') end", LONG),
+    ("while true do redis.call('get', 'k') end", "ERR the "),
+    ("local s = 'x' while true do s = s .. s end", "too much memory"),
+    (
+        "pcall(function() local s = 'x' while true do s = s .. s .. s .. s end end)",
+        "too much memory",
+    ),
+    ("return string.rep('x', 1e8)", "a string of more than"),
+    ("return string.rep('', 2e9)", "a string of more than"),
+    ("return ('a'):rep(800):find('.-.-.-b')", "could take too long"),
+    ("return ('a'):rep(30):match(('a?'):rep(30) .. ('a'):rep(30))", "could take too long"),
+    ("return ('a'):rep(800):gsub('[a]*a*%w*b', '')", "could take too long"),
+    ("for _ in ('('):rep(1e5):gmatch('%b()') do end", "could take too long"),
+    ("return ('a'):rep(4e5):find(('a'):rep(2e5) .. 'b', 1, true)", "could take too long"),
+    ("table.insert({}, -2e9, 1)", "a range of more than"),
+    ("return unpack({}, -2^31, 2^31 - 1)", "a range of more than"),
+    ("local t = {} t[1] = t return t", "nested too deeply"),
+    ("local t = {1} for i = 1, 30 do t = {t, t} end return t", "ERR the script"),
+    ("return 1e300", "outside the 64-bit integer range"),
+    ("return " + "(" * 500 + "1" + ")" * 500, "too many syntax levels"),
+    ("-" * 20_000, "at most 16384 bytes"),
+]
+ISOLATION = [
+    ("return os.time()", "does not support `os`"),
+    ("return io", "nonexistent global variable 'io'"),
+    ("return python", "nonexistent global variable 'python'"),
+    ("return debug", "nonexistent global variable 'debug'"),
+    ("return require", "nonexistent global variable 'require'"),
+    ("return getfenv", "nonexistent global variable 'getfenv'"),
+    ("return pcall(function() return loadstring end)", "does not support `loadstring`"),
+    ("return ('').dump", "does not support `string.dump`"),
+    ("\x1bLuaQ", "bytecode is not accepted"),
+    ("x = 1", "readonly table"),
+    ("redis = 1", "readonly table"),
+    ("redis.call = nil", "readonly table"),
+    ("rawset(string, 'len', 1)", "on a library"),
+    ("getmetatable('').__index = {}", "on a library"),
+    ("setmetatable(_G, nil)", "protected metatable"),
+    ("return pairs(string)", "on a library"),
+    ("math.randomseed(1)", "does not support"),
+]
+MISTAKES = [
+    ("return 1 +", "user_script:1"),
+    ("\n\nif x", "user_script:3"),
+    ("return nil .. 'a'", "concatenate a nil value"),
+    ("return {} < 1", "compare table with number"),
+    ("return redis.call('hset', KEYS[1], 'a', 'b')", "serves locks"),
+    ("return redis.call()", "at least one argument"),
+    ("return redis.call(KEYS)", "strings or integers"),
+    ("return {double = 1.5}", "does not support `double`"),
+]
+
+
 @pytest.mark.parametrize(
-    ("script", "reason"),
-    [
-        ("while true do end", "more than 20000 steps"),
-        ("while true do pcall(function() while true do end end) end", "more than 20000 steps"),
-        ("local s = 'x' while true do s = s .. s end", "a string of more than 65536 bytes"),
-        ("local function f() return f() end return f()", "too deeply"),
-        ("return " + "(" * 500 + "1" + ")" * 500, "nested too deeply"),
-        ("return {{{{{{{{{{{1}}}}}}}}}}}", "too deeply"),
-        ("return os.time()", "'os' is not defined"),
-        ("return string.rep('x', 9)", "attempt to call a nil value"),
-        ("x = 1", "global variable 'x'"),
-        ("redis = 1", "global variable 'redis'"),
-        ("return 1 +", "line 1"),
-        ("\n\nif x", "line 3"),
-        ("return nil .. 'a'", "concatenate a nil value"),
-        ("return {} < 1", "compare table with number"),
-        ("return 1e300", "outside the 64-bit integer range"),
-        ("return redis.call('hset', KEYS[1], 'a', 'b')", "serves locks"),
-        ("return redis.call()", "at least one argument"),
-        ("return redis.call(KEYS)", "strings or integers"),
-        ("-" * 20_000, "at most 16384 bytes"),
-    ],
+    ("script", "reason"), LIMITS + ISOLATION + MISTAKES, ids=lambda text: text[:50]
 )
 async def test_what_a_script_may_not(say: Speaker, script: str, reason: str) -> None:
-    reply = await say("EVAL", script, 1, "k")
-    assert isinstance(reply, ErrorReply)
-    assert reason in reply.text
-    assert await say("PING") == StatusReply("PONG")
+    """The bound on CPU time is wide enough for a busy machine; `bench/redis_keys.py` measures the real one."""
+    began = time.thread_time()
+    assert reason in said(await say("EVAL", script, 1, "k"))
+    assert time.thread_time() - began < 1
+    assert await say("EVAL", "return #('a'):rep(4e5)", 0) == 400_000
 
 
-@pytest.mark.parametrize("script", [*RELEASE_SCRIPTS, RELEASE.encode()])
-async def test_the_usual_release_does_what_its_script_says(
-    say: Speaker, node: OneNode, script: bytes
-) -> None:
-    """Whoever has the lock, and whatever is asked, it makes the same answer and the same operation."""
-    await say("SET", "mine", "me", "PX", 5_000)
-    await say("SET", "yours", "you", "PX", 5_000)
-    await say("SET", "lock-signal:k", "me", "PX", 5_000)
-    node.apply(OpenSession("holdfast-client", 60_000))
-    node.apply(Acquire(("theirs",), "holdfast-client"))
-    scripts = ScriptCache()
-    kept = scripts.find(scripts.load(script))
-    assert kept.is_release
-
-    def done(run: Callable[[KeyspaceView], Reply]) -> object:
-        view = KeyspaceView(node.machine, Caller(UNRESTRICTED_IDENTITY, "somebody"), lambda: "new")
-        try:
-            return run(view), view.build_operation(), view.has_read_lock_table
-        except CommandError as error:
-            return str(error)
-
-    keys = [b"mine", b"yours", b"theirs", b"free", b"lock-signal:k", b"\xff", b""]
-    for key in keys:
-        for text in (b"me", b"you", FOREIGN_LOCK_VALUE, b""):
-            assert done(lambda view: run_script(kept, view, [key], [text])) == done(  # noqa: B023
-                lambda view: interpret_script(kept.script, view, [key], [text])  # noqa: B023
-            ), (key, text)
-    for given in (([], [b"me"]), ([b"mine"], [])):
-        assert done(lambda view: run_script(kept, view, *given)) == done(  # noqa: B023
-            lambda view: interpret_script(kept.script, view, *given)  # noqa: B023
-        )
+async def test_a_script_leaves_nothing_behind(say: Speaker) -> None:
+    await say("EVAL", "table.insert(math, 'left') table.insert(_G, 'left') KEYS.left = 1", 0)
+    assert await say("EVAL", "return {math[1] or 0, table.maxn(_G), KEYS.left or 0}", 0) == [0] * 3
 
 
-def test_another_script_is_evaluated() -> None:
-    scripts = ScriptCache()
-    for script in (EXTEND.encode(), RELEASE.replace("return 0", "return 1").encode()):
-        assert not scripts.find(scripts.load(script)).is_release
+async def test_the_scripts_of_a_transaction_share_one_time_limit(say: Speaker) -> None:
+    script = ("EVAL", "for i = 1, 20000 do end", 0)
+    assert await say(*script) is None
+    *_, reply = await say.pipeline(["MULTI"], *[script] * 1_000, ["EXEC"])
+    assert LONG in said(reply)
+
+
+@pytest.mark.parametrize(
+    "rest",
+    [
+        "redis.pcall('incr', 'n')",
+        "pcall(redis.call, 'set', 'n', ('v'):rep(5000))",
+        "pcall(function() return bit end)",
+        "while true do end",
+    ],
+)
+async def test_a_refused_script_has_no_effect_and_cannot_go_on(say: Speaker, rest: str) -> None:
+    assert said(await say("EVAL", f"redis.call('set', 'k', 'me') {rest} return 1", 0))
+    assert await say("EXISTS", "k") == 0
+
+
+async def test_an_internal_error_never_reaches_the_script(say: Speaker, monkeypatch) -> None:
+    monkeypatch.setattr("holdfast_coordinator.redis.scripts.execute_command", lambda *_: 1 / 0)
+    with capture_logs() as logs:
+        assert "internal error" in said(await say("EVAL", "return {pcall(redis.call, 'ping')}", 0))
+    assert [line["error"] for line in logs] == ["ZeroDivisionError"]
+
+
+async def test_a_script_logs_once_although_it_runs_twice(say: Speaker, node: OneNode) -> None:
+    node.before = [set_elsewhere("k", "you")]
+    script = "redis.log(redis.LOG_WARNING, 'taking', 1) return redis.call('setnx', 'k', 'me')"
+    with capture_logs() as logs:
+        assert await say("EVAL", script, 0) == 0
+    assert logs == [{"event": "redis_script_log", "text": "taking 1", "log_level": "warning"}]
 
 
 async def test_a_script_is_one_operation(say: Speaker, node: OneNode) -> None:
     await say("SET", "k", "me", "PX", 5_000)
     assert await say("EVAL", EXTEND, 1, "k", "me", 4_000) == 1
-    assert isinstance(node.submitted[-1], SetLease)
     assert await say("PTTL", "k") == 9_000
     assert await say("EVAL", RELEASE, 1, "k", "you") == 0
     assert await say("EVAL", RELEASE, 1, "k", "me") == 1
-    assert isinstance(node.submitted[-1], CloseSession)
     assert len(node.submitted) == 3
 
 
 async def test_two_extensions_at_once_both_count(say: Speaker, node: OneNode) -> None:
     await say("SET", "k", "me", "PX", 5_000)
-    session = node.machine.lock("k").holders[0].session
-    node.before = [SetLease(session, 1, 9_000)]
+    node.before_write = [set_elsewhere("k", "me", 9_000)]
     assert await say("EVAL", EXTEND, 1, "k", "me", 4_000) == 1
     assert await say("PTTL", "k") == 13_000
 
@@ -184,16 +219,37 @@ async def test_several_keys_are_taken_together_or_not_at_all(say: Speaker, node:
     await say("SET", "b", "you", "PX", 5_000)
     assert await say("EVAL", TAKE_ALL, 2, "a", "b", "me", 5_000) == 0
     assert await say("EXISTS", "a") == 0
-    node.before = [Acquire(("c",), "redis:other", 5_000, context="you")]
+    node.before = [set_elsewhere("c", "you")]
     assert await say("EVAL", TAKE_ALL, 2, "a", "c", "me", 5_000) == 0
     assert await say("EXISTS", "a") == 0
     assert await say("EVAL", TAKE_ALL, 2, "a", "d", "me", 5_000) == 2
-    reply = await say("DEL", "a")
-    assert isinstance(reply, ErrorReply)
-    assert "together with other keys" in reply.text
-    both = "for i, k in ipairs(KEYS) do if redis.call('get', k) == ARGV[1] then redis.call('del', k) end end"
-    assert await say("EVAL", both, 2, "a", "d", "me") is None
-    assert await say("EXISTS", "a", "d") == 0
+    assert (await say("DEL", "a"), await say("GET", "d")) == (1, b"me")
+
+
+async def test_a_loaded_script_is_known_on_every_node(say: Speaker, node: OneNode) -> None:
+    other = Port(node).connect()
+    digest = await say("SCRIPT", "LOAD", "return 7")
+    for number in range(300):
+        await other("EVAL", f"return -{number}", 0)
+    assert await other("EVALSHA", digest, 0) == 7
+    assert await say("SCRIPT", "FLUSH") == OK
+    assert said(await other("EVALSHA", digest, 0)).startswith("NOSCRIPT")
+
+
+async def test_a_node_that_is_behind_catches_up_before_it_denies_a_script(
+    say: Speaker, node: OneNode
+) -> None:
+    node.before = [LoadRedisScript(b"return 7")]
+    replies = await say.pipeline(["SET", "k", "me"], ["EVALSHA", hash_script(b"return 7"), 0])
+    assert replies == [OK, 7]
+
+
+async def test_the_oldest_loaded_script_makes_room(
+    say: Speaker, node: OneNode, monkeypatch
+) -> None:
+    monkeypatch.setattr(redis_keys, "SCRIPTS_MAX", 2)
+    digests = [await say("SCRIPT", "LOAD", f"return {number}") for number in range(3)]
+    assert await Port(node).connect()("SCRIPT", "EXISTS", *digests) == [0, 1, 1]
 
 
 async def test_scripts_are_known_by_their_digest(say: Speaker) -> None:

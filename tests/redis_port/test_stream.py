@@ -10,8 +10,14 @@ from typing import TYPE_CHECKING, Any, cast
 import pytest
 
 from holdfast_coordinator.redis import stream as module
+from holdfast_coordinator.redis.errors import CommandError
 from holdfast_coordinator.redis.protocol import StatusReply
-from holdfast_coordinator.redis.stream import READ_BYTES, REQUESTS_PER_TURN, RedisConnectionProtocol
+from holdfast_coordinator.redis.stream import (
+    PIPELINED_REQUESTS_MAX,
+    READ_BYTES,
+    RedisConnectionProtocol,
+)
+from holdfast_coordinator.redis.transactions import TransactionState
 
 if TYPE_CHECKING:
     from holdfast_coordinator.redis.connection import CommandDispatcher
@@ -50,15 +56,23 @@ class Asked:
         self.has_quit = self.has_session_ended = False
         self.handshake = SimpleNamespace(version=2, identity="somebody")
         self.asked: list[bytes] = []
+        self.groups: list[int] = []
+        self.writable = asyncio.Event()
+        self.transaction = TransactionState()
 
-    def handle_request(self, request: list[bytes]) -> None:
-        self.asked.append(request[0])
-        self.has_quit = request[0] == b"QUIT"
-        if request[0] != b"WAIT":
-            self.answer(request[0].decode())
+    def can_share_commit(self, request: list[bytes]) -> bool:
+        return request[0] == b"SET"
+
+    def handle_requests(self, requests: list[list[bytes]]) -> None:
+        self.groups.append(len(requests))
+        for request in requests:
+            self.asked.append(request[0])
+            self.has_quit = request[0] == b"QUIT"
+            if request[0] != b"WAIT":
+                self.answer(request[0].decode())
 
     def answer(self, text: str) -> None:
-        self.stream.respond(StatusReply(text))
+        self.stream.respond([StatusReply(text)])
 
     def cancel_blpop(self) -> None:
         """It waits for no lock."""
@@ -104,6 +118,7 @@ async def test_requests_are_answered_in_order_and_one_at_a_time(
     data = b"*1\r\n$1\r\na\r\n*1\r\n$4\r\nWAIT\r\n" + b"b\r\nWAIT\r\nc\r\n"
     for begin in range(0, len(data), count):
         connected.stream.data_received(data[begin : begin + count])
+    await turns()
     assert connected.client.asked == [b"a", b"WAIT"]
     connected.client.answer("1")
     await turns()
@@ -127,13 +142,31 @@ async def test_a_caller_who_speaks_http_is_told_where_to_ask(connected: Connecte
 
 
 async def test_many_requests_that_came_together_share_the_loop(connected: Connected) -> None:
-    connected.stream.data_received(b"a\r\n" * 5 * REQUESTS_PER_TURN)
+    connected.stream.data_received(b"SET\r\n" * 5 * PIPELINED_REQUESTS_MAX)
     connected.stream.eof_received()
-    assert REQUESTS_PER_TURN <= len(connected.client.asked) <= 2 * REQUESTS_PER_TURN
+    assert PIPELINED_REQUESTS_MAX <= len(connected.client.asked) <= 2 * PIPELINED_REQUESTS_MAX
     await turns()
     await turns()
     assert connected.told[-1] == "close"
-    assert len(connected.client.asked) == 5 * REQUESTS_PER_TURN
+    assert len(connected.client.asked) == 5 * PIPELINED_REQUESTS_MAX
+
+
+async def test_only_consecutive_key_commands_start_together(connected: Connected) -> None:
+    connected.stream.data_received(b"SET\r\nSET\r\nWAIT\r\nSET\r\nSET\r\nSET\r\n*1\r\nbroken\r\n")
+    await turns()
+    assert connected.client.groups == [2, 1]
+    connected.client.answer("1")
+    await turns()
+    assert connected.client.groups == [2, 1, 3]
+    *replies, error, end = connected.told
+    assert (len(replies), error[:19], end) == (6, b"-ERR Protocol error", "close")
+
+
+async def test_an_oversized_request_aborts_the_open_transaction(connected: Connected) -> None:
+    connected.client.transaction.begin()
+    connected.stream.data_received(b"*1\r\n$70000\r\n" + b"v" * 70_000 + b"\r\n")
+    with pytest.raises(CommandError, match="EXECABORT"):
+        connected.client.transaction.commit()
 
 
 async def test_nothing_more_is_read_while_much_waits(connected: Connected) -> None:

@@ -12,6 +12,7 @@ from typing import Any
 import aiohttp
 import kept
 import pytest
+import redis.asyncio
 
 import holdfast
 from holdfast.table.levels import HIGHEST_LEVEL
@@ -130,11 +131,14 @@ async def test_the_directories_of_level_1_are_upgraded_node_by_node_under_load(
 
 
 async def test_level_4_is_upgraded_under_load_and_then_serves_once(tmp_path: Path) -> None:
-    """Below level 5 a failed block still frees its lock, and `once` is refused before its body. Attempts then survive restarts."""
+    """Below level 5 a failed block still frees its lock, and `once` is refused before its body. Attempts then survive restarts.
+
+    Redis locks stay held, with their fences, while their records and the database mode change.
+    """
     kept.unpack_directories(1, tmp_path)
     told = kept.read_json(1, "cluster.json")
-    cluster = Kept(tmp_path, settings="format_level_max: 4")
-    charges = []
+    cluster = Kept(tmp_path, settings="format_level_max: 4", redis=True)
+    charges, raised = [], f'"format_level": {HIGHEST_LEVEL}'
     async with (
         cluster,
         aiohttp.ClientSession() as http,
@@ -159,12 +163,14 @@ async def test_level_4_is_upgraded_under_load_and_then_serves_once(tmp_path: Pat
         assert not await is_failure_recorded()
         with pytest.raises(holdfast.Refused, match="format level 5"):
             await collect("early")
+        redis_locks = await take_redis_locks(cluster)
 
         work = Work(client)
         working = asyncio.ensure_future(work.go_on())
         cluster.hold_at(None)
         await restart_each(cluster, http, work)
-        await until(lambda: all('"format_level": 5' in cluster.log(name) for name in cluster.names))
+        await until(lambda: all(raised in cluster.log(name) for name in cluster.names))
+        assert await read_redis_locks(cluster) == redis_locks
         assert await is_failure_recorded()
         assert await collect("paid") == "paid"
         with pytest.raises(TimeoutError):
@@ -177,8 +183,31 @@ async def test_level_4_is_upgraded_under_load_and_then_serves_once(tmp_path: Pat
         with pytest.raises(holdfast.InDoubt):
             await collect("timeout")
         assert charges == ["paid", "timeout"]
+        assert await read_redis_locks(cluster) == redis_locks
         assert work.tokens == sorted(set(work.tokens))
         await check_held(cluster, http, told)
+
+
+def connect_redis(cluster: Kept) -> redis.asyncio.Redis:
+    return redis.asyncio.from_url(f"redis://{cluster.redis['n2']}/1")
+
+
+async def take_redis_locks(cluster: Kept) -> list[Any]:
+    async with connect_redis(cluster) as client:
+        assert await client.set("timed", b"\xff", nx=True, ex=3_600)
+        assert await client.msetnx({"one": "me", "other": "me"})
+    return await read_redis_locks(cluster)
+
+
+async def read_redis_locks(cluster: Kept) -> list[Any]:
+    """Return the value, fence and kind of TTL of each lock, after failing to take it."""
+    found = []
+    async with connect_redis(cluster) as client:
+        for key in ("timed", "one", "other"):
+            assert not await client.set(key, "you", nx=True)
+            fence = await client.execute_command("FENCE", key)
+            found.append((await client.get(key), fence, await client.ttl(key) == -1))
+    return found
 
 
 async def check_held(cluster: Kept, http: aiohttp.ClientSession, told: dict[str, Any]) -> None:

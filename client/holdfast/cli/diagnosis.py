@@ -40,7 +40,7 @@ CLOCK_DRIFT_BAD: Final = 0.01
 """Relative clock drift that exceeds the client's safety margin, so that a client may outlive its lease."""
 LAG_MS_BAD: Final = 1_000
 DONE_PERCENT_WARNING: Final = 80
-"""Usage of the limits on stored results, in percent, that triggers a warning.
+"""Usage of the limits on stored results and Redis keys, in percent, that triggers a warning.
 
 Raising a replicated limit takes a backup and a restore, so the warning must come early.
 """
@@ -323,18 +323,58 @@ def _check_stored_result_limits(poll: ClusterPoll) -> list[Finding]:
     newest = max(reports, key=lambda raw: raw["applied_index"])
     locks, limits = newest["locks"], newest["limits"]
     usage = {"done_max": locks["done"] + locks["attempts"], "done_bytes_max": locks["done_bytes"]}
-    high = [
-        f"{used:,} of {limits[name]:,} ({name})"
-        for name, used in usage.items()
-        if used * 100 >= limits[name] * DONE_PERCENT_WARNING
-    ]
+    high = _describe_high_usage(usage, limits)
     if not high:
         seen = f"stored results use less than {DONE_PERCENT_WARNING} % of their limits"
         return _build_ok_finding(poll, "done records", seen)
-    seen = f"stored results and attempts use {' and '.join(high)}; "
+    seen = f"stored results and attempts use {high}; "
     seen += "at the limit, once() is refused before its work and complete() after it"
     advice = "shorten retention, store smaller results, or raise the limit by a restore (docs/operations/backup-and-restore.md)"
     return [Finding("done records", "warning", (), seen, advice)]
+
+
+def _check_redis_port(poll: ClusterPoll) -> list[Finding]:
+    """Warn if Redis keys approach their limits, or if Redis databases are not isolated as their users may expect."""
+    reports = [report.raw for report in poll.reports if "redis_databases" in report.raw]
+    if not reports:
+        return []
+    findings, newest = [], max(reports, key=lambda raw: raw["applied_index"])
+    usage = {f"{name}_max": newest["locks"][name] for name in ("redis_keys", "redis_bytes")}
+    if high := _describe_high_usage(usage, newest["limits"]):
+        seen = f"Redis keys use {high}; at the limit, the Redis port refuses new locks"
+        advice = "shorten their TTLs, or raise the limit by a restore (docs/operations/backup-and-restore.md)"
+        findings.append(Finding("redis keys", "warning", (), seen, advice))
+    mode = newest["redis_databases"]["mode"]
+    in_use = sorted({number for raw in reports for number in raw["redis_databases"]["in_use"]})
+    if mode == "shared" and len(in_use) > 1:
+        seen = (
+            f"Redis databases {', '.join(map(str, in_use))} are in use and share one set of locks"
+        )
+        advice = (
+            "unless that is intended, set `redis_databases: separate` (docs/guide/redis-port.md)"
+        )
+        findings.append(Finding("redis databases", "warning", (), seen, advice))
+    differing = [
+        raw["node"]
+        for raw in reports
+        if raw["settings"].get("redis_databases", "-") not in ("-", mode)
+    ]
+    if differing and any(
+        raw["redis_databases"]["in_use"] or raw["locks"]["redis_keys"] for raw in reports
+    ):
+        seen = f"Redis databases are {mode}, although cluster.yml says otherwise"
+        advice = "the mode changes at format level 6, once no lock under redis-db/ is held; see the node's log"
+        findings.append(Finding("redis databases", "warning", tuple(differing), seen, advice))
+    return findings
+
+
+def _describe_high_usage(usage: dict[str, int], limits: dict[str, int]) -> str:
+    """Describe the limits that are nearly reached, or return an empty string."""
+    return " and ".join(
+        f"{used:,} of {limits[name]:,} ({name})"
+        for name, used in usage.items()
+        if used * 100 >= limits[name] * DONE_PERCENT_WARNING
+    )
 
 
 def _check_settings_match(poll: ClusterPoll) -> list[Finding]:
@@ -473,6 +513,7 @@ _CHECKS: Final[Sequence[Callable[[ClusterPoll], list[Finding]]]] = (
     _check_format_levels,
     _check_disks,
     _check_stored_result_limits,
+    _check_redis_port,
     _check_settings_match,
 )
 

@@ -1,8 +1,8 @@
-"""The expiry schedule of sessions, waiters and closed keys.
+"""The expiry schedule of sessions, waiters, closed keys and Redis keys.
 
 The heap has exactly one current item per record: the item whose time equals the record's `scheduled_ms`. Extending a deadline
 leaves the heap alone; the item pops early and is pushed back. Shortening a deadline pushes a new item. Stale items are swept
-once they outnumber current ones. Items are ordered by deadline, then kind (session, wait, closure), then id.
+once they outnumber current ones. Items are ordered by deadline, then kind (session, wait, closure, Redis key), then id.
 """
 
 from __future__ import annotations
@@ -10,40 +10,47 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from holdfast.table.records import Closure, Session, Waiter
+from holdfast.table.records import Closure, Occupant, RedisKey, Session, Waiter
+from holdfast.table.redis_keys import RedisKeyspace
 from holdfast.table.swept_heap import STALE_ITEMS_SLACK, LazyDeletionHeap
 
 SESSION: Final = 0
 WAIT: Final = 1
 CLOSURE: Final = 2
+REDIS_KEY: Final = 3
 
 
 SWEEP_ITEMS_PER_ENTRY: Final = 256
 """Stale heap items examined per log entry (about 0.1 ms). An entry creates at most 64 sessions and waiters."""
 
 Item = tuple[int, int, str | int]
+Expiring = Session | Waiter | Closure | RedisKey
 
 
 class DeadlineHeap:
-    """A heap of the expiry times of sessions, waiters and closed keys."""
+    """A heap of the expiry times of sessions, waiters, closed keys and Redis keys."""
 
-    __slots__ = ("_closures", "_lookup_by_kind", "_sessions", "_waiters", "heap")
+    __slots__ = ("_closures", "_lookup_by_kind", "_redis", "_sessions", "_waiters", "heap")
 
     def __init__(
         self,
         sessions: dict[str, Session],
         waiters: dict[int, Waiter],
         closures: dict[str, Closure],
+        occupants: dict[str, Occupant],
+        redis: RedisKeyspace,
     ) -> None:
         self._sessions = sessions
         self._waiters = waiters
         self._closures = closures
-        self._lookup_by_kind: tuple[Callable[[Any], Session | Waiter | Closure | None], ...]
-        self._lookup_by_kind = (
-            sessions.get,
-            waiters.get,
-            closures.get,
-        )  # by SESSION, WAIT, CLOSURE
+        self._redis = redis
+
+        def find_redis_key(key: str) -> RedisKey | None:
+            record = occupants.get(key)
+            return record if type(record) is RedisKey else None
+
+        self._lookup_by_kind: tuple[Callable[[Any], Expiring | None], ...]
+        self._lookup_by_kind = (sessions.get, waiters.get, closures.get, find_redis_key)
         self.heap: LazyDeletionHeap[Item] = LazyDeletionHeap()
 
     def schedule_session_expiry(self, session: Session) -> None:
@@ -63,7 +70,13 @@ class DeadlineHeap:
             closure.scheduled_ms = closure.deadline_ms
             self.heap.push((closure.deadline_ms, CLOSURE, closure.key))
 
-    def pop_due(self, now_ms: int) -> Session | Waiter | Closure | None:
+    def schedule_redis_key_expiry(self, record: RedisKey) -> None:
+        """Schedule the expiry of a Redis key, if it has a TTL."""
+        if record.deadline_ms is not None:
+            record.scheduled_ms = record.deadline_ms
+            self.heap.push((record.deadline_ms, REDIS_KEY, record.key))
+
+    def pop_due(self, now_ms: int) -> Expiring | None:
         """Pop the next record that is due at cluster time `now_ms`, or return None. The caller expires the record."""
         heap = self.heap
         items = heap.items
@@ -81,13 +94,14 @@ class DeadlineHeap:
             return record
         return None
 
-    def sweep(self) -> None:
-        """Remove some stale heap items if they outnumber the current ones. Called after every log entry."""
+    def sweep(self, count: int = SWEEP_ITEMS_PER_ENTRY) -> None:
+        """Examine `count` heap items if stale ones outnumber the current ones. Called after every log entry."""
         heap = self.heap
         if len(heap.items) <= STALE_ITEMS_SLACK and not heap.aside:  # too small to need sweeping
             return
-        if not heap.needs_no_sweep(len(self._sessions) + len(self._waiters) + len(self._closures)):
-            heap.sweep(self._without_stale_deadlines, SWEEP_ITEMS_PER_ENTRY)
+        records = len(self._sessions) + len(self._waiters) + len(self._closures) + self._redis.count
+        if not heap.needs_no_sweep(records):
+            heap.sweep(self._without_stale_deadlines, count)
 
     def _without_stale_deadlines(self, items: list[Item]) -> list[Item]:
         """Return the heap items that still match the scheduled time of their record."""

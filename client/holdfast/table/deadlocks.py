@@ -24,7 +24,8 @@ from typing import Final
 from holdfast.table.limits import DEADLOCK_STEPS_MAX
 from holdfast.table.operations import Acquire, Origin, Terms
 from holdfast.table.outcomes import DeadlockEdge
-from holdfast.table.records import Hold, Session, SharedHoldGroup, Waiter
+from holdfast.table.records import Hold, RedisKey, Session, SharedHoldGroup, Waiter
+from holdfast.table.redis_keys import describe_as_hold
 from holdfast.table.state import State
 from holdfast.table.table import holds_on
 
@@ -174,6 +175,8 @@ def blocking_holds(state: State, waiter: Waiter) -> Iterator[tuple[str, Hold]]:
         occupant = state.occupants.get(key)
         if type(occupant) is Hold:
             yield key, occupant
+        elif type(occupant) is RedisKey:
+            yield key, describe_as_hold(occupant)
         elif type(occupant) is SharedHoldGroup and _is_blocked_by_all_readers(
             state, waiter, key, occupant
         ):

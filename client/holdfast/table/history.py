@@ -68,12 +68,24 @@ class HoldAndSessionEndHistory:
         by_key: dict[str, Previous] | None = None,
     ) -> None:
         """Record the end of a hold. `by_key` gives each key its own record; keys missing from it keep the one they have."""
-        previous, heap, endings = self.previous, self.previous_heap, self.endings
-        ending = Previous(token, ended, floor)
-        for key in keys if by_key is None else by_key:
-            previous[key] = ending if by_key is None else by_key[key]
-            if heap is not None:
-                heappush(heap.items, (token, key))
+        self._record_token_end(token, session, keys, ended, floor)
+        if by_key is None:
+            by_key = dict.fromkeys(keys, Previous(token, ended, floor))
+        self._record_last_holds(token, by_key)
+
+    def record_redis_key_end(self, key: str, ending: Previous) -> None:
+        """Record the end of a Redis key's lock. Only a force-release can be retried by token, so only it is kept by token.
+
+        Keys that were migrated from one hold have the same token.
+        """
+        if ending.floor is not None and ending.token not in self.endings:
+            self._record_token_end(ending.token, "", (key,), ending.ended, ending.floor)
+        self._record_last_holds(ending.token, {key: ending})
+
+    def _record_token_end(
+        self, token: int, session: str, keys: tuple[str, ...], ended: Ended, floor: int | None
+    ) -> None:
+        endings = self.endings
         endings[token] = (session, ended)
         self.ending_order.append(token)
         if floor is not None:
@@ -82,6 +94,13 @@ class HoldAndSessionEndHistory:
             oldest = self.ending_order.popleft()
             del endings[oldest]
             self.forced.pop(oldest, None)
+
+    def _record_last_holds(self, token: int, by_key: dict[str, Previous]) -> None:
+        previous, heap = self.previous, self.previous_heap
+        previous.update(by_key)
+        if heap is not None:
+            for key in by_key:
+                heappush(heap.items, (token, key))
         if heap is None:
             if len(previous) <= self.unranked_max:
                 return
@@ -89,7 +108,7 @@ class HoldAndSessionEndHistory:
         while len(previous) > self.previous_max:
             self._evict_oldest_key_record(heap)
         if heap.aside or len(heap.items) > 2 * len(previous) + STALE_ITEMS_SLACK:
-            heap.sweep(self._without_stale_heap_items, SWEEP_ITEMS_PER_KEY * len(keys))
+            heap.sweep(self._without_stale_heap_items, SWEEP_ITEMS_PER_KEY * len(by_key))
 
     def _build_eviction_heap(self) -> LazyDeletionHeap[tuple[int, str]]:
         """Build the eviction heap, which orders keys by the token of their last hold."""

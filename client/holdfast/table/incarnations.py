@@ -6,7 +6,7 @@ The cluster kept granting tokens after the backup was taken, so a restore does t
 * Records of clean ends are deleted and the horizon is raised, because a later hold may have ended differently. Records of
   unclean ends, and closed keys, are kept.
 * Waiters are removed and origins are reset, because the nodes restart at boot 1.
-* Kept sessions get a full new lease. Holds that are not kept end as expired.
+* Kept sessions and Redis keys get a full new lease. Holds that are not kept end as expired.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 from holdfast.table.limits import INCARNATION_BITS
 from holdfast.table.records import SharedHoldGroup
+from holdfast.table.redis_rules import end_key
 from holdfast.table.rules import end_session, withdraw_all_waiters
 from holdfast.table.state import OutcomeList, State
 from holdfast.table.steps import run_all_steps
@@ -58,6 +59,8 @@ def begin_incarnation(machine: Machine, incarnation: int, *, keep_holds: bool) -
         for session in list(state.sessions.values()):
             state.totals.expired_sessions += 1
             run_all_steps(end_session(state, session, "expired", out))
+        for record in list(state.redis):
+            end_key(state, record, "expired")
     state.deadlines.sweep()
 
 
@@ -75,6 +78,9 @@ def _newest_event_wall_ms(state: State) -> int:
 def _restart_leases(state: State) -> None:
     for session in state.sessions.values():
         session.deadline_ms = state.cluster_time_ms + session.ttl_ms
+    for record in state.redis:
+        if record.ttl_ms is not None:
+            record.deadline_ms = state.cluster_time_ms + record.ttl_ms
 
 
 def _raise_shared_hold_fences(state: State, fence: int) -> None:

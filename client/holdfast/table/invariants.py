@@ -9,10 +9,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from holdfast.table import attempts, quotas
-from holdfast.table.deadlines import CLOSURE, SESSION, WAIT
+from holdfast.table.deadlines import CLOSURE, REDIS_KEY, SESSION, WAIT
 from holdfast.table.event_log import compute_block_hash
 from holdfast.table.limits import INCARNATION_TOKENS_MAX
-from holdfast.table.records import Closure, Hold, Session, SharedHoldGroup
+from holdfast.table.records import Closure, Hold, RedisKey, Session, SharedHoldGroup
+from holdfast.table.redis_keys import RedisKeyspace
 from holdfast.table.state import State, UsageCounts
 from holdfast.table.table import can_share_or_recover_key
 
@@ -29,6 +30,7 @@ def check_invariants(machine: Machine) -> None:
     state = machine.state
     _check_holds(state)
     _check_key_occupants(state)
+    _check_redis_keys(state)
     _check_closed_keys(state)
     _check_waiters(state)
     _check_no_grantable_waiter(state)
@@ -78,8 +80,25 @@ def _check_key_occupants(state: State) -> None:
             _assert_invariant(live, "a key refers to a hold that does not hold it")
         elif isinstance(occupant, SharedHoldGroup):
             _check_shared_hold_group(state, key, occupant)
-        else:
+        elif isinstance(occupant, Closure):
             _assert_invariant(state.closures.get(key) is occupant, "a closed key is not indexed")
+
+
+def _check_redis_keys(state: State) -> None:
+    found, recounted = state.redis, RedisKeyspace()
+    for key, record in state.occupants.items():
+        if isinstance(record, RedisKey):
+            recounted.add(record)
+            is_live = key == record.key and record.token <= state.last_token
+            _assert_invariant(is_live, "a Redis key is misindexed or has a future token (G2)")
+            is_due = record.deadline_ms is not None and record.deadline_ms <= state.cluster_time_ms
+            _assert_invariant(not is_due, "a Redis key failed to expire (G4)")
+    _assert_invariant(found.buckets == recounted.buckets, "the index of Redis keys is wrong")
+    _assert_invariant(
+        (found.count, found.size, found.prefixed)
+        == (recounted.count, recounted.size, recounted.prefixed),
+        "wrong usage counts of Redis keys",
+    )
 
 
 def _check_shared_hold_group(state: State, key: str, phase: SharedHoldGroup) -> None:
@@ -159,7 +178,7 @@ def _check_waiters(state: State) -> None:
         _assert_invariant(list(queue) == sorted(queue), "a wait queue is not in log order (G5)")
         limits = {waiter.terms.limit for waiter in queue.values()}
         occupant = state.occupants.get(key)
-        if isinstance(occupant, Hold | SharedHoldGroup):
+        if isinstance(occupant, Hold | SharedHoldGroup | RedisKey):
             limits.add(occupant.limit if isinstance(occupant, SharedHoldGroup) else None)
         _assert_invariant(len(limits) == 1, "requests for a key disagree on its limit")
         queued_total += len(queue)
@@ -242,15 +261,17 @@ def _check_deadlines(state: State) -> None:
     heap = state.deadlines.heap
     records: dict[int, dict[Any, Any]]
     records = {SESSION: state.sessions, WAIT: state.waiters, CLOSURE: state.closures}
+    records[REDIS_KEY] = {record.key: record for record in state.redis}
     current = sum(
         name in records[kind] and records[kind][name].scheduled_ms == scheduled_ms
         for scheduled_ms, kind, name in heap
     )
     leases = sum(session.deadline_ms is not None for session in state.sessions.values())
     timed = sum(closure.deadline_ms is not None for closure in state.closures.values())
+    timed += sum(record.deadline_ms is not None for record in state.redis)
     expected = leases + len(state.waiters) + timed
     _assert_invariant(current >= expected, "a deadline is missing from the expiry heap")
-    live = len(state.sessions) + len(state.waiters) + len(state.closures)
+    live = len(state.sessions) + len(state.waiters) + len(state.closures) + state.redis.count
     _assert_invariant(
         heap.needs_no_sweep(live) or len(heap.aside) > 0, "stale deadlines are not being swept"
     )
@@ -327,8 +348,7 @@ def _check_event_log(state: State) -> None:
 def _check_limits(state: State) -> None:
     limits, history = state.limits, state.history
     _assert_invariant(len(state.sessions) <= limits.sessions_max, "sessions_max")
-    keys = len(state.occupants) + state.tally.keys_waited
-    _assert_invariant(keys <= limits.keys_held_max, "keys_held_max")
+    _assert_invariant(state.keys_in_use <= limits.keys_held_max, "keys_held_max")
     _assert_invariant(len(state.waiters) <= limits.waiters_max, "waiters_max")
     longest = max((len(queue) for queue in state.queues.values()), default=0)
     _assert_invariant(longest <= limits.waiters_per_key_max, "waiters_per_key_max")

@@ -1,7 +1,7 @@
 """Handlers that change the lease or the holder of a hold with an implicit (single-hold) session.
 
-The contract of `rules.py` applies. Both operations name a token, so they affect only the hold that the caller has read. They
-serve callers without sessions, such as Redis clients.
+The contract of `rules.py` applies. Both operations name a token, so they affect only the hold that the caller has read. The
+Redis port uses them below format level 6.
 """
 
 from __future__ import annotations

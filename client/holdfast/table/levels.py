@@ -11,6 +11,7 @@ also in their snapshots; and a version that does not know a level never reads da
                   a lease can be reset, and a hold be replaced (the Redis port)
     4      0.1    cluster membership is recorded and changed in the log (raft/membership/reconfiguration.py)
     5      0.1    attempts (`once`); releases with an outcome; completing some keys of a hold; resolving a key as done
+    6      0.1    Redis keys are records without a session (`redis_migration.py`); Redis transactions, scripts and databases
 
 An entry of a higher level raises the state to it, before anything else in the entry. The leader's node decides when to write such
 an entry (`peer_levels.py`); see docs/operations/upgrading.md.
@@ -32,7 +33,7 @@ if TYPE_CHECKING:
 LOWEST_LEVEL: Final = 1
 """The oldest format level that this version supports."""
 
-HIGHEST_LEVEL: Final = 5
+HIGHEST_LEVEL: Final = 6
 """The newest format level that this version supports."""
 
 LEVEL_MAX: Final = 100
@@ -47,6 +48,9 @@ MEMBERSHIP_CHANGES_LEVEL: Final = 4
 ATTEMPTS_LEVEL: Final = 5
 """The format level that adds attempts and failed holds, and lets a cancelled grant leave its keys unchanged."""
 
+REDIS_KEYS_LEVEL: Final = 6
+"""The format level from which the Redis port has its own records and operations."""
+
 OPERATION_LEVELS: Final[Mapping[type[Operation], int]] = {
     operations.ForceReleaseWithin: 3,
     operations.SetLease: 3,
@@ -54,6 +58,10 @@ OPERATION_LEVELS: Final[Mapping[type[Operation], int]] = {
     operations.ReleaseWithOutcome: ATTEMPTS_LEVEL,
     operations.CompleteKeys: ATTEMPTS_LEVEL,
     operations.ResolveDone: ATTEMPTS_LEVEL,
+    operations.RedisTransaction: REDIS_KEYS_LEVEL,
+    operations.LoadRedisScript: REDIS_KEYS_LEVEL,
+    operations.FlushRedisScripts: REDIS_KEYS_LEVEL,
+    operations.SetRedisDatabases: REDIS_KEYS_LEVEL,
 }
 """The minimum format level of each operation type that was added after level 1."""
 

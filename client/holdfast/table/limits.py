@@ -89,7 +89,7 @@ class Limits:
     sessions_max: int = 200_000
     """Maximum number of open sessions. Each needs about 0.5 KiB."""
     keys_held_max: int = 1_000_000
-    """Maximum number of keys that are held, closed or waited for. Each needs less than 1 KiB."""
+    """Maximum number of keys that are held, closed or waited for, except those of the Redis port. Each needs less than 1 KiB."""
     waiters_max: int = 100_000
     """Maximum number of waiting requests over all keys. Each keeps a connection open."""
     waiters_per_key_max: int = 10_000
@@ -114,11 +114,15 @@ class Limits:
     """Maximum number of 256-event blocks in the event log. The default keeps about 65,000 events, or fewer with long keys."""
     trail_bytes_max: int = 32 * 1024 * 1024
     """Maximum size of the event log in bytes. The oldest blocks are dropped."""
+    redis_keys_max: int = 1_000_000
+    """Maximum number of keys of the Redis port. Each needs under 700 bytes if its name and value are short."""
+    redis_bytes_max: int = 256 * 1024 * 1024
+    """Maximum total size of the names and values of the Redis port's keys."""
     quotas: tuple[Quota, ...] = ()
     """Per-tenant quotas, checked in order. A refusal names the first exhausted quota."""
 
 
-LIMITS_ADDED_LATER: Final[frozenset[str]] = frozenset()
+LIMITS_ADDED_LATER: Final[frozenset[str]] = frozenset({"redis_keys_max", "redis_bytes_max"})
 """The names of limits that older versions do not have.
 
 Such a limit enters the digest only if it differs from its default, so adjacent versions agree unless it is set.

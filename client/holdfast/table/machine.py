@@ -10,8 +10,8 @@ The order of work within one entry is:
    step 1; the renewal saves it. A renewal of a session that does not exist (yet) stays in its place.
 4. **Newer boots.** Waiters without an idempotency key from older boots of a node are withdrawn, before an expiry could grant to
    one.
-5. **Expiries** of sessions, waits and closures, by deadline, then id. After step 3, everything past its deadline ends in this
-   entry. A closure that an expiry of this step makes counts from now, so it outlives the entry.
+5. **Expiries** of sessions, waits, closures and Redis keys, by deadline, then id. After step 3, everything past its
+   deadline ends in this entry. A closure that an expiry of this step makes counts from now, so it outlives the entry.
 6. **Everything else**, in order.
 
 So a renewal acts before operations that stand ahead of it in the entry, also before those of its own node. That is safe: no
@@ -37,6 +37,8 @@ from holdfast.table import (
     levels,
     operations,
     operator_rules,
+    redis_migration,
+    redis_rules,
     rules,
     snapshot,
     views,
@@ -49,7 +51,7 @@ from holdfast.table.outcomes import ClosedBy, ClosedView, Explanation, LockView,
 from holdfast.table.scanning import IN_USE, KeyPageScan, closed_key_filter
 from holdfast.table.state import OutcomeList, State
 from holdfast.table.steps import Steps, empty_steps_for_work_done, run_all_steps
-from holdfast.table.table import holds_on
+from holdfast.table.table import visible_holds_on
 
 HANDLERS: Final[dict[type, Callable[[State, Origin, Any, OutcomeList], Steps | None]]] = {
     operations.OpenSession: rules.open_session,
@@ -67,6 +69,10 @@ HANDLERS: Final[dict[type, Callable[[State, Origin, Any, OutcomeList], Steps | N
     operations.ResolveDone: operator_rules.resolve_done,
     operations.SetLease: lease_rules.set_lease,
     operations.ReplaceHold: lease_rules.replace_hold,
+    operations.RedisTransaction: redis_rules.apply_transaction,
+    operations.LoadRedisScript: redis_rules.load_script,
+    operations.FlushRedisScripts: redis_rules.flush_scripts,
+    operations.SetRedisDatabases: redis_rules.set_database_mode,
     operations.Cancel: rules.cancel,
     operations.Withdraw: rules.withdraw,
     operations.Barrier: rules.acknowledge_read_barrier,
@@ -106,6 +112,9 @@ class LockTableStatistics:
     """The number of `once` attempts that are running or in doubt. They count towards `done_max`."""
     done_bytes: int = 0
     """Bytes of stored results, and those reserved for held attempts."""
+    redis_keys: int = 0
+    """The number of keys of the Redis port. `holds` and `keys` include them."""
+    redis_bytes: int = 0
 
 
 class Machine:
@@ -127,6 +136,8 @@ class Machine:
         """
         state = self.state
         if entry.level > state.level:
+            if state.level < levels.REDIS_KEYS_LEVEL <= entry.level:
+                yield from redis_migration.migrate_legacy_holds(state)
             state.level = entry.level
         self._advance_time(entry)
         rest, newer_boots = self._deduplicate_and_renew_sessions(entry, out)
@@ -208,9 +219,9 @@ class Machine:
 
     @property
     def has_deadlines(self) -> bool:
-        """Whether a session, waiter or closed key can expire, so that cluster time must keep advancing."""
-        closed = self.state.tally.closed
-        return bool(self.state.sessions) or closed["delay"] > 0 or closed["done"] > 0
+        """Whether a session, waiter, closed key or Redis key exists, so that cluster time must keep advancing."""
+        state, closed = self.state, self.state.tally.closed
+        return bool(state.sessions or closed["delay"] or closed["done"] or state.redis.count)
 
     @property
     def next_deadline_ms(self) -> int | None:
@@ -262,7 +273,7 @@ class Machine:
 
     def is_key_held_by_token(self, key: str, token: int) -> bool:
         """Return whether `token` currently holds `key`."""
-        return any(hold.token == token for hold in holds_on(self.state, key))
+        return any(hold.token == token for hold in visible_holds_on(self.state, key))
 
     def last_sequence(self, node: str, boot: int) -> int:
         """Return the sequence number of the last operation applied from this boot of a node, or 0."""
@@ -324,7 +335,7 @@ class Machine:
         totals = state.totals
         return LockTableStatistics(
             sessions=len(state.sessions),
-            holds=len(state.holds),
+            holds=len(state.holds) + state.redis.count,
             keys=len(state.occupants) - len(state.closures),
             waiters=len(state.waiters),
             delayed=state.tally.closed["delay"],
@@ -345,6 +356,8 @@ class Machine:
             revision=state.event_log.last_revision,
             attempts=state.tally.attempts_held + state.tally.attempts_in_doubt,
             done_bytes=state.tally.done_bytes + state.tally.attempts_held * wire.RESULT_BYTES_MAX,
+            redis_keys=state.redis.count,
+            redis_bytes=state.redis.size,
         )
 
     # --- the whole state ----------------------------------------------------------------------------------------------

@@ -26,6 +26,12 @@ Integer = Annotated[int, Meta(ge=-INTEGER_64_MAX, le=INTEGER_64_MAX)]
 Mode = Literal["exclusive", "shared"]
 OnUnclean = Literal["grant", "delay", "refuse"]
 
+RedisKind = Literal["string", "hash", "untyped"]
+"""The Redis type of a key. Format levels below 6 stored none, so their keys accept the commands of both."""
+
+KEEP_TTL: Final = 0
+"""The `ttl_ms` of a `RedisWrite` that leaves the deadline of its key unchanged."""
+
 
 class _ArrayEncodedStruct(
     Struct, frozen=True, gc=False, array_like=True, forbid_unknown_fields=True
@@ -223,6 +229,66 @@ class ReplaceHold(_ArrayEncodedStruct, tag=16, frozen=True):
     context: str | None = None
 
 
+class RedisRead(_ArrayEncodedStruct, frozen=True):
+    """The condition that `key` still has the version that was read (`redis_reads.py`).
+
+    With `free_since_token`, no lock with a higher token may have held the key meanwhile.
+    """
+
+    key: str
+    version: tuple[Integer, Integer]
+    free_since_token: Integer | None = None
+
+
+class RedisListing(_ArrayEncodedStruct, frozen=True):
+    """The condition that no lock whose name starts with `prefix` has begun or ended after event `revision`."""
+
+    prefix: bytes
+    revision: Integer
+
+
+class RedisWrite(_ArrayEncodedStruct, frozen=True):
+    """The new state of a Redis key. A `value` of None deletes it, and a `ttl_ms` of None means that it never expires.
+
+    `is_new` asks for a new token even if the value is unchanged, because the key was deleted in between.
+    """
+
+    key: str
+    value: bytes | None
+    ttl_ms: Integer | None = None
+    kind: RedisKind = "string"
+    is_new: bool = False
+
+
+class RedisTransaction(_ArrayEncodedStruct, tag=20, frozen=True):
+    """An operation that applies all `writes` if all `reads` and the `listing` still hold, or else none.
+
+    `epoch` is the database mode under which the keys were resolved.
+    """
+
+    writes: tuple[RedisWrite, ...]
+    reads: tuple[RedisRead, ...] = ()
+    owner: str = ""
+    epoch: Integer = 0
+    listing: RedisListing | None = None
+
+
+class LoadRedisScript(_ArrayEncodedStruct, tag=21, frozen=True):
+    """An operation that makes a Lua script known to all nodes. The table only stores it."""
+
+    source: bytes
+
+
+class FlushRedisScripts(_ArrayEncodedStruct, tag=22, frozen=True):
+    """An operation that deletes all loaded Lua scripts."""
+
+
+class SetRedisDatabases(_ArrayEncodedStruct, tag=23, frozen=True):
+    """An operation that gives each Redis database number its own keys, or makes all numbers share them."""
+
+    separate: bool
+
+
 class Cancel(_ArrayEncodedStruct, tag=6, frozen=True):
     """An operation that abandons an acquire: its waiter is removed or, if already granted, its hold is released."""
 
@@ -267,6 +333,10 @@ Operation = (
     | ResolveDone
     | SetLease
     | ReplaceHold
+    | RedisTransaction
+    | LoadRedisScript
+    | FlushRedisScripts
+    | SetRedisDatabases
     | Cancel
     | Withdraw
     | Barrier

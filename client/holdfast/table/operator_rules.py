@@ -12,7 +12,8 @@ from holdfast.table.checkpoints import drop_checkpoint, keep_checkpoint_for_next
 from holdfast.table.limits import REPORTED_FORCED_TOKENS_MAX
 from holdfast.table.operations import ForceRelease, ForceReleaseWithin, Origin, Resolve, ResolveDone
 from holdfast.table.outcomes import Ended, ForceReleased, Refused, Resolved
-from holdfast.table.records import Closure, Hold, Session
+from holdfast.table.records import Closure, Hold, RedisKey, Session
+from holdfast.table.redis_rules import end_key
 from holdfast.table.refusals import forbidden_prefix_refusal, limit_reached, not_held
 from holdfast.table.rules import close_keys_after_hold, remove_session
 from holdfast.table.state import OutcomeList, State
@@ -22,8 +23,8 @@ from holdfast.table.table import (
     close_key,
     end_hold,
     grant_unblocked_waiters,
-    holds_on,
     reopen_key,
+    visible_holds_on,
 )
 from holdfast.table.validation import check_operator_request, check_result_and_retention
 
@@ -54,9 +55,14 @@ def _force_release_steps(
     state: State, operation: ForceRelease, holds: list[Hold], floor: int, out: OutcomeList
 ) -> Steps:
     changed: dict[str, None] = {}
+    attribution = (operation.operator, operation.reason)
     for hold in holds:
+        if type(record := state.occupants[operation.key]) is RedisKey:
+            end_key(state, record, "forced", floor, attribution)
+            changed[record.key] = None
+            continue
         session = state.sessions[hold.session]
-        end_hold(state, session, hold, "forced", floor, (operation.operator, operation.reason))
+        end_hold(state, session, hold, "forced", floor, attribution)
         _record_forced_token(session, hold)
         yield from close_keys_after_hold(state, hold, "forced", changed, out)
         if session.implicit:
@@ -75,7 +81,7 @@ def _select_holds_to_force(state: State, operation: ForceRelease) -> list[Hold]:
     A shared phase has one fence and ends as a whole, because the floor would exclude the remaining holders. The holds of a
     semaphore have no fence, so a single one can end. The named hold ends last, so that `previous` describes it.
     """
-    holds = list(holds_on(state, operation.key))
+    holds = list(visible_holds_on(state, operation.key))
     named = [hold for hold in holds if hold.token == operation.token]
     if operation.token is None:
         return holds
@@ -181,7 +187,7 @@ def _check_room_for_result(state: State, closure: Closure | None, result: str) -
         return check_result_capacity(
             state, int(not has_record), size - len((closure.result or "").encode())
         )
-    if len(state.occupants) + state.tally.keys_waited >= keys_max:
+    if state.keys_in_use >= keys_max:
         return limit_reached("keys_held_max", keys_max, "keys held or waited for")
     return check_result_capacity(state, 1, size)
 

@@ -240,6 +240,10 @@ class Passed(ImmutableRecord, frozen=True, gc=False):
     """The outcome of a read barrier: all earlier operations have been applied."""
 
 
+class Applied(ImmutableRecord, frozen=True, gc=False):
+    """The outcome of a successful operation of the Redis port."""
+
+
 class Detached(ImmutableRecord, frozen=True, gc=False):
     """The final outcome for a waiting caller whose request was taken over by a retry with the same request id.
 
@@ -285,6 +289,7 @@ Outcome = (
     | Cancelled
     | Withdrawn
     | Passed
+    | Applied
     | Detached
     | Refused
 )

@@ -1,6 +1,6 @@
 """Accounting and enforcement of per-tenant quotas.
 
-The `count_*` functions must be called wherever a record is added or removed. A quota is checked once, when a request arrives.
+The `adjust_*` functions must be called wherever a record is added or removed. A quota is checked once, when a request arrives.
 Nothing here runs unless quotas are configured.
 """
 
@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from holdfast.table.limits import Quota
 from holdfast.table.outcomes import Refused
-from holdfast.table.records import Hold, Session, Waiter
+from holdfast.table.records import Hold, RedisKey, Session, Waiter
+from holdfast.table.redis_keys import strip_database_prefix
 from holdfast.table.refusals import limit_reached
 from holdfast.table.state import State
 
@@ -26,6 +27,12 @@ def adjust_hold_usage(state: State, hold: Hold, by: int) -> None:
         state.tally.quota_holds[index] += by * _count_matching_keys(quota, hold.keys, hold.owner)
 
 
+def adjust_redis_usage(state: State, record: RedisKey, by: int) -> None:
+    """Add a Redis key to (`by` = 1) or remove it from (`by` = -1) the usage of matching quotas."""
+    for index, quota in enumerate(state.limits.quotas):
+        state.tally.quota_holds[index] += by * _count_redis_key(quota, record.key, record.owner)
+
+
 def adjust_waiter_usage(state: State, waiter: Waiter, by: int) -> None:
     """Add a waiter to (`by` = 1) or remove it from (`by` = -1) the usage of matching quotas."""
     for index, quota in enumerate(state.limits.quotas):
@@ -41,7 +48,11 @@ def recount_usage(state: State) -> tuple[list[int], list[int], list[int]]:
     found = state.limits.quotas
     return (
         [sum(q.owner is not None and each.owner == q.owner for each in sessions) for q in found],
-        [sum(_count_matching_keys(q, each.keys, each.owner) for each in holds) for q in found],
+        [
+            sum(_count_matching_keys(q, each.keys, each.owner) for each in holds)
+            + sum(_count_redis_key(q, each.key, each.owner) for each in state.redis)
+            for q in found
+        ],
         [sum(_count_matching_keys(q, each.keys, each.owner) for each in waiters) for q in found],
     )
 
@@ -68,6 +79,23 @@ def check_key_quota(
             what = "waiters" if waiting else "holds"
             return limit_reached(f"quota.{what}:{quota.name}", maximum, f"{what} of this tenant")
     return None
+
+
+def check_redis_quota(
+    state: State, added: list[str], owner: str, removed: list[RedisKey]
+) -> Refused | None:
+    """Return a refusal if adding and removing these Redis keys would exceed a quota, or None."""
+    for quota, used in zip(state.limits.quotas, state.tally.quota_holds, strict=True):
+        growth = sum(_count_redis_key(quota, key, owner) for key in added)
+        growth -= sum(_count_redis_key(quota, each.key, each.owner) for each in removed)
+        if quota.holds is not None and growth > 0 and used + growth > quota.holds:
+            return limit_reached(f"quota.holds:{quota.name}", quota.holds, "holds of this tenant")
+    return None
+
+
+def _count_redis_key(quota: Quota, key: str, owner: str) -> int:
+    """Return 1 if a Redis key counts against a quota, which applies to its name in every database."""
+    return _count_matching_keys(quota, (strip_database_prefix(key),), owner)
 
 
 def _count_matching_keys(quota: Quota, keys: tuple[str, ...], owner: str | None) -> int:

@@ -15,7 +15,7 @@ from typing import final
 
 from msgspec import Struct
 
-from holdfast.table.operations import Origin, Terms
+from holdfast.table.operations import Origin, RedisKind, Terms
 from holdfast.table.outcomes import ClosedBy, Ended, Granted, Previous, Refused, StoredCheckpoint
 
 Fingerprint = tuple[tuple[str, ...], int | None, str | None, str | None, Terms]
@@ -68,6 +68,31 @@ class Closure(Struct, eq=False, gc=False):
     result: str | None = None
     digest: str | None = None
     scheduled_ms: int = 0
+
+
+@final
+class RedisKey(Struct, eq=False, gc=False):
+    """An exclusive lock on one key that was taken through the Redis port.
+
+    `ttl_ms` and `deadline_ms` are None if it never expires. `epoch` is the database mode under which the key was created, and
+    `changes` counts the writes under this token.
+    """
+
+    key: str
+    value: bytes
+    token: int
+    owner: str
+    granted_ms: int
+    epoch: int = 0
+    kind: RedisKind = "string"
+    changes: int = 0
+    ttl_ms: int | None = None
+    deadline_ms: int | None = None
+    scheduled_ms: int = 0
+
+
+Occupant = Hold | SharedHoldGroup | Closure | RedisKey
+"""A record that makes a key unavailable."""
 
 
 @final

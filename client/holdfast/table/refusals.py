@@ -6,6 +6,7 @@ level.
 
 from __future__ import annotations
 
+from holdfast.table.limits import INCARNATION_TOKENS_MAX
 from holdfast.table.outcomes import ClosedView, DeadlockEdge, Ended, Holder, Refused
 from holdfast.wire import Code
 
@@ -18,6 +19,11 @@ def bad_request(field: str, detail: str) -> Refused:
 def limit_reached(limit: str, maximum: int, what: str) -> Refused:
     """Build the refusal for a capacity limit that has been reached."""
     return Refused(Code.LIMIT_REACHED, f"the limit of {maximum} {what} is reached", limit=limit)
+
+
+def tokens_exhausted() -> Refused:
+    """Build the refusal for a grant when this incarnation has no fencing tokens left."""
+    return limit_reached("tokens", INCARNATION_TOKENS_MAX, "tokens of this incarnation")
 
 
 def field_conflict_refusal(field: str, detail: str) -> Refused:

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from holdfast.table import attempts, outcomes, quotas, refusals
+from holdfast.table import attempts, outcomes, quotas, redis_rules, refusals
 from holdfast.table.closed_views import build_closed_key_view
+from holdfast.table.deadlines import Expiring
 from holdfast.table.deadlocks import find_deadlock_cycle
-from holdfast.table.levels import ATTEMPTS_LEVEL, BOUNDED_REFUSALS_LEVEL
+from holdfast.table.levels import ATTEMPTS_LEVEL, BOUNDED_REFUSALS_LEVEL, REDIS_KEYS_LEVEL
 from holdfast.table.limits import REPORTED_CYCLE_EDGES_MAX, REPORTED_HOLDERS_MAX
 from holdfast.table.operations import (
     Acquire,
@@ -32,11 +33,13 @@ from holdfast.table.records import (
     AcquireOutcomeCache,
     Closure,
     Hold,
+    RedisKey,
     Session,
     StoredAcquireOutcome,
     Waiter,
     build_stored_grant,
 )
+from holdfast.table.redis_keys import SESSION_PREFIX
 from holdfast.table.repeats import (
     acquire_retry_fingerprint,
     check_outcome_cache_capacity,
@@ -288,6 +291,8 @@ def _check_acquire_session(
     if operation.ttl_ms is None:
         return _refuse_missing_session(state, operation.session) if session is None else None
     if session is None:
+        if state.level >= REDIS_KEYS_LEVEL and operation.session.startswith(SESSION_PREFIX):
+            return redis_rules.STALE_READ  # a Redis port built it before the level rose
         return _check_can_open_session(state, operation.session)
     if not session.implicit or operation.request_id is None:
         return refusals.field_conflict_refusal(
@@ -377,7 +382,7 @@ def _check_acquire_capacity(
     state: State, keys: tuple[str, ...], owner: str | None, is_grantable: bool
 ) -> Refused | None:
     limits = state.limits
-    if len(state.occupants) + state.tally.keys_waited + len(keys) > limits.keys_held_max:
+    if state.keys_in_use + len(keys) > limits.keys_held_max:
         return refusals.limit_reached(
             "keys_held_max", limits.keys_held_max, "keys held or waited for"
         )
@@ -553,10 +558,8 @@ def refuse_malformed(_state: State, origin: Origin, operation: Malformed, out: O
     out.append((origin, refusals.bad_request("operation", operation.reason)))
 
 
-def expire_due_record(
-    state: State, record: Session | Waiter | Closure, out: OutcomeList
-) -> Steps | None:
-    """Expire a session, time out a waiter, or reopen a closed key whose deadline has passed."""
+def expire_due_record(state: State, record: Expiring, out: OutcomeList) -> Steps | None:
+    """Expire a session or Redis key, time out a waiter, or reopen a closed key whose deadline has passed."""
     if type(record) is Session:
         state.totals.expired_sessions += 1
         return run_first_steps(end_session(state, record, "expired", out))
@@ -564,6 +567,9 @@ def expire_due_record(
         state.totals.wait_timeouts += 1
         refuse_waiter(state, record, refusals.wait_ended_refusal("waited in vain"), out)
         return grant_unblocked_waiters(state, record.keys, out)
+    if type(record) is RedisKey:
+        redis_rules.end_key(state, record, "expired")
+        return grant_unblocked_waiters(state, (record.key,), out)
     reopen_key(state, record)
     if record.by == "done":
         now_ms = state.cluster_time_ms

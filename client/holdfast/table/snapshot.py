@@ -13,18 +13,19 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterator
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import msgpack
 from msgspec.structs import astuple
 
-from holdfast.table import outcomes, quotas, records
+from holdfast.table import outcomes, quotas, records, redis_rules
 from holdfast.table.codec import decode_lock_options, encode_lock_options
 from holdfast.table.event_log import SealedEventBlock
-from holdfast.table.levels import LEVEL_MAX, SUPPORTED_LEVELS
+from holdfast.table.levels import LEVEL_MAX, REDIS_KEYS_LEVEL, SUPPORTED_LEVELS
 from holdfast.table.limits import Limits
-from holdfast.table.operations import DEFAULT_TERMS, Origin, Terms
+from holdfast.table.operations import DEFAULT_TERMS, Origin, RedisKind, Terms
 from holdfast.table.packing import open_unpacker, pack
+from holdfast.table.redis_keys import share_text
 from holdfast.table.state import State
 from holdfast.table.table import (
     index_hold,
@@ -95,6 +96,7 @@ def encode_state(state: State) -> bytes:
             [_encode_keyed_checkpoint(state, key) for key in state.checkpoints],
             event_log.blocks,
             event_log.open,
+            *(_encode_redis_sections(state) if state.level >= REDIS_KEYS_LEVEL else ()),
         ]
     )
 
@@ -127,7 +129,7 @@ class _SectionReader:
         self._stream = open_unpacker(data)
         self._length = len(data)
         self._read = 0
-        sections = self._stream.read_array_header()
+        self.count = self._stream.read_array_header()
         self.version = self._stream.unpack()
         if type(self.version) is int and self.version > VERSION:
             raise SnapshotUnreadable(
@@ -136,8 +138,6 @@ class _SectionReader:
             )
         if self.version not in (LEVEL_1_VERSION, VERSION):
             raise ValueError(f"version {self.version!r}")
-        if sections != 3 + len(_READERS):
-            raise ValueError(f"unexpected number of snapshot sections: {sections}")
 
     def read_section(self) -> Any:
         return self._stream.unpack()
@@ -169,7 +169,10 @@ def _decode_sections_in_steps(
     counted.grants, counted.releases, counted.expired_holds = totals[:3]
     counted.expired_sessions, counted.wait_timeouts = totals[3:5]
     counted.forced_holds, counted.deadlocks = totals[5:]
-    for read in _READERS:
+    readers = _READERS + (_REDIS_READERS if state.level >= REDIS_KEYS_LEVEL else ())
+    if sections.count != 3 + len(readers):
+        raise ValueError(f"unexpected number of snapshot sections: {sections.count}")
+    for read in readers:
         for item in sections.items():
             if sections.should_pause:
                 yield
@@ -309,6 +312,38 @@ _READERS: Final[tuple[Callable[..., None], ...]] = (
     _restore_unsealed_event,
 )
 """The decoder of each list section of a snapshot, in the order in which `encode_state` writes them."""
+
+
+def _encode_redis_sections(state: State) -> list[Any]:
+    keyspace = state.redis
+    return [
+        [[keyspace.epoch, keyspace.switch_token, keyspace.script_flushes]],
+        list(keyspace.scripts.items()),
+        [astuple(record)[:-1] for record in keyspace],  # without `scheduled_ms`
+    ]
+
+
+def _restore_redis_settings(
+    state: State, epoch: int, switch_token: int, script_flushes: int
+) -> None:
+    keyspace = state.redis
+    keyspace.epoch, keyspace.switch_token = epoch, switch_token
+    keyspace.script_flushes = script_flushes
+
+
+def _restore_redis_script(state: State, digest: str, source: bytes) -> None:
+    state.redis.scripts[digest] = source
+
+
+def _restore_redis_key(state: State, *fields: Any) -> None:
+    record = records.RedisKey(*fields)
+    record.owner, record.kind = share_text(record.owner), cast("RedisKind", share_text(record.kind))
+    redis_rules.index_key(state, record)
+    state.deadlines.schedule_redis_key_expiry(record)
+
+
+_REDIS_READERS: Final = (_restore_redis_settings, _restore_redis_script, _restore_redis_key)
+"""The decoders of the sections that format level 6 appends."""
 
 
 def _encode_session(session: records.Session) -> list[Any]:

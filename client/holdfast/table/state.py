@@ -16,7 +16,8 @@ from holdfast.table.limits import Limits
 from holdfast.table.operations import Origin
 from holdfast.table.origins import OriginDeduplicator
 from holdfast.table.outcomes import ClosedBy, Outcome, StoredCheckpoint
-from holdfast.table.records import Closure, Hold, Queue, Session, SharedHoldGroup, Waiter
+from holdfast.table.records import Closure, Hold, Occupant, Queue, Session, Waiter
+from holdfast.table.redis_keys import RedisKeyspace
 
 OutcomeList = list[tuple[Origin, Outcome]]
 
@@ -55,7 +56,7 @@ class UsageCounts:
 class State:
     """All records and indexes of the lock table, which the log alone determines.
 
-    `occupants` maps each unavailable key to its occupant: an exclusive hold, a phase of shared holds, or a closure.
+    `occupants` maps each unavailable key to its occupant: an exclusive hold, a phase of shared holds, a closure or a Redis key.
     """
 
     __slots__ = (
@@ -78,6 +79,7 @@ class State:
         "occupants",
         "origins",
         "queues",
+        "redis",
         "sessions",
         "tally",
         "totals",
@@ -96,7 +98,8 @@ class State:
         self.effort = 0  # records that the current operation has visited without pausing
         self.sessions: dict[str, Session] = {}
         self.holds: dict[int, Hold] = {}
-        self.occupants: dict[str, Hold | SharedHoldGroup | Closure] = {}
+        self.occupants: dict[str, Occupant] = {}
+        self.redis = RedisKeyspace()
         self.closures: dict[str, Closure] = {}
         # The remaining done keys of each completed hold, by token.
         self.done: dict[int, tuple[Closure, ...]] = {}
@@ -105,7 +108,9 @@ class State:
         self.queues: dict[str, Queue] = {}
         self.waiters: dict[int, Waiter] = {}
         self.attachments: dict[Origin, Waiter] = {}
-        self.deadlines = DeadlineHeap(self.sessions, self.waiters, self.closures)
+        self.deadlines = DeadlineHeap(
+            self.sessions, self.waiters, self.closures, self.occupants, self.redis
+        )
         self.history = HoldAndSessionEndHistory(limits)
         self.origins = OriginDeduplicator()
         self.totals = LifetimeEventCounters()
@@ -114,3 +119,8 @@ class State:
         self.tally = UsageCounts(
             quota_sessions=[0] * count, quota_holds=[0] * count, quota_waiters=[0] * count
         )
+
+    @property
+    def keys_in_use(self) -> int:
+        """The number of keys that count towards `keys_held_max`. Redis keys have a limit of their own."""
+        return len(self.occupants) - self.redis.count + self.tally.keys_waited

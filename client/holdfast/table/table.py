@@ -35,12 +35,15 @@ from holdfast.table.outcomes import (
 from holdfast.table.records import (
     Closure,
     Hold,
+    Occupant,
+    RedisKey,
     Session,
     SharedHoldGroup,
     Waiter,
     build_stored_grant,
 )
-from holdfast.table.refusals import closed_key_refusal, limit_reached
+from holdfast.table.redis_keys import describe_as_hold
+from holdfast.table.refusals import closed_key_refusal, tokens_exhausted
 from holdfast.table.state import OutcomeList, State
 from holdfast.table.steps import STEPS_BEFORE_PAUSE, Steps, run_first_steps
 
@@ -57,7 +60,7 @@ def are_keys_available(state: State, keys: tuple[str, ...], terms: Terms) -> boo
     return True
 
 
-def can_share_or_recover_key(occupant: Hold | SharedHoldGroup | Closure, terms: Terms) -> bool:
+def can_share_or_recover_key(occupant: Occupant, terms: Terms) -> bool:
     """Return whether a key that is not free admits the request: as one more shared hold, or to recover an attempt."""
     if type(occupant) is Closure:
         return attempts.may_take_over_in_doubt_key(occupant, terms)
@@ -71,11 +74,28 @@ def can_share_or_recover_key(occupant: Hold | SharedHoldGroup | Closure, terms: 
 
 
 def holds_on(state: State, key: str) -> Collection[Hold]:
-    """Return the active holds of a key."""
+    """Return the holds of a key that belong to sessions."""
     occupant = state.occupants.get(key)
     if type(occupant) is Hold:
         return (occupant,)
     return occupant.holds.values() if type(occupant) is SharedHoldGroup else ()
+
+
+def visible_holds_on(state: State, key: str) -> Collection[Hold]:
+    """Return the holds of a key for views, in which a Redis key appears as a hold."""
+    occupant = state.occupants.get(key)
+    return (describe_as_hold(occupant),) if type(occupant) is RedisKey else holds_on(state, key)
+
+
+def read_visible_lease(state: State, hold: Hold) -> tuple[int, int]:
+    """Return the TTL and the remaining lease of a visible hold. A Redis key without a TTL shows the longest lease."""
+    record = state.occupants[hold.keys[0]]
+    if type(record) is not RedisKey:
+        session = state.sessions[hold.session]
+        return session.ttl_ms, remaining_lease_ms(state, session)
+    if record.ttl_ms is None or record.deadline_ms is None:
+        return state.limits.ttl_ms_max, state.limits.ttl_ms_max
+    return record.ttl_ms, max(0, record.deadline_ms - state.cluster_time_ms)
 
 
 def list_holders(
@@ -88,7 +108,7 @@ def list_holders(
     found: dict[int, Holder] = {}
     more = 0
     for key in keys:
-        holds = holds_on(state, key)
+        holds = visible_holds_on(state, key)
         for number, hold in enumerate(holds):
             if len(found) == count_max:
                 more += len(holds) - number
@@ -99,7 +119,7 @@ def list_holders(
                     hold.session,
                     hold.owner,
                     hold.terms.mode,
-                    remaining_lease_ms(state, state.sessions[hold.session]),
+                    read_visible_lease(state, hold)[1],
                     hold.terms.limit,
                     hold.context,
                     state.cluster_time_ms - hold.granted_ms,
@@ -131,7 +151,7 @@ def key_use_and_semaphore_limit(state: State, key: str) -> tuple[bool, int | Non
 def check_tokens_not_exhausted(state: State) -> Refused | None:
     """Return a refusal if the fencing tokens of this incarnation are exhausted, or None."""
     if state.last_token & INCARNATION_TOKENS_MAX == INCARNATION_TOKENS_MAX:
-        return limit_reached("tokens", INCARNATION_TOKENS_MAX, "tokens of this incarnation")
+        return tokens_exhausted()
     return None
 
 
@@ -262,10 +282,7 @@ def end_hold(
     if terms.attempt is not None:
         state.tally.attempts_held -= 1
     hold.ended = ended
-    if ended in UNCLEAN:
-        _count_expired_or_forced_hold(state, ended)
-    else:
-        state.totals.releases += 1
+    count_hold_end(state, ended)
     failed = has_holder_abandoned_work(hold, ended, outcome)
     record_hold_end(state, hold, Previous(token, ended, floor, False, failed), outcome, completed)
     if failed:
@@ -288,8 +305,11 @@ def end_hold(
     state.event_log.append(record + attribution if attribution else record, len(keys))
 
 
-def _count_expired_or_forced_hold(state: State, ended: Ended) -> None:
-    if ended == "expired":
+def count_hold_end(state: State, ended: Ended) -> None:
+    """Add an ended hold to the lifetime counters."""
+    if ended not in UNCLEAN:
+        state.totals.releases += 1
+    elif ended == "expired":
         state.totals.expired_holds += 1
     else:
         state.totals.forced_holds += 1

@@ -7,15 +7,15 @@ oldest needs no full scan.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from heapq import nlargest
+from heapq import nlargest, nsmallest
 from itertools import chain, islice
 from typing import Final, Literal, NamedTuple
 
 from holdfast.table.deadlocks import blocking_holds
-from holdfast.table.records import Hold, Queue, Session, Waiter
+from holdfast.table.records import Hold, Queue, RedisKey, Session, Waiter
 from holdfast.table.scanning import is_key_held_or_awaited
 from holdfast.table.state import State
-from holdfast.table.table import holds_on
+from holdfast.table.table import visible_holds_on
 
 RankBy = Literal["waiters", "held"]
 
@@ -81,18 +81,24 @@ class TopKeysSearch(_IncrementalTopSearch):
         self._prefixes = tuple(prefixes)
         self._queues: list[tuple[str, Queue]] | None = None
         self._longest: list[tuple[int, int, str]] = []
+        self._redis_buckets: list[int] | None = None
+        self._oldest_redis_keys: list[tuple[int, str]] = []
         self.keys: list[str] = []
 
     def step(self, state: State) -> bool:
         """Advance the search and return whether `keys` is complete."""
         if self._by == "waiters" and not self._rank_next_queue_batch(state):
             return False
-        if not super().step(state):
+        if not self._rank_next_redis_batch(state) or not super().step(state):
             return False
         keys = (key for *_, key in self._longest)
+        oldest = sorted(
+            chain(self.found, (key for _, key in self._oldest_redis_keys)),
+            key=lambda key: next((hold.token for hold in visible_holds_on(state, key)), 0),
+        )
         # Some may have been released since the first step.
         present = dict.fromkeys(
-            key for key in chain(keys, self.found) if is_key_held_or_awaited(state, key)
+            key for key in chain(keys, oldest) if is_key_held_or_awaited(state, key)
         )
         self.keys = list(present)[: self._limit]
         return True
@@ -110,6 +116,17 @@ class TopKeysSearch(_IncrementalTopSearch):
         )
         self._longest = nlargest(self._limit, chain(self._longest, lengths))
         return not self._queues
+
+    def _rank_next_redis_batch(self, state: State) -> bool:
+        """Examine the next buckets of Redis keys, which are not stored in grant order, and return whether all are done."""
+        if self._redis_buckets is None:
+            self._redis_buckets = list(state.redis.buckets)
+        batch: list[RedisKey] = []
+        while self._redis_buckets and len(batch) < self._per_step:
+            batch += state.redis.buckets.get(self._redis_buckets.pop(), {}).values()
+        ages = ((each.token, each.key) for each in batch if each.key.startswith(self._prefixes))
+        self._oldest_redis_keys = nsmallest(self._limit, chain(self._oldest_redis_keys, ages))
+        return not self._redis_buckets
 
     def _records(self, state: State) -> Iterator[_Record]:
         return iter(state.holds.values())
@@ -163,7 +180,7 @@ def trace_wait_chain(state: State, key: str) -> tuple[list[HolderWaitLink], bool
     """
     links: list[HolderWaitLink] = []
     seen: set[int] = set()
-    hold = next(iter(holds_on(state, key)), None)
+    hold = next(iter(visible_holds_on(state, key)), None)
     while hold is not None and len(links) < CHAIN_LINKS_MAX:
         if hold.token in seen:
             return links, True
@@ -178,7 +195,8 @@ def trace_wait_chain(state: State, key: str) -> tuple[list[HolderWaitLink], bool
 
 def find_queued_request_of_holder(state: State, hold: Hold) -> Waiter | None:
     """Return the queued request of the task that owns `hold`, or None."""
-    for waiter in (state.sessions[hold.session].waiters or {}).values():
+    session = state.sessions.get(hold.session)  # a Redis key has none
+    for waiter in ((session and session.waiters) or {}).values():
         if None in (hold.context, waiter.context) or hold.context == waiter.context:
             return waiter
     return None

@@ -9,7 +9,7 @@ import re
 from typing import Final
 
 from holdfast import wire
-from holdfast.table import operations
+from holdfast.table import operations, redis_keys
 from holdfast.table.limits import KEY_CHARS_WITHIN_BYTE_LIMIT, Limits
 from holdfast.table.operations import DEFAULT_TERMS, Acquire, Terms
 from holdfast.table.outcomes import Refused
@@ -129,6 +129,21 @@ def check_operator_request(
         if refusal := _check_text(field, text, maximum):
             return refusal
     return None
+
+
+def check_redis_transaction(operation: operations.RedisTransaction) -> Refused | None:
+    """Return a refusal for the first invalid field of a Redis transaction, or None."""
+    writes = operation.writes
+    if len(writes) > 1 and len({write.key for write in writes}) != len(writes):
+        return bad_request("keys", "a key is listed twice")
+    for write in writes:
+        if refusal := check_key(write.key):
+            return refusal
+        if len(write.value or b"") > redis_keys.VALUE_BYTES_MAX:
+            return bad_request("value", f"a value exceeds {redis_keys.VALUE_BYTES_MAX} bytes")
+        if not 0 <= (write.ttl_ms or 0) <= redis_keys.TTL_MS_MAX:
+            return bad_request("ttl_ms", f"ttl_ms must be 0 to {redis_keys.TTL_MS_MAX}")
+    return _check_text("owner", operation.owner, wire.OWNER_BYTES_MAX)
 
 
 def check_cancel(operation: operations.Cancel) -> Refused | None:

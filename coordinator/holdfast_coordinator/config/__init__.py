@@ -40,6 +40,7 @@ from holdfast_coordinator.config.types import (
     HttpLimits,
     NodeConfig,
     RaftTiming,
+    RedisDatabases,
     Secret,
     SnapshotThresholds,
     TenantRateLimit,
@@ -92,6 +93,7 @@ class ClusterFile(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     log: LogSettings = LogSettings()
     format_level_max: int = HIGHEST_LEVEL
     console: bool = True
+    redis_databases: RedisDatabases | None = None
 
     def __repr__(self) -> str:  # the generated one would show the secret
         return f"ClusterFile(cluster={self.cluster!r})"
@@ -164,6 +166,7 @@ def _build_config(path: Path, text: str, environ: Mapping[str, str]) -> ClusterC
         log=_resolve_log_settings(path, raw.log, environ),
         format_level_max=bounds.validate_format_level(path, raw.format_level_max),
         console=raw.console,
+        redis_databases=raw.redis_databases,
     )
 
 

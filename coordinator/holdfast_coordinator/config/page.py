@@ -193,6 +193,12 @@ SETTINGS: Final[dict[str, SettingDoc]] = {
         "Highest format level during an [upgrade](../operations/upgrading.md), so that you can go back.",
     ),
     "console": SettingDoc("true or false", None, "Serves the [console](../operations/console.md) at `/ui/`. Nodes can differ."),
+    "redis_databases": SettingDoc(
+        "word",
+        "`separate`, `shared`",
+        "Whether each [Redis database number](../guide/redis-port.md#databases) has its own locks. "
+        "Without it the cluster keeps its mode, which is `shared` at first.",
+    ),
     "insecure": SettingDoc(
         "sentence",
         f"`{INSECURE}`",

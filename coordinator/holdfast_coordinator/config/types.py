@@ -10,7 +10,7 @@ import ipaddress
 import re
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Literal
 
 import msgspec
 
@@ -29,6 +29,8 @@ if TYPE_CHECKING:
 
 _NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 NAME_RULE: Final = "1 to 63 letters, digits, '.', '_' or '-', beginning with a letter or digit"
+
+RedisDatabases = Literal["separate", "shared"]
 
 
 def is_valid_name(text: str) -> bool:
@@ -235,6 +237,8 @@ class ClusterConfig:
     """The highest data format level that the node advertises, which caps the level of the cluster."""
     console: bool = True
     """Whether the node serves the web console at `/ui/`."""
+    redis_databases: RedisDatabases | None = None
+    """The database mode that the node's Redis port proposes, or None to leave the cluster's mode unchanged."""
 
     def node(self, name: str) -> NodeConfig:
         """Return the configuration of the node `name`, or raise a `ConfigError` that lists the known nodes."""

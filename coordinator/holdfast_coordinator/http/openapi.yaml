@@ -2057,6 +2057,7 @@ components:
         - settings
         - locks
         - limits
+        - redis_databases
       properties:
         cluster: {type: string}
         node: {type: string, description: The name of the responding node.}
@@ -2127,7 +2128,7 @@ components:
         locks:
           description: Counts from the lock table. `*_total` counts since the cluster was created.
           type: object
-          required: [sessions, holds, keys, waiters, grants_total, releases_total, expired_total, forced_total, delayed, in_doubt, done, attempts, done_bytes]
+          required: [sessions, holds, keys, waiters, grants_total, releases_total, expired_total, forced_total, delayed, in_doubt, done, attempts, done_bytes, redis_keys, redis_bytes]
           properties:
             sessions: {$ref: "#/components/schemas/Count"}
             holds: {$ref: "#/components/schemas/Count"}
@@ -2142,13 +2143,27 @@ components:
             done: {$ref: "#/components/schemas/Count"}
             attempts: {$ref: "#/components/schemas/Count", description: Held or in doubt. They count towards `done_max` together with `done`.}
             done_bytes: {$ref: "#/components/schemas/Count", description: "The size of stored results, plus the space that held attempts reserve."}
+            redis_keys: {$ref: "#/components/schemas/Count", description: "Keys of the Redis port. `holds` and `keys` include them."}
+            redis_bytes: {$ref: "#/components/schemas/Count", description: The size of their names and values.}
         limits:
           description: Replicated limits of cluster.yml.
           type: object
-          required: [done_max, done_bytes_max]
+          required: [done_max, done_bytes_max, redis_keys_max, redis_bytes_max]
           properties:
             done_max: {$ref: "#/components/schemas/Count"}
             done_bytes_max: {$ref: "#/components/schemas/Count"}
+            redis_keys_max: {$ref: "#/components/schemas/Count"}
+            redis_bytes_max: {$ref: "#/components/schemas/Count"}
+        redis_databases:
+          description: Whether the database numbers of the Redis port have their own locks.
+          type: object
+          required: [mode, in_use]
+          properties:
+            mode: {type: string, enum: [separate, shared]}
+            in_use:
+              description: The numbers that this node has recently served. Empty while they are separate.
+              type: array
+              items: {$ref: "#/components/schemas/Count"}
     Alive:
       type: object
       required: [alive]

@@ -311,6 +311,13 @@ class Node:
         lag_ms = self.lag_ms
         return self.leader is not None and lag_ms is not None and lag_ms <= LAG_MS_MAX
 
+    @property
+    def is_connected_to_quorum(self) -> bool:
+        """Whether this node is ready, and connected to its leader and to a majority of the voters."""
+        connected = self.engine.connected_peers | {self.name}
+        voters = [each.name in connected for each in self.status().nodes if each.votes]
+        return self.is_ready and self.leader in connected and 2 * sum(voters) > len(voters)
+
     def status(self) -> ClusterStatus:
         """Return this node's current view of the cluster."""
         engine, leader = self.engine, self.leader

@@ -47,6 +47,8 @@ class ProcessHealth:
     disk_free_bytes: int | None = None
     stalls: int = 0
     """The number of times the event loop was blocked for over half of the minimum election timeout."""
+    shared_redis_databases: tuple[int, ...] = ()
+    """The database numbers that the Redis port has recently served while they were shared."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -172,6 +172,10 @@ class NodePort(Protocol):
     def machine(self) -> Machine:
         """The local replica of the lock table; access raises `HalfApplied` while an entry is partly applied."""
 
+    @property
+    def is_table_readable(self) -> bool:
+        """Whether the lock table may be read now, because no entry is partly applied."""
+
     async def readable_table(self) -> Machine:
         """Wait until no entry is partly applied, and return the local replica of the lock table.
 
@@ -185,6 +189,10 @@ class NodePort(Protocol):
     @property
     def is_ready(self) -> bool:
         """Whether this node knows a leader and has applied nearly all committed entries."""
+
+    @property
+    def is_connected_to_quorum(self) -> bool:
+        """Whether this node is ready, and connected to its leader and to a majority of the voters."""
 
     @property
     def lag_ms(self) -> int | None:

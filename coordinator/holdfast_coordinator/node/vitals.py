@@ -38,6 +38,8 @@ class HealthCollector:
         self._files = certificate_files(config, node)
         self._data_dir = config.node(node).data_dir
         self._stalls = stalls
+        self.shared_redis_databases: Callable[[], tuple[int, ...]] = tuple
+        """A callback that returns the database numbers in use at the node's Redis port."""
         self._syncs: deque[float] = deque(maxlen=SYNC_SAMPLES_MAX)
 
     def wrap_sync_observer(self, observer: Callable[[float], None]) -> Callable[[float], None]:
@@ -58,6 +60,7 @@ class HealthCollector:
             settings=self._settings,
             disk_free_bytes=_free_disk_bytes(self._data_dir),
             stalls=self._stalls(),
+            shared_redis_databases=self.shared_redis_databases(),
         )
 
 
@@ -95,6 +98,7 @@ def summarize_settings(config: ClusterConfig) -> dict[str, str]:
         "http_limits": _short_digest(http_limits),
         "rates": _short_digest(rates),
         "format_level_max": str(config.format_level_max),
+        "redis_databases": config.redis_databases or "-",
     }
 
 

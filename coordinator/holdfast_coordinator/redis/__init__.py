@@ -2,18 +2,16 @@
 
     server.py           the listening socket
     stream.py           ordering and flow control of one connection
-    connection.py       command dispatch and transactions of one client
-    handshake.py        authentication and connection setup commands
     protocol.py         RESP2 and RESP3 parsing and encoding
-    commands.py         the supported key commands
-    scripts.py, lua/    the script cache and the Lua interpreter
-    view.py             Redis keys on top of the lock table; a request's writes become one operation
-    requests.py         submission and retry of requests
+    connection.py       command dispatch of one client; handshake.py and transactions.py hold its state
+    commands.py         the table of key commands, which values.py, expiry.py, listing.py and redisson.py implement
+    scripts.py, lua/    the script cache and the Lua sandbox
+    view.py             Redis keys on top of the lock table; reads and writes become one conditional operation
+    requests.py         submission and retry of commands, pipelined ones together
     request_batcher.py  batching of concurrent requests into one log entry
-    redisson.py         Redisson's hash-based locks
-    signals.py          waiting for a lock with BLPOP
-    subscriptions.py    waiting for a lock with SUBSCRIBE
-    lease_renewal.py    renewal of locks without a TTL
+    databases.py        shared or separate database numbers
+    signals.py          waiting for a lock with BLPOP; subscriptions.py does the same for SUBSCRIBE
+    legacy_writes.py    writes below format level 6; lease_renewal.py renews the locks without a TTL there
 
 Every key is a lock in the same lock table that all other clients use.
 """

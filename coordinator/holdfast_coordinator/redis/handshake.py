@@ -1,4 +1,4 @@
-"""Authentication and the setup commands (HELLO, AUTH, CLIENT, INFO) of a Redis connection.
+"""Authentication and the setup commands (HELLO, AUTH, CLIENT, SELECT) of a Redis connection.
 
 Nothing here reads the lock table or does I/O.
 """
@@ -12,8 +12,14 @@ from holdfast._version import __version__
 from holdfast_coordinator.access import UNRESTRICTED_IDENTITY, Identity, IdentityRegistry, Right
 from holdfast_coordinator.http.auth.authentication import find_identity
 from holdfast_coordinator.redis import commands
+from holdfast_coordinator.redis.arguments import (
+    parse_database,
+    quote_argument,
+    require_argument_count,
+)
+from holdfast_coordinator.redis.errors import CommandError
 from holdfast_coordinator.redis.protocol import OK
-from holdfast_coordinator.redis.view import Caller, CommandError
+from holdfast_coordinator.redis.view import Caller
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -25,7 +31,7 @@ REDIS_VERSION: Final = b"8.4.0"
 
 
 class ClientConnectionState:
-    """The identity, client name and RESP version of one Redis connection.
+    """The identity, client name, database and RESP version of one Redis connection.
 
     `certificate` is the verified TLS client certificate, if any. `node_count` is the size of the cluster.
     """
@@ -42,6 +48,7 @@ class ClientConnectionState:
             UNRESTRICTED_IDENTITY if access is None else find_identity(access, [], certificate)
         )
         self.version = 2
+        self._database = 0
         self._access = access
         self._peer = peer
         self._client_id = client_id
@@ -64,7 +71,7 @@ class ClientConnectionState:
                 raise CommandError("NOAUTH Authentication required.")
             can_access_all_keys = self.identity.can_access_all_keys(Right.ACQUIRE)
             self._cached_caller = Caller(
-                self.identity, self._owner_display_name, can_access_all_keys
+                self.identity, self._owner_display_name, can_access_all_keys, self._database
             )
         return self._cached_caller
 
@@ -124,31 +131,9 @@ class ClientConnectionState:
             raise CommandError("WRONGPASS invalid username-password pair or user is disabled.")
         self.identity = identity
 
-    def _handle_echo(self, arguments: list[bytes]) -> Reply:
-        return commands.require_argument_count(arguments, 1, "echo")[0]
-
     def _handle_select(self, arguments: list[bytes]) -> Reply:
-        """Accept SELECT for any database number; all databases share one lock table."""
-        if commands.parse_integer(commands.require_argument_count(arguments, 1, "select")[0]) < 0:
-            raise CommandError("ERR DB index is out of range")
+        self._database = parse_database(require_argument_count(arguments, 1, b"select")[0])
         return OK
-
-    def _handle_info(self, _arguments: list[bytes]) -> Reply:
-        lines = [
-            b"# Server",
-            b"redis_version:" + REDIS_VERSION,
-            b"redis_mode:standalone",
-            b"arch_bits:64",
-            b"holdfast_version:" + __version__.encode(),
-            b"# Replication",
-            b"role:master",
-            b"connected_slaves:0",
-            b"# Persistence",
-            b"loading:0",
-            b"# Cluster",
-            b"cluster_enabled:0",
-        ]
-        return b"\r\n".join(lines) + b"\r\n"
 
     def _handle_client_command(self, arguments: list[bytes]) -> Reply:
         option = arguments[0].upper() if arguments else b""
@@ -166,7 +151,7 @@ class ClientConnectionState:
                 return OK
             case b"NO-EVICT" | b"NO-TOUCH", [_]:
                 return OK
-        raise CommandError(f"ERR CLIENT {commands.quote_argument(option)} is not supported here")
+        raise CommandError(f"ERR CLIENT {quote_argument(option)} is not supported here")
 
     def _describe_commands(self, arguments: list[bytes]) -> Reply:
         option = arguments[0].upper() if arguments else b""
@@ -181,8 +166,27 @@ class ClientConnectionState:
 
     def _handle_wait(self, arguments: list[bytes]) -> Reply:
         """Handle WAIT by returning the number of followers in a quorum, which every write has already reached."""
-        commands.require_argument_count(arguments, 2, "wait")
+        require_argument_count(arguments, 2, b"wait")
         return self._node_count // 2
+
+
+def describe_server(*, is_serving: bool) -> bytes:
+    """Return the reply to INFO. A node that cannot serve locks appears as a loading replica, which health checks reject."""
+    lines = [
+        b"# Server",
+        b"redis_version:" + REDIS_VERSION,
+        b"redis_mode:standalone",
+        b"arch_bits:64",
+        b"holdfast_version:" + __version__.encode(),
+        b"# Replication",
+        b"role:master" if is_serving else b"role:slave\r\nmaster_link_status:down",
+        b"connected_slaves:0",
+        b"# Persistence",
+        b"loading:%d" % (not is_serving),
+        b"# Cluster",
+        b"cluster_enabled:0",
+    ]
+    return b"\r\n".join(lines) + b"\r\n"
 
 
 def _validate_client_name(text: bytes) -> bytes:
@@ -196,9 +200,7 @@ def _validate_client_name(text: bytes) -> bytes:
 HANDSHAKE_COMMANDS: Final[dict[bytes, Callable[[ClientConnectionState, list[bytes]], Reply]]] = {
     b"HELLO": ClientConnectionState._handle_hello,
     b"AUTH": ClientConnectionState._handle_auth,
-    b"ECHO": ClientConnectionState._handle_echo,
     b"SELECT": ClientConnectionState._handle_select,
-    b"INFO": ClientConnectionState._handle_info,
     b"CLIENT": ClientConnectionState._handle_client_command,
     b"COMMAND": ClientConnectionState._describe_commands,
     b"CONFIG": ClientConnectionState._handle_config,

@@ -1,4 +1,4 @@
-"""Background renewal of Redis locks that were set without a TTL.
+"""Background renewal of Redis locks that have no TTL, while the cluster is below format level 6.
 
 Such a lock has the maximum lease. Every node renews all of them, so one running node is enough; duplicate renewals are
 harmless. The lock ends only when it is deleted, or when no node has served a Redis port for a whole lease.
@@ -10,9 +10,10 @@ import asyncio
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
+from holdfast.table.levels import REDIS_KEYS_LEVEL
 from holdfast.table.operations import RenewSession
+from holdfast.table.redis_keys import SESSION_PREFIX
 from holdfast.table.table import remaining_lease_ms
-from holdfast_coordinator.redis.view import SESSION_PREFIX
 
 if TYPE_CHECKING:
     from holdfast.table import Machine
@@ -29,8 +30,8 @@ SCAN_BATCH_SIZE: Final = 1_000
 
 
 async def run_renewal_loop(node: NodePort, ttl_ms_max: int) -> None:
-    """Periodically renew all Redis locks without a TTL, until cancelled."""
-    while True:
+    """Periodically renew all Redis locks without a TTL, until the cluster no longer needs it."""
+    while (await node.readable_table()).level < REDIS_KEYS_LEVEL:
         await asyncio.sleep(ttl_ms_max / 1000 / SCANS_PER_LEASE)
         await renew_locks_without_ttl(node)
 

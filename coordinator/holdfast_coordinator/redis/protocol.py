@@ -9,8 +9,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-ARGUMENTS_MAX: Final = 256
-"""Maximum arguments per request: 64 keys with their values, with room to spare."""
+ARGUMENTS_MAX: Final = 2_048
+"""Maximum arguments per request: a thousand keys with their values."""
 
 REQUEST_BYTES_MAX: Final = 64 * 1024
 """Maximum total size of a request's arguments, enough for a script and many keys."""
@@ -272,4 +272,4 @@ def _encode_into(reply: Response, version: int, out: list[bytes]) -> None:
 
 
 def _encode_single_line(text: str) -> bytes:
-    return " ".join(text.splitlines()).encode("utf-8", "replace")
+    return text.encode("utf-8", "surrogateescape").replace(b"\r", b" ").replace(b"\n", b" ")

@@ -10,16 +10,21 @@ that the client does not hold the lock.
 
 from __future__ import annotations
 
+import re
 from typing import TYPE_CHECKING, Final
 
-from holdfast_coordinator.redis.view import CommandError
+from holdfast.table.operations import KEEP_TTL
+from holdfast_coordinator.redis.arguments import INTEGER_MAX, parse_integer
+from holdfast_coordinator.redis.errors import CommandError, RequestRefused, wrong_type_error
+from holdfast_coordinator.redis.signals import is_stored
 
 if TYPE_CHECKING:
     from holdfast_coordinator.redis.protocol import Reply
-    from holdfast_coordinator.redis.view import KeyspaceView
+    from holdfast_coordinator.redis.view import KeyspaceView, KeyState
 
 CHANNEL_PREFIX: Final = b"redisson_lock__channel:"
-LATCH_PREFIX: Final = b"redisson_unlock_latch:"
+
+_OWNER_AND_COUNT: Final = re.compile(rb"(.*) \((-?[0-9]{1,19})\)", re.DOTALL)
 
 
 def lock_name_from_channel(channel: bytes) -> bytes | None:
@@ -32,26 +37,26 @@ def lock_name_from_channel(channel: bytes) -> bytes | None:
 
 
 def increment_hold_count(view: KeyspaceView, arguments: list[bytes]) -> Reply:
-    """Handle `HINCRBY key field count` by changing the hold count of a reentrant lock."""
-    name, field, increment = arguments
-    lock = view.get(name)
-    hold_count = 0 if lock is None else _parse_hold_count(lock.text, field)
-    if hold_count is None or not increment.removeprefix(b"-").isdigit():
-        raise CommandError(
+    """Handle `HINCRBY key field count` by changing the hold count of a reentrant lock, which keeps its fence."""
+    name, field, text = arguments
+    increment, lock = parse_integer(text), _read_hash(view, name)
+    count = 0 if lock is None else read_hold_count(lock, field)
+    if count is None:
+        raise RequestRefused(
             "ERR this port serves locks: a hash has one field, the owner's integer hold count as in Redisson's RLock"
         )
-    hold_count += int(increment)
-    view.set(
-        name, b"%b (%d)" % (field, hold_count), None if lock is None else view.remaining_ms(name)
-    )
-    return hold_count
+    count += increment
+    if not -INTEGER_MAX - 1 <= count <= INTEGER_MAX:
+        raise CommandError("ERR increment or decrement would overflow")
+    view.set(name, b"%b (%d)" % (field, count), KEEP_TTL, "hash")
+    return count
 
 
 def get_hold_count(view: KeyspaceView, arguments: list[bytes]) -> Reply:
     """Handle `HGET key field` by returning the owner's hold count, or None."""
-    lock = view.get(arguments[0])
-    hold_count = None if lock is None else _parse_hold_count(lock.text, arguments[1])
-    return None if hold_count is None else b"%d" % hold_count
+    lock = _read_hash(view, arguments[0])
+    count = None if lock is None else read_hold_count(lock, arguments[1])
+    return None if count is None else b"%d" % count
 
 
 def check_lock_owner(view: KeyspaceView, arguments: list[bytes]) -> Reply:
@@ -59,10 +64,25 @@ def check_lock_owner(view: KeyspaceView, arguments: list[bytes]) -> Reply:
     return int(get_hold_count(view, arguments) is not None)
 
 
-def _parse_hold_count(text: bytes, field: bytes) -> int | None:
-    """Parse the hold count from a lock's value; return None if `field` is not the owner."""
-    owner, _, count = text.rpartition(b" ")
-    digits = count[1:-1]
-    return (
-        int(digits) if owner == field and count == b"(%b)" % digits and digits.isdigit() else None
-    )
+def ignore_unlock_message(_view: KeyspaceView, arguments: list[bytes]) -> Reply:
+    """Handle PUBLISH by discarding Redisson's unlock message; subscribers are notified from the lock table instead."""
+    if lock_name_from_channel(arguments[0]) is None:
+        raise RequestRefused(
+            "ERR this port serves locks, not messages; PUBLISH is supported only for the channels of Redisson's locks"
+        )
+    return 0
+
+
+def read_hold_count(lock: KeyState, field: bytes) -> int | None:
+    """Return the hold count of a reentrant lock, or None if `field` is not its owner."""
+    found = None if lock.kind == "string" else _OWNER_AND_COUNT.fullmatch(lock.value)
+    return int(found[2]) if found and found[1] == field else None
+
+
+def _read_hash(view: KeyspaceView, name: bytes) -> KeyState | None:
+    if not is_stored(name):
+        raise RequestRefused("ERR this name is reserved for a lock library and cannot be a hash")
+    lock = view.get(name)
+    if lock is not None and lock.kind == "string":
+        raise wrong_type_error()
+    return lock

@@ -1,10 +1,12 @@
-"""Linearizable execution of Redis requests against the replicated lock table.
+"""Linearizable execution of Redis commands against the replicated lock table.
 
-    local view -> run the request -> one operation, if it wrote -> Raft log -> local apply -> response
+    local view -> run the commands -> one operation, if they wrote -> Raft log -> local apply -> replies
 
-A write is validated by its operation, which names the hold that it read. A read runs again after a barrier, unless this
-node has just applied an operation for it. If an operation is refused because the table changed, it had no effect and the
-request is retried.
+The operation is applied only if everything that the commands read is unchanged; otherwise they run again. Commands that only
+read run again after a barrier, unless this node has applied an operation for them since they arrived.
+
+Pipelined commands of one connection run as a group on one view and share its commit. A command that is refused ends the group
+before it, so that it fails alone. A group that the table refuses is halved.
 
 Requests need no task or future: the node delivers outcomes by callback.
 """
@@ -12,29 +14,37 @@ Requests need no task or future: the node delivers outcomes by callback.
 from __future__ import annotations
 
 import asyncio
+import traceback
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
+import structlog
+
 from holdfast.protocol.problems import Problem
-from holdfast.table.operations import Acquire, Barrier
-from holdfast.table.outcomes import Closed, Granted, Overloaded, Refused
+from holdfast.table.levels import REDIS_KEYS_LEVEL
+from holdfast.table.operations import Barrier, Operation
+from holdfast.table.outcomes import Closed, Overloaded, Refused
 from holdfast.wire import Code
-from holdfast_coordinator.http.server.rate_limits import enforce_rate_limits
-from holdfast_coordinator.node.applied_table import HalfAppliedError
 from holdfast_coordinator.node.types import Submission, Unknown
-from holdfast_coordinator.redis.protocol import Reply
+from holdfast_coordinator.redis.errors import CommandError, RequestRefused
+from holdfast_coordinator.redis.legacy_writes import translate_transaction
+from holdfast_coordinator.redis.protocol import ErrorReply, Reply
 from holdfast_coordinator.redis.request_batcher import RequestBatcher
-from holdfast_coordinator.redis.scripts import ScriptCache
-from holdfast_coordinator.redis.view import Caller, CommandError, KeyspaceView
+from holdfast_coordinator.redis.scripts import ScriptRunner
+from holdfast_coordinator.redis.view import Caller, KeyspaceView
 
 if TYPE_CHECKING:
     from holdfast.table.outcomes import Outcome
     from holdfast_coordinator.http.server.metrics import Metrics
     from holdfast_coordinator.http.server.rate_limits import RateLimiter
     from holdfast_coordinator.node.types import NodePort
+    from holdfast_coordinator.redis.databases import DatabaseMode
 
-ATTEMPTS_MAX: Final = 10
-"""Maximum attempts per request when other clients change the same lock concurrently."""
+_log = structlog.get_logger("holdfast.redis")
+
+CONFLICTS_MAX: Final = 64
+"""Maximum attempts per command when other clients change the same keys. Each round of rivals has a winner."""
 
 _CONFLICT_CODES: Final = frozenset(
     {
@@ -47,204 +57,253 @@ _CONFLICT_CODES: Final = frozenset(
         Code.SESSION_EXPIRED,
     }
 )
-"""Error codes that mean the lock table changed after the request read it, so the request can be retried."""
+"""The error codes by which the operations of `legacy_writes` report that the table has changed."""
 
 _BARRIER: Final = Barrier()
 
-_FAILURE_TYPES: Final = (Refused, Unknown)
-
-Request = Callable[[KeyspaceView], Reply]
-"""A Redis request as a function of a keyspace view; it may run several times."""
-
-ReplyCallback = Callable[[Reply], object]
-"""A callback that receives the reply of a successful request."""
-
-ErrorCallback = Callable[[Exception], object]
-"""A callback that receives the `CommandError` or internal error of a failed request."""
+Command = Callable[[KeyspaceView], Reply]
+"""A Redis command, script or transaction as a function of a keyspace view; it may run several times."""
 
 
+@dataclass(eq=False, repr=False)
 class SharedRequestServices:
-    """The services shared by all Redis requests of a node; `new_session` generates an unguessable session id."""
+    """The services shared by all Redis requests of a node.
 
-    def __init__(
-        self, node: NodePort, metrics: Metrics, rates: RateLimiter, new_session: Callable[[], str]
-    ) -> None:
-        self.node: Final = node
-        self.metrics: Final = metrics
-        self.rates: Final = rates
-        self.has_rates: Final = bool(rates)
-        self.new_session: Final = new_session
-        self.scripts: Final = ScriptCache()
-        self.batcher: Final = RequestBatcher(node)
-
-
-class PendingRequest(Submission):
-    """One Redis request in flight, including its retries.
-
-    After `begin`, either `on_reply` or `on_error` is called once, possibly synchronously. The same object is resubmitted
-    for each attempt, after the previous outcome has arrived.
+    `new_session` generates an unguessable session id, and `unix_ms` reads the wall clock.
     """
 
-    __slots__ = (
-        "_attempts",
-        "_caller",
-        "_context",
-        "_is_fresh",
-        "_on_error",
-        "_on_reply",
-        "_reply",
-        "_request",
-        "_started_at",
-        "_waiting",
-        "is_answered",
+    node: NodePort
+    metrics: Metrics
+    rates: RateLimiter
+    databases: DatabaseMode
+    new_session: Callable[[], str]
+    unix_ms: Callable[[], int]
+
+    def __post_init__(self) -> None:
+        self.scripts = ScriptRunner()
+        self.batcher = RequestBatcher(self.node)
+
+
+def run_command(command: Command, view: KeyspaceView) -> Reply:
+    """Run a command and return its reply, which is an `ErrorReply` for an error that Redis reports too."""
+    try:
+        return command(view)
+    except CommandError as error:
+        return ErrorReply(str(error))
+
+
+def convert_to_error_reply(error: Exception) -> ErrorReply:
+    """Return the reply for a failed command, and log the error if it is an internal one. Client data is never logged."""
+    if isinstance(error, CommandError | RequestRefused):
+        return ErrorReply(str(error))
+    lines = traceback.format_tb(error.__traceback__)
+    _log.error("request_failed", error=type(error).__name__, traceback="".join(lines))
+    return ErrorReply(
+        "ERR internal error (see the node's log); whether the request took effect is unknown"
     )
+
+
+class PendingCommands(Submission):
+    """Consecutive commands of one connection in flight, including their retries.
+
+    An item of `commands` that is not callable is a reply that is already known. After `begin`, `on_replies` receives all replies
+    in order, in one or more calls and possibly synchronously. No group starts while `writable` is cleared. The same object is
+    submitted for each attempt.
+    """
 
     def __init__(
         self,
-        context: SharedRequestServices,
+        services: SharedRequestServices,
         caller: Caller,
-        request: Request,
-        on_reply: ReplyCallback,
-        on_error: ErrorCallback,
+        commands: list[Command | Reply],
+        on_replies: Callable[[list[Reply]], object],
+        writable: asyncio.Event,
     ) -> None:
-        # `Submission.__init__` is inlined, because calling it would double the cost of this constructor.
-        self.operation = _BARRIER
-        self.admitted_ns = self.sequence = 0
-        self.abandoned = False
+        super().__init__(_BARRIER)
         self.is_answered = True
-        self._context = context
+        self._services = services
         self._caller = caller
-        self._request = request
-        self._on_reply = on_reply
-        self._on_error = on_error
-        self._attempts = 0
+        self._commands = commands
+        self._on_replies = on_replies
+        self._writable = writable
+        self._unix_ms = services.unix_ms()
+        self._group_size_max = len(commands)
+        self._conflicts = 0
         self._is_fresh = False
-        """Whether the local table has caught up since the request arrived, so that reads are linearizable."""
-        self._reply: Reply = None
+        """Whether the local table has caught up since the commands arrived, so that reads are linearizable."""
+        self._replies: list[Reply] = []
+        """The replies of the current group, which are sent if its operation succeeds."""
+        self._log_lines: list[tuple[int, bytes]] = []
+        self._acquires = 0
+        self._rate_checked = 0
+        """The number of leading commands that have passed the rate limits, which a retry must not charge again."""
         self._started_at = 0.0
         self._waiting: asyncio.Task[None] | None = None
 
     def begin(self) -> None:
-        """Start an attempt, first waiting for a partly applied log entry to finish."""
-        try:
-            is_done = self._run_attempt()
-        except HalfAppliedError:
-            self._waiting = asyncio.create_task(self._begin_when_table_readable())
-        except Exception as error:  # noqa: BLE001 - every error must reach the client
-            self._on_error(error)
-        else:
-            if is_done:
-                self._on_reply(self._reply)
+        """Start an attempt at the next group, first waiting for a partly applied log entry to finish."""
+        if self.abandoned:
+            return
+        if not (self._services.node.is_table_readable and self._writable.is_set()):
+            self._waiting = asyncio.create_task(self._begin_when_possible())
+            return
+        operation = self._run_group()
+        if operation is None:
+            self._finish_group()
+            return
+        self.operation, self.is_answered = operation, False
+        self._started_at = self._services.metrics.now()
+        self._services.batcher.submit(self, self._caller.identity.name or "")
 
     def abandon(self) -> None:
-        """Abandon the request, so that a lock granted to it is released again."""
+        """Stop running the commands. An operation that was already forwarded may still take effect."""
+        self.abandoned = True
         if self._waiting is not None:
             self._waiting.cancel()
         if not self.is_answered:
             self.is_answered = True
             self._record_acquire_latency("cancelled")
-            self._context.node.abandon(self)
+            self._services.node.abandon(self)
 
     def respond(self, outcome: Outcome | Unknown) -> None:
         """Handle the outcome of an attempt by replying, failing or retrying."""
         self.is_answered = True
-        self._context.batcher.returning.count += 1
-        if type(outcome) is Granted:
-            self._record_acquire_latency("granted")
-            self._on_reply(self._reply)
+        self._services.batcher.returning.count += 1
+        if type(outcome) is Closed and not outcome.released:
+            outcome = Refused(Code.NOT_HELD, "the lock was already released")
+        if isinstance(outcome, Refused | Unknown):
+            self._handle_failure(outcome)
             return
-        if type(outcome) is Closed and outcome.released:
-            self._on_reply(self._reply)
-            return
-        wrote = self.operation is not _BARRIER
-        refusal = _extract_failure(outcome)
-        if refusal is None:
-            if wrote:
-                self._on_reply(self._reply)
-                return
-        else:
-            code = Code.UNKNOWN_OUTCOME if isinstance(refusal, Unknown) else refusal.code
-            self._record_acquire_latency(code)
-            if not _is_conflict(refusal):
-                self._on_error(_to_command_error(refusal, wrote=wrote))
-                return
         self._is_fresh = True
-        self._attempts += 1
-        if self._attempts < ATTEMPTS_MAX:
+        if self.operation is _BARRIER:
             asyncio.get_running_loop().call_soon(self.begin)
         else:
-            self._on_error(
-                CommandError("TRYAGAIN the lock kept changing concurrently; nothing was done")
-            )
+            self._record_acquire_latency("granted")
+            self._finish_group()
 
-    def _run_attempt(self) -> bool:
-        """Run the request and submit its write or a read barrier; return True if the reply is ready without either."""
-        context = self._context
-        view = KeyspaceView(context.node.machine, self._caller, context.new_session)
-        operation = None
-        try:
-            self._reply = self._request(view)
-            operation = view.build_operation()
-        except CommandError:
-            if self._is_fresh or not view.has_read_lock_table:
-                raise
+    def _handle_failure(self, failure: Refused | Unknown) -> None:
+        code = Code.UNKNOWN_OUTCOME if isinstance(failure, Unknown) else failure.code
+        is_conflict = isinstance(failure, Refused) and (
+            code in _CONFLICT_CODES or failure.field in ("reads", "deadline_ms")
+        )
+        self._record_acquire_latency(Code.HELD if is_conflict else code)
+        self._conflicts += is_conflict
+        may_fit_in_parts = code == Code.LIMIT_REACHED and len(self._replies) > 1
+        if may_fit_in_parts or (is_conflict and self._conflicts < CONFLICTS_MAX):
+            self._is_fresh = True
+            self._group_size_max = max(1, len(self._replies) // 2)
+            asyncio.get_running_loop().call_soon(self.begin)
+            return
+        if is_conflict:
+            error = ErrorReply("TRYAGAIN the lock kept changing concurrently; nothing was done")
         else:
-            if operation is None and (self._is_fresh or not view.has_read_lock_table):
-                return True
-        self.operation = operation or _BARRIER
-        self._submit()
-        return False
+            error = _describe_failure(failure, has_written=self.operation is not _BARRIER)
+        errors = [error] * len(self._replies)
+        if isinstance(
+            failure, Unknown
+        ):  # the node may still deliver this attempt's outcome, so there is no further one
+            not_run = _describe_failure(failure, has_written=False)
+            errors += [not_run] * (len(self._commands) - len(errors))
+        self._replies = [
+            error if callable(each) else each
+            for each, error in zip(self._commands, errors, strict=False)
+        ]
+        self._log_lines = []
+        self._finish_group()
 
-    def _submit(self) -> None:
-        """Submit the operation to the batcher, or raise `CommandError` if a rate limit is exceeded."""
-        context = self._context
-        if type(self.operation) is Acquire:
-            self._started_at = context.metrics.now()
-            if context.has_rates:
-                self._check_rate_limits(self.operation)
-        self.is_answered = False
-        context.batcher.submit(self, self._caller.identity.name or "")
+    def _finish_group(self) -> None:
+        """Send the replies of the current group, and schedule the next one."""
+        replies = self._replies
+        for level, text in self._log_lines:
+            write = (_log.debug, _log.debug, _log.info, _log.warning)[level]
+            write("redis_script_log", text=text.decode(errors="replace"))
+        del self._commands[: len(replies)]
+        self._rate_checked = max(0, self._rate_checked - len(replies))
+        self._conflicts = 0
+        if self._commands:
+            asyncio.get_running_loop().call_soon(self.begin)
+        self._on_replies(replies)
 
-    def _check_rate_limits(self, operation: Acquire) -> None:
-        context = self._context
+    def _run_group(self) -> Operation | None:
+        """Run as many commands as can share an operation; return that or a barrier, or None if the replies are final."""
+        state = self._services.node.machine.state
+        count = min(len(self._commands), self._group_size_max)
+        if state.level < REDIS_KEYS_LEVEL:
+            count = 1
+        while True:
+            view = KeyspaceView(state, self._caller, self._unix_ms)
+            self._replies, self._log_lines, self._acquires = [], [], 0
+            try:
+                self._run_commands(view, count)
+                operation = self._build_operation(view)
+            except Exception as error:  # noqa: BLE001 - every error must reach the client
+                if count > 1 and self._replies:
+                    count = len(self._replies) if len(self._replies) < count else count // 2
+                    continue
+                self._replies, operation = [convert_to_error_reply(error)], None
+            else:
+                self._log_lines = view.script_usage.log_lines
+            is_stale = view.has_read_lock_table if operation is None else view.needs_fresh_table
+            if is_stale and not self._is_fresh:
+                self._acquires = 0
+                return _BARRIER
+            return operation
+
+    def _run_commands(self, view: KeyspaceView, count: int) -> None:
+        for index, command in enumerate(self._commands[:count]):
+            reply = run_command(command, view) if callable(command) else command
+            if view.acquired:
+                self._acquires += 1
+                if self._services.rates and index >= self._rate_checked:
+                    self._check_rate_limits(tuple(view.acquired))
+                    self._rate_checked = index + 1
+                view.acquired.clear()
+            self._replies.append(reply)
+
+    def _build_operation(self, view: KeyspaceView) -> Operation | None:
+        services = self._services
+        if view.has_accessed_keys:
+            services.databases.record_use(view.state, self._caller.database)
+        transaction = view.build_transaction()
+        if transaction is None:
+            return view.script_operation
+        if view.state.level >= REDIS_KEYS_LEVEL:
+            return transaction
+        older = translate_transaction(view.state, transaction, services.new_session)
+        if older is None:
+            view.needs_fresh_table = (
+                True  # if the level is still too low then, the node refuses the transaction
+            )
+        return older or transaction
+
+    def _check_rate_limits(self, names: tuple[str, ...]) -> None:
         try:
-            enforce_rate_limits(context.rates, context.node.machine, operation)
+            self._services.rates.consume_token(names, self._caller.owner)
         except Problem as problem:
-            self._record_acquire_latency(problem.code)
-            raise CommandError(f"ERR {problem.detail}") from None
+            if (
+                not self._replies
+            ):  # otherwise the command runs again, at the start of the next group
+                self._services.metrics.observe_acquire(str(problem.code), 0.0)
+            raise RequestRefused(f"ERR {problem.detail}") from None
 
     def _record_acquire_latency(self, outcome: str) -> None:
-        if type(self.operation) is Acquire:
-            context = self._context
-            metrics = context.metrics
-            seconds = context.batcher.latency_seconds = metrics.now() - self._started_at
-            metrics.observe_acquire(str(outcome), seconds)
+        if self._acquires:
+            metrics = self._services.metrics
+            seconds = self._services.batcher.latency_seconds = metrics.now() - self._started_at
+            for _ in range(self._acquires):
+                metrics.observe_acquire(str(outcome), seconds)
 
-    async def _begin_when_table_readable(self) -> None:
-        await self._context.node.readable_table()
+    async def _begin_when_possible(self) -> None:
+        await self._writable.wait()
+        await self._services.node.readable_table()
         self._waiting = None
         self.begin()
 
 
-def _extract_failure(outcome: Outcome | Unknown) -> Refused | Unknown | None:
-    """Return the failure in an outcome, or None; closing a session that held no lock counts as a failure."""
-    if type(outcome) is Closed:
-        return None if outcome.released else Refused(Code.NOT_HELD, "the lock was already released")
-    return outcome if isinstance(outcome, _FAILURE_TYPES) else None
-
-
-def _is_conflict(refusal: Refused | Unknown) -> bool:
-    if isinstance(refusal, Unknown):
-        return False
-    return refusal.code in _CONFLICT_CODES or refusal.field == "deadline_ms"
-
-
-def _to_command_error(refusal: Refused | Unknown, *, wrote: bool) -> CommandError:
+def _describe_failure(failure: Refused | Unknown, *, has_written: bool) -> ErrorReply:
     """Convert a failed outcome to a Redis error, using the code LOADING where clients may safely retry."""
-    if isinstance(refusal, Unknown) and wrote:
-        return CommandError(
-            f"ERR the outcome is unknown, it may have taken effect: {refusal.detail}"
-        )
-    if isinstance(refusal, Unknown | Overloaded) or refusal.code == Code.NO_LEADER:
-        return CommandError(f"LOADING {refusal.detail}; nothing was done")
-    return CommandError(f"ERR {refusal.detail}")
+    if isinstance(failure, Unknown) and has_written:
+        return ErrorReply(f"ERR the outcome is unknown, it may have taken effect: {failure.detail}")
+    if isinstance(failure, Unknown | Overloaded) or failure.code == Code.NO_LEADER:
+        return ErrorReply(f"LOADING {failure.detail}; nothing was done")
+    return ErrorReply(f"ERR {failure.detail}")

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 from holdfast_coordinator.http.server import connections
 from holdfast_coordinator.http.server.app import SESSION_ID_BYTES
 from holdfast_coordinator.redis.connection import CommandDispatcher
+from holdfast_coordinator.redis.databases import DatabaseMode
 from holdfast_coordinator.redis.handshake import ClientConnectionState
 from holdfast_coordinator.redis.lease_renewal import run_renewal_loop
 from holdfast_coordinator.redis.requests import SharedRequestServices
@@ -17,20 +18,17 @@ from holdfast_coordinator.redis.signals import ReleaseNotifier
 from holdfast_coordinator.redis.stream import RedisConnectionProtocol
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable
 
     from holdfast.table import Limits
     from holdfast_coordinator.access import IdentityRegistry
+    from holdfast_coordinator.config.types import RedisDatabases
     from holdfast_coordinator.http import HttpServer
     from holdfast_coordinator.node.types import NodePort
     from holdfast_coordinator.server_certificates import ReloadingServerTlsContext
 
 BACKLOG: Final = 1024
 """The listen backlog of the Redis socket, the same as for HTTP."""
-
-
-SESSION_ID_BATCH_SIZE: Final = 64
-"""Session ids generated per `os.urandom` call; one system call per id would take a third of a request's time."""
 
 
 class RedisListenError(Exception):
@@ -72,10 +70,15 @@ class RedisServer:
         if self._listener is not None:
             self._listener.close()
         self._notifier.stop()
+        self._context.databases.stop()
         for stream in self._streams:
             stream.abort()
         self._renewal_task.cancel()
         await asyncio.gather(self._renewal_task, return_exceptions=True)
+
+    def list_shared_databases(self) -> tuple[int, ...]:
+        """Return the database numbers that this node has recently served while they were shared."""
+        return self._context.databases.list_shared_in_use()
 
     def _create_stream(self) -> connections.SlotHoldingProtocol:
         return RedisConnectionProtocol(self._create_dispatcher)
@@ -103,16 +106,19 @@ async def start_redis(
     port: int,
     *,
     machine_limits: Limits,
+    unix_ms: Callable[[], int],
+    databases: RedisDatabases | None = None,
     access: IdentityRegistry | None = None,
     certificate: ReloadingServerTlsContext | None = None,
     nodes: int = 1,
 ) -> RedisServer:
     """Start a Redis server on `host` and `port` (0 for any free port), or raise `RedisListenError`.
 
-    The server shares connection limits, tenant rate limits and metrics with `http`.
+    The server shares connection limits, tenant rate limits and metrics with `http`. `unix_ms` reads the wall clock for
+    absolute expiry times, and `databases` is the mode to propose to the cluster.
     """
     context = SharedRequestServices(
-        node, http.metrics, http.rates, _generate_session_ids().__next__
+        node, http.metrics, http.rates, DatabaseMode(node, databases), _generate_session_id, unix_ms
     )
     server = RedisServer(context, access, nodes, machine_limits.ttl_ms_max)
     try:
@@ -126,10 +132,5 @@ async def start_redis(
     return server
 
 
-def _generate_session_ids() -> Iterator[str]:
-    """Yield cryptographically random session ids."""
-    digits = 2 * SESSION_ID_BYTES
-    while True:
-        drawn = os.urandom(SESSION_ID_BATCH_SIZE * SESSION_ID_BYTES).hex()
-        for begin in range(0, len(drawn), digits):
-            yield drawn[begin : begin + digits]
+def _generate_session_id() -> str:
+    return os.urandom(SESSION_ID_BYTES).hex()

@@ -11,11 +11,20 @@ import contextlib
 from collections import deque
 from typing import TYPE_CHECKING, Final
 
+from holdfast.table.redis_reads import FREE, read_version, resolve_key
+from holdfast_coordinator.redis.errors import RequestRefused
+
 if TYPE_CHECKING:
     from holdfast_coordinator.node.types import NodePort
+    from holdfast_coordinator.redis.protocol import Reply
+    from holdfast_coordinator.redis.view import KeyspaceView, KeyState
 
 SIGNAL_PREFIX: Final = b"lock-signal:"
 LOCK_PREFIX: Final = b"lock:"
+LATCH_PREFIX: Final = b"redisson_unlock_latch:"
+
+LockName = tuple[int, str]
+"""A database number and a name in it."""
 
 CHECK_INTERVAL_SECONDS: Final = 0.005
 """Minimum interval between checks of the awaited keys, however many entries are applied."""
@@ -29,20 +38,39 @@ def lock_name_from_signal_key(signal: bytes) -> bytes | None:
     return LOCK_PREFIX + signal[len(SIGNAL_PREFIX) :] if signal.startswith(SIGNAL_PREFIX) else None
 
 
+def is_stored(name: bytes) -> bool:
+    """Return whether a name is an ordinary key, and not the signal or latch key of a lock library."""
+    return not name.startswith((SIGNAL_PREFIX, LATCH_PREFIX))
+
+
+def find_stored_key(view: KeyspaceView, name: bytes) -> KeyState | None:
+    """Return the state of a key, or None if it is free or is not stored."""
+    return view.get(name) if is_stored(name) else None
+
+
+def ignore_signal(_view: KeyspaceView, arguments: list[bytes]) -> Reply:
+    """Handle LPUSH by discarding a python-redis-lock signal; waiters are notified from the lock table instead."""
+    if len(arguments) > 2 or not arguments[0].startswith(SIGNAL_PREFIX):
+        raise RequestRefused(
+            "ERR this port serves locks, not lists; LPUSH is supported only for the signals of python-redis-lock"
+        )
+    return 1
+
+
 class ReleaseNotifier:
     """The notifier that wakes a node's waiting Redis clients when their lock becomes free."""
 
     def __init__(self, node: NodePort) -> None:
         self._node = node
-        self._waiters: dict[str, deque[asyncio.Future[None]]] = {}
-        self._woken_at: dict[str, float] = {}
+        self._waiters: dict[LockName, deque[asyncio.Future[None]]] = {}
+        self._woken_at: dict[LockName, float] = {}
         """The time of the latest wake-up of each key, kept for the grace period."""
         self._applied = asyncio.Event()
         self._unsubscribe = node.on_applied(self._applied.set)
         self._watch_task: asyncio.Task[None] | None = None
 
     async def wait(
-        self, key: str, seconds: float | None, disconnected: asyncio.Future[None]
+        self, key: LockName, seconds: float | None, disconnected: asyncio.Future[None]
     ) -> bool:
         """Wait until `key` is free and return True, or return False on timeout or disconnect."""
         free: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -86,7 +114,7 @@ class ReleaseNotifier:
         self._woken_at = {key: at for key, at in self._woken_at.items() if at > cutoff}
         state = (await self._node.readable_table()).state
         for key, queue in self._waiters.items():
-            is_free = key not in state.occupants and key not in state.queues
+            is_free = read_version(state, resolve_key(state, *key)) == FREE
             if queue and is_free and key not in self._woken_at:
                 queue.popleft().set_result(None)
                 self._woken_at[key] = now

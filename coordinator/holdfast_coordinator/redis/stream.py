@@ -1,8 +1,8 @@
 """Request ordering, backpressure and timeouts for one Redis connection.
 
-Requests run one at a time. Reading pauses while more than `READ_BYTES` are buffered behind a running request, and no
-request starts while the write buffer is full, so a client that never reads cannot exhaust the node's memory. A failed
-request leaves the connection open; malformed input and timeouts close it.
+Requests take effect in order; consecutive ones on keys are started together, so that they share a commit. Reading pauses while
+more than `READ_BYTES` are buffered behind them, and no request starts while the write buffer is full, so a client that never
+reads cannot exhaust the node's memory. A failed request leaves the connection open; malformed input and timeouts close it.
 
 A connection has no task.
 """
@@ -17,20 +17,23 @@ from holdfast_coordinator.http.server.connections import SlotHoldingProtocol
 from holdfast_coordinator.redis import protocol
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from holdfast_coordinator.redis.connection import CommandDispatcher
 
 READ_BYTES: Final = 16 * 1024
 
-REQUESTS_PER_TURN: Final = 64
-"""Maximum pipelined requests of one connection per event loop iteration, so that other connections are not starved."""
+PIPELINED_REQUESTS_MAX: Final = 128
+"""Maximum requests of one connection that start together: about 2 ms of work, so that other connections are not starved."""
 
 REQUEST_SECONDS_MAX: Final = 10.0
 """Timeout for receiving the rest of a partial request, and for a new client to authenticate."""
 
 RESPONSE_SECONDS_MAX: Final = 30.0
 """Timeout for a client to read its responses once the write buffer is full."""
+
+_Input = list[bytes] | Exception | None
+"""A request, the error that parsing it raised, or None if it is incomplete."""
 
 
 class RedisConnectionProtocol(asyncio.Protocol, SlotHoldingProtocol):
@@ -45,8 +48,10 @@ class RedisConnectionProtocol(asyncio.Protocol, SlotHoldingProtocol):
         self._create_dispatcher = create_dispatcher
         self._dispatcher = cast("CommandDispatcher", None)
         self._reader = protocol.RequestReader()
-        self._is_busy = False
-        """Whether a request is in progress."""
+        self._lookahead: _Input = None
+        """The input that was parsed after the requests in progress and could not join them."""
+        self._unanswered = 0
+        """The number of requests in progress."""
         self._has_backlog = False
         """Whether buffered requests, an EOF or a full write buffer need handling after the current response."""
         self._is_dispatching = False
@@ -65,25 +70,23 @@ class RedisConnectionProtocol(asyncio.Protocol, SlotHoldingProtocol):
 
     def data_received(self, data: bytes) -> None:
         """Start a single complete request at once if the connection is idle, or else buffer the bytes."""
-        if not (self._is_busy or self._is_write_paused):
+        if not (self._unanswered or self._is_write_paused) and self._lookahead is None:
             request = self._reader.parse_if_exactly_one_request(data)
             if request is not None:
-                self._is_busy = self._is_dispatching = True
-                self._dispatcher.handle_request(request)
-                self._is_dispatching = False
+                self._dispatch([request])
                 if self._read_timer is not None or self._dispatcher.has_quit:
                     self._process_buffer()
                 return
         self._reader.feed(data)
         self._process_buffer()
 
-    def respond(self, response: protocol.Response) -> None:
-        """Send the response to the current request and schedule the next request."""
-        self._is_busy = False
-        self.send(response)
-        if self._is_dispatching:
-            return
-        if self._has_backlog:
+    def respond(self, responses: Sequence[protocol.Response]) -> None:
+        """Send the responses to the oldest requests in progress. After the last one, schedule the next requests."""
+        self._unanswered -= len(responses)
+        if not self.disconnected.done():
+            version = self._dispatcher.handshake.version
+            self.transport.write(b"".join([protocol.encode_reply(r, version) for r in responses]))
+        if self._has_backlog and not (self._unanswered or self._is_dispatching):
             asyncio.get_running_loop().call_soon(self._process_buffer)
 
     def send(self, response: protocol.Response) -> None:
@@ -93,19 +96,21 @@ class RedisConnectionProtocol(asyncio.Protocol, SlotHoldingProtocol):
                 protocol.encode_reply(response, self._dispatcher.handshake.version)
             )
 
+    def _dispatch(self, requests: list[list[bytes]]) -> None:
+        self._unanswered, self._is_dispatching = len(requests), True
+        self._dispatcher.handle_requests(requests)
+        self._is_dispatching = False
+
     def _process_buffer(self) -> None:
-        """Process buffered requests until one has to wait or the write buffer is full."""
-        for _ in range(REQUESTS_PER_TURN):
-            if not self._start_next_request():
-                has_more = False
-                break
-        else:
-            has_more = True
+        """Start the next buffered requests. If they are answered at once, continue after other connections had a turn."""
+        has_more = self._start_next_requests() and not self._unanswered
+        if has_more:
             asyncio.get_running_loop().call_soon(self._process_buffer)
         if self.disconnected.done():
             return
-        self._has_backlog = self._reader.unread_bytes > 0 or self._has_eof or self._is_write_paused
-        is_waiting = self._is_busy or self._is_write_paused
+        has_input = self._reader.unread_bytes > 0 or self._lookahead is not None
+        is_waiting = self._unanswered > 0 or self._is_write_paused
+        self._has_backlog = has_input or self._has_eof or self._is_write_paused
         if self._dispatcher.has_quit or (self._has_eof and not (is_waiting or has_more)):
             self.transport.close()
             return
@@ -113,35 +118,49 @@ class RedisConnectionProtocol(asyncio.Protocol, SlotHoldingProtocol):
         if not has_more:
             self._update_read_timeout(is_waiting=is_waiting)
 
-    def _start_next_request(self) -> bool:
-        """Start the next buffered request if possible, and return whether one was consumed."""
+    def _start_next_requests(self) -> bool:
+        """Start the next buffered request, with those after it that can share its commit; return whether there was one."""
+        dispatcher = self._dispatcher
         if (
-            self._is_busy
+            self._unanswered
             or self._is_write_paused
-            or self._dispatcher.has_quit
+            or dispatcher.has_quit
             or self.disconnected.done()
         ):
             return False
+        first = self._read_request()
+        if not isinstance(first, list):
+            return first is not None and self._reject_input(first)
+        requests = [first]
+        while len(requests) < PIPELINED_REQUESTS_MAX and dispatcher.can_share_commit(first):
+            following = self._read_request()
+            if not (isinstance(following, list) and dispatcher.can_share_commit(following)):
+                self._lookahead = following
+                break
+            requests.append(following)
+        self._dispatch(requests)
+        return True
+
+    def _read_request(self) -> _Input:
+        found, self._lookahead = self._lookahead, None
         try:
-            request = self._reader.next()
-        except protocol.RequestTooLarge:
+            return found or self._reader.next()
+        except (protocol.RequestTooLarge, protocol.ProtocolError) as error:
+            return error
+
+    def _reject_input(self, error: Exception) -> bool:
+        """Respond to input that is not a request to run, and return whether the connection continues."""
+        if isinstance(error, protocol.RequestTooLarge):
+            self._dispatcher.transaction.fail()
             detail = "the request is larger than the size limit of this port and was not run"
             self.send(protocol.ErrorReply(f"ERR {detail}"))
             return True
-        except protocol.UnexpectedHttpRequest:
+        if isinstance(error, protocol.UnexpectedHttpRequest):
             self.transport.write(wrong_port_response("clients of Redis"))
-            self._dispatcher.has_quit = True
-            return False
-        except protocol.ProtocolError as error:
+        else:
             self.send(protocol.ErrorReply(f"ERR {error}"))
-            self._dispatcher.has_quit = True
-            return False
-        if request is None:
-            return False
-        self._is_busy = self._is_dispatching = True
-        self._dispatcher.handle_request(request)
-        self._is_dispatching = False
-        return True
+        self._dispatcher.has_quit = True
+        return False
 
     def _update_backpressure(self, *, is_paused: bool) -> None:
         is_paused = is_paused and self._reader.unread_bytes > READ_BYTES
@@ -187,11 +206,13 @@ class RedisConnectionProtocol(asyncio.Protocol, SlotHoldingProtocol):
     def pause_writing(self) -> None:
         """Stop starting requests and arm the write timeout, because the write buffer is full."""
         self._is_write_paused = self._has_backlog = True
+        self._dispatcher.writable.clear()
         self._write_timer = asyncio.get_running_loop().call_later(RESPONSE_SECONDS_MAX, self.abort)
 
     def resume_writing(self) -> None:
         """Cancel the write timeout and continue with the buffered requests."""
         self._is_write_paused = False
+        self._dispatcher.writable.set()
         if self._write_timer is not None:
             self._write_timer.cancel()
             self._write_timer = None
@@ -203,4 +224,5 @@ class RedisConnectionProtocol(asyncio.Protocol, SlotHoldingProtocol):
             if timer is not None:
                 timer.cancel()
         self.disconnected.set_result(None)
+        self._dispatcher.writable.set()
         self.release_slot()

@@ -10,14 +10,14 @@ import asyncio
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
+from holdfast_coordinator.redis.errors import RequestRefused
 from holdfast_coordinator.redis.protocol import PushMessage
 from holdfast_coordinator.redis.redisson import lock_name_from_channel
-from holdfast_coordinator.redis.view import CommandError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from holdfast_coordinator.redis.signals import ReleaseNotifier
+    from holdfast_coordinator.redis.signals import LockName, ReleaseNotifier
 
 CHANNELS_MAX: Final = 64
 """Maximum subscribed channels per connection."""
@@ -35,35 +35,33 @@ class Subscriptions:
     _send: Callable[[PushMessage], object]
 
     def __post_init__(self) -> None:
-        self._keys: dict[bytes, str] = {}
+        self._keys: dict[bytes, LockName] = {}
         self._tasks: dict[bytes, asyncio.Task[None]] = {}
-
-        self.has_new_channels = False
-        """Whether channels were added whose notifications must start after the confirmations are sent."""
 
     def __bool__(self) -> bool:
         return bool(self._keys)
 
-    def add(self, channels: list[bytes], key_of: Callable[[bytes], str]) -> list[PushMessage]:
+    def add(self, channels: list[bytes], key_of: Callable[[bytes], LockName]) -> list[PushMessage]:
         """Subscribe to `channels` and return one confirmation for each.
 
-        `key_of` maps a lock name to its key, and raises `CommandError` if the caller may not read it.
+        `key_of` adds the database to a lock name, and raises `RequestRefused` if the caller may not read it.
         """
         keys = {}
         for channel in channels:
             lock = lock_name_from_channel(channel)
             if lock is None:
-                raise CommandError(
+                raise RequestRefused(
                     "ERR this port serves locks, not messages; SUBSCRIBE is supported only for the channels of Redisson's locks"
                 )
             keys[channel] = key_of(lock)
         if len(self._keys | keys) > CHANNELS_MAX:
-            raise CommandError(f"ERR a connection may subscribe to at most {CHANNELS_MAX} channels")
+            raise RequestRefused(
+                f"ERR a connection may subscribe to at most {CHANNELS_MAX} channels"
+            )
         confirmations = []
         for channel, key in keys.items():
             self._keys[channel] = key
             confirmations.append(PushMessage([b"subscribe", channel, len(self._keys)]))
-        self.has_new_channels = True
         return confirmations
 
     def remove(self, channels: list[bytes]) -> list[PushMessage]:
@@ -79,11 +77,10 @@ class Subscriptions:
 
     def start_notifications(self) -> None:
         """Start notifications for new channels; call this after their confirmations were sent."""
-        self.has_new_channels = False
         for channel, key in self._keys.items():
             if channel not in self._tasks:
                 self._tasks[channel] = asyncio.create_task(self._notify_when_free(channel, key))
 
-    async def _notify_when_free(self, channel: bytes, key: str) -> None:
+    async def _notify_when_free(self, channel: bytes, key: LockName) -> None:
         while await self._notifier.wait(key, None, self._disconnected):
             self._send(PushMessage([b"message", channel, UNLOCKED]))

@@ -1,322 +1,355 @@
 """A transactional view of the lock table as Redis keys, each with a value and a TTL.
 
-A request reads from the local table and buffers its writes. All writes then become one operation, conditional on the hold
-that was read:
-
-    free key set         Acquire (all keys or none)
-    held key deleted     CloseSession (each lock has its own session)
-    TTL changed          SetLease
-    value changed        ReplaceHold
-
-If the table has changed meanwhile, the operation is refused without effect and the request runs again on a new view.
-Requests are therefore atomic, and the table needs no knowledge of Redis.
-
-A key's value is stored as the `context` of its hold, in base64 unless it is plain text.
+Commands read from the node's own replica and buffer their writes. The writes then become one `RedisTransaction`, together with
+the version of every key that was read. If a version has changed by the time it is applied, the transaction is refused without
+effect and the commands run again on a new view.
 """
 
 from __future__ import annotations
 
-import base64
-import binascii
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from holdfast import wire
 from holdfast.protocol import fields
 from holdfast.protocol.problems import Problem
-from holdfast.table.operations import Acquire, CloseSession, ReplaceHold, SetLease
-from holdfast.table.records import Closure, Hold
-from holdfast.table.table import holds_on, remaining_lease_ms
-from holdfast.table.validation import FORBIDDEN_CHARACTERS
+from holdfast.table import redis_keys, redis_reads
+from holdfast.table.operations import (
+    KEEP_TTL,
+    Operation,
+    RedisKind,
+    RedisListing,
+    RedisRead,
+    RedisTransaction,
+    RedisWrite,
+)
+from holdfast.table.records import Hold, RedisKey
+from holdfast.table.redis_migration import convert_legacy_hold, is_legacy_hold
 from holdfast.table.values import ImmutableRecord
 from holdfast_coordinator.access import Right
+from holdfast_coordinator.redis.errors import RequestRefused
+from holdfast_coordinator.redis.lua.runtime import ScriptUsage
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Iterable
 
-    from holdfast.table import Machine
-    from holdfast.table.operations import Operation
+    from holdfast.table.state import State
     from holdfast_coordinator.access import Identity
-
-SESSION_PREFIX: Final = "redis:"
-"""The session id prefix of locks acquired through the Redis port."""
 
 FOREIGN_LOCK_VALUE: Final = b"(held by a Holdfast client)"
 """The value shown for a lock that was not acquired through the Redis port; presenting it grants no access."""
 
-BASE64_PREFIX: Final = "base64:"
-"""The prefix that marks a stored lock value as base64-encoded."""
+WORK_MAX: Final = 120_000
+"""The work that one request may do, in units of one key examined by a listing. It takes up to 20 ms."""
 
+WORK_PER_ACCESS: Final = 10
+WORK_PER_NEW_KEY: Final = 40
+VALUE_BYTES_PER_WORK: Final = 64
 
-class CommandError(Exception):
-    """A Redis command failed; the message starts with a Redis error code such as `ERR`."""
+TRANSACTION_BYTES_MAX: Final = 224 * 1024
+"""The maximum size of a request's reads and writes, which must fit into one log entry."""
+
+BYTES_PER_READ_OR_WRITE: Final = 36
+"""An upper bound for the encoded size of a read or a write, without its key and value."""
 
 
 class Caller(ImmutableRecord, frozen=True):
-    """A Redis client's identity and owner name; `can_access_all_keys` is true if it may acquire every key."""
+    """A Redis client's identity, owner name and database; `can_access_all_keys` is true if it may acquire every key."""
 
     identity: Identity
     owner: str
     can_access_all_keys: bool = False
+    database: int = 0
 
 
 class KeyState(ImmutableRecord, frozen=True):
-    """The state of a held key as a Redis client sees it.
+    """The state of an existing key as a Redis client sees it.
 
-    `remaining_ms` is None without a TTL. `hold` is None if the lock was not acquired through the Redis port.
+    Attributes:
+        value: The value. That of a hash is its field and its count.
+        kind: The Redis type.
+        deadline_ms: The cluster time at which the key expires, or None.
+        token: The fencing token, or None if there is none yet.
+        ttl_ms: The TTL that this request has set, or `KEEP_TTL`.
+        is_new: Whether this request has ended an earlier lock on the key.
+        is_foreign: Whether the lock was not acquired through the Redis port.
     """
 
-    text: bytes
-    remaining_ms: int | None
-    fence: int | None = None
-    hold: Hold | None = None
-    deadline_ms: int | None = None
+    value: bytes
+    kind: RedisKind
+    deadline_ms: int | None
+    token: int | None = None
+    ttl_ms: int | None = KEEP_TTL
+    is_new: bool = False
+    is_foreign: bool = False
+
+
+class WatchedKey(ImmutableRecord, frozen=True):
+    """The version of a key at its WATCH, and the database mode under which its name was resolved."""
+
+    read: RedisRead
+    epoch: int
 
 
 class KeyspaceView:
-    """The keys as one attempt of a Redis request sees them, with its buffered writes.
+    """The keys as one attempt at some Redis commands sees them, with its buffered writes.
 
-    `new_session` generates an unguessable session id.
+    Attributes:
+        state: The node's replica of the lock table, which must not be modified.
+        database: The selected database.
+        unix_ms: The wall time at which the commands arrived, for converting an absolute expiry time into a TTL.
+        needs_fresh_table: Whether a result depends on something that a transaction cannot check, such as the cluster time.
+        acquired: The names of the locks that the commands begin.
+        script_operation: The operation of a SCRIPT command, which runs alone.
     """
 
-    def __init__(self, machine: Machine, caller: Caller, new_session: Callable[[], str]) -> None:
-        self._state = machine.state
+    def __init__(self, state: State, caller: Caller, unix_ms: int) -> None:
+        self.state: Final = state
+        self.database = caller.database
+        self.unix_ms: Final = unix_ms
+        self.needs_fresh_table = False
+        self.acquired: Final[list[str]] = []
+        self.script_usage: Final = ScriptUsage()
+        self.script_operation: Operation | None = None
         self._caller = caller
-        self._new_session = new_session
-        self._visible: dict[bytes, str] = {}
-        """The decoded keys that have passed the read permission check, by raw name."""
-        self._original: dict[str, KeyState | None] = {}
-        self._current: dict[str, KeyState | None] = {}
+        self._keys: dict[str, KeyState | None] = {}
+        self._reads: dict[str, RedisRead] = {}
         self._written: dict[str, None] = {}
-        self._has_read_ttl = False
+        self._listed_prefix: bytes | None = None
+        self._work = 0
+
+    @property
+    def has_accessed_keys(self) -> bool:
+        """Whether a command has named or listed keys."""
+        return bool(self._keys) or self._listed_prefix is not None
 
     @property
     def has_read_lock_table(self) -> bool:
-        """Whether the request has read the lock table."""
-        return bool(self._original)
+        """Whether a result may depend on the lock table."""
+        return self.has_accessed_keys or self.needs_fresh_table
 
-    # -- reads and writes --------------------------------------------------------------------------------------------------
+    def charge(self, work: int) -> None:
+        """Count work towards `WORK_MAX`, or raise `RequestRefused`."""
+        self._work += work
+        if self._work > WORK_MAX:
+            raise RequestRefused(
+                "ERR the request examines too many keys; split it, or use SCAN instead of KEYS"
+            )
+
+    # -- reads -------------------------------------------------------------------------------------------------------------
 
     def get(self, name: bytes) -> KeyState | None:
         """Return the state of a key including buffered writes, or None if the key is free."""
-        key = self._visible.get(name)
-        if key is None:
-            caller = self._caller
-            key = (
-                _decode_key(name)
-                if caller.can_access_all_keys
-                else require_readable_key(caller.identity, name)
+        key = self._load(name, is_write=False)
+        self._record_read(key)
+        return self._keys[key]
+
+    def remaining_ms(self, lock: KeyState) -> int | None:
+        """Return the remaining TTL of a key, or None if it has none."""
+        if lock.deadline_ms is None:
+            return None
+        if lock.ttl_ms == KEEP_TTL:
+            self.needs_fresh_table = True  # the time of a replica that is behind is in the past
+        return max(0, lock.deadline_ms - self.state.cluster_time_ms)
+
+    def watch(self, name: bytes) -> WatchedKey:
+        """Return the current version of a key for WATCH."""
+        key, state = self._load(name, is_write=False), self.state
+        free_since_token = state.last_token if self._keys[key] is None else None
+        read = RedisRead(key, redis_reads.read_version(state, key), free_since_token)
+        return WatchedKey(read, state.redis.epoch)
+
+    def is_unchanged(self, watched: WatchedKey) -> bool:
+        """Return whether a key is unchanged since its WATCH, and if so make that a condition of the writes."""
+        read, state = watched.read, self.state
+        self.charge(WORK_PER_NEW_KEY)
+        if read.key in self._written or watched.epoch != state.redis.epoch:
+            return False
+        if not redis_reads.is_read_current(state, read):
+            return False
+        self._keys[read.key], self._reads[read.key] = self._read_from_table(read.key), read
+        return True
+
+    def record_listing(self, prefix: bytes) -> None:
+        """Make it a condition of the writes that no key with this name prefix is added or removed."""
+        while self._listed_prefix is not None and not self._listed_prefix.startswith(prefix):
+            prefix = prefix[:-1]  # one condition covers all listings
+        self._listed_prefix = prefix
+
+    def list_names(self, keys: Iterable[str]) -> list[bytes]:
+        """Return the names of those Redis keys that exist in the selected database and that the caller may read."""
+        state, caller, names = self.state, self._caller, []
+        is_separate = state.redis.has_separate_databases
+        for key in keys:
+            name = redis_keys.strip_database_prefix(key) if is_separate else key
+            is_deleted = key in self._written and self._keys[key] is None
+            if is_deleted or self._resolve(name) != key:
+                continue
+            if caller.can_access_all_keys or _can_read(caller.identity, name):
+                names.append(name.encode())
+        return names
+
+    def created_keys(self) -> list[str]:
+        """Return the keys that this request has written and that the lock table does not have."""
+        return [key for key in self._written if key not in self.state.occupants]
+
+    # -- writes ------------------------------------------------------------------------------------------------------------
+
+    def set(
+        self, name: bytes, value: bytes, ttl_ms: int | None, kind: RedisKind = "string"
+    ) -> None:
+        """Set a key's value and TTL, replacing its Redis holder. With `KEEP_TTL`, the caller must have read the key."""
+        if len(value) > redis_keys.VALUE_BYTES_MAX:
+            raise RequestRefused(
+                f"ERR the value has {len(value)} bytes; that of a lock is limited to {redis_keys.VALUE_BYTES_MAX}"
             )
-            self._visible[name] = key
-        return self._current[key] if key in self._current else self._load_key(key)
-
-    def remaining_ms(self, name: bytes) -> int | None:
-        """Return the remaining TTL of a key, or None if the key is free or has no TTL."""
-        self._has_read_ttl = True
-        lock = self.get(name)
-        return None if lock is None else lock.remaining_ms
-
-    def set(self, name: bytes, text: bytes, ttl_ms: int | None) -> None:
-        """Set a key's value and TTL (None for no expiry), replacing its current Redis holder."""
-        key = self._authorize_write_and_load_key(name)
-        lock = self._current[key]
-        if lock is None:
-            try:
-                fields.validate_key_to_acquire("key", key)
-            except Problem as problem:
-                raise CommandError(f"ERR {problem.detail}") from None
-        encode_lock_value(text, "")  # rejects a value that is too long to store
-        hold = None if lock is None else lock.hold
-        self._write(key, KeyState(text, self._validate_and_clamp_ttl(ttl_ms), hold=hold))
+        key = self._load(name, is_write=True)
+        before = self._keys[key]
+        if before is not None and (before.value == value or kind == "hash"):
+            lock = replace(before, value=value, kind=kind)
+        else:
+            self.acquired.append(
+                self._check_new_name(name, key) if before is None else name.decode()
+            )
+            lock = replace(before or _NEW_KEY, value=value, kind=kind, token=None)
+            if key in self._written:
+                lock = replace(lock, is_new=True)
+        self._keys[key] = lock if ttl_ms == KEEP_TTL else self._with_ttl(lock, ttl_ms)
+        self._written[key] = None
 
     def expire(self, name: bytes, ttl_ms: int | None) -> None:
-        """Set the TTL of a held key; None removes its expiry."""
-        key = self._authorize_write_and_load_key(name)
-        lock = self._current[key]
+        """Set the TTL of a key that the caller has read. None removes it, and one that is not positive deletes the key."""
+        key = self._load(name, is_write=True)
+        lock = self._keys[key]
         if lock is not None:
-            self._write(key, replace(lock, remaining_ms=self._validate_and_clamp_ttl(ttl_ms)))
+            has_expired = ttl_ms is not None and ttl_ms <= 0
+            self._keys[key] = None if has_expired else self._with_ttl(lock, ttl_ms)
+            self._written[key] = None
 
     def delete(self, name: bytes) -> bool:
-        """Delete a key and return whether it was held."""
-        key = self._authorize_write_and_load_key(name)
-        if self._current[key] is None:
+        """Delete a key and return whether it existed."""
+        key = self._load(name, is_write=True)
+        self._record_read(key)
+        if self._keys[key] is None:
             return False
-        self._write(key, None)
+        self._keys[key] = self._written[key] = None
         return True
 
-    # -- resulting operation ------------------------------------------------------------------------------------------------
-
-    def build_operation(self) -> Operation | None:
-        """Return the buffered writes as one operation, or None; raise `CommandError` if they span several locks."""
-        before, current = self._original, self._current
-        keys = tuple([key for key in self._written if before[key] or current[key]])
-        if not keys:
+    def build_transaction(self) -> RedisTransaction | None:
+        """Return the buffered writes with their conditions, or None without writes. Raise `RequestRefused` if too large."""
+        if not self._written:
             return None
-        first, lock = before[keys[0]], current[keys[0]]
-        hold = None if first is None else first.hold
-        if len(keys) > 1 and not self._keys_share_hold_value_and_ttl(keys, hold, lock):
-            raise CommandError(
-                "ERR one request changes one lock: set free keys to the same value and TTL, or change the keys of a "
-                "single lock; send a separate request for each lock"
+        writes, size = [], 0
+        for key in self._written:
+            lock = self._keys[key]
+            if lock is None:
+                writes.append(RedisWrite(key, None))
+            else:
+                writes.append(RedisWrite(key, lock.value, lock.ttl_ms, lock.kind, lock.is_new))
+                size += len(lock.value)
+        for key in (*self._written, *self._reads):
+            size += len(key.encode()) + BYTES_PER_READ_OR_WRITE
+        if size > TRANSACTION_BYTES_MAX:
+            raise RequestRefused(
+                f"ERR the request's keys and values exceed {TRANSACTION_BYTES_MAX} bytes; split it"
             )
-        if hold is None:
-            return None if lock is None else self._build_acquire(keys, lock)
-        if hold.keys != keys and set(hold.keys) != set(keys):
-            raise CommandError(
-                "ERR this lock was taken together with other keys; change or delete all of them in one request"
+        state, prefix = self.state, self._listed_prefix
+        listing = None if prefix is None else RedisListing(prefix, state.event_log.last_revision)
+        reads = tuple(self._reads.values())
+        return RedisTransaction(
+            tuple(writes), reads, self._caller.owner, state.redis.epoch, listing
+        )
+
+    def _with_ttl(self, lock: KeyState, ttl_ms: int | None) -> KeyState:
+        if ttl_ms is not None and ttl_ms > redis_keys.TTL_MS_MAX:
+            raise RequestRefused(
+                f"ERR the TTL of {ttl_ms} ms exceeds the maximum of {redis_keys.TTL_MS_MAX} ms"
             )
-        if lock is None:
-            return CloseSession(hold.session)
-        ttl_ms = self._lease_ms(lock)
-        if first is not None and first.text != lock.text:
-            successor = SESSION_PREFIX + self._new_session()
-            owner, context = encode_lock_value(lock.text, self._caller.owner)
-            return ReplaceHold(hold.session, hold.token, successor, ttl_ms, owner, context)
-        deadline_ms = first.deadline_ms if first is not None and self._has_read_ttl else None
-        return SetLease(hold.session, hold.token, ttl_ms, deadline_ms)
+        deadline_ms = None if ttl_ms is None else self.state.cluster_time_ms + ttl_ms
+        return replace(lock, ttl_ms=ttl_ms, deadline_ms=deadline_ms)
 
-    def _keys_share_hold_value_and_ttl(
-        self, keys: tuple[str, ...], hold: Hold | None, lock: KeyState | None
-    ) -> bool:
-        """Return whether all keys shared one hold (or were free) and now have the same value and TTL."""
-        for key in keys:
-            before = self._original[key]
-            if (None if before is None else before.hold) is not hold:
-                return False
-            if not _has_same_value_and_ttl(lock, self._current[key]):
-                return False
-        return True
-
-    def _build_acquire(self, keys: tuple[str, ...], lock: KeyState) -> Acquire:
-        owner, context = encode_lock_value(lock.text, self._caller.owner)
-        session = SESSION_PREFIX + self._new_session()
-        return Acquire(keys, session, self._lease_ms(lock), owner=owner, context=context)
-
-    def _lease_ms(self, lock: KeyState) -> int:
-        """Return the lease for a key: its TTL, or the maximum lease, which `lease_renewal` renews, if it has none."""
-        return self._state.limits.ttl_ms_max if lock.remaining_ms is None else lock.remaining_ms
-
-    def _validate_and_clamp_ttl(self, ttl_ms: int | None) -> int | None:
-        limits = self._state.limits
-        if ttl_ms is None:
-            return None
-        if ttl_ms > limits.ttl_ms_max:
-            raise CommandError(
-                f"ERR the TTL of {ttl_ms} ms exceeds the maximum of {limits.ttl_ms_max} ms; omit it for a lock that "
-                "never expires"
-            )
-        # The maximum lease is reserved to mark locks without a TTL.
-        return min(max(ttl_ms, limits.ttl_ms_min), limits.ttl_ms_max - 1)
-
-    def _write(self, key: str, lock: KeyState | None) -> None:
-        self._current[key] = lock
-        self._written[key] = None
+    def _check_new_name(self, name: bytes, key: str) -> str:
+        """Return the decoded name of a new lock, or raise `RequestRefused` if no lock may have it."""
+        try:
+            text = fields.validate_key_to_acquire("key", name.decode())
+            if text != key:
+                fields.validate_key(f"key with the prefix of database {self.database}", key)
+        except Problem as problem:
+            raise RequestRefused(f"ERR {problem.detail}") from None
+        return text
 
     # -- the table ---------------------------------------------------------------------------------------------------------
 
-    def _authorize_write_and_load_key(self, name: bytes) -> str:
-        """Load a key and return its decoded name, or raise `CommandError` if the caller may not modify it."""
-        key = self._visible.get(name) or _decode_key(name)
-        caller = self._caller
-        if not (caller.can_access_all_keys or caller.identity.can_access(Right.ACQUIRE, key)):
-            raise _permission_error()
-        if key not in self._current:
-            self._load_key(key)
-        before = self._original[key]
-        if before is not None and before.hold is None:
-            raise CommandError(
+    def _load(self, name: bytes, *, is_write: bool) -> str:
+        """Check the caller's rights, load the state of a name, and return its lock key."""
+        caller, text = self._caller, decode_name(name)
+        if not caller.can_access_all_keys:
+            require_right(caller.identity, text, is_write=is_write)
+        key = self._resolve(text)
+        if key is None:
+            raise RequestRefused(
+                f"ERR names that start with {redis_keys.DATABASE_PREFIX}NUMBER/ are reserved for other databases"
+            )
+        if key not in self._keys:
+            self.charge(WORK_PER_NEW_KEY)
+            self._keys[key] = self._read_from_table(key)
+            if self.database and self.state.redis.has_separate_databases and key == text:
+                self._record_read(key)  # the name leaves this key when its lock ends
+        lock = self._keys[key]
+        self.charge(WORK_PER_ACCESS + (len(lock.value) // VALUE_BYTES_PER_WORK if lock else 0))
+        if is_write and lock is not None and lock.is_foreign:
+            raise RequestRefused(
                 "ERR this lock was not taken through the Redis port, which changes and deletes only its own locks"
             )
         return key
 
-    def _load_key(self, key: str) -> KeyState | None:
-        lock = self._current[key] = self._original[key] = self._read_from_table(key)
-        return lock
+    def _resolve(self, name: str) -> str | None:
+        """Return the lock key of a name in the selected database, or None if the name is reserved."""
+        if self.database:
+            return redis_reads.resolve_key(self.state, self.database, name)
+        is_reserved = self.state.redis.has_separate_databases and redis_keys.has_database_prefix(
+            name
+        )
+        return None if is_reserved else name
+
+    def _record_read(self, key: str) -> None:
+        if key not in self._reads:
+            self._reads[key] = RedisRead(key, redis_reads.read_version(self.state, key))
 
     def _read_from_table(self, key: str) -> KeyState | None:
-        state = self._state
+        state = self.state
         record = state.occupants.get(key)
-        if type(record) is Hold:
-            session = state.sessions[record.session]
-            remaining_ms = remaining_lease_ms(state, session)
-            if not record.session.startswith(SESSION_PREFIX):
-                return KeyState(FOREIGN_LOCK_VALUE, remaining_ms, record.token)
-            is_persistent = session.ttl_ms >= state.limits.ttl_ms_max
-            text = decode_lock_value(record)
-            time_ms = None if is_persistent else remaining_ms
-            return KeyState(text, time_ms, record.token, record, session.deadline_ms)
-        if type(record) is Closure:
-            deadline_ms = record.deadline_ms
-            left_ms = None if deadline_ms is None else max(0, deadline_ms - state.cluster_time_ms)
-            return KeyState(FOREIGN_LOCK_VALUE, left_ms)
-        if record is not None:
-            shared = [
-                remaining_lease_ms(state, state.sessions[h.session]) for h in holds_on(state, key)
-            ]
-            return KeyState(FOREIGN_LOCK_VALUE, max(shared))
-        # A free key with a queue is reserved for a waiter that needs several keys.
-        return KeyState(FOREIGN_LOCK_VALUE, 0) if key in state.queues else None
+        if record is None and key not in state.queues:
+            return None
+        if type(record) is Hold and is_legacy_hold(state, record):
+            record = convert_legacy_hold(state, record, key)
+        if type(record) is RedisKey:
+            return KeyState(record.value, record.kind, record.deadline_ms, record.token)
+        token = record.token if type(record) is Hold else None
+        deadline_ms = redis_reads.read_deadline_ms(state, key)
+        return KeyState(FOREIGN_LOCK_VALUE, "untyped", deadline_ms, token, is_foreign=True)
 
 
-def require_readable_key(identity: Identity, name: bytes) -> str:
-    """Decode a key name, or raise `CommandError` if `identity` may not read that key."""
-    key = _decode_key(name)
-    if not (identity.can_access(Right.READ, key) or identity.can_access(Right.ACQUIRE, key)):
-        raise _permission_error()
-    return key
+_NEW_KEY: Final = KeyState(b"", "string", None, ttl_ms=None)
 
 
-def _decode_key(name: bytes) -> str:
+def decode_name(name: bytes) -> str:
+    """Return a key name as text, or raise `RequestRefused` if no lock can have it."""
     try:
         return fields.validate_key("key", name.decode())
     except UnicodeDecodeError:
-        raise CommandError("ERR the name of a lock has to be UTF-8") from None
+        raise RequestRefused("ERR the name of a lock has to be UTF-8") from None
     except Problem as problem:
-        raise CommandError(f"ERR {problem.detail}") from None
+        raise RequestRefused(f"ERR {problem.detail}") from None
 
 
-def _has_same_value_and_ttl(one: KeyState | None, other: KeyState | None) -> bool:
-    if one is None or other is None:
-        return one is other
-    return one.text == other.text and one.remaining_ms == other.remaining_ms
-
-
-def encode_lock_value(text: bytes, owner: str) -> tuple[str, str | None]:
-    """Encode a Redis value as the owner and context fields of a hold, or raise `CommandError` if it is too long.
-
-    The value goes into the context if it fits there, and otherwise replaces the owner.
-    """
-    try:
-        plain = text.decode()
-    except UnicodeDecodeError:
-        plain = BASE64_PREFIX
-    if plain.startswith(BASE64_PREFIX) or FORBIDDEN_CHARACTERS.search(plain):
-        plain = BASE64_PREFIX + base64.b64encode(text).decode()
-    elif wire.CONTEXT_BYTES_MAX < len(text) <= wire.OWNER_BYTES_MAX:
-        return plain, None
-    if len(plain.encode()) > wire.CONTEXT_BYTES_MAX:
-        raise CommandError(
-            f"ERR the value of a lock is limited to {wire.OWNER_BYTES_MAX} bytes (90 of binary data); use a shorter "
-            "one"
+def require_right(identity: Identity, name: str, *, is_write: bool) -> None:
+    """Raise `RequestRefused` unless `identity` may read, or write, this name."""
+    if not (identity.can_access(Right.ACQUIRE, name) if is_write else _can_read(identity, name)):
+        raise RequestRefused(
+            "NOPERM this identity lacks the right for this key; check access in cluster.yml"
         )
-    return owner, plain
 
 
-def decode_lock_value(hold: Hold) -> bytes:
-    """Decode the Redis value stored in a hold."""
-    context = hold.context
-    if context is None:
-        return (hold.owner or "").encode()
-    if context.startswith(BASE64_PREFIX):
-        try:
-            return base64.b64decode(context[len(BASE64_PREFIX) :], validate=True)
-        except binascii.Error:  # not encoded by this module
-            pass
-    return context.encode()
-
-
-def _permission_error() -> CommandError:
-    return CommandError(
-        "NOPERM this identity lacks the right for this key; check access in cluster.yml"
-    )
+def _can_read(identity: Identity, name: str) -> bool:
+    return identity.can_access(Right.READ, name) or identity.can_access(Right.ACQUIRE, name)

@@ -26,6 +26,14 @@ class Pasts:
         """By key and token: the failed or unclean hold that this grant found."""
         self._told: dict[int, tuple[Any, ...]] = {}
 
+    def record_redis_grant(self, key: str, token: int) -> None:
+        """Note a lock of the Redis port, which is told nothing about its predecessor."""
+        self._last[key] = token
+
+    def forget_last_holds(self) -> None:
+        """Start afresh, because some grants were not seen."""
+        self._last.clear()
+
     def wrong_in(self, grant: Granted) -> str | None:
         """A sentence; None: it tells the truth. Grants come in the order of the log."""
         told = grant.previous, grant.previous_horizon, grant.mode, grant.limit

@@ -14,7 +14,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
+from holdfast.table import EventRecord
 from holdfast.table.outcomes import Granted, Queued
+from holdfast.table.redis_keys import SESSION_PREFIX
 from holdfast_coordinator.raft.core import message_filter as shield
 from holdfast_coordinator.raft.core.messages import (
     ENTRY_ADMIT,
@@ -457,15 +459,23 @@ class RaftInvariants:
         """The first node that applies a grant."""
         if (wrong := self.pasts.wrong_in(grant)) is not None:
             self.violated(wrong)
-        known = self.tokens.get(grant.token)
+        self._record_token(grant.token, grant.session, grant.keys)
+
+    def on_redis_grant(self, event: EventRecord) -> None:
+        """Record a lock of the Redis port, whose value stands for its session."""
+        self.pasts.record_redis_grant(event.keys[0], event.token)
+        self._record_token(event.token, f"{SESSION_PREFIX}{event.context}", event.keys)
+
+    def _record_token(self, token: int, session: str, keys: tuple[str, ...]) -> None:
+        known = self.tokens.get(token)
         if known is not None:
-            if known != (grant.session, grant.keys):
-                self.violated(f"token {grant.token} was granted twice")
+            if known != (session, keys):
+                self.violated(f"token {token} was granted twice")
             return
-        if grant.token <= self.last_token:
-            self.violated(f"token {grant.token} was granted after {self.last_token}")
-        self.last_token = grant.token
-        self.tokens[grant.token] = grant.session, grant.keys
+        if token <= self.last_token:
+            self.violated(f"token {token} was granted after {self.last_token}")
+        self.last_token = token
+        self.tokens[token] = session, keys
 
 
 def _is_on_disk(engine: Engine, index: int, term: int) -> bool:

@@ -10,6 +10,7 @@ from itertools import chain
 from statistics import median_low
 from typing import TYPE_CHECKING
 
+from holdfast.table.redis_keys import describe_as_hold
 from holdfast.table.top import TopKeysSearch, TopSessionsSearch
 from holdfast.table.views import explain_key
 
@@ -21,9 +22,14 @@ if TYPE_CHECKING:
     from holdfast.table.state import State
 
 
+def all_holds(state: State) -> list[Hold]:
+    """Return the holds of sessions, and the Redis keys in the same form."""
+    return [*state.holds.values(), *map(describe_as_hold, state.redis)]
+
+
 def in_use(state: State) -> list[str]:
     """Every key that is held or waited for, in their order."""
-    held = (key for hold in state.holds.values() for key in hold.keys)
+    held = (key for hold in all_holds(state) for key in hold.keys)
     waited = (key for waiter in state.waiters.values() for key in waiter.keys)
     return sorted({*held, *waited})
 
@@ -39,7 +45,7 @@ def wrong_page(state: State, page: KeyPageScan, after: str | None) -> str | None
 
 def wrong_top(state: State, limit: int, per_step: int) -> Iterator[str]:
     """The keys and sessions that people look for first."""
-    holds = sorted(state.holds.values(), key=lambda each: each.token)
+    holds = sorted(all_holds(state), key=lambda each: each.token)
     held: dict[str, tuple[int, int, int]] = {}
     for number, hold in enumerate(holds):
         for key in hold.keys:
@@ -55,7 +61,9 @@ def wrong_top(state: State, limit: int, per_step: int) -> Iterator[str]:
     while not sessions.step(state):
         pass
     waiters = (each.session for each in state.waiters.values())
-    busy = dict.fromkeys(chain((hold.session for hold in holds), waiters, state.sessions))
+    busy = dict.fromkeys(
+        chain((hold.session for hold in state.holds.values()), waiters, state.sessions)
+    )
     ranked = {session: (0, 0, number) for number, session in enumerate(busy)}
     yield from _differs("the first sessions", list(sessions.found), ranked, limit)
 
@@ -91,4 +99,4 @@ def wrong_explanation(state: State, key: str) -> Iterator[str]:
 
 
 def _in_the_way(state: State, key: str) -> Iterator[Hold]:
-    return (hold for hold in state.holds.values() if key in hold.keys)
+    return (hold for hold in all_holds(state) if key in hold.keys)

@@ -5,10 +5,11 @@ Rule: it changes nothing. It knows one node; what others applied, the invariants
 
 from __future__ import annotations
 
+import math
 from typing import TYPE_CHECKING, Any
 
-from holdfast.table import check_invariants
-from holdfast.table.outcomes import Granted
+from holdfast.table import EventRecord, check_invariants
+from holdfast.table.outcomes import Applied, Granted
 from holdfast_coordinator.raft.ports import UNFINISHED, PartlyAppliedMarker
 
 if TYPE_CHECKING:
@@ -34,6 +35,7 @@ class WatchedHost:
         self._node = node
         self._expected = 0
         self._payload = b""
+        self._revision_before = 0
         self._unfinished = 0
         """The entry that the node has begun and not finished; 0: none."""
         node.outcomes_observer = self._look
@@ -47,6 +49,7 @@ class WatchedHost:
             if index <= self._expected:
                 self._watch.violated(f"{self._server.name} applied entry {index} twice")
             self._expected, self._payload = index, payload
+            self._revision_before = self._node.machine.event_log.last_revision
             self._server.pass_point("before apply")
         waits = self._node.apply(index, term, payload)
         self._unfinished = index if waits is UNFINISHED else 0
@@ -74,10 +77,32 @@ class WatchedHost:
                 self._watch.violated(f"{self._server.name}: {wrong}")
         if self._expected in self._watch.states:
             return
+        redis_grants = self._new_redis_grants(outcomes)
         for origin, outcome in outcomes:
             self._watch.on_wait(origin, outcome, self._server.world.now)
             if isinstance(outcome, Granted):
+                self._report_redis_grants(redis_grants, outcome.token)
                 self._watch.on_grant(outcome)
+        self._report_redis_grants(redis_grants, math.inf)
+
+    def _new_redis_grants(
+        self, outcomes: Sequence[tuple[Origin, Outcome]]
+    ) -> list[EventRecord] | None:
+        """Return the events of the Redis locks that an entry began, or None if a tiny event log has dropped some."""
+        log, after = self._node.machine.event_log, self._revision_before
+        if not any(isinstance(outcome, Applied) for _, outcome in outcomes):
+            return []
+        if after + 1 < log.first_revision:
+            return None
+        told = {outcome.token for _, outcome in outcomes if isinstance(outcome, Granted)}
+        events = log.read(after, log.last_revision - after)
+        return [each for each in events if each.kind == "granted" and each.token not in told]
+
+    def _report_redis_grants(self, events: list[EventRecord] | None, below_token: float) -> None:
+        if events is None:
+            self._watch.pasts.forget_last_holds()
+        while events and events[0].token < below_token:
+            self._watch.on_redis_grant(events.pop(0))
 
     def load_snapshot(self, index: int, term: int, payload: bytes) -> Generator[None, None, None]:
         yield from self._node.load_snapshot(index, term, payload)

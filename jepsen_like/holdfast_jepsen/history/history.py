@@ -14,6 +14,8 @@ from typing import TYPE_CHECKING, Any, Literal
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from holdfast_jepsen.checker.transactions import Transaction
+
 Kind = Literal["acquire", "release", "complete", "cancel", "end", "told over", "read", "force"]
 """`read`: who holds a key; `force`: an operator ends the hold; `cancel`: of the acquire `request`, which may have been granted;
 `end`: of the session and all that it holds; `told over`: any call that was refused because its session had ended."""
@@ -103,6 +105,9 @@ class History:
     """By token: the number of the last that was acknowledged."""
     wrong: list[str] = field(default_factory=list)
     """What clients saw themselves: sentences."""
+    transactions: list[Transaction] = field(default_factory=list)
+    """The Redis transactions on several keys that took effect, or may have."""
+    transactions_begun: int = 0
 
     def finish(self) -> None:
         """The run is over: what is still on its way has an unknown outcome."""

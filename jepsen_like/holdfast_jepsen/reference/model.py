@@ -43,7 +43,8 @@ from holdfast.table import (
     Withdraw,
     Withdrawn,
 )
-from holdfast_jepsen.reference import attempts, resolving
+from holdfast.table.operations import RedisTransaction
+from holdfast_jepsen.reference import attempts, redis_keys, resolving
 from holdfast_jepsen.reference.acquiring import acquire, named, quota_of_sessions
 from holdfast_jepsen.reference.records import ModelClosure, ModelRequest, ModelSession, refused
 from holdfast_jepsen.reference.table import Table
@@ -56,6 +57,8 @@ ATTEMPTS_LEVEL = 5
 
 def level_of(op: Operation) -> int:
     """Return the lowest format level that knows the operation."""
+    if isinstance(op, RedisTransaction):
+        return redis_keys.LEVEL
     if isinstance(op, ReleaseWithOutcome | CompleteKeys | ResolveDone):
         return ATTEMPTS_LEVEL
     if isinstance(op, Acquire) and op.terms.attempt:
@@ -78,6 +81,8 @@ class Model(Table):
         if entry.term == self.term:
             self.now += max(0, min(self.elapsed_max, entry.elapsed_ms))
         self.term, self.wall = entry.term, entry.wall_ms
+        if self.level < redis_keys.LEVEL <= entry.level:
+            redis_keys.migrate(self)
         self.level = max(self.level, entry.level)
         live, newer = self.sequence(entry)
         first = [
@@ -119,6 +124,7 @@ class Model(Table):
                 *((s.deadline, 0, s.name, s) for s in self.sessions),
                 *((r.wait_until, 1, order[id(r)], r) for r in self.waiting()),
                 *((c.deadline, 2, c.key, c) for c in self.closures),
+                *((r.redis.deadline, 3, r.keys[0], r) for r in self.held() if r.redis),
             ]
             due = [each for each in everything if each[0] is not None and each[0] <= self.now]
             if not due:
@@ -127,6 +133,9 @@ class Model(Table):
             if isinstance(record, ModelSession):
                 self.count("sessions expired")
                 self.end_session(record, "expired")
+            elif isinstance(record, ModelRequest) and record.redis:
+                self.end(record, "expired")
+                self.promote()
             elif isinstance(record, ModelRequest):
                 self.count("wait timeouts")
                 self.refuse(record, refused("wait_timeout"))
@@ -157,6 +166,13 @@ class Model(Table):
                 self.say(origin, self.renew(name))
             case CloseSession(name):
                 self.close_session(origin, name)
+            case Acquire(ttl_ms=int()) if (
+                self.level >= redis_keys.LEVEL
+                and operation.session.startswith(redis_keys.SESSION_PREFIX)
+            ):
+                self.say(origin, refused("conflict"))
+            case RedisTransaction():
+                self.say(origin, redis_keys.apply_transaction(self, operation))
             case Acquire():
                 acquire(self, origin, operation)
             case ReleaseWithOutcome(name, token, outcome):
@@ -233,13 +249,13 @@ class Model(Table):
     # --- holds --------------------------------------------------------------------------------------------------------
 
     def hold(self, session: str, token: int) -> ModelRequest | None:
-        ours = (r for r in self.held() if r.token == token and r.session == session)
+        ours = (r for r in self.held() if r.token == token and r.session == session and not r.redis)
         return next(ours, None)
 
     def ending(self, session: str, token: int) -> str | None:
         """How this session's hold of this token ended, as long as that is remembered."""
         for request in self.endings:
-            if request.token == token and request.session == session:
+            if request.token == token and request.session == session and not request.redis:
                 return request.ended
         return None
 
@@ -385,8 +401,9 @@ class Model(Table):
         self.say(origin, ForceReleased(tuple(r.token for r in holds), floor))
         for request in holds:
             self.end(request, "forced", floor, operator=op.operator, reason=op.reason)
-            self.session_of(request).forced.append(request.token)
-            self.remove_if_implicit(request, "forced")
+            if request.redis is None:
+                self.session_of(request).forced.append(request.token)
+                self.remove_if_implicit(request, "forced")
 
     def forced_before(self, op: ForceRelease) -> Outcome:
         """Only by its token, and only as a hold of this very key."""

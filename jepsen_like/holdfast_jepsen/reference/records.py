@@ -20,6 +20,12 @@ class ModelSession:
 
 
 @dataclass(eq=False)
+class ModelRedisKey:
+    deadline: int | None
+    changes: int = 0
+
+
+@dataclass(eq=False)
 class ModelRequest:
     """One acquire, whatever became of it: waiting, granted, ended, refused or withdrawn."""
 
@@ -46,6 +52,8 @@ class ModelRequest:
     forgotten: bool = False
     doubt: ModelClosure | None = None
     """The closure that this attempt has taken over."""
+    redis: ModelRedisKey | None = None
+    """Set if this is a key of the Redis port, which has no session."""
 
     @property
     def work_keys(self) -> tuple[str, ...]:

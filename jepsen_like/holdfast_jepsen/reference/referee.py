@@ -68,6 +68,7 @@ class Referee:
                     yield f"entry {index}: {outcome.cycle} is no circle of waits"
         for _, operation in entry.operations:
             self._keys.update(dict.fromkeys(getattr(operation, "keys", ())))
+            self._keys.update({write.key: None for write in getattr(operation, "writes", ())})
         number = len(self._outcomes)
         if number % SWEEP_EVERY == 0:
             model.sweep()
@@ -77,11 +78,10 @@ class Referee:
     def _differences(self, index: int, table: Machine, number: int) -> Iterator[str]:
         """Of what is shown."""
         model, counted = self._model, views.counted(self._model)
-        timed = any(closure.deadline is not None for closure in model.closures)
         for what, shown, expected in (
             ("the last token", table.last_token, model.token),
             ("the time", table.cluster_time_ms, model.now),
-            ("whether time matters", table.has_deadlines, bool(model.sessions) or timed),
+            ("whether time matters", table.has_deadlines, model.has_deadlines()),
             ("the last revision", table.event_log.last_revision, len(model.event_log)),
             ("the numbers", _of(table.counts(), counted), counted),
             ("the event log", *self._news(table)),

@@ -91,13 +91,22 @@ class Table:
         assert session is not None
         return session.ttl if session.deadline is None else session.deadline - self.now
 
+    def lease_left(self, r: ModelRequest) -> int:
+        if r.redis is None:
+            return self.remaining(r.session)
+        return self.limits.ttl_ms_max if r.redis.deadline is None else r.redis.deadline - self.now
+
+    def has_deadlines(self) -> bool:
+        timed = any(closure.deadline is not None for closure in self.closures)
+        return bool(self.sessions) or timed or any(r.redis for r in self.held())
+
     def holder(self, r: ModelRequest) -> Holder:
         return Holder(
             r.token,
             r.session,
             r.owner,
             r.terms.mode,
-            self.remaining(r.session),
+            self.lease_left(r),
             r.terms.limit,
             r.context,
             self.now - r.granted_at,
@@ -121,7 +130,8 @@ class Table:
         return attempts.mismatch(closure.digest, digest) or self.closed(closure)
 
     def keys_in_use(self) -> int:
-        standing = {key for r in self.held() for key in r.keys} | {c.key for c in self.closures}
+        standing = {key for r in self.held() if r.redis is None for key in r.keys}
+        standing |= {c.key for c in self.closures}
         return len(standing) + sum(len(r.keys) for r in self.waiting())
 
     def is_unfinished(self, key: str) -> bool:
@@ -188,8 +198,7 @@ class Table:
         request.horizon = self.horizon
         notes = tuple(self.notes.get(key) for key in request.keys)
         request.notes = notes if any(notes) else ()
-        session = self.session_of(request)
-        if session.deadline is None:
+        if request.redis is None and (session := self.session_of(request)).deadline is None:
             session.deadline = self.now + session.ttl
         waited = self.now - request.since
         self.happened("granted", request, waited_ms=waited)
@@ -207,7 +216,7 @@ class Table:
             r.keys,
             r.terms.mode,
             r.session,
-            self.remaining(r.session),
+            self.lease_left(r),
             r.previous,
             r.horizon,
             r.notes,
@@ -254,7 +263,8 @@ class Table:
         while len(self.last) > self.limits.previous_max:
             oldest = min(self.last, key=lambda key: (self.last[key].token, key))
             self.horizon = max(self.horizon, self.last.pop(oldest).token)
-        self.endings.append(request)
+        if request.redis is None or floor is not None:
+            self.endings.append(request)
         while len(self.endings) > self.limits.endings_max:
             del self.endings[0]
         self.close_after(request, outcome)

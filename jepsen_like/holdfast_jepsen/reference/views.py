@@ -47,6 +47,7 @@ def counted(model: Model) -> dict[str, int]:
         "sessions": len(model.sessions),
         "holds": len(held),
         "keys": len({key for r in held for key in r.keys}),
+        "redis_keys": sum(r.redis is not None for r in held),
         "waiters": len(model.waiting()),
         "delayed": by["delay"],
         "in_doubt": by["in_doubt"],

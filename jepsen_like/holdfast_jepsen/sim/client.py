@@ -234,12 +234,14 @@ class SimClient(Client):
         self.actor.end()
         self._gateway.hang_up_all(self.name)
 
-    async def ask_redis_port(self, endpoint: str, words: list[bytes], *, seconds: float) -> Any:
+    async def ask_redis_port(
+        self, endpoint: str, requests: list[list[bytes]], *, seconds: float
+    ) -> list[Any]:
         """See `Client.ask_redis_port`."""
-        request = redis_front.packed(words)
+        request = b"".join(map(redis_front.packed, requests))
         seconds /= self.mix.pace
         told = await self._transport.ask(endpoint, request, seconds, is_frame=False)
-        return redis_front.reply_of(told)
+        return redis_front.replies_of(told)
 
     def session_behind(self, value: str) -> str:
         """See `Client.session_behind`."""

@@ -12,11 +12,14 @@ import msgspec
 
 from holdfast.table.operations import ForceRelease, Resolve, ResolveDone
 from holdfast.table.outcomes import ForceReleased, Refused
+from holdfast.table.redis_keys import SESSION_PREFIX
 from holdfast.wire import RETAIN_MS_MAX, Code
+from holdfast_jepsen.checker.shown import all_holds
 from holdfast_jepsen.history import Operation, Seen
 from holdfast_jepsen.sim.cluster import session_ref
 from holdfast_jepsen.sim.stranger import PREFIX
 from holdfast_jepsen.sim.world import MILLISECOND
+from holdfast_jepsen.workloads import redis_transactions
 from holdfast_jepsen.workloads.once import orders
 
 if TYPE_CHECKING:
@@ -68,9 +71,9 @@ class Operator:
             # Readers end together, and it would not be told who was among them.
             holds = [
                 each
-                for token, each in state.holds.items()
-                if token not in self._forced
-                and not each.keys[0].startswith(PREFIX)
+                for each in all_holds(state)
+                if each.token not in self._forced
+                and not each.keys[0].startswith((PREFIX, redis_transactions.PREFIX))
                 and (each.terms.mode == "exclusive" or each.terms.limit is not None)
             ]
             if holds:
@@ -94,7 +97,9 @@ class Operator:
     def _force(self, server: Server, hold: Hold) -> None:
         self._forced.add(hold.token)
         now = self._cluster.world.now
-        session, is_shared = session_ref(hold.session), hold.terms.mode == "shared"
+        is_redis = hold.session.startswith(SESSION_PREFIX)
+        session = session_ref(f"{SESSION_PREFIX}{hold.context}" if is_redis else hold.session)
+        is_shared = hold.terms.mode == "shared"
         seen = Seen(hold.token, session, is_shared, hold.terms.limit or 0)
         asked = Operation(NAME, "force", hold.keys, session, now, token=hold.token, holders=(seen,))
         self._cluster.history.operations.append(asked)

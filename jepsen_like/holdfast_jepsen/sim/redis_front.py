@@ -1,7 +1,8 @@
 """What stands between a client of Redis and a simulated node where there is a socket in front of a real one.
 
 Rule: nothing is made up here. Requests are read and answered by the code of the port (`holdfast_coordinator.redis`). Only the
-session of a lock is named after its value, where a real node draws one: so the harness knows whose it was, whoever was answered.
+session of a lock below format level 6 is named after its value, where a real node draws one: so the harness knows
+whose it was, whoever was answered.
 """
 
 from __future__ import annotations
@@ -9,12 +10,14 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Any, cast
 
+from holdfast.table.redis_keys import SESSION_PREFIX
 from holdfast_coordinator.redis.connection import CommandDispatcher
+from holdfast_coordinator.redis.databases import DatabaseMode
 from holdfast_coordinator.redis.handshake import ClientConnectionState
 from holdfast_coordinator.redis.protocol import RequestReader
 from holdfast_coordinator.redis.requests import SharedRequestServices
+from holdfast_coordinator.redis.scripts import ScriptRunner
 from holdfast_coordinator.redis.stream import RedisConnectionProtocol
-from holdfast_coordinator.redis.view import SESSION_PREFIX
 from holdfast_jepsen.workloads.redis_port import PortError
 
 if TYPE_CHECKING:
@@ -45,55 +48,79 @@ def packed(words: list[bytes]) -> bytes:
 
 
 class _Answered:
-    """In the place of a socket. What the port writes is the answer."""
+    """In the place of a socket. The answer is all that the port writes before it closes the connection."""
 
     def __init__(self) -> None:
         self.answer: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+        self._written = b""
 
     def write(self, data: bytes) -> None:
-        self.answer.set_result(data)
+        self._written += data
+
+    def close(self) -> None:
+        if not self.answer.done():
+            self.answer.set_result(self._written)
 
     def abort(self) -> None:
         pass
 
+    def get_extra_info(self, _name: str) -> None:
+        return None
 
-async def answer(node: Node, request: bytes) -> bytes:
-    """What the port of this node says."""
+
+_SCRIPTS = ScriptRunner()
+"""Shared by all simulated nodes, since starting Lua takes longer than a request. Clients send only EVAL."""
+
+
+async def answer(node: Node, requests: bytes) -> bytes:
+    """What the port of this node says to some requests on a new connection."""
     reader = RequestReader()
-    reader.feed(request)
-    words = reader.next()
-    assert words is not None
-    value, nothing = words[PLACE_OF_VALUE].decode(), cast("Any", None)
-    requests = SharedRequestServices(node, cast("Any", _NoMetrics()), nothing, lambda: value)
+    reader.feed(requests)
+    words, nothing = reader.next() or [], cast("Any", None)
+    databases = DatabaseMode(node, None)
+    services = SharedRequestServices(
+        node,
+        cast("Any", _NoMetrics()),
+        nothing,
+        databases,
+        lambda: str(words[PLACE_OF_VALUE], "ascii"),
+        int,
+    )
+    services.scripts = _SCRIPTS
 
     def begin(stream: RedisConnectionProtocol) -> CommandDispatcher:
         handshake = ClientConnectionState(None, None, "client", 1, 1)
         return CommandDispatcher(
-            requests, nothing, handshake, stream.disconnected, stream.respond, stream.send
+            services, nothing, handshake, stream.disconnected, stream.respond, stream.send
         )
 
     stream, socket = RedisConnectionProtocol(begin), _Answered()
     stream.connection_made(cast("Any", socket))
-    stream.data_received(request)
+    stream.data_received(requests)
+    stream.eof_received()
     try:
         return await socket.answer
     except asyncio.CancelledError:
         stream.abort()
         raise
+    finally:
+        databases.stop()
 
 
-def reply_of(data: bytes) -> Any:
-    """As a client reads it. Raises `PortError`."""
-    reply, rest = _read(data)
-    assert not rest
-    return reply
+def replies_of(data: bytes) -> list[Any]:
+    """As a client reads them; an error is a `PortError`."""
+    replies = []
+    while data:
+        reply, data = _read(data)
+        replies.append(reply)
+    return replies
 
 
 def _read(data: bytes) -> tuple[Any, bytes]:
     line, _, rest = data.partition(b"\r\n")
     kind, said = line[:1], line[1:]
     if kind == b"-":
-        raise PortError(said.decode())
+        return PortError(said.decode()), rest
     if kind == b"+":
         return said, rest
     count = int(said)

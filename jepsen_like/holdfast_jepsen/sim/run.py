@@ -22,7 +22,7 @@ import structlog
 
 from holdfast.table import check_invariants
 from holdfast.table.levels import HIGHEST_LEVEL
-from holdfast_jepsen.checker import closures, ledger, linearizability, orders, story
+from holdfast_jepsen.checker import closures, ledger, linearizability, orders, story, transactions
 from holdfast_jepsen.faults import members
 from holdfast_jepsen.faults import plan as plans
 from holdfast_jepsen.faults.nemesis import Nemesis
@@ -42,6 +42,7 @@ from holdfast_jepsen.sim.stranger import Stranger
 from holdfast_jepsen.sim.wired import WiredEngine
 from holdfast_jepsen.sim.world import MILLISECOND, SECOND, World
 from holdfast_jepsen.workloads import mix as workloads
+from holdfast_jepsen.workloads import redis_transactions
 
 if TYPE_CHECKING:
     from collections import Counter
@@ -315,7 +316,7 @@ def _look_after_locks(cluster: Cluster, seed: int) -> None:
     People(cluster, Rng(seed, "people")).start()
     is_busy = cluster.mix.crowd > 0  # which is as much as some of the drawn nodes can take
     if cluster.watch.referee is not None and not is_busy:
-        Stranger(cluster, Rng(seed, "stranger")).start()
+        Stranger(cluster, Rng(seed, "stranger"), Rng(seed, "stranger's Redis keys")).start()
 
 
 def _plan(seed: int, variant: Variant, *, begin: int, end: int, pace: int) -> list[plans.Fault]:
@@ -353,7 +354,7 @@ def _judge(
     granted = {
         token: (session_ref(session), keys)
         for token, (session, keys) in watch.tokens.items()
-        if not keys[0].startswith(stranger.PREFIX)
+        if not keys[0].startswith((stranger.PREFIX, redis_transactions.PREFIX))
     }
     found += orders.nothing_happened(history, granted)
     found += orders.sessions_last(history)
@@ -370,6 +371,9 @@ def _judge(
             culprits += verdict.culprits
         elif verdict.answer == "unknown":
             doubts.append(str(verdict))
+    answer, why = transactions.check(history.transactions)
+    if answer != "ok":
+        (found if answer == "illegal" else doubts).append(why)
     if last is not None and not last.is_spoken:
         found.append(f"{LAST_WORD * world.pace // SECOND} s after the heal {last.missing}")
     if phases[0] < ANSWERED_MIN:

@@ -22,6 +22,9 @@ from holdfast.table.operations import (
     ForceRelease,
     ForceReleaseWithin,
     OpenSession,
+    RedisRead,
+    RedisTransaction,
+    RedisWrite,
     Release,
     ReleaseWithOutcome,
     RenewSession,
@@ -69,6 +72,8 @@ ATTEMPTS: Final = 0.3
 """Share of the acquires that are attempts."""
 DIGESTS: Final = ("d1", "d1", "d1", "d2")
 OUTCOMES: Final = ("failed", "unclean", "no_effect", "unused")
+REDIS_TRANSACTIONS: Final = 0.1
+"""Share of the requests that write the same keys as the Redis port does."""
 ABOUT_A_HOLD: Final = (
     *("release",) * 4,
     *("release with outcome",) * 4,
@@ -88,9 +93,10 @@ ABOUT_A_HOLD: Final = (
 class Stranger:
     """Of one cluster."""
 
-    def __init__(self, cluster: Cluster, rng: Rng) -> None:
+    def __init__(self, cluster: Cluster, rng: Rng, redis_rng: Rng) -> None:
         self._cluster = cluster
         self._rng = rng
+        self._redis_rng = redis_rng
         self._pace = cluster.world.pace
         self._holds: deque[Granted] = deque(maxlen=REMEMBERED)
         """The last that it was granted, whether or not they have ended."""
@@ -146,6 +152,8 @@ class Stranger:
 
     def _operation(self) -> Operation:
         rng = self._rng
+        if self._redis_rng.chance(REDIS_TRANSACTIONS):
+            return self._redis_transaction()
         which = rng.below(20)
         session = rng.choice(tuple(self._sessions))
         if which < 6:
@@ -159,6 +167,15 @@ class Stranger:
         if which < 17 and self._holds:
             return self._about(self._holds[-1 - min(rng.below(len(self._holds)), rng.below(4))])
         return self._about_a_session(session)
+
+    def _redis_transaction(self) -> RedisTransaction:
+        rng = self._redis_rng
+        writes = [
+            RedisWrite(key, rng.choice((None, b"x", b"y")), rng.choice((200, 900)) * self._pace)
+            for key in rng.sample(KEYS, rng.between(1, 2))
+        ]
+        reads = [RedisRead(key, (0, 0)) for key in rng.sample(KEYS, rng.between(0, 1))]
+        return RedisTransaction(tuple(writes), tuple(reads), "Redis stranger")
 
     def _keep(self, session: str) -> Operation:
         if self._sessions[session]:

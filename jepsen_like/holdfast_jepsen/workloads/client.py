@@ -124,8 +124,10 @@ class Client:
         """What something beside the cluster decides, once the request is there; in the meantime anything may happen."""
         raise NotImplementedError
 
-    async def ask_redis_port(self, endpoint: str, words: list[bytes], *, seconds: float) -> Any:
-        """One request of a client of Redis to this node. Raises `NotSent`, `NoResponse`, and `PortError`."""
+    async def ask_redis_port(
+        self, endpoint: str, requests: list[list[bytes]], *, seconds: float
+    ) -> list[Any]:
+        """Send requests on one connection to a node's Redis port and return the replies. Raises `NotSent` and `NoResponse`."""
         raise NotImplementedError
 
     def session_behind(self, value: str) -> str:

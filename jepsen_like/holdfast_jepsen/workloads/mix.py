@@ -81,7 +81,7 @@ LEDGERS = 0.1
 """Part of the seeds whose clients are workers of a ledger."""
 SELDOMS = 0.06
 """Part of the others that have one of the workloads `SELDOM`."""
-REDIS_PORTS = 0.05
+REDIS_PORTS = 0.12
 """And of the rest those whose clients use the port for Redis."""
 ONCE_SHARE = 0.1
 """Share of the remaining seeds that run payments through `once`."""

@@ -18,6 +18,7 @@ from holdfast.sessions.lease import safe_lease_deadline
 from holdfast.wire import MS_PER_SECOND
 from holdfast_jepsen.history import Lease, Operation, Seen
 from holdfast_jepsen.sim.world import MILLISECOND, SECOND
+from holdfast_jepsen.workloads import redis_transactions
 
 if TYPE_CHECKING:
     from holdfast.client import AsyncClient
@@ -30,6 +31,7 @@ BY_LIBRARY: Final = 0.3
 """Part of the rounds in which the library of Holdfast takes the lock."""
 LOOKS: Final = 0.2
 """Part of the others in which somebody asks who has it."""
+TRANSACTIONS_PER_ROUND_MAX: Final = 3
 EXTENDED: Final = 0.4
 RELEASED_UNSEEN: Final = 0.5
 """Part of the requests without an answer whose lock is released all the same."""
@@ -54,9 +56,11 @@ class PortError(Exception):
 
 
 async def one_round(client: Client, library: AsyncClient) -> None:
-    """One lock, or a look at who has it."""
+    """Some transactions on other keys; then one lock, or a look at who has it."""
     mix, rng = client.mix, client.rng
     key = rng.choice(mix.keys)
+    for _ in range(rng.below(TRANSACTIONS_PER_ROUND_MAX + 1)):
+        await _run_transaction(client)
     if rng.chance(BY_LIBRARY):
 
         async def body(hold: Hold) -> None:
@@ -71,18 +75,42 @@ async def one_round(client: Client, library: AsyncClient) -> None:
 
 
 async def _ask(client: Client, *words: str | int) -> Any:
-    """Any node. Raises `NotSent` if it has done nothing, and `NoResponse` if nobody knows."""
-    mix = client.mix
+    return (await _ask_together(client, [list(words)]))[0]
+
+
+async def _ask_together(client: Client, requests: list[redis_transactions.Request]) -> list[Any]:
+    """Any node. Raises `NotSent` if the last request has done nothing, and `NoResponse` if nobody knows."""
     endpoint = client.rng.choice(client._endpoints)
-    sent = [str(word).encode() for word in words]
+    sent = [[str(word).encode() for word in words] for words in requests]
+    replies = await client.ask_redis_port(endpoint, sent, seconds=client.mix.timeout_ns / SECOND)
+    errors = [each for each in replies if isinstance(each, PortError)]
+    for error in errors:
+        if not str(error).startswith((*NOTHING_DONE, UNKNOWN)):
+            raise error
+    if errors and errors[-1] is replies[-1] and str(errors[-1]).startswith(NOTHING_DONE):
+        raise NotSent(str(errors[-1]))
+    if errors:  # also if a WATCH or a read has failed and the transaction after it has not
+        raise NoResponse(str(errors[-1]))
+    return replies
+
+
+async def _run_transaction(client: Client) -> None:
+    """One script or MULTI block on several keys. It stays in the history unless it has definitely done nothing."""
+    history = client._history
+    history.transactions_begun += 1
+    made, form = redis_transactions.draw(client.rng, history.transactions_begun)
+    made.called = client.true_time
+    history.transactions.append(made)
     try:
-        return await client.ask_redis_port(endpoint, sent, seconds=mix.timeout_ns / SECOND)
-    except PortError as error:
-        if str(error).startswith(NOTHING_DONE):
-            raise NotSent(str(error)) from error
-        if str(error).startswith(UNKNOWN):
-            raise NoResponse(str(error)) from error
-        raise
+        replies = await _ask_together(client, redis_transactions.encode(made, form))
+    except NotSent:
+        replies = [None]
+    except NoResponse:
+        return
+    if replies[-1] is None:
+        history.transactions.remove(made)
+    else:
+        made.seen, made.returned = redis_transactions.decode(made, form, replies), client.true_time
 
 
 async def _look(client: Client, key: str) -> None:

@@ -474,3 +474,27 @@ def test_done_records_warn_from_80_percent(
         (finding,) = found
         assert (finding.check, finding.severity) == ("done records", "warning")
         assert expected in finding.seen
+
+
+def redis_report(keys=0, mode="shared", in_use=(), configured="-"):
+    limits = {"done_max": 1, "done_bytes_max": 1, "redis_keys_max": 100, "redis_bytes_max": 100}
+    locks = {"done": 0, "attempts": 0, "done_bytes": 0, "redis_keys": keys, "redis_bytes": 0}
+    databases = {"mode": mode, "in_use": list(in_use)}
+    settings = {"redis_databases": configured}
+    return {"limits": limits, "locks": locks, "redis_databases": databases, "settings": settings}
+
+
+@pytest.mark.parametrize(
+    ("one", "other", "expected"),
+    [
+        ({"in_use": [1], "keys": 79}, {"in_use": [1]}, None),
+        ({"in_use": [1]}, {"in_use": [2]}, "databases 1, 2 are in use and share"),
+        ({"keys": 80}, {"keys": 80}, "80 of 100 (redis_keys_max)"),
+        ({"in_use": [1], "configured": "separate"}, {}, "are shared, although cluster.yml"),
+        ({"configured": "separate"}, {}, None),  # no node has a Redis port
+    ],
+)
+def test_the_redis_port_is_checked_across_nodes(one, other, expected) -> None:
+    findings = wrong(look(n1=redis_report(**one), n2=redis_report(**other)))
+    found = [each.seen for each in findings if each.check.startswith("redis")]
+    assert [expected in each for each in found] == ([] if expected is None else [True])

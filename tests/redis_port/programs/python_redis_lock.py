@@ -40,3 +40,10 @@ with redis_lock.Lock(first, name, expire=15, auto_renewal=True):
     assert not yours.acquire(blocking=False)
 assert yours.acquire(timeout=30)
 yours.release()
+
+# A database of its own, because reset_all takes every lock that it finds.
+first, second = (redis.StrictRedis("127.0.0.1", int(port), db=5) for port in sys.argv[1:3])
+locks = [redis_lock.Lock(first, f"{name}-{number}") for number in range(30)]
+assert all(each.acquire() for each in locks)
+redis_lock.reset_all(second)
+assert not any(each.locked() for each in locks)

@@ -121,8 +121,7 @@ class Pair:
         assert machine.last_token == model.token
         assert machine.cluster_time_ms == model.now
         assert list(machine.state.evictable) == model.evictable
-        timed = [closure for closure in model.closures if closure.deadline is not None]
-        assert machine.has_deadlines == bool(model.sessions or timed)
+        assert machine.has_deadlines == model.has_deadlines()
         for key in KEYS:
             assert machine.lock(key) == lock(model, key)
         closed = [

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from holdfast.protocol.history_views import LateWriteView
-from holdfast.table.table import holds_on, remaining_lease_ms
+from holdfast.table.table import read_visible_lease, remaining_lease_ms, visible_holds_on
 from holdfast.table.top import find_queued_request_of_holder, resolve_session_owner
 from holdfast_coordinator.http.auth.visibility import filter_readable_keys
 
@@ -154,7 +154,7 @@ class OverviewBuilder:
     def describe_lock(self, key: str) -> TopLock:
         """Summarize the oldest holder and the wait queue of a lock."""
         state = self._state
-        holds, queue = holds_on(state, key), state.queues.get(key)
+        holds, queue = visible_holds_on(state, key), state.queues.get(key)
         hold = next(iter(holds), None)
         wait = None if hold is None else find_queued_request_of_holder(state, hold)
         first = None if queue is None else next(iter(queue.values()))
@@ -196,7 +196,6 @@ class OverviewBuilder:
 
     def _describe_lease(self, hold: Hold) -> HolderLease:
         state = self._state
-        session = state.sessions[hold.session]
         return HolderLease(
             hold.token,
             self._session_ref(hold.session),
@@ -204,8 +203,7 @@ class OverviewBuilder:
             hold.context,
             hold.terms.mode,
             state.cluster_time_ms - hold.granted_ms,
-            session.ttl_ms,
-            remaining_lease_ms(state, session),
+            *read_visible_lease(state, hold),
         )
 
     def _describe_hold(self, hold: Hold) -> SessionHold:

@@ -52,6 +52,8 @@ class LockCountsView(msgspec.Struct, frozen=True):
     done: int
     attempts: int
     done_bytes: int
+    redis_keys: int
+    redis_bytes: int
 
 
 class LimitsView(msgspec.Struct, frozen=True):
@@ -59,6 +61,15 @@ class LimitsView(msgspec.Struct, frozen=True):
 
     done_max: int
     done_bytes_max: int
+    redis_keys_max: int
+    redis_bytes_max: int
+
+
+class RedisDatabasesView(msgspec.Struct, frozen=True):
+    """The cluster's Redis database mode and, while it is `shared`, the numbers that a node has recently served."""
+
+    mode: str
+    in_use: list[int]
 
 
 class NodeReportView(msgspec.Struct, frozen=True):
@@ -85,6 +96,7 @@ class NodeReportView(msgspec.Struct, frozen=True):
     settings: dict[str, str]
     locks: LockCountsView
     limits: LimitsView
+    redis_databases: RedisDatabasesView
 
 
 def build_node_report_view(
@@ -120,7 +132,10 @@ def build_node_report_view(
         certificates=list(vitals.certificates),
         settings=dict(vitals.settings),
         locks=LockCountsView(*(getattr(counts, name) for name in LockCountsView.__struct_fields__)),
-        limits=LimitsView(limits.done_max, limits.done_bytes_max),
+        limits=LimitsView(*(getattr(limits, name) for name in LimitsView.__struct_fields__)),
+        redis_databases=RedisDatabasesView("separate", [])
+        if machine.state.redis.has_separate_databases
+        else RedisDatabasesView("shared", list(vitals.shared_redis_databases)),
     )
 
 

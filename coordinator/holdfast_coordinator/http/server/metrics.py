@@ -225,6 +225,7 @@ class _NodeMetricsCollector(Collector):
             ("snapshot_index", "Log index of the newest snapshot, or 0.", storage.snapshot_index),
             ("snapshot_bytes", "Bytes of the newest snapshot.", storage.snapshot_bytes),
             ("checkpoints", "Keys that carry a checkpoint.", counts.checkpoints),
+            ("redis_keys", "Keys of the Redis port.", counts.redis_keys),
             ("trail_revision", "Revision of the newest event.", event_log.last_revision),
             (
                 "trail_first_revision",

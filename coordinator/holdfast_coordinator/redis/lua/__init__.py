@@ -1,12 +1,7 @@
-"""An interpreter for the subset of Lua 5.1 that Redis lock clients use.
+"""The Lua 5.1 sandbox in which Redis scripts run.
 
-    values.py    Lua values, their conversions, and the step budget
-    syntax.py    the parser, which compiles a script into Python closures
-    library.py   the standard library: `tonumber`, `string.sub`, `math.floor`, ...
-
-Every run has a step budget, with strings charged by length, so no script can stall the node. Patterns, coroutines,
-metatables, files and access to Python are left out on purpose; a script that needs them gets an error.
-
-`lupa` (LuaJIT) is not used: its pattern matching cannot be bounded in time, and it exposes Python unless every route is
-closed.
+runtime.py    the Python side: compiling, running, and converting values
+sandbox.lua   the environment of a script, the `redis` library, and the limits on time and memory
+library.lua   the standard library, with guards for the functions that could run long in C
+cjson.lua     `cjson.encode` and `cjson.decode`
 """

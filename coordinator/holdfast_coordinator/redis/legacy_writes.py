@@ -1,0 +1,84 @@
+"""Translation of a Redis transaction into the operations of format levels below 6, for the time of an upgrade.
+
+    free keys set        Acquire (all keys or none)
+    held key deleted     CloseSession (each lock has its own session)
+    TTL changed          SetLease
+    value changed        ReplaceHold
+
+Each of them is conditional on one hold. A transaction that needs more has to wait for the upgrade.
+"""
+
+from __future__ import annotations
+
+import base64
+from typing import TYPE_CHECKING
+
+from holdfast import wire
+from holdfast.table.operations import KEEP_TTL, Acquire, CloseSession, ReplaceHold, SetLease
+from holdfast.table.records import Hold
+from holdfast.table.redis_keys import BASE64_PREFIX, SESSION_PREFIX
+from holdfast.table.redis_migration import convert_legacy_hold
+from holdfast.table.validation import FORBIDDEN_CHARACTERS
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from holdfast.table.operations import Operation, RedisTransaction, RedisWrite
+    from holdfast.table.state import State
+
+
+def translate_transaction(
+    state: State, transaction: RedisTransaction, new_session: Callable[[], str]
+) -> Operation | None:
+    """Return the one older operation that has the effect of a transaction, or None if there is none."""
+    first, keys = transaction.writes[0], tuple([write.key for write in transaction.writes])
+    hold = state.occupants.get(first.key)
+    is_one_lock = all(
+        (write.value, write.ttl_ms) == (first.value, first.ttl_ms)
+        and state.occupants.get(write.key) is hold
+        for write in transaction.writes
+    )
+    if not is_one_lock or any(read.key not in keys for read in transaction.reads):
+        return None
+    if type(hold) is Hold and set(hold.keys) != set(keys):
+        return None
+    if first.value is None:
+        return CloseSession(hold.session) if type(hold) is Hold else None
+    before = convert_legacy_hold(state, hold, first.key) if type(hold) is Hold else None
+    ttl_ms = _choose_lease_ms(state, first, None if before is None else before.deadline_ms)
+    labels = _encode_value(first.value, transaction.owner)
+    if ttl_ms is None or labels is None:
+        return None
+    if type(hold) is not Hold or before is None:
+        session = SESSION_PREFIX + new_session()
+        return Acquire(keys, session, ttl_ms, owner=labels[0], context=labels[1])
+    if before.value != first.value:
+        return ReplaceHold(
+            hold.session, hold.token, SESSION_PREFIX + new_session(), ttl_ms, *labels
+        )
+    return SetLease(hold.session, hold.token, ttl_ms, state.sessions[hold.session].deadline_ms)
+
+
+def _choose_lease_ms(state: State, write: RedisWrite, deadline_ms: int | None) -> int | None:
+    """Return the lease for a write, or None if its TTL is too long. The longest lease stands for "no TTL"."""
+    limits, ttl_ms = state.limits, write.ttl_ms
+    if ttl_ms == KEEP_TTL:
+        ttl_ms = None if deadline_ms is None else deadline_ms - state.cluster_time_ms
+    if ttl_ms is None:
+        return limits.ttl_ms_max
+    if ttl_ms > limits.ttl_ms_max:
+        return None
+    return min(max(ttl_ms, limits.ttl_ms_min), limits.ttl_ms_max - 1)
+
+
+def _encode_value(value: bytes, owner: str) -> tuple[str, str | None] | None:
+    """Return the owner and context of a hold with this value, or None if the value fits into neither."""
+    try:
+        text = value.decode()
+    except UnicodeDecodeError:
+        text = BASE64_PREFIX
+    if text.startswith(BASE64_PREFIX) or FORBIDDEN_CHARACTERS.search(text):
+        text = BASE64_PREFIX + base64.b64encode(value).decode()
+    elif wire.CONTEXT_BYTES_MAX < len(value) <= wire.OWNER_BYTES_MAX:
+        return text, None
+    return (owner, text) if len(text.encode()) <= wire.CONTEXT_BYTES_MAX else None

@@ -1,0 +1,120 @@
+"""Database numbers are shared or separate for the whole cluster, and a switch never makes two holders."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from structlog.testing import capture_logs
+
+from holdfast.table import Acquire, Barrier, Granted, Limits, Quota, Release
+from holdfast.table.operations import SetRedisDatabases
+from holdfast_coordinator.redis import databases
+from holdfast_coordinator.redis.protocol import NULL_ARRAY, OK
+
+from .conftest import OneNode, Port, said
+
+SEPARATE = SetRedisDatabases(True)
+
+
+async def clients(port, *numbers):
+    found = [port.connect() for _ in numbers]
+    for say, number in zip(found, numbers, strict=True):
+        assert await say("SELECT", number) == OK
+    return found
+
+
+async def test_separate_databases_have_their_own_locks(node):
+    zero, one, two = await clients(Port(node, "separate"), 0, 1, 2)
+    for say in (zero, one, two):
+        assert await say("SET", "k", "me", "NX") == OK
+    assert await two("DEL", "k") == 1
+    assert [await say("KEYS", "*") for say in (zero, one, two)] == [[b"k"], [b"k"], []]
+    assert not isinstance(node.apply(Acquire(("redis-db/1/k",), "native", 5_000)), Granted)
+    assert "reserved for other databases" in said(await zero("DEL", "redis-db/1/k"))
+    assert await two("DEL", "redis-db/1/k") == 0
+    assert "prefix of database 1" in said(await one("SET", "k" * 512, 1))
+
+
+async def test_a_cluster_keeps_sharing_and_warns(node):
+    port = Port(node)
+    one, two, _idle = await clients(port, 1, 2, 3)
+    with capture_logs() as logs:
+        assert await one("SET", "k", "me", "NX") == OK
+        for _ in range(2):
+            assert await two("SET", "k", "you", "NX") is None
+    assert [(line["event"], line["databases"]) for line in logs] == [
+        ("redis_databases_shared", [1, 2])
+    ]
+    assert port.databases.list_shared_in_use() == (1, 2)
+    node.skip_time(databases.IN_USE_MS)
+    await one("GET", "k")
+    assert port.databases.list_shared_in_use() == (1,)
+
+
+async def test_a_lock_from_before_the_switch_excludes_everyone_until_it_ends(node):
+    zero, one, two = await clients(Port(node), 0, 1, 2)
+    await one("SET", "k", "me", "NX", "PX", 5_000)
+    native = node.apply(Acquire(("native",), "native", 5_000))
+    node.apply(SEPARATE)
+    assert await one("PEXPIRE", "k", 9_000) == 1
+    assert await one("SET", "k", "successor", "XX") == OK
+    for say in (zero, one, two):
+        assert [await say("SET", key, "you", "NX") for key in ("k", "native")] == [None, None]
+        assert await say("KEYS", "*") == [b"k"]
+    assert await one("DEL", "k") == 1
+    node.apply(Release("native", native.token))
+    for say in (zero, one, two):
+        assert await say("MSETNX", "k", "you", "native", "you") == 1
+
+
+async def test_a_request_that_overlaps_the_switch_runs_again(node):
+    one, rival = await clients(Port(node), 1, 1)
+    await rival("WATCH", "watched")
+    node.before_write = [SEPARATE]
+    assert await one("SET", "k", "me", "NX") == OK
+    assert list(node.machine.state.occupants) == ["redis-db/1/k"]
+    assert (await rival.pipeline(["MULTI"], ["EXEC"]))[-1] is NULL_ARRAY
+
+
+@pytest.mark.parametrize("is_native", [False, True])
+async def test_databases_are_joined_only_when_the_others_are_empty(node, monkeypatch, is_native):
+    monkeypatch.setattr(databases, "RETRY_SECONDS", 0)
+    (one,) = await clients(Port(node, "separate"), 1)
+    if is_native:
+        node.apply(Acquire(("redis-db/1/k",), "native", 1_000))
+    else:
+        await one("SET", "k", "me", "PX", 1_000)
+    with capture_logs() as logs:
+        Port(node, "shared")
+        assert await one("SET", "k", "you", "NX") is None
+        assert node.machine.state.redis.has_separate_databases
+        node.pass_time(1_000)
+        while node.machine.state.redis.has_separate_databases:  # noqa: ASYNC110 - a timer retries
+            await asyncio.sleep(0)
+    assert [line["event"] for line in logs] == ["redis_databases_not_set", "redis_databases_set"]
+
+
+async def test_a_new_cluster_never_shares_its_databases():
+    node = OneNode(level=1)
+    (one,) = await clients(Port(node, "separate"), 1)
+    assert said(await one("SET", "k", "me")).startswith("LOADING")
+    node.level = 6
+    node.apply(Barrier())
+    assert await one("SET", "k", "me") == OK
+    assert list(node.machine.state.occupants) == ["redis-db/1/k"]
+
+
+async def test_a_quota_counts_a_name_in_every_database():
+    one, two = await clients(Port(OneNode(Limits(quotas=(Quota("k", holds=1),))), "separate"), 1, 2)
+    assert await one("SET", "k", "me") == OK
+    assert "holds of this tenant" in said(await two("SET", "k", "me"))
+
+
+async def test_a_waiter_is_woken_by_the_lock_of_its_own_database(node):
+    zero, one, waiter = await clients(Port(node, "separate"), 0, 1, 1)
+    await one("SET", "lock:k", "me")
+    assert await waiter("BLPOP", "lock-signal:k", "0.01") is NULL_ARRAY
+    await zero("SET", "lock:k", "me")
+    await one("DEL", "lock:k")
+    assert await waiter("BLPOP", "lock-signal:k", 0) == [b"lock-signal:k", b"1"]

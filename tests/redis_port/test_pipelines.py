@@ -1,0 +1,100 @@
+"""Pipelined commands share commits, and each still succeeds or fails by itself."""
+
+from __future__ import annotations
+
+import asyncio
+
+from holdfast.table import Limits, Refused
+from holdfast_coordinator.config import TenantRateLimit
+from holdfast_coordinator.node.types import Unknown
+from holdfast_coordinator.redis.protocol import OK
+
+from .conftest import OneNode, Port, encode_words, said, set_elsewhere
+
+
+def take(count, value="me"):
+    return [["SET", f"k{number}", value, "NX"] for number in range(count)]
+
+
+async def test_a_pipeline_is_one_operation_with_independent_locks(say, node):
+    assert await say.pipeline(*take(100)) == [OK] * 100
+    assert len(node.submitted) == 1
+    replies = await say.pipeline(
+        ["DEL", "k0"], ["PEXPIRE", "k1", 50], ["FENCE", "k2"], ["FENCE", "k3"]
+    )
+    assert replies == [1, 1, 3, 4]
+    node.pass_time(50)
+    assert await say("EXISTS", "k0", "k1", "k2") == 1
+
+
+async def test_transactions_in_a_pipeline_share_a_commit_too(say, node):
+    replies = await say.pipeline(*[each for one in take(3) for each in (["MULTI"], one, ["EXEC"])])
+    assert (replies[2::3], len(node.submitted)) == ([[OK]] * 3, 1)
+
+
+async def test_a_pipeline_too_large_for_one_entry_is_split(say, node):
+    assert await say.pipeline(*take(128, b"v" * 4_096)) == [OK] * 128
+    assert 2 < len(node.submitted) < 8
+
+
+async def test_a_refused_command_fails_alone(say):
+    refused = ["MSET", "x", 1, "y", "v" * 5_000]
+    one, error, other = await say.pipeline(["SET", "a", 1], refused, ["SET", "b", 1])
+    assert (one, other, await say("MGET", "a", "b", "x")) == (OK, OK, [b"1", b"1", None])
+    assert "limited to 4096" in said(error)
+
+
+async def test_fence_follows_its_set(say):
+    assert await say.pipeline(["SET", "k", "me"], ["FENCE", "k", "me"], ["DEL", "k"]) == [OK, 1, 1]
+
+
+async def test_a_lock_that_is_released_and_taken_again_gets_a_new_fence(say):
+    await say("SET", "k", "me")
+    await say.pipeline(["DEL", "k"], ["SET", "k", "me"])
+    assert await say("FENCE", "k") == 2
+    await say.pipeline(["SET", "k", "you"], ["SET", "k", "me"])
+    assert await say("FENCE", "k") == 3
+
+
+async def test_a_conflict_changes_only_the_reply_of_its_command(say, node):
+    node.before_write = [set_elsewhere("k2", "you")]
+    assert await say.pipeline(*take(4)) == [OK, OK, None, OK]
+
+
+async def test_a_full_table_refuses_only_the_commands_that_do_not_fit():
+    say = Port(OneNode(Limits(redis_keys_max=3))).connect()
+    replies = await say.pipeline(*take(6), ["DEL", "k0"])
+    assert replies[:3] + replies[6:] == [OK, OK, OK, 1]
+    assert all("limit of 3 Redis keys" in said(each) for each in replies[3:6])
+
+
+async def test_each_acquire_counts_once_against_a_rate_limit(node):
+    say = Port(node, rates=[TenantRateLimit("k", None, 3)]).connect()
+    node.before_write = [set_elsewhere("k0", "you")]
+    *granted, refused = await say.pipeline(*take(4))
+    assert granted == [None, OK, OK]
+    assert "rate limit" in said(refused)
+
+
+async def test_an_unknown_outcome_is_never_reported_as_a_refusal(say, node):
+    node.failure = Unknown("timed out")
+    first, second, not_run = await say.pipeline(*take(2), ["FENCE", "k0"])
+    assert said(first) == said(second)
+    assert said(first).startswith("ERR the outcome is unknown")
+    assert said(not_run).startswith("LOADING")
+
+
+async def test_without_a_leader_nothing_is_done(say, node):
+    node.failure = Refused("no_leader", "no leader")
+    assert all(said(each).startswith("LOADING") for each in await say.pipeline(*take(3)))
+
+
+async def test_the_rest_of_a_pipeline_waits_for_a_client_that_does_not_read(say, node):
+    requests = [["SET", "a", 1], ["FENCE", "a"], ["SET", "b", 1]]
+    say._client.handle_requests([encode_words(each) for each in requests])
+    say._client.writable.clear()
+    for _ in range(5):
+        await asyncio.sleep(0)
+    assert len(node.submitted) == 1
+    say._client.writable.set()
+    assert [await say._answers.get() for _ in requests] == [OK, 1, OK]
