@@ -57,6 +57,7 @@ rows:
           - {legend: 'held', expr: 'max(holdfast_locks_held{$C})'}
           - {legend: 'waiting', expr: 'max(holdfast_waiters{$C})'}
           - {legend: 'sessions', expr: 'max(holdfast_sessions{$C})'}
+          - {legend: 'Redis keys', expr: 'max(holdfast_redis_keys{$C})'}
       - title: Keys that are closed
         unit: none
         text: 'In doubt: somebody has to decide. Done: remembered results.'

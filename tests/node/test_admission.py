@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from holdfast.table.operations import Acquire, RenewSession
+from holdfast.table.operations import Acquire, RedisTransaction, RedisWrite, RenewSession
 from holdfast_coordinator.node.admission import (
     IN_FLIGHT_INITIAL,
     IN_FLIGHT_MAX,
@@ -187,3 +187,12 @@ def test_full_queues_of_one_tenant_leave_room_for_the_others(watched: Watched) -
     assert not admits(ACQUIRE, in_flight=0, waiting=WAITING_MAX, tenant="crowd")
     assert not admits(ACQUIRE, in_flight=500, waiting=WAITING_MAX - 500, tenant="crowd")
     assert admits(ACQUIRE, in_flight=0, waiting=WAITING_MAX, tenant="other")
+
+
+def test_a_redis_release_is_admitted_where_an_acquire_is_not(watched: Watched) -> None:
+    release, acquire = RedisWrite("k", None), RedisWrite("l", b"me")
+    admitted = [
+        watched.admission.try_admit(RedisTransaction(writes), in_flight=IN_FLIGHT_MAX, waiting=0)
+        for writes in ((release,), (release, acquire))
+    ]
+    assert admitted == [True, False]

@@ -26,6 +26,7 @@ from holdfast.table.operations import (
     CloseSession,
     Complete,
     Operation,
+    RedisTransaction,
     Release,
     RenewSession,
     Withdraw,
@@ -95,6 +96,12 @@ A shorter delay adds rejections without serving any caller sooner.
 PRIORITY_OPERATIONS: Final = (RenewSession, CloseSession, Release, Complete, Cancel, Withdraw)
 
 
+def _has_priority(operation: Operation) -> bool:
+    if type(operation) is RedisTransaction:
+        return all(write.value is None for write in operation.writes)
+    return isinstance(operation, PRIORITY_OPERATIONS)
+
+
 class AdmissionController:
     """The adaptive limiter that decides which operations a node accepts under load."""
 
@@ -119,8 +126,7 @@ class AdmissionController:
         """Decide whether to admit an operation, and count it against its tenant if so."""
         self._in_flight_peak = max(self._in_flight_peak, in_flight)
         is_admitted = self.has_capacity(in_flight, waiting, tenant) or (
-            isinstance(operation, PRIORITY_OPERATIONS)
-            and in_flight < IN_FLIGHT_MAX + PRIORITY_IN_FLIGHT_MAX
+            _has_priority(operation) and in_flight < IN_FLIGHT_MAX + PRIORITY_IN_FLIGHT_MAX
         )
         if is_admitted:
             self._recent_admissions[tenant] += 1

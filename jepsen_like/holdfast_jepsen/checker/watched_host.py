@@ -35,7 +35,7 @@ class WatchedHost:
         self._node = node
         self._expected = 0
         self._payload = b""
-        self._revision_before = 0
+        self._revision = 0
         self._unfinished = 0
         """The entry that the node has begun and not finished; 0: none."""
         node.outcomes_observer = self._look
@@ -49,7 +49,6 @@ class WatchedHost:
             if index <= self._expected:
                 self._watch.violated(f"{self._server.name} applied entry {index} twice")
             self._expected, self._payload = index, payload
-            self._revision_before = self._node.machine.event_log.last_revision
             self._server.pass_point("before apply")
         waits = self._node.apply(index, term, payload)
         self._unfinished = index if waits is UNFINISHED else 0
@@ -75,9 +74,10 @@ class WatchedHost:
                 self._expected, self._payload, outcomes, machine
             ):
                 self._watch.violated(f"{self._server.name}: {wrong}")
+        after, self._revision = self._revision, self._node.machine.event_log.last_revision
         if self._expected in self._watch.states:
             return
-        redis_grants = self._new_redis_grants(outcomes)
+        redis_grants = self._new_redis_grants(outcomes, after)
         for origin, outcome in outcomes:
             self._watch.on_wait(origin, outcome, self._server.world.now)
             if isinstance(outcome, Granted):
@@ -86,10 +86,10 @@ class WatchedHost:
         self._report_redis_grants(redis_grants, math.inf)
 
     def _new_redis_grants(
-        self, outcomes: Sequence[tuple[Origin, Outcome]]
+        self, outcomes: Sequence[tuple[Origin, Outcome]], after: int
     ) -> list[EventRecord] | None:
         """Return the events of the Redis locks that an entry began, or None if a tiny event log has dropped some."""
-        log, after = self._node.machine.event_log, self._revision_before
+        log = self._node.machine.event_log
         if not any(isinstance(outcome, Applied) for _, outcome in outcomes):
             return []
         if after + 1 < log.first_revision:
@@ -106,4 +106,4 @@ class WatchedHost:
 
     def load_snapshot(self, index: int, term: int, payload: bytes) -> Generator[None, None, None]:
         yield from self._node.load_snapshot(index, term, payload)
-        self._expected = index
+        self._expected, self._revision = index, self._node.machine.event_log.last_revision

@@ -157,7 +157,9 @@ function strings.rep(text, count)
   if not (math.abs(number) < 2 ^ 31 and number * math.max(1, #tostring(text)) <= bytes_max) then
     refuse("the script builds a string of more than " .. bytes_max .. " bytes")
   end
-  return string.rep(text, count)
+  text = string.rep(text, count)
+  charge(1) -- notices a large heap at once
+  return text
 end
 
 function strings.format(...)

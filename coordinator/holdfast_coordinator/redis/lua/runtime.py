@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import secrets
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from decimal import Decimal
@@ -65,6 +66,9 @@ class LuaSandbox:
             attribute_filter=_deny_attribute,
             max_memory=2 * HEAP_BYTES_MAX + IDLE_HEAP_BYTES_MAX,
         )
+        self._lua.globals().math.randomseed(
+            secrets.randbits(31)
+        )  # or all nodes draw the same numbers
         folder = resources.files(__package__)
         sources = [
             (folder / f"{name}.lua").read_bytes() for name in ("sandbox", "library", "cjson")

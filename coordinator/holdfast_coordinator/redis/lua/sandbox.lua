@@ -8,7 +8,7 @@
 
 local library_source, cjson_source, call_host, seconds_max, heap_bytes_max, value_bytes_max = ...
 
-local HOOK_INTERVAL = 16
+local HOOK_INTERVAL = 10
 local CLOCK_INTERVAL = 200 -- steps between readings of the clock, which is a system call
 local STEPS_ALWAYS_ALLOWED = 3000 -- a lock script never fails because the process was busy
 local LARGE_HEAP_KIB = 256 -- above it one instruction can take milliseconds, so each is checked
