@@ -13,7 +13,7 @@ import re
 import zlib
 from collections.abc import Iterator
 from functools import lru_cache
-from typing import Final
+from typing import Final, TypeVar, cast
 
 from holdfast import wire
 from holdfast.table.operations import DEFAULT_TERMS
@@ -40,6 +40,8 @@ SCRIPT_BYTES_MAX: Final = 16 * 1024
 
 SCRIPTS_MAX: Final = 1_024
 """The number of loaded scripts kept. The oldest is dropped, since a refusal could keep a client from releasing its lock."""
+
+T = TypeVar("T", bound=str | int | None)
 
 _DATABASE_KEY: Final = re.compile(rf"{DATABASE_PREFIX}[1-9][0-9]*/")
 _CONTROL_CHARACTERS: Final = re.compile("[\x00-\x1f\x7f-\x9f]")
@@ -113,9 +115,13 @@ def strip_database_prefix(key: str) -> str:
 
 
 @lru_cache(maxsize=1_024)
-def share_text(text: str) -> str:
-    """Return an equal string that recent callers share, so that a million keys of one owner store its name once."""
-    return text
+def _find_shared_copy(value: object) -> object:
+    return value
+
+
+def share_copy(value: T) -> T:
+    """Return an equal value that recent callers share, so that a million keys store the same owner or TTL once."""
+    return cast("T", _find_shared_copy(value))
 
 
 def format_value(value: bytes) -> str:
@@ -124,7 +130,9 @@ def format_value(value: bytes) -> str:
         text = value.decode()
     except UnicodeDecodeError:
         text = BASE64_PREFIX
-    if text.startswith(BASE64_PREFIX) or _CONTROL_CHARACTERS.search(text):
+    if text.startswith(BASE64_PREFIX) or (
+        not text.isprintable() and _CONTROL_CHARACTERS.search(text)
+    ):
         return (BASE64_PREFIX + base64.b64encode(value).decode())[: wire.CONTEXT_BYTES_MAX]
     if len(value) <= wire.CONTEXT_BYTES_MAX:
         return text

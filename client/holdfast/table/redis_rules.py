@@ -125,7 +125,7 @@ def _find_or_grant_key(state: State, write: RedisWrite, owner: str) -> RedisKey:
     if type(before) is RedisKey and (write.value is None or _keeps_holder(before, write)):
         return before
     token = state.last_token = state.last_token + 1
-    now_ms, owner = state.cluster_time_ms, redis_keys.share_text(owner)
+    now_ms, owner = state.cluster_time_ms, redis_keys.share_copy(owner)
     record = RedisKey(write.key, write.value or b"", token, owner, now_ms, state.redis.epoch)
     if type(before) is RedisKey:
         end_key(state, before, "released")
@@ -138,7 +138,7 @@ def _find_or_grant_key(state: State, write: RedisWrite, owner: str) -> RedisKey:
 
 
 def _set_ttl(state: State, record: RedisKey, ttl_ms: int | None) -> None:
-    record.ttl_ms = ttl_ms
+    record.ttl_ms = redis_keys.share_copy(ttl_ms)
     if ttl_ms is None:
         record.deadline_ms, record.scheduled_ms = None, 0
         return

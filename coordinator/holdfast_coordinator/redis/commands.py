@@ -32,14 +32,15 @@ def find_handler(request: list[bytes]) -> Handler:
     name = request[0].upper()
     found = COMMANDS.get(name)
     if found is None:
-        raise _unknown_command_error(name)
+        raise unknown_command_error(name)
     handler, arity = found
     if len(request) != arity and not 0 < -arity <= len(request):
         raise wrong_argument_count(name)
     return handler
 
 
-def _unknown_command_error(name: bytes) -> Exception:
+def unknown_command_error(name: bytes) -> Exception:
+    """Build the error for a command that the port does not serve: a refusal if Redis has it."""
     if name in (b"CLUSTER", b"SENTINEL"):
         # The rueidis client falls back to single-server mode if the reply contains the word `cluster`.
         return RequestRefused(

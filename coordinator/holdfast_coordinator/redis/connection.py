@@ -148,18 +148,20 @@ class CommandDispatcher:
             return convert_to_error_reply(error)
 
     def _parse_command(self, name: bytes, request: list[bytes]) -> Command:
+        if name in commands.COMMANDS and name != b"SELECT":
+            handler, arguments = commands.find_handler(request), request[1:]
+            return lambda view: handler(view, arguments)
         if name in (b"EVAL", b"EVALSHA") and len(request) >= 3:
             return partial(self._services.scripts.evaluate, request=request)
         if name == b"UNWATCH" and len(request) == 1:
             return lambda _view: OK  # EXEC has ended the watches before it runs
         if name in (b"EVAL", b"EVALSHA", b"WATCH", b"UNWATCH", *_TRANSACTION_COMMANDS):
             raise wrong_argument_count(name)
-        if name in _SERIAL_COMMANDS and name != b"PING":
+        if name in _SERIAL_COMMANDS:
             raise RequestRefused(
                 f"ERR '{quote_argument(name)}' cannot be used in a transaction here"
             )
-        handler, arguments = commands.find_handler(request), request[1:]
-        return lambda view: handler(view, arguments)
+        raise commands.unknown_command_error(name)
 
     def _watch(self, request: list[bytes]) -> None:
         names = _require_arguments(request)

@@ -211,9 +211,8 @@ class KeyspaceView:
             self.acquired.append(
                 self._check_new_name(name, key) if before is None else name.decode()
             )
-            lock = replace(before or _NEW_KEY, value=value, kind=kind, token=None)
-            if key in self._written:
-                lock = replace(lock, is_new=True)
+            kept = before or _NEW_KEY
+            lock = KeyState(value, kind, kept.deadline_ms, None, kept.ttl_ms, key in self._written)
         self._keys[key] = lock if ttl_ms == KEEP_TTL else self._with_ttl(lock, ttl_ms)
         self._written[key] = None
 
