@@ -11,9 +11,9 @@ from __future__ import annotations
 import base64
 import re
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import lru_cache
-from typing import Final, TypeVar, cast
+from typing import Final
 
 from holdfast import wire
 from holdfast.table.operations import DEFAULT_TERMS
@@ -40,8 +40,6 @@ SCRIPT_BYTES_MAX: Final = 16 * 1024
 
 SCRIPTS_MAX: Final = 1_024
 """The number of loaded scripts kept. The oldest is dropped, since a refusal could keep a client from releasing its lock."""
-
-T = TypeVar("T", bound=str | int | None)
 
 _DATABASE_KEY: Final = re.compile(rf"{DATABASE_PREFIX}[1-9][0-9]*/")
 _CONTROL_CHARACTERS: Final = re.compile("[\x00-\x1f\x7f-\x9f]")
@@ -114,14 +112,11 @@ def strip_database_prefix(key: str) -> str:
     return key.split("/", 2)[2] if has_database_prefix(key) else key
 
 
-@lru_cache(maxsize=1_024)
-def _find_shared_copy(value: object) -> object:
-    return value
+share_text: Final[Callable[[str], str]] = lru_cache(maxsize=1_024)(str)
+"""Return an equal string that recent callers share, so that a million keys of one owner store its name once."""
 
-
-def share_copy(value: T) -> T:
-    """Return an equal value that recent callers share, so that a million keys store the same owner or TTL once."""
-    return cast("T", _find_shared_copy(value))
+share_number: Final[Callable[[int], int]] = lru_cache(maxsize=1_024)(int)
+"""The same for their TTL."""
 
 
 def format_value(value: bytes) -> str:

@@ -12,7 +12,7 @@ import binascii
 from holdfast.table import quotas
 from holdfast.table.operations import DEFAULT_TERMS
 from holdfast.table.records import Hold, RedisKey
-from holdfast.table.redis_keys import BASE64_PREFIX, SESSION_PREFIX, share_copy
+from holdfast.table.redis_keys import BASE64_PREFIX, SESSION_PREFIX, share_text
 from holdfast.table.redis_rules import index_key
 from holdfast.table.state import State
 from holdfast.table.steps import Steps
@@ -26,7 +26,7 @@ def is_legacy_hold(state: State, hold: Hold) -> bool:
 
 def convert_legacy_hold(state: State, hold: Hold, key: str) -> RedisKey:
     """Return one key of a legacy hold as a Redis key, with the same token and deadline."""
-    session, owner = state.sessions[hold.session], share_copy(hold.owner or "")
+    session, owner = state.sessions[hold.session], share_text(hold.owner or "")
     record = RedisKey(key, _decode_value(hold), hold.token, owner, hold.granted_ms, kind="untyped")
     if session.ttl_ms < state.limits.ttl_ms_max:
         record.ttl_ms, record.deadline_ms = session.ttl_ms, session.deadline_ms

@@ -6,7 +6,7 @@ The contract of `rules.py` applies. The table knows nothing of Redis commands or
 from __future__ import annotations
 
 import hashlib
-from typing import Any, Final
+from typing import Final
 
 from holdfast import wire
 from holdfast.table import operations, quotas, redis_keys, refusals
@@ -15,7 +15,7 @@ from holdfast.table.limits import INCARNATION_TOKENS_MAX
 from holdfast.table.operations import KEEP_TTL, Origin, RedisTransaction, RedisWrite
 from holdfast.table.outcomes import UNCLEAN, Applied, Ended, Previous, Refused
 from holdfast.table.records import RedisKey
-from holdfast.table.redis_reads import FREE, is_listing_current, is_read_current, read_version
+from holdfast.table.redis_reads import is_listing_current, is_read_current
 from holdfast.table.state import OutcomeList, State
 from holdfast.table.steps import Steps, run_first_steps
 from holdfast.table.table import count_hold_end, grant_unblocked_waiters
@@ -42,7 +42,11 @@ def apply_transaction(
     out.append((origin, refusal or _APPLIED))
     if refusal is not None:
         return None
-    return run_first_steps(_apply_writes(state, operation, out))
+    if len(operation.writes) > 1 or state.queues:
+        return run_first_steps(_apply_writes(state, operation, out))
+    for write in operation.writes:
+        _apply_write(state, write, operation.owner)
+    return None
 
 
 def _check_reads(state: State, operation: RedisTransaction) -> Refused | None:
@@ -53,8 +57,8 @@ def _check_reads(state: State, operation: RedisTransaction) -> Refused | None:
         if not is_read_current(state, read):
             return STALE_READ
     for write in operation.writes:
-        is_own = type(state.occupants.get(write.key)) is RedisKey
-        if not is_own and read_version(state, write.key) != FREE:
+        occupant = state.occupants.get(write.key)
+        if type(occupant) is not RedisKey and (occupant is not None or write.key in state.queues):
             return STALE_READ
     if operation.listing is not None and not is_listing_current(state, operation.listing):
         return STALE_READ
@@ -63,6 +67,12 @@ def _check_reads(state: State, operation: RedisTransaction) -> Refused | None:
 
 def _check_capacity(state: State, operation: RedisTransaction) -> Refused | None:
     """Return a refusal if a transaction grows the table beyond a limit. One that adds nothing always fits."""
+    if (
+        len(writes := operation.writes) == 1
+        and writes[0].value is None
+        and writes[0].key in state.occupants
+    ):
+        return None  # a release
     added, removed, growth, tokens = [], [], 0, 0
     for write in operation.writes:
         record = state.occupants.get(write.key)
@@ -97,54 +107,51 @@ def _keeps_holder(record: RedisKey, write: RedisWrite) -> bool:
 
 
 def _apply_writes(state: State, operation: RedisTransaction, out: OutcomeList) -> Steps:
-    freed = []
     for write in operation.writes:
-        record = _find_or_grant_key(state, write, operation.owner)
-        if write.value is None:
-            end_key(state, record, "released")
-            freed.append(write.key)
-        else:
-            state.redis.size += len(write.value) - len(record.value)
-            record.value, record.kind = write.value, write.kind
-            record.changes += 1
-            if write.ttl_ms != KEEP_TTL:
-                _set_ttl(state, record, write.ttl_ms)
+        _apply_write(state, write, operation.owner)
         yield
-    if len(operation.writes) > 1:
-        state.deadlines.sweep(SWEEP_ITEMS_PER_WRITE * len(operation.writes))
-    if freed:
-        yield from grant_unblocked_waiters(state, freed, out) or ()
+    state.deadlines.sweep(SWEEP_ITEMS_PER_WRITE * len(operation.writes))
+    freed = [write.key for write in operation.writes if write.value is None]
+    yield from grant_unblocked_waiters(state, freed, out) or ()
 
 
-def _find_or_grant_key(state: State, write: RedisWrite, owner: str) -> RedisKey:
-    """Return the record that a write changes, with a new token if the write begins a lock.
-
-    A key that is set and deleted in one transaction is granted too, so that a WATCH of it notices.
-    """
-    before = state.occupants.get(write.key)
-    if type(before) is RedisKey and (write.value is None or _keeps_holder(before, write)):
-        return before
-    token = state.last_token = state.last_token + 1
-    now_ms, owner = state.cluster_time_ms, redis_keys.share_copy(owner)
-    record = RedisKey(write.key, write.value or b"", token, owner, now_ms, state.redis.epoch)
-    if type(before) is RedisKey:
+def _apply_write(state: State, write: RedisWrite, owner: str) -> None:
+    """Apply one write. A key that is set and deleted in one transaction is granted too, so that a WATCH of it notices."""
+    record, value, ttl_ms = state.occupants.get(write.key), write.value, write.ttl_ms
+    if type(record) is not RedisKey:
+        record = _grant_key(state, write, owner, state.redis.epoch)
+    elif value is not None and _keeps_holder(record, write):
+        state.redis.size += len(value) - len(record.value)
+        record.value, record.kind = value, write.kind
+        record.changes += 1
+    elif value is not None:
+        before = record
         end_key(state, before, "released")
-        record.epoch, record.ttl_ms = before.epoch, before.ttl_ms
-        record.deadline_ms, record.scheduled_ms = before.deadline_ms, before.scheduled_ms
+        record = _grant_key(state, write, owner, before.epoch)
+        record.ttl_ms, record.deadline_ms = before.ttl_ms, before.deadline_ms
+        record.scheduled_ms = before.scheduled_ms
+    if value is None:
+        end_key(state, record, "released")
+    elif ttl_ms is None:
+        record.ttl_ms, record.deadline_ms, record.scheduled_ms = None, None, 0
+    elif ttl_ms != KEEP_TTL:
+        record.ttl_ms = redis_keys.share_number(ttl_ms)
+        record.deadline_ms = state.cluster_time_ms + ttl_ms
+        if not 0 < record.scheduled_ms <= record.deadline_ms:
+            state.deadlines.schedule_redis_key_expiry(record)
+
+
+def _grant_key(state: State, write: RedisWrite, owner: str, epoch: int) -> RedisKey:
+    """Create a Redis key without a TTL, under the next token."""
+    token = state.last_token = state.last_token + 1
+    key, value, now_ms = write.key, write.value or b"", state.cluster_time_ms
+    record = RedisKey(key, value, token, redis_keys.share_text(owner), now_ms, epoch, write.kind, 1)
     index_key(state, record)
     state.totals.grants += 1
-    state.event_log.append((*_describe_event(state, "granted", record), 0), 1)
+    context = redis_keys.format_value(value)
+    event = ("granted", now_ms, state.wall_ms, token, (key,), owner, context, "exclusive", None, 0)
+    state.event_log.append(event, 1)
     return record
-
-
-def _set_ttl(state: State, record: RedisKey, ttl_ms: int | None) -> None:
-    record.ttl_ms = redis_keys.share_copy(ttl_ms)
-    if ttl_ms is None:
-        record.deadline_ms, record.scheduled_ms = None, 0
-        return
-    record.deadline_ms = state.cluster_time_ms + ttl_ms
-    if not 0 < record.scheduled_ms <= record.deadline_ms:
-        state.deadlines.schedule_redis_key_expiry(record)
 
 
 def index_key(state: State, record: RedisKey) -> None:
@@ -175,15 +182,10 @@ def end_key(
             keep_checkpoint_for_next_holder(state, key, evictable=False)
         else:
             drop_checkpoint(state, key)
-    held_ms = state.cluster_time_ms - record.granted_ms
-    event = (*_describe_event(state, "ended", record), None, held_ms, ended, *attribution)
-    state.event_log.append(event, 1)
-
-
-def _describe_event(state: State, kind: str, record: RedisKey) -> tuple[Any, ...]:
-    """Return the leading fields of an `EventRecord` about a Redis key, up to `limit`."""
-    when, context = (state.cluster_time_ms, state.wall_ms), redis_keys.format_value(record.value)
-    return (kind, *when, record.token, (record.key,), record.owner, context, "exclusive", None)
+    now_ms, context = state.cluster_time_ms, redis_keys.format_value(record.value)
+    head = ("ended", now_ms, state.wall_ms, record.token, (key,), record.owner, context)
+    details = ("exclusive", None, None, now_ms - record.granted_ms, ended)
+    state.event_log.append(head + details + attribution, 1)
 
 
 def load_script(

@@ -13,7 +13,7 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterator
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import msgpack
 from msgspec.structs import astuple
@@ -23,9 +23,9 @@ from holdfast.table.codec import decode_lock_options, encode_lock_options
 from holdfast.table.event_log import SealedEventBlock
 from holdfast.table.levels import LEVEL_MAX, REDIS_KEYS_LEVEL, SUPPORTED_LEVELS
 from holdfast.table.limits import Limits
-from holdfast.table.operations import DEFAULT_TERMS, Origin, Terms
+from holdfast.table.operations import DEFAULT_TERMS, Origin, RedisKind, Terms
 from holdfast.table.packing import open_unpacker, pack
-from holdfast.table.redis_keys import share_copy
+from holdfast.table.redis_keys import share_number, share_text
 from holdfast.table.state import State
 from holdfast.table.table import (
     index_hold,
@@ -337,8 +337,8 @@ def _restore_redis_script(state: State, digest: str, source: bytes) -> None:
 
 def _restore_redis_key(state: State, *fields: Any) -> None:
     record = records.RedisKey(*fields)
-    record.owner, record.kind = share_copy(record.owner), share_copy(record.kind)
-    record.ttl_ms = share_copy(record.ttl_ms)
+    record.owner, record.kind = share_text(record.owner), cast("RedisKind", share_text(record.kind))
+    record.ttl_ms = record.ttl_ms and share_number(record.ttl_ms)
     redis_rules.index_key(state, record)
     state.deadlines.schedule_redis_key_expiry(record)
 

@@ -137,7 +137,8 @@ def check_redis_transaction(operation: operations.RedisTransaction) -> Refused |
     if len(writes) > 1 and len({write.key for write in writes}) != len(writes):
         return bad_request("keys", "a key is listed twice")
     for write in writes:
-        if refusal := check_key(write.key):
+        is_plain = 0 < len(write.key) <= KEY_CHARS_WITHIN_BYTE_LIMIT and write.key.isprintable()
+        if not is_plain and (refusal := check_key(write.key)):
             return refusal
         if len(write.value or b"") > redis_keys.VALUE_BYTES_MAX:
             return bad_request("value", f"a value exceeds {redis_keys.VALUE_BYTES_MAX} bytes")

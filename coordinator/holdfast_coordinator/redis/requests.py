@@ -61,6 +61,8 @@ _CONFLICT_CODES: Final = frozenset(
 
 _BARRIER: Final = Barrier()
 
+_FAILURE_TYPES: Final = (Refused, Unknown)
+
 Command = Callable[[KeyspaceView], Reply]
 """A Redis command, script or transaction as a function of a keyspace view; it may run several times."""
 
@@ -144,7 +146,7 @@ class PendingCommands(Submission):
         """Start an attempt at the next group, first waiting for a partly applied log entry to finish."""
         if self.abandoned:
             return
-        if not (self._services.node.is_table_readable and self._writable.is_set()):
+        if not (self._writable.is_set() and self._services.node.is_table_readable):
             self._waiting = asyncio.create_task(self._begin_when_possible())
             return
         operation = self._run_group()
@@ -171,7 +173,7 @@ class PendingCommands(Submission):
         self._services.batcher.returning.count += 1
         if type(outcome) is Closed and not outcome.released:
             outcome = Refused(Code.NOT_HELD, "the lock was already released")
-        if isinstance(outcome, Refused | Unknown):
+        if isinstance(outcome, _FAILURE_TYPES):
             self._handle_failure(outcome)
             return
         self._is_fresh = True

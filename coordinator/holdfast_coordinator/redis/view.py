@@ -113,6 +113,7 @@ class KeyspaceView:
         self.script_operation: Operation | None = None
         self._caller = caller
         self._keys: dict[str, KeyState | None] = {}
+        self._resolved: dict[tuple[int, bytes], str] = {}
         self._reads: dict[str, RedisRead] = {}
         self._written: dict[str, None] = {}
         self._listed_prefix: bytes | None = None
@@ -265,7 +266,7 @@ class KeyspaceView:
                 f"ERR the TTL of {ttl_ms} ms exceeds the maximum of {redis_keys.TTL_MS_MAX} ms"
             )
         deadline_ms = None if ttl_ms is None else self.state.cluster_time_ms + ttl_ms
-        return replace(lock, ttl_ms=ttl_ms, deadline_ms=deadline_ms)
+        return KeyState(lock.value, lock.kind, deadline_ms, lock.token, ttl_ms, lock.is_new)
 
     def _check_new_name(self, name: bytes, key: str) -> str:
         """Return the decoded name of a new lock, or raise `RequestRefused` if no lock may have it."""
@@ -281,33 +282,41 @@ class KeyspaceView:
 
     def _load(self, name: bytes, *, is_write: bool) -> str:
         """Check the caller's rights, load the state of a name, and return its lock key."""
-        caller, text = self._caller, decode_name(name)
+        caller = self._caller
         if not caller.can_access_all_keys:
-            require_right(caller.identity, text, is_write=is_write)
-        key = self._resolve(text)
-        if key is None:
-            raise RequestRefused(
-                f"ERR names that start with {redis_keys.DATABASE_PREFIX}NUMBER/ are reserved for other databases"
-            )
-        if key not in self._keys:
-            self.charge(WORK_PER_NEW_KEY)
-            self._keys[key] = self._read_from_table(key)
-            if self.database and self.state.redis.has_separate_databases and key == text:
-                self._record_read(key)  # the name leaves this key when its lock ends
+            require_right(caller.identity, decode_name(name), is_write=is_write)
+        key = self._resolved.get((self.database, name)) or self._load_new_name(name)
         lock = self._keys[key]
-        self.charge(WORK_PER_ACCESS + (len(lock.value) // VALUE_BYTES_PER_WORK if lock else 0))
+        self._work += WORK_PER_ACCESS + (len(lock.value) // VALUE_BYTES_PER_WORK if lock else 0)
+        if self._work > WORK_MAX:
+            self.charge(0)
         if is_write and lock is not None and lock.is_foreign:
             raise RequestRefused(
                 "ERR this lock was not taken through the Redis port, which changes and deletes only its own locks"
             )
         return key
 
+    def _load_new_name(self, name: bytes) -> str:
+        text = decode_name(name)
+        key = self._resolve(text)
+        if key is None:
+            raise RequestRefused(
+                f"ERR names that start with {redis_keys.DATABASE_PREFIX}NUMBER/ are reserved for other databases"
+            )
+        self._resolved[self.database, name] = key
+        self._work += WORK_PER_NEW_KEY
+        if key not in self._keys:
+            self._keys[key] = self._read_from_table(key)
+        if self.database and key == text and self.state.redis.has_separate_databases:
+            self._record_read(key)  # the name leaves this key when its lock ends
+        return key
+
     def _resolve(self, name: str) -> str | None:
         """Return the lock key of a name in the selected database, or None if the name is reserved."""
         if self.database:
             return redis_reads.resolve_key(self.state, self.database, name)
-        is_reserved = self.state.redis.has_separate_databases and redis_keys.has_database_prefix(
-            name
+        is_reserved = (
+            redis_keys.has_database_prefix(name) and self.state.redis.has_separate_databases
         )
         return None if is_reserved else name
 
