@@ -82,7 +82,8 @@ class RedisKeyspace:
         self.buckets.setdefault(zlib.crc32(name) % BUCKETS, {})[record.key] = record
         self.count += 1
         self.size += len(name) + len(record.value)
-        self.prefixed += has_database_prefix(record.key)
+        if record.key.startswith(DATABASE_PREFIX):
+            self.prefixed += has_database_prefix(record.key)
 
     def remove(self, record: RedisKey) -> None:
         """Remove a key from the index and the counts."""
@@ -94,7 +95,8 @@ class RedisKeyspace:
             del self.buckets[number]
         self.count -= 1
         self.size -= len(name) + len(record.value)
-        self.prefixed -= has_database_prefix(record.key)
+        if record.key.startswith(DATABASE_PREFIX):
+            self.prefixed -= has_database_prefix(record.key)
 
 
 def has_database_prefix(key: str) -> bool:
@@ -119,6 +121,7 @@ share_number: Final[Callable[[int], int]] = lru_cache(maxsize=1_024)(int)
 """The same for their TTL."""
 
 
+@lru_cache(maxsize=1_024)  # a lock's value is formatted when it begins, and soon again when it ends
 def format_value(value: bytes) -> str:
     """Return a Redis value as text for listings and the history: in base64 unless it is plain text, and truncated."""
     try:

@@ -27,6 +27,9 @@ STALE_READ: Final = refusals.field_conflict_refusal("reads", "a key has changed 
 SWEEP_ITEMS_PER_WRITE: Final = 4
 """Stale deadlines examined for each write, which may leave one behind."""
 
+READS_PER_EFFORT: Final = 2
+"""The number of reads that are checked in the time of visiting one record (`steps.py`)."""
+
 _APPLIED: Final = Applied()
 
 
@@ -50,7 +53,7 @@ def apply_transaction(
 
 
 def _check_reads(state: State, operation: RedisTransaction) -> Refused | None:
-    state.effort += len(operation.reads)
+    state.effort += len(operation.reads) // READS_PER_EFFORT
     if operation.epoch != state.redis.epoch:
         return STALE_READ
     for read in operation.reads:

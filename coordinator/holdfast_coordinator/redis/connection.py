@@ -93,7 +93,7 @@ class CommandDispatcher:
             except Exception as error:  # noqa: BLE001 - an internal error fails only this request
                 self._respond([convert_to_error_reply(error)])
         else:
-            self._run([self._prepare(request) for request in requests])
+            self._run([*map(self._prepare, requests)])
 
     def cancel_request(self) -> None:
         """Cancel the requests in progress, because the connection is being aborted."""

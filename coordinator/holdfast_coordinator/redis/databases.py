@@ -76,15 +76,12 @@ class DatabaseMode:
             self._timer.cancel()
 
     def record_use(self, state: State, database: int) -> None:
-        """Note a request for a database, and warn when a further number shares the keys.
+        """Note a request while databases are shared, and warn when a further number shares the keys.
 
         Raises:
             RequestRefused: A new cluster has not separated its databases yet.
         """
         last_use_ms = self._last_use_ms
-        if state.redis.has_separate_databases:
-            last_use_ms.clear()
-            return
         if database and self._configured == "separate" and state.level < FIRST_REDIS_PORT_LEVEL:
             raise RequestRefused(
                 "LOADING databases other than 0 are served once every node has joined; nothing was done"

@@ -154,7 +154,8 @@ class PendingCommands(Submission):
             self._finish_group()
             return
         self.operation, self.is_answered = operation, False
-        self._started_at = self._services.metrics.now()
+        if self._acquires:
+            self._started_at = self._services.metrics.now()
         self._services.batcher.submit(self, self._caller.identity.name or "")
 
     def abandon(self) -> None:
@@ -180,7 +181,8 @@ class PendingCommands(Submission):
         if self.operation is _BARRIER:
             asyncio.get_running_loop().call_soon(self.begin)
         else:
-            self._record_acquire_latency("granted")
+            if self._acquires:
+                self._record_acquire_latency("granted")
             self._finish_group()
 
     def _handle_failure(self, failure: Refused | Unknown) -> None:
@@ -219,19 +221,19 @@ class PendingCommands(Submission):
         for level, text in self._log_lines:
             write = (_log.debug, _log.debug, _log.info, _log.warning)[level]
             write("redis_script_log", text=text.decode(errors="replace"))
-        del self._commands[: len(replies)]
-        self._rate_checked = max(0, self._rate_checked - len(replies))
-        self._conflicts = 0
-        if self._commands:
+        if len(replies) < len(self._commands):
+            del self._commands[: len(replies)]
+            self._rate_checked = max(0, self._rate_checked - len(replies))
+            self._conflicts = 0
             asyncio.get_running_loop().call_soon(self.begin)
         self._on_replies(replies)
 
     def _run_group(self) -> Operation | None:
         """Run as many commands as can share an operation; return that or a barrier, or None if the replies are final."""
         state = self._services.node.machine.state
-        count = min(len(self._commands), self._group_size_max)
-        if state.level < REDIS_KEYS_LEVEL:
-            count = 1
+        count = 1
+        if len(self._commands) > 1 and state.level >= REDIS_KEYS_LEVEL:
+            count = min(len(self._commands), self._group_size_max)
         while True:
             view = KeyspaceView(state, self._caller, self._unix_ms)
             self._replies, self._log_lines, self._acquires = [], [], 0
@@ -244,7 +246,8 @@ class PendingCommands(Submission):
                     continue
                 self._replies, operation = [convert_to_error_reply(error)], None
             else:
-                self._log_lines = view.script_usage.log_lines
+                if view.script_usage is not None:
+                    self._log_lines = view.script_usage.log_lines
             is_stale = view.has_read_lock_table if operation is None else view.needs_fresh_table
             if is_stale and not self._is_fresh:
                 self._acquires = 0
@@ -264,7 +267,7 @@ class PendingCommands(Submission):
 
     def _build_operation(self, view: KeyspaceView) -> Operation | None:
         services = self._services
-        if view.has_accessed_keys:
+        if not view.state.redis.has_separate_databases and view.has_accessed_keys:
             services.databases.record_use(view.state, self._caller.database)
         transaction = view.build_transaction()
         if transaction is None:

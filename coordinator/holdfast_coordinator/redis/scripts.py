@@ -20,9 +20,9 @@ from holdfast.table.redis_rules import hash_script
 from holdfast_coordinator.redis.arguments import parse_integer, quote_argument
 from holdfast_coordinator.redis.commands import execute_command
 from holdfast_coordinator.redis.errors import CommandError, RequestRefused
-from holdfast_coordinator.redis.lua.runtime import LuaSandbox
+from holdfast_coordinator.redis.lua.runtime import LuaSandbox, ScriptUsage
 from holdfast_coordinator.redis.protocol import OK, Reply
-from holdfast_coordinator.redis.values import delete_keys, read_string
+from holdfast_coordinator.redis.values import read_string
 
 if TYPE_CHECKING:
     from holdfast_coordinator.redis.view import KeyspaceView
@@ -86,8 +86,8 @@ class ScriptRunner:
             view.needs_fresh_table = True
             raise CommandError("NOSCRIPT No matching script. Please use EVAL.")
         if script.is_release and 0 < key_count < len(arguments):
-            is_owner = read_string(view, arguments[0]) == arguments[key_count]
-            return delete_keys(view, arguments[:1]) if is_owner else 0
+            name = arguments[0]
+            return int(read_string(view, name) == arguments[key_count] and view.delete(name))
 
         def run_command(words: list[bytes]) -> Reply:
             if not words:
@@ -96,7 +96,7 @@ class ScriptRunner:
                 )
             return execute_command(view, words)
 
-        database = view.database
+        database, view.script_usage = view.database, view.script_usage or ScriptUsage()
         try:
             return self._sandbox.run(
                 script.bytecode, key_count, arguments, run_command, view.script_usage
@@ -128,9 +128,9 @@ class ScriptRunner:
     def _find(self, view: KeyspaceView, name: bytes) -> CompiledScript | None:
         self._follow_flushes(view)
         digest = _normalize_digest(name)
-        if digest in self._cache:
+        if (script := self._cache.get(digest)) is not None:
             self._cache.move_to_end(digest)
-            return self._cache[digest]
+            return script
         source = view.state.redis.scripts.get(digest)
         return None if source is None else self._compile(view, source)
 

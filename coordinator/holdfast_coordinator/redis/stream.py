@@ -83,7 +83,9 @@ class RedisConnectionProtocol(asyncio.Protocol, SlotHoldingProtocol):
     def respond(self, responses: Sequence[protocol.Response]) -> None:
         """Send the responses to the oldest requests in progress. After the last one, schedule the next requests."""
         self._unanswered -= len(responses)
-        if not self.disconnected.done():
+        if len(responses) == 1:
+            self.send(responses[0])
+        elif not self.disconnected.done():
             version = self._dispatcher.handshake.version
             self.transport.write(b"".join([protocol.encode_reply(r, version) for r in responses]))
         if self._has_backlog and not (self._unanswered or self._is_dispatching):

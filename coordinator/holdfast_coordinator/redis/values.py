@@ -47,7 +47,8 @@ def _parse_options(words: list[bytes], groups: dict[bytes, str]) -> dict[str, tu
         group = groups.get(option)
         if group is None or (group in chosen and chosen[group][0] != option):
             raise syntax_error()
-        _refuse_digest_condition(option)
+        if option in _DIGEST_CONDITIONS:
+            raise _digest_condition_refusal(option)
         argument = next(rest, None) if option in _OPTIONS_WITH_ARGUMENT else b""
         if argument is None:
             raise syntax_error()
@@ -55,9 +56,8 @@ def _parse_options(words: list[bytes], groups: dict[bytes, str]) -> dict[str, tu
     return chosen
 
 
-def _refuse_digest_condition(option: bytes) -> None:
-    if option in _DIGEST_CONDITIONS:
-        raise RequestRefused(f"ERR {quote_argument(option)} is not supported; use IFEQ or IFNE")
+def _digest_condition_refusal(option: bytes) -> RequestRefused:
+    return RequestRefused(f"ERR {quote_argument(option)} is not supported; use IFEQ or IFNE")
 
 
 def read_string(view: KeyspaceView, name: bytes) -> bytes | None:
@@ -203,7 +203,8 @@ def delete_conditionally(view: KeyspaceView, arguments: list[bytes]) -> Reply:
         raise wrong_argument_count(b"delex")
     if words and (value := read_string(view, name)) is not None:
         condition = words[0].upper()
-        _refuse_digest_condition(condition)
+        if condition in _DIGEST_CONDITIONS:
+            raise _digest_condition_refusal(condition)
         if condition not in _VALUE_CONDITIONS:
             raise syntax_error()
         if (value == words[1]) != (condition == b"IFEQ"):

@@ -28,13 +28,13 @@ from holdfast.table.redis_migration import convert_legacy_hold, is_legacy_hold
 from holdfast.table.values import ImmutableRecord
 from holdfast_coordinator.access import Right
 from holdfast_coordinator.redis.errors import RequestRefused
-from holdfast_coordinator.redis.lua.runtime import ScriptUsage
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from holdfast.table.state import State
     from holdfast_coordinator.access import Identity
+    from holdfast_coordinator.redis.lua.runtime import ScriptUsage
 
 FOREIGN_LOCK_VALUE: Final = b"(held by a Holdfast client)"
 """The value shown for a lock that was not acquired through the Redis port; presenting it grants no access."""
@@ -100,8 +100,26 @@ class KeyspaceView:
         unix_ms: The wall time at which the commands arrived, for converting an absolute expiry time into a TTL.
         needs_fresh_table: Whether a result depends on something that a transaction cannot check, such as the cluster time.
         acquired: The names of the locks that the commands begin.
+        script_usage: What the Lua scripts have used and logged, or None if none has run.
         script_operation: The operation of a SCRIPT command, which runs alone.
     """
+
+    __slots__ = (
+        "_caller",
+        "_keys",
+        "_listed_prefix",
+        "_reads",
+        "_resolved",
+        "_work",
+        "_written",
+        "acquired",
+        "database",
+        "needs_fresh_table",
+        "script_operation",
+        "script_usage",
+        "state",
+        "unix_ms",
+    )
 
     def __init__(self, state: State, caller: Caller, unix_ms: int) -> None:
         self.state: Final = state
@@ -109,7 +127,7 @@ class KeyspaceView:
         self.unix_ms: Final = unix_ms
         self.needs_fresh_table = False
         self.acquired: Final[list[str]] = []
-        self.script_usage: Final = ScriptUsage()
+        self.script_usage: ScriptUsage | None = None
         self.script_operation: Operation | None = None
         self._caller = caller
         self._keys: dict[str, KeyState | None] = {}
