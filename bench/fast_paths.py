@@ -27,6 +27,7 @@ from measuring import FOLDER
 from peers.holdfast_client import leader_url
 
 import holdfast
+import redis_port
 from holdfast_coordinator.local_cluster import LocalCluster
 
 Load = Callable[[LocalCluster], Awaitable[float]]
@@ -61,9 +62,16 @@ async def http_load(cluster: LocalCluster) -> float:
     return float(result["per_second"])
 
 
+async def redis_load(cluster: LocalCluster) -> float:
+    """Return lock cycles a second of redis-py."""
+    ports = [int(address.rpartition(":")[2]) for address in cluster.redis.values()]
+    return float((await redis_port.window(ports, [], 64, 0, 1))["per_second"])
+
+
 LOADS: Final[dict[str, Load]] = {
     "256 tasks": partial(client_load, 256),
     "wrk, 64 connections": http_load,
+    "redis-py, 64 clients": redis_load,
 }
 PATHS: Final = {
     "client": (
@@ -75,6 +83,11 @@ PATHS: Final = {
         "holdfast_coordinator.http.server.connections.can_use_fast_path",
         "lambda: False",
         "wrk, 64 connections",
+    ),
+    "redis-release": (
+        "holdfast_coordinator.redis.scripts._RELEASE_TOKENS",
+        "[]",
+        "redis-py, 64 clients",
     ),
 }
 """For each fast path: its entry point, the source of a replacement that switches it off, and the load that favours it most."""
@@ -88,9 +101,9 @@ async def measure_gain(name: str, rounds: int, directory: Path) -> list[float]:
         f"from unittest.mock import patch\npatch({target!r}, {replacement}).start()\n"
     )
     async with contextlib.AsyncExitStack() as stack:
-        fast = await stack.enter_async_context(LocalCluster(directory / "on"))
+        fast = await stack.enter_async_context(LocalCluster(directory / "on", redis=True))
         with patch.dict(os.environ, PYTHONPATH=str(directory)):
-            general = await stack.enter_async_context(LocalCluster(directory / "off"))
+            general = await stack.enter_async_context(LocalCluster(directory / "off", redis=True))
         ratios = []
         for _ in range(rounds + 1):
             rate = await LOADS[load](fast)

@@ -108,6 +108,8 @@ class History:
     transactions: list[Transaction] = field(default_factory=list)
     """The Redis transactions on several keys that took effect, or may have."""
     transactions_begun: int = 0
+    has_atomic_redis_port: bool = False
+    """Whether a listing has succeeded, which shows that the cluster is at format level 6."""
 
     def finish(self) -> None:
         """The run is over: what is still on its way has an unknown outcome."""

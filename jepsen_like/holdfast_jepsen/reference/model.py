@@ -75,6 +75,8 @@ class Model(Table):
     level: int = 1
     not_searched: frozenset[Origin] = frozenset()
     """Requests of the next entry that wait although they may close a circle: the search for one has a bound."""
+    unverifiable: frozenset[Origin] = frozenset()
+    """Redis transactions of the next entry that were refused, and whose listing is older than the table's event log."""
 
     def apply(self, entry: Entry) -> list[tuple[Origin, Outcome]]:
         self.out, self.circles = [], {}
@@ -170,6 +172,8 @@ class Model(Table):
                 self.level >= redis_keys.LEVEL
                 and operation.session.startswith(redis_keys.SESSION_PREFIX)
             ):
+                self.say(origin, refused("conflict"))
+            case RedisTransaction() if origin in self.unverifiable:
                 self.say(origin, refused("conflict"))
             case RedisTransaction():
                 self.say(origin, redis_keys.apply_transaction(self, operation))

@@ -54,6 +54,14 @@ class Referee:
                 each for each, said in found if getattr(said, "code", "") != Code.DEADLOCK
             )
         entry = decode_entry(payload)
+        conflicts = {each for each, said in found if getattr(said, "code", "") == Code.CONFLICT}
+        model.unverifiable = frozenset(
+            origin
+            for origin, operation in entry.operations
+            if origin in conflicts
+            and (listing := getattr(operation, "listing", None))
+            and listing.revision + 1 < table.event_log.first_revision
+        )
         expected, shown = views.told(model.apply(entry)), views.told(found)
         if expected != shown:
             origins = dict.fromkeys([*expected, *shown])

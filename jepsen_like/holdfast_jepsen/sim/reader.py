@@ -12,12 +12,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
+from msgspec.structs import asdict
+
 from holdfast.protocol import views
 from holdfast.protocol.problems import Problem
 from holdfast.table import Machine, check_invariants
 from holdfast_coordinator.raft.membership.configuration import split_snapshot_payload
-from holdfast_jepsen.history.history import Operation, Seen
+from holdfast_jepsen.history.history import Operation
 from holdfast_jepsen.sim.world import MILLISECOND
+from holdfast_jepsen.workloads.recorder import describe_holder
 
 if TYPE_CHECKING:
     from holdfast_jepsen.sim.nodes import Nodes
@@ -104,8 +107,7 @@ class Reader:
         assert server.node is not None
         state = views.build_lock_state_view(machine.lock(key), server.node.session_ref, HOLDERS_MAX)
         holders = tuple(
-            Seen(each.token, each.session_ref, each.mode == "shared", each.limit or 0)
-            for each in state.holders
+            describe_holder(asdict(each), server.node.session_ref) for each in state.holders
         )
         now = self._cluster.world.now + server.late
         self._cluster.history.operations.append(

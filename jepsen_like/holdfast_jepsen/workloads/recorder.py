@@ -22,6 +22,7 @@ from holdfast.connection.requester import BUSY_CODES, SESSION_GONE_CODES
 from holdfast.connection.transport import LeaderAwareTransport, NotSent, PushTransport, Response
 from holdfast.protocol import bodies
 from holdfast.protocol.requests import CloseSessionBody, RenewBody, Request, request_fields
+from holdfast.table.redis_keys import SESSION_PREFIX
 from holdfast.wire import Code
 from holdfast_jepsen.history import Lease, Operation, Seen
 
@@ -269,7 +270,9 @@ class Recorder:
         elif code == Code.HELD:
             operation.result = "held"
             if len(operation.keys) == 1:
-                operation.holders = tuple(_seen(each) for each in body.get("holders") or ())
+                operation.holders = tuple(
+                    describe_holder(each, self._ref) for each in body.get("holders") or ()
+                )
         elif code == Code.ALREADY_DONE and body.get("closed"):
             # Of several keys only one is told of; what it says is of that one.
             operation.result = "done" if len(operation.keys) == 1 else "refused"
@@ -282,6 +285,8 @@ class Recorder:
             operation.result, operation.returned = "unknown", None
 
 
-def _seen(holder: Mapping[str, Any]) -> Seen:
-    shared = holder.get("mode") == "shared"
-    return Seen(holder["token"], holder["session_ref"], shared, holder.get("limit") or 0)
+def describe_holder(holder: Mapping[str, Any], ref: Callable[[str], str]) -> Seen:
+    """Return a holder of a response as the history has it, in which a Redis lock's value stands for its session."""
+    is_redis = (holder.get("owner") or "").startswith("Redis client")
+    session = ref(SESSION_PREFIX + holder["context"]) if is_redis else holder["session_ref"]
+    return Seen(holder["token"], session, holder.get("mode") == "shared", holder.get("limit") or 0)

@@ -98,7 +98,9 @@ async def _run_transaction(client: Client) -> None:
     """One script or MULTI block on several keys. It stays in the history unless it has definitely done nothing."""
     history = client._history
     history.transactions_begun += 1
-    made, form = redis_transactions.draw(client.rng, history.transactions_begun)
+    made, form = redis_transactions.draw(
+        client.rng, history.transactions_begun, only_listing=not history.has_atomic_redis_port
+    )
     made.called = client.true_time
     history.transactions.append(made)
     try:
@@ -110,6 +112,7 @@ async def _run_transaction(client: Client) -> None:
     if replies[-1] is None:
         history.transactions.remove(made)
     else:
+        history.has_atomic_redis_port = True
         made.seen, made.returned = redis_transactions.decode(made, form, replies), client.true_time
 
 
