@@ -1,12 +1,13 @@
 """Measure the Redis port's limits on three local nodes: memory per key, pipelining, and the longest pause that a request causes.
 
-python bench/redis_keys.py [--keys 1000000]
+python bench/redis_keys.py [--keys 900000]
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import contextlib
 import statistics
 import tempfile
 import time
@@ -17,6 +18,7 @@ import redis
 from holdfast_coordinator.local_cluster import LocalCluster
 
 ROUNDS = 5
+PIPELINE_ROUNDS = 31
 
 SLOW_REQUESTS = {
     "endless loop": ("EVAL", "while true do end", 0),
@@ -34,9 +36,18 @@ def read_resident_bytes(pid: int) -> int:
     return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * 4_096
 
 
-def read_cpu_ms(pid: int) -> float:
-    """Return the CPU time of a node's event loop thread."""
-    return int(Path(f"/proc/{pid}/schedstat").read_text().split()[0]) / 1e6
+def time_longest_pause(busy: redis.Connection, other: redis.Connection, request: tuple) -> float:
+    """Return the longest time that PING takes on one connection while a request runs on another."""
+    busy.send_command(*request)
+    longest = 0.0
+    while not longest or not busy.can_read():
+        began = time.perf_counter()
+        other.send_command("PING")
+        other.read_response()
+        longest = max(longest, time.perf_counter() - began)
+    with contextlib.suppress(redis.ResponseError):  # most of these requests are refused
+        busy.read_response()
+    return longest
 
 
 def time_thousand_sets(connections: list[redis.Connection], tag: str) -> float:
@@ -50,43 +61,33 @@ def time_thousand_sets(connections: list[redis.Connection], tag: str) -> float:
 
 
 def measure(port: int, pid: int, keys: int) -> None:
-    connections = [redis.Connection(port=port) for _ in range(50)]
-    times = [
-        [time_thousand_sets(connections[:count], f"{turn}/{count}") for count in (1, 50)]
-        for turn in range(ROUNDS + 1)
-    ]
-    one, many = (statistics.median(each) for each in zip(*times[1:], strict=True))
-    print(f"1,000 SETs: {one:.3f} s on one connection, {many:.3f} s on 50; ratio {one / many:.2f}")
-
     client = redis.Redis(port=port, socket_timeout=60)
-    while client.keys("*"):  # until the keys above have expired
-        time.sleep(0.5)
-    before, began = read_resident_bytes(pid), time.perf_counter()
+    before = read_resident_bytes(pid)
     for first in range(0, keys, 5_000):
         pipeline = client.pipeline(transaction=False)
         for number in range(first, min(keys, first + 5_000)):
             pipeline.set(f"payments/seen/{number:026}", f"{number:032}", nx=True, ex=86_400)
         pipeline.execute()
-    seconds, size = time.perf_counter() - began, (read_resident_bytes(pid) - before) / keys
-    print(f"{keys:,} keys in {seconds:.0f} s: {size:.0f} bytes of resident memory each")
+    print(
+        f"{keys:,} keys: {(read_resident_bytes(pid) - before) / keys:.0f} bytes of resident memory each"
+    )
 
+    connections = [redis.Connection(port=port) for _ in range(50)]
     for name, request in SLOW_REQUESTS.items():
-        longest = 0.0
-        for _ in range(ROUNDS):
-            cpu_ms = read_cpu_ms(pid)
-            connections[0].send_command(*request)
-            try:
-                connections[0].read_response()
-                outcome = "answered"
-            except redis.ResponseError:
-                outcome = "refused"
-            longest = max(longest, read_cpu_ms(pid) - cpu_ms)
-        print(f"{name}: {outcome}, at most {longest:.0f} ms of CPU over all attempts")
+        pauses = [time_longest_pause(*connections[:2], request) for _ in range(ROUNDS)]
+        print(f"{name}: the longest pause is {statistics.median(pauses) * 1000:.0f} ms")
+
+    times = [
+        [time_thousand_sets(connections[:count], f"{turn}/{count}") for count in (1, 50)]
+        for turn in range(PIPELINE_ROUNDS + 1)
+    ]
+    one, many = (statistics.median(each) for each in zip(*times[1:], strict=True))
+    print(f"1,000 SETs: {one:.3f} s on one connection, {many:.3f} s on 50; ratio {one / many:.2f}")
 
 
 async def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--keys", type=int, default=1_000_000)
+    parser.add_argument("--keys", type=int, default=900_000)
     keys = parser.parse_args().keys
     with tempfile.TemporaryDirectory() as name:
         async with LocalCluster(Path(name), redis=True) as cluster:

@@ -80,8 +80,10 @@ writing = st.one_of(
     words("EXPIREAT", key, unix_seconds),
     words("PEXPIREAT", key, unix_milliseconds),
     words("EXPIRE", key, compared_hours.map(lambda n: n * HOUR), among(["LT"], ["XX", "LT"])),
-    words("EXPIRE", key, compared_hours.map(lambda n: (n + 1) * HOUR), "GT"),
-    words("HINCRBY", key, "owner", among(1, 1, -1, 0) | bad_number),
+    words(
+        "EXPIREAT", key, unix_seconds, "GT"
+    ),  # a repeated TTL would be later by the time that has passed
+    words("HINCRBY", key, "owner", among(1, 1, -1, 0, "x", "01")),
 )
 malformed = among(["GET"], ["SET", "a"], ["NOSUCH", "a"], ["TTL", "a", "b"], ["DEL"])
 command = st.one_of(reading, writing, writing, writing, malformed)

@@ -91,10 +91,20 @@ async def test_without_a_leader_nothing_is_done(say, node):
 
 async def test_the_rest_of_a_pipeline_waits_for_a_client_that_does_not_read(say, node):
     requests = [["SET", "a", 1], ["FENCE", "a"], ["SET", "b", 1]]
-    say._client.handle_requests([encode_words(each) for each in requests])
-    say._client.writable.clear()
+    client = say._client
+    client._respond = lambda replies: (say.respond(replies), client.writable.clear())
+    client.handle_requests([encode_words(each) for each in requests])
     for _ in range(5):
         await asyncio.sleep(0)
     assert len(node.submitted) == 1
-    say._client.writable.set()
+    client.writable.set()
     assert [await say._answers.get() for _ in requests] == [OK, 1, OK]
+
+
+async def test_a_group_that_is_cut_runs_again_only_in_a_later_turn_of_the_loop(say, node):
+    """Otherwise a pipeline of slow scripts could block the node for several times their limit."""
+    requests = [["SET", "a", 1], ["EVAL", "while true do end", 0]]
+    say._client.handle_requests([encode_words(each) for each in requests])
+    assert node.submitted == []
+    assert await say._answers.get() == OK
+    assert "run longer than" in said(await say._answers.get())

@@ -129,7 +129,8 @@ class PendingCommands(Submission):
         self._on_replies = on_replies
         self._writable = writable
         self._unix_ms = services.unix_ms()
-        self._group_size_max = len(commands)
+        self._group_size_max = self._group_end = len(commands)
+        """`_group_end` is the position of a command that was refused, and so must begin the next group."""
         self._conflicts = 0
         self._is_fresh = False
         """Whether the local table has caught up since the commands arrived, so that reads are linearizable."""
@@ -149,14 +150,7 @@ class PendingCommands(Submission):
         if not (self._writable.is_set() and self._services.node.is_table_readable):
             self._waiting = asyncio.create_task(self._begin_when_possible())
             return
-        operation = self._run_group()
-        if operation is None:
-            self._finish_group()
-            return
-        self.operation, self.is_answered = operation, False
-        if self._acquires:
-            self._started_at = self._services.metrics.now()
-        self._services.batcher.submit(self, self._caller.identity.name or "")
+        self._run_group()
 
     def abandon(self) -> None:
         """Stop running the commands. An operation that was already forwarded may still take effect."""
@@ -203,9 +197,8 @@ class PendingCommands(Submission):
         else:
             error = _describe_failure(failure, has_written=self.operation is not _BARRIER)
         errors = [error] * len(self._replies)
-        if isinstance(
-            failure, Unknown
-        ):  # the node may still deliver this attempt's outcome, so there is no further one
+        if isinstance(failure, Unknown):
+            # The node may still deliver this attempt's outcome, so there is no further attempt.
             not_run = _describe_failure(failure, has_written=False)
             errors += [not_run] * (len(self._commands) - len(errors))
         self._replies = [
@@ -224,35 +217,40 @@ class PendingCommands(Submission):
         if len(replies) < len(self._commands):
             del self._commands[: len(replies)]
             self._rate_checked = max(0, self._rate_checked - len(replies))
-            self._conflicts = 0
+            self._conflicts, self._group_end = 0, len(self._commands)
             asyncio.get_running_loop().call_soon(self.begin)
         self._on_replies(replies)
 
-    def _run_group(self) -> Operation | None:
-        """Run as many commands as can share an operation; return that or a barrier, or None if the replies are final."""
-        state = self._services.node.machine.state
-        count = 1
+    def _run_group(self) -> None:
+        """Run as many commands as may share an operation, then submit that or a barrier, or reply."""
+        state, count = self._services.node.machine.state, 1
         if len(self._commands) > 1 and state.level >= REDIS_KEYS_LEVEL:
-            count = min(len(self._commands), self._group_size_max)
-        while True:
-            view = KeyspaceView(state, self._caller, self._unix_ms)
-            self._replies, self._log_lines, self._acquires = [], [], 0
-            try:
-                self._run_commands(view, count)
-                operation = self._build_operation(view)
-            except Exception as error:  # noqa: BLE001 - every error must reach the client
-                if count > 1 and self._replies:
-                    count = len(self._replies) if len(self._replies) < count else count // 2
-                    continue
-                self._replies, operation = [convert_to_error_reply(error)], None
-            else:
-                if view.script_usage is not None:
-                    self._log_lines = view.script_usage.log_lines
-            is_stale = view.has_read_lock_table if operation is None else view.needs_fresh_table
-            if is_stale and not self._is_fresh:
-                self._acquires = 0
-                return _BARRIER
-            return operation
+            count = min(len(self._commands), self._group_size_max, self._group_end)
+        view = KeyspaceView(state, self._caller, self._unix_ms)
+        self._replies, self._log_lines, self._acquires = [], [], 0
+        try:
+            self._run_commands(view, count)
+            operation = self._build_operation(view)
+        except Exception as error:  # noqa: BLE001 - every error must reach the client
+            if count > 1 and self._replies:
+                # Run a shorter group in a later turn of the loop, since this one may have been long.
+                self._group_end = len(self._replies) if len(self._replies) < count else count // 2
+                asyncio.get_running_loop().call_soon(self.begin)
+                return
+            self._replies, operation = [convert_to_error_reply(error)], None
+        else:
+            if view.script_usage is not None:
+                self._log_lines = view.script_usage.log_lines
+        may_be_stale = view.has_read_lock_table if operation is None else view.needs_fresh_table
+        if may_be_stale and not self._is_fresh:
+            self._acquires, operation = 0, _BARRIER
+        if operation is None:
+            self._finish_group()
+            return
+        self.operation, self.is_answered = operation, False
+        if self._acquires:
+            self._started_at = self._services.metrics.now()
+        self._services.batcher.submit(self, self._caller.identity.name or "")
 
     def _run_commands(self, view: KeyspaceView, count: int) -> None:
         for index, command in enumerate(self._commands[:count]):
@@ -285,9 +283,7 @@ class PendingCommands(Submission):
         try:
             self._services.rates.consume_token(names, self._caller.owner)
         except Problem as problem:
-            if (
-                not self._replies
-            ):  # otherwise the command runs again, at the start of the next group
+            if not self._replies:  # otherwise the command begins the next group
                 self._services.metrics.observe_acquire(str(problem.code), 0.0)
             raise RequestRefused(f"ERR {problem.detail}") from None
 

@@ -21,10 +21,10 @@ if TYPE_CHECKING:
 
     from holdfast_coordinator.redis.connection import CommandDispatcher
 
-READ_BYTES: Final = 16 * 1024
+READ_BYTES: Final = 64 * 1024
 
-PIPELINED_REQUESTS_MAX: Final = 512
-"""Maximum requests of one connection that start together: under 10 ms of work, so that other connections are not starved."""
+PIPELINED_REQUESTS_MAX: Final = 1_024
+"""Maximum requests of one connection that start together: about 15 ms of work, so that other connections are not starved."""
 
 REQUEST_SECONDS_MAX: Final = 10.0
 """Timeout for receiving the rest of a partial request, and for a new client to authenticate."""

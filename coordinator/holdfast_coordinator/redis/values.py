@@ -15,7 +15,7 @@ from holdfast_coordinator.redis.arguments import (
     syntax_error,
     wrong_argument_count,
 )
-from holdfast_coordinator.redis.errors import RequestRefused, wrong_type_error
+from holdfast_coordinator.redis.errors import CommandError, RequestRefused, wrong_type_error
 from holdfast_coordinator.redis.expiry import EXPIRY_OPTIONS, parse_expiry_option
 from holdfast_coordinator.redis.protocol import OK, Reply, StatusReply
 from holdfast_coordinator.redis.signals import SIGNAL_PREFIX, find_stored_key, is_stored
@@ -201,20 +201,23 @@ def delete_conditionally(view: KeyspaceView, arguments: list[bytes]) -> Reply:
     name, *words = arguments
     if len(words) not in (0, 2):
         raise wrong_argument_count(b"delex")
-    if words and (value := read_string(view, name)) is not None:
+    if words and (lock := find_stored_key(view, name)) is not None:
+        if lock.kind == "hash":
+            raise CommandError("ERR Key should be of string type if conditions are specified")
         condition = words[0].upper()
         if condition in _DIGEST_CONDITIONS:
             raise _digest_condition_refusal(condition)
         if condition not in _VALUE_CONDITIONS:
             raise syntax_error()
-        if (value == words[1]) != (condition == b"IFEQ"):
+        if (lock.value == words[1]) != (condition == b"IFEQ"):
             return 0
     return delete_keys(view, [name])
 
 
 def delete_if_equal(view: KeyspaceView, arguments: list[bytes]) -> Reply:
     """Handle Valkey's `DELIFEQ key value`."""
-    return delete_conditionally(view, [arguments[0], b"IFEQ", arguments[1]])
+    name, value = arguments
+    return int(read_string(view, name) == value and view.delete(name))
 
 
 def get_fence(view: KeyspaceView, arguments: list[bytes]) -> Reply:
