@@ -122,8 +122,8 @@ share_number: Final[Callable[[int], int]] = lru_cache(maxsize=1_024)(int)
 
 
 @lru_cache(maxsize=1_024)  # a lock's value is formatted when it begins, and soon again when it ends
-def format_value(value: bytes) -> str:
-    """Return a Redis value as text for listings and the history: in base64 unless it is plain text, and truncated."""
+def encode_value_as_text(value: bytes) -> str:
+    """Return a Redis value as text: unchanged if it is plain text, and otherwise in base64 after `BASE64_PREFIX`."""
     try:
         text = value.decode()
     except UnicodeDecodeError:
@@ -131,10 +131,13 @@ def format_value(value: bytes) -> str:
     if text.startswith(BASE64_PREFIX) or (
         not text.isprintable() and _CONTROL_CHARACTERS.search(text)
     ):
-        return (BASE64_PREFIX + base64.b64encode(value).decode())[: wire.CONTEXT_BYTES_MAX]
-    if len(value) <= wire.CONTEXT_BYTES_MAX:
-        return text
-    return value[: wire.CONTEXT_BYTES_MAX].decode(errors="ignore")
+        return BASE64_PREFIX + base64.b64encode(value).decode()
+    return text
+
+
+def format_value(value: bytes) -> str:
+    """Return a Redis value as text for listings and the history, truncated to the size of a hold's context."""
+    return encode_value_as_text(value).encode()[: wire.CONTEXT_BYTES_MAX].decode(errors="ignore")
 
 
 def describe_as_hold(record: RedisKey) -> Hold:

@@ -84,10 +84,7 @@ class CommandDispatcher:
         name = requests[0][0].upper()
         if self.handshake.identity is None and name not in (b"AUTH", b"HELLO", b"QUIT"):
             self._respond([ErrorReply("NOAUTH Authentication required.")] * len(requests))
-        elif name == b"QUIT":
-            self.has_quit = True
-            self._respond([OK])
-        elif name in _SERIAL_COMMANDS and not self.transaction.is_open:
+        elif name in _SERIAL_COMMANDS and (name == b"QUIT" or not self.transaction.is_open):
             try:
                 _SERIAL_COMMANDS[name](self, requests[0])
             except Exception as error:  # noqa: BLE001 - an internal error fails only this request
@@ -187,6 +184,10 @@ class CommandDispatcher:
 
     # -- health checks -----------------------------------------------------------------------------------------------------
 
+    def _quit(self, _request: list[bytes]) -> None:
+        self.has_quit = True
+        self._respond([OK])
+
     def _ping(self, request: list[bytes]) -> None:
         reply = commands.answer_ping(request[1:])
         if self._subscriptions and self.handshake.version == 2:
@@ -265,7 +266,8 @@ _TRANSACTION_COMMANDS: Final[dict[bytes, Callable[[TransactionState], Command | 
 }
 
 _SERIAL_COMMANDS: Final[dict[bytes, Callable[[CommandDispatcher, list[bytes]], None]]] = {
-    **dict.fromkeys((*HANDSHAKE_COMMANDS, b"QUIT"), CommandDispatcher._handle_setup_command),
+    **dict.fromkeys(HANDSHAKE_COMMANDS, CommandDispatcher._handle_setup_command),
+    b"QUIT": CommandDispatcher._quit,
     b"PING": CommandDispatcher._ping,
     b"INFO": CommandDispatcher._describe_server,
     b"BLPOP": CommandDispatcher._handle_blpop,

@@ -10,15 +10,13 @@ Each of them is conditional on one hold. A transaction that needs more has to wa
 
 from __future__ import annotations
 
-import base64
 from typing import TYPE_CHECKING
 
 from holdfast import wire
 from holdfast.table.operations import KEEP_TTL, Acquire, CloseSession, ReplaceHold, SetLease
 from holdfast.table.records import Hold
-from holdfast.table.redis_keys import BASE64_PREFIX, SESSION_PREFIX
+from holdfast.table.redis_keys import BASE64_PREFIX, SESSION_PREFIX, encode_value_as_text
 from holdfast.table.redis_migration import convert_legacy_hold
-from holdfast.table.validation import FORBIDDEN_CHARACTERS
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -73,12 +71,8 @@ def _choose_lease_ms(state: State, write: RedisWrite, deadline_ms: int | None) -
 
 def _encode_value(value: bytes, owner: str) -> tuple[str, str | None] | None:
     """Return the owner and context of a hold with this value, or None if the value fits into neither."""
-    try:
-        text = value.decode()
-    except UnicodeDecodeError:
-        text = BASE64_PREFIX
-    if text.startswith(BASE64_PREFIX) or FORBIDDEN_CHARACTERS.search(text):
-        text = BASE64_PREFIX + base64.b64encode(value).decode()
-    elif wire.CONTEXT_BYTES_MAX < len(value) <= wire.OWNER_BYTES_MAX:
+    text = encode_value_as_text(value)
+    is_plain = not text.startswith(BASE64_PREFIX)
+    if is_plain and wire.CONTEXT_BYTES_MAX < len(value) <= wire.OWNER_BYTES_MAX:
         return text, None
     return (owner, text) if len(text.encode()) <= wire.CONTEXT_BYTES_MAX else None

@@ -40,7 +40,7 @@ FOREIGN_LOCK_VALUE: Final = b"(held by a Holdfast client)"
 """The value shown for a lock that was not acquired through the Redis port; presenting it grants no access."""
 
 WORK_MAX: Final = 120_000
-"""The work that one request may do, in units of one key examined by a listing. It takes up to 20 ms."""
+"""The work that one request may do, in units of one key examined by a listing. It bounds the pause of the event loop."""
 
 WORK_PER_ACCESS: Final = 10
 WORK_PER_NEW_KEY: Final = 40
