@@ -20,8 +20,8 @@ The rules, which docs/internals/engine.md proves sufficient:
   votes only in terms after the one in which it learned of that commit.
 * A joining node is admitted in the same way, as is a directory that reuses the name of a removed node.
 
-The `peers` file holds one line of JSON and its CRC-32C: the founders, the bootstrap flag, the known ids, the term above
-which this node votes, and the digest of a restored state.
+The `peers` file holds one line of JSON and its CRC-32C: the founders, the bootstrap flag, the known ids (and during
+bootstrap, which of them no handshake has confirmed), the term above which this node votes, and the digest of a restored state.
 """
 
 from __future__ import annotations
@@ -129,6 +129,8 @@ class PeerRegistry:
         self._limits = limits
         self._votes_after_term: int | None = None
         self._restored_state_digest = ""
+        self._known_without_handshake: set[str] = set()
+        """The nodes whose directory this bootstrapping node knows only from others; see `_finish_bootstrap_if_complete`."""
 
     @classmethod
     def create_for_restore(
@@ -283,6 +285,7 @@ class PeerRegistry:
             self._mark_own_directory_admitted(verdict.admission)
         if peer not in self.known:
             self.known[peer] = RegisteredDirectory(theirs.directory.hex(), 0)
+        self._known_without_handshake.discard(peer)
         self._finish_bootstrap_if_complete()
         if self._to_json_fields() != before:
             self._save()
@@ -306,7 +309,7 @@ class PeerRegistry:
                 )
             self._mark_own_directory_admitted(index)
         else:
-            self.known[name] = RegisteredDirectory(directory, index)
+            self._record_reported_directory(name, RegisteredDirectory(directory, index))
         for refused in (self.refused, self.newcomers):
             if refused.get(name) == directory:
                 del refused[name]
@@ -316,7 +319,7 @@ class PeerRegistry:
     def record_initial_member_directory(self, name: str, directory: str) -> None:
         """Record an initial member's data directory id, unless one is already known."""
         if name not in self.known:
-            self.known[name] = RegisteredDirectory(directory, 0)
+            self._record_reported_directory(name, RegisteredDirectory(directory, 0))
             self._save()
 
     def enable_voting_if_caught_up(self, commit_index: int, term: int) -> None:
@@ -344,6 +347,11 @@ class PeerRegistry:
         combined = self._limits + bytes.fromhex(self._restored_state_digest)
         return hashlib.blake2b(combined, digest_size=DIGEST_BYTES).digest()
 
+    def _record_reported_directory(self, name: str, reported: RegisteredDirectory) -> None:
+        if self.founding and name not in self.known:
+            self._known_without_handshake.add(name)
+        self.known[name] = reported
+
     def _begin_bootstrap(self) -> None:
         self.founding = True
         self.known[self.node] = RegisteredDirectory(self.directory, 0)
@@ -355,7 +363,14 @@ class PeerRegistry:
         self._votes_after_term = None
 
     def _finish_bootstrap_if_complete(self) -> None:
-        if self.founding and self.knows_all_voter_directories:
+        """End the bootstrap once every voter has accepted this node in a handshake.
+
+        Directory ids that a peer reports do not count. Time 0: n4 and n5 start with `--bootstrap` beside a running cluster,
+        and accept each other. Time 1: n4 is added, and tells n5 the members. If n5 now presented itself as a member, the
+        leader would never admit it as a new node.
+        """
+        has_met_voters = self.voters.isdisjoint(self._known_without_handshake)
+        if self.founding and self.knows_all_voter_directories and has_met_voters:
             self.founding = False
 
     def _to_json_fields(self) -> dict[str, Any]:
@@ -368,6 +383,8 @@ class PeerRegistry:
             },
             "votes_above": self._votes_after_term,
         }
+        if self.founding and self._known_without_handshake:
+            fields["unmet"] = sorted(self._known_without_handshake)
         if self._are_initial_members_final:
             fields["founders"] = sorted(self.founders)
         return (
@@ -403,6 +420,7 @@ class PeerRegistry:
         self.known = {name: RegisteredDirectory(*known) for name, known in fields["known"].items()}
         self._votes_after_term = fields["votes_above"]
         self._restored_state_digest = fields.get("start", "")
+        self._known_without_handshake = set(fields.get("unmet", ()))
         if "founders" in fields:
             self.founders = self.voters = self.members = frozenset(fields["founders"])
             return

@@ -1,0 +1,65 @@
+"""Nodes that start with `--bootstrap` beside a running cluster stay new nodes until it admits them."""
+
+import pytest
+
+from holdfast_coordinator.raft.membership.peers import ACCEPTED, FOUNDER, MEMBER, PeerRegistry
+from holdfast_coordinator.raft.storage.disk import OsDisk
+
+NAMES = ["n1", "n2", "n3", "n4", "n5"]
+
+
+def directory_id(name):
+    return name[1] * 32
+
+
+@pytest.fixture
+def start(tmp_path):
+    opened = []
+
+    def start(name, members):
+        opened.append(OsDisk().open_directory(tmp_path / name))
+        return PeerRegistry.open(
+            opened[-1], node=name, directory=directory_id(name), members=members, bootstrap=True
+        )
+
+    yield start
+    for files in opened:
+        files.close()
+
+
+def handshake(one, other):
+    identities = one.build_introduction(), other.build_introduction()
+    verdicts = other.check_peer(one.node, identities[0]), one.check_peer(other.node, identities[1])
+    if any(verdict.code != ACCEPTED for verdict in verdicts):
+        return False
+    one.on_peer_accepted(other.node, identities[1], verdicts[0])
+    other.on_peer_accepted(one.node, identities[0], verdicts[1])
+    return True
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("admission", [0, 7], ids=["founders", "admitted members"])
+def test_members_reported_by_a_peer_do_not_end_the_bootstrap(start, admission, restarts):
+    leader, n4, n5 = start("n1", ["n1"]), start("n4", NAMES), start("n5", NAMES)
+    assert handshake(n4, n5)
+    for name in NAMES[:3]:
+        if admission:
+            n5.record_new_directory(name, admission, directory_id(name))
+        else:
+            n5.record_initial_member_directory(name, directory_id(name))
+    if restarts:
+        n5 = start("n5", NAMES)
+    assert handshake(n4, n5)
+
+    leader.members = frozenset(NAMES)
+    assert not handshake(leader, n5)
+    assert leader.newcomers == {"n5": directory_id("n5")}
+
+
+def test_a_founder_ends_its_bootstrap_after_meeting_a_reported_node(start):
+    n1, n2, n3 = (start(name, NAMES[:3]) for name in NAMES[:3])
+    n1.record_initial_member_directory("n3", directory_id("n3"))
+    assert handshake(n1, n2)
+    assert n1.build_introduction().state == FOUNDER
+    assert handshake(n1, n3)
+    assert n1.build_introduction().state == MEMBER
