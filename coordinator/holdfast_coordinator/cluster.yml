@@ -71,6 +71,11 @@ redis_databases: separate
 #   after_mib: 64
 #   keep_entries: 10000       # stay in the journal, for nodes that were briefly disconnected
 
+# How much history each node keeps on disk. The oldest events are deleted when either bound is reached.
+# history:
+#   retention_days: 30
+#   size_mib_max: 16384
+
 # Limits the format level during an upgrade, so that nodes can return to the previous version (docs/operations/upgrading.md).
 # format_level_max: 1
 

@@ -117,6 +117,7 @@ async def _serve(
             certificate=certificate,
             metrics=metrics,
             console=config.console,
+            history=config.history,
         )
         redis = await _start_redis_listener(config, name, node, http, certificate)
         if redis is not None:
@@ -213,7 +214,13 @@ def build_node(config: ClusterConfig, name: str, *, bootstrap: bool = False) -> 
         certificates=None if config.raft_tls is None else config.raft_tls.files_for_node(name),
         compaction=CompactionConfig(
             command=compaction.snapshot_subprocess_command(),
-            parameters=compaction.serialize_limits(config.machine_limits),
+            parameters={
+                **compaction.serialize_limits(config.machine_limits),
+                "history": {
+                    "retention_ms": config.history.retention_ms,
+                    "bytes_max": config.history.bytes_max,
+                },
+            },
             after_entries=config.snapshots.after_entries,
             after_bytes=config.snapshots.after_mib << 20,
             keep_entries=config.snapshots.keep_entries,

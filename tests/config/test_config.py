@@ -67,6 +67,13 @@ def refused(path: Path, environ: dict[str, str] | None = None) -> ConfigError:
     return caught.value
 
 
+def test_history_is_kept_thirty_days_unless_the_file_sets_a_time(write):
+    default = load(write(good()), {}).history
+    assert (default.retention_ms, default.bytes_max) == (30 * 86_400_000, 16 * 2**30)
+    chosen = load(write(good() | {"history": {"retention_days": 0.5, "size_mib_max": 3}}), {})
+    assert (chosen.history.retention_ms, chosen.history.bytes_max) == (43_200_000, 3 * 2**20)
+
+
 def test_the_file_of_the_project_runs_as_it_stands():
     """Three nodes on loopback at the documented ports, without a secret and without a warning."""
     loaded = load(ROOT / "cluster.yml", {})
@@ -234,6 +241,10 @@ def test_the_process_that_takes_snapshots_decides_by_the_same_limits(write):
             "is for the same tenant as $.quotas[0]",
         ),
         ({"quotas": [{"prefix": str(n), "holds": 1} for n in range(65)]}, "$.quotas", "at most 64"),
+        ({"history": {"retention_days": 0}}, "$.history.retention_days", "0 must be above 0"),
+        ({"history": {"retention_days": float("nan")}}, "$.history.retention_days", "nan must"),
+        ({"history": {"retention_days": "30d"}}, "$.history.retention_days", "Expected `float`"),
+        ({"history": {"size_mib_max": 2**34}}, "$.history.size_mib_max", "is outside 1 to"),
         ({"secret": "short"}, "$.secret", "has 5 bytes; at least 16"),
         ({"secret": 1234567890123456}, "$.secret", "(the value is not shown)"),
         ({"secret": [SECRET]}, "$.secret", "(the value is not shown)"),

@@ -37,6 +37,7 @@ from holdfast_coordinator.config.types import (
     Address,
     ClusterConfig,
     ConfigError,
+    HistorySettings,
     HttpLimits,
     NodeConfig,
     RaftTiming,
@@ -57,6 +58,7 @@ __all__ = [
     "Address",
     "ClusterConfig",
     "ConfigError",
+    "HistorySettings",
     "HttpLimits",
     "NodeConfig",
     "RaftTiming",
@@ -88,6 +90,7 @@ class ClusterFile(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     insecure: str | None = None
     timing: RaftTiming = RaftTiming()
     snapshots: SnapshotThresholds = SnapshotThresholds()
+    history: HistorySettings = HistorySettings()
     limits: dict[str, Any] = {}
     quotas: list[QuotaSection] = []
     log: LogSettings = LogSettings()
@@ -167,6 +170,7 @@ def _build_config(path: Path, text: str, environ: Mapping[str, str]) -> ClusterC
         format_level_max=bounds.validate_format_level(path, raw.format_level_max),
         console=raw.console,
         redis_databases=raw.redis_databases,
+        history=bounds.validate_history(path, raw.history),
     )
 
 

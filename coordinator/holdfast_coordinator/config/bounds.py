@@ -1,4 +1,4 @@
-"""Range checks for `timing`, `snapshots`, `limits` and `format_level_max` in cluster.yml.
+"""Range checks for `timing`, `snapshots`, `history`, `limits` and `format_level_max` in cluster.yml.
 
 The lock table's `Limits` validates its own constraints; this module adds those of Raft and of the clients.
 """
@@ -14,6 +14,7 @@ from holdfast.table.levels import HIGHEST_LEVEL, LOWEST_LEVEL
 from holdfast_coordinator.config import values
 from holdfast_coordinator.config.types import (
     ConfigError,
+    HistorySettings,
     HttpLimits,
     RaftTiming,
     SnapshotThresholds,
@@ -38,6 +39,12 @@ TIMING_MS_MAX: Final = 60_000
 
 SNAPSHOTS_MAX: Final = 1_000_000
 """Upper bound of each `validate_snapshots` setting; a journal of a million entries or a TiB takes too long to replay."""
+
+RETENTION_DAYS_MAX: Final = 36_500
+"""Upper bound of `history.retention_days`; a higher value was probably meant in another unit."""
+
+HISTORY_MIB_MAX: Final = 100_000_000
+"""Upper bound of `history.size_mib_max`; a higher value was probably meant in bytes."""
 
 
 def validate_timing(path: Path, raw: RaftTiming) -> RaftTiming:
@@ -65,6 +72,15 @@ def validate_snapshots(path: Path, raw: SnapshotThresholds) -> SnapshotThreshold
     for name in SnapshotThresholds.__struct_fields__:
         value = getattr(raw, name)
         check_range(path, f"$.snapshots.{name}", value, 1, SNAPSHOTS_MAX)
+    return raw
+
+
+def validate_history(path: Path, raw: HistorySettings) -> HistorySettings:
+    """Validate the `history` section, or raise `ConfigError`."""
+    if not 0 < raw.retention_days <= RETENTION_DAYS_MAX:  # also false for NaN
+        detail = f"{raw.retention_days:g} must be above 0 and at most {RETENTION_DAYS_MAX} days"
+        raise ConfigError(path, "$.history.retention_days", detail)
+    check_range(path, "$.history.size_mib_max", raw.size_mib_max, 1, HISTORY_MIB_MAX, " MiB")
     return raw
 
 

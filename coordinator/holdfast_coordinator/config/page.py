@@ -151,6 +151,17 @@ SETTINGS: Final[dict[str, SettingDoc]] = {
         _SNAPSHOTS_RANGE,
         "Entries that stay in the journal after a snapshot, so that a node that was briefly disconnected needs no snapshot.",
     ),
+    "history": SettingDoc(
+        "section", None, "How much [history](../guide/watch-and-history.md) a node keeps on disk. Nodes can differ."
+    ),
+    "history.retention_days": SettingDoc(
+        "days",
+        f"above 0, at most {bounds.RETENTION_DAYS_MAX:,}",
+        "Older events are deleted. Fractions are allowed: 0.5 is twelve hours.",
+    ),
+    "history.size_mib_max": SettingDoc(
+        "MiB", ValueRange(1, bounds.HISTORY_MIB_MAX), "Disk budget. Beyond it, the oldest events are deleted before their time."
+    ),
     "log": SettingDoc("section", None, "What a node logs. Nodes can differ."),
     "limits": SettingDoc("section", None, "Limits for callers; see below."),
     "quotas[]": SettingDoc(

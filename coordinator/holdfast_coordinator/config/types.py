@@ -30,6 +30,8 @@ if TYPE_CHECKING:
 _NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 NAME_RULE: Final = "1 to 63 letters, digits, '.', '_' or '-', beginning with a letter or digit"
 
+MS_PER_DAY: Final = 86_400_000
+
 RedisDatabases = Literal["separate", "shared"]
 
 
@@ -199,6 +201,23 @@ class SnapshotThresholds(msgspec.Struct, forbid_unknown_fields=True, frozen=True
     """Entries kept after a snapshot, so that a briefly disconnected follower can catch up from the log."""
 
 
+class HistorySettings(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """The age and the size up to which a node keeps the lock history on disk; nodes may differ."""
+
+    retention_days: float = 30
+    size_mib_max: int = 16_384
+
+    @property
+    def retention_ms(self) -> int:
+        """The retention time in milliseconds."""
+        return round(self.retention_days * MS_PER_DAY)
+
+    @property
+    def bytes_max(self) -> int:
+        """The disk budget in bytes."""
+        return self.size_mib_max << 20
+
+
 @dataclass(frozen=True, slots=True)
 class ClusterConfig:
     """The validated configuration of a cluster.
@@ -239,6 +258,8 @@ class ClusterConfig:
     """Whether the node serves the web console at `/ui/`."""
     redis_databases: RedisDatabases | None = None
     """The database mode that the node's Redis port proposes, or None to leave the cluster's mode unchanged."""
+    history: HistorySettings = field(default_factory=HistorySettings)
+    """The retention and the disk budget of the lock history."""
 
     def node(self, name: str) -> NodeConfig:
         """Return the configuration of the node `name`, or raise a `ConfigError` that lists the known nodes."""

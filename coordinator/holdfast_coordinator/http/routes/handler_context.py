@@ -20,6 +20,7 @@ from holdfast.protocol.calls import problem_for_outcome
 from holdfast.protocol.problems import Problem, bad_request, problem_from_refusal
 from holdfast.table.outcomes import Outcome, Refused
 from holdfast.wire import Code
+from holdfast_coordinator.config import HistorySettings
 from holdfast_coordinator.http.auth import ownership
 from holdfast_coordinator.http.auth.rights import build_forbidden_error
 from holdfast_coordinator.http.auth.visibility import redact_deadlock_cycle
@@ -71,6 +72,7 @@ class HandlerContext:
     machine_limits: Limits
     limits: HttpLimits
     new_session: Callable[[], str]
+    history: HistorySettings = field(default_factory=HistorySettings)
     time_slices: TimeSliceScheduler = field(default_factory=TimeSliceScheduler)
     late_writes: RejectedStaleWriteLog = field(default_factory=RejectedStaleWriteLog)
 

@@ -19,7 +19,7 @@ from holdfast import wire
 from holdfast.protocol.problems import Problem
 from holdfast.table import Limits
 from holdfast.wire import Code
-from holdfast_coordinator.config import HttpLimits, TenantRateLimit
+from holdfast_coordinator.config import HistorySettings, HttpLimits, TenantRateLimit
 from holdfast_coordinator.console import ConsoleHandlers
 from holdfast_coordinator.http.auth.authentication import create_auth_middleware
 from holdfast_coordinator.http.auth.rights import ROUTE_ACCESS_RULES
@@ -100,6 +100,7 @@ def create_app(
     new_session: Callable[[], str] = new_session_id,
     timeouts: StreamTimeouts = StreamTimeouts(),  # noqa: B008 - frozen
     console: bool = True,
+    history: HistorySettings = HistorySettings(),  # noqa: B008 - frozen
 ) -> web.Application:
     """Create the aiohttp application that serves the HTTP API for `node`.
 
@@ -112,7 +113,7 @@ def create_app(
     metrics.register_node(node)
     machine_limits = machine_limits or Limits()
     metrics.quota_labels = metrics.quota_labels or tenant_label_map(machine_limits.quotas, rates)
-    context = HandlerContext(node, metrics, machine_limits, limits, new_session)
+    context = HandlerContext(node, metrics, machine_limits, limits, new_session, history)
     watchers = WatcherRegistry(node)
     metrics.open_watchers.set_function(lambda: watchers.count)
     in_flight = InFlightCounter(limits.requests_in_flight_max)
@@ -301,6 +302,7 @@ async def start_http(
     timeouts: StreamTimeouts = StreamTimeouts(),  # noqa: B008 - frozen
     certificate: ReloadingServerTlsContext | None = None,
     console: bool = True,
+    history: HistorySettings = HistorySettings(),  # noqa: B008 - frozen
     shutdown_grace_seconds: float = SHUTDOWN_GRACE_SECONDS,
 ) -> HttpServer:
     """Start serving the HTTP API for `node` on `host` and `port`.
@@ -320,6 +322,7 @@ async def start_http(
         new_session=new_session,
         timeouts=timeouts,
         console=console,
+        history=history,
     )
     runner = web.AppRunner(
         app, access_log=None, handler_cancellation=True, shutdown_timeout=shutdown_grace_seconds
