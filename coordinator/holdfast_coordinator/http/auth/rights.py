@@ -92,6 +92,10 @@ ROUTE_ACCESS_RULES: Final[dict[str, AccessRule]] = {
         AccessScope.ALL, Right.ADMIN, audited=True, additional_right=Right.READ
     ),
     "POST /v1/cluster/reload": _ADMIN_RULE,
+    # Quotas name key prefixes and owners, so reading them needs `admin` too.
+    "GET /v1/cluster/limits": AccessRule(AccessScope.ALL, Right.ADMIN),
+    "POST /v1/cluster/limits/preview": AccessRule(AccessScope.ALL, Right.ADMIN),
+    "POST /v1/cluster/limits": _ADMIN_RULE,
     "POST /v1/cluster/step-down": _ADMIN_RULE,
     "POST /v1/cluster/replace-node": _ADMIN_RULE,
     "POST /v1/cluster/members/add": _ADMIN_RULE,
