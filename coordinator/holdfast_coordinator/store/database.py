@@ -1,0 +1,209 @@
+"""An ordered map from bytes to bytes in one RocksDB directory. No other module imports the library.
+
+Every block has a checksum, so damage raises `StoreDamaged` and never reads as an absent key. The library runs in raw mode, in
+which it never unpickles. There is no write-ahead log: a writer's changes count only once it has been closed.
+"""
+
+from __future__ import annotations
+
+import time
+from itertools import islice
+from typing import TYPE_CHECKING, Final, Literal, cast
+
+import rocksdict
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+    from pathlib import Path
+
+DatabaseKind = Literal["records", "order", "history"]
+
+BLOCK_BYTES: Final = 16 << 10
+"""The unit of reading. Larger blocks make the index, which stays in memory, smaller."""
+
+BLOCK_CACHE_BYTES: Final = 2 << 20
+"""The size of RocksDB's own cache; the page cache does the rest."""
+
+FILTER_BITS_PER_KEY: Final = 8
+"""The size of the Bloom filters, with which 98 % of the lookups of absent keys need no read."""
+
+WRITE_BUFFER_BYTES: Final = 32 << 20
+WRITE_BATCH_ITEMS: Final = 10_000
+SYNC_BYTES: Final = 1 << 20
+"""The bytes written between syncs, so that the journal's syncs never wait for a whole file."""
+
+FILE_FORMAT_VERSION: Final = 5
+"""RocksDB's table format, fixed so that nodes with different versions of the library read each other's files."""
+
+COMPACTION_POLL_SECONDS: Final = 0.005
+
+_SCRATCH_FILES: Final = ("LOCK", "LOG", "LOG.old.*", "rocksdict-config.json")
+"""Files that the library recreates whenever it opens a database."""
+
+
+class StoreDamaged(Exception):
+    """A file of the store is missing, unreadable or corrupt."""
+
+
+class Database:
+    """An open RocksDB database. Reads raise `StoreDamaged`; writes also raise `OSError`, for example on a full disk.
+
+    Attributes:
+        on_damage: A callback that receives each `StoreDamaged` before it is raised.
+    """
+
+    def __init__(self, path: Path, kind: DatabaseKind, *, writable: bool) -> None:
+        self.path = path
+        self.on_damage: Callable[[StoreDamaged], None] | None = None
+        self._is_writable = writable
+        access = rocksdict.AccessType.read_write() if writable else rocksdict.AccessType.read_only()
+        options = _build_options(kind, create=writable and not path.exists())
+        if not writable and not path.is_dir():
+            raise StoreDamaged(f"{path} is missing")
+        try:
+            self._rocks = rocksdict.Rdict(str(path), options, access_type=access)
+        except Exception as error:  # the library raises only this type
+            raise self._translate(error) from error
+
+    @classmethod
+    def open_reader(cls, path: Path, kind: DatabaseKind) -> Database:
+        """Open an existing database for reading."""
+        return cls(path, kind, writable=False)
+
+    @classmethod
+    def open_writer(cls, path: Path, kind: DatabaseKind) -> Database:
+        """Open a database for reading and writing, creating it if `path` does not exist."""
+        return cls(path, kind, writable=True)
+
+    def get(self, key: bytes) -> bytes | None:
+        """Return the value of a key, or None."""
+        try:
+            # The first call asks only the filters in memory, in a third of the time.
+            if not self._rocks.key_may_exist(key):
+                return None
+            return cast("bytes | None", self._rocks.get(key))
+        except Exception as error:
+            raise self._translate(error) from error
+
+    def scan(self, start: bytes, count: int) -> list[tuple[bytes, bytes]]:
+        """Return up to `count` keys from `start` on, in order, with their values."""
+        found: list[tuple[bytes, bytes]] = []
+        try:
+            cursor = self._rocks.iter()
+            cursor.seek(start)
+            while cursor.valid():
+                found.append((cursor.key(), cursor.value()))
+                if len(found) >= count:
+                    break
+                cursor.next()
+            cursor.status()
+        except Exception as error:
+            raise self._translate(error) from error
+        return found
+
+    def last_before(self, key: bytes) -> tuple[bytes, bytes] | None:
+        """Return the greatest key at or before `key`, with its value, or None."""
+        try:
+            cursor = self._rocks.iter()
+            cursor.seek_for_prev(key)
+            cursor.status()
+            return (cursor.key(), cursor.value()) if cursor.valid() else None
+        except Exception as error:
+            raise self._translate(error) from error
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of the database's table files."""
+        return self._read_property("live-sst-files-size")
+
+    def write(self, items: Iterable[tuple[bytes, bytes | None]]) -> None:
+        """Store each value under its key; a value of None deletes the key."""
+        remaining = iter(items)
+        while piece := list(islice(remaining, WRITE_BATCH_ITEMS)):
+            batch = rocksdict.WriteBatch(raw_mode=True)
+            for key, value in piece:
+                if value is None:
+                    batch.delete(key)
+                else:
+                    batch.put(key, value)
+            self._write_batch(batch)
+
+    def delete_range(self, start: bytes, end: bytes) -> None:
+        """Delete the keys from `start` up to but excluding `end`."""
+        batch = rocksdict.WriteBatch(raw_mode=True)
+        batch.delete_range(start, end)
+        self._write_batch(batch)
+
+    def reclaim_range(self, start: bytes, end: bytes) -> None:
+        """Rewrite the files that overlap a range of keys, which frees the space of its deleted keys now."""
+        try:
+            self._rocks.compact_range(start, end)
+        except Exception as error:
+            raise self._translate(error) from error
+
+    def close(self) -> None:
+        """Close the database. A writer first syncs its changes and finishes the compactions that they cause."""
+        try:
+            if self._is_writable:
+                self._rocks.flush()
+                self._wait_for_compactions()
+                self._rocks.close()
+        except Exception as error:
+            raise self._translate(error) from error
+        finally:
+            del self._rocks  # the library's `close` would try to flush a reader
+        if self._is_writable:
+            for pattern in _SCRATCH_FILES:
+                for path in self.path.glob(pattern):
+                    path.unlink()
+
+    def _wait_for_compactions(self) -> None:
+        while not self._read_property("background-errors") and (
+            self._read_property("compaction-pending")
+            or self._read_property("num-running-compactions")
+        ):
+            time.sleep(COMPACTION_POLL_SECONDS)
+        self._write_batch(rocksdict.WriteBatch(raw_mode=True))  # raises a background error
+
+    def _read_property(self, name: str) -> int:
+        return self._rocks.property_int_value(f"rocksdb.{name}") or 0
+
+    def _write_batch(self, batch: rocksdict.WriteBatch) -> None:
+        options = rocksdict.WriteOptions()
+        options.disable_wal = True
+        try:
+            self._rocks.write(batch, options)
+        except Exception as error:
+            raise self._translate(error) from error
+
+    def _translate(self, error: Exception) -> Exception:
+        """Return the exception to raise for one of the library's, and report damage."""
+        if isinstance(error, StoreDamaged):
+            return error
+        if self._is_writable and "Corruption" not in str(error):
+            return OSError(f"{self.path} cannot be written: {error}")
+        damage = StoreDamaged(f"{self.path} cannot be read: {error}")
+        if self.on_damage is not None:
+            self.on_damage(damage)
+        return damage
+
+
+def _build_options(kind: DatabaseKind, *, create: bool) -> rocksdict.Options:
+    tables = rocksdict.BlockBasedOptions()
+    tables.set_block_size(BLOCK_BYTES)
+    tables.set_block_cache(rocksdict.Cache(BLOCK_CACHE_BYTES))
+    tables.set_format_version(FILE_FORMAT_VERSION)
+    if kind == "records":
+        tables.set_bloom_filter(FILTER_BITS_PER_KEY, False)
+    options = rocksdict.Options(raw_mode=True)
+    options.set_block_based_table_factory(tables)
+    options.create_if_missing(create)
+    options.set_compression_type(rocksdict.DBCompressionType.lz4())
+    options.set_write_buffer_size(WRITE_BUFFER_BYTES)
+    options.set_bytes_per_sync(SYNC_BYTES)
+    options.set_level_compaction_dynamic_level_bytes(True)
+    options.set_level_zero_file_num_compaction_trigger(3)  # a lookup asks every file of level 0
+    options.set_max_bytes_for_level_base(64 << 20)
+    options.set_max_file_opening_threads(1)
+    options.set_skip_stats_update_on_db_open(True)
+    return options

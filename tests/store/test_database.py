@@ -1,0 +1,66 @@
+"""The RocksDB wrapper reads what was written, and reports damage instead of an absent key."""
+
+import random
+import shutil
+
+import pytest
+
+from holdfast_coordinator.store.database import Database, StoreDamaged
+
+ITEMS = {b"key%05d" % number: random.Random(number).randbytes(40) for number in range(2_000)}  # noqa: S311 - seeded test data
+
+
+@pytest.fixture
+def path(tmp_path):
+    writer = Database.open_writer(tmp_path / "records", "records")
+    writer.write(ITEMS.items())
+    writer.close()
+    return writer.path
+
+
+def test_a_reader_sees_writes_and_deletions_in_order(path):
+    writer = Database.open_writer(path, "records")
+    writer.write([(b"key00001", None), (b"a", b"")])
+    writer.delete_range(b"key00003", b"key01999")
+    writer.close()
+    reader = Database.open_reader(path, "records")
+    assert [key for key, _ in reader.scan(b"", 9)] == [b"a", b"key00000", b"key00002", b"key01999"]
+    assert reader.scan(b"key00001", 1) == [(b"key00002", ITEMS[b"key00002"])]
+    assert (reader.get(b"a"), reader.get(b"key00001")) == (b"", None)
+    assert reader.last_before(b"key00500") == (b"key00002", ITEMS[b"key00002"])
+    assert reader.last_before(b"") is None
+    reader.close()
+
+
+def test_a_flipped_bit_in_a_table_file_is_reported_or_harmless(path, tmp_path):
+    (table,) = path.glob("*.sst")
+    data, rng, reports = table.read_bytes(), random.Random(1), 0  # noqa: S311 - seeded test data
+    # The filter, the index and the footer are in the last few kilobytes.
+    offsets = rng.sample(range(len(data)), 10) + rng.sample(range(len(data) - 3_500, len(data)), 50)
+    for offset in offsets:
+        copy = shutil.copytree(path, tmp_path / str(offset))
+        flipped = bytes([data[offset] ^ 1 << rng.randrange(8)])
+        (copy / table.name).write_bytes(data[:offset] + flipped + data[offset + 1 :])
+        for read in (
+            lambda reader: {key: reader.get(key) for key in ITEMS},
+            lambda reader: dict(reader.scan(b"", len(ITEMS) + 1)),
+        ):
+            try:
+                assert read(Database.open_reader(copy, "records")) == ITEMS
+            except StoreDamaged:
+                reports += 1
+    assert reports >= 20
+
+
+@pytest.mark.parametrize("pattern", ["*.sst", "CURRENT", "MANIFEST-*"])
+def test_a_missing_file_is_damage(path, pattern):
+    for file in path.glob(pattern):
+        file.unlink()
+    with pytest.raises(StoreDamaged, match="records"):
+        Database.open_reader(path, "records")
+
+
+def test_a_reader_creates_no_database(tmp_path):
+    with pytest.raises(StoreDamaged, match="is missing"):
+        Database.open_reader(tmp_path / "absent", "records")
+    assert not list(tmp_path.iterdir())
