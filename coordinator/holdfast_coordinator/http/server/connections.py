@@ -105,6 +105,13 @@ class ConnectionLimiter:
         else:
             del self._by_peer[peer]
 
+    def measure_usage(self) -> dict[str, tuple[int, int]]:
+        """Return the usage and the maximum of both limits by name; the per-peer usage is that of the busiest peer."""
+        return {
+            REASON_CONNECTION_LIMIT: (self.count, self._total_max),
+            REASON_PER_PEER_LIMIT: (max(self._by_peer.values(), default=0), self._per_peer_max),
+        }
+
 
 def normalize_peer_address(peername: Any) -> str:
     """Return the IPv4 address or IPv6 network under which a socket's peer counts towards connection limits."""

@@ -69,6 +69,8 @@ class Metrics:
         self.now = now
         self.quota_labels: Mapping[str, str] = {}
         """The metric label for each quota name."""
+        self.usage_sources: list[Callable[[], Mapping[str, tuple[int, int]]]] = []
+        """Callbacks that return the usage and the maximum of this node's own limits, by limit name."""
         self.registry = CollectorRegistry(auto_describe=False)
         ProcessCollector(registry=self.registry)
         counter = partial(Counter, registry=self.registry)
