@@ -24,9 +24,12 @@ from typing import TYPE_CHECKING, Final
 import msgpack
 
 from holdfast.table.levels import LEVEL_MAX, FormatLevelRange
+from holdfast_coordinator.node.initial_limits import encode_limits
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
+
+    from holdfast.table import Limits
 
 MESSAGE_VERSION: Final = 2
 """The message tag of a version report; forwarded operations use 1."""
@@ -43,6 +46,8 @@ class VersionReport:
     highest: int
     level: int
     version: str
+    initial_limits: bytes | None = None
+    """The encoded limits with which the peer replays the log, or None if its version does not report them."""
 
 
 class InvalidVersionReport(ValueError):
@@ -65,11 +70,12 @@ class FormatLevelTracker:
         """Replace the set of members whose support is needed to raise the format level."""
         self._others = tuple(sorted(set(members) - {self._node}))
 
-    def encode_report(self, level: int) -> bytes:
-        """Encode this node's version report, given the format level of its applied log."""
+    def encode_report(self, level: int, initial_limits: Limits | None = None) -> bytes:
+        """Encode this node's version report, given the format level of its applied log and its initial limits."""
+        limits = None if initial_limits is None else encode_limits(initial_limits)
         own = self.supported
         packed: bytes = msgpack.packb(
-            [MESSAGE_VERSION, own.lowest, own.highest, level, self._version]
+            [MESSAGE_VERSION, own.lowest, own.highest, level, self._version, limits]
         )
         return packed
 
@@ -105,7 +111,7 @@ def is_version_report(payload: bytes) -> bool:
 def decode_version_report(payload: bytes) -> VersionReport:
     """Decode a version report, ignoring fields added by later versions, or raise `InvalidVersionReport`."""
     try:
-        kind, lowest, highest, level, version, *_ = msgpack.unpackb(payload)
+        kind, lowest, highest, level, version, *later = msgpack.unpackb(payload)
     except (ValueError, TypeError, msgpack.UnpackException):
         raise InvalidVersionReport(
             "a peer's version report must be an array of at least five fields"
@@ -119,4 +125,5 @@ def decode_version_report(payload: bytes) -> VersionReport:
         raise InvalidVersionReport(
             "a peer's version report has an invalid message tag or version string"
         )
-    return VersionReport(lowest, highest, level, version)
+    limits = later[0] if later and type(later[0]) is bytes else None
+    return VersionReport(lowest, highest, level, version, limits)
