@@ -2,8 +2,9 @@
 
 Start with `machine.py` (the order of work within an entry), then `table.py` (granting a waiter), `rules.py` (sessions, acquire,
 release), `holder_rules.py` (checkpoint, complete), `lease_rules.py` (changing a lease or holder), `operator_rules.py` (force,
-resolve), `repeats.py` (retried requests) and `redis_rules.py` (the Redis port's keys). `operations.py` and `outcomes.py` define
-inputs and outputs, and `codec.py` encodes them. Nothing in this package uses a clock, a socket or a disk.
+resolve), `repeats.py` (retried requests), `limit_rules.py` (changing limits), `redis_rules.py` (the Redis port's keys) and
+`stored_records.py` (done records and unclean ends). `operations.py` and `outcomes.py` define inputs and outputs, and `codec.py`
+encodes them. Nothing in this package uses a clock, a socket or a disk.
 """
 
 from holdfast.table.codec import (

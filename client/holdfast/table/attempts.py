@@ -54,11 +54,9 @@ def check_room_for_attempt_result(state: State, attempt: Attempt) -> Refused | N
 
 def check_result_capacity(state: State, records: int, size: int) -> Refused | None:
     """Refuse to add `records` done records and `size` bytes of results beyond the limits."""
-    limits, tally = state.limits, state.tally
-    attempts = tally.attempts_held + tally.attempts_in_doubt
-    if tally.closed["done"] + attempts + records > limits.done_max:
+    limits = state.limits
+    if records and state.done_records_in_use + records > limits.done_max:
         return limit_reached("done_max", limits.done_max, "keys remembered as done")
-    reserved = tally.attempts_held * wire.RESULT_BYTES_MAX
-    if tally.done_bytes + reserved + size > limits.done_bytes_max:
+    if size > 0 and state.done_bytes_in_use + size > limits.done_bytes_max:
         return limit_reached("done_bytes_max", limits.done_bytes_max, "bytes of remembered results")
     return None

@@ -15,9 +15,11 @@ def store_checkpoint(state: State, keys: tuple[str, ...], note: StoredCheckpoint
     """Store `note` for each key, evicting others as needed. A refusal changes nothing."""
     limits, stored = state.limits, state.checkpoints
     size = _checkpoint_size_bytes(note)
+    count_max = max(limits.checkpoints_max, len(stored))  # a lowered limit only stops growth
+    bytes_max = max(limits.checkpoint_bytes_max, state.tally.checkpoint_bytes)
     dropped = [key for key in keys if key in stored]
-    excess_count = len(stored) - len(dropped) + len(keys) - limits.checkpoints_max
-    excess_bytes = state.tally.checkpoint_bytes + len(keys) * size - limits.checkpoint_bytes_max
+    excess_count = len(stored) - len(dropped) + len(keys) - count_max
+    excess_bytes = state.tally.checkpoint_bytes + len(keys) * size - bytes_max
     excess_bytes -= sum(_checkpoint_size_bytes(stored[key]) for key in dropped)
     for key in state.evictable:
         if excess_count <= 0 and excess_bytes <= 0:

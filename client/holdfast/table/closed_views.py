@@ -22,5 +22,6 @@ def in_doubt_view_of_unclean_key(state: State, key: str) -> ClosedView:
 
     The key is not actually closed. The caller has checked that its last hold ended uncleanly.
     """
-    previous = state.history.previous[key]
+    previous = state.history.last_hold(key)
+    assert previous is not None
     return ClosedView(key, "in_doubt", previous.token, previous.ended, None)

@@ -56,19 +56,24 @@ def complete(state: State, origin: Origin, operation: Complete, out: OutcomeList
     out.append((origin, Completed(hold.token, operation.retain_ms)))
     deadline_ms = state.cluster_time_ms + operation.retain_ms
     result, digest = operation.result, None if attempt is None else attempt.digest
-    for key in keys:
-        register_closed_key(
-            state, Closure(key, "done", hold.token, "completed", deadline_ms, result, digest)
-        )
-    return (
-        run_first_steps(_send_result_and_grant_waiters(state, hold, out)) if state.queues else None
-    )
+    closures = [
+        Closure(key, "done", hold.token, "completed", deadline_ms, result, digest) for key in keys
+    ]
+    for closure in closures:
+        register_closed_key(state, closure)
+        if state.records.is_enabled:
+            state.history.record_completed_key(hold.token, closure.key)
+    if not state.queues:
+        return None
+    return run_first_steps(_send_result_and_grant_waiters(state, hold, closures, out))
 
 
-def _send_result_and_grant_waiters(state: State, hold: Hold, out: OutcomeList) -> Steps:
+def _send_result_and_grant_waiters(
+    state: State, hold: Hold, closures: list[Closure], out: OutcomeList
+) -> Steps:
     """Give the result to the waiters of the completed keys, and promote those of the released keys."""
     changed = dict.fromkeys(hold.keys)
-    for closure in state.done[hold.token]:
+    for closure in closures:
         yield from refuse_waiters_of_closed_key(state, closure, changed, out)
     yield from grant_unblocked_waiters(state, changed, out) or ()
 
@@ -120,8 +125,11 @@ def _answer_retried_complete(state: State, operation: Complete) -> Completed | R
     session, ended = state.history.endings.get(operation.token, (None, None))
     if session != operation.session or ended != "completed":
         return _refuse_ended_hold(state, operation)
-    closures = state.done.get(operation.token)
-    if closures is None:
+    stored = map(state.find_closure, state.history.completed.get(operation.token, ()))
+    closures = state.done.get(operation.token) or [
+        each for each in stored if each and each.token == operation.token
+    ]
+    if not closures:
         return Completed(operation.token, 0)
     closure = closures[0]  # one result and one deadline for all the keys that are left
     if closure.result != operation.result:

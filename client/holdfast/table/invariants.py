@@ -8,10 +8,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from holdfast.table import attempts, quotas
+from holdfast.table import attempts, quotas, record_store
 from holdfast.table.deadlines import CLOSURE, REDIS_KEY, SESSION, WAIT
 from holdfast.table.event_log import compute_block_hash
 from holdfast.table.limits import INCARNATION_TOKENS_MAX
+from holdfast.table.record_store import RecordSummary
 from holdfast.table.records import Closure, Hold, RedisKey, Session, SharedHoldGroup
 from holdfast.table.redis_keys import RedisKeyspace
 from holdfast.table.state import State, UsageCounts
@@ -25,8 +26,11 @@ class InvariantViolation(AssertionError):
     """The lock table is inconsistent because of a bug; stop the node and keep its log for replay."""
 
 
-def check_invariants(machine: Machine) -> None:
-    """Check the consistency of a lock table, raising `InvariantViolation` at the first violation."""
+def check_invariants(machine: Machine, *, reads_store: bool = True) -> None:
+    """Check the consistency of a lock table, raising `InvariantViolation` at the first violation.
+
+    Without `reads_store`, the done records and unclean ends of format level 7 are left out.
+    """
     state = machine.state
     _check_holds(state)
     _check_key_occupants(state)
@@ -40,7 +44,10 @@ def check_invariants(machine: Machine) -> None:
     _check_history(state)
     _check_usage_counts(state)
     _check_event_log(state)
-    _check_limits(state)
+    if reads_store:
+        _check_stored_records(state)
+    if not state.limits_revision:  # a lowered limit may be exceeded
+        _check_limits(state)
 
 
 def _assert_invariant(condition: bool, message: str) -> None:
@@ -150,6 +157,34 @@ def _check_closed_keys(state: State) -> None:
         _assert_invariant(note.token <= state.last_token, "a checkpoint has a token not yet issued")
     evictable = [key for key in state.checkpoints if key in state.evictable]
     _assert_invariant(evictable == list(state.evictable), "evictable checkpoints are out of order")
+
+
+def _check_stored_records(state: State) -> None:
+    stored = state.records
+    summaries: tuple[list[RecordSummary], ...] = ([], [])
+    for key, data in stored:
+        kind = record_store.read_record_kind(data)
+        summaries[kind].append(record_store.summarize_record(key, data))
+        if kind == record_store.DONE:
+            is_free = key not in state.occupants and key not in state.queues
+            _assert_invariant(is_free, "a done key is held, closed or waited for")
+        else:
+            _assert_invariant(key not in state.history.previous, "a key has two last holds")
+    every = [each for kind in summaries for each in kind]
+    _assert_invariant(
+        (stored.counts, stored.result_bytes, stored.checksum)
+        == (
+            list(map(len, summaries)),
+            sum(each.result_bytes for each in every),
+            sum(each.checksum for each in every),
+        ),
+        "wrong totals of the stored records",
+    )
+    for kind, found in enumerate(summaries):
+        first = min((each.position for each in found), default=None)
+        _assert_invariant(stored.first_position(kind) == first, "a stored record is not indexed")
+    is_misplaced = state.done if stored.is_enabled else every
+    _assert_invariant(not is_misplaced, "a done record is not where its format level keeps it")
 
 
 def _check_waiters(state: State) -> None:
@@ -352,11 +387,10 @@ def _check_limits(state: State) -> None:
     _assert_invariant(len(state.waiters) <= limits.waiters_max, "waiters_max")
     longest = max((len(queue) for queue in state.queues.values()), default=0)
     _assert_invariant(longest <= limits.waiters_per_key_max, "waiters_per_key_max")
-    _assert_invariant(state.tally.closed["done"] <= limits.done_max, "done_max")
-    _assert_invariant(state.tally.done_bytes <= limits.done_bytes_max, "done_bytes_max")
-    _assert_invariant(
-        attempts.check_result_capacity(state, 0, 0) is None, "an attempt has no room for its result"
-    )
+    _assert_invariant(state.done_records_in_use <= limits.done_max, "done_max")
+    _assert_invariant(state.done_bytes_in_use <= limits.done_bytes_max, "done_bytes_max")
+    unclean = state.records.counts[record_store.UNCLEAN_END]
+    _assert_invariant(unclean <= limits.unclean_max, "unclean_max")
     _assert_invariant(len(state.checkpoints) <= limits.checkpoints_max, "checkpoints_max")
     _assert_invariant(
         state.tally.checkpoint_bytes <= limits.checkpoint_bytes_max, "checkpoint_bytes_max"

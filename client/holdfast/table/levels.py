@@ -12,6 +12,7 @@ also in their snapshots; and a version that does not know a level never reads da
     4      0.1    cluster membership is recorded and changed in the log (raft/membership/reconfiguration.py)
     5      0.1    attempts (`once`); releases with an outcome; completing some keys of a hold; resolving a key as done
     6      0.1    Redis keys are records without a session (`redis_migration.py`); Redis transactions, scripts and databases
+    7      0.1    done records and unclean ends are in a store (`stored_records.py`); the limits are state and change in the log
 
 An entry of a higher level raises the state to it, before anything else in the entry. The leader's node decides when to write such
 an entry (`peer_levels.py`); see docs/operations/upgrading.md.
@@ -33,7 +34,7 @@ if TYPE_CHECKING:
 LOWEST_LEVEL: Final = 1
 """The oldest format level that this version supports."""
 
-HIGHEST_LEVEL: Final = 6
+HIGHEST_LEVEL: Final = 7
 """The newest format level that this version supports."""
 
 LEVEL_MAX: Final = 100
@@ -51,6 +52,9 @@ ATTEMPTS_LEVEL: Final = 5
 REDIS_KEYS_LEVEL: Final = 6
 """The format level from which the Redis port has its own records and operations."""
 
+STORED_RECORDS_LEVEL: Final = 7
+"""The format level from which done records and unclean ends are in a store, and the limits are replicated."""
+
 OPERATION_LEVELS: Final[Mapping[type[Operation], int]] = {
     operations.ForceReleaseWithin: 3,
     operations.SetLease: 3,
@@ -62,6 +66,7 @@ OPERATION_LEVELS: Final[Mapping[type[Operation], int]] = {
     operations.LoadRedisScript: REDIS_KEYS_LEVEL,
     operations.FlushRedisScripts: REDIS_KEYS_LEVEL,
     operations.SetRedisDatabases: REDIS_KEYS_LEVEL,
+    operations.SetLimits: STORED_RECORDS_LEVEL,
 }
 """The minimum format level of each operation type that was added after level 1."""
 

@@ -1,14 +1,16 @@
 """The capacity limits and quotas of the lock table.
 
-Limits affect outcomes, so all nodes of a cluster must use the same values or their replicas would diverge.
+Limits affect outcomes, so all replicas must use the same values. Below format level 7, nodes compare their digests; from then on
+the limits are part of the state (`limit_rules.py`).
 """
 
 from __future__ import annotations
 
 import dataclasses
 import hashlib
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final
 
 from holdfast import wire
 
@@ -89,7 +91,7 @@ class Limits:
     sessions_max: int = 200_000
     """Maximum number of open sessions. Each needs about 0.5 KiB."""
     keys_held_max: int = 1_000_000
-    """Maximum number of keys that are held, closed or waited for, except those of the Redis port. Each needs less than 1 KiB."""
+    """Maximum number of keys that are held or waited for, except those of the Redis port. Each needs less than 1 KiB."""
     waiters_max: int = 100_000
     """Maximum number of waiting requests over all keys. Each keeps a connection open."""
     waiters_per_key_max: int = 10_000
@@ -97,14 +99,14 @@ class Limits:
     request_ids_per_session_max: int = 10_000
     """Maximum number of outcomes that a session retains for retries. Clients that acknowledge with `settled` need only a few."""
     previous_max: int = 200_000
-    """Maximum number of keys whose previous hold is retained. Evicted holds have tokens at or below `previous_horizon`."""
+    """Maximum number of keys whose previous hold is retained, besides unclean ends. Evicted ones are below `previous_horizon`."""
     endings_max: int = 200_000
     """Maximum number of ended holds retained, so that a retried release gets the original response."""
     ended_sessions_max: int = 200_000
     """Maximum number of ended session ids retained, so that a late request gets `session_expired` and the id is not reused."""
-    done_max: int = 100_000
+    done_max: int = 50_000_000
     """Maximum number of done records plus running or in-doubt `once` attempts. Further ones are refused; none is evicted."""
-    done_bytes_max: int = 64 * 1024 * 1024
+    done_bytes_max: int = 16 * 1024**3
     """Maximum total size of stored results, in UTF-8 bytes. A running `once` attempt reserves 4,096 bytes."""
     checkpoints_max: int = 100_000
     """Maximum number of keys with a checkpoint. Checkpoints of failed holds are evicted to make room."""
@@ -120,13 +122,37 @@ class Limits:
     """Maximum total size of the names and values of the Redis port's keys."""
     quotas: tuple[Quota, ...] = ()
     """Per-tenant quotas, checked in order. A refusal names the first exhausted quota."""
+    in_doubt_max: int = 1_000_000
+    """Maximum number of keys in doubt or delayed, in memory. At the limit, new attempts and `on_unclean` locks are refused."""
+    unclean_max: int = 10_000_000
+    """Maximum number of keys whose unresolved unclean end is retained, on disk. At the limit, the oldest is dropped."""
 
 
-LIMITS_ADDED_LATER: Final[frozenset[str]] = frozenset({"redis_keys_max", "redis_bytes_max"})
+LIMIT_NAMES: Final = tuple(
+    each.name for each in dataclasses.fields(Limits) if each.name != "quotas"
+)
+"""The names of the numeric limits."""
+
+FORMER_DEFAULTS: Final[Mapping[str, int]] = {
+    "done_max": 100_000,
+    "done_bytes_max": 64 * 1024 * 1024,
+}
+"""The defaults for a table that keeps its done records in memory: below format level 7, and in `memory://`."""
+
+
+LIMITS_ADDED_LATER: Final[frozenset[str]] = frozenset(
+    {"redis_keys_max", "redis_bytes_max", "in_doubt_max", "unclean_max"}
+)
 """The names of limits that older versions do not have.
 
 Such a limit enters the digest only if it differs from its default, so adjacent versions agree unless it is set.
 """
+
+
+def with_former_defaults(limits: Limits, names: Iterable[str] = FORMER_DEFAULTS) -> Limits:
+    """Return `limits` with the `FORMER_DEFAULTS` of the given names."""
+    values: dict[str, Any] = {name: FORMER_DEFAULTS[name] for name in names}
+    return dataclasses.replace(limits, **values)
 
 
 def hash_limits(limits: Limits) -> bytes:

@@ -1,6 +1,7 @@
 """The state machine of the lock table: replicas that apply the same log entries reach the same state.
 
-Applying an entry is deterministic and never raises. It uses no clock, randomness or I/O: each entry states the elapsed time.
+Applying an entry is deterministic, and raises only if its `RecordStore` is unreadable. It uses no clock or randomness: each entry
+states the elapsed time.
 The order of work within one entry is:
 
 0. **Level.** An entry of a higher format level raises the state to it (`levels.py`).
@@ -11,7 +12,8 @@ The order of work within one entry is:
 4. **Newer boots.** Waiters without an idempotency key from older boots of a node are withdrawn, before an expiry could grant to
    one.
 5. **Expiries** of sessions, waits, closures and Redis keys, by deadline, then id. After step 3, everything past its
-   deadline ends in this entry. A closure that an expiry of this step makes counts from now, so it outlives the entry.
+   deadline ends in this entry. A closure that an expiry of this step makes counts from now, so it outlives the entry. From
+   format level 7 on, done records follow the others, a bounded number in each entry (`done_records.py`).
 6. **Everything else**, in order.
 
 So a renewal acts before operations that stand ahead of it in the entry, also before those of its own node. That is safe: no
@@ -30,11 +32,12 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Any, Final
 
-from holdfast import wire
 from holdfast.table import (
+    done_records,
     holder_rules,
     lease_rules,
     levels,
+    limit_rules,
     operations,
     operator_rules,
     redis_migration,
@@ -48,6 +51,7 @@ from holdfast.table.event_log import EventLog
 from holdfast.table.limits import ELAPSED_MS_MAX, Limits
 from holdfast.table.operations import Entry, Malformed, Operation, Origin, RenewSession
 from holdfast.table.outcomes import ClosedBy, ClosedView, Explanation, LockView, Outcome
+from holdfast.table.record_store import DONE, UNCLEAN_END, RecordStore
 from holdfast.table.scanning import IN_USE, KeyPageScan, closed_key_filter
 from holdfast.table.state import OutcomeList, State
 from holdfast.table.steps import Steps, empty_steps_for_work_done, run_all_steps
@@ -73,6 +77,7 @@ HANDLERS: Final[dict[type, Callable[[State, Origin, Any, OutcomeList], Steps | N
     operations.LoadRedisScript: redis_rules.load_script,
     operations.FlushRedisScripts: redis_rules.flush_scripts,
     operations.SetRedisDatabases: redis_rules.set_database_mode,
+    operations.SetLimits: limit_rules.set_limits,
     operations.Cancel: rules.cancel,
     operations.Withdraw: rules.withdraw,
     operations.Barrier: rules.acknowledge_read_barrier,
@@ -138,7 +143,10 @@ class Machine:
         if entry.level > state.level:
             if state.level < levels.REDIS_KEYS_LEVEL <= entry.level:
                 yield from redis_migration.migrate_legacy_holds(state)
+            if state.level < levels.STORED_RECORDS_LEVEL <= entry.level:
+                yield from done_records.migrate_to_stored_records(state)
             state.level = entry.level
+        before_ms = state.cluster_time_ms
         self._advance_time(entry)
         rest, newer_boots = self._deduplicate_and_renew_sessions(entry, out)
         if newer_boots and state.waiters:
@@ -147,6 +155,9 @@ class Machine:
         while (record := deadlines.pop_due(state.cluster_time_ms)) is not None:
             yield from rules.expire_due_record(state, record, out) or ()
             yield
+        if state.records.counts[DONE]:
+            elapsed_ms = state.cluster_time_ms - before_ms
+            yield from done_records.forget_expired_records(state, len(entry.operations), elapsed_ms)
         for origin, operation in rest:
             if (
                 state.level < levels.HIGHEST_LEVEL
@@ -221,13 +232,32 @@ class Machine:
     def has_deadlines(self) -> bool:
         """Whether a session, waiter, closed key or Redis key exists, so that cluster time must keep advancing."""
         state, closed = self.state, self.state.tally.closed
-        return bool(state.sessions or closed["delay"] or closed["done"] or state.redis.count)
+        return bool(state.sessions or closed["delay"] or state.done_count or state.redis.count)
 
     @property
     def next_deadline_ms(self) -> int | None:
         """The earliest cluster time at which something may expire, or None. A renewal may have made it stale."""
         first = self.state.deadlines.heap.first()
-        return None if first is None else first[0]
+        deadlines = (first and first[0], self.state.records.first_position(DONE))
+        return min((each for each in deadlines if each is not None), default=None)
+
+    @property
+    def limits(self) -> Limits:
+        """The limits and quotas in force."""
+        return self.state.limits
+
+    @property
+    def limits_revision(self) -> int:
+        """The number of times that the limits have changed."""
+        return self.state.limits_revision
+
+    def usage(self) -> dict[str, int]:
+        """Return, by name, the usage of each limit that refuses a request or loses a record when it is reached."""
+        return limit_rules.measure_usage(self.state)
+
+    def cache_usage(self) -> dict[str, int]:
+        """Return, by name, the usage of each limit that bounds a cache, which is full in normal operation."""
+        return limit_rules.measure_cache_usage(self.state)
 
     @property
     def event_log(self) -> EventLog:
@@ -262,7 +292,9 @@ class Machine:
 
     def closure(self, key: str) -> ClosedView:
         """Return the view of a closed key."""
-        return build_closed_key_view(self.state, self.state.closures[key])
+        if (closure := self.state.find_closure(key)) is None:
+            raise KeyError(key)
+        return build_closed_key_view(self.state, closure)
 
     def explain(self, key: str, shown_max: int | None = None) -> Explanation:
         """Return the state of a key, the holds that block each waiter, and recent wait and hold times.
@@ -340,9 +372,9 @@ class Machine:
             waiters=len(state.waiters),
             delayed=state.tally.closed["delay"],
             in_doubt=state.tally.closed["in_doubt"],
-            done=state.tally.closed["done"],
+            done=state.done_count,
             checkpoints=len(state.checkpoints),
-            previous=len(state.history.previous),
+            previous=len(state.history.previous) + state.records.counts[UNCLEAN_END],
             ended_sessions=len(state.history.ended_sessions),
             last_token=state.last_token,
             cluster_time_ms=state.cluster_time_ms,
@@ -355,7 +387,7 @@ class Machine:
             deadlocks_total=totals.deadlocks,
             revision=state.event_log.last_revision,
             attempts=state.tally.attempts_held + state.tally.attempts_in_doubt,
-            done_bytes=state.tally.done_bytes + state.tally.attempts_held * wire.RESULT_BYTES_MAX,
+            done_bytes=state.done_bytes_in_use,
             redis_keys=state.redis.count,
             redis_bytes=state.redis.size,
         )
@@ -363,16 +395,26 @@ class Machine:
     # --- the whole state ----------------------------------------------------------------------------------------------
 
     def snapshot(self) -> bytes:
-        """Serialize the whole state."""
-        return snapshot.encode_state(self.state)
+        """Serialize the whole state, including every record of its store."""
+        return snapshot.encode_state(self.state, "all")
+
+    def snapshot_beside_store(self) -> bytes:
+        """Serialize the state without the records of its store, which must be attached again after loading."""
+        return snapshot.encode_state(self.state, "changes")
+
+    def attach_store(self, store: RecordStore) -> None:
+        """Read done records and unclean ends from a store, or raise `ValueError` if it belongs to another state."""
+        self.state.records.attach_store(store)
 
     def state_hash(self) -> bytes:
         """Return a hash of the state, which is equal on all replicas that have applied the same log."""
-        return hashlib.blake2b(self.snapshot(), digest_size=32).digest()
+        return hashlib.blake2b(
+            snapshot.encode_state(self.state, "checksum"), digest_size=32
+        ).digest()
 
     @classmethod
     def restore(cls, data: bytes, limits: Limits = Limits()) -> Machine:  # noqa: B008 -- frozen
-        """Build a machine from a snapshot, or raise `SnapshotUnreadable`."""
+        """Build a machine from a snapshot, or raise `SnapshotUnreadable`. From format level 7 on, its own limits apply."""
         steps = cls.restore_in_steps(data, limits)
         while True:
             try:

@@ -289,6 +289,24 @@ class SetRedisDatabases(_ArrayEncodedStruct, tag=23, frozen=True):
     separate: bool
 
 
+class QuotaValues(_ArrayEncodedStruct, frozen=True):
+    """The fields of a `Quota` in the log."""
+
+    prefix: str | None
+    owner: str | None
+    sessions: Integer | None
+    holds: Integer | None
+    waiters: Integer | None
+
+
+class SetLimits(_ArrayEncodedStruct, tag=24, frozen=True):
+    """An operation that sets the named limits and replaces the quotas, if the limits are still at `revision`."""
+
+    revision: Integer
+    values: tuple[tuple[str, Integer], ...]
+    quotas: tuple[QuotaValues, ...]
+
+
 class Cancel(_ArrayEncodedStruct, tag=6, frozen=True):
     """An operation that abandons an acquire: its waiter is removed or, if already granted, its hold is released."""
 
@@ -337,6 +355,7 @@ Operation = (
     | LoadRedisScript
     | FlushRedisScripts
     | SetRedisDatabases
+    | SetLimits
     | Cancel
     | Withdraw
     | Barrier

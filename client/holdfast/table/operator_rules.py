@@ -103,7 +103,7 @@ def _answer_retried_force_release(state: State, operation: ForceRelease) -> Forc
     keys, floor = state.history.forced.get(token, ((), 0))
     if key in keys:
         return ForceReleased((token,), floor)
-    previous = state.history.previous.get(key)
+    previous = state.history.last_hold(key)
     return not_held(previous.ended if previous is not None and previous.token == token else None)
 
 
@@ -121,7 +121,7 @@ def resolve(state: State, origin: Origin, operation: Resolve, out: OutcomeList) 
         out.append((origin, refusal))
         return None
     key, token = operation.key, operation.token
-    closure = state.closures.get(key)
+    closure = state.find_closure(key)
     is_closed = closure is not None and closure.token == token
     hold = state.occupants.get(key)
     # The doubt belongs to the attempt that is recovering it, and returns if that attempt fails.
@@ -146,7 +146,7 @@ def resolve_done(
     The done record gets a new token. Otherwise a second operator, who still sees the doubt, could reopen the finished work.
     """
     key, token, result = operation.key, operation.token, operation.result
-    closure = state.closures.get(key)
+    closure = state.find_closure(key)
     refusal = check_operator_request(operation) or check_result_and_retention(operation)
     ended = _hold_end_reason_if_resolvable(state, key, token)
     is_repeat = closure is not None and closure.result == result and closure.token >= token
@@ -171,13 +171,11 @@ def resolve_done(
 
 def _hold_end_reason_if_resolvable(state: State, key: str, token: int) -> Ended | None:
     """Return how the hold `token` ended, if it closed `key` or was the last to leave its work unfinished."""
-    occupant = state.occupants.get(key)
+    occupant = state.find_occupant(key)
     if occupant is not None:
         return occupant.ended if type(occupant) is Closure and occupant.token == token else None
-    if not state.history.is_unfinished(key):
-        return None
-    previous = state.history.previous[key]
-    return previous.ended if previous.token == token else None
+    previous = state.history.last_hold(key) if state.history.is_unfinished(key) else None
+    return previous.ended if previous is not None and previous.token == token else None
 
 
 def _check_room_for_result(state: State, closure: Closure | None, result: str) -> Refused | None:
@@ -187,7 +185,7 @@ def _check_room_for_result(state: State, closure: Closure | None, result: str) -
         return check_result_capacity(
             state, int(not has_record), size - len((closure.result or "").encode())
         )
-    if state.keys_in_use >= keys_max:
+    if not state.records.is_enabled and state.keys_in_use >= keys_max:
         return limit_reached("keys_held_max", keys_max, "keys held or waited for")
     return check_result_capacity(state, 1, size)
 

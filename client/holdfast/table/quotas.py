@@ -12,6 +12,7 @@ from holdfast.table.records import Hold, RedisKey, Session, Waiter
 from holdfast.table.redis_keys import strip_database_prefix
 from holdfast.table.refusals import limit_reached
 from holdfast.table.state import State
+from holdfast.table.steps import Steps
 
 
 def adjust_session_usage(state: State, session: Session, by: int) -> None:
@@ -39,6 +40,27 @@ def adjust_waiter_usage(state: State, waiter: Waiter, by: int) -> None:
         state.tally.quota_waiters[index] += by * _count_matching_keys(
             quota, waiter.keys, waiter.owner
         )
+
+
+def rebuild_usage(state: State) -> Steps:
+    """Count the usage of all quotas anew, in steps, after the quotas have changed."""
+    count, tally = len(state.limits.quotas), state.tally
+    tally.quota_sessions, tally.quota_holds = [0] * count, [0] * count
+    tally.quota_waiters = [0] * count
+    if not count:
+        return
+    for session in state.sessions.values():
+        adjust_session_usage(state, session, 1)
+        yield
+    for hold in state.holds.values():
+        adjust_hold_usage(state, hold, 1)
+        yield
+    for record in state.redis:
+        adjust_redis_usage(state, record, 1)
+        yield
+    for waiter in state.waiters.values():
+        adjust_waiter_usage(state, waiter, 1)
+        yield
 
 
 def recount_usage(state: State) -> tuple[list[int], list[int], list[int]]:

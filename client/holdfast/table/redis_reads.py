@@ -28,7 +28,7 @@ LISTING_EVENTS_MAX: Final = 2_048
 
 def read_version(state: State, key: str) -> Version:
     """Return the current version of a key."""
-    occupant = state.occupants.get(key)
+    occupant = state.find_occupant(key)
     if occupant is None:
         return RESERVED if key in state.queues else FREE
     if type(occupant) is RedisKey:
@@ -39,7 +39,7 @@ def read_version(state: State, key: str) -> Version:
 
 def read_deadline_ms(state: State, key: str) -> int | None:
     """Return the cluster time at which an unavailable key expires, or None if it does not."""
-    occupant = state.occupants.get(key)
+    occupant = state.find_occupant(key)
     if occupant is None:
         return 0
     if isinstance(occupant, RedisKey | Closure):
@@ -57,7 +57,7 @@ def is_read_current(state: State, read: RedisRead) -> bool:
         return False
     if read.free_since_token is None:
         return True
-    previous = state.history.previous.get(read.key)
+    previous = state.history.last_hold(read.key)
     return (state.history.horizon if previous is None else previous.token) <= read.free_since_token
 
 
@@ -92,7 +92,7 @@ def resolve_key(state: State, database: int, name: str) -> str:
 
 def predates_separation(state: State, key: str) -> bool:
     """Return whether a key has been unavailable without interruption since before the databases were separated."""
-    occupant = state.occupants.get(key)
+    occupant = state.find_occupant(key)
     if occupant is None:
         return False
     if isinstance(occupant, RedisKey):

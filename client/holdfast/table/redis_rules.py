@@ -9,11 +9,12 @@ import hashlib
 from typing import Final
 
 from holdfast import wire
-from holdfast.table import operations, quotas, redis_keys, refusals
+from holdfast.table import done_records, operations, quotas, redis_keys, refusals
 from holdfast.table.checkpoints import drop_checkpoint, keep_checkpoint_for_next_holder
 from holdfast.table.limits import INCARNATION_TOKENS_MAX
 from holdfast.table.operations import KEEP_TTL, Origin, RedisTransaction, RedisWrite
 from holdfast.table.outcomes import UNCLEAN, Applied, Ended, Previous, Refused
+from holdfast.table.record_store import DONE
 from holdfast.table.records import RedisKey
 from holdfast.table.redis_reads import is_listing_current, is_read_current
 from holdfast.table.state import OutcomeList, State
@@ -60,7 +61,7 @@ def _check_reads(state: State, operation: RedisTransaction) -> Refused | None:
         if not is_read_current(state, read):
             return STALE_READ
     for write in operation.writes:
-        occupant = state.occupants.get(write.key)
+        occupant = state.find_occupant(write.key)
         if type(occupant) is not RedisKey and (occupant is not None or write.key in state.queues):
             return STALE_READ
     if operation.listing is not None and not is_listing_current(state, operation.listing):
@@ -146,6 +147,8 @@ def _apply_write(state: State, write: RedisWrite, owner: str) -> None:
 
 def _grant_key(state: State, write: RedisWrite, owner: str, epoch: int) -> RedisKey:
     """Create a Redis key without a TTL, under the next token."""
+    if state.records.counts[DONE]:
+        done_records.is_done_after_expiry(state, write.key)
     token = state.last_token = state.last_token + 1
     key, value, now_ms = write.key, write.value or b"", state.cluster_time_ms
     record = RedisKey(key, value, token, redis_keys.share_text(owner), now_ms, epoch, write.kind, 1)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from holdfast.table import attempts, outcomes, quotas, redis_rules, refusals
+from holdfast.table import attempts, done_records, outcomes, quotas, redis_rules, refusals
 from holdfast.table.closed_views import build_closed_key_view
 from holdfast.table.deadlines import Expiring
 from holdfast.table.deadlocks import find_deadlock_cycle
@@ -29,6 +29,7 @@ from holdfast.table.operations import (
     Withdraw,
 )
 from holdfast.table.outcomes import UNCLEAN, Ended, Queued, Refused, Released, Renewed
+from holdfast.table.record_store import DONE
 from holdfast.table.records import (
     AcquireOutcomeCache,
     Closure,
@@ -73,6 +74,7 @@ from holdfast.table.validation import (
     check_cancel,
     check_new_session_id,
     check_open_session,
+    relax_for_retry,
 )
 
 # --- sessions ---------------------------------------------------------------------------------------------------------
@@ -82,6 +84,8 @@ def open_session(state: State, origin: Origin, operation: OpenSession, out: Outc
     """Open a session, or confirm one that is already open with the same TTL."""
     refusal = check_open_session(operation, state.limits)
     session = state.sessions.get(operation.session)
+    if refusal is not None and session is not None and state.limits_revision:
+        refusal = check_open_session(operation, relax_for_retry(state.limits))
     if refusal is None and session is None:
         refusal = _check_can_open_session(state, operation.session)
         if refusal is None and state.limits.quotas:
@@ -223,6 +227,8 @@ def acquire(state: State, origin: Origin, operation: Acquire, out: OutcomeList) 
     """Validate an acquire, then replay its stored outcome or grant, queue or refuse it."""
     session = state.sessions.get(operation.session)
     refusal = check_acquire(operation, state.limits)
+    if refusal is not None and state.limits_revision and _is_retry(session, operation):
+        refusal = check_acquire(operation, relax_for_retry(state.limits))
     if refusal is None and (session is None or operation.ttl_ms is not None):
         refusal = _check_acquire_session(state, operation, session)
     if refusal is not None:
@@ -234,6 +240,11 @@ def acquire(state: State, origin: Origin, operation: Acquire, out: OutcomeList) 
             return _drop_acknowledged_then_acquire(steps, state, origin, operation, session, out)
     _replay_or_acquire(state, origin, operation, session, out)
     return None
+
+
+def _is_retry(session: Session | None, operation: Acquire) -> bool:
+    cache = None if session is None else session.requests
+    return cache is not None and operation.request_id in cache.by_id
 
 
 def _drop_acknowledged_then_acquire(
@@ -310,6 +321,10 @@ def _grant_or_enqueue(
     if owner is None and session is not None:
         owner = session.owner
     is_grantable = are_keys_available(state, keys, terms)
+    if state.records.counts[DONE]:
+        for key in keys:
+            if done_records.is_done_after_expiry(state, key):
+                is_grantable = False
     refusal = (
         check_options_allow_grant(state, keys, terms)
         if is_grantable
@@ -352,7 +367,7 @@ def _check_can_wait(
         return refusal
     delay: Closure | None = None
     for key in keys:
-        closure = state.closures.get(key)
+        closure = state.find_closure(key)
         if closure is not None:
             if refusal := attempts.check_closed_key_refusal(state, closure, terms):
                 return refusal
@@ -572,7 +587,5 @@ def expire_due_record(state: State, record: Expiring, out: OutcomeList) -> Steps
         return grant_unblocked_waiters(state, (record.key,), out)
     reopen_key(state, record)
     if record.by == "done":
-        now_ms = state.cluster_time_ms
-        event = ("forgotten", now_ms, state.wall_ms, record.token, (record.key,))
-        state.event_log.append(event, 1)
+        done_records.append_forgotten_event(state, record.key, record.token)
     return grant_unblocked_waiters(state, (record.key,), out)

@@ -7,11 +7,14 @@ intervening changes from the event log. It restarts if a snapshot replaces the s
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
+from itertools import islice
 from typing import Final, NamedTuple
 
 from holdfast.table.event_log import NoLongerKept
 from holdfast.table.outcomes import ClosedBy
+from holdfast.table.record_store import DONE, read_record_kind
 from holdfast.table.records import Closure
 from holdfast.table.state import State
 
@@ -21,12 +24,19 @@ KEYS_PER_STEP: Final = 8_000
 RECORDS_PER_STEP: Final = 4_096
 """Events read per scan step. This exceeds what a cluster writes between steps; any excess is read in the next step."""
 
+STORED_KEYS_PER_STEP: Final = 256
+"""Keys read from the record store per scan step."""
+
 
 class KeyFilter(NamedTuple):
-    """The selection of keys for a listing: `keys` returns the candidates, and `has` tests whether one currently matches."""
+    """The selection of keys for a listing: `keys` returns the candidates, and `has` tests whether one currently matches.
+
+    With `reads_store`, the keys of the record store are candidates too.
+    """
 
     keys: Callable[[State], Collection[str]]
     has: Callable[[State, str], bool]
+    reads_store: bool = False
 
 
 def is_key_held_or_awaited(state: State, key: str) -> bool:
@@ -43,10 +53,12 @@ def closed_key_filter(by: ClosedBy | None) -> KeyFilter:
     """Return the listing filter for keys closed `by` the given cause, or by any cause if None."""
 
     def has(state: State, key: str) -> bool:
-        closure = state.closures.get(key)
+        closure = state.find_closure(key)
         return closure is not None and by in (None, closure.by)
 
-    return KeyFilter(lambda state: state.closures, has)
+    if by not in (None, "done"):
+        return KeyFilter(lambda state: state.closures, has)
+    return KeyFilter(lambda state: [*state.closures, *state.records.changed_keys()], has, True)
 
 
 class KeyPageScan:
@@ -80,6 +92,9 @@ class KeyPageScan:
             self._collect_matches(state, self._rest[-KEYS_PER_STEP:])
             del self._rest[-KEYS_PER_STEP:]
             return False  # the page is made in a step of its own
+        if self._unread_prefixes:
+            self._read_store(state)
+            return False
         if not is_up_to_date:
             return False
         self._finalize_page(state)
@@ -91,6 +106,25 @@ class KeyPageScan:
         self._revision = state.event_log.last_revision
         self._found: list[str] = []
         self._changed: set[str] = set()
+        has_store = self._kind.reads_store and state.records.store is not None
+        self._unread_prefixes = deque(self._prefixes if has_store else ())
+        self._read_until = self._after
+
+    def _read_store(self, state: State) -> None:
+        """Examine the next keys of the record store, which are sorted, until the page is full."""
+        store, prefix = state.records.store, self._unread_prefixes[0]
+        assert store is not None
+        records = store.scan(max(prefix, self._read_until + "\0"), STORED_KEYS_PER_STEP)
+        records = [each for each in records if each[0].startswith(prefix)]
+        self._collect_matches(
+            state, [key for key, data in records if read_record_kind(data) == DONE]
+        )
+        if records:
+            self._read_until = records[-1][0]
+        if len(self._found) > self._limit and self._found[-1] <= self._read_until:
+            self._unread_prefixes.clear()
+        elif len(records) < STORED_KEYS_PER_STEP:
+            self._unread_prefixes.popleft()
 
     def _collect_changed_keys(self, state: State) -> bool:
         """Collect from the event log the keys that changed since the last step, and return whether the scan has caught up."""
@@ -103,8 +137,11 @@ class KeyPageScan:
 
     def _collect_matches(self, state: State, keys: Iterable[str]) -> None:
         has = self._kind.has
-        found = [key for key in keys if self._matches_cursor_and_prefixes(key) and has(state, key)]
-        self._found = sorted(self._found + found)[: self._limit + 1]
+        candidates = filter(self._matches_cursor_and_prefixes, keys)
+        if len(self._found) > self._limit:
+            candidates = filter(self._found[-1].__gt__, candidates)
+        found = islice((key for key in sorted(candidates) if has(state, key)), self._limit + 1)
+        self._found = sorted({*self._found, *found})[: self._limit + 1]
 
     def _matches_cursor_and_prefixes(self, key: str) -> bool:
         if key <= self._after:

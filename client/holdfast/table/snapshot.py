@@ -13,20 +13,29 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterator
-from typing import Any, Final, cast
+from typing import Any, Final, Literal, cast
 
 import msgpack
+import msgspec
 from msgspec.structs import astuple
 
 from holdfast.table import outcomes, quotas, records, redis_rules
 from holdfast.table.codec import decode_lock_options, encode_lock_options
 from holdfast.table.event_log import SealedEventBlock
-from holdfast.table.levels import LEVEL_MAX, REDIS_KEYS_LEVEL, SUPPORTED_LEVELS
+from holdfast.table.history import HoldAndSessionEndHistory
+from holdfast.table.levels import (
+    LEVEL_MAX,
+    REDIS_KEYS_LEVEL,
+    STORED_RECORDS_LEVEL,
+    SUPPORTED_LEVELS,
+)
+from holdfast.table.limit_rules import build_set_limits, read_new_limits
 from holdfast.table.limits import Limits
-from holdfast.table.operations import DEFAULT_TERMS, Origin, RedisKind, Terms
+from holdfast.table.operations import DEFAULT_TERMS, Origin, RedisKind, SetLimits, Terms
 from holdfast.table.packing import open_unpacker, pack
 from holdfast.table.redis_keys import share_number, share_text
 from holdfast.table.state import State
+from holdfast.table.stored_records import StoredRecords
 from holdfast.table.table import (
     index_hold,
     index_waiter,
@@ -44,14 +53,18 @@ STEP_ITEMS: Final = 1_000
 """Records decoded per step of loading a snapshot, which takes about three milliseconds."""
 
 
+StoredPart = Literal["all", "changes", "checksum"]
+"""What a snapshot contains of `State.records`. Only "changes", which depends on the replica's store, is not canonical."""
+
+
 class SnapshotUnreadable(ValueError):
     """The snapshot is corrupt or of an unsupported version; use another snapshot or replay the log."""
 
 
-def encode_state(state: State) -> bytes:
-    """Serialize the state as a canonical snapshot."""
+def encode_state(state: State, stored: StoredPart = "all") -> bytes:
+    """Serialize the state as a snapshot, with the given part of its stored records."""
     history, totals, event_log = state.history, state.totals, state.event_log
-    knows_levels = state.level > 1
+    knows_levels, has_store = state.level > 1, state.level >= STORED_RECORDS_LEVEL
     return pack(
         [
             VERSION if knows_levels else LEVEL_1_VERSION,
@@ -74,6 +87,7 @@ def encode_state(state: State) -> bytes:
                 totals.forced_holds,
                 totals.deadlocks,
             ],
+            *((_encode_limits(state),) if has_store else ()),
             [[node, boot, sequence] for node, (boot, sequence) in state.origins.last.items()],
             [_encode_session(session) for session in state.sessions.values()],
             [_encode_hold_with_fences(state, hold) for hold in state.holds.values()],
@@ -87,16 +101,14 @@ def encode_state(state: State) -> bytes:
                 [key, *_encode_last_hold_record(previous)]
                 for key, previous in history.previous.items()
             ],
-            [
-                [token, *history.endings[token], *history.forced.get(token, ())]
-                for token in history.ending_order
-            ],
+            [_encode_hold_end_record(history, token) for token in history.ending_order],
             [[name, history.ended_sessions[name]] for name in history.ended_order],
             [_encode_closed_key(closure) for closure in state.closures.values()],
             [_encode_keyed_checkpoint(state, key) for key in state.checkpoints],
             event_log.blocks,
             event_log.open,
             *(_encode_redis_sections(state) if state.level >= REDIS_KEYS_LEVEL else ()),
+            *(_encode_record_sections(state.records, stored) if has_store else ()),
         ]
     )
 
@@ -160,9 +172,15 @@ def _decode_sections_in_steps(
     sections: _SectionReader, limits: Limits
 ) -> Generator[None, None, State]:
     numbers, totals = sections.read_section(), sections.read_section()
-    state = State(limits)
-    if sections.version == VERSION:
-        state.level = _check_format_level(numbers.pop())
+    level = _check_format_level(numbers.pop()) if sections.version == VERSION else 1
+    has_store = level >= STORED_RECORDS_LEVEL
+    if has_store:
+        replicated = msgspec.convert(sections.read_section(), SetLimits)
+        state = State(read_new_limits(replicated, Limits()))
+        state.limits_revision = replicated.revision
+    else:
+        state = State(limits)
+    state.level, state.records.is_enabled = level, has_store
     history, counted, event_log = state.history, state.totals, state.event_log
     state.cluster_time_ms, state.last_term, state.last_token = numbers[:3]
     state.next_waiter, history.horizon, event_log.before, event_log.open_first = numbers[3:]
@@ -170,7 +188,8 @@ def _decode_sections_in_steps(
     counted.expired_sessions, counted.wait_timeouts = totals[3:5]
     counted.forced_holds, counted.deadlocks = totals[5:]
     readers = _READERS + (_REDIS_READERS if state.level >= REDIS_KEYS_LEVEL else ())
-    if sections.count != 3 + len(readers):
+    readers += _RECORD_READERS if has_store else ()
+    if sections.count != 3 + has_store + len(readers):
         raise ValueError(f"unexpected number of snapshot sections: {sections.count}")
     for read in readers:
         for item in sections.items():
@@ -257,12 +276,14 @@ def _restore_last_hold_record(state: State, key: str, *fields: Any) -> None:
 
 
 def _restore_hold_end_record(
-    state: State, token: int, session: str, ended: outcomes.Ended, *forced: Any
+    state: State, token: int, session: str, ended: outcomes.Ended, *more: Any
 ) -> None:
     state.history.endings[token] = (session, ended)
     state.history.ending_order.append(token)
-    if forced:
-        keys, floor = forced
+    if ended == "completed" and more:
+        state.history.completed[token] = tuple(more)
+    elif more:
+        keys, floor = more
         state.history.forced[token] = (tuple(keys), floor)
 
 
@@ -345,6 +366,41 @@ def _restore_redis_key(state: State, *fields: Any) -> None:
 
 _REDIS_READERS: Final = (_restore_redis_settings, _restore_redis_script, _restore_redis_key)
 """The decoders of the sections that format level 6 appends."""
+
+
+def _encode_limits(state: State) -> object:
+    return msgspec.to_builtins(build_set_limits(state.limits, state.limits_revision))
+
+
+def _encode_record_sections(stored: StoredRecords, part: StoredPart) -> list[Any]:
+    store = stored.store if part == "changes" else None
+    totals = [stored.writes, stored.counts, stored.result_bytes, stored.checksum]
+    if store is not None:
+        return [[[*totals, store.writes]], stored.sorted_changes()]
+    return [[[*totals, None]], [] if part == "checksum" else list(stored)]
+
+
+def _restore_record_totals(
+    state: State, writes: int, counts: list[int], size: int, checksum: int, store_writes: int | None
+) -> None:
+    stored = state.records
+    stored.writes, stored.counts = writes, counts
+    stored.result_bytes, stored.checksum = size, checksum
+    if store_writes is not None:
+        stored.require_store(store_writes)
+
+
+def _restore_record(state: State, key: str, data: bytes | None) -> None:
+    state.records.restore_change(key, data)
+
+
+_RECORD_READERS: Final = (_restore_record_totals, _restore_record)
+"""The decoders of the sections that format level 7 appends."""
+
+
+def _encode_hold_end_record(history: HoldAndSessionEndHistory, token: int) -> list[Any]:
+    more = history.forced.get(token) or history.completed.get(token, ())
+    return [token, *history.endings[token], *more]
 
 
 def _encode_session(session: records.Session) -> list[Any]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from dataclasses import dataclass, field
 
+from holdfast import wire
 from holdfast.table.deadlines import DeadlineHeap
 from holdfast.table.event_log import EventLog
 from holdfast.table.history import HoldAndSessionEndHistory
@@ -16,8 +17,10 @@ from holdfast.table.limits import Limits
 from holdfast.table.operations import Origin
 from holdfast.table.origins import OriginDeduplicator
 from holdfast.table.outcomes import ClosedBy, Outcome, StoredCheckpoint
+from holdfast.table.record_store import DONE
 from holdfast.table.records import Closure, Hold, Occupant, Queue, Session, Waiter
 from holdfast.table.redis_keys import RedisKeyspace
+from holdfast.table.stored_records import StoredRecords
 
 OutcomeList = list[tuple[Origin, Outcome]]
 
@@ -57,6 +60,7 @@ class State:
     """All records and indexes of the lock table, which the log alone determines.
 
     `occupants` maps each unavailable key to its occupant: an exclusive hold, a phase of shared holds, a closure or a Redis key.
+    From format level 7 on, done keys are in `records` instead; `find_occupant` and `find_closure` look in both.
     """
 
     __slots__ = (
@@ -75,10 +79,12 @@ class State:
         "last_token",
         "level",
         "limits",
+        "limits_revision",
         "next_waiter",
         "occupants",
         "origins",
         "queues",
+        "records",
         "redis",
         "sessions",
         "tally",
@@ -89,6 +95,7 @@ class State:
 
     def __init__(self, limits: Limits) -> None:
         self.limits = limits
+        self.limits_revision = 0
         self.level = LOWEST_LEVEL
         self.cluster_time_ms = 0
         self.last_term: int | None = None
@@ -101,7 +108,8 @@ class State:
         self.occupants: dict[str, Occupant] = {}
         self.redis = RedisKeyspace()
         self.closures: dict[str, Closure] = {}
-        # The remaining done keys of each completed hold, by token.
+        self.records = StoredRecords()
+        # The remaining done keys of each completed hold, by token; empty from format level 7 on.
         self.done: dict[int, tuple[Closure, ...]] = {}
         self.checkpoints: dict[str, StoredCheckpoint] = {}
         self.evictable: OrderedDict[str, None] = OrderedDict()  # see `checkpoints.py`
@@ -111,7 +119,7 @@ class State:
         self.deadlines = DeadlineHeap(
             self.sessions, self.waiters, self.closures, self.occupants, self.redis
         )
-        self.history = HoldAndSessionEndHistory(limits)
+        self.history = HoldAndSessionEndHistory(limits, self.records)
         self.origins = OriginDeduplicator()
         self.totals = LifetimeEventCounters()
         self.event_log = EventLog(limits.trail_blocks_max, limits.trail_bytes_max)
@@ -122,5 +130,37 @@ class State:
 
     @property
     def keys_in_use(self) -> int:
-        """The number of keys that count towards `keys_held_max`. Redis keys have a limit of their own."""
-        return len(self.occupants) - self.redis.count + self.tally.keys_waited
+        """The number of keys that count towards `keys_held_max`.
+
+        Redis keys have a limit of their own, and so have closed keys from format level 7 on.
+        """
+        count = len(self.occupants) - self.redis.count + self.tally.keys_waited
+        return count - len(self.closures) if self.records.is_enabled else count
+
+    @property
+    def done_count(self) -> int:
+        """The number of done records, including expired ones that are not yet deleted."""
+        return self.tally.closed["done"] + self.records.counts[DONE]
+
+    @property
+    def done_records_in_use(self) -> int:
+        """The usage of `done_max`: done records, and attempts that are held or in doubt."""
+        return self.done_count + self.tally.attempts_held + self.tally.attempts_in_doubt
+
+    @property
+    def done_bytes_in_use(self) -> int:
+        """The usage of `done_bytes_max`: stored results, and the room reserved for held attempts."""
+        reserved = self.tally.attempts_held * wire.RESULT_BYTES_MAX
+        return self.tally.done_bytes + self.records.result_bytes + reserved
+
+    def find_closure(self, key: str) -> Closure | None:
+        """Return the record of a key that is delayed, in doubt or done, or None."""
+        return self.closures.get(key) or self._find_unexpired_done_record(key)
+
+    def find_occupant(self, key: str) -> Occupant | None:
+        """Return the record that makes a key unavailable, or None."""
+        return self.occupants.get(key) or self._find_unexpired_done_record(key)
+
+    def _find_unexpired_done_record(self, key: str) -> Closure | None:
+        closure = self.records.find_done(key)
+        return closure if closure and (closure.deadline_ms or 0) > self.cluster_time_ms else None

@@ -22,7 +22,7 @@ from holdfast.table.checkpoints import keep_checkpoint_for_next_holder
 from holdfast.table.closed_views import in_doubt_view_of_unclean_key
 from holdfast.table.endings import has_holder_abandoned_work, record_hold_end
 from holdfast.table.limits import INCARNATION_TOKENS_MAX
-from holdfast.table.operations import Acquire, Origin, ReleaseOutcome, Terms
+from holdfast.table.operations import DEFAULT_TERMS, Acquire, Origin, ReleaseOutcome, Terms
 from holdfast.table.outcomes import (
     UNCLEAN,
     Ended,
@@ -43,7 +43,7 @@ from holdfast.table.records import (
     build_stored_grant,
 )
 from holdfast.table.redis_keys import describe_as_hold
-from holdfast.table.refusals import closed_key_refusal, tokens_exhausted
+from holdfast.table.refusals import closed_key_refusal, limit_reached, tokens_exhausted
 from holdfast.table.state import OutcomeList, State
 from holdfast.table.steps import STEPS_BEFORE_PAUSE, Steps, run_first_steps
 
@@ -186,7 +186,7 @@ def grant(
         mode,
         session.id,
         session.deadline_ms - now_ms,
-        tuple(map(history.previous.get, keys)),
+        tuple(map(history.last_hold, keys)),
         history.horizon,
         _checkpoints_of(checkpoints, keys) if checkpoints else (),
         limit,
@@ -443,10 +443,24 @@ def _push_first_waiters_to_heap(state: State, keys: Iterable[str], heads: list[i
 
 def check_options_allow_grant(state: State, keys: tuple[str, ...], terms: Terms) -> Refused | None:
     """Return why the terms of a request forbid its grant although its keys are open, or None."""
+    if terms is DEFAULT_TERMS:
+        return None
+    if refusal := _check_room_to_close_keys(state, keys, terms):
+        return refusal
     if terms.attempt is not None:
         return attempts.check_room_for_attempt_result(state, terms.attempt)
     if terms.require_clean and (key := find_unclean_key(state, keys)) is not None:
         return closed_key_refusal(in_doubt_view_of_unclean_key(state, key))
+    return None
+
+
+def _check_room_to_close_keys(state: State, keys: tuple[str, ...], terms: Terms) -> Refused | None:
+    """Refuse a hold that could leave a key in doubt or delayed while `in_doubt_max` keys are. A recovery always fits."""
+    can_close = terms.on_unclean != "grant" or terms.attempt is not None
+    count_max = state.limits.in_doubt_max
+    is_full = state.records.is_enabled and len(state.closures) >= count_max
+    if can_close and is_full and keys[0] not in state.closures:
+        return limit_reached("in_doubt_max", count_max, "keys in doubt or delayed")
     return None
 
 
@@ -512,6 +526,10 @@ def refuse_waiters_of_closed_key(
 
 def register_closed_key(state: State, closure: Closure) -> None:
     """Record a key as closed, and update the deadlines and usage counts."""
+    if closure.by == "done" and state.records.is_enabled:
+        state.history.unstore_unclean_end(closure.key)
+        state.records.put_done(closure)
+        return
     state.occupants[closure.key] = closure
     state.closures[closure.key] = closure
     state.deadlines.schedule_key_reopening(closure)
@@ -525,6 +543,9 @@ def register_closed_key(state: State, closure: Closure) -> None:
 
 def reopen_key(state: State, closure: Closure) -> None:
     """Reopen a closed key. The caller promotes its waiters."""
+    if closure.by == "done" and state.records.is_enabled:
+        state.records.delete(closure.key)
+        return
     del state.occupants[closure.key]
     del state.closures[closure.key]
     state.tally.closed[closure.by] -= 1

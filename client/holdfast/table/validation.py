@@ -5,6 +5,7 @@ The API layer validates requests first. The machine checks again, so that the lo
 
 from __future__ import annotations
 
+import dataclasses
 import re
 from typing import Final
 
@@ -20,6 +21,14 @@ CONTEXT_CHARS_WITHIN_BYTE_LIMIT: Final = wire.CONTEXT_BYTES_MAX // 4
 
 FORBIDDEN_CHARACTERS: Final = re.compile("[\x00-\x1f\x7f-\x9f\ud800-\udfff]")
 """A pattern for control characters and lone surrogates. Printable text has neither and can skip this check."""
+
+
+def relax_for_retry(limits: Limits) -> Limits:
+    """Return limits that accept every TTL and number of keys, for the retry of a request that earlier limits accepted."""
+    most = wire.INTEGER_MAX
+    return dataclasses.replace(
+        limits, ttl_ms_min=0, ttl_ms_max=most, wait_ms_max=most, keys_per_acquire_max=most
+    )
 
 
 def check_open_session(operation: operations.OpenSession, limits: Limits) -> Refused | None:

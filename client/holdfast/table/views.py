@@ -28,7 +28,7 @@ _EMPTY_QUEUE: Final = Queue()
 
 def lock_view(state: State, key: str, shown_max: int | None) -> LockView:
     """Return the state of one key, listing at most `shown_max` holders and waiters each."""
-    closure, queue = state.closures.get(key), state.queues.get(key, _EMPTY_QUEUE)
+    closure, queue = state.find_closure(key), state.queues.get(key, _EMPTY_QUEUE)
     found, more = list_holders(state, (key,), shown_max)
     waiters = [_waiter_view(state, each) for each in islice(queue.values(), shown_max)]
     return LockView(
@@ -37,7 +37,7 @@ def lock_view(state: State, key: str, shown_max: int | None) -> LockView:
         tuple(waiters),
         None if closure is None else build_closed_key_view(state, closure),
         state.checkpoints.get(key),
-        state.history.previous.get(key),
+        state.history.last_hold(key),
         more,
         len(queue) - len(waiters),
     )

@@ -344,7 +344,7 @@ class KeyspaceView:
 
     def _read_from_table(self, key: str) -> KeyState | None:
         state = self.state
-        record = state.occupants.get(key)
+        record = state.find_occupant(key)
         if record is None and key not in state.queues:
             return None
         if type(record) is Hold and is_legacy_hold(state, record):

@@ -170,7 +170,7 @@ class Database:
 
     def _write_batch(self, batch: rocksdict.WriteBatch) -> None:
         options = rocksdict.WriteOptions()
-        options.disable_wal = True
+        options.disable_wal = True  # type: ignore[method-assign, assignment]  # a property, despite the stubs
         try:
             self._rocks.write(batch, options)
         except Exception as error:

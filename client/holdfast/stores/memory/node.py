@@ -33,6 +33,7 @@ from holdfast.table import (
     Withdraw,
 )
 from holdfast.table.levels import HIGHEST_LEVEL
+from holdfast.table.limits import with_former_defaults
 from holdfast.wire import INTEGER_MAX, MS_PER_SECOND
 
 if TYPE_CHECKING:
@@ -99,7 +100,7 @@ class MemoryNode:
         ownership_loss_reason: Callable[[], str | None] = lambda: None,
     ) -> None:
         self.clock: Final = clock
-        self.limits: Final = limits or Limits()
+        self.limits: Final = limits or with_former_defaults(Limits())
         self._wall_ms = wall_ms
         self._ownership_loss_reason = ownership_loss_reason
         self._mutex = threading.Lock()

@@ -1,0 +1,66 @@
+"""Expiry of done records, and their move out of the table's memory when a cluster reaches format level 7.
+
+From that level on, a done record stops counting as done at its deadline, but is deleted later if many expire at once. Until
+then it counts towards `done_max`.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from holdfast.table.record_store import DONE
+from holdfast.table.state import State
+from holdfast.table.steps import Steps
+from holdfast.table.table import register_closed_key, reopen_key
+
+EXPIRIES_PER_ENTRY: Final = 16
+EXPIRIES_PER_MS: Final = 2
+"""An entry deletes `EXPIRIES_PER_ENTRY` expired records, one more for each operation, and this many for each millisecond."""
+
+
+def forget_expired_records(state: State, operations: int, elapsed_ms: int) -> Steps:
+    """Delete as many expired done records as one entry may, earliest deadline first."""
+    records = state.records
+    for _ in range(EXPIRIES_PER_ENTRY + operations + EXPIRIES_PER_MS * elapsed_ms):
+        deadline_ms = records.first_position(DONE)
+        if deadline_ms is None or deadline_ms > state.cluster_time_ms:
+            return
+        summary = records.drop_first(DONE)
+        append_forgotten_event(state, summary.key, summary.token)
+        yield
+
+
+def is_done_after_expiry(state: State, key: str) -> bool:
+    """Return whether a key is done. An expired record is deleted first, so that its event precedes the key's next grant."""
+    closure = state.records.find_done(key)
+    if closure is None:
+        return False
+    if (closure.deadline_ms or 0) > state.cluster_time_ms:
+        return True
+    state.records.delete(key)
+    append_forgotten_event(state, key, closure.token)
+    return False
+
+
+def append_forgotten_event(state: State, key: str, token: int) -> None:
+    """Record in the event log that the result of a key has expired."""
+    state.event_log.append(("forgotten", state.cluster_time_ms, state.wall_ms, token, (key,)), 1)
+
+
+def migrate_to_stored_records(state: State) -> Steps:
+    """Move the unclean ends and done records into `State.records`."""
+    history, closures = state.history, []
+    for closure in list(state.closures.values()):
+        if closure.by == "done":
+            reopen_key(state, closure)
+            closures.append(closure)
+        yield
+    state.records.is_enabled = True
+    for key in list(history.previous):
+        history.store_if_unclean(key)
+        yield
+    for closure in closures:
+        register_closed_key(state, closure)
+        history.record_completed_key(closure.token, closure.key)
+        yield
+    state.deadlines.sweep()
