@@ -121,7 +121,7 @@ class Node:
         self._clock_ns = clock_ns
         self._limits = limits
         self._cluster = cluster
-        self._session_ref_key = hashlib.blake2b(session_ref_key, digest_size=32).digest()
+        self.set_session_ref_key(session_ref_key)
         self._levels = peer_levels.FormatLevelTracker(name, members, levels, __version__)
         self._members = MembershipView(name, members, addresses, self._levels)
         self._submissions = SubmissionTracker()
@@ -136,6 +136,8 @@ class Node:
         """A callback that receives all outcomes of each entry, including those without a waiting caller."""
         self.vitals: Callable[[], ProcessHealth] = ProcessHealth
         """A callback that supplies process health data for `report`."""
+        self.initial_limits_observer: Callable[[str, bytes | None], None] | None = None
+        """A callback that receives a peer's name and the initial limits in its version report."""
         self.engine = engine = engine_factory(self)
         self._batcher = LogEntryBatcher(
             clock_ns, wall_ms, engine.request_round, self._last_applied_sequence
@@ -168,6 +170,15 @@ class Node:
             submission.respond_if_pending(
                 Unknown("this node is stopping; retry on another node with the same request id")
             )
+
+    def use_initial_limits(self, limits: Limits) -> None:
+        """Replace the limits with which the log is replayed; allowed only before any entry or snapshot is applied."""
+        self._limits = limits
+        self._table.replace_table(Machine(limits))
+
+    def set_session_ref_key(self, key: bytes) -> None:
+        """Set the key with which session ids are hashed for display."""
+        self._session_ref_key = hashlib.blake2b(key, digest_size=32).digest()
 
     # -- callers ---------------------------------------------------------------------------------------
 
@@ -477,6 +488,8 @@ class Node:
         own = self._levels.supported
         if report.level > own.highest:
             raise EngineFailure(f"the log of {peer} {own.explain_unsupported(report.level)}")
+        if self.initial_limits_observer is not None:
+            self.initial_limits_observer(peer, report.initial_limits)
         if report.highest < self._table.level:
             log.warning("peer_is_too_old", peer=peer, version=report.version, knows=report.highest)
         if self.engine.is_leader:
@@ -485,7 +498,7 @@ class Node:
     def on_peer_connected(self, peer: str) -> None:
         """Send a version report to a newly connected peer, and resend outstanding operations if it is the leader."""
         self._levels.forget_peer_version(peer)
-        self.engine.send_to_peer(peer, self._levels.encode_report(self._table.level))
+        self.engine.send_to_peer(peer, self._levels.encode_report(self._table.level, self._limits))
         if peer == self.leader:
             self._forwarding.resend_outstanding()
 
