@@ -73,8 +73,18 @@ class HandlerContext:
     limits: HttpLimits
     new_session: Callable[[], str]
     history: HistorySettings = field(default_factory=HistorySettings)
+    reloader: Callable[[], Awaitable[int]] | None = None
+    """The function that reloads cluster.yml, or None to reload only the node's addresses."""
     time_slices: TimeSliceScheduler = field(default_factory=TimeSliceScheduler)
     late_writes: RejectedStaleWriteLog = field(default_factory=RejectedStaleWriteLog)
+
+    async def reload_config(self) -> int:
+        """Reload the configuration and return its epoch, or raise `AdminRefused`."""
+        return await (self.reloader or self.node.reload_addresses)()
+
+    def build_operation(self, parse: Callable[[B, Callable[[], str], Limits], T], body: B) -> T:
+        """Validate a request body against the limits, and return its operation or raise `Problem`."""
+        return parse(body, self.new_session, self.machine_limits)
 
     async def submit(self, identity: Identity, operation: Operation, expected: type[O]) -> O:
         """Submit an operation on behalf of `identity` and return its successful outcome.

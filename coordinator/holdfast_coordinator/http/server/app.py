@@ -126,6 +126,13 @@ def create_app(
     )
     app[METRICS_APP_KEY] = metrics
     app[RATE_LIMITER_APP_KEY] = rate_limiter = RateLimiter(rates, metrics.now)
+    metrics.usage_sources += [
+        lambda: {
+            "requests_in_flight_max": (in_flight.count, in_flight.count_max),
+            "watchers_max": (watchers.count, limits.watchers_max),
+        },
+        rate_limiter.measure_usage,
+    ]
     app[FAST_PATH_APP_KEY] = HttpFastPath(context, access, rate_limiter, in_flight)
     streams = StreamEndpoint(StreamContext(context, rate_limiter, watchers, timeouts))
     metrics.open_streams.set_function(lambda: len(streams))
@@ -336,6 +343,7 @@ async def start_http(
     connection_limiter = connections.ConnectionLimiter(
         limits.connections_max, limits.connections_per_peer_max, counts.count_dropped_connection
     )
+    counts.usage_sources.append(connection_limiter.measure_usage)
     counts.open_connections.set_function(lambda: connection_limiter.count)
     fast_path = app[FAST_PATH_APP_KEY] if connections.can_use_fast_path() else None
 

@@ -23,6 +23,9 @@ if TYPE_CHECKING:
 BURST_SECONDS: Final = 1.0
 """Token bucket capacity in seconds of the configured rate, which lets workers start simultaneously."""
 
+USAGE_WINDOW_SECONDS: Final = 10
+"""The period over which a tenant's reported acquire rate is averaged."""
+
 
 class RateLimiter:
     """The token buckets that limit acquires on one node; falsy if no rate is configured."""
@@ -54,7 +57,18 @@ class RateLimiter:
                     retry_after_ms=math.ceil(missing_seconds * 1000),
                 )
         for bucket in matching:
+            bucket.advance_window(now)
             bucket.tokens -= 1
+            bucket.taken += 1
+
+    def measure_usage(self) -> dict[str, tuple[int, int]]:
+        """Return each tenant's acquires per second in the last complete window, and its limit, by limit name."""
+        now, usage = self._now(), {}
+        for bucket in self._buckets:
+            bucket.advance_window(now)
+            rate, used = bucket.rate, bucket.taken_before // USAGE_WINDOW_SECONDS
+            usage[f"quota.acquires_per_second:{rate.name}"] = (used, rate.acquires_per_second)
+        return usage
 
 
 def enforce_rate_limits(rates: RateLimiter, machine: Machine, operation: Acquire) -> None:
@@ -82,6 +96,15 @@ class _TokenBucket:
         self._capacity = max(1.0, rate.acquires_per_second * BURST_SECONDS)
         self.tokens = self._capacity
         self._filled_at = now
+        self._window = now // USAGE_WINDOW_SECONDS
+        self.taken = self.taken_before = 0
+
+    def advance_window(self, now: float) -> None:
+        """Start counting anew if `now` is in a later usage window."""
+        window = now // USAGE_WINDOW_SECONDS
+        if window != self._window:
+            self.taken_before = self.taken if window == self._window + 1 else 0
+            self._window, self.taken = window, 0
 
     def applies_to(self, keys: tuple[str, ...], owner: str | None) -> bool:
         if self.rate.prefix is None:
