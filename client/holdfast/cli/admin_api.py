@@ -12,7 +12,7 @@ from holdfast.cli.output import fail
 from holdfast.wire import Code
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Collection, Sequence
 
     import aiohttp
 
@@ -32,12 +32,16 @@ RETRY_INTERVAL_SECONDS: Final = 0.5
 
 
 class AdminRequestError(Exception):
-    """An admin request that no node carried out, with the last node's reason as its message."""
+    """An admin request that no node confirmed, with the last node's reason as its message.
+
+    `may_have_acted` is true if any attempt had an unknown outcome, even if a later one was refused.
+    """
 
     def __init__(self, message: str, exit_code: int, code: object = None) -> None:
         super().__init__(message)
         self.exit_code = exit_code
         self.code = code
+        self.may_have_acted = False
 
 
 def parse_node_urls(endpoints: str) -> tuple[str, ...]:
@@ -95,39 +99,73 @@ async def post_to_cluster(
 
     Retries while there is no leader. Raises `AdminRequestError` if no node succeeds.
     """
-    for _ in range(round(LEADER_WAIT_SECONDS / RETRY_INTERVAL_SECONDS)):
+    return await send_to_cluster(http, urls, "POST", action, body, FAILOVER_CODES)
+
+
+async def send_to_cluster(
+    http: aiohttp.ClientSession,
+    urls: Sequence[str],
+    method: str,
+    action: str,
+    body: dict[str, Any] | None,
+    failover_codes: Collection[str],
+) -> dict[str, Any]:
+    """Send a request to `/v1/cluster/<action>` on each node in turn and return the first successful response.
+
+    The next node is tried after one of `failover_codes`, and all are retried while there is no leader. Raises
+    `AdminRequestError` if no node succeeds.
+    """
+    retries, may_have_acted = round(LEADER_WAIT_SECONDS / RETRY_INTERVAL_SECONDS), False
+    while True:
         try:
-            return await _post_with_failover(http, urls, action, body)
+            return await _send_with_failover(http, urls, method, action, body, failover_codes)
         except AdminRequestError as refused:
-            if refused.code != Code.NO_LEADER:
+            refused.may_have_acted = may_have_acted = may_have_acted or refused.may_have_acted
+            if refused.code != Code.NO_LEADER or retries == 0:
                 raise
+        retries -= 1
         await asyncio.sleep(RETRY_INTERVAL_SECONDS)
-    return await _post_with_failover(http, urls, action, body)
 
 
-async def _post_with_failover(
-    http: aiohttp.ClientSession, urls: Sequence[str], action: str, body: dict[str, Any] | None
+async def _send_with_failover(
+    http: aiohttp.ClientSession,
+    urls: Sequence[str],
+    method: str,
+    action: str,
+    body: dict[str, Any] | None,
+    failover_codes: Collection[str],
 ) -> dict[str, Any]:
     import aiohttp
 
+    from holdfast.connection.connect_errors import CONNECT_ERRORS
+
     message, exit_code = "no node of the cluster responded", exit_codes.UNREACHABLE
-    code = None
+    code, may_have_acted = None, False
     for url in urls:
+        target = f"{url}{wire.API_PREFIX}/cluster/{action}"
         try:
-            async with http.post(f"{url}{wire.API_PREFIX}/cluster/{action}", json=body) as response:
+            async with http.request(method, target, json=body) as response:
                 payload: dict[str, Any] = await response.json(content_type=None)
+            if not isinstance(payload, dict):
+                raise ValueError("not a JSON object")  # noqa: TRY004 - like invalid JSON
         except (aiohttp.ClientError, TimeoutError, ValueError) as error:
+            may_have_acted |= not isinstance(error, CONNECT_ERRORS)
             if code is None:
                 message = f"no node of the cluster responded: {describe_request_error(url, error)}"
             continue
         if response.status == 200:
             return payload
+        if code is not None and payload.get("code") == Code.NOT_FOUND:
+            continue  # an older node lacks the route; the earlier node's reason is more useful
         code = payload.get("code")
+        may_have_acted |= response.status >= 500 and code not in (Code.NO_LEADER, Code.OVERLOADED)
         message = str(payload.get("detail", f"{url} returned HTTP {response.status}"))
         exit_code = exit_code_for_error(code)
-        if code not in FAILOVER_CODES:
+        if code not in failover_codes:
             break
-    raise AdminRequestError(message, exit_code, code)
+    failure = AdminRequestError(message, exit_code, code)
+    failure.may_have_acted = may_have_acted
+    raise failure
 
 
 async def post_or_exit(endpoints: str, action: str, body: dict[str, Any] | None) -> dict[str, Any]:

@@ -34,13 +34,20 @@ class HealthCollector:
     def __init__(
         self, config: ClusterConfig, node: str, *, stalls: Callable[[], int] = lambda: 0
     ) -> None:
+        self._config = config
         self._settings = summarize_settings(config)
         self._files = certificate_files(config, node)
         self._data_dir = config.node(node).data_dir
         self._stalls = stalls
         self.shared_redis_databases: Callable[[], tuple[int, ...]] = tuple
         """A callback that returns the database numbers in use at the node's Redis port."""
+        self.reload_error: str | None = None
+        """The reason why the last reload of cluster.yml was refused, or None."""
         self._syncs: deque[float] = deque(maxlen=SYNC_SAMPLES_MAX)
+
+    def set_config(self, config: ClusterConfig) -> None:
+        """Report the settings of `config`, which a reload has put in force."""
+        self._config, self._settings = config, summarize_settings(config)
 
     def wrap_sync_observer(self, observer: Callable[[float], None]) -> Callable[[float], None]:
         """Return a callback that records each disk sync's duration and passes it on to `observer`."""

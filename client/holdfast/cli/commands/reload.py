@@ -1,0 +1,72 @@
+"""The `holdfast reload` command, which makes the nodes read their cluster.yml again."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from holdfast.cli import admin_api, exit_codes
+from holdfast.cli.connection import endpoints_option
+from holdfast.cli.options import json_option
+from holdfast.cli.output import fail, print_json, print_line
+
+if TYPE_CHECKING:
+    import aiohttp
+
+
+@click.command(short_help="Make the nodes read their cluster.yml again.")
+@endpoints_option
+@json_option
+def reload(endpoints: str, as_json: bool) -> None:
+    """Make every node in --endpoints read its own cluster.yml again, as SIGHUP does.
+
+    This applies access rules, cluster secrets and rate limits without a restart. A node that refuses its file keeps its
+    settings. Replicated limits change with `holdfast limits` instead.
+
+    \b
+    Exit codes:
+      0   every member of the cluster has reloaded
+      1   a node refused or did not respond, or --endpoints omits a member
+      69  no node responded
+    """
+    results, members = asyncio.run(_reload_nodes(admin_api.parse_node_urls(endpoints)))
+    missing = sorted(members - {each["node"] for each in results if each["outcome"] == "reloaded"})
+    if as_json:
+        print_json({"nodes": results, "not_reloaded": missing})
+    else:
+        for each in results:
+            detail = "" if each["detail"] is None else f": {each['detail']}"
+            print_line(f"{each['node'] or each['url']}: {each['outcome']}{detail}")
+    if all(each["outcome"] == "unreachable" for each in results):
+        raise click.exceptions.Exit(exit_codes.UNREACHABLE)
+    if missing:
+        fail(
+            f"no reload was confirmed by {', '.join(missing)}; run the command again with the URL of each in --endpoints",
+            exit_codes.FAILED,
+        )
+    if not members:
+        raise click.exceptions.Exit(exit_codes.FAILED)
+
+
+async def _reload_nodes(urls: tuple[str, ...]) -> tuple[list[dict[str, Any]], set[str]]:
+    """Reload the nodes one at a time, and return each result and the names of the cluster's members."""
+    members: set[str] = set()
+    async with admin_api.open_http_session(admin_api.ADMIN_TIMEOUT_SECONDS) as http:
+        return [await _reload_node(http, url, members) for url in urls], members
+
+
+async def _reload_node(http: aiohttp.ClientSession, url: str, members: set[str]) -> dict[str, Any]:
+    """Reload one node and return the result, adding the members that it knows to `members`."""
+    node, outcome, detail = None, "reloaded", None
+    try:
+        report = await admin_api.send_to_cluster(http, [url], "GET", "node", None, ())
+        node = report["node"]
+        members.update([node], (peer["name"] for peer in report["peers"]))
+        await admin_api.post_to_cluster(http, [url], "reload", None)
+    except admin_api.AdminRequestError as error:
+        outcome, detail = "refused" if error.code else "unreachable", str(error)
+        if node is not None and error.may_have_acted:
+            outcome = "unknown"
+    return {"url": url, "node": node, "outcome": outcome, "detail": detail}
