@@ -99,10 +99,10 @@ class ClusterHandlers:
         return build_response(request, views.NodeReplaced(body.node))
 
     async def reload_peer_addresses(self, request: web.Request) -> web.Response:
-        """Reload the other nodes' addresses from the configuration and respond with their epoch."""
+        """Reload cluster.yml on this node and respond with the epoch of its addresses."""
         parse_query(request, queries.NO_PARAMETERS)
         with translate_admin_refusal():
-            epoch = await self._context.node.reload_addresses()
+            epoch = await self._context.reload_config()
         return build_response(request, views.ConfigReloadedView(epoch))
 
     async def get_openapi_document(self, request: web.Request) -> web.Response:
