@@ -21,6 +21,9 @@ import msgpack
 from holdfast.errors import HoldfastError
 
 FORMAT: Final = 1
+FORMAT_WITH_RESTORES: Final = 2
+"""The format in which revisions may jump to the first of an incarnation, as they do at a restore."""
+REVISIONS_PER_INCARNATION: Final = 1 << 40
 HASHED_FIELDS: Final = (
     "kind",
     "cluster_ms",
@@ -55,6 +58,7 @@ class Verified:
         uncovered: The number of trailing records that no hash covers yet.
         before: The hash that precedes the first block, which is the `head` of the previous export.
         head: The hash of the last block.
+        restores: The number of restores in the export, at each of which the revisions jump.
     """
 
     cluster: str
@@ -65,6 +69,7 @@ class Verified:
     uncovered: int
     before: str
     head: str
+    restores: int = 0
 
 
 class Tampered(HoldfastError):
@@ -98,18 +103,24 @@ def verify(lines: Iterable[str | bytes]) -> Verified:
     """
     reader = _ExportReader(lines)
     head = reader.expect_line("trail")
-    if head.get("format") != FORMAT:
+    if head.get("format") not in (FORMAT, FORMAT_WITH_RESTORES):
         raise reader.tampered_error(f"format {head.get('format')!r} is not known to this version")
     first = revision = _read_integer(reader, head, "first_revision")
     before: str | None = None
     began_after = ""
-    blocks = 0
+    blocks = records = restores = 0
     while True:
         block = reader.read_json_line()
         kind = block.get("line")
         if kind not in ("block", "open"):
             raise reader.tampered_error("a block was expected")
         reader.block = _read_integer(reader, block, "first")
+        if (
+            blocks
+            and head["format"] == FORMAT_WITH_RESTORES
+            and _is_restore(revision, reader.block)
+        ):
+            revision, restores = reader.block, restores + 1
         if reader.block != revision:
             raise reader.tampered_error(f"revision {revision} was expected: records are missing")
         if before is None:
@@ -118,7 +129,7 @@ def verify(lines: Iterable[str | bytes]) -> Verified:
             raise reader.tampered_error("the block does not follow the previous block's hash")
         count = _read_integer(reader, block, "count")
         packed = [_read_hashed_fields(reader, revision + offset) for offset in range(count)]
-        revision += count
+        revision, records = revision + count, records + count
         if kind == "open":
             break
         before = _block_hash(before, reader.block, packed)
@@ -131,19 +142,25 @@ def verify(lines: Iterable[str | bytes]) -> Verified:
             "the export does not end at the hash and revision in its header"
         )
     end = reader.expect_line("end")
-    if end.get("records") != revision - first:
+    if end.get("records") != records:
         raise reader.tampered_error("the number of records differs from the count in the end line")
     reader.expect_end()
     return Verified(
         cluster=str(head.get("cluster")),
         first_revision=first,
         last_revision=revision - 1,
-        records=revision - first,
+        records=records,
         blocks=blocks,
         uncovered=count,
         before=began_after,
         head=before,
+        restores=restores,
     )
+
+
+def _is_restore(expected: int, first: int) -> bool:
+    """Return whether a block begins a later incarnation. It must still follow the previous hash, so no block can be hidden."""
+    return first > expected and first % REVISIONS_PER_INCARNATION == 1
 
 
 class _ExportReader:

@@ -11,6 +11,8 @@ from typing import Final, Literal
 API_PREFIX: Final = "/v1"
 HEALTH_PATH: Final = "/healthz"
 """The path of the liveness check, which needs no credential and has no side effects."""
+HEADER_EXPORT_FORMAT: Final = "Holdfast-Export-Format"
+"""The request header that names the newest format of a history export that the client can verify."""
 MEDIA_JSON: Final = "application/json"
 MEDIA_MSGPACK: Final = "application/msgpack"
 MEDIA_PROBLEM: Final = "application/problem+json"

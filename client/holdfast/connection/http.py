@@ -199,7 +199,8 @@ class HttpTransport:
     async def open_export(self, endpoint: str, after: int, *, seconds: float) -> ByteStream:
         """Start downloading the event log after a revision."""
         path = f"/history/export?after={after}"
-        return await self._open_download(endpoint, path, {"Accept": "*/*"}, seconds)
+        headers = {"Accept": "*/*", wire.HEADER_EXPORT_FORMAT: "2"}
+        return await self._open_download(endpoint, path, headers, seconds)
 
     async def _open_download(
         self, endpoint: str, path: str, headers: dict[str, str], seconds: float

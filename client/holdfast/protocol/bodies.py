@@ -204,6 +204,7 @@ class HistoryBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     to_ms: int | None = None
     after: int | None = None
     limit: int | None = None
+    before: int | None = None
 
 
 T = TypeVar("T", bound=msgspec.Struct)

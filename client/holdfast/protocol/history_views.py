@@ -14,7 +14,7 @@ from holdfast.protocol import views
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
-    from holdfast.table.event_log import EventRecord
+    from holdfast.table.event_log import EventLog, EventRecord
     from holdfast.table.outcomes import Blocker, Durations, Explanation
 
 
@@ -48,7 +48,7 @@ class LateWriteView(msgspec.Struct, frozen=True):
 
 
 class HistoryPage(msgspec.Struct, frozen=True):
-    """One page of a key's event history. Events before `first_revision` have been dropped for all keys."""
+    """One page of a key's event history. The history of all keys begins at `first_revision` and `first_wall_ms`."""
 
     key: str
     records: list[LockEventView]
@@ -58,6 +58,7 @@ class HistoryPage(msgspec.Struct, frozen=True):
     late_writes: list[LateWriteView] = []
     consistency: str | msgspec.UnsetType = msgspec.UNSET
     age_ms: int | msgspec.UnsetType | None = msgspec.UNSET
+    first_wall_ms: int | None = None
 
 
 class BlockerView(msgspec.Struct, frozen=True):
@@ -90,6 +91,7 @@ class GrantStatistics(msgspec.Struct, frozen=True):
     waited_ms: DurationsView | None
     held_ms: DurationsView | None
     since_revision: int
+    since_wall_ms: int | None = None
 
 
 class ExplanationView(msgspec.Struct, frozen=True):
@@ -107,6 +109,8 @@ class ExplanationView(msgspec.Struct, frozen=True):
     consistency: str | msgspec.UnsetType = msgspec.UNSET
     age_ms: int | msgspec.UnsetType | None = msgspec.UNSET
     holder_count: int | msgspec.UnsetType = msgspec.UNSET
+    last_end: LockEventView | None = None
+    first_wall_ms: int | None = None
 
 
 # -- a stream of events ----------------------------------------------------------------------------------------------------
@@ -138,6 +142,16 @@ def build_event_view(record: EventRecord, keys: Sequence[str] | None = None) -> 
         record.token,
         list(record.keys if keys is None else keys),
         *record[6:],
+    )
+
+
+def build_history_page(
+    key: str, records: list[LockEventView], following: int | None, event_log: EventLog
+) -> HistoryPage:
+    """Build a page of a key's history that states the horizon of `event_log`."""
+    first, first_wall_ms = event_log.find_horizon()
+    return HistoryPage(
+        key, records, following, first, event_log.last_revision, first_wall_ms=first_wall_ms
     )
 
 

@@ -70,13 +70,17 @@ class SessionsQuery:
 
 @dataclass(frozen=True, slots=True)
 class KeyHistoryQuery:
-    """A validated request for a key's events after revision `after`, within an inclusive range of Unix milliseconds."""
+    """A validated request for a key's events after revision `after`, within an inclusive range of Unix milliseconds.
+
+    With `before`, it asks for the events before that revision, newest first.
+    """
 
     key: str
     from_ms: int | None
     to_ms: int | None
     after: int
     limit: int
+    before: int | None = None
 
     def includes_time(self, wall_ms: int) -> bool:
         """Return whether a wall-clock time is in the requested range."""
@@ -332,11 +336,11 @@ def parse_explain_request(body: bodies.ExplainBody) -> str:
 def parse_history_request(body: bodies.HistoryBody, limit_max: int) -> KeyHistoryQuery:
     """Validate a request for the event history of a key."""
     key = fields.validate_key("key", body.key)
-    for name in ("from_ms", "to_ms", "after"):
+    for name in ("from_ms", "to_ms", "after", "before"):
         value = getattr(body, name)
         if value is not None:
             fields.validate_range(name, value, 0, wire.INTEGER_MAX)
     if body.from_ms is not None and body.to_ms is not None and body.to_ms < body.from_ms:
         raise bad_request("to_ms", "must not be before from_ms")
     limit = fields.validate_page_size(body.limit, limit_max)
-    return KeyHistoryQuery(key, body.from_ms, body.to_ms, body.after or 0, limit)
+    return KeyHistoryQuery(key, body.from_ms, body.to_ms, body.after or 0, limit, body.before)

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 Consistency = Literal["linearizable", "local"]
 
 QUERY_FIELDS_MAX: Final = 8
-"""The maximum number of query parameters. No route takes more than six."""
+"""The maximum number of query parameters. No route takes more than seven."""
 
 NO_PARAMETERS: Final[frozenset[str]] = frozenset()
 CONSISTENCY_PARAMETERS: Final = frozenset({"consistency"})
@@ -25,7 +25,9 @@ CHECK_PARAMETERS: Final = frozenset({"key", "token", "consistency"})
 CLUSTER_PARAMETERS: Final = frozenset({"state_hash"})
 EXPLAIN_PARAMETERS: Final = frozenset({"key", "consistency"})
 CLOSED_PARAMETERS: Final = frozenset({"prefix", "by", "limit", "after", "consistency"})
-HISTORY_PARAMETERS: Final = frozenset({"key", "from_ms", "to_ms", "limit", "after", "consistency"})
+HISTORY_PARAMETERS: Final = frozenset(
+    {"key", "from_ms", "to_ms", "limit", "after", "before", "consistency"}
+)
 EXPORT_PARAMETERS: Final = frozenset({"after"})
 EVENTS_PARAMETERS: Final = frozenset({"prefix", "after"})
 
@@ -131,6 +133,7 @@ def parse_history_query(values: dict[str, str]) -> bodies.HistoryBody:
         parse_optional_integer(values, "to_ms"),
         parse_optional_integer(values, "after"),
         parse_optional_integer(values, "limit"),
+        parse_optional_integer(values, "before"),
     )
 
 

@@ -65,7 +65,10 @@ class CheckpointView(msgspec.Struct, frozen=True):
 
 
 class ClosedKeyView(msgspec.Struct, frozen=True):
-    """A delayed, in-doubt or done key in an API response. `remaining_ms` is null if it stays closed until resolved."""
+    """A delayed, in-doubt or done key in an API response. `remaining_ms` is null if it stays closed until resolved.
+
+    The last three fields describe the hold that closed the key. Only listings and explanations look them up in the history.
+    """
 
     key: str
     by: str
@@ -73,6 +76,9 @@ class ClosedKeyView(msgspec.Struct, frozen=True):
     ended: str
     remaining_ms: int | None
     result: str | None
+    owner: str | msgspec.UnsetType | None = msgspec.UNSET
+    context: str | msgspec.UnsetType | None = msgspec.UNSET
+    ended_wall_ms: int | msgspec.UnsetType = msgspec.UNSET
 
 
 class DeadlockEdgeView(msgspec.Struct, frozen=True):

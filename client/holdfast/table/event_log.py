@@ -7,14 +7,19 @@ to read; nothing compares it.
 
     hash of a block = BLAKE2b-256(hash of the block before || its first revision, 8 bytes big-endian || its records in msgpack)
 
-History reads it, and watches follow it. This module does not know sessions or locks.
+The blocks within the limits are replicated state, and watches follow them. History reaches further back on a node with an
+`EventArchive`: there, dropped blocks stay in `unarchived` until the archive has them. Neither affects an outcome or a snapshot.
+This module does not know sessions or locks.
 """
 
 from __future__ import annotations
 
 import hashlib
 from bisect import bisect_right
-from typing import Any, Final, Literal, NamedTuple
+from collections.abc import Iterator
+from typing import Any, Final, Literal, NamedTuple, Protocol
+
+import msgspec
 
 from holdfast.table.limits import EVENT_BLOCK_KEYS, EVENT_BLOCK_RECORDS
 from holdfast.table.packing import pack, unpack
@@ -59,6 +64,89 @@ class SealedEventBlock(NamedTuple):
     packed: bytes
     hash: bytes
 
+    @property
+    def last(self) -> int:
+        """The revision of the block's last event."""
+        return self.first + self.length - 1
+
+
+class EventHead(msgspec.Struct, array_like=True, gc=False):
+    """The leading fields of an event, which indexes need. The keys stay in their msgpack encoding."""
+
+    kind: msgspec.Raw
+    cluster_ms: int
+    wall_ms: int
+    token: int
+    keys: list[msgspec.Raw]
+
+
+_decode_heads: Final = msgspec.msgpack.Decoder(list[EventHead]).decode
+
+
+class EventQuery(NamedTuple):
+    """A search for the events of `key` from revision `first` to `last`, within an inclusive range of Unix milliseconds."""
+
+    key: str
+    first: int
+    last: int
+    from_ms: int | None = None
+    to_ms: int | None = None
+    newest_first: bool = False
+
+    def overlaps_time(self, earliest_ms: int, latest_ms: int) -> bool:
+        """Return whether any wall time from `earliest_ms` to `latest_ms` is in the requested range."""
+        is_early = self.from_ms is not None and latest_ms < self.from_ms
+        return not is_early and (self.to_ms is None or earliest_ms <= self.to_ms)
+
+
+class Probe(NamedTuple):
+    """One unit of a search's work. Of the revisions `first` to `last`, only those in `block` can match."""
+
+    first: int
+    last: int
+    block: SealedEventBlock | None = None
+
+
+class EventArchive(Protocol):
+    """An immutable, indexed copy of older sealed blocks. A restore leaves a gap in its revisions.
+
+    A node replaces its archive after each snapshot and closes the old one, so keep neither it nor its iterators across an await.
+    """
+
+    @property
+    def first_revision(self) -> int:
+        """The revision of the oldest archived event, or `last_revision + 1` if there is none."""
+
+    @property
+    def last_revision(self) -> int:
+        """The revision of the newest event that was ever archived, or 0."""
+
+    @property
+    def head(self) -> bytes:
+        """The hash of the newest block that was ever archived."""
+
+    @property
+    def chain_first_revision(self) -> int:
+        """The oldest revision from which the hash chain reaches `head` without a missing block."""
+
+    @property
+    def oldest_wall_ms(self) -> int | None:
+        """The wall time of the oldest archived event, or None if there is none."""
+
+    @property
+    def size_bytes(self) -> int:
+        """The uncompressed size of the blocks and their index, which counts against the size budget."""
+
+    @property
+    def is_cut_short(self) -> bool:
+        """Whether the size budget has removed events that are still within the retention."""
+
+    def probe_blocks(self, query: EventQuery) -> Iterator[Probe]:
+        """Yield the blocks that may match `query`, in its order, with at most a few reads between two probes."""
+
+    def read_block_from(self, revision: int) -> tuple[bytes, SealedEventBlock] | None:
+        """Return the block that contains `revision` or else the next one, after the hash that it follows; None at the end."""
+
 
 class NoLongerKept(LookupError):
     """The requested events were dropped from the event log; re-read the current state and continue from there."""
@@ -68,14 +156,18 @@ class EventLog:
     """An append-only log of lock events, stored as sealed, hash-chained blocks plus one open block."""
 
     __slots__ = (
+        "archive",
         "before",
         "blocks",
         "blocks_max",
         "bytes_max",
+        "keeps_unarchived",
         "open",
         "open_first",
         "open_keys",
         "size",
+        "unarchived",
+        "unarchived_before",
     )
 
     def __init__(self, blocks_max: int, bytes_max: int) -> None:
@@ -87,6 +179,10 @@ class EventLog:
         self.open: list[RawRecord] = []
         self.open_first = 1
         self.open_keys = 0
+        self.archive: EventArchive | None = None
+        self.keeps_unarchived = False
+        self.unarchived: list[SealedEventBlock] = []  # dropped from `blocks`, not yet in `archive`
+        self.unarchived_before = GENESIS_HASH  # the hash that the oldest of them follows
 
     @property
     def last_revision(self) -> int:
@@ -127,14 +223,18 @@ class EventLog:
         self.size += len(packed)
         self.open_first += len(self.open)
         self.open, self.open_keys = [], 0
-        drop = 0
-        while drop < len(self.blocks) and (
-            len(self.blocks) - drop > self.blocks_max or self.size > self.bytes_max
-        ):
-            self.size -= len(self.blocks[drop].packed)
-            self.before = self.blocks[drop].hash
-            drop += 1
-        del self.blocks[:drop]
+        while self.blocks and (len(self.blocks) > self.blocks_max or self.size > self.bytes_max):
+            self._drop_oldest_block()
+
+    def _drop_oldest_block(self) -> None:
+        block = self.blocks.pop(0)
+        archived = 0 if self.archive is None else self.archive.last_revision
+        if self.keeps_unarchived and block.first > archived:
+            if not self.unarchived:
+                self.unarchived_before = self.before
+            self.unarchived.append(block)
+        self.size -= len(block.packed)
+        self.before = block.hash
 
     def reset_to_revision(self, first: int) -> None:
         """Drop all events and continue at revision `first`, keeping the hash chain.
@@ -143,9 +243,45 @@ class EventLog:
         """
         if self.open:
             self._seal_block()
-        self.before = self.head
-        self.blocks, self.size = [], 0
+        while self.blocks:
+            self._drop_oldest_block()
         self.open_first = first
+
+    # --- archiving ----------------------------------------------------------------------------------------------------
+
+    def keep_unarchived(self) -> None:
+        """Keep each block that is dropped from now on, until an attached archive has it."""
+        self.keeps_unarchived = True
+
+    def attach_archive(self, archive: EventArchive) -> None:
+        """Replace the archive, and free the dropped blocks that it has."""
+        self.archive = archive
+        count = bisect_right(self.unarchived, archive.last_revision, key=lambda block: block.first)
+        if count:
+            self.unarchived_before = self.unarchived[count - 1].hash
+            del self.unarchived[:count]
+
+    def copy_blocks_in_memory(self, after: int = 0) -> tuple[bytes, list[SealedEventBlock]]:
+        """Return a hash and the sealed blocks that follow it: those with events after `after`, unarchived ones included."""
+        blocks = self.unarchived + self.blocks
+        start = bisect_right(blocks, after, key=lambda block: block.last)
+        if start:
+            return blocks[start - 1].hash, blocks[start:]
+        return self.unarchived_before if self.unarchived else self.before, blocks
+
+    @property
+    def first_revision_in_memory(self) -> int:
+        """The revision of the oldest event that can be read without the archive."""
+        return self.unarchived[0].first if self.unarchived else self.first_revision
+
+    def find_horizon(self) -> tuple[int, int | None]:
+        """Return the revision and wall time of the oldest event in the archive or in memory. The time is None without events."""
+        archive, first = self.archive, self.first_revision_in_memory
+        if archive and archive.oldest_wall_ms is not None and archive.first_revision < first:
+            return archive.first_revision, archive.oldest_wall_ms
+        if blocks := self.unarchived or self.blocks:
+            return first, decode_event_heads(blocks[0])[0].wall_ms
+        return first, self.open[0][2] if self.open else None
 
     # --- reading ------------------------------------------------------------------------------------------------------
 
@@ -182,9 +318,7 @@ class EventLog:
             if blocks_max == 0:
                 return found, max(after, block.first - 1)
             blocks_max -= 1
-            found += [
-                each for each in decode_block(block) if each.revision > after and key in each.keys
-            ]
+            found += [each for each in decode_key_events(block, key) if each.revision > after]
         for revision, raw in enumerate(self.open, self.open_first):
             if revision > after and key in raw[4]:
                 found.append(_build_record(revision, raw))
@@ -207,6 +341,20 @@ def decode_block(block: SealedEventBlock) -> list[EventRecord]:
     return [
         _build_record(revision, raw)
         for revision, raw in enumerate(unpack(block.packed), block.first)
+    ]
+
+
+def decode_event_heads(block: SealedEventBlock) -> list[EventHead]:
+    """Decode only the times and keys of a sealed block's events, which is several times as fast as `decode_block`."""
+    return _decode_heads(block.packed)
+
+
+def decode_key_events(block: SealedEventBlock, key: str) -> list[EventRecord]:
+    """Decode the events of `key` in a sealed block."""
+    return [
+        _build_record(revision, raw)
+        for revision, raw in enumerate(unpack(block.packed), block.first)
+        if key in raw[4]
     ]
 
 

@@ -444,7 +444,8 @@ paths:
       operationId: explain
       summary: Explain the state of a key.
       description: |
-        Returns the lock, the holds that block each waiter on any of its keys, and wait and hold times from the retained history.
+        Returns the lock, the holds that block each waiter on any of its keys, and from the history the last ended hold and the wait and
+        hold times in the key's newest 400 events.
       parameters:
         - {name: key, in: query, required: true, schema: {$ref: "#/components/schemas/Key"}}
         - {$ref: "#/components/parameters/consistency"}
@@ -580,13 +581,14 @@ paths:
       operationId: history
       summary: List the events of a key, oldest first.
       description: |
-        The history starts at `first_revision`. `from_ms` and `to_ms` filter by `wall_ms`, both inclusive. Pass `next` as `after` for the
-        next page.
+        The responding node's history starts at `first_revision` and `first_wall_ms`. `from_ms` and `to_ms` filter by `wall_ms`, both
+        inclusive. Pass `next` as `after` for the next page. With `before`, the order is newest first, and `next` is the next `before`.
       parameters:
         - {name: key, in: query, required: true, schema: {$ref: "#/components/schemas/Key"}}
         - {name: from_ms, in: query, required: false, description: "Unix milliseconds.", schema: {$ref: "#/components/schemas/Count"}}
         - {name: to_ms, in: query, required: false, description: "Unix milliseconds; not before from_ms.", schema: {$ref: "#/components/schemas/Count"}}
         - {name: after, in: query, required: false, description: Only events after this revision., schema: {$ref: "#/components/schemas/Count"}}
+        - {name: before, in: query, required: false, description: "Only events before this revision, newest first.", schema: {$ref: "#/components/schemas/Count"}}
         - {name: limit, in: query, required: false, schema: {type: integer, minimum: 1, maximum: 1000, default: 100}}
         - {$ref: "#/components/parameters/consistency"}
       responses:
@@ -637,11 +639,14 @@ paths:
 
         Whole blocks are sent: with `after` the file begins with the block that has the revision after it. A file continues another one
         if its first `before` is the other one's last `hash`.
+
+        The file begins after the last restore, unless the request has the header `Holdfast-Export-Format: 2`. A file that spans a
+        restore has `format` 2: the revisions jump to a multiple of 2^40 plus 1, and the hash chain continues.
       parameters:
         - {name: after, in: query, required: false, description: Only events after this revision., schema: {$ref: "#/components/schemas/Count"}}
       responses:
         "200":
-          description: The event log as of the request, including events that the node drops during the download.
+          description: The history as of the request. If pruning overtakes the download, it breaks off without its `end` line.
           content: {application/jsonl: {schema: {type: string}}}
         "400": {$ref: "#/components/responses/BadRequest"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
@@ -1442,6 +1447,7 @@ components:
         from_ms: {$ref: "#/components/schemas/OptionalCount"}
         to_ms: {$ref: "#/components/schemas/OptionalCount"}
         after: {$ref: "#/components/schemas/OptionalCount", description: Only events after this revision.}
+        before: {$ref: "#/components/schemas/OptionalCount", description: "Only events before this revision, newest first."}
         limit: {type: [integer, "null"], minimum: 1, maximum: 1000, description: 100 if absent.}
     CancelRequest:
       type: object
@@ -1565,6 +1571,13 @@ components:
         ended: {$ref: "#/components/schemas/Ended"}
         remaining_ms: {oneOf: [{$ref: "#/components/schemas/Milliseconds"}, {type: "null"}], description: "Null: until it is resolved."}
         result: {oneOf: [{$ref: "#/components/schemas/Value"}, {type: "null"}], description: "With `done`, else null."}
+        owner: {oneOf: [{$ref: "#/components/schemas/Owner"}, {type: "null"}], description: Present with `ended_wall_ms`.}
+        context: {type: [string, "null"], description: Present with `ended_wall_ms`.}
+        ended_wall_ms:
+          $ref: "#/components/schemas/Count"
+          description: |
+            When the hold that closed the key ended, in Unix milliseconds. Present in explanations, and for the delayed and in-doubt keys
+            of listings, if the history has that event. A listing searches for about a second; repeat it to fill in the rest.
     ClosedPage:
       type: object
       additionalProperties: false
@@ -1791,6 +1804,9 @@ components:
             waited_ms: {oneOf: [{$ref: "#/components/schemas/Durations"}, {type: "null"}], description: From the request to the grant.}
             held_ms: {oneOf: [{$ref: "#/components/schemas/Durations"}, {type: "null"}], description: From the grant to its end.}
             since_revision: {$ref: "#/components/schemas/Count"}
+            since_wall_ms: {$ref: "#/components/schemas/OptionalCount", description: The time of that revision in Unix milliseconds.}
+        last_end: {oneOf: [{$ref: "#/components/schemas/Record"}, {type: "null"}], description: The key's newest `ended` event.}
+        first_wall_ms: {$ref: "#/components/schemas/OptionalCount", description: As in `HistoryPage`.}
         late_writes: {$ref: "#/components/schemas/LateWrites"}
     Record:
       description: |
@@ -1825,8 +1841,9 @@ components:
       properties:
         key: {$ref: "#/components/schemas/Key"}
         records: {type: array, items: {$ref: "#/components/schemas/Record"}}
-        next: {oneOf: [{$ref: "#/components/schemas/Count"}, {type: "null"}], description: Pass as `after` for the next page. Null on the last page.}
+        next: {oneOf: [{$ref: "#/components/schemas/Count"}, {type: "null"}], description: "Pass as `after`, or as `before` if the request had it, for the next page. Null on the last page."}
         first_revision: {$ref: "#/components/schemas/Count", description: The oldest retained revision of any key.}
+        first_wall_ms: {$ref: "#/components/schemas/OptionalCount", description: The time of that revision in Unix milliseconds. Null if there are no events.}
         last_revision: {$ref: "#/components/schemas/Count"}
         late_writes: {$ref: "#/components/schemas/LateWrites"}
         consistency: {$ref: "#/components/schemas/Local"}

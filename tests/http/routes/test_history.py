@@ -75,6 +75,7 @@ async def test_the_history_says_who_held_a_key_when_and_how_it_ended(worker, nod
         ],
         "next": None,
         "first_revision": 1,
+        "first_wall_ms": 1_700_000_000_000,
         "last_revision": 4,
         "late_writes": [],
     }
@@ -257,8 +258,8 @@ async def test_an_export_leaves_the_loop_to_others_between_its_blocks(worker, no
             turns += 1
             await asyncio.sleep(0)
 
-    def told(*arguments: Any) -> Iterator[bytes]:
-        for piece in export_event_log(*arguments):
+    def told(*arguments: Any, **options: Any) -> Iterator[bytes]:
+        for piece in export_event_log(*arguments, **options):
             turns_at_piece.append(turns)
             yield piece
 

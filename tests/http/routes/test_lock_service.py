@@ -320,6 +320,7 @@ async def test_an_explanation_names_the_holds_that_each_waiter_waits_for(workers
     waits_for = explained["waiters"][0].pop("waits_for")
     grants = explained.pop("grants")
     assert explained.pop("late_writes") == []
+    assert (explained.pop("last_end"), explained.pop("first_wall_ms")) == (None, node.wall_ms)
     assert explained == lock
     assert (lock["holders"][0]["held_ms"], lock["waiters"][0]["waited_ms"]) == (700, 300)
     assert waits_for == [
@@ -343,6 +344,7 @@ async def test_an_explanation_names_the_holds_that_each_waiter_waits_for(workers
         "waited_ms": {"p50": 0, "max": 0},
         "held_ms": None,
         "since_revision": 1,
+        "since_wall_ms": node.wall_ms,
     }
     await workers.post("/v1/locks/release", {"session": ALICE, "token": 1})
     await workers.post("/v1/locks/release", {"session": BOB, "token": 2})

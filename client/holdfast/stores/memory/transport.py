@@ -25,11 +25,17 @@ from holdfast.protocol.calls import (
     problem_for_outcome,
 )
 from holdfast.protocol.export import export_event_log
+from holdfast.protocol.history_details import ClosedKeysSearch, ExplanationSearch, HoldEndCache
 from holdfast.protocol.history_search import HistorySearch
-from holdfast.protocol.history_views import HistoryPage, build_event_view, explanation_view
+from holdfast.protocol.history_views import (
+    HistoryPage,
+    build_event_view,
+    build_history_page,
+    explanation_view,
+)
 from holdfast.protocol.problems import Problem
 from holdfast.protocol.requests import StatusBody
-from holdfast.protocol.watching import events_dropped_problem, validate_start_revision
+from holdfast.protocol.watching import validate_start_revision
 from holdfast.stores.base import WAITERS_SHOWN_MAX, session_ref
 from holdfast.stores.memory.feed import ExportStream, MemoryFeed
 from holdfast.stores.memory.node import NODE_NAME, ExpiryTimer, MemoryNode, QueuedAcquire
@@ -37,8 +43,7 @@ from holdfast.stores.transport import problem_response, single_node_status
 from holdfast.wire import Code
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
+    from holdfast.protocol.history_search import IncrementalSearch
     from holdfast.protocol.requests import Request
     from holdfast.runtime.clock import Clock
     from holdfast.table import Machine
@@ -56,6 +61,7 @@ class MemoryTransport:
         self._node = node
         self._clock = clock
         self._expiry_timer = ExpiryTimer(node)
+        self._hold_ends = HoldEndCache()
         self._is_closed = False
 
     async def send_once(self, endpoint: str, request: Request, *, seconds: float) -> Response:
@@ -86,7 +92,11 @@ class MemoryTransport:
 
     async def open_export(self, endpoint: str, after: int, *, seconds: float) -> ExportStream:
         """Start exporting the table's event log after a revision."""
-        return ExportStream(self._read_table(endpoint, partial(_export_event_log, after=after)))
+        return ExportStream(
+            self._read_table(
+                endpoint, lambda table: export_event_log(table.event_log, NODE_NAME, after)
+            )
+        )
 
     def _read_table(self, endpoint: str, query: Callable[[Machine], T]) -> T:
         self._check_open()
@@ -126,18 +136,35 @@ class MemoryTransport:
         """Execute a read-only request; may raise `Problem`."""
         if isinstance(request, bodies.HistoryBody):
             return await self._read_history(request)
-        return self._node.query_table(partial(_query_table, request))
+        if isinstance(request, bodies.ExplainBody):
+            explaining = self._node.query_table(partial(_begin_explanation, request))
+            await self._run_search(explaining)
+            return explaining.view
+        found = self._node.query_table(partial(_query_table, request))
+        if isinstance(found, views.ClosedPage):
+            search = ClosedKeysSearch(found.closed, self._hold_ends)
+            await self._run_search(search)
+            return msgspec.structs.replace(found, closed=search.closed)
+        return found
 
     async def _read_history(self, body: bodies.HistoryBody) -> HistoryPage:
         read = operations.parse_history_request(body, wire.LIST_LIMIT_MAX)
-        search = HistorySearch(read)
-        while not self._node.query_table(lambda table: search.scan_blocks(table.event_log)):  # noqa: ASYNC110
-            await asyncio.sleep(0)  # let other tasks run between search steps
+        search = HistorySearch.for_request(read)
+        await self._run_search(search)
         records = [build_event_view(each) for each in search.found]
-        first, last = self._node.query_table(
-            lambda machine: (machine.event_log.first_revision, machine.event_log.last_revision)
+        return self._node.query_table(
+            lambda table: build_history_page(read.key, records, search.following, table.event_log)
         )
-        return HistoryPage(read.key, records, search.following, first, last)
+
+    async def _run_search(self, search: IncrementalSearch) -> None:
+        while not self._node.query_table(lambda table: search.scan_blocks(table.event_log)):  # noqa: ASYNC110 - the loop does work
+            await asyncio.sleep(0)  # let other tasks run between search steps
+
+
+def _begin_explanation(body: bodies.ExplainBody, machine: Machine) -> ExplanationSearch:
+    explanation = machine.explain(operations.parse_explain_request(body))
+    view = explanation_view(explanation, session_ref, WAITERS_SHOWN_MAX)
+    return ExplanationSearch(view, machine.event_log.last_revision)
 
 
 def _lock_view(lock: LockView) -> views.LockState:
@@ -158,19 +185,9 @@ def _query_table(request: Request, machine: Machine) -> msgspec.Struct | dict[st
             return views.ClosedPage(
                 [views.build_closed_key_view(each) for each in closed], following
             )
-        case bodies.ExplainBody():
-            explanation = machine.explain(operations.parse_explain_request(request))
-            return explanation_view(explanation, session_ref, WAITERS_SHOWN_MAX)
         case StatusBody():
             return single_node_status(NODE_NAME, machine.cluster_time_ms)
     raise Problem(Code.NOT_FOUND, "this call needs the nodes of a cluster; memory:// has none")
-
-
-def _export_event_log(machine: Machine, after: int) -> Iterator[bytes]:
-    event_log = machine.event_log
-    if 0 < after < event_log.first_revision - 1:
-        raise events_dropped_problem(event_log.first_revision)
-    return export_event_log(event_log, NODE_NAME, after)
 
 
 def _new_session_id() -> str:

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-import msgspec
 from aiohttp import web
+from msgspec.structs import replace
 
 from holdfast.protocol import bodies, history_views, operations, queries
 from holdfast.protocol.export import export_event_log
+from holdfast.protocol.history_details import ExplanationSearch
 from holdfast.protocol.history_search import HistorySearch
-from holdfast.protocol.problems import Problem
-from holdfast.wire import Code
+from holdfast.table.event_log import NoLongerKept
+from holdfast.wire import HEADER_EXPORT_FORMAT
 from holdfast_coordinator.http.auth.authentication import get_identity
 from holdfast_coordinator.http.auth.rights import authorize
 from holdfast_coordinator.http.auth.visibility import filter_readable_keys, redact_explanation
@@ -25,7 +26,8 @@ from holdfast_coordinator.http.routes.handler_context import (
 from holdfast_coordinator.http.server.chunked_response import ChunkedResponse, SlowReaderError
 
 if TYPE_CHECKING:
-    from holdfast.table import Machine
+    from holdfast.protocol.history_search import IncrementalSearch
+    from holdfast.table import EventLog, Machine
 
 MEDIA_JSON_LINES: Final = "application/jsonl"
 
@@ -54,7 +56,7 @@ class HistoryHandlers:
         ]
 
     async def explain_lock(self, request: web.Request) -> web.Response:
-        """Return who holds a key, and what blocks each waiter."""
+        """Return who holds a key, what blocks each waiter, and who held it last."""
         body, consistency = await read_query_or_body(
             request, queries.EXPLAIN_PARAMETERS, _parse_explain_query, bodies.decode_explain
         )
@@ -64,36 +66,35 @@ class HistoryHandlers:
         identity = get_identity(request)
         authorize(identity, "GET /v1/locks/explain", (key,))
 
-        def explanation(machine: Machine) -> history_views.ExplanationView:
+        def explain(machine: Machine) -> ExplanationSearch:
             found = machine.explain(key, shown_max)
             view = history_views.explanation_view(found, node.session_ref, shown_max)
-            late = context.late_writes.find_recent(lambda each: each.key == key)
-            view = msgspec.structs.replace(view, late_writes=late)
-            return redact_explanation(identity, view)
+            return ExplanationSearch(view, machine.event_log.last_revision)
 
         if consistency == "linearizable":
             await context.wait_for_linearizable_read()
-        found = await context.run_in_time_slice(explanation)
-        return build_response(request, context.add_lag_if_local_read(found, consistency))
+        search = await context.run_in_time_slice(explain)
+        await run_history_search(context, search)
+        late = context.late_writes.find_recent(lambda each: each.key == key)
+        view = redact_explanation(identity, replace(search.view, late_writes=late))
+        if view.last_end is not None:
+            keys = filter_readable_keys(identity, view.last_end.keys)
+            view = replace(view, last_end=replace(view.last_end, keys=keys))
+        return build_response(request, context.add_lag_if_local_read(view, consistency))
 
     async def read_history(self, request: web.Request) -> web.Response:
         """Return a page of the events of one key."""
         body, consistency = await read_query_or_body(
             request, queries.HISTORY_PARAMETERS, queries.parse_history_query, bodies.decode_history
         )
-        context, node = self._context, self._context.node
+        context = self._context
         read = operations.parse_history_request(body, context.limits.list_limit_max)
         identity = get_identity(request)
         authorize(identity, "GET /v1/history", (read.key,))
         if consistency == "linearizable":
             await context.wait_for_linearizable_read()
-        search = HistorySearch(read)
-        while not await context.run_in_time_slice(
-            lambda machine: search.scan_blocks(machine.event_log)
-        ):
-            pass
-        event_log = (await node.readable_table()).event_log
-        first, last = event_log.first_revision, event_log.last_revision
+        search = HistorySearch.for_request(read)
+        event_log = await run_history_search(context, search)
         records = [
             history_views.build_event_view(each, filter_readable_keys(identity, each.keys))
             for each in search.found
@@ -101,22 +102,26 @@ class HistoryHandlers:
         late = context.late_writes.find_recent(
             lambda each: each.key == read.key and read.includes_time(each.wall_ms)
         )
-        page = history_views.HistoryPage(read.key, records, search.following, first, last, late)
+        page = history_views.build_history_page(read.key, records, search.following, event_log)
+        page = replace(page, late_writes=late)
         return build_response(request, context.add_lag_if_local_read(page, consistency))
 
     async def export_event_log(self, request: web.Request) -> web.StreamResponse:
         """Stream a consistent copy of the event log as JSON Lines.
 
-        Blocks are immutable, so those dropped during the export are still sent. Each block gets its own time slice,
-        because a fast reader causes no pauses and converting a full log takes about one election timeout.
+        Each block gets its own time slice, because a fast reader causes no pauses. If pruning overtakes a slow reader, the
+        response breaks off without its end line.
         """
         after = queries.parse_after_revision(parse_query(request, queries.EXPORT_PARAMETERS)) or 0
-        event_log = (await self._context.wait_for_linearizable_read()).event_log
-        if after + 1 < event_log.first_revision and after > 0:
-            detail = f"the requested records were dropped; the oldest retained revision is {event_log.first_revision}"
-            raise Problem(Code.NO_LONGER_KEPT, detail, first_revision=event_log.first_revision)
+        node = self._context.node
+        pieces = export_event_log(
+            (await self._context.wait_for_linearizable_read()).event_log,
+            node.status().cluster,
+            after,
+            across_restores=request.headers.get(HEADER_EXPORT_FORMAT, "1") != "1",
+            get_archive=lambda: node.machine.event_log.archive,
+        )
         stream = ChunkedResponse(request, _EXPORT_HEADERS, self._slow_reader_seconds)
-        pieces = export_event_log(event_log, self._context.node.status().cluster, after)
         await stream.send_headers()
         try:
             while (
@@ -124,9 +129,20 @@ class HistoryHandlers:
             ) is not None:
                 await stream.send(piece)
             await stream.send_last_chunk(b"")
-        except SlowReaderError:
+        except (SlowReaderError, NoLongerKept):
             stream.abort()
         return stream.response
+
+
+async def run_history_search(context: HandlerContext, search: IncrementalSearch) -> EventLog:
+    """Run a search to its end in time slices, and return the event log as of its last step; read it before the next `await`."""
+
+    def step(machine: Machine) -> EventLog | None:
+        return machine.event_log if search.scan_blocks(machine.event_log) else None
+
+    while (event_log := await context.run_in_time_slice(step)) is None:
+        pass
+    return event_log
 
 
 def _parse_explain_query(values: dict[str, str]) -> bodies.ExplainBody:

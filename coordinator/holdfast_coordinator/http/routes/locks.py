@@ -13,6 +13,7 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from holdfast.protocol import bodies, operations, queries, views
+from holdfast.protocol.history_details import ClosedKeysSearch, HoldEndCache
 from holdfast.protocol.problems import Problem
 from holdfast.table.operations import ForceReleaseWithin, ResolveDone
 from holdfast.table.outcomes import ForceReleased, Granted, Resolved
@@ -31,6 +32,7 @@ from holdfast_coordinator.http.routes.handler_context import (
     read_body_rejecting_query,
     read_query_or_body,
 )
+from holdfast_coordinator.http.routes.history import run_history_search
 from holdfast_coordinator.http.server.rate_limits import enforce_rate_limits
 
 if TYPE_CHECKING:
@@ -47,6 +49,7 @@ class LockHandlers:
     def __init__(self, context: HandlerContext, rates: RateLimiter) -> None:
         self._context = context
         self._rates = rates
+        self._hold_ends = HoldEndCache()
 
     def routes(self) -> list[web.RouteDef]:
         """Return the HTTP routes that address locks by key."""
@@ -206,4 +209,7 @@ class LockHandlers:
             return views.ClosedPage(closed, scan.following)
 
         scan = KeyPageScan(closed_key_filter(read.by), prefixes, read.after, read.limit)
-        return build_response(request, await context.scan_in_slices(scan, consistency, page))
+        found = await context.scan_in_slices(scan, consistency, page)
+        search = ClosedKeysSearch(found.closed, self._hold_ends)
+        await run_history_search(context, search)
+        return build_response(request, replace(found, closed=search.closed))

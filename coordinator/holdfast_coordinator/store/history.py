@@ -1,0 +1,126 @@
+"""The archive of lock events on disk: `archive_events` writes a generation, and `HistoryArchive` reads it.
+
+The archive holds the event log's sealed blocks unchanged, so their hash chain can be exported and verified. It is not replicated
+state: each node prunes its own by its own settings. `history_layout.py` describes the database.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from typing import TYPE_CHECKING, Any, Final
+
+from holdfast.table.event_log import Probe
+from holdfast.table.packing import pack
+from holdfast_coordinator.store import history_layout as layout
+from holdfast_coordinator.store.database import StoreDamaged
+from holdfast_coordinator.store.history_writer import HistoryWriter
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+
+    from holdfast.table import Machine
+    from holdfast.table.event_log import EventQuery, SealedEventBlock
+    from holdfast_coordinator.store.database import Database
+
+DEFAULT_RETENTION_MS: Final = 30 * 24 * 3600 * 1000
+DEFAULT_BYTES_MAX: Final = 16 << 30
+
+
+def archive_events(database: Database, machine: Machine, parameters: Mapping[str, Any]) -> None:
+    """Append and index the machine's sealed blocks that the archive lacks, then prune by age and size.
+
+    Args:
+        database: The `history` database of a new generation, open for writing.
+        machine: The lock table, whose event log has kept its unarchived blocks.
+        parameters: The snapshot job's parameters. `history` may give `retention_ms` and `bytes_max`.
+    """
+    settings = parameters.get("history") or {}
+    writer = HistoryWriter(
+        database,
+        settings.get("retention_ms", DEFAULT_RETENTION_MS),
+        settings.get("bytes_max", DEFAULT_BYTES_MAX),
+    )
+    before, blocks = machine.event_log.copy_blocks_in_memory(writer.catalog.last_revision)
+    for block in blocks:
+        writer.append_block(before, block)
+        before = block.hash
+    writer.finish(machine.cluster_time_ms, machine.state.wall_ms)
+
+
+class HistoryArchive:
+    """The event log's `EventArchive` on one immutable generation of the `history` database."""
+
+    def __init__(self, database: Database) -> None:
+        self._database = database
+        catalog = layout.read_catalog(database)
+        self._segments = segments = catalog.segments
+        self.first_revision = catalog.first_revision
+        self.last_revision = catalog.last_revision
+        self.head = catalog.head
+        self.chain_first_revision = max(catalog.chain_first_revision, catalog.first_revision)
+        self.oldest_wall_ms = segments[0].first_wall_ms if segments else None
+        self.size_bytes = sum(each.size_bytes for each in segments)
+        self.is_cut_short = catalog.evicted_wall_ms is not None
+
+    def probe_blocks(self, query: EventQuery) -> Iterator[Probe]:
+        """Yield the blocks that may match `query`, in its order, and an empty probe after each segment that was read."""
+        segments, key_hash = self._segments, layout.hash_packed_key(pack(query.key))
+        numbers = range(
+            bisect_left(segments, query.first, key=lambda each: each.last),
+            bisect_right(segments, query.last, key=lambda each: each.first),
+        )
+        for number in reversed(numbers) if query.newest_first else numbers:
+            segment = segments[number]
+            if query.overlaps_time(segment.earliest_wall_ms, segment.latest_wall_ms):
+                yield from self._probe_segment(segment, key_hash, query)
+                yield Probe(segment.first, segment.last)
+
+    def _probe_segment(
+        self, segment: layout.Segment, key_hash: int, query: EventQuery
+    ) -> Iterator[Probe]:
+        bucket = self._database.get(layout.build_bucket_key(segment, key_hash % layout.BUCKETS))
+        entries, lowest = layout.decode_bucket(bucket), key_hash & layout.FINGERPRINT_MASK
+        start = bisect_left(entries, lowest)
+        end = bisect_right(entries, lowest | layout.BLOCK_NUMBER_MASK)
+        if start == end:
+            return
+        time_index = self._read(layout.build_time_index_key(segment))
+
+        def span_of(entry: int) -> layout.BlockSpan:
+            return layout.decode_block_span(time_index, entry & layout.BLOCK_NUMBER_MASK)
+
+        start = bisect_left(entries, query.first, start, end, key=lambda each: span_of(each).last)
+        end = bisect_right(entries, query.last, start, end, key=lambda each: span_of(each).first)
+        # Keys whose hashes differ only in the unused bits give a block twice.
+        for entry in sorted(set(entries[start:end]), reverse=query.newest_first):
+            span = span_of(entry)
+            if query.overlaps_time(span.earliest_wall_ms, span.latest_wall_ms):
+                _, block = self._read_block(segment, entry & layout.BLOCK_NUMBER_MASK)
+                yield Probe(span.first, span.last, block)
+
+    def read_block_from(self, revision: int) -> tuple[bytes, SealedEventBlock] | None:
+        """Return the block that contains `revision` or else the next one, after the hash that it follows; None at the end."""
+        position = bisect_left(self._segments, revision, key=lambda each: each.last)
+        if position == len(self._segments):
+            return None
+        segment = self._segments[position]
+        time_index = self._read(layout.build_time_index_key(segment))
+        number = bisect_left(
+            range(segment.blocks),
+            revision,
+            key=lambda each: layout.decode_block_span(time_index, each).last,
+        )
+        return self._read_block(segment, number)
+
+    def _read_block(self, segment: layout.Segment, number: int) -> tuple[bytes, SealedEventBlock]:
+        return layout.decode_stored_block(self._read(layout.build_block_key(segment, number)))
+
+    def _read(self, key: bytes) -> bytes:
+        """Read a value that the catalog says is present."""
+        value = self._database.get(key)
+        if value is None:
+            damage = StoreDamaged(f"{self._database.path} lacks the entry {key.hex()}")
+            if self._database.on_damage is not None:
+                self._database.on_damage(damage)
+            raise damage
+        return value
