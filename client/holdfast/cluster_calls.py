@@ -157,7 +157,7 @@ class ClusterCalls:
             key: The key to explain.
 
         Returns:
-            The holders and waiters, the holder that blocks each waiter, and past waiting times.
+            The holders and waiters, the holder that blocks each waiter, past waiting times, and the last holder.
 
         Raises:
             Refused: The request is invalid or not allowed.
@@ -231,6 +231,7 @@ class ClusterCalls:
         until: datetime | float | None = None,
         after: int = 0,
         limit: int = 100,
+        before: int | None = None,
     ) -> HistoryPage:
         """Read one page of a key's retained events, oldest first.
 
@@ -240,9 +241,10 @@ class ClusterCalls:
             until: The latest time, inclusive, in the same form.
             limit: The maximum size of the page.
             after: The `next` value of the previous page.
+            before: Read the events before this revision instead, newest first. Older nodes refuse it.
 
         Returns:
-            One page of events.
+            One page of events, and the time at which the history begins.
 
         Raises:
             Refused: The request is invalid or not allowed.
@@ -250,7 +252,9 @@ class ClusterCalls:
             Unsuitable: The store is SQL or Redis.
         """
         check_key(key)
-        request = bodies.HistoryBody(key, to_unix_ms(since), to_unix_ms(until), after, limit)
+        request = bodies.HistoryBody(
+            key, to_unix_ms(since), to_unix_ms(until), after, limit, before
+        )
         return parse_history_page(await self._send_read_request(request))
 
     async def history(

@@ -101,6 +101,7 @@ class BlockingClusterCalls(ABC):
         until: datetime | float | None = None,
         after: int = 0,
         limit: int = 100,
+        before: int | None = None,
     ) -> HistoryPage:
         """Return one page of the retained events of a key, oldest first.
 
@@ -110,9 +111,12 @@ class BlockingClusterCalls(ABC):
             until: The latest time to include.
             after: The `next` cursor of the previous page.
             limit: The maximum page size.
+            before: Read the events before this revision instead, newest first. Older nodes refuse it.
         """
         thread = self._ensure_loop_thread()
-        page = thread.client.history_page(key, since=since, until=until, after=after, limit=limit)
+        page = thread.client.history_page(
+            key, since=since, until=until, after=after, limit=limit, before=before
+        )
         return thread.run_coroutine(page)
 
     def history(

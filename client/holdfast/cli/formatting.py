@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterator
+from datetime import datetime
 
 import holdfast
 
@@ -77,9 +78,12 @@ def format_closed_key_reason(closed: holdfast.Closure) -> str:
     left = "" if closed.remaining is None else f" for another {closed.remaining:.1f} s"
     if closed.by == "done":
         return f"done (token {closed.token}), remembered{left}: {closed.result}"
+    cause = f"its last hold (token {closed.token}) {describe_ending(closed)}"
+    if closed.ended_at is not None:
+        cause += f" at {format_time(closed.ended_at)}, held by {format_holder(closed.owner, closed.context)}"
     if closed.by == "in_doubt":
-        return f"in doubt: its last hold (token {closed.token}) {describe_ending(closed)}; closed until it is recovered or resolved"
-    return f"closed{left}: its last hold (token {closed.token}) {describe_ending(closed)}"
+        return f"in doubt: {cause}; closed until it is recovered or resolved"
+    return f"closed{left}: {cause}"
 
 
 def format_previous_hold(previous: holdfast.Previous) -> str:
@@ -87,6 +91,24 @@ def format_previous_hold(previous: holdfast.Previous) -> str:
     floor = "" if previous.floor is None else f", floor {previous.floor}"
     resolved = ", resolved" if previous.resolved else ""
     return f"token {previous.token}, {describe_ending(previous)}{floor}{resolved}"
+
+
+def format_time(moment: datetime) -> str:
+    """Format a time in ISO 8601, to the second, as `--since` and `--until` accept it."""
+    return moment.isoformat(timespec="seconds")
+
+
+def format_holder(owner: str | None, context: str | None) -> str:
+    """Name a former holder. The history does not record its session."""
+    name = owner or "an unnamed holder"
+    return name if context is None else f"{name} ({context})"
+
+
+def format_last_hold(end: holdfast.Record) -> str:
+    """Describe who held a key last, from the event that ended the hold."""
+    how = f"{describe_ending(end)} at {format_time(end.at)} after {end.held or 0.0:.3f} s"
+    by = "" if end.operator is None else f", operator {end.operator}: {end.reason}"
+    return f"last held by {format_holder(end.owner, end.context)}, token {end.token}: {how}{by}"
 
 
 def format_history_event(record: holdfast.Record) -> str:

@@ -26,8 +26,8 @@ BLOCKS_PER_STEP: Final = 4
 PROBES_PER_STEP: Final = 24
 """Index reads, or short runs of blocks in memory, per search step, which takes one or two milliseconds."""
 
-BLOCKS_PER_PROBE: Final = 4
-"""Blocks in memory that one probe passes over by their bytes."""
+BYTES_PER_PROBE: Final = 64 << 10
+"""Bytes of blocks in memory that one probe passes over without decoding them."""
 
 _Visit: TypeAlias = "tuple[int, int, list[EventRecord] | None]"
 """A range of revisions that was searched, with the key's events in it, or None if no block was decoded."""
@@ -123,8 +123,8 @@ def _visit_archive(event_log: EventLog, query: EventQuery) -> Iterator[_Visit]:
 def _visit_sealed_blocks(event_log: EventLog, query: EventQuery) -> Iterator[_Visit]:
     _, blocks = event_log.copy_blocks_in_memory(query.first - 1)
     blocks = blocks[: bisect_right(blocks, query.last, key=lambda block: block.first)]
-    needle = pack(query.key)
-    for count, block in enumerate(reversed(blocks) if query.newest_first else blocks, 1):
+    needle, passed = pack(query.key), 0
+    for block in reversed(blocks) if query.newest_first else blocks:
         if needle in block.packed:
             is_wanted = _may_have_time(query, block)
             yield (
@@ -132,7 +132,8 @@ def _visit_sealed_blocks(event_log: EventLog, query: EventQuery) -> Iterator[_Vi
                 block.last,
                 decode_key_events(block, query.key) if is_wanted else None,
             )
-        elif count % BLOCKS_PER_PROBE == 0:
+        elif (passed := passed + len(block.packed)) >= BYTES_PER_PROBE:
+            passed = 0
             yield block.first, block.last, None
 
 

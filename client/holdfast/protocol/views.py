@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 
+from holdfast.table.redis_keys import SESSION_PREFIX as REDIS_SESSION_PREFIX
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
@@ -18,7 +20,7 @@ T = TypeVar("T")
 
 
 class HolderView(msgspec.Struct, frozen=True):
-    """The holder of a lock in an API response."""
+    """The holder of a lock in an API response. `redis` marks a key of the Redis port, whose `session_ref` names no session."""
 
     token: int
     session_ref: str
@@ -28,6 +30,7 @@ class HolderView(msgspec.Struct, frozen=True):
     limit: int | None
     held_ms: int
     remaining_ms: int
+    redis: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class QueuedView(msgspec.Struct, frozen=True):
@@ -298,7 +301,13 @@ def holder_view(holder: outcomes.Holder, session_ref: Callable[[str], str]) -> H
         holder.limit,
         holder.held_ms,
         holder.remaining_ms,
+        flag_redis_holder(holder.session),
     )
+
+
+def flag_redis_holder(session: str) -> bool | msgspec.UnsetType:
+    """Return the `redis` field of a holder with this session id: true for a key of the Redis port, and otherwise absent."""
+    return session.startswith(REDIS_SESSION_PREFIX) or msgspec.UNSET
 
 
 def build_waiter_view(waiter: outcomes.WaiterView, session_ref: Callable[[str], str]) -> QueuedView:

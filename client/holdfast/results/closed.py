@@ -7,8 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from datetime import datetime
 from typing import Any, Literal, TypeAlias
 
+from holdfast.results.records import parse_optional_time
 from holdfast.wire import MS_PER_SECOND
 
 ClosedBy: TypeAlias = Literal["delay", "in_doubt", "done"]
@@ -25,6 +27,9 @@ class Closure:
         ended: How that hold ended: `released`, `completed`, `expired` or `forced`.
         remaining: Seconds until the key reopens, or None if it stays closed until resolved.
         result: The stored result of a done key.
+        owner: The owner name of the hold that closed the key, if `ended_at` is known.
+        context: The name of that hold's task or thread, if `ended_at` is known.
+        ended_at: When that hold ended. `explain` looks it up in the history, and `closures` does for keys that are not done.
     """
 
     key: str
@@ -33,6 +38,9 @@ class Closure:
     ended: str
     remaining: float | None
     result: str | None
+    owner: str | None = field(default=None, compare=False)
+    context: str | None = field(default=None, compare=False)
+    ended_at: datetime | None = field(default=None, compare=False)
 
     @property
     def failed(self) -> bool:
@@ -112,6 +120,9 @@ def parse_closed_key(raw: object) -> Closure | None:
         ended=str(raw["ended"]),
         remaining=None if remaining_ms is None else int(remaining_ms) / MS_PER_SECOND,
         result=raw.get("result"),
+        owner=raw.get("owner"),
+        context=raw.get("context"),
+        ended_at=parse_optional_time(raw.get("ended_wall_ms")),
     )
 
 

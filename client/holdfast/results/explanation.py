@@ -4,10 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from datetime import datetime
 from typing import Any
 
 from holdfast.results.locks import LockInfo, Waiter, parse_lock_info, parse_waiters
-from holdfast.results.records import LateWrite, parse_late_writes
+from holdfast.results.records import (
+    LateWrite,
+    Record,
+    parse_event_record,
+    parse_late_writes,
+    parse_optional_time,
+)
 from holdfast.wire import MS_PER_SECOND
 
 
@@ -56,6 +63,9 @@ class Explanation:
         since: The first event log revision that the statistics cover.
         raw: The decoded response body.
         late_writes: Recently reported writes with a stale fencing token.
+        since_time: The time of revision `since`. The statistics cover the key's newest 400 events.
+        last_end: The event that ended the key's last hold, with its owner and time, if the history has one.
+        horizon: The time at which the history begins. None without events, or from an older node.
     """
 
     lock: LockInfo
@@ -66,6 +76,9 @@ class Explanation:
     since: int
     raw: Mapping[str, Any] = field(repr=False, compare=False)
     late_writes: tuple[LateWrite, ...] = ()
+    since_time: datetime | None = None
+    last_end: Record | None = None
+    horizon: datetime | None = None
 
 
 def parse_explanation(raw: Mapping[str, Any]) -> Explanation:
@@ -84,6 +97,9 @@ def parse_explanation(raw: Mapping[str, Any]) -> Explanation:
         since=int(figures["since_revision"]),
         raw=raw,
         late_writes=parse_late_writes(raw),
+        since_time=parse_optional_time(figures.get("since_wall_ms")),
+        last_end=parse_event_record(raw["last_end"]) if raw.get("last_end") else None,
+        horizon=parse_optional_time(raw.get("first_wall_ms")),
     )
 
 

@@ -100,12 +100,13 @@ class HistoryPage:
 
     Attributes:
         key: The key.
-        records: The events, oldest first.
-        next: The `after` argument for the next page, or None on the last page.
+        records: The events, oldest first, or newest first if the request had `before`.
+        next: The `after` argument for the next page, or its `before` if the request had one. None on the last page.
         first_revision: The oldest revision retained for any key.
         last_revision: The newest revision in the event log.
         raw: The decoded response body.
         late_writes: Recently reported writes with a stale fencing token.
+        horizon: The time of `first_revision`, at which the history begins. None without events, or from an older node.
     """
 
     key: str
@@ -115,6 +116,7 @@ class HistoryPage:
     last_revision: int
     raw: Mapping[str, Any] = field(repr=False, compare=False)
     late_writes: tuple[LateWrite, ...] = ()
+    horizon: datetime | None = None
 
 
 def parse_event_record(raw: Mapping[str, Any]) -> Record:
@@ -149,6 +151,7 @@ def parse_history_page(raw: Mapping[str, Any]) -> HistoryPage:
         last_revision=int(raw["last_revision"]),
         raw=raw,
         late_writes=parse_late_writes(raw),
+        horizon=parse_optional_time(raw.get("first_wall_ms")),
     )
 
 
@@ -180,6 +183,11 @@ def to_unix_ms(moment: datetime | float | None) -> int | None:
     if moment < 0:
         raise ValueError(f"the time must not be before 1970; got {moment} Unix seconds")
     return round(moment * MS_PER_SECOND)
+
+
+def parse_optional_time(wall_ms: int | None) -> datetime | None:
+    """Convert Unix milliseconds to an aware `datetime`, passing None through."""
+    return None if wall_ms is None else _to_datetime(wall_ms)
 
 
 def _to_datetime(wall_ms: int) -> datetime:

@@ -8,7 +8,7 @@ from typing import Literal
 import click
 
 from holdfast.cli.connection import call_client_or_exit, endpoints_option
-from holdfast.cli.formatting import describe_ending
+from holdfast.cli.formatting import describe_ending, format_holder, format_time
 from holdfast.cli.options import json_option, pagination_options
 from holdfast.cli.output import create_console, create_table, print_json, print_notice
 from holdfast.reading.escaping import escape_unprintable
@@ -35,7 +35,7 @@ def closed(
     """List the keys under PREFIX that cannot be acquired: done, in doubt, or delayed after a holder died.
 
     A key stays in doubt until the `recover` of its `once` function settles it, or until `holdfast resolve` reopens it or
-    marks it done.
+    marks it done. HOLDER and SINCE tell who left a key in doubt or delayed, and when, if the history still has it.
     """
     page = call_client_or_exit(
         endpoints, lambda client: client.closures(prefix, by=by, limit=limit, after=after)
@@ -43,10 +43,16 @@ def closed(
     if as_json:
         print_json(page.raw)
         return
-    table = create_table("KEY", "BY", "TOKEN", "ENDED", "LEFT", "RESULT", right_aligned={"LEFT"})
+    table = create_table(
+        "KEY", "BY", "TOKEN", "ENDED", "LEFT", "RESULT", "HOLDER", "SINCE", right_aligned={"LEFT"}
+    )
     for each in page.closed:
         left = "until resolved" if each.remaining is None else f"{each.remaining:.1f} s"
         result = "-" if each.result is None else escape_unprintable(each.result)
+        holder = since = "-"
+        if each.ended_at is not None:
+            holder = escape_unprintable(format_holder(each.owner, each.context))
+            since = format_time(each.ended_at)
         table.add_row(
             escape_unprintable(each.key),
             each.by,
@@ -54,6 +60,8 @@ def closed(
             describe_ending(each),
             left,
             result,
+            holder,
+            since,
         )
     create_console().print(table)
     if page.next is not None:

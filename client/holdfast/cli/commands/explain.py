@@ -16,7 +16,7 @@ from holdfast.cli.output import print_json, print_line
 @endpoints_option
 @json_option
 def explain(key: str, endpoints: str, as_json: bool) -> None:
-    """Show the holders of KEY, what blocks each waiter, and past wait and hold times."""
+    """Show the holders of KEY, what blocks each waiter, the last holder, and past wait and hold times."""
     explanation = call_client_or_exit(endpoints, lambda client: client.explain(key))
     if as_json:
         print_json(explanation.raw)
@@ -30,7 +30,12 @@ def explain(key: str, endpoints: str, as_json: bool) -> None:
         for each in blockers:
             name = formatting.format_owner(each.owner, each.session_ref, each.context)
             print_line(f"       {each.key}, token {each.token} of {name}")
-    print_line(f"  {format_grant_statistics(explanation)}")
+    if explanation.last_end is not None:
+        print_line(f"  {formatting.format_last_hold(explanation.last_end)}")
+    if explanation.grants or explanation.last_end is None:
+        print_line(f"  {format_grant_statistics(explanation)}")
+    if explanation.horizon is not None:
+        print_line(f"  the history reaches back to {formatting.format_time(explanation.horizon)}")
     for late in explanation.late_writes:
         print_line(f"  {formatting.format_late_write(late)}")
     closed = explanation.lock.closed
@@ -41,10 +46,13 @@ def explain(key: str, endpoints: str, as_json: bool) -> None:
 
 def format_grant_statistics(explanation: holdfast.Explanation) -> str:
     """Format a lock's number of grants with their median and longest wait and hold times."""
+    since = f"revision {explanation.since}"
+    if explanation.since_time is not None:
+        since = formatting.format_time(explanation.since_time)
     if not explanation.grants:
-        return f"no grants of this key are recorded since revision {explanation.since}"
+        return f"no grants of this key are recorded since {since}"
     grants = "1 grant" if explanation.grants == 1 else f"{explanation.grants} grants"
-    text = f"{grants} since revision {explanation.since}"
+    text = f"{grants} since {since}"
     if explanation.waited is not None:
         text += f"; waited {explanation.waited.median:.3f} s (median), {explanation.waited.longest:.3f} s at most"
     if explanation.held is not None:

@@ -9,11 +9,12 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
+from holdfast import wire
 from holdfast.cli import exit_codes
 from holdfast.cli.arguments import EXISTING_FILE, FILE_PATH, DefaultCommandGroup
 from holdfast.cli.connection import connect, endpoints_option
 from holdfast.cli.errors import run_coroutine_or_exit
-from holdfast.cli.formatting import format_history_event, format_late_write
+from holdfast.cli.formatting import format_history_event, format_late_write, format_time
 from holdfast.cli.options import json_option
 from holdfast.cli.output import fail, print_json, print_line, print_notice, print_verified
 from holdfast.reading.small_files import open_text_file
@@ -22,9 +23,12 @@ from holdfast.reading.text_encoding import NotText
 from holdfast.verifying import Tampered, verify
 
 if TYPE_CHECKING:
+    from holdfast import AsyncClient
     from holdfast.verifying import Verified
 
 
+TICK_SECONDS: Final = 0.001
+"""The resolution of event times."""
 DATE_DIGITS: Final = 8
 SECOND_DIGITS: Final = (9, 10)
 """Digit counts of a Unix timestamp in seconds, for the years 1973 to 2286."""
@@ -101,6 +105,8 @@ def show_key_history(
 
     Events are in log order, with timestamps from the leader's clock. Stale writes that a ledger rejected and reported
     are listed last. --json prints one event per line and omits those writes.
+
+    Standard error tells how far back the history reaches, and names the holds that extend beyond --since or --until.
     """
     run_coroutine_or_exit(_print_history(endpoints, key, since, until, as_json))
 
@@ -116,10 +122,39 @@ async def _print_history(
         if count > 0 and as_json:
             return
         page = await client.history_page(key, since=since, until=until, limit=1)
-        if count == 0:
-            print_notice(f"no events of this key are recorded since revision {page.first_revision}")
         for late in () if as_json else page.late_writes:
             print_line(format_late_write(late))
+        if page.horizon is None:  # there are no events, or the node is of an older version
+            if count == 0:
+                print_notice(
+                    f"no events of this key are recorded since revision {page.first_revision}"
+                )
+            return
+        if count == 0:
+            scope = "" if since is None and until is None else " in this time range"
+            print_notice(f"no events of this key are recorded{scope}")
+        await _print_overlapping_holds(client, key, since, until)
+        print_notice(f"the history reaches back to {format_time(page.horizon)}")
+
+
+async def _print_overlapping_holds(
+    client: AsyncClient, key: str, since: datetime | None, until: datetime | None
+) -> None:
+    """Name the holds that began before the time range or ended after it, which the events within it may not show."""
+    if since is not None and since.timestamp() >= TICK_SECONDS:
+        page = await client.history_page(
+            key, until=since.timestamp() - TICK_SECONDS, before=wire.INTEGER_MAX
+        )
+        ended = {each.token for each in page.records if each.kind == "ended"}
+        for each in reversed(page.records):
+            if each.kind == "granted" and each.token not in ended:
+                print_notice(f"held since before the range: {format_history_event(each)}")
+    if until is not None:
+        page = await client.history_page(key, since=until.timestamp() + TICK_SECONDS)
+        granted = {each.token for each in page.records if each.kind == "granted"}
+        for each in page.records:
+            if each.kind == "ended" and each.token not in granted:
+                print_notice(f"held until after the range: {format_history_event(each)}")
 
 
 @history.command("export", short_help="Export all retained events to a file.")

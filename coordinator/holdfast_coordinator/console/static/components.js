@@ -1,5 +1,5 @@
 // UI components shared by several screens.
-import { a, code, div, p, pre, section, span, h2 } from "./elements.js";
+import { a, button, code, div, form, input, label, p, pre, section, span, h2 } from "./elements.js";
 import { assessLease } from "./leases.js";
 import { buildHash } from "./routes.js";
 import { duration, formatOwner } from "./format.js";
@@ -11,8 +11,34 @@ export const badge = (tone, ...words) => span({ class: `badge ${tone}` }, span({
 export const key = (name) => code({ class: "key", dir: "auto" }, name);
 export const lockLink = (name, more = {}) => a({ href: buildHash("lock", name), ...more }, key(name));
 
+export const person = (name) => span({ class: "person", dir: "auto" }, name);
+
+// A key of the Redis port has no session to link to.
 export const sessionLink = (client) =>
-  a({ href: buildHash("session", client.session_ref), class: "person", dir: "auto" }, formatOwner(client));
+  client.redis ? person(formatOwner(client)) : a({ href: buildHash("session", client.session_ref), class: "person", dir: "auto" }, formatOwner(client));
+
+// A form that filters a screen by key prefix while one types, and opens the exact key on Enter.
+export function keySearch(words, find, page, ...more) {
+  const go = (event) => {
+    event.preventDefault();
+    const typed = event.target.elements.find.value.trim();
+    if (typed !== "") location.hash = buildHash("lock", typed);
+  };
+  return form(
+    { class: "search", role: "search", onSubmit: go },
+    div(
+      { class: "field" },
+      label({ for: "find" }, words),
+      input({
+        id: "find", name: "find", type: "search", value: find, placeholder: "payments/", autocomplete: "off",
+        autocapitalize: "off", spellcheck: false, maxlength: 512,
+        onInput: (event) => page.find(event.target.value),
+      }),
+    ),
+    find === "" ? null : button({ type: "submit", title: "Also works for a free or closed key" }, "Open this exact key"),
+    ...more,
+  );
+}
 
 // The name of the task or thread that holds or waits.
 export const task = (context) => (context ? span({ class: "faint", dir: "auto" }, context) : null);

@@ -2,6 +2,7 @@
 const number = new Intl.NumberFormat("en");
 const clock = new Intl.DateTimeFormat("en-GB", { hour: "2-digit", minute: "2-digit", second: "2-digit" });
 const day = new Intl.DateTimeFormat("en-GB", { day: "numeric", month: "short" });
+const fullDay = new Intl.DateTimeFormat("en-GB", { weekday: "short", day: "numeric", month: "short", year: "numeric" });
 
 export const count = (value) => number.format(value);
 
@@ -33,8 +34,11 @@ export function formatTime(unixMs) {
   return then.toDateString() === new Date().toDateString() ? time : `${day.format(then)} ${time}`;
 }
 
+// Format a time in the browser's time zone with its full date.
+export const formatDateTime = (unixMs) => `${fullDay.format(unixMs)} ${clock.format(unixMs)}`;
+
 // Return the owner's name, or the session reference if there is none.
-export const formatOwner = (client) => client.owner || `session ${client.session_ref}`;
+export const formatOwner = (client) => client.owner || (client.redis ? "a Redis client" : `session ${client.session_ref}`);
 
 export const list = (names) =>
   names.length < 2 ? names.join("") : `${names.slice(0, -1).join(", ")} and ${names.at(-1)}`;

@@ -1,40 +1,30 @@
-// Reconstructs a lock's recent holds from the end of its history.
+// Reconstructs a lock's holds from its history.
 import { readLocal } from "./api.js";
 
-const HOLDS_MAX = 100;
-const HOLDS_WANTED = 20;
-const SPANS = [2_000, 20_000, Infinity]; // how many revisions to search back, in successive attempts
-const PAGE = 1000;
+const RECORDS_MAX = 200;
 const END = Number.MAX_SAFE_INTEGER;
 
-// Return { records, last, first, late }, continuing from the previous result `before`. `late` lists rejected late writes.
+// Return { records, last, horizon, hasOlder, late } with the newest records, continuing from the previous result `before`.
+// `horizon` is the time at which the node's history begins, and `late` lists rejected late writes.
 export async function loadHistory(key, before) {
-  if (before) {
-    const { records, last, late } = await readRecordsAfter(key, before.last);
-    return { ...before, records: [...before.records, ...records].slice(-2 * HOLDS_MAX), last, late };
-  }
-  const { last_revision: last, first_revision: first } = await page(key, END);
-  for (const span of SPANS) {
-    const after = Math.max(first - 1, last - span, 0);
-    const found = await readRecordsAfter(key, after);
-    if (found.records.length >= 2 * HOLDS_WANTED || after <= first)
-      return { ...found, records: found.records.slice(-2 * HOLDS_MAX), first };
-  }
+  const page = await readLocal("history/read", { key, after: before?.last ?? 0, before: END, limit: RECORDS_MAX });
+  const records = [...(before?.records ?? []), ...page.records.reverse()];
+  const hasOlder = page.next !== null || records.length > RECORDS_MAX || (before?.hasOlder ?? false);
+  return { records: records.slice(-RECORDS_MAX), last: page.last_revision, horizon: page.first_wall_ms, hasOlder, late: page.late_writes };
 }
 
-const page = (key, after) => readLocal("history/read", { key, after, limit: PAGE });
-
-async function readRecordsAfter(key, after) {
-  let records = [];
-  for (;;) {
-    const { records: more, next, last_revision: last, late_writes: late } = await page(key, after);
-    records = [...records, ...more].slice(-2 * HOLDS_MAX);
-    if (next === null) return { records, last, late };
-    after = next;
-  }
+// Return { bound, records, hasOlder, late } with the newest records within `bound`, which is { to_ms } or { before },
+// and the later records that tell how their holds ended.
+export async function loadPast(key, bound) {
+  const page = await readLocal("history/read", { key, before: END, ...bound, limit: RECORDS_MAX });
+  const later = await readLocal("history/read", { key, after: page.records[0]?.revision ?? 0, limit: RECORDS_MAX });
+  const began = new Set(later.records.filter((each) => each.kind === "granted").map((each) => each.token));
+  const tokens = new Set(page.records.map((each) => each.token));
+  const endings = later.records.filter((each) => tokens.has(each.token) && !began.has(each.token));
+  return { bound, records: [...page.records.reverse(), ...endings], hasOlder: page.next !== null, late: later.late_writes };
 }
 
-// Newest first: { token, owner, context, began, ended, end, held, waited, operator, reason, late }; `began` and `end` in Unix
+// Newest first: { token, revision, owner, context, began, ended, end, held, waited, operator, reason, late }; `began` and `end` in Unix
 // milliseconds; `late` is the holder's rejected late write.
 export function extractHolds({ records, late }) {
   const holds = new Map();
@@ -47,7 +37,7 @@ export function extractHolds({ records, late }) {
       markedDone = isDone ? settled : undefined;
       continue;
     }
-    const hold = holds.get(token) ?? { token, began: null, end: null, ended: null, held: null, waited: null, resolutions: [] };
+    const hold = holds.get(token) ?? { token, revision: record.revision, began: null, end: null, ended: null, held: null, waited: null, resolutions: [] };
     if (record.kind === "granted") Object.assign(hold, { began: at, waited: record.waited_ms ?? 0 });
     if (record.kind === "ended") {
       const ended = record.ended === "released" && record.reason === "failed" ? "failed" : record.ended;

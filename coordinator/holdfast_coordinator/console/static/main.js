@@ -19,6 +19,7 @@ import { pluralize, duration, formatTime } from "./format.js";
 const SCREENS = { locks, lock, sessions, session, closed, cluster };
 const MENU = { locks: "Locks", sessions: "Sessions", closed: "Closed keys", cluster: "Cluster" };
 const PARENT_SCREENS = { lock: "locks", session: "sessions" };
+const CAPACITY_CHECKS = ["limits", "done records", "redis keys", "history", "disk space"]; // their warnings show on every screen
 const STATUS_EVERY_MS = 5000;
 const DRAW_EVERY_MS = 1000; // keeps durations ticking between responses
 const STALE_MS = 5000; // a node that lags by more is shown as cut off
@@ -169,9 +170,9 @@ function pageNotices() {
 }
 
 function healthNotice() {
-  const [worst] = page.findings;
-  if (worst?.severity !== "bad" || route.screen === "cluster") return null;
-  return notice("bad", p(strong(`${worst.check}: `), `${worst.seen}. `, a({ href: buildHash("cluster") }, "What to do")));
+  const worst = page.findings.find((each) => each.severity === "bad") ?? page.findings.find((each) => CAPACITY_CHECKS.includes(each.check));
+  if (!worst || route.screen === "cluster") return null;
+  return notice(worst.severity === "bad" ? "bad" : "wait", p(strong(`${worst.check}: `), `${worst.seen}. `, a({ href: buildHash("cluster") }, "What to do")));
 }
 
 function inDoubtNotice() {
@@ -183,7 +184,7 @@ function inDoubtNotice() {
 
 const describeStaleness = () =>
   stalenessMs() === Infinity
-    ? "The node has unreachable a leader since it started, so its data may be incomplete."
+    ? "The node has not reached a leader since it started, so its data may be incomplete."
     : `What you see is ${duration(feed.age + stalenessMs())} old. Holds and leases may have ended since.`;
 
 const unreachableNotice = () =>

@@ -45,15 +45,21 @@ const figure = (name, value) => div(dt(name), dd(value));
 const advice = (findings, report) => [
   findings.length === 0
     ? p(badge("good", `${report.node} finds nothing wrong.`))
-    : ul({ class: "findings" }, findings.map((each) => li({ key: each.check + each.nodes }, finding(each)))),
+    : ul({ class: "findings" }, findings.map((each, place) => li({ key: `${each.check} ${place}` }, finding(each)))),
   p({ class: "faint" }, "These checks cover only this node and its connections. To compare the clocks, disks and settings of all nodes, run ", code("holdfast doctor"), "."),
 ];
 
 const finding = ({ severity, nodes, check, seen, advice: what }) => [
   badge(severity === "bad" ? "bad" : "wait", strong(check), nodes.length > 0 ? ` ${nodes.join(", ")}` : ""),
   p(`${seen}.`),
-  what ? p(strong("Do: "), `${what}.`) : null,
+  what ? p(strong("Do: "), remedy(what)) : null,
 ];
+
+// Show a command at the end of the advice as code, without a period that would be copied with it.
+function remedy(advice) {
+  const [, words, command] = /^(.*?: )(holdfast .*)$/s.exec(advice) ?? [];
+  return command ? [words, code(command)] : `${advice}.`;
+}
 
 const nodes = (cluster, report) =>
   table(

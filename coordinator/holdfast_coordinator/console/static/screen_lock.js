@@ -1,29 +1,36 @@
 // The screen for one lock: holders, their liveness, waiters, suggested actions and history.
 import { callApi, readLocal } from "./api.js";
 import { forceRelease, markDone, resolutions } from "./actions.js";
-import { a, button, code, dd, div, dl, dt, h1, li, ol, p, span, strong, table, tbody, td, th, thead, tr } from "./elements.js";
-import { loadHistory, extractHolds } from "./holds.js";
-import { badge, empty, isRecent, key, leaseBadge, lockLink, notice, titledSection, sessionLink, task, clientText } from "./components.js";
+import { a, button, code, dd, div, dl, dt, form, h1, input, label, li, ol, p, span, strong, table, tbody, td, th, thead, tr } from "./elements.js";
+import { loadHistory, loadPast, extractHolds } from "./holds.js";
+import { badge, empty, isRecent, key, leaseBadge, lockLink, notice, person, titledSection, sessionLink, task, clientText } from "./components.js";
 import { buildHash } from "./routes.js";
 import { ENDINGS, timeline } from "./timeline.js";
 import { medianHoldMs, diagnoseLock, describeStaleLock } from "./verdicts.js";
-import { count, pluralize, duration, formatTime, formatOwner } from "./format.js";
+import { count, duration, formatDateTime, formatTime, formatOwner } from "./format.js";
 
 const HOLDS_LISTED = 15;
 const TIMELINE_HOLDS_MIN = 3;
+const MINUTE_MS = 60_000;
 const TONES = { released: "quiet", completed: "good", failed: "wait", expired: "wait", forced: "bad" };
 
 export const name = (route) => route.name;
 export const everyMs = 2000;
 export const everyMsMax = 4000; // a holder that has stopped must not be called alive for long
 
+// The part of the history that was chosen for `key`: a bound for loadPast, or null for the newest holds.
+let chosen = { key: null, bound: null };
+
 export async function load(route, before) {
-  const [lock, chain, history] = await Promise.all([
+  if (chosen.key !== route.name) chosen = { key: route.name, bound: null };
+  const { bound } = chosen;
+  const [lock, chain, history, past] = await Promise.all([
     readLocal("locks/read", { key: route.name }),
     readLocal("locks/wait-chain", { key: route.name }),
     loadHistory(route.name, before?.history),
+    bound && (before?.past?.bound === bound ? before.past : loadPast(route.name, bound)),
   ]);
-  return { lock, chain, history, age_ms: lock.age_ms };
+  return { lock, chain, history, past, age_ms: lock.age_ms };
 }
 
 export function view({ value, age, page }) {
@@ -39,7 +46,7 @@ export function view({ value, age, page }) {
     titledSection(lock.queue_length > 0 ? `Queue: ${count(lock.queue_length)} waiting` : "Queue", queue(lock, age)),
     lock.checkpoint ? titledSection("Last checkpoint", clientText(lock.checkpoint.value), p({ class: "faint" }, `written by the hold with token ${lock.checkpoint.token}`)) : null,
     lock.closed?.result ? titledSection("Result", clientText(lock.closed.result)) : null,
-    titledSection("What happened", historyTable(holds, page.isStale())),
+    titledSection("What happened", historySection(value, holds, page)),
   );
 }
 
@@ -68,6 +75,7 @@ function verdictPanel(verdict, { lock, chain }, holds, age, page) {
     p({ class: "headline" }, headline),
     // Screen readers announce this text, so it omits the ticking durations.
     p({ class: "unseen", role: "status" }, lock.holders.length > 0 ? `Held by ${formatOwner(lock.holders[0])}` : headline.split(/[.:]/)[0]),
+    lock.closed && lock.closed.by !== "done" ? closedBy(holds.find((hold) => hold.token === lock.closed.token)) : null,
     lock.holders.length === 1 && tone !== "quiet" ? facts(lock, chain, holds, age) : null,
     ...advice.map((sentence) => p({ key: sentence.slice(0, 9) }, sentence)),
     div(
@@ -77,6 +85,15 @@ function verdictPanel(verdict, { lock, chain }, holds, age, page) {
     ),
   );
 }
+
+const closedBy = (hold) =>
+  hold?.end
+    ? dl(
+        { class: "facts" },
+        fact("Left by", person(hold.owner ?? "an unnamed holder"), " ", task(hold.context)),
+        fact("Since", strong(formatTime(hold.end)), span({ class: "faint" }, ` ${duration(Date.now() - hold.end)} ago`)),
+      )
+    : null;
 
 function facts(lock, chain, holds, age) {
   const [holder] = lock.holders;
@@ -161,27 +178,60 @@ function queue(lock, age) {
   ];
 }
 
-function historyTable(holds, isStale) {
-  if (holds.length === 0) return empty("The retained history has no holds of this lock.");
+function historySection({ lock, history, past }, newest, page) {
+  const holds = past ? extractHolds(past) : newest;
+  const listed = holds.slice(0, HOLDS_LISTED);
+  const choose = (bound) => {
+    chosen = { key: lock.key, bound };
+    page.refreshAll();
+  };
+  const showOlder = () => choose({ before: listed.at(-1).revision });
+  const hasOlder = listed.length > 0 && (holds.length > HOLDS_LISTED || (past ?? history).hasOlder);
+  // The past is not refreshed, so only the lock's state tells whether one of its holds goes on.
+  const isOver = (hold) => past && !lock.holders.some((holder) => holder.token === hold.token);
   return [
-    holds.length < TIMELINE_HOLDS_MIN ? null : timeline(holds, Date.now()),
-    table(
-      { class: "rows" },
-      thead(tr(th("Began"), th("Who"), th({ class: "figure" }, "Waited"), th({ class: "figure" }, "Held"), th("Ended"), th({ class: "figure" }, "Token"))),
-      tbody(holds.slice(0, HOLDS_LISTED).map((each) => hold(each, isStale))),
+    holds.length === 0 ? empty(`The history has no holds of this lock${past ? " up to then" : ""}.`) : null,
+    past || holds.length < TIMELINE_HOLDS_MIN ? null : timeline(holds, Date.now()),
+    holds.length === 0
+      ? null
+      : table(
+          { class: "rows" },
+          thead(tr(th("Began"), th("Who"), th({ class: "figure" }, "Waited"), th({ class: "figure" }, "Held"), th("Ended"), th({ class: "figure" }, "Token"))),
+          tbody(listed.map((each) => hold(each, isOver(each) ? "ended later" : page.isStale() ? "held at last update" : null))),
+        ),
+    div(
+      { class: "pager" },
+      span({ class: "faint" }, history.horizon === null ? "This node has no history yet." : `This node's history reaches back to ${formatDateTime(history.horizon)}.`),
+      past ? button({ type: "button", onClick: () => choose(null) }, "Newest holds") : null,
+      hasOlder ? button({ type: "button", onClick: showOlder }, "Older holds") : null,
     ),
-    holds.length > HOLDS_LISTED ? p({ class: "faint" }, `the last ${HOLDS_LISTED} of ${pluralize(holds.length, "hold")} in the timeline`) : null,
+    timeSearch(choose),
   ];
 }
 
-const hold = (each, isStale) =>
+function timeSearch(choose) {
+  const go = (event) => {
+    event.preventDefault();
+    const typed = new Date(event.target.elements.until.value).getTime();
+    choose({ to_ms: Math.max(0, typed + MINUTE_MS - 1) }); // include the whole minute
+  };
+  return form(
+    { class: "pager", onSubmit: go },
+    label({ for: "until", class: "faint" }, "Who held it at"),
+    input({ id: "until", name: "until", type: "datetime-local", required: true, max: "9999-12-31T23:59" }),
+    button({ type: "submit" }, "Show holds up to then"),
+  );
+}
+
+// `doubt` describes a hold without a recorded end that may not be held any more.
+const hold = (each, doubt) =>
   tr(
     { key: each.token },
     td({ "data-label": "Began" }, formatTime(each.began)),
-    td({ "data-label": "Who", class: "main" }, each.owner ? span({ class: "person", dir: "auto" }, each.owner) : "", " ", task(each.context)),
+    td({ "data-label": "Who", class: "main" }, each.owner ? person(each.owner) : "", " ", task(each.context)),
     td({ "data-label": "Waited", class: "figure" }, each.waited ? duration(each.waited) : ""),
-    td({ "data-label": "Held", class: "figure" }, each.held !== null ? duration(each.held) : isStale ? "" : duration(Date.now() - each.began)),
-    td({ "data-label": "Ended" }, each.ended ? badge(TONES[each.ended], ENDINGS[each.ended]) : isStale ? badge("quiet", "held at last update") : badge("good", "still held"), operatorNote(each), each.resolutions.map((resolution) => div(resolution.isDone ? "marked done" : "reopened", operatorNote(resolution))), each.late ? span({ class: "late" }, `late write refused ${formatTime(each.late.wall_ms)}`) : null),
+    td({ "data-label": "Held", class: "figure" }, each.held !== null ? duration(each.held) : doubt ? "" : duration(Date.now() - each.began)),
+    td({ "data-label": "Ended" }, each.ended ? badge(TONES[each.ended], ENDINGS[each.ended]) : doubt ? badge("quiet", doubt) : badge("good", "still held"), operatorNote(each), each.resolutions.map((resolution) => div(resolution.isDone ? "marked done" : "reopened", operatorNote(resolution))), each.late ? span({ class: "late" }, `late write refused ${formatTime(each.late.wall_ms)}`) : null),
     td({ "data-label": "Token", class: "figure" }, each.token),
   );
 

@@ -1,9 +1,8 @@
 // The screen that lists locks, most contended first.
 import { readLocal } from "./api.js";
-import { button, code, div, form, h1, input, label, p, span, table, tbody, td, th, thead, tr } from "./elements.js";
+import { button, code, div, h1, p, span, table, tbody, td, th, thead, tr } from "./elements.js";
 import { assessLease } from "./leases.js";
-import { badge, empty, isRecent, leaseBadge, lockLink, sessionLink } from "./components.js";
-import { buildHash } from "./routes.js";
+import { badge, empty, isRecent, keySearch, leaseBadge, lockLink, sessionLink } from "./components.js";
 import { count, pluralize, duration, formatTime } from "./format.js";
 
 const ROWS_MAX = 50;
@@ -27,24 +26,9 @@ export function view({ route, value, age, page }) {
   );
 }
 
-function search({ find }, page) {
-  const go = (event) => {
-    event.preventDefault();
-    const typed = event.target.elements.find.value.trim();
-    if (typed !== "") location.hash = buildHash("lock", typed);
-  };
-  return form(
-    { class: "search", role: "search", onSubmit: go },
-    div(
-      { class: "field" },
-      label({ for: "find" }, "Find locks that begin with"),
-      input({
-        id: "find", name: "find", type: "search", value: find, placeholder: "payments/", autocomplete: "off",
-        autocapitalize: "off", spellcheck: false, maxlength: 512,
-        onInput: (event) => page.find(event.target.value),
-      }),
-    ),
-    find === "" ? null : button({ type: "submit", title: "Also works for a free or closed key" }, "Open this exact key"),
+const search = ({ find }, page) =>
+  keySearch(
+    "Find locks that begin with", find, page,
     div(
       { class: "choice", role: "group", "aria-label": "Order" },
       ...Object.entries(ORDERS).map(([by, words]) =>
@@ -52,7 +36,6 @@ function search({ find }, page) {
       ),
     ),
   );
-}
 
 function sort(by, page) {
   order = by;

@@ -71,9 +71,7 @@ class LockHandlers:
         """Acquire a lock for the client, waiting if requested, and respond with the grant."""
         context = self._context
         body = await read_body_rejecting_query(request, bodies.decode_acquire)
-        operation = operations.parse_acquire_request(
-            body, context.new_session, context.machine_limits
-        )
+        operation = context.build_operation(operations.parse_acquire_request, body)
         identity = get_identity(request)
         authorize(identity, "POST /v1/locks/acquire", operation.keys)
         metrics = context.metrics

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from holdfast.protocol.history_views import LateWriteView
+from holdfast.protocol.views import flag_redis_holder
 from holdfast.table.table import read_visible_lease, remaining_lease_ms, visible_holds_on
 from holdfast.table.top import find_queued_request_of_holder, resolve_session_owner
 from holdfast_coordinator.http.auth.visibility import filter_readable_keys
@@ -41,6 +42,7 @@ class HolderLease(msgspec.Struct, frozen=True):
     held_ms: int
     ttl_ms: int
     remaining_ms: int
+    redis: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class TopLock(msgspec.Struct, frozen=True):
@@ -204,6 +206,7 @@ class OverviewBuilder:
             hold.terms.mode,
             state.cluster_time_ms - hold.granted_ms,
             *read_visible_lease(state, hold),
+            flag_redis_holder(hold.session),
         )
 
     def _describe_hold(self, hold: Hold) -> SessionHold:
