@@ -90,8 +90,12 @@ async def test_a_key_in_doubt_is_found_and_resolved(cluster, scene, page):
     await expect(page.get_by_role("row").filter(has_text="closed/delayed")).to_contain_text(
         "in 9 min"
     )
+    await page.get_by_label("Find closed keys").fill("closed/in")
+    await expect(page.get_by_role("row").filter(has_text="closed/")).to_have_count(1)
+    await expect(page.get_by_role("row").last).to_contain_text("refunds worker 1")
     await page.get_by_role("link", name="closed/in-doubt").click()
     await expect(page.locator(".verdict")).to_contain_text("In doubt")
+    await expect(page.locator(".verdict .facts")).to_contain_text("refunds worker 1")
     await act(page, "Resolve as not done", "Resolve and reopen")
     await expect(page.get_by_role("dialog")).to_contain_text("The key is open.")
     await page.get_by_role("dialog").get_by_role("button", name="Close").click()

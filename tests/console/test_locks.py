@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 from playwright.async_api import expect
 
@@ -83,3 +85,33 @@ async def test_a_refused_late_write_is_shown_where_people_look(cluster, scene, p
     await expect(refusal).to_contain_text(f"fence {fence}, after fence {highest}")
     row = page.get_by_role("row", name="payments worker 5")
     await expect(row).to_contain_text("late write refused")
+
+
+async def test_old_holds_and_done_keys_are_paged(cluster, scene, page):
+    """And a key's history says how far it reaches, and goes back to a time."""
+    holder = await scene.program("archivist")
+    for number in range(16):
+        await holder.release(await holder.lock("paged", context=f"turn {number:02}"))
+
+    async def complete(number: int) -> None:
+        done = {
+            "token": await holder.lock(f"paged/{number:02}"),
+            "result": "1",
+            "retain_ms": 60_000,
+        }
+        await holder.post("locks/complete", {"session": holder.session, **done})
+
+    await asyncio.gather(*map(complete, range(51)))
+    await page.goto(f"{cluster.url('n1')}/ui/#/closed/paged%2F")
+    await page.get_by_role("button", name="Next page").click()
+    await expect(page.get_by_role("link", name="paged/")).to_have_text(["paged/50"])
+
+    await page.goto(f"{cluster.url('n1')}/ui/#/lock/paged")
+    await expect(page.get_by_text("history reaches back to")).to_be_visible()
+    await page.get_by_role("button", name="Older holds").click()
+    await expect(page.get_by_text("turn ")).to_have_text(["turn 00"])
+    await page.get_by_label("Who held it at").fill("2020-01-07T09:30")
+    await page.get_by_role("button", name="Show holds up to then").click()
+    await expect(page.get_by_text("no holds of this lock up to then")).to_be_visible()
+    await page.get_by_role("button", name="Newest holds").click()
+    await expect(page.get_by_text("turn 15")).to_be_visible()

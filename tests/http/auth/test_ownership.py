@@ -232,6 +232,9 @@ async def test_keys_beside_the_one_that_is_asked_for_are_shown_only_if_they_may_
     history = (await bob.get("/v1/history", key="shared/1")).body["records"]
     assert [record["keys"] for record in history] == [["shared/1", "b/2"]]
     await chief.post("/v1/locks/release", session=granted["session"], token=granted["token"])
+    assert (await ada.get("/v1/locks/explain", key="shared/1")).body["last_end"]["keys"] == [
+        "shared/1"
+    ]
     await chief.post("/v1/locks/force-release", key="b/1", reason="r", operator="o")
     (await waiting).close()
 

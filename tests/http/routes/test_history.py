@@ -10,17 +10,23 @@ from typing import TYPE_CHECKING, Any
 import msgpack
 import pytest
 
+import holdfast
 from holdfast.protocol.export import export_event_log
 from holdfast.table import Limits, Refused
 from holdfast.table.event_log import GENESIS_HASH
 from holdfast.table.limits import EVENT_BLOCK_RECORDS
+from holdfast.table.operations import RedisTransaction, RedisWrite
+from holdfast.verifying import verify
 from holdfast_coordinator.http.routes import history
 from holdfast_coordinator.http.server.time_slices import TimeSliceScheduler
+from holdfast_coordinator.store.database import Database
+from holdfast_coordinator.store.history import HistoryArchive, archive_events
 
 from ..openapi import validator  # noqa: TID252 - tests are not on the path
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+    from pathlib import Path
 
     from .conftest import Caller, FakeNode
 
@@ -133,6 +139,106 @@ async def test_what_was_dropped_from_the_trail_is_said_to_be(serve, make_node):
     assert lines[0]["first_revision"] == EVENT_BLOCK_RECORDS + 1
     assert lines[1]["before"] != GENESIS_HASH.hex()
     assert _check(lines) == EVENT_BLOCK_RECORDS + 2
+
+
+@pytest.fixture
+def archive(node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
+    """Keep one block of two events in memory, and return a function that moves the others to disk."""
+    monkeypatch.setattr("holdfast.table.event_log.EVENT_BLOCK_RECORDS", 2)
+    node.machine.event_log.blocks_max = 1
+    node.machine.event_log.keep_unarchived()
+    database = Database.open_writer(tmp_path / "history", "history")
+
+    def move() -> None:
+        archive_events(database, node.machine, {})
+        node.machine.event_log.attach_archive(HistoryArchive(database))
+
+    yield move
+    database.close()
+
+
+async def _leave_in_doubt(caller: Caller, key: str, owner: str) -> int:
+    how = {"session": ALICE, "owner": owner, "context": "capture", "on_unclean": "refuse"}
+    token: int = (await caller.acquire(key, **how)).body["token"]
+    await caller.post("/v1/locks/force-release", {"key": key, **BY_OPS})
+    return token
+
+
+async def test_archived_events_answer_who_held_a_key_and_how_it_ended(worker, node, archive):
+    began = node.wall_ms
+    await _cycle(worker, "k", 1)
+    node.wall_ms += 5_000
+    await _leave_in_doubt(worker, "k", "worker 7")
+    node.wall_ms += 5_000
+    for token in range(4, 8):
+        await _cycle(worker, "other", token)
+    archive()
+    assert node.machine.event_log.first_revision_in_memory > 4
+
+    newest = (await worker.get("/v1/history", key="k", before=99, limit=3)).body
+    assert [each["revision"] for each in newest["records"]] == [4, 3, 2]
+    assert (newest["next"], newest["first_revision"], newest["first_wall_ms"]) == (2, 1, began)
+    oldest = (await worker.get("/v1/history", key="k", before=2)).body
+    assert ([each["revision"] for each in oldest["records"]], oldest["next"]) == ([1], None)
+
+    explained = (await worker.get("/v1/locks/explain", key="k")).body
+    validator("Explanation").validate(explained)
+    assert (explained["grants"]["count"], explained["first_wall_ms"]) == (2, began)
+    assert explained["last_end"] == newest["records"][0]
+    (closed,) = (await worker.get("/v1/closed")).body["closed"]
+    assert closed == explained["closed"]
+    left = {"owner": "worker 7", "context": "capture", "ended_wall_ms": began + 5_000}
+    assert closed.items() >= left.items()
+    assert _check(_lines((await worker.get("/v1/history/export")).raw)) == 12
+
+
+async def test_an_explanation_says_since_when_its_figures_count(worker, node, monkeypatch):
+    monkeypatch.setattr("holdfast.protocol.history_details.EVENTS_EXPLAINED_MAX", 4)
+    for token in range(1, 6):
+        node.wall_ms = token * 1_000
+        await _cycle(worker, "k", token)
+    explained = (await worker.get("/v1/locks/explain", key="k")).body
+    grants = explained["grants"]
+    assert (grants["count"], grants["since_revision"], grants["since_wall_ms"]) == (2, 7, 4_000)
+    assert explained["first_wall_ms"] == 1_000
+
+
+async def test_a_listing_of_closed_keys_bounds_its_search_and_the_next_continues(
+    worker, monkeypatch
+):
+    monkeypatch.setattr("holdfast.protocol.history_details.CLOSED_PAGE_STEPS_MAX", 1)
+    await _leave_in_doubt(worker, "a", "anna")
+    await _leave_in_doubt(worker, "b", "bert")
+    for owners in (["anna", None], ["anna", "bert"]):
+        closed = (await worker.get("/v1/closed")).body["closed"]
+        assert [each.get("owner") for each in closed] == owners
+
+
+async def test_only_a_client_that_can_verify_it_gets_an_export_across_a_restore(
+    worker, node, archive
+):
+    await _cycle(worker, "k", 1)
+    node.machine.event_log.reset_to_revision(2**40 + 1)
+    archive()
+    await _cycle(worker, "k", 2)
+    assert _check(_lines((await worker.get("/v1/history/export")).raw)) == 2
+    async with holdfast.connect(worker.url) as client:
+        found = verify(b"".join([piece async for piece in client.export_history()]).splitlines())
+    assert (found.records, found.restores) == (4, 1)
+
+
+async def test_a_redis_key_is_marked_so_that_the_console_links_to_no_session(worker, node):
+    await node.submit(RedisTransaction((RedisWrite("r", b"me", 5_000),)))
+    await worker.acquire("k", session=ALICE)
+    top = (await worker.post("/v1/locks/top", {})).body
+    validator("TopLocks").validate(top)
+    assert {each["key"]: each["holder"].get("redis") for each in top["locks"]} == {
+        "r": True,
+        "k": None,
+    }
+    (holder,) = (await worker.get("/v1/locks", key="r")).body["holders"]
+    validator("Holder").validate(holder)
+    assert holder["redis"] is True
 
 
 # -- the export ------------------------------------------------------------------------------------------------------------

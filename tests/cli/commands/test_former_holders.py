@@ -1,0 +1,68 @@
+"""`history`, `explain` and `closed` on `memory://`: who held a key, how that ended, and how far the history reaches."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import Any
+
+import pytest
+from click.testing import CliRunner
+
+import holdfast
+from holdfast.cli import connection
+from holdfast.cli.app import command
+from holdfast.cli.commands import history
+from holdfast.stores.memory import store
+
+URL = "memory://former-holders"
+HORIZON = "the history reaches back to 2026-11-23T09:00:00+00:00"
+
+
+@pytest.fixture(autouse=True)
+def held_from_monday_to_wednesday(monkeypatch: pytest.MonkeyPatch) -> None:
+    now = ["2026-11-23T09:00Z"]
+    monkeypatch.setattr(store, "_tables", {})
+    monkeypatch.setattr(
+        store, "_wall_ms", lambda: int(datetime.fromisoformat(now[0]).timestamp()) * 1_000
+    )
+    for module in (connection, history):
+        monkeypatch.setattr(module, "connect", lambda _: holdfast.connect(URL))
+    with holdfast.connect_sync(URL, owner="anna") as client:
+        with client.lock("k"):
+            pass
+        client.lock("k", on_unclean="refuse").acquire()
+        now[0] = "2026-11-25T09:00Z"
+        client.force_release("k", reason="hung", operator="olga")
+
+
+def run(*words: str) -> Any:
+    result = CliRunner().invoke(command, list(words))
+    assert result.exit_code == 0, result.output
+    return result
+
+
+def test_history_of_a_day_without_events_names_the_hold_that_spans_it() -> None:
+    result = run("history", "k", "--since", "2026-11-24", "--until", "2026-11-24T23:59")
+    nothing, began, ended, horizon = result.stderr.splitlines()
+    assert (result.stdout, "in this time range" in nothing, HORIZON in horizon) == ("", True, True)
+    assert "before the range: 2026-11-23T09:00:00.000+00:00  granted  token 2  k  by anna" in began
+    assert (
+        "after the range: 2026-11-25T09:00:00.000+00:00  ended  token 2  k  by anna  forced"
+        in ended
+    )
+
+
+def test_history_accepts_the_first_and_the_last_time_there_is() -> None:
+    result = run("history", "k", "--since", "0", "--until", "9999-12-31T23:59:59.999")
+    assert (len(result.stdout.splitlines()), len(result.stderr.splitlines())) == (4, 1)
+
+
+def test_explain_and_closed_name_who_left_a_key_in_doubt_and_when() -> None:
+    told = run("explain", "k").stdout
+    assert "(token 2) forced at 2026-11-25T09:00:00+00:00, held by anna" in told
+    assert "last held by anna" in told
+    assert "2 grants since 2026-11-23T09:00:00+00:00" in told
+    assert HORIZON in told
+    row = run("closed").stdout.splitlines()[-1]
+    assert "anna" in row
+    assert "2026-11-25T09:00:00+00:00" in row
