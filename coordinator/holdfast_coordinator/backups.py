@@ -1,7 +1,7 @@
 """Verifies backup files and restores data directories from them, offline.
 
 A backup is a snapshot file: a header (cluster, index, term, format, length, SHA-256) followed by the lock table's
-state. A restore writes that state into empty directories as the cluster's next incarnation.
+state and the files of its store. A restore writes that state into empty directories as the cluster's next incarnation.
 
 The result depends only on the backup, cluster.yml and the options. Each machine can therefore be restored separately,
 and nodes restored from different inputs do not form a cluster.
@@ -12,16 +12,24 @@ from __future__ import annotations
 import dataclasses
 import os
 import socket
+from collections.abc import Callable
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
 from holdfast import table, wire
+from holdfast.table import limit_rules
+from holdfast.table.levels import STORED_RECORDS_LEVEL
+from holdfast.table.limits import LIMIT_NAMES
+from holdfast.table.steps import run_all_steps
 from holdfast_coordinator.config import ClusterConfig
 from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.membership.configuration import split_snapshot_payload
-from holdfast_coordinator.raft.snapshot import snapshots
+from holdfast_coordinator.raft.snapshot import attachments, snapshots
 from holdfast_coordinator.raft.storage import seeding
+from holdfast_coordinator.store.database import StoreDamaged
+from holdfast_coordinator.store.generation import StoreGeneration
 
 PROBE_TIMEOUT_SECONDS: Final = 1.0
 """Connection timeout after which a node is assumed to be stopped."""
@@ -33,6 +41,10 @@ _MAXIMUM_LIMIT_VALUES: Final[dict[str, Any]] = {
 }
 NO_LIMITS: Final = table.Limits(**_MAXIMUM_LIMIT_VALUES)
 """Lock table limits at their maximum, for loading a backup whose original limits are unknown."""
+
+
+Progress = Callable[[int, int], None]
+"""A callback that receives the bytes done and the total of one pass over a backup's store."""
 
 
 class BackupError(Exception):
@@ -52,17 +64,29 @@ class RestoreResult:
     sessions: int
     holds: int
     directories: dict[str, str]
+    changed_limits: dict[str, str] = dataclasses.field(default_factory=dict)
+    """The limits that cluster.yml sets to other values than the backup had, as "old -> new"."""
 
 
-def inspect_backup(path: Path) -> dict[str, Any]:
-    """Verify a backup's checksum and state and return a summary of it, or raise `BackupError`."""
-    header, payload = _read_backup(path)
-    machine = _load_state_machine(path, payload, NO_LIMITS)
+@dataclass(frozen=True, slots=True)
+class _Backup:
+    """A verified backup file, with its lock table's state and the manifest of its store."""
+
+    path: Path
+    header: snapshots.SnapshotHeader
+    state: bytes
+    manifest: attachments.Manifest
+
+
+def inspect_backup(path: Path, on_progress: Progress | None = None) -> dict[str, Any]:
+    """Verify a backup's checksums and state and return a summary of it, or raise `BackupError`."""
+    backup = _read_backup(path, on_progress)
+    header, machine = backup.header, _load_state_machine(backup, NO_LIMITS)
     return {
         "cluster": header.cluster,
         "index": header.info.index,
         "term": header.info.term,
-        "format": snapshots.FORMAT_VERSION,
+        "format": header.format_version,
         "bytes": snapshots.HEADER_BYTES + header.info.length,
         "sha256": header.info.digest.hex(),
         "incarnation": table.incarnation_of(machine),
@@ -77,18 +101,61 @@ def restore(
     *,
     keep_holds: bool,
     data_dir: Path | None = None,
+    on_progress: Progress | None = None,
 ) -> RestoreResult:
     """Write the data directories of `nodes` (all nodes if empty) from a backup.
 
     `data_dir` overrides the configured directory. Raises `BackupError`, or `ConfigError` for an unknown node.
     """
-    header, payload = _read_backup(path)
-    _load_state_machine(path, payload, NO_LIMITS)
-    machine = _load_state_machine(path, payload, config.machine_limits)
+    backup = _read_backup(path, on_progress)
+    machine = _load_state_machine(backup, NO_LIMITS)
+    changed_limits: dict[str, str] = {}
+    if machine.level < STORED_RECORDS_LEVEL:
+        machine = _load_state_machine(backup, config.initial_limits)
+    else:
+        changed_limits = _describe_changed_limits(machine.limits, config.machine_limits)
+        run_all_steps(limit_rules.replace_limits(machine.state, config.machine_limits))
     _require_newer_incarnation(path, config, machine)
-    table.begin_incarnation(machine, config.incarnation, keep_holds=keep_holds)
-    _check_backup_invariants(path, machine)
-    return _write_data_dirs(config, nodes, data_dir, machine, header.info.index, header.info.term)
+
+    def begin_incarnation() -> bytes:
+        if table.incarnation_of(machine) < config.incarnation:  # once for all directories
+            table.begin_incarnation(machine, config.incarnation, keep_holds=keep_holds)
+            _check_backup_invariants(backup, machine)
+        return attachments.prepend_manifest(backup.manifest, machine.snapshot_beside_store())
+
+    def write_store(directory: Path) -> bytes:
+        _copy_store(backup, directory, on_progress)
+        with closing(StoreGeneration(directory)) as generation:
+            machine.attach_store(generation.records)
+            return begin_incarnation()
+
+    seed = seeding.InitialState(
+        config.cluster_id,
+        backup.header.info.index,
+        backup.header.info.term,
+        b"" if backup.manifest else begin_incarnation(),
+        write_store if backup.manifest else None,
+    )
+    result = _write_data_dirs(config, nodes, data_dir, machine, seed)
+    return dataclasses.replace(result, changed_limits=changed_limits)
+
+
+def _copy_store(backup: _Backup, directory: Path, on_progress: Progress | None) -> None:
+    if snapshots.has_attachments_beside(backup.path):
+        source = backup.path.with_name(snapshots.attachments_name(backup.path.name))
+        attachments.clone_directory(source, backup.manifest, directory)
+        attachments.seal_directory(directory, backup.manifest)
+    else:
+        attachments.extract_attachments(backup.path, backup.manifest, directory, on_progress)
+
+
+def _describe_changed_limits(before: table.Limits, after: table.Limits) -> dict[str, str]:
+    changed = {
+        name: f"{getattr(before, name)} -> {getattr(after, name)}"
+        for name in LIMIT_NAMES
+        if getattr(before, name) != getattr(after, name)
+    }
+    return changed if before.quotas == after.quotas else {**changed, "quotas": "differ"}
 
 
 def restore_without_backup(
@@ -102,7 +169,8 @@ def restore_without_backup(
         )
     machine = table.Machine(config.machine_limits)
     table.begin_incarnation(machine, config.incarnation, keep_holds=False)
-    return _write_data_dirs(config, nodes, data_dir, machine, 1, 1)
+    seed = seeding.InitialState(config.cluster_id, 1, 1, machine.snapshot())
+    return _write_data_dirs(config, nodes, data_dir, machine, seed)
 
 
 def _write_data_dirs(
@@ -110,19 +178,17 @@ def _write_data_dirs(
     nodes: tuple[str, ...],
     data_dir: Path | None,
     machine: table.Machine,
-    index: int,
-    term: int,
+    seed: seeding.InitialState,
 ) -> RestoreResult:
     wanted = [config.node(name) for name in nodes] or list(config.nodes)
     directories = {
         node.name: node.data_dir if data_dir is None else data_dir / node.name for node in wanted
     }
-    seed = seeding.InitialState(config.cluster_id, index, term, machine.snapshot())
     try:
         info = seeding.seed_data_directories(
             seed, directories, [node.name for node in config.nodes]
         )
-    except EngineFailure as failure:
+    except (EngineFailure, StoreDamaged, snapshots.SnapshotFileError) as failure:
         raise BackupError(str(failure)) from failure
     for where in directories.values():
         _chown_like_parent(where)
@@ -146,7 +212,7 @@ def _chown_like_parent(directory: Path) -> None:
     """
     above = directory.parent.stat()
     if os.geteuid() == 0 != above.st_uid:
-        for path in (directory, *directory.iterdir()):
+        for path in (directory, *directory.rglob("*")):
             os.chown(path, above.st_uid, above.st_gid)
 
 
@@ -164,30 +230,31 @@ def _is_listening(host: str, port: int) -> bool:
         return False
 
 
-def _read_backup(path: Path) -> tuple[snapshots.SnapshotHeader, bytes]:
-    """Read a backup's header and lock state, dropping its membership, which cluster.yml replaces."""
+def _read_backup(path: Path, on_progress: Progress | None) -> _Backup:
+    """Read and verify a backup, dropping its membership, which cluster.yml replaces."""
     try:
-        header, payload = snapshots.read_verified_snapshot(path)
-        return header, split_snapshot_payload(payload)[1]
+        header, payload = snapshots.read_verified_snapshot(path, on_progress)
+        manifest, payload = attachments.split_manifest(payload)
+        return _Backup(path, header, split_snapshot_payload(payload)[1], manifest)
     except (ValueError, OSError) as error:
         raise BackupError(f"{path}: {error}") from error
 
 
-def _load_state_machine(path: Path, payload: bytes, limits: table.Limits) -> table.Machine:
+def _load_state_machine(backup: _Backup, limits: table.Limits) -> table.Machine:
     try:
-        machine = table.Machine.restore(payload, limits)
+        machine = table.Machine.restore(backup.state, limits)
     except table.SnapshotUnreadable as error:
-        raise BackupError(f"{path}: {error}") from error
-    _check_backup_invariants(path, machine)
+        raise BackupError(f"{backup.path}: {error}") from error
+    _check_backup_invariants(backup, machine)
     return machine
 
 
-def _check_backup_invariants(path: Path, machine: table.Machine) -> None:
+def _check_backup_invariants(backup: _Backup, machine: table.Machine) -> None:
     try:
-        table.check_invariants(machine)
+        table.check_invariants(machine, reads_store=not backup.manifest)
     except table.InvariantViolation as violation:
         raise BackupError(
-            f"{path}: the backup's state is inconsistent, or does not fit the limits of cluster.yml: {violation}"
+            f"{backup.path}: the backup's state is inconsistent, or does not fit the limits of cluster.yml: {violation}"
         ) from violation
 
 

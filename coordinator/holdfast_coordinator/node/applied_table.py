@@ -15,6 +15,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from holdfast.table import Entry, Machine
+from holdfast.table.levels import STORED_RECORDS_LEVEL
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -50,7 +51,7 @@ class LockTableReplica:
         clock_ns: Callable[[], int],
         steps_per_turn: int = STEPS_PER_TURN,
     ) -> None:
-        self._machine = machine
+        self._machine = _prepare_for_store(machine)
         self._apply = apply
         self._clock_ns = clock_ns
         self._steps_per_turn = steps_per_turn
@@ -91,6 +92,11 @@ class LockTableReplica:
                 self._waiting_readers.discard(woken)
         return self._machine
 
+    @property
+    def machine_in_any_state(self) -> Machine:
+        """The lock table, even while an entry is partly applied; only for its store, which may change at any step."""
+        return self._machine
+
     # -- entries ---------------------------------------------------------------------------------------
 
     def apply_next_slice(self, index: int, payload: bytes) -> bool:
@@ -118,12 +124,14 @@ class LockTableReplica:
     def apply_entry_in_steps(self, entry: Entry, outcomes: list[tuple[Origin, Outcome]]) -> Steps:
         """Apply an entry to the lock table step by step, keeping the table unreadable until the last step."""
         self._is_readable, self.has_deadlines = False, True
+        if self.level < STORED_RECORDS_LEVEL <= entry.level:
+            self._machine.event_log.keep_unarchived()
         yield from self._machine.apply_in_steps(entry, outcomes)
         self._mark_readable()
 
     def replace_table(self, machine: Machine) -> None:
         """Replace the lock table with a later state, dropping any partly applied entry, which that state includes."""
-        self._machine, self._steps = machine, None
+        self._machine, self._steps = _prepare_for_store(machine), None
         self._mark_readable()
 
     def _mark_readable(self) -> None:
@@ -135,6 +143,14 @@ class LockTableReplica:
         for woken in self._waiting_readers:
             if not woken.done():
                 woken.set_result(None)
+
+
+def _prepare_for_store(machine: Machine) -> Machine:
+    """Make a table keep its deletions and events in memory until a snapshot has stored them."""
+    machine.state.records.expects_store = True
+    if machine.level >= STORED_RECORDS_LEVEL:
+        machine.event_log.keep_unarchived()
+    return machine
 
 
 _STEPS_EXHAUSTED: Final = object()

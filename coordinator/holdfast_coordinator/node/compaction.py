@@ -10,13 +10,19 @@ from __future__ import annotations
 
 import dataclasses
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 from holdfast.table import Limits, Machine, Quota, decode_entry
 from holdfast.table.codec import EMPTY_ENTRY
+from holdfast.table.levels import STORED_RECORDS_LEVEL
+from holdfast_coordinator.raft.errors import AttachmentsDamaged
 from holdfast_coordinator.raft.membership.configuration import split_snapshot_payload
-from holdfast_coordinator.raft.snapshot import compactor, snapshots
+from holdfast_coordinator.raft.snapshot import attachments, compactor, snapshots
+from holdfast_coordinator.store.database import StoreDamaged
+from holdfast_coordinator.store.generation import StoreGeneration
 
 
 def snapshot_subprocess_command() -> tuple[str, ...]:
@@ -43,12 +49,14 @@ def inspect_snapshot(path: Path) -> dict[str, object]:
         OSError: The file cannot be read.
     """
     header, payload = snapshots.read_verified_snapshot(path)
+    manifest, payload = attachments.split_manifest(payload)
     counts = Machine.restore(split_snapshot_payload(payload)[1]).counts()
     return {
         "cluster": header.cluster,
         "last_index": header.info.index,
         "last_term": header.info.term,
-        "payload_bytes": header.info.length,
+        "payload_bytes": header.info.length - attachments.total_size(manifest),
+        "store_bytes": attachments.total_size(manifest),
         "sha256": header.info.digest.hex(),
         "made": "by a leader, and installed here"
         if header.installed
@@ -58,7 +66,7 @@ def inspect_snapshot(path: Path) -> dict[str, object]:
 
 
 class LockTableReplayer:
-    """The lock table's implementation of `compactor.LockTableReplayer`, which rebuilds state from log entries.
+    """The lock table's implementation of `compactor.AttachingReplayer`, which rebuilds state from log entries.
 
     The constructor raises `ValueError` for an unreadable snapshot.
     """
@@ -66,6 +74,26 @@ class LockTableReplayer:
     def __init__(self, serialized: dict[str, Any], payload: bytes | None) -> None:
         limits = parse_limits(serialized["limits"])
         self.machine = Machine(limits) if payload is None else Machine.restore(payload, limits)
+        self._parameters = serialized
+        self._generation: StoreGeneration | None = None
+
+    def open_attachments(self, directory: Path) -> None:
+        """Open the copy of the previous snapshot's store."""
+        with _reporting_damage():
+            self._generation = StoreGeneration(directory, writable=True)
+            self._generation.attach_to(self.machine)
+
+    @property
+    def needs_attachments(self) -> bool:
+        """Whether the table has reached the format level that has a store."""
+        return self.machine.level >= STORED_RECORDS_LEVEL
+
+    def write_attachments(self, directory: Path, index: int) -> None:
+        """Write the replayed records and events to the store, and close it."""
+        with _reporting_damage():
+            generation = self._generation or StoreGeneration(directory, writable=True)
+            generation.write(self.machine, index, self._parameters)
+            generation.close()
 
     def apply(self, index: int, term: int, payload: bytes) -> None:
         """Apply one log entry to the lock table, raising `ValueError` if it is unreadable."""
@@ -76,11 +104,24 @@ class LockTableReplayer:
             raise ValueError(
                 f"log entry {index} cannot be read by this version; install the version that the node is running"
             )
-        self.machine.apply(entry)
+        if entry.level >= STORED_RECORDS_LEVEL:
+            self.machine.event_log.keep_unarchived()
+        try:
+            self.machine.apply(entry)
+        except StoreDamaged as damage:
+            raise AttachmentsDamaged.because(damage) from damage
 
     def snapshot(self) -> bytes:
-        """Serialize the lock table."""
-        return self.machine.snapshot()
+        """Serialize the lock table, without what is in its store."""
+        return self.machine.snapshot_beside_store()
+
+
+@contextmanager
+def _reporting_damage() -> Iterator[None]:
+    try:
+        yield
+    except StoreDamaged as damage:
+        raise AttachmentsDamaged.because(damage) from damage
 
 
 if __name__ == "__main__":

@@ -7,7 +7,7 @@ table, and everything runs on one event loop.
 
 The parts are `admission` (load limits), `submissions` (pending requests), `forwarding` (to the leader), `batcher` and
 `batch_delay` (log entries), `applied_table` (applying them), `orphans` (cleanup after disconnected callers), `lag`,
-`members` and `peer_levels`. None depends on HTTP, pysyncobj or the disk.
+`members`, `peer_levels` and `node_store` (records on disk). None depends on HTTP or pysyncobj.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import asyncio
 import hashlib
 from collections.abc import Callable, Coroutine, Generator, Mapping, Sequence
 from operator import attrgetter
+from pathlib import Path
 from typing import Any, Final, cast
 
 import structlog
@@ -34,6 +35,7 @@ from holdfast_coordinator.node.batcher import TICK_INTERVAL_MS, LogEntryBatcher,
 from holdfast_coordinator.node.forwarding import OperationForwarder, UnreadableMessage
 from holdfast_coordinator.node.lag import LAG_MS_MAX, ReplicationLag
 from holdfast_coordinator.node.members import MembershipView
+from holdfast_coordinator.node.node_store import CHANGES_BEFORE_SNAPSHOT, NodeStore
 from holdfast_coordinator.node.orphans import OrphanCleaner
 from holdfast_coordinator.node.report import NodeReport, ProcessHealth
 from holdfast_coordinator.node.submissions import FutureSubmission, SubmissionTracker
@@ -138,6 +140,9 @@ class Node:
         """A callback that supplies process health data for `report`."""
         self.initial_limits_observer: Callable[[str, bytes | None], None] | None = None
         """A callback that receives a peer's name and the initial limits in its version report."""
+        self.on_store_damaged: Callable[[Exception], None] = _raise_error
+        """A callback that stops the node when a read finds its store damaged."""
+        self._store = NodeStore(lambda error: self.on_store_damaged(error))  # noqa: PLW0108 - set later
         self.engine = engine = engine_factory(self)
         self._batcher = LogEntryBatcher(
             clock_ns, wall_ms, engine.request_round, self._last_applied_sequence
@@ -161,6 +166,7 @@ class Node:
             self._housekeeping.cancel()
         self._forwarding.stop()
         await self.engine.stop()
+        self._store.close()
         submissions = self._submissions
         for submission in (
             *submissions.admitted,
@@ -440,8 +446,20 @@ class Node:
         for callback in self._apply_callbacks.values():
             callback()
 
-    def load_snapshot(self, index: int, term: int, payload: bytes) -> Generator[None, None, None]:
-        """Replace the lock table, in steps, with the snapshot taken at entry `index`.
+    def use_attachments(self, directory: Path) -> None:
+        """Read done records and history from the newest snapshot's store."""
+        self._store.switch(self._table.machine_in_any_state, directory)
+
+    @property
+    def wants_snapshot(self) -> bool:
+        """Whether the lock table holds so many changed records that they should move to the store."""
+        records = self._table.machine_in_any_state.state.records
+        return records.change_count >= CHANGES_BEFORE_SNAPSHOT
+
+    def load_snapshot(
+        self, index: int, term: int, payload: bytes, attachments: Path | None = None
+    ) -> Generator[None, None, None]:
+        """Replace the lock table, in steps, with the snapshot taken at entry `index`, whose store is in `attachments`.
 
         Callers whose operations the snapshot covers get an unknown outcome, because this node never applied them. A
         retry with the same request id returns the real outcome.
@@ -449,6 +467,7 @@ class Node:
         machine = yield from Machine.restore_in_steps(payload, self._limits)
         if (why_not := self._levels.supported.explain_unsupported(machine.level)) is not None:
             raise EngineFailure(f"the snapshot of entry {index} {why_not}")
+        self._store.switch(machine, attachments)
         self._table.replace_table(machine)
         boot = self.engine.boot_number
         skipped, orphans = self._submissions.reconcile_with_snapshot(
@@ -598,6 +617,10 @@ class Node:
         self.run_housekeeping()
         loop = asyncio.get_running_loop()
         self._housekeeping = loop.call_later(TICK_INTERVAL_MS / 1000, self._on_timer)
+
+
+def _raise_error(error: Exception) -> None:
+    raise error
 
 
 def explain_unsupported_entry(payload: bytes, levels: FormatLevelRange) -> str | None:

@@ -181,7 +181,12 @@ class AdminCommands:
         if (info := store.newest) is None or info.index < applied:
             detail = f"{self._node} could not take a snapshot; check its log, or try another node"
             raise AdminRefused("conflict", detail)
-        header = snapshots.SnapshotHeader(info, resources.config.cluster, installed=False)
+        header = snapshots.SnapshotHeader(
+            info,
+            resources.config.cluster,
+            installed=False,
+            has_attachments=store.attached_bytes > 0,
+        )
         return snapshots.encode_header(header), store.open_reader(info)
 
     async def _forward_membership_change(

@@ -39,3 +39,23 @@ class SnapshotError(EngineFailure):
 
     The previous snapshot and its journal remain intact on disk.
     """
+
+
+class SnapshotFileError(ValueError):
+    """A snapshot file, or a file attached to it, is incomplete, corrupt or in an unsupported format."""
+
+
+class AttachmentsDamaged(SnapshotError):
+    """The files attached to this node's snapshot are missing or corrupt, so the node must stop."""
+
+    @classmethod
+    def because(cls, cause: object) -> AttachmentsDamaged:
+        """Build the error for a cause, with the remedy."""
+        return cls(
+            f"the store of done records and history is damaged: {cause}. This node cannot tell which payments are done. "
+            "Start it with an empty data directory, and run: holdfast replace-node NAME"
+        )
+
+
+class AttachedFileError(SnapshotFileError):
+    """A file attached to a snapshot in a data directory is missing or corrupt."""

@@ -9,9 +9,11 @@ from __future__ import annotations
 from collections.abc import Collection, Generator, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol, runtime_checkable
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from holdfast_coordinator.raft.membership.configuration import Member
 
 
@@ -28,6 +30,7 @@ class StorageStatus:
         snapshots: Snapshot attempts since the start, by outcome.
         snapshots_sent: Snapshots sent to followers since the start.
         snapshots_installed: Snapshots received from a leader since the start.
+        store_bytes: Size of the newest snapshot's attachments: done records, unclean ends and history.
     """
 
     journal_bytes: int = 0
@@ -38,6 +41,7 @@ class StorageStatus:
     snapshots: Mapping[str, int] = field(default_factory=dict)
     snapshots_sent: int = 0
     snapshots_installed: int = 0
+    store_bytes: int = 0
 
 
 class PartlyAppliedMarker(Enum):
@@ -90,6 +94,23 @@ class Host(Protocol):
 
     def on_leader_change(self, leader: str | None, term: int) -> None:
         """Handle a change of leader or term; `leader` is None while no leader is known."""
+
+
+@runtime_checkable
+class AttachmentHost(Protocol):
+    """A host whose snapshots may have attachments (snapshot/attachments.py)."""
+
+    def load_snapshot(
+        self, index: int, term: int, payload: bytes, attachments: Path | None = None
+    ) -> Generator[None, None, None]:
+        """Load a snapshot as `Host.load_snapshot` does, given the directory of its attachments."""
+
+    def use_attachments(self, directory: Path) -> None:
+        """Read the attachments of a snapshot that has just become the newest. All others are removed afterwards."""
+
+    @property
+    def wants_snapshot(self) -> bool:
+        """Whether so much belongs in attachments that a snapshot is due, however short the journal is."""
 
 
 class SnapshotPayloadReader(Protocol):

@@ -32,9 +32,9 @@ from holdfast_coordinator.raft.core.replica import KernelConfig, KernelStats, Re
 from holdfast_coordinator.raft.core.replication import Replication
 from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.membership.admission import DirectoryAdmission
-from holdfast_coordinator.raft.membership.configuration import split_snapshot_payload
 from holdfast_coordinator.raft.membership.reconfiguration import Membership
-from holdfast_coordinator.raft.snapshot.install_snapshot import SnapshotInstaller, restore_in_steps
+from holdfast_coordinator.raft.snapshot.install_snapshot import SnapshotInstaller, begin_restore
+from holdfast_coordinator.raft.snapshot.snapshots import file_name
 from holdfast_coordinator.raft.storage import recovery
 
 if TYPE_CHECKING:
@@ -91,9 +91,10 @@ class Kernel:
         """The leader's responses to forwarded membership changes, by request number; None while pending."""
         restored = None if snapshots is None else recovery.recover_from_snapshot(journal, snapshots)
         members = None
-        if restored is not None:
-            members, state = split_snapshot_payload(restored.payload)
-            for _ in restore_in_steps(host, restored.info, state):
+        if snapshots is not None and restored is not None:
+            directory = snapshots.attachments_path(file_name(restored.info.index))
+            members, steps = begin_restore(host, restored.info, restored.payload, directory)
+            for _ in steps:
                 pass  # no peer is connected yet, so there is no need to pause
         self._raft = self._open_raft()
         if restored is not None:
@@ -397,6 +398,11 @@ class Kernel:
         """
         self._set_clock_and_mark_tick_due()
         return self._transfer.begin()
+
+    @property
+    def host(self) -> Host:
+        """The application that uses the log."""
+        return self._replica.host
 
     def compact_log(self, first_index: int) -> None:
         """Delete the log entries before `first_index`, which a snapshot must cover, and sync the journal.

@@ -53,8 +53,8 @@ ENTRIES_PER_APPEND_MAX = 4096
 SNAPSHOT_CHUNK_BYTES = 256 * 1024
 """Size of a snapshot chunk: large enough to amortize framing, small enough not to stall the event loop."""
 
-SNAPSHOT_BYTES_MAX = 4 << 30
-"""Maximum size of an offered snapshot, far above any valid state, so that a peer cannot fill the disk."""
+SNAPSHOT_BYTES_MAX = 4 << 40
+"""Maximum size of an offered snapshot with its attachments, far above any valid state."""
 
 DIGEST_BYTES = 32
 """Length of a snapshot's SHA-256 digest."""

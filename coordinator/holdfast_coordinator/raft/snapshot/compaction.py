@@ -2,7 +2,8 @@
 
 * A subprocess (compactor.py) builds the snapshot, so the event loop never waits. The node only starts it, renames one
   file and trims the journal.
-* One snapshot is taken at a time. A failure is counted, logged and retried later, while the journal grows.
+* One snapshot is taken at a time. A failure is counted, logged and retried later, while the journal grows. Only
+  damaged attachments stop the node.
 * The journal is not trimmed while the subprocess reads it, and the job covers only committed, durable entries. A
   leader's snapshot installed meanwhile supersedes the result.
 * Some entries before the snapshot are retained, so that a slightly lagging peer needs no snapshot.
@@ -24,8 +25,10 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from holdfast_coordinator.raft.core import message_filter
-from holdfast_coordinator.raft.errors import SnapshotError
+from holdfast_coordinator.raft.errors import AttachmentsDamaged, SnapshotError
+from holdfast_coordinator.raft.ports import AttachmentHost
 from holdfast_coordinator.raft.snapshot.compactor import JOB_VERSION, SnapshotJob
+from holdfast_coordinator.raft.snapshot.install_snapshot import announce_attachments
 from holdfast_coordinator.raft.snapshot.snapshots import SnapshotFileError, SnapshotInfo
 
 if TYPE_CHECKING:
@@ -159,7 +162,9 @@ class Compactor:
         if self._task is not None or self._clock() < self._retry_at:
             return
         entries = self._durable_applied_index() - self._last_snapshot_index()
-        if is_snapshot_due(self._config, entries=entries, size=self._kernel.bytes_since_snapshot):
+        host, size = self._kernel.host, self._kernel.bytes_since_snapshot
+        is_wanted = entries > 0 and isinstance(host, AttachmentHost) and host.wants_snapshot
+        if is_wanted or is_snapshot_due(self._config, entries=entries, size=size):
             self._start_snapshot()
 
     async def take_snapshot_now(self) -> SnapshotInfo | None:
@@ -224,6 +229,7 @@ class Compactor:
         except SnapshotFileError as error:
             self._clean_up_failed_snapshot(job, error)
             return None
+        announce_attachments(self._kernel.host, self._store)
         trim_journal(self._kernel, self._journal, info.index, self._config)
         self._store.remove_older_snapshots()
         self._kernel.bytes_since_snapshot -= min(bytes_before, self._kernel.bytes_since_snapshot)
@@ -247,6 +253,8 @@ class Compactor:
         if self._last_snapshot_index() != job.base:
             self.stats.superseded += 1
             return  # the leader's snapshot replaced the files that the subprocess was reading
+        if isinstance(error, AttachmentsDamaged):
+            raise error
         self.stats.failed += 1
         self._retry_at = self._clock() + RETRY_SECONDS
         log.error(
@@ -302,7 +310,7 @@ def _parse_subprocess_result(output: bytes, code: int) -> SnapshotInfo:
     try:
         result = json.loads(output.splitlines()[-1])
         if "error" in result:
-            raise SnapshotError(result["error"])
+            raise (AttachmentsDamaged if result.get("damaged") else SnapshotError)(result["error"])
         digest = bytes.fromhex(result["digest"])
         return SnapshotInfo(result["index"], result["term"], result["length"], digest)
     except (ValueError, KeyError, TypeError, IndexError) as error:

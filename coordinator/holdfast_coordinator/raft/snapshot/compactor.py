@@ -1,7 +1,7 @@
 """The snapshot subprocess, which replays the journal onto the previous snapshot.
 
-* It reads only committed entries and writes one temporary file. It never renames or removes a file and holds no lock or
-  socket, so its failure cannot damage the node's files (D1 and D23 in docs/internals/engine.md).
+* It reads only committed entries and writes one temporary file, and a temporary directory for attachments. It changes no
+  other file and holds no lock or socket, so its failure cannot damage the node's files (D1 and D23 in docs/internals/engine.md).
 * It exits when its standard input closes, and therefore with its parent.
 * It has the lowest CPU priority and a memory limit, and is the OOM killer's first choice.
 
@@ -9,7 +9,7 @@ The protocol:
 
     parent   starts it, writes one line of JSON (`SnapshotJob`), keeps the pipe open
     child    reads, replays, writes, syncs, reads back, checks
-    child    writes one line of JSON: {"index", "term", "length", "digest"}, or {"error"}
+    child    writes one line of JSON: {"index", "term", "length", "digest"}, or {"error", "damaged"}
 
 The caller supplies the state machine as a `Replayer`.
 """
@@ -24,7 +24,7 @@ import sys
 import threading
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol, cast, runtime_checkable
 
 from holdfast_coordinator.raft.core.messages import (
     ENTRY_ADMIT,
@@ -34,18 +34,21 @@ from holdfast_coordinator.raft.core.messages import (
     MessageError,
     decode_members_entry,
 )
-from holdfast_coordinator.raft.errors import SnapshotError
+from holdfast_coordinator.raft.errors import AttachedFileError, AttachmentsDamaged, SnapshotError
 from holdfast_coordinator.raft.membership.configuration import (
+    Configuration,
     build_snapshot_payload,
     split_snapshot_payload,
 )
+from holdfast_coordinator.raft.snapshot import attachments
 from holdfast_coordinator.raft.snapshot.snapshots import (
     SnapshotFileError,
     SnapshotInfo,
     SnapshotStore,
+    file_name,
     write_snapshot,
 )
-from holdfast_coordinator.raft.storage.disk import OsDirectory
+from holdfast_coordinator.raft.storage.disk import DIRECTORY_MODE, OsDirectory
 from holdfast_coordinator.raft.storage.journal_reader import (
     EntriesUnavailable,
     read_committed_entries,
@@ -78,6 +81,25 @@ class Replayer(Protocol):
 
     def snapshot(self) -> bytes:
         """Serialize the state canonically, so that equal states give equal bytes."""
+
+
+@runtime_checkable
+class AttachingReplayer(Protocol):
+    """A `Replayer` that keeps part of its state in attachments (attachments.py).
+
+    It may add, replace and remove files in the directory that it is given, but must not modify one or reuse its name. Its methods
+    raise `AttachmentsDamaged` if an existing file is corrupt.
+    """
+
+    def open_attachments(self, directory: Path) -> None:
+        """Use a copy of the previous snapshot's attachments; called before the replay, if there are any."""
+
+    @property
+    def needs_attachments(self) -> bool:
+        """Whether the snapshot of the current state has attachments."""
+
+    def write_attachments(self, directory: Path, index: int) -> None:
+        """Bring the attachments up to date and close them; called after the replay and before `snapshot`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,10 +145,7 @@ def build_snapshot(
     """Build the job's snapshot in a temporary file, raising `SnapshotError` on failure."""
     try:
         store = SnapshotStore(files, cluster=job.cluster, life=0)
-        members, payload = (
-            split_snapshot_payload(store.load(job.base)[1]) if job.base else (None, None)
-        )
-        state = new_replayer(job.parameters, payload)
+        manifest, members, state = _load_base(store, job, new_replayer)
         entries = read_committed_entries(
             files,
             bytes.fromhex(job.directory_id),
@@ -142,16 +161,47 @@ def build_snapshot(
                 members = decode_members_entry(index, command)
             elif command != ENTRY_NO_OP and command[:1] != ENTRY_ADMIT:
                 raise EntriesUnavailable(f"log entry {index} is of an unknown type")
+        # A simulated disk has no subdirectories; there, the payload holds everything.
+        can_attach = isinstance(files, OsDirectory) and isinstance(state, AttachingReplayer)
+        if can_attach and (attaching := cast("AttachingReplayer", state)).needs_attachments:
+            directory = store.attachments_path(job.output)
+            directory.mkdir(DIRECTORY_MODE, exist_ok=True)
+            attaching.write_attachments(directory, job.index)
+            manifest = attachments.seal_directory(directory, manifest)
+        payload = build_snapshot_payload(members, state.snapshot())
         return write_snapshot(
             files,
             job.output,
             cluster=job.cluster,
             index=job.index,
             term=job.term,
-            payload=build_snapshot_payload(members, state.snapshot()),
+            payload=attachments.prepend_manifest(manifest, payload),
         )
     except (EntriesUnavailable, MessageError, SnapshotFileError, OSError, ValueError) as error:
         raise SnapshotError(f"no snapshot of entry {job.index} could be taken: {error}") from error
+
+
+def _load_base(
+    store: SnapshotStore,
+    job: SnapshotJob,
+    new_replayer: Callable[[dict[str, Any], bytes | None], Replayer],
+) -> tuple[attachments.Manifest, Configuration | None, Replayer]:
+    """Load the job's previous snapshot, with a copy of its attachments in the temporary directory."""
+    if not job.base:
+        return (), None, new_replayer(job.parameters, None)
+    try:
+        manifest, payload = attachments.split_manifest(store.load(job.base)[1])
+    except AttachedFileError as error:
+        raise AttachmentsDamaged.because(f"{store.path(job.base)}: {error}") from error
+    members, payload = split_snapshot_payload(payload)
+    state = new_replayer(job.parameters, payload)
+    if manifest:
+        directory = store.attachments_path(job.output)
+        attachments.clone_directory(
+            store.attachments_path(file_name(job.base)), manifest, directory
+        )
+        cast("AttachingReplayer", state).open_attachments(directory)
+    return manifest, members, state
 
 
 def main(new_replayer: Callable[[dict[str, Any], bytes | None], Replayer]) -> int:
@@ -162,7 +212,8 @@ def main(new_replayer: Callable[[dict[str, Any], bytes | None], Replayer]) -> in
     try:
         info = build_snapshot(OsDirectory(Path(job.data_dir)), job, new_replayer)
     except (SnapshotError, MemoryError) as error:
-        _print_result({"error": str(error) or "out of memory"})
+        damaged = {"damaged": True} if isinstance(error, AttachmentsDamaged) else {}
+        _print_result({"error": str(error) or "out of memory", **damaged})
         return EXIT_FAILED
     _print_result({**asdict(info), "digest": info.digest.hex()})
     return EXIT_OK
@@ -171,6 +222,7 @@ def main(new_replayer: Callable[[dict[str, Any], bytes | None], Replayer]) -> in
 def _limit_own_resources() -> None:
     # The process is short-lived and creates few reference cycles.
     gc.disable()
+    os.umask(0o077)  # for the attachments
     os.nice(NICENESS)
     with contextlib.suppress(ImportError, OSError, ValueError):  # not on every system
         import resource

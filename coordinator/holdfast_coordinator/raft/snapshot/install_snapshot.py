@@ -10,7 +10,7 @@ The leader's side is in core/replication.py. storage/recovery.py finishes an int
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from holdfast_coordinator.raft.core.messages import (
     Ack,
@@ -20,16 +20,20 @@ from holdfast_coordinator.raft.core.messages import (
 )
 from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.membership import configuration
+from holdfast_coordinator.raft.ports import AttachmentHost
+from holdfast_coordinator.raft.snapshot import attachments
 from holdfast_coordinator.raft.snapshot.snapshot_transfer import SnapshotReceiver
 from holdfast_coordinator.raft.snapshot.snapshots import (
     SnapshotFileError,
     SnapshotInfo,
     SnapshotWriter,
+    file_name,
 )
 from holdfast_coordinator.raft.storage import recovery
 
 if TYPE_CHECKING:
     from collections.abc import Generator
+    from pathlib import Path
 
     from holdfast_coordinator.raft.core.election import Election
     from holdfast_coordinator.raft.core.replica import Replica
@@ -39,10 +43,34 @@ if TYPE_CHECKING:
     from holdfast_coordinator.raft.snapshot.snapshots import SnapshotStore
 
 
-def restore_in_steps(host: Host, info: SnapshotInfo, payload: bytes) -> Generator[None, None, None]:
-    """Load a snapshot into the state machine in steps, raising `EngineFailure` if it is unreadable."""
+def begin_restore(
+    host: Host, info: SnapshotInfo, payload: bytes, directory: Path
+) -> tuple[Configuration | None, Generator[None, None, None]]:
+    """Return a snapshot's membership, and the steps that load it into the state machine.
+
+    `directory` is where its attachments are, if it has any. A step raises `EngineFailure` if the snapshot is unreadable.
+    """
+    manifest, payload = attachments.split_manifest(payload)
+    members, state = configuration.split_snapshot_payload(payload)
+    return members, _restore_in_steps(host, info, state, directory if manifest else None)
+
+
+def announce_attachments(host: Host, store: SnapshotStore) -> None:
+    """Tell the host where the attachments of the newest snapshot are, if it has any."""
+    if store.newest is not None and store.attached_bytes and isinstance(host, AttachmentHost):
+        host.use_attachments(store.attachments_path(file_name(store.newest.index)))
+
+
+def _restore_in_steps(
+    host: Host, info: SnapshotInfo, state: bytes, directory: Path | None
+) -> Generator[None, None, None]:
     try:
-        yield from host.load_snapshot(info.index, info.term, payload)
+        if directory is None:
+            yield from host.load_snapshot(info.index, info.term, state)
+        else:
+            yield from cast("AttachmentHost", host).load_snapshot(
+                info.index, info.term, state, directory
+            )
     except ValueError as error:
         raise EngineFailure(
             f"the snapshot of entry {info.index} cannot be used by this version of holdfast: {error}"
@@ -133,8 +161,12 @@ class SnapshotInstaller:
         """Start loading a received snapshot, one step per tick, abandoning any installation in progress."""
         self._abandon_installation()
         assert self._store is not None  # noqa: S101 - a receiver has a store
-        members, state = configuration.split_snapshot_payload(self._store.read_payload(snapshot))
-        steps = restore_in_steps(self._replica.host, snapshot.info, state)
+        members, steps = begin_restore(
+            self._replica.host,
+            snapshot.info,
+            self._store.read_payload(snapshot),
+            self._store.attachments_path(snapshot.name),
+        )
         self.installation = PendingInstallation(
             snapshot, members, steps, peer, self._replica.raft.term, stamp
         )
@@ -183,6 +215,7 @@ class SnapshotInstaller:
         recovery.reset_log_to_snapshot(replica.journal, info)
         replica.raft.advance_to_snapshot(info.index)
         self._membership.on_snapshot_installed(installation.members)
+        announce_attachments(replica.host, store)
         store.remove_older_snapshots()
         replica.bytes_since_snapshot = 0
         replica.stats.snapshots_installed += 1

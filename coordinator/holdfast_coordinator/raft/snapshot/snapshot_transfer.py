@@ -149,7 +149,7 @@ class SnapshotSender:
         if self.store.newest is None or self.store.newest.index != index:
             return
         try:
-            self.store.load(index)
+            self.store.load(index, thoroughly=True)
         except snapshots.SnapshotFileError as unreadable:
             raise SnapshotError(
                 f"{self.store.path(index)}: {unreadable}. A peer refused this corrupt snapshot. Replace this node, "

@@ -11,45 +11,51 @@ The file format:
     header   magic, format, flags, length of the cluster's name, last index, last term,
              payload length, SHA-256 of the payload, cluster, padding, crc32c        512 bytes
     payload  bytes of the host                                                     (little-endian)
+
+A snapshot of format 2 has attachments (attachments.py), which the length in its header includes. Their directory `store-<index>`
+is renamed before the file, so the file's rename commits both.
 """
 
 from __future__ import annotations
 
 import hashlib
+import re
 import struct
-from contextlib import closing
-from dataclasses import dataclass
+from contextlib import ExitStack, closing
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Protocol
 
 from crc32c import crc32c
 
 from holdfast_coordinator.raft.errors import SnapshotError
+from holdfast_coordinator.raft.errors import SnapshotFileError as SnapshotFileError
+from holdfast_coordinator.raft.snapshot import attachments
 from holdfast_coordinator.raft.storage.disk import TEMPORARY_SUFFIX, Directory, File
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
+    from holdfast_coordinator.raft.snapshot.attachments import Manifest
+
 FORMAT_VERSION = 1
+FORMAT_VERSION_WITH_ATTACHMENTS = 2
 MAGIC = b"HFSNAPSH"
 HEADER_BYTES = 512
 PIECE_BYTES = 256 << 10
 """The block size for writing and hashing a snapshot, which bounds the memory needed to verify it."""
-SYNC_BYTES = 512 << 10
-"""The number of snapshot bytes written between syncs, so that no single sync takes long.
+PAYLOAD_BYTES_MAX = 4 << 30
+"""The largest payload that is accepted from a leader, since it is loaded into memory."""
 
-This also applies to the subprocess, because the node's syncs may wait for other processes' unsynced data.
-"""
-
+ATTACHMENTS_PREFIX = "store-"
 PREFIX = "snapshot-"
 _INDEX_DIGITS = 20
+_ATTACHMENTS_PATTERN = re.compile(
+    rf"{ATTACHMENTS_PREFIX}\d{{{_INDEX_DIGITS}}}(\..*{TEMPORARY_SUFFIX})?"
+)
 _HEADER = struct.Struct("<8sIHHQQQ32s")
 _CRC = struct.Struct("<I")
 _FLAG_INSTALLED = 1
-
-
-class SnapshotFileError(ValueError):
-    """A snapshot file is incomplete, corrupt or in an unsupported format."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,12 +67,16 @@ class SnapshotInfo:
     term: int
     """The term of the last log entry included in the snapshot."""
     length: int
+    """The size of the payload and the attachments."""
     digest: bytes
+    """The SHA-256 of the payload."""
 
 
 def compute_snapshot_info(index: int, term: int, payload: bytes) -> SnapshotInfo:
     """Compute the `SnapshotInfo` of a snapshot payload."""
-    return SnapshotInfo(index, term, len(payload), hashlib.sha256(payload).digest())
+    manifest, _ = attachments.read_manifest(lambda at, length: payload[at : at + length])
+    length = len(payload) + attachments.total_size(manifest)
+    return SnapshotInfo(index, term, length, hashlib.sha256(payload).digest())
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,11 +89,22 @@ class SnapshotHeader:
     info: SnapshotInfo
     cluster: str
     installed: bool
+    has_attachments: bool = False
+
+    @property
+    def format_version(self) -> int:
+        """The version of the file format."""
+        return FORMAT_VERSION_WITH_ATTACHMENTS if self.has_attachments else FORMAT_VERSION
 
 
 def file_name(index: int) -> str:
     """Return the file name of the snapshot at `index`, zero-padded so that names sort by index."""
     return f"{PREFIX}{index:0{_INDEX_DIGITS}d}"
+
+
+def attachments_name(name: str) -> str:
+    """Return the name of the directory of attachments that belongs to the snapshot file `name`."""
+    return ATTACHMENTS_PREFIX + name.removeprefix(PREFIX)
 
 
 def parse_snapshot_index(name: str) -> int:
@@ -98,7 +119,7 @@ def encode_header(header: SnapshotHeader) -> bytes:
     info, cluster = header.info, header.cluster.encode()
     fields = _HEADER.pack(
         MAGIC,
-        FORMAT_VERSION,
+        header.format_version,
         _FLAG_INSTALLED if header.installed else 0,
         len(cluster),
         info.index,
@@ -124,16 +145,19 @@ def decode_header(data: bytes) -> SnapshotHeader:
     magic, version, flags, name_bytes, index, term, length, digest = _HEADER.unpack_from(data)
     if magic != MAGIC:
         raise SnapshotFileError("not a holdfast snapshot (wrong magic number)")
-    if version != FORMAT_VERSION:
+    if version not in (FORMAT_VERSION, FORMAT_VERSION_WITH_ATTACHMENTS):
         raise SnapshotFileError(
-            f"unsupported format version {version} (expected {FORMAT_VERSION}); if a newer version of holdfast wrote"
+            f"unsupported format version {version} (expected 1 or 2); if a newer version of holdfast wrote"
             " this snapshot, start that version"
         )
     if _CRC.unpack_from(data, len(body))[0] != crc32c(body):
         raise SnapshotFileError("the snapshot header's checksum is wrong")
     cluster = body[_HEADER.size : _HEADER.size + name_bytes].decode()
     return SnapshotHeader(
-        SnapshotInfo(index, term, length, digest), cluster, bool(flags & _FLAG_INSTALLED)
+        SnapshotInfo(index, term, length, digest),
+        cluster,
+        bool(flags & _FLAG_INSTALLED),
+        version != FORMAT_VERSION,
     )
 
 
@@ -147,110 +171,202 @@ class ReadableFile(Protocol):
         """Read up to `length` bytes at `offset`."""
 
 
-def verify_snapshot_file(file: ReadableFile) -> SnapshotHeader:
-    """Verify a snapshot file's size and checksums and return its header, or raise `SnapshotFileError`."""
+def verify_snapshot_file(file: ReadableFile, *, is_backup: bool = False) -> SnapshotHeader:
+    """Verify a snapshot file's size and its payload's checksum and return its header, or raise `SnapshotFileError`.
+
+    In a backup, the attachments follow the payload; the caller verifies their contents.
+    """
     header = decode_header(file.read(0, HEADER_BYTES))
-    size = HEADER_BYTES + header.info.length
+    end = HEADER_BYTES + _read_payload_length(file, header.info)
+    size = HEADER_BYTES + header.info.length if is_backup else end
     if file.size() != size:
         raise SnapshotFileError(
             f"the snapshot file has {file.size()} bytes, the header says {size}"
         )
     digest = hashlib.sha256()
-    for offset in range(HEADER_BYTES, size, PIECE_BYTES):
-        digest.update(file.read(offset, min(PIECE_BYTES, size - offset)))
+    for offset in range(HEADER_BYTES, end, PIECE_BYTES):
+        digest.update(file.read(offset, min(PIECE_BYTES, end - offset)))
     if digest.digest() != header.info.digest:
         raise SnapshotFileError(
             f"offset {HEADER_BYTES}: the snapshot is corrupt: its payload does not match the SHA-256 in the header"
         )
+    if end + attachments.total_size(_read_manifest(file)) != HEADER_BYTES + header.info.length:
+        raise SnapshotFileError("the sizes of the store's files do not add up to the header's")
     return header
 
 
-def read_verified_snapshot(path: Path) -> tuple[SnapshotHeader, bytes]:
-    """Verify the snapshot file at `path`, without changing it, and return its header and payload.
+def read_verified_snapshot(
+    path: Path, on_progress: Callable[[int, int], None] | None = None
+) -> tuple[SnapshotHeader, bytes]:
+    """Verify the snapshot or backup at `path` with its attachments, and return its header and payload.
+
+    `on_progress` receives the verified and the total bytes of a backup's attachments.
 
     Raises:
         SnapshotFileError: The file is not a valid snapshot.
         OSError: The file cannot be read.
     """
     file = _ReadOnlyFile(path)
-    header = verify_snapshot_file(file)
-    return header, file.read(HEADER_BYTES, header.info.length)
+    is_backup = not has_attachments_beside(path)
+    header = verify_snapshot_file(file, is_backup=is_backup)
+    if is_backup:
+        attachments.extract_attachments(path, _read_manifest(file), None, on_progress)
+    else:
+        directory = path.with_name(attachments_name(path.name))
+        attachments.verify_directory(directory, _read_manifest(file), thoroughly=True)
+    return header, _read_payload(file, header.info)
+
+
+def has_attachments_beside(path: Path) -> bool:
+    """Return whether `path` is a data directory's snapshot file, which ends before its attachments, rather than a backup."""
+    file = _ReadOnlyFile(path)
+    info = decode_header(file.read(0, HEADER_BYTES)).info
+    length = _read_payload_length(file, info)
+    is_named = parse_snapshot_index(path.name) > 0
+    return is_named and length < info.length and file.size() == HEADER_BYTES + length
+
+
+def _read_payload_length(file: ReadableFile, info: SnapshotInfo) -> int:
+    start = file.read(HEADER_BYTES, attachments.PREFIX.size)
+    return attachments.read_payload_length(start, info.length)
+
+
+def _read_payload(file: ReadableFile, info: SnapshotInfo) -> bytes:
+    return file.read(HEADER_BYTES, _read_payload_length(file, info))
+
+
+def _read_manifest(file: ReadableFile) -> Manifest:
+    return attachments.read_manifest(lambda at, length: file.read(HEADER_BYTES + at, length))[0]
 
 
 class SnapshotWriter:
-    """A writer that appends a snapshot's chunks to a temporary file."""
+    """A writer that appends a snapshot's chunks to a temporary file, and its attachments to a temporary directory."""
 
     def __init__(self, files: Directory, name: str, header: SnapshotHeader) -> None:
         self.info = header.info
         self.name = name
         self.received = 0
+        self._header = header
         self._files = files
         self._digest = hashlib.sha256()
         self._unsynced_bytes = 0
+        self._start = b""
+        self._payload_length = header.info.length
+        self._attachments: attachments.AttachmentWriter | None = None
+        self._is_corrupt = False
         self._file: File | None = files.create(name)
         self._file.write(0, encode_header(header))
 
     def write(self, data: bytes) -> None:
         """Append a chunk to the snapshot, raising `ValueError` if it exceeds the announced length."""
-        assert self._file is not None  # noqa: S101 - never called after close
         if self.received + len(data) > self.info.length:
             raise ValueError(f"the snapshot has more bytes than the {self.info.length} announced")
+        if len(self._start) < attachments.PREFIX.size:
+            self._start += data[: attachments.PREFIX.size]
+            self._payload_length = attachments.read_payload_length(self._start, self.info.length)
+            self._is_corrupt = self._payload_length > PAYLOAD_BYTES_MAX
+        room = max(0, self._payload_length - self.received)
+        if room and not self._is_corrupt:
+            self._write_payload(data[:room])
+        self.received += len(data)
+        if len(data) > room and (writer := self._open_attachments()) is not None:
+            writer.write(data[room:])
+
+    def _write_payload(self, data: bytes) -> None:
+        assert self._file is not None  # noqa: S101 - never called after close
         self._file.write(HEADER_BYTES + self.received, data)
         self._digest.update(data)
-        self.received += len(data)
         self._unsynced_bytes += len(data)
-        if self._unsynced_bytes >= SYNC_BYTES:
+        if self._unsynced_bytes >= attachments.SYNC_BYTES:
             self._unsynced_bytes = 0
             self._file.sync()
+
+    def _open_attachments(self) -> attachments.AttachmentWriter | None:
+        """Return the writer of the attachments, or None if the payload, which lists them, is corrupt."""
+        assert self._file is not None  # noqa: S101 - never called after close
+        if self._attachments is None and not self._is_corrupt:
+            try:
+                is_intact = self._digest.digest() == self.info.digest
+                manifest = _read_manifest(self._file) if is_intact else ()
+            except SnapshotFileError:
+                manifest = ()
+            size = attachments.total_size(manifest)
+            self._is_corrupt = self._payload_length + size != self.info.length
+            if not self._is_corrupt:
+                directory = self._files.path / attachments_name(self.name)
+                self._attachments = attachments.AttachmentWriter(directory, manifest)
+        return self._attachments
 
     def write_all(self, payload: bytes) -> None:
         """Append a whole snapshot payload, block by block."""
         for offset in range(0, len(payload), PIECE_BYTES):
             self.write(payload[offset : offset + PIECE_BYTES])
 
+    def skip_attachments(self) -> None:
+        """Count the attachments as written, because the caller has put them into the temporary directory."""
+        if self.received == self._payload_length:
+            self.received = self.info.length
+
     @property
     def is_complete(self) -> bool:
-        """Whether all of the snapshot's bytes have been written; `finish` verifies them."""
+        """Whether all of the snapshot's bytes have been written; `verify_and_close` verifies them."""
         return self.received == self.info.length
 
     def verify_and_close(self) -> None:
         """Verify, sync and close the snapshot file, raising `SnapshotFileError` on a wrong length or digest."""
         assert self._file is not None  # noqa: S101 - never called after close
-        if not self.is_complete or self._digest.digest() != self.info.digest:
+        if not self.is_complete or self._is_corrupt or self._digest.digest() != self.info.digest:
             raise SnapshotFileError(
                 f"the received snapshot ({self.received} bytes) does not match the announced length ({self.info.length} "
                 "bytes) or SHA-256"
             )
+        if self._attachments is not None:
+            self._attachments.verify_and_close()
+        if self._payload_length < self.info.length:
+            self._file.write(0, encode_header(replace(self._header, has_attachments=True)))
         self._file.sync()
         self.close()
 
     def close(self) -> None:
-        """Close the temporary file without removing it."""
+        """Close the temporary files without removing them."""
+        if self._attachments is not None:
+            self._attachments.close()
         if self._file is not None:
             self._file.close()
             self._file = None
 
     def discard(self) -> None:
-        """Close and remove the temporary file."""
+        """Close and remove the temporary files."""
         self.close()
         if self.name in self._files.list_files():
             self._files.remove(self.name)
+        if self._attachments is not None:
+            directory = self._files.path / attachments_name(self.name)
+            attachments.remove_directory(directory, in_background=True)
 
 
 class SnapshotReader:
-    """A reader of a snapshot's payload that keeps working if the file is removed."""
+    """A reader of a snapshot's payload and attachments as one stream, which keeps working if the files are removed."""
 
-    def __init__(self, info: SnapshotInfo, file: File) -> None:
+    def __init__(
+        self, info: SnapshotInfo, file: File, attached: attachments.AttachmentReader | None = None
+    ) -> None:
         self.info = info
         self._file = file
+        self._attached = attached
+        self._payload_length = _read_payload_length(file, info)
 
     def read(self, offset: int, length: int) -> bytes:
-        """Read up to `length` bytes at `offset` within the snapshot's payload."""
-        return self._file.read(HEADER_BYTES + offset, min(length, self.info.length - offset))
+        """Read up to `length` bytes at `offset` within the stream."""
+        if offset >= self._payload_length and self._attached is not None:
+            return self._attached.read(offset - self._payload_length, length)
+        return self._file.read(HEADER_BYTES + offset, min(length, self._payload_length - offset))
 
     def close(self) -> None:
-        """Close the snapshot file."""
+        """Close the snapshot's files."""
         self._file.close()
+        if self._attached is not None:
+            self._attached.close()
 
 
 class SnapshotStore:
@@ -262,6 +378,8 @@ class SnapshotStore:
     def __init__(self, files: Directory, *, cluster: str, life: int) -> None:
         self.newest: SnapshotInfo | None = None
         """The current snapshot, from which the journal continues."""
+        self.attached_bytes = 0
+        """The size of the current snapshot's attachments."""
         self._files = files
         self._cluster = cluster
         self._boot = life
@@ -271,23 +389,34 @@ class SnapshotStore:
         """Return the path of the snapshot at log index `index`."""
         return self._files.path / file_name(index)
 
+    def attachments_path(self, name: str) -> Path:
+        """Return the directory for the attachments of the snapshot file `name`, which may be temporary."""
+        return self._files.path / attachments_name(name)
+
+    def set_newest(self, info: SnapshotInfo) -> None:
+        """Make an existing snapshot the current one."""
+        with closing(self._files.open(file_name(info.index))) as file:
+            self.newest, self.attached_bytes = info, HEADER_BYTES + info.length - file.size()
+
     def snapshot_indices(self) -> list[int]:
         """Return the log indexes of the completed snapshots, newest first."""
         return sorted(
             filter(None, map(parse_snapshot_index, self._files.list_files())), reverse=True
         )
 
-    def load(self, index: int) -> tuple[SnapshotHeader, bytes]:
+    def load(self, index: int, *, thoroughly: bool = False) -> tuple[SnapshotHeader, bytes]:
         """Read and verify the snapshot at `index`, returning its header and payload.
 
+        Of large attachments only the size is checked, unless `thoroughly` is set.
+
         Raises:
-            SnapshotFileError: The file is damaged, misnamed or from another cluster.
+            SnapshotFileError: The file or an attachment is damaged, or the file is misnamed or from another cluster.
             SnapshotError: The file cannot be read.
         """
         try:
             with closing(self._files.open(file_name(index))) as file:
                 header = verify_snapshot_file(file)
-                payload = file.read(HEADER_BYTES, header.info.length)
+                payload, manifest = _read_payload(file, header.info), _read_manifest(file)
         except OSError as error:
             raise SnapshotError(f"{self.path(index)} cannot be read: {error}") from error
         if header.cluster != self._cluster:
@@ -298,13 +427,21 @@ class SnapshotStore:
             raise SnapshotFileError(
                 f"the snapshot holds the state at entry {header.info.index}, but its file name says {index}"
             )
+        directory = self.attachments_path(file_name(index))
+        attachments.verify_directory(directory, manifest, thoroughly=thoroughly)
         return header, payload
 
     def open_reader(self, info: SnapshotInfo) -> SnapshotReader:
         """Open a snapshot for sending in chunks, leaving verification to the receiver."""
+        name = file_name(info.index)
         try:
-            return SnapshotReader(info, self._files.open(file_name(info.index)))
-        except OSError as error:
+            with ExitStack() as stack:
+                file = stack.enter_context(closing(self._files.open(name)))
+                manifest, directory = _read_manifest(file), self.attachments_path(name)
+                attached = attachments.AttachmentReader(directory, manifest) if manifest else None
+                stack.pop_all()
+                return SnapshotReader(info, file, attached)
+        except (OSError, SnapshotFileError) as error:
             raise SnapshotError(f"{self.path(info.index)} cannot be read: {error}") from error
 
     def new_temporary_name(self, index: int) -> str:
@@ -321,7 +458,7 @@ class SnapshotStore:
         """Read the payload of a finished snapshot that still has its temporary name."""
         try:
             with closing(self._files.open(complete.name)) as file:
-                return file.read(HEADER_BYTES, complete.info.length)
+                return _read_payload(file, complete.info)
         except OSError as error:
             where = self._files.path / complete.name
             raise SnapshotError(f"{where} cannot be read: {error}") from error
@@ -336,13 +473,18 @@ class SnapshotStore:
         try:
             with closing(self._files.open(name)) as file:
                 header = decode_header(file.read(0, HEADER_BYTES))
-                size = file.size()
+                size, length = file.size(), _read_payload_length(file, header.info)
             if (header.info, header.cluster) != (info, self._cluster):
                 raise SnapshotFileError(f"{name} contains another snapshot than the one expected")
-            if size != HEADER_BYTES + info.length:
+            if size != HEADER_BYTES + length:
                 raise SnapshotFileError(
-                    f"the snapshot file has {size} bytes, {HEADER_BYTES + info.length} were expected"
+                    f"the snapshot file has {size} bytes, {HEADER_BYTES + length} were expected"
                 )
+            if header.has_attachments:
+                final = attachments_name(file_name(info.index))
+                self._remove_matching(final.__eq__, in_background=False)  # of a damaged snapshot
+                self._files.rename(attachments_name(name), final)
+                self._files.sync()
             self._files.rename(name, file_name(info.index))
             self._files.sync()
         except OSError as error:
@@ -350,28 +492,40 @@ class SnapshotStore:
             raise SnapshotError(
                 f"snapshot {where} cannot be renamed to its final name: {error}; check the disk"
             ) from error
-        self.newest = info
+        self.newest, self.attached_bytes = info, info.length - length
 
     def remove_older_snapshots(self) -> None:
-        """Remove all snapshots older than the current one; trim or reset the journal first."""
+        """Remove all snapshots older than the current one, with their attachments; trim or reset the journal first."""
         if (newest := self.newest) is not None:
-            self._remove_matching(lambda name: 0 < parse_snapshot_index(name) < newest.index)
+            older = [file_name(index) for index in self.snapshot_indices() if index < newest.index]
+            self._remove_matching({*older, *map(attachments_name, older)}.__contains__)
 
     def remove_temporary_files(self) -> None:
-        """Remove leftover temporary snapshot files; safe only at startup, before any writer exists."""
+        """Remove temporary files and orphaned attachments; safe only at startup, before any writer exists."""
+        needed = {attachments_name(file_name(index)) for index in self.snapshot_indices()}
         self._remove_matching(
-            lambda name: name.startswith(PREFIX) and name.endswith(TEMPORARY_SUFFIX)
+            lambda name: (
+                (name.startswith(PREFIX) and name.endswith(TEMPORARY_SUFFIX))
+                or (_ATTACHMENTS_PATTERN.fullmatch(name) is not None and name not in needed)
+            ),
+            in_background=False,
         )
 
     def remove_temporary(self, name: str) -> None:
-        """Remove an unwanted temporary snapshot file, if it exists."""
-        self._remove_matching(lambda each: each == name)
+        """Remove an unwanted temporary snapshot file and its attachments, if they exist."""
+        self._remove_matching({name, attachments_name(name)}.__contains__)
 
-    def _remove_matching(self, matches: Callable[[str], bool]) -> None:
+    def _remove_matching(
+        self, matches: Callable[[str], bool], *, in_background: bool = True
+    ) -> None:
         names = self._files.list_files()
         try:
             for name in filter(matches, names):
-                self._files.remove(name)
+                if name.startswith(ATTACHMENTS_PREFIX):
+                    path = self._files.path / name
+                    attachments.remove_directory(path, in_background=in_background)
+                else:
+                    self._files.remove(name)
         except OSError as error:
             raise SnapshotError(
                 f"old snapshot files in {self._files.path} cannot be removed: {error}; check the disk"
@@ -383,6 +537,8 @@ def write_snapshot(
 ) -> SnapshotInfo:
     """Write a locally taken snapshot to the temporary file `name`, sync it and verify it by reading it back.
 
+    The attachments that the payload lists must already be synced in their temporary directory.
+
     Raises:
         SnapshotFileError: The file read back is invalid.
         OSError: A disk operation failed.
@@ -390,6 +546,7 @@ def write_snapshot(
     info = compute_snapshot_info(index, term, payload)
     writer = SnapshotWriter(files, name, SnapshotHeader(info, cluster, installed=False))
     writer.write_all(payload)
+    writer.skip_attachments()
     writer.verify_and_close()
     with closing(files.open(name)) as file:
         verify_snapshot_file(file)

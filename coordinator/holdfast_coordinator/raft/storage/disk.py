@@ -10,7 +10,9 @@ from __future__ import annotations
 
 import errno
 import fcntl
+import logging
 import os
+import shutil
 import sys
 import threading
 import time
@@ -274,6 +276,24 @@ class OsFile:
     def close(self) -> None:
         """Close the file descriptor."""
         os.close(self._descriptor)
+
+
+def remove_tree_slowly(path: Path) -> None:
+    """Remove a directory with its contents, freeing the space of large files in small steps. This blocks.
+
+    What cannot be removed is logged and left for the next start.
+    """
+    try:
+        for file in [each for each in path.rglob("*") if each.is_file()]:
+            descriptor = os.open(file, os.O_RDWR)
+            try:
+                file.unlink()
+            finally:
+                _shrink_and_close(descriptor, os.fstat(descriptor).st_size)
+        shutil.rmtree(path)
+    except OSError as error:
+        if path.exists():
+            logging.getLogger(__name__).warning("%s cannot be removed: %s", path, error)
 
 
 def _shrink_and_close(descriptor: int, size: int) -> None:

@@ -66,9 +66,9 @@ def recover_from_snapshot(journal: Any, store: SnapshotStore) -> RestoredSnapsho
             continue
         _reconcile_journal(journal, store, header, damaged)
         _log_damaged_snapshots(damaged)
-        store.newest = header.info
-        store.remove_older_snapshots()
+        store.set_newest(header.info)
         store.remove_temporary_files()
+        store.remove_older_snapshots()
         return RestoredSnapshot(header.info, payload)
     if damaged and not (len(journal) and journal[0][1] == 1):
         raise SnapshotError(

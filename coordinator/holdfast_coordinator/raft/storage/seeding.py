@@ -46,6 +46,8 @@ class InitialState:
     index: int
     term: int
     payload: bytes
+    write_attachments: Callable[[Path], bytes] | None = None
+    """A function that creates a directory with the state's attachments. It returns the payload, which replaces `payload`."""
 
 
 def seed_data_directories(
@@ -64,7 +66,6 @@ def seed_data_directories(
         EngineFailure: A directory is in use, not empty or not writable.
     """
     seed = replace(seed, index=max(seed.index, START_INDEX_MIN))
-    info = snapshots.compute_snapshot_info(seed.index, seed.term, seed.payload)
     with ExitStack() as stack:
         opened: dict[str, Directory] = {}
         for node, path in directories.items():
@@ -72,7 +73,7 @@ def seed_data_directories(
             stack.callback(opened[node].close)
         for node, files in opened.items():
             try:
-                _write_initial_state(seed, info, files, node, members, new_id(datadir.ID_BYTES))
+                info = _write_initial_state(seed, files, node, members, new_id(datadir.ID_BYTES))
             except OSError as error:
                 raise EngineFailure(
                     f"data directory {files.path} cannot be written ({error}), so no node can start from it. Empty it and "
@@ -104,16 +105,21 @@ def _open_empty_directory(disk: Disk, path: Path) -> Directory:
 
 def _write_initial_state(
     seed: InitialState,
-    info: snapshots.SnapshotInfo,
     files: Directory,
     node: str,
     members: Sequence[str],
     directory_id: str,
-) -> None:
+) -> snapshots.SnapshotInfo:
     directory = datadir.DataDirectory(files, seed.cluster, node, directory_id, boot=0)
     store = snapshots.SnapshotStore(files, cluster=seed.cluster, life=0)
-    writer = store.create_writer(info)
-    writer.write_all(seed.payload)
+    name, payload = store.new_temporary_name(seed.index), seed.payload
+    if seed.write_attachments is not None:
+        payload = seed.write_attachments(store.attachments_path(name))
+    info = snapshots.compute_snapshot_info(seed.index, seed.term, payload)
+    header = snapshots.SnapshotHeader(info, seed.cluster, installed=True)
+    writer = snapshots.SnapshotWriter(files, name, header)
+    writer.write_all(payload)
+    writer.skip_attachments()
     writer.verify_and_close()
     store.commit_temporary(writer.name, info)
     store.load(info.index)  # read back to verify
@@ -125,3 +131,4 @@ def _write_initial_state(
     )
     datadir.write_boot_counter(files, 0)
     datadir.write_identity(files, cluster=seed.cluster, node=node, identity=directory_id)
+    return info
