@@ -119,15 +119,24 @@ def restore(
 
     def begin_incarnation() -> bytes:
         if table.incarnation_of(machine) < config.incarnation:  # once for all directories
+            machine.event_log.keep_unarchived()
             table.begin_incarnation(machine, config.incarnation, keep_holds=keep_holds)
             _check_backup_invariants(backup, machine)
-        return attachments.prepend_manifest(backup.manifest, machine.snapshot_beside_store())
+        return machine.snapshot_beside_store()
 
     def write_store(directory: Path) -> bytes:
         _copy_store(backup, directory, on_progress)
-        with closing(StoreGeneration(directory)) as generation:
+        with closing(StoreGeneration(directory, writable=True)) as generation:
             machine.attach_store(generation.records)
-            return begin_incarnation()
+            state = begin_incarnation()
+            budget = {
+                "retention_ms": config.history.retention_ms,
+                "bytes_max": config.history.bytes_max,
+            }
+            generation.archive_events(machine, {"history": budget})
+        return attachments.prepend_manifest(
+            attachments.seal_directory(directory, backup.manifest), state
+        )
 
     seed = seeding.InitialState(
         config.cluster_id,
@@ -144,7 +153,6 @@ def _copy_store(backup: _Backup, directory: Path, on_progress: Progress | None) 
     if snapshots.has_attachments_beside(backup.path):
         source = backup.path.with_name(snapshots.attachments_name(backup.path.name))
         attachments.clone_directory(source, backup.manifest, directory)
-        attachments.seal_directory(directory, backup.manifest)
     else:
         attachments.extract_attachments(backup.path, backup.manifest, directory, on_progress)
 

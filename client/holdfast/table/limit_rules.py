@@ -6,6 +6,8 @@ The contract of `rules.py` applies. Lowering a limit drops nothing: what exceeds
 from __future__ import annotations
 
 import dataclasses
+from itertools import islice
+from typing import Final
 
 from holdfast.table import quotas
 from holdfast.table.limits import LIMIT_NAMES, Limits, Quota
@@ -15,6 +17,9 @@ from holdfast.table.record_store import UNCLEAN_END
 from holdfast.table.refusals import bad_request, field_conflict_refusal
 from holdfast.table.state import OutcomeList, State
 from holdfast.table.steps import Steps, run_first_steps
+
+SESSIONS_MEASURED_MAX: Final = 10_000
+"""The number of sessions whose request ids are counted for the usage: the oldest, where ids pile up."""
 
 
 def build_set_limits(limits: Limits, revision: int) -> SetLimits:
@@ -75,7 +80,7 @@ def replace_limits(state: State, limits: Limits) -> Steps:
 
 def measure_usage(state: State) -> dict[str, int]:
     """Return the usage of each limit that refuses a request or loses a record when it is reached."""
-    caches = (session.requests for session in state.sessions.values())
+    caches = (each.requests for each in islice(state.sessions.values(), SESSIONS_MEASURED_MAX))
     return {
         "sessions_max": len(state.sessions),
         "keys_held_max": state.keys_in_use,

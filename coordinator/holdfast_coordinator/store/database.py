@@ -134,6 +134,13 @@ class Database:
         batch.delete_range(start, end)
         self._write_batch(batch)
 
+    def flush(self) -> None:
+        """Write the changes so far to a file of their own."""
+        try:
+            self._rocks.flush()
+        except Exception as error:
+            raise self._translate(error) from error
+
     def reclaim_range(self, start: bytes, end: bytes) -> None:
         """Rewrite the files that overlap a range of keys, which frees the space of its deleted keys now."""
         try:

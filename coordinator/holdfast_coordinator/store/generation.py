@@ -66,6 +66,10 @@ class StoreGeneration:
             stored.sorted_changes(), writes=stored.writes, applied_index=applied_index
         )
         machine.attach_store(self.records)
+        self.archive_events(machine, parameters)
+
+    def archive_events(self, machine: Machine, parameters: dict[str, Any]) -> None:
+        """Store the sealed event blocks that the history lacks, and prune it as the snapshot job's `parameters` say."""
         history.archive_events(self._history, machine, parameters)
 
     def close(self) -> None:

@@ -75,7 +75,7 @@ def test_a_newer_format_and_a_foreign_file_are_named(files: MemoryDirectory) -> 
     header = encode_header(
         SnapshotHeader(compute_snapshot_info(12, 3, PAYLOAD), "c", installed=True)
     )
-    with pytest.raises(SnapshotFileError, match=r"format version 2.*newer version of holdfast"):
+    with pytest.raises(SnapshotFileError, match=r"format version 3.*newer version of holdfast"):
         decode_header(MAGIC + b"\2" + header[9:])
     with pytest.raises(SnapshotFileError, match="wrong magic number"):
         decode_header(bytes(HEADER_BYTES))

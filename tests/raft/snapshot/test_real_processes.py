@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -13,10 +14,12 @@ import pytest
 from holdfast.table import Limits, Machine, check_invariants
 from holdfast_coordinator.local_cluster import LocalCluster
 from holdfast_coordinator.node import compaction
+from holdfast_coordinator.raft.snapshot.attachments import split_manifest
 from holdfast_coordinator.raft.snapshot.compactor import SnapshotJob, build_snapshot
 from holdfast_coordinator.raft.snapshot.snapshots import HEADER_BYTES, parse_snapshot_index
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_coordinator.raft.storage.journal import Journal
+from holdfast_coordinator.store.generation import StoreGeneration
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -111,7 +114,12 @@ def state_at(directory: DataDirectory, index: int, term: int) -> bytes:
         parameters=compaction.serialize_limits(Limits()),
     )
     build_snapshot(directory.files, job, compaction.LockTableReplayer)
-    return (directory.path / job.output).read_bytes()[HEADER_BYTES:]
+    machine = Machine.restore(
+        split_manifest((directory.path / job.output).read_bytes()[HEADER_BYTES:])[1]
+    )
+    with closing(StoreGeneration(directory.path / "store-compared.tmp")) as generation:
+        generation.attach_to(machine)
+        return machine.snapshot()
 
 
 def states(locks: Locks, cluster_id: str) -> list[bytes]:

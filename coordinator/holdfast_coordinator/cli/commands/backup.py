@@ -17,6 +17,7 @@ from holdfast.cli.errors import exit_on_exception
 from holdfast.cli.options import json_option
 from holdfast.cli.output import fail, print_verified
 from holdfast_coordinator.cli.config_loading import exit_on_import_or_config_error
+from holdfast_coordinator.cli.progress import ByteProgress
 
 CONNECT_TIMEOUT_SECONDS: Final = 5.0
 READ_TIMEOUT_SECONDS: Final = 600.0
@@ -95,7 +96,7 @@ def _inspect_backup(file: Path) -> dict[str, Any]:
     from holdfast_coordinator import backups
 
     with exit_on_exception(backups.BackupError):
-        return backups.inspect_backup(file)
+        return backups.inspect_backup(file, ByteProgress("verifying"))
 
 
 async def _download_backup(endpoints: str, out: IO[bytes]) -> None:
@@ -111,8 +112,10 @@ async def _download_backup(endpoints: str, out: IO[bytes]) -> None:
             try:
                 async with http.post(url) as response:
                     if response.status == 200:
+                        progress = ByteProgress("downloading")
                         async for piece in response.content.iter_any():
                             out.write(piece)
+                            progress(out.tell())
                         return
                     problem = await response.json(content_type=None)
                     message = str(

@@ -13,6 +13,7 @@ from holdfast.cli.errors import exit_on_exception
 from holdfast.cli.options import json_option
 from holdfast.cli.output import fail, print_fields, print_json, print_notice
 from holdfast_coordinator.cli import config_loading
+from holdfast_coordinator.cli.progress import ByteProgress
 
 
 @click.command(short_help="Restore a stopped cluster from a backup.")
@@ -88,16 +89,26 @@ def restore(
         done = dataclasses.asdict(
             backups.restore_without_backup(config, nodes, data_dir=data_dir)
             if file is None
-            else backups.restore(file, config, nodes, keep_holds=holds == "keep", data_dir=data_dir)
+            else backups.restore(
+                file,
+                config,
+                nodes,
+                keep_holds=holds == "keep",
+                data_dir=data_dir,
+                on_progress=ByteProgress("reading the backup"),
+            )
         )
     if as_json:
         print_json({"file": None if file is None else str(file), "ok": True, **done})
         return
     directories = done.pop("directories")
+    changed_limits = done.pop("changed_limits")
     click.echo(f"{file or 'nothing'} is restored as {done.pop('cluster')}")
     print_fields(done)
     for name, where in directories.items():
         click.echo(f"  {name}: {where}")
+    for name, change in changed_limits.items():
+        print_notice(f"the limits of {path} replace those of the backup: {name} {change}")
     print_notice(
         "run the same restore on every other machine, compare the sha256, then start all nodes"
     )

@@ -44,6 +44,7 @@ MAGIC = b"HFSNAPSH"
 HEADER_BYTES = 512
 PIECE_BYTES = 256 << 10
 """The block size for writing and hashing a snapshot, which bounds the memory needed to verify it."""
+SYNC_BYTES = attachments.SYNC_BYTES
 PAYLOAD_BYTES_MAX = 4 << 30
 """The largest payload that is accepted from a leader, since it is loaded into memory."""
 
@@ -277,7 +278,7 @@ class SnapshotWriter:
         self._file.write(HEADER_BYTES + self.received, data)
         self._digest.update(data)
         self._unsynced_bytes += len(data)
-        if self._unsynced_bytes >= attachments.SYNC_BYTES:
+        if self._unsynced_bytes >= SYNC_BYTES:
             self._unsynced_bytes = 0
             self._file.sync()
 

@@ -9,6 +9,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import secrets
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
@@ -16,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.membership.peers import PeerRegistry
-from holdfast_coordinator.raft.snapshot import snapshots
+from holdfast_coordinator.raft.snapshot import attachments, snapshots
 from holdfast_coordinator.raft.storage import datadir, recovery
 from holdfast_coordinator.raft.storage.disk import Directory, Disk, OsDisk
 from holdfast_coordinator.raft.storage.journal import Journal
@@ -59,6 +60,8 @@ def seed_data_directories(
     new_id: Callable[[int], str] = secrets.token_hex,
 ) -> snapshots.SnapshotInfo:
     """Write the initial state into each node's data directory and return the snapshot's metadata.
+
+    Its digest leaves out the attachments, whose files differ between nodes that have the same state.
 
     `directories` maps some or all `members` to paths. All are locked and checked before any is written.
 
@@ -123,6 +126,7 @@ def _write_initial_state(
     writer.verify_and_close()
     store.commit_temporary(writer.name, info)
     store.load(info.index)  # read back to verify
+    info = replace(info, digest=hashlib.sha256(attachments.split_manifest(payload)[1]).digest())
     journal = Journal(directory)
     recovery.reset_log_to_snapshot(journal, info)
     journal._destroy()
