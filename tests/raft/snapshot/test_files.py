@@ -76,7 +76,7 @@ def test_a_newer_format_and_a_foreign_file_are_named(files: MemoryDirectory) -> 
         SnapshotHeader(compute_snapshot_info(12, 3, PAYLOAD), "c", installed=True)
     )
     with pytest.raises(SnapshotFileError, match=r"format version 3.*newer version of holdfast"):
-        decode_header(MAGIC + b"\2" + header[9:])
+        decode_header(MAGIC + b"\3" + header[9:])
     with pytest.raises(SnapshotFileError, match="wrong magic number"):
         decode_header(bytes(HEADER_BYTES))
     assert decode_header(header).installed
