@@ -1,0 +1,91 @@
+"""A node's files and lock table without Raft: entries go to a journal, and snapshots move the records to a real store."""
+
+from holdfast.table import Acquire, Complete, Entry, Limits, Machine, Origin, encode_entry
+from holdfast.table.levels import HIGHEST_LEVEL
+from holdfast_coordinator.node import compaction
+from holdfast_coordinator.node.node_store import NodeStore
+from holdfast_coordinator.raft.core.messages import ENTRY_APPLICATION, ENTRY_NO_OP
+from holdfast_coordinator.raft.snapshot.attachments import split_manifest
+from holdfast_coordinator.raft.snapshot.compactor import SnapshotJob, build_snapshot
+from holdfast_coordinator.raft.snapshot.snapshots import SnapshotStore, file_name
+from holdfast_coordinator.raft.storage.datadir import DataDirectory
+from holdfast_coordinator.raft.storage.journal import Journal
+
+
+class StoredNode:
+    """`machine` reads the store. `twin` applies the same entries and keeps everything in memory."""
+
+    def __init__(self, path, limits=None):
+        self.path, self.limits = path, limits or Limits()
+        self.directory = DataDirectory.open(path, cluster="c", node="n1")
+        self.journal = Journal(self.directory)
+        self.journal.add(ENTRY_NO_OP, 1, 1)
+        self.snapshots = SnapshotStore(self.directory.files, cluster="c", life=1)
+        self.machine, self.twin = Machine(self.limits), Machine(self.limits)
+        self.machine.state.records.expects_store = True
+        self.damage = []
+        self.store = NodeStore(self.damage.append)
+        self.sequence = 0
+        self.apply()
+
+    def close(self):
+        self.store.close()
+        self.journal._destroy()
+        self.directory.close()
+
+    def apply(self, *operations, elapsed_ms=0):
+        first, self.sequence = self.sequence + 1, self.sequence + len(operations)
+        addressed = tuple((Origin("n1", 1, n), each) for n, each in enumerate(operations, first))
+        entry = Entry(1, elapsed_ms, addressed, level=HIGHEST_LEVEL)
+        self.journal.add(ENTRY_APPLICATION + encode_entry(entry), len(self.journal) + 1, 1)
+        outcomes = self.machine.apply(entry)
+        assert outcomes == self.twin.apply(entry)
+        return [outcome for _, outcome in outcomes]
+
+    def acquire(self, key, **options):
+        return self.apply(Acquire((key,), f"s{self.sequence}", 1_000, **options))[0]
+
+    def complete(self, key, result="paid", retain_ms=3_600_000):
+        granted = self.acquire(key)
+        return self.apply(Complete(granted.session, granted.token, result, retain_ms))[0]
+
+    def build_job(self):
+        self.journal.sync()
+        index, newest = len(self.journal), self.snapshots.newest
+        return SnapshotJob(
+            str(self.path),
+            self.directory.id,
+            "c",
+            0 if newest is None else newest.index,
+            index,
+            1,
+            self.snapshots.new_temporary_name(index),
+            compaction.serialize_limits(self.limits),
+        )
+
+    def build_snapshot(self):
+        job = self.build_job()
+        return job.output, build_snapshot(self.directory.files, job, compaction.LockTableReplayer)
+
+    def commit_snapshot(self, name, info):
+        self.snapshots.commit_temporary(name, info)
+        self.store.switch(self.machine, self.store_path)
+
+    def take_snapshot(self):
+        self.commit_snapshot(*self.build_snapshot())
+
+    @property
+    def store_path(self):
+        return self.snapshots.attachments_path(file_name(self.snapshots.newest.index))
+
+
+def read_whole_state(snapshots):
+    """Return the canonical state of a data directory's newest snapshot, with every record of its store."""
+    index = snapshots.newest.index
+    machine = Machine.restore(split_manifest(snapshots.load(index, thoroughly=True)[1])[1])
+    store = NodeStore(print)
+    store.switch(machine, snapshots.attachments_path(file_name(index)))
+    try:
+        return machine.snapshot()
+    finally:
+        store.close()

@@ -1,0 +1,218 @@
+"""The store's files survive crashes, travel with their snapshot, and stop the node when they are damaged."""
+
+import json
+import os
+import random
+import resource
+import shutil
+import signal
+import subprocess
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from holdfast_coordinator.node import compaction
+from holdfast_coordinator.raft.errors import AttachmentsDamaged, SnapshotError, SnapshotFileError
+from holdfast_coordinator.raft.snapshot import attachments, snapshots
+from holdfast_coordinator.raft.snapshot.snapshot_transfer import SnapshotReceiver
+from holdfast_coordinator.raft.storage import recovery
+from holdfast_coordinator.raft.storage.disk import OsDirectory
+from holdfast_coordinator.store.database import StoreDamaged
+from store.stored_node import read_whole_state
+
+KEYS = [f"pay/{number}" for number in range(40)]
+
+
+@pytest.fixture
+def node(node, monkeypatch):
+    """A node whose snapshot has a store, and whose table file counts as large."""
+    monkeypatch.setattr(attachments, "SMALL_FILE_BYTES", 20_000)
+    rng = random.Random(1)  # noqa: S311 - seeded test data
+    for key in KEYS:
+        node.complete(key, rng.randbytes(1_000).hex())
+    node.take_snapshot()
+    return node
+
+
+def table_file(node):
+    (found,) = node.store_path.glob("records/*.sst")
+    return found
+
+
+def flip_bit(path, offset):
+    data = bytearray(path.read_bytes())
+    data[offset] ^= 1
+    path.write_bytes(data)
+
+
+def restart(node):
+    """Recover as a node does whose journal begins at its oldest snapshot."""
+    node.journal.deleteEntriesTo(min(node.snapshots.snapshot_indices()) - node.journal[0][1])
+    store = snapshots.SnapshotStore(node.directory.files, cluster="c", life=2)
+    recovery.recover_from_snapshot(node.journal, store)
+    return store
+
+
+def read_stream(node):
+    with closing(node.snapshots.open_reader(node.snapshots.newest)) as reader:
+        stream = b""
+        while piece := reader.read(len(stream), 50_000):
+            stream += piece
+    return stream
+
+
+def receive(tmp_path, info, stream, chunk_bytes):
+    (tmp_path / "n2").mkdir(exist_ok=True)
+    store = snapshots.SnapshotStore(OsDirectory(tmp_path / "n2"), cluster="c", life=1)
+    receiver = SnapshotReceiver(store)
+    receiver.accept_offer(info)
+    for offset in range(0, len(stream), chunk_bytes):
+        receiver.receive_chunk(info.index, offset, stream[offset : offset + chunk_bytes])
+    store.commit_temporary(receiver.finish_if_complete().name, info)
+    return store
+
+
+def test_the_next_generation_shares_large_files_and_changes_none(node):
+    before = {path: path.read_bytes() for path in node.store_path.glob("*/*")}
+    old = table_file(node)
+    node.complete("more")
+    node.take_snapshot()
+    assert (node.store_path / "records" / old.name).samefile(old)
+    assert {path: path.read_bytes() for path in before} == before
+
+
+@pytest.mark.parametrize("chunk_bytes", [19, 4_096, 1 << 20])
+def test_a_peer_receives_the_store_with_the_snapshot(node, tmp_path, chunk_bytes):
+    received = receive(tmp_path, node.snapshots.newest, read_stream(node), chunk_bytes)
+    assert read_whole_state(received) == node.twin.snapshot()
+    assert received.attached_bytes == node.snapshots.attached_bytes > 40_000
+
+
+@pytest.mark.parametrize("offset", [0, 9, 17, 30, 3_000, -30_000, -1])
+def test_a_peer_refuses_a_stream_with_a_flipped_bit(node, tmp_path, offset):
+    stream = bytearray(read_stream(node))
+    stream[offset] ^= 1
+    with pytest.raises(SnapshotFileError):
+        receive(tmp_path, node.snapshots.newest, bytes(stream), 4_096)
+    assert not list((tmp_path / "n2").glob("snapshot-*"))
+
+
+@pytest.mark.parametrize("path", ["../n1/peers", "/etc/x", "records/../../x", "records/..", "x"])
+def test_a_manifest_cannot_name_a_file_outside_the_store(path):
+    payload = attachments.prepend_manifest((attachments.AttachedFile(path, 0, b""),), b"")
+    with pytest.raises(SnapshotFileError, match="invalid or repeated name"):
+        attachments.split_manifest(payload)
+
+
+def test_a_backup_is_verified_to_its_last_byte(node, tmp_path):
+    header = snapshots.SnapshotHeader(node.snapshots.newest, "c", False, has_attachments=True)
+    whole, backup = snapshots.encode_header(header) + read_stream(node), tmp_path / "backup"
+    backup.write_bytes(whole)
+    assert snapshots.read_verified_snapshot(backup)[0] == header
+    flip_bit(backup, -1)
+    with pytest.raises(SnapshotFileError, match="truncated or corrupt"):
+        snapshots.read_verified_snapshot(backup)
+    backup.write_bytes(whole[: -node.snapshots.attached_bytes])
+    with pytest.raises(SnapshotFileError, match="the header says"):
+        snapshots.read_verified_snapshot(backup)
+
+
+@pytest.mark.parametrize("renames", [0, 1, 2])
+def test_a_crash_while_committing_leaves_the_old_or_the_new_state(node, monkeypatch, renames):
+    states = [node.twin.snapshot()]
+    node.complete("more")
+    name, info = node.build_snapshot()
+    rename, done = node.directory.files.rename, []
+
+    def rename_until_crash(old, new):
+        if len(done) < renames:
+            done.append(rename(old, new))
+        if len(done) == renames:
+            raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):  # noqa: PT012 - patch, then crash
+        patch.setattr(node.directory.files, "rename", rename_until_crash)
+        node.snapshots.commit_temporary(name, info)
+    states += [states[0], node.twin.snapshot()]
+    assert read_whole_state(restart(node)) == states[renames]
+    assert not list(node.path.glob("*.tmp"))
+    assert (node.path / f"store-{info.index:020}").exists() == (renames == 2)
+
+
+@pytest.mark.parametrize("writer", ["subprocess", "peer"])
+def test_every_file_and_directory_is_synced_before_the_commit(node, tmp_path, monkeypatch, writer):
+    synced = {}
+
+    def record_sync(descriptor):
+        status = os.fstat(descriptor)
+        synced[status.st_ino] = status.st_size
+
+    node.complete("more")
+    stream = read_stream(node)
+    for name in ("fsync", "fdatasync"):
+        monkeypatch.setattr(os, name, record_sync)
+    if writer == "peer":
+        store = receive(tmp_path, node.snapshots.newest, stream, 4_096)
+    else:
+        store = node.snapshots
+        store.commit_temporary(*node.build_snapshot())
+    directory = store.attachments_path(snapshots.file_name(store.newest.index))
+    for path in (directory, *directory.rglob("*")):
+        assert synced.get(path.stat().st_ino) == path.stat().st_size, path
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        lambda node: shutil.rmtree(node.store_path),
+        lambda node: table_file(node).unlink(),
+        lambda node: os.truncate(table_file(node), 30_000),
+        lambda node: flip_bit(next(node.store_path.glob("records/MANIFEST-*")), -1),
+    ],
+    ids=["no store", "no table", "short table", "wrong manifest"],
+)
+def test_a_node_with_a_damaged_store_neither_starts_nor_takes_a_snapshot(node, damage):
+    node.complete("more")
+    damage(node)
+    with pytest.raises(AttachmentsDamaged, match="holdfast replace-node"):
+        node.build_snapshot()
+    with pytest.raises(SnapshotError, match=r"its store file .*/store-.*empty data directory"):
+        restart(node)
+
+
+def test_a_read_of_a_corrupt_block_stops_the_node(node):
+    flip_bit(table_file(node), 100)
+    node.store.switch(node.machine, node.store_path)
+    with pytest.raises(StoreDamaged):
+        node.machine.lock("pay/0")
+    assert "cannot tell which payments are done" in str(node.damage[0])
+    with pytest.raises(StoreDamaged):
+        node.acquire("pay/0")
+
+
+def test_an_older_store_is_refused(node):
+    older = node.store_path
+    node.complete("more")
+    node.take_snapshot()
+    with pytest.raises(AttachmentsDamaged, match="the lock table needs"):
+        node.store.switch(node.machine, older)
+
+
+def test_a_failed_write_loses_nothing_and_is_no_damage(node):
+    def limit_file_size():
+        signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
+        resource.setrlimit(resource.RLIMIT_FSIZE, (150_000, 150_000))
+
+    rng = random.Random(2)  # noqa: S311 - seeded test data
+    for number in range(100):
+        node.complete(f"more/{number}", rng.randbytes(1_000).hex())
+    command, pipe = compaction.snapshot_subprocess_command(), subprocess.PIPE
+    with subprocess.Popen(command, stdin=pipe, stdout=pipe, preexec_fn=limit_file_size) as child:  # noqa: S603, PLW1509 - our own program
+        child.stdin.write(node.build_job().to_json().encode() + b"\n")
+        child.stdin.flush()
+        result = json.loads(child.stdout.read())
+    assert list(result) == ["error"]
+    assert f"{Path('records')} cannot be written" in result["error"]
+    node.take_snapshot()
+    assert read_whole_state(node.snapshots) == node.twin.snapshot()
