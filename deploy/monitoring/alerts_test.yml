@@ -139,3 +139,72 @@ tests:
             exp_annotations:
               summary: "raft_tls.certificate of n1 expires in 13d 23h 40m 0s."
               runbook: docs/operations/runbook.md#holdfastcertificateexpires
+
+  - name: limits warn from 80 percent with the command that raises them, and a full cache does not
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_limit_used{instance="n1", cluster="c", limit="done_max", kind="replicated"}', values: 40000000x9}
+      - {series: 'holdfast_limit_max{instance="n1", cluster="c", limit="done_max", kind="replicated"}', values: 50000000x9}
+      - {series: 'holdfast_limit_used{instance="n2", cluster="c", limit="done_max", kind="replicated"}', values: 39999999x9}
+      - {series: 'holdfast_limit_max{instance="n2", cluster="c", limit="done_max", kind="replicated"}', values: 50000000x9}
+      - {series: 'holdfast_limit_used{instance="n1", cluster="c", limit="quota.holds:2", kind="replicated"}', values: 50x9}
+      - {series: 'holdfast_limit_max{instance="n1", cluster="c", limit="quota.holds:2", kind="replicated"}', values: 10x9}
+      - {series: 'holdfast_limit_used{instance="n1", cluster="c", limit="sessions_max", kind="replicated"}', values: 79x9}
+      - {series: 'holdfast_limit_max{instance="n1", cluster="c", limit="sessions_max", kind="replicated"}', values: 100x9}
+      - {series: 'holdfast_limit_used{instance="n1", cluster="c", limit="previous_max", kind="cache"}', values: 100x9}
+      - {series: 'holdfast_limit_max{instance="n1", cluster="c", limit="previous_max", kind="cache"}', values: 100x9}
+      - {series: 'holdfast_limit_used{instance="n1", cluster="c", limit="watchers_max", kind="node"}', values: 900x9}
+      - {series: 'holdfast_limit_max{instance="n1", cluster="c", limit="watchers_max", kind="node"}', values: 1000x9}
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: HoldfastLimitNearlyReached
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: c, limit: done_max}
+            exp_annotations:
+              summary: c uses 80 % or more of done_max.
+              remedy: holdfast limits set done_max=100000000
+              runbook: docs/operations/runbook.md#holdfastlimitnearlyreached
+          - exp_labels: {severity: warning, cluster: c, limit: "quota.holds:2"}
+            exp_annotations:
+              summary: c uses 80 % or more of quota.holds:2.
+              remedy: holdfast limits set quota.holds:2=100
+              runbook: docs/operations/runbook.md#holdfastlimitnearlyreached
+      - eval_time: 5m
+        alertname: HoldfastNodeLimitNearlyReached
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: c, instance: n1, limit: watchers_max, kind: node}
+            exp_annotations:
+              summary: n1 uses 80 % or more of watchers_max.
+              remedy: in cluster.yml, set watchers_max to 2000, then restart the nodes one at a time
+              runbook: docs/operations/runbook.md#holdfastnodelimitnearlyreached
+
+  - name: the history budget warns only where it ends the history before its age does, and a disk from 80 percent
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_history_max_bytes{instance="n1"}', values: 104857600x20}
+      - {series: 'holdfast_history_bytes{instance="n1"}', values: 94371840x20}
+      - {series: 'holdfast_history_needed_bytes{instance="n1"}', values: 209715200x20}
+      - {series: 'holdfast_history_max_bytes{instance="n2"}', values: 104857600x20}
+      - {series: 'holdfast_history_bytes{instance="n2"}', values: 94371840x20}
+      - {series: 'holdfast_history_needed_bytes{instance="n2"}', values: 94371840x20}
+      - {series: 'holdfast_disk_used_bytes{instance="n1"}', values: 80x20}
+      - {series: 'holdfast_disk_free_bytes{instance="n1"}', values: 20x20}
+      - {series: 'holdfast_disk_used_bytes{instance="n2"}', values: 79x20}
+      - {series: 'holdfast_disk_free_bytes{instance="n2"}', values: 21x20}
+    alert_rule_test:
+      - eval_time: 18m
+        alertname: HoldfastHistoryCutShort
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: n1}
+            exp_annotations:
+              summary: n1 uses 80 % or more of history.size_mib_max, which will end its history before retention_days.
+              remedy: in cluster.yml, set history.size_mib_max to 250, then restart the nodes one at a time
+              runbook: docs/operations/runbook.md#holdfasthistorycutshort
+      - eval_time: 18m
+        alertname: HoldfastDiskFilling
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: n1}
+            exp_annotations:
+              summary: The data disk of n1 is 80% full.
+              remedy: free up disk space or enlarge the disk
+              runbook: docs/operations/runbook.md#holdfastdiskfilling

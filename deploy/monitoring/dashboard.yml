@@ -64,6 +64,35 @@ rows:
         queries:
           - {legend: '{{by}}', expr: 'max by (by) (holdfast_closed_keys{$C})'}
           - {legend: 'with a checkpoint', expr: 'max(holdfast_checkpoints{$C})'}
+  - title: Capacity
+    panels:
+      - title: Replicated limits and quotas
+        unit: percentunit
+        text: 'The share in use. From 80 %, raise the limit with `holdfast limits set`.'
+        queries:
+          - {legend: '{{limit}}', expr: 'max by (limit) (holdfast_limit_used{$C, kind="replicated"} / holdfast_limit_max{$C})'}
+      - title: Limits of each node
+        unit: percentunit
+        text: 'The share in use on the busiest node.'
+        queries:
+          - {legend: '{{limit}}', expr: 'max by (limit) (holdfast_limit_used{$C, kind="node"} / holdfast_limit_max{$C})'}
+      - title: Disk in use
+        unit: percentunit
+        text: 'The file system of the data directory.'
+        queries:
+          - {legend: '{{instance}}', expr: 'holdfast_disk_used_bytes{$C} / (holdfast_disk_used_bytes{$C} + holdfast_disk_free_bytes{$C})'}
+      - title: Store
+        unit: bytes
+        text: 'Done records, unclean ends and the history.'
+        queries:
+          - {legend: '{{instance}}', expr: 'holdfast_store_bytes{$C}'}
+      - title: History
+        unit: bytes
+        text: 'If the retention time needs more than the budget, the oldest events are deleted early.'
+        queries:
+          - {legend: 'on disk', expr: 'max(holdfast_history_bytes{$C})'}
+          - {legend: 'needed for the retention time', expr: 'max(holdfast_history_needed_bytes{$C})'}
+          - {legend: 'budget', expr: 'min(holdfast_history_max_bytes{$C})'}
   - title: Callers
     panels:
       - title: Time to a grant

@@ -113,9 +113,9 @@ def test_the_last_syncs_are_kept_and_passed_on(tmp_path: Path) -> None:
     ("changes", "differ"),
     [
         ({}, set()),
-        ({"limits": {"waiters_max": 7}}, {"limits"}),
+        ({"limits": {"waiters_max": 7}}, set()),
         ({"limits": {"watchers_max": 7}}, {"http_limits"}),
-        ({"quotas": [{"prefix": "a/", "holds": 5}]}, {"limits"}),
+        ({"quotas": [{"prefix": "a/", "holds": 5}]}, set()),
         ({"quotas": [{"prefix": "a/", "acquires_per_second": 5}]}, {"rates"}),
         ({"timing": {"heartbeat_ms": 50}}, {"timing"}),
         ({"format_level_max": 1}, {"format_level_max"}),
@@ -132,6 +132,17 @@ def test_a_setting_that_nodes_ought_to_share_shows_when_it_differs(
         summarize_settings(written(tmp_path, **changes)),
     )
     assert {name for name in usual if usual[name] != changed[name]} == differ
+
+
+def test_summaries_equal_those_of_the_previous_release(tmp_path: Path) -> None:
+    """Otherwise `doctor` would report different settings during a rolling upgrade."""
+    may = [{"rights": ["read", "acquire"], "prefixes": ["a/"]}]
+    access = {"identities": [{"name": "a", "bearer_sha256": ["0" * 64], "may": may}]}
+    quotas = [{"prefix": "a/", "acquires_per_second": 5}]
+    summary = summarize_settings(written(tmp_path, access=access, quotas=quotas))
+    assert [summary[name] for name in ("access", "http_limits", "rates")] == [
+        *("ac6de7a23458258b", "7923e53909a7164b", "180b634c390b07d7")
+    ]
 
 
 @pytest.mark.parametrize("level", [0, HIGHEST_LEVEL + 1, -1])

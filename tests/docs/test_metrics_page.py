@@ -12,7 +12,19 @@ from holdfast.errors import LossCode
 from servers.scripted_node import metrics_of_a_node
 
 PAGE = Path(__file__).parents[2] / "docs" / "reference" / "metrics.md"
-LABELS = {"version", "reason", "use", "outcome", "by", "route", "method", "status", "limit", "code"}
+LABELS = {
+    "version",
+    "reason",
+    "use",
+    "outcome",
+    "by",
+    "route",
+    "method",
+    "status",
+    "limit",
+    "kind",
+    "code",
+}
 """All of them have few values, which are known before anybody asks for a lock."""
 OF_EVERY_PROCESS = "process_"
 

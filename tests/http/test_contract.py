@@ -220,6 +220,8 @@ NOT_EXPRESSIBLE = {
     "GET /v1/stream": [positive_data_acceptance],  # a WebSocket; `test_stream` speaks one
     "POST /v1/cluster/replace-node": [positive_data_acceptance],
     "POST /v1/cluster/members/add": [positive_data_acceptance],  # what a host and port may be
+    "POST /v1/cluster/limits": [positive_data_acceptance],  # the names and bounds of cluster.yml
+    "POST /v1/cluster/limits/preview": [positive_data_acceptance],
 }
 
 

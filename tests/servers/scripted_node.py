@@ -41,7 +41,9 @@ def metrics_of_a_node() -> Metrics:
         session_ref_key=b"test",
     )
     certificate = CertificateReport("raft_tls.ca", "ca.pem", 1_800_000_000_000)
-    node.vitals = lambda: ProcessHealth(certificates=(certificate,), disk_free_bytes=1)
+    node.vitals = lambda: ProcessHealth(
+        certificates=(certificate,), disk_free_bytes=1, disk_used_bytes=1
+    )
     metrics = Metrics()
     metrics.register_node(node)
     metrics.observe_request("/v1/locks", "GET", 200, 0.1)

@@ -7,10 +7,11 @@ as healthy. Clocks are compared only by rate, as precisely as the round-trip tim
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, replace
 from itertools import combinations
-from typing import Any, Final, Literal
+from typing import Any, Final
 
+from holdfast.cli.capacity import DAY_MS, check_disk_space, check_history_budget, check_limits
 from holdfast.cli.cluster_poll import (
     ClusterPoll,
     find_live_members,
@@ -19,19 +20,15 @@ from holdfast.cli.cluster_poll import (
     find_unadmitted_nodes,
     has_never_had_leader,
 )
+from holdfast.cli.finding import Finding, Severity
 from holdfast.errors import HoldfastError, NotAllowed, Refused
 from holdfast.results.reports import NodeReport
 from holdfast.wire import Code
-
-Severity = Literal["ok", "warning", "bad"]
 
 SYNC_US_WARNING: Final = 20_000
 """Fsync latency that triggers a warning, because every lock grant waits for an fsync on a quorum."""
 SYNC_US_BAD: Final = 100_000
 """Fsync latency that is critical, because it reaches the heartbeat interval and causes elections."""
-FREE_BYTES_WARNING: Final = 2 << 30
-FREE_BYTES_BAD: Final = 512 << 20
-"""Free disk space that is critically low: room for a journal and two snapshots at the default limits."""
 CERTIFICATE_DAYS_WARNING: Final = 30
 CERTIFICATE_DAYS_BAD: Final = 7
 CLOCK_DRIFT_WARNING: Final = 0.002
@@ -39,23 +36,8 @@ CLOCK_DRIFT_WARNING: Final = 0.002
 CLOCK_DRIFT_BAD: Final = 0.01
 """Relative clock drift that exceeds the client's safety margin, so that a client may outlive its lease."""
 LAG_MS_BAD: Final = 1_000
-DONE_PERCENT_WARNING: Final = 80
-"""Usage of the limits on stored results and Redis keys, in percent, that triggers a warning.
-
-Raising a replicated limit takes a backup and a restore, so the warning must come early.
-"""
-DAY_MS: Final = 86_400_000
-
-
-@dataclass(frozen=True, slots=True)
-class Finding:
-    """The result of one health check: its severity, the affected nodes, the observation and any advice."""
-
-    check: str
-    severity: Severity
-    nodes: tuple[str, ...]
-    seen: str
-    advice: str = ""
+_RELOADED_SETTINGS: Final = frozenset({"access", "rates"})
+"""The compared settings that a node applies without a restart."""
 
 
 def diagnose(first: ClusterPoll, second: ClusterPoll, *, now_ms: int) -> list[Finding]:
@@ -288,7 +270,7 @@ def _check_format_levels(poll: ClusterPoll) -> list[Finding]:
 def _check_disks(poll: ClusterPoll) -> list[Finding]:
     findings = []
     for report in poll.reports:
-        syncs, free = report.raw["syncs"], report.raw["storage"]["free_bytes"]
+        syncs = report.raw["syncs"]
         slow = syncs["p99_us"]
         if syncs["count"] == 0:
             seen = "no fsync has been measured yet"
@@ -302,48 +284,17 @@ def _check_disks(poll: ClusterPoll) -> list[Finding]:
             advice = "move data_dir to a faster, dedicated disk; network and shared disks are a common cause"
             severity: Severity = "bad" if slow > SYNC_US_BAD else "warning"
             findings.append(Finding("disk", severity, (report.node,), seen, advice))
-        if free is not None and free < FREE_BYTES_WARNING:
-            seen = f"only {free / 2**30:.2f} GiB are free on the data disk"
-            severity = "bad" if free < FREE_BYTES_BAD else "warning"
-            advice = "free up disk space: a node stops when its disk is full"
-            findings.append(Finding("disk space", severity, (report.node,), seen, advice))
     slowest = max(report.raw["syncs"]["p99_us"] for report in poll.reports)
     seen = f"p99 fsync latency is at most {slowest / 1000:.1f} ms on every node"
     return findings or _build_ok_finding(poll, "disk", seen)
 
 
-def _check_stored_result_limits(poll: ClusterPoll) -> list[Finding]:
-    """Warn if the stored results of completed work approach their limits.
-
-    Older nodes do not report their limits.
-    """
-    reports = [report.raw for report in poll.reports if "limits" in report.raw]
-    if not reports:
-        return []
-    newest = max(reports, key=lambda raw: raw["applied_index"])
-    locks, limits = newest["locks"], newest["limits"]
-    usage = {"done_max": locks["done"] + locks["attempts"], "done_bytes_max": locks["done_bytes"]}
-    high = _describe_high_usage(usage, limits)
-    if not high:
-        seen = f"stored results use less than {DONE_PERCENT_WARNING} % of their limits"
-        return _build_ok_finding(poll, "done records", seen)
-    seen = f"stored results and attempts use {high}; "
-    seen += "at the limit, once() is refused before its work and complete() after it"
-    advice = "shorten retention, store smaller results, or raise the limit by a restore (docs/operations/backup-and-restore.md)"
-    return [Finding("done records", "warning", (), seen, advice)]
-
-
 def _check_redis_port(poll: ClusterPoll) -> list[Finding]:
-    """Warn if Redis keys approach their limits, or if Redis databases are not isolated as their users may expect."""
+    """Warn if Redis databases are not isolated as their users may expect."""
     reports = [report.raw for report in poll.reports if "redis_databases" in report.raw]
     if not reports:
         return []
     findings, newest = [], max(reports, key=lambda raw: raw["applied_index"])
-    usage = {f"{name}_max": newest["locks"][name] for name in ("redis_keys", "redis_bytes")}
-    if high := _describe_high_usage(usage, newest["limits"]):
-        seen = f"Redis keys use {high}; at the limit, the Redis port refuses new locks"
-        advice = "shorten their TTLs, or raise the limit by a restore (docs/operations/backup-and-restore.md)"
-        findings.append(Finding("redis keys", "warning", (), seen, advice))
     mode = newest["redis_databases"]["mode"]
     in_use = sorted({number for raw in reports for number in raw["redis_databases"]["in_use"]})
     if mode == "shared" and len(in_use) > 1:
@@ -368,22 +319,18 @@ def _check_redis_port(poll: ClusterPoll) -> list[Finding]:
     return findings
 
 
-def _describe_high_usage(usage: dict[str, int], limits: dict[str, int]) -> str:
-    """Describe the limits that are nearly reached, or return an empty string."""
-    return " and ".join(
-        f"{used:,} of {limits[name]:,} ({name})"
-        for name, used in usage.items()
-        if used * 100 >= limits[name] * DONE_PERCENT_WARNING
-    )
-
-
 def _check_settings_match(poll: ClusterPoll) -> list[Finding]:
+    """Report the settings that differ between the nodes that know them."""
     findings = []
-    names = sorted({name for report in poll.reports for name in report.raw["settings"]})
-    for name in names:
+    names = {name for report in poll.reports for name in report.raw["settings"]}
+    names.discard("format_level_max")  # it differs during every upgrade, and has its own check
+    if any(report.raw.get("limits", {}).get("changeable") for report in poll.reports):
+        names.discard("limits")  # they are replicated, so only a lagging node differs
+    for name in sorted(names):
         values: dict[str, list[str]] = {}
         for report in poll.reports:
-            values.setdefault(str(report.raw["settings"].get(name, "-")), []).append(report.node)
+            if name in report.raw["settings"]:
+                values.setdefault(str(report.raw["settings"][name]), []).append(report.node)
         if len(values) == 1:
             continue
         seen = f"{name} differs: " + "; ".join(
@@ -392,9 +339,40 @@ def _check_settings_match(poll: ClusterPoll) -> list[Finding]:
         advice = "give all nodes the same cluster.yml, and restart those whose file changed"
         if name == "limits":
             advice += "; nodes with different limits or quotas refuse each other"
+        elif name in _RELOADED_SETTINGS and all("config" in each.raw for each in poll.reports):
+            advice = "give all nodes the same cluster.yml, then run: holdfast reload"
         severity: Severity = "bad" if name == "limits" else "warning"
         findings.append(Finding("settings", severity, _node_names(poll), seen, advice))
     return findings or _build_ok_finding(poll, "settings", "all nodes have the same settings")
+
+
+def _check_config_files(poll: ClusterPoll) -> list[Finding]:
+    """Report nodes whose cluster.yml is outdated or was refused, and note a secret rotation in progress."""
+    configs = {each.node: each.raw["config"] for each in poll.reports if "config" in each.raw}
+    nodes_by_limits: dict[str, list[str]] = {}
+    for node, config in configs.items():
+        if config["outdated_limits"]:
+            nodes_by_limits.setdefault(", ".join(config["outdated_limits"]), []).append(node)
+    findings = [
+        Finding(
+            "cluster.yml",
+            "warning",
+            tuple(nodes),
+            f"the file differs from the replicated limits, which are in force, in {names}",
+            "if the file is right, run `holdfast limits apply`. Otherwise write the values that `holdfast limits` shows "
+            "into the file, then run: holdfast reload",
+        )
+        for names, nodes in nodes_by_limits.items()
+    ]
+    if refused := tuple(node for node, config in configs.items() if config["reload_refused"]):
+        seen = "the last reload was refused, so the previous settings are in force"
+        advice = "correct the file as the node's log says, then run: holdfast reload"
+        findings.append(Finding("cluster.yml", "warning", refused, seen, advice))
+    if rotating := tuple(node for node, config in configs.items() if config["secondary_secret"]):
+        seen = f"a rotation is in progress: a second secret is valid on {', '.join(rotating)}"
+        advice = "the old secret stays valid until the rotation is finished (docs/operations/security.md)"
+        findings.append(Finding("secret", "ok", rotating, seen, advice))
+    return findings
 
 
 def relative_clock_rate_bounds(
@@ -512,9 +490,12 @@ _CHECKS: Final[Sequence[Callable[[ClusterPoll], list[Finding]]]] = (
     _check_versions,
     _check_format_levels,
     _check_disks,
-    _check_stored_result_limits,
+    check_disk_space,
+    check_limits,
+    check_history_budget,
     _check_redis_port,
     _check_settings_match,
+    _check_config_files,
 )
 
 

@@ -759,8 +759,8 @@ paths:
       operationId: findings
       summary: List the problems that this node detects, with remedies.
       description: |
-        Detects a quorum at risk, a lagging node, a slow or full disk, expiring certificates, and done records near their limits. `holdfast
-        doctor` also compares clocks, settings and versions across nodes.
+        Detects a quorum at risk, a lagging node, a slow or full disk, expiring certificates, an outdated cluster.yml, and limits that are 80 %
+        used. `holdfast doctor` also compares clocks, settings and versions across nodes.
       responses:
         "200":
           description: The findings, most severe first.
@@ -872,17 +872,82 @@ paths:
         "503": {$ref: "#/components/responses/Unavailable"}
         "504": {$ref: "#/components/responses/UnknownOutcome"}
 
+  /v1/cluster/limits:
+    get:
+      tags: [node]
+      operationId: limits
+      summary: List the replicated limits and quotas with their usage.
+      description: The read is linearizable. It needs the right `admin`, because quotas name key prefixes and owners.
+      responses:
+        "200":
+          description: The limits in force.
+          content:
+            application/json: {schema: {$ref: "#/components/schemas/Limits"}}
+            application/msgpack: {schema: {$ref: "#/components/schemas/Limits"}}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "500": {$ref: "#/components/responses/Internal"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+    post:
+      tags: [node]
+      operationId: changeLimits
+      summary: Change replicated limits and quotas while the cluster serves.
+      description: |
+        The change goes through the log and is written to the audit log. It is refused with `conflict` below format level 7, and if the limits
+        no longer have `revision`. If they already have the requested values, the call succeeds whatever the revision, so retries are safe.
+        Lowering a limit below its usage drops no lock or record.
+      requestBody: {$ref: "#/components/requestBodies/ChangeLimits"}
+      responses:
+        "200":
+          description: The limits have the requested values.
+          content:
+            application/json: {schema: {$ref: "#/components/schemas/LimitsChanged"}}
+            application/msgpack: {schema: {$ref: "#/components/schemas/LimitsChanged"}}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "409": {$ref: "#/components/responses/Conflict"}
+        "413": {$ref: "#/components/responses/TooLarge"}
+        "415": {$ref: "#/components/responses/UnsupportedMediaType"}
+        "500": {$ref: "#/components/responses/Internal"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+        "504": {$ref: "#/components/responses/UnknownOutcome"}
+
+  /v1/cluster/limits/preview:
+    post:
+      tags: [node]
+      operationId: previewLimits
+      summary: Validate a change of limits and show its effect, without making it.
+      description: Send the `request` of the response to `POST /v1/cluster/limits` on any node to make exactly this change.
+      requestBody: {$ref: "#/components/requestBodies/PreviewLimits"}
+      responses:
+        "200":
+          description: The difference from the limits in force.
+          content:
+            application/json: {schema: {$ref: "#/components/schemas/LimitsPreview"}}
+            application/msgpack: {schema: {$ref: "#/components/schemas/LimitsPreview"}}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "409": {$ref: "#/components/responses/Conflict"}
+        "413": {$ref: "#/components/responses/TooLarge"}
+        "415": {$ref: "#/components/responses/UnsupportedMediaType"}
+        "500": {$ref: "#/components/responses/Internal"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+
   /v1/cluster/reload:
     post:
       tags: [node]
       operationId: reload
-      summary: Read the addresses of the other nodes from cluster.yml again.
+      summary: Make this node read its cluster.yml again.
       description: |
-        Only the addresses of one other, disconnected node may have changed, and `epoch` must have risen by one. Any other change is refused
-        and the node keeps its configuration. Retries are safe. `holdfast replace-node NODE --config FILE` calls this on each node.
+        The node applies `access`, the cluster secrets, `acquires_per_second` and the addresses of the other nodes. Only the addresses of one
+        other, disconnected node may have changed, and then `epoch` must have risen by one. If the file is refused, the node keeps its whole
+        configuration. Retries are safe. `holdfast reload` and `holdfast replace-node NODE --config FILE` call this on each node.
       responses:
         "200":
-          description: This node uses the addresses of that epoch.
+          description: This node uses the file's settings, and the addresses of that epoch.
           content:
             application/json: {schema: {$ref: "#/components/schemas/Reloaded"}}
             application/msgpack: {schema: {$ref: "#/components/schemas/Reloaded"}}
@@ -1168,6 +1233,16 @@ components:
       content:
         application/json: {schema: {$ref: "#/components/schemas/RemoveMemberRequest"}}
         application/msgpack: {schema: {$ref: "#/components/schemas/RemoveMemberRequest"}}
+    ChangeLimits:
+      required: true
+      content:
+        application/json: {schema: {$ref: "#/components/schemas/ChangeLimitsRequest"}}
+        application/msgpack: {schema: {$ref: "#/components/schemas/ChangeLimitsRequest"}}
+    PreviewLimits:
+      required: true
+      content:
+        application/json: {schema: {$ref: "#/components/schemas/PreviewLimitsRequest"}}
+        application/msgpack: {schema: {$ref: "#/components/schemas/PreviewLimitsRequest"}}
     Read:
       required: true
       content:
@@ -1502,6 +1577,41 @@ components:
       additionalProperties: false
       required: [node]
       properties: {node: {$ref: "#/components/schemas/NodeName"}}
+    PreviewLimitsRequest:
+      type: object
+      additionalProperties: false
+      properties:
+        revision: {$ref: "#/components/schemas/OptionalCount"}
+        limits: {$ref: "#/components/schemas/LimitValues"}
+        quotas: {$ref: "#/components/schemas/Quotas"}
+    ChangeLimitsRequest:
+      type: object
+      additionalProperties: false
+      required: [revision]
+      properties:
+        revision: {$ref: "#/components/schemas/Count", description: The revision of the limits on which the change is based.}
+        limits: {$ref: "#/components/schemas/LimitValues"}
+        quotas: {$ref: "#/components/schemas/Quotas"}
+    LimitValues:
+      description: |
+        New values by `limit` or `label`, within the bounds of cluster.yml; other limits keep theirs. `quota.holds:reports/` sets a limit of
+        an existing quota. The HTTP limits and `acquires_per_second` belong to each node and are refused.
+      type: [object, "null"]
+      additionalProperties: {type: integer, minimum: 1}
+      examples: [{done_max: 100000000}]
+    Quotas:
+      description: Replaces all replicated quotas. Each has either `prefix` or `owner`, and at least one limit.
+      type: [array, "null"]
+      maxItems: 64
+      items:
+        type: object
+        additionalProperties: false
+        properties:
+          prefix: {type: [string, "null"]}
+          owner: {type: [string, "null"]}
+          sessions: {type: [integer, "null"], minimum: 1}
+          holds: {type: [integer, "null"], minimum: 1}
+          waiters: {type: [integer, "null"], minimum: 1}
     ReadRequest:
       description: The query parameters of GET /v1/locks. `key` cannot be combined with any other field.
       type: object
@@ -2048,6 +2158,50 @@ components:
         state_hash:
           type: string
           description: The hexadecimal hash of the state at `applied_index`. Only if requested.
+    Limits:
+      type: object
+      required: [cluster, revision, changeable, limits]
+      properties:
+        cluster: {type: string}
+        revision: {$ref: "#/components/schemas/Count", description: 0 until the first change.}
+        changeable: {type: boolean, description: False below format level 7.}
+        limits:
+          type: array
+          items:
+            type: object
+            required: [limit, label, cache, value, used]
+            properties:
+              limit: {type: string, description: "The name in cluster.yml, or for a quota `quota.holds:reports/` or `quota.sessions:owner batch`."}
+              label: {type: string, description: "The name in this node's metrics and logs, which omits prefixes and owners."}
+              cache: {type: boolean, description: Whether the oldest entries give way at the limit. A full cache is normal.}
+              value: {$ref: "#/components/schemas/Count"}
+              used: {type: [integer, "null"], description: Null for a bound on single requests.}
+    LimitChanges:
+      description: If only the order of the quotas changes, the one item is named `order of quotas` and has no values.
+      type: array
+      items:
+        type: object
+        required: [limit, label, cache, old, new, used]
+        properties:
+          limit: {type: string}
+          label: {type: string}
+          cache: {type: boolean}
+          old: {type: [integer, "null"], description: Null if a quota gains this limit.}
+          new: {type: [integer, "null"], description: Null if a quota loses this limit.}
+          used: {type: [integer, "null"], description: "Null for a bound on single requests, and for a new quota."}
+    LimitsPreview:
+      type: object
+      required: [cluster, changes, request]
+      properties:
+        cluster: {type: string}
+        changes: {$ref: "#/components/schemas/LimitChanges"}
+        request: {$ref: "#/components/schemas/ChangeLimitsRequest"}
+    LimitsChanged:
+      type: object
+      required: [revision, changes]
+      properties:
+        revision: {$ref: "#/components/schemas/Count"}
+        changes: {$ref: "#/components/schemas/LimitChanges", description: Empty if the limits already had the requested values.}
     Reloaded:
       type: object
       required: [epoch]
@@ -2077,6 +2231,9 @@ components:
         - locks
         - limits
         - redis_databases
+        - usage
+        - history
+        - config
       properties:
         cluster: {type: string}
         node: {type: string, description: The name of the responding node.}
@@ -2124,12 +2281,14 @@ components:
             longest_us: {$ref: "#/components/schemas/Count"}
         storage:
           type: object
-          required: [journal_bytes, log_entries, snapshot_index, free_bytes]
+          required: [journal_bytes, log_entries, snapshot_index, free_bytes, used_bytes, store_bytes]
           properties:
             journal_bytes: {$ref: "#/components/schemas/Count"}
             log_entries: {$ref: "#/components/schemas/Count"}
             snapshot_index: {$ref: "#/components/schemas/Count"}
             free_bytes: {type: [integer, "null"], description: Free space on the file system of the data directory.}
+            used_bytes: {type: [integer, "null"], description: Used space on that file system.}
+            store_bytes: {$ref: "#/components/schemas/Count", description: The size of the records and the history on disk.}
         certificates:
           type: array
           items:
@@ -2165,14 +2324,42 @@ components:
             redis_keys: {$ref: "#/components/schemas/Count", description: "Keys of the Redis port. `holds` and `keys` include them."}
             redis_bytes: {$ref: "#/components/schemas/Count", description: The size of their names and values.}
         limits:
-          description: Replicated limits of cluster.yml.
+          description: Four of the replicated limits; `usage` has all that can fill up.
           type: object
-          required: [done_max, done_bytes_max, redis_keys_max, redis_bytes_max]
+          required: [done_max, done_bytes_max, redis_keys_max, redis_bytes_max, changeable]
           properties:
             done_max: {$ref: "#/components/schemas/Count"}
             done_bytes_max: {$ref: "#/components/schemas/Count"}
             redis_keys_max: {$ref: "#/components/schemas/Count"}
             redis_bytes_max: {$ref: "#/components/schemas/Count"}
+            changeable: {type: boolean, description: Whether the format level allows changing the limits.}
+        usage:
+          type: array
+          items:
+            type: object
+            required: [limit, kind, used, maximum]
+            properties:
+              limit: {type: string, description: "The name in cluster.yml. A quota has its label, as in `quota.holds:2`."}
+              kind: {type: string, enum: [replicated, cache, node], description: "A `cache` may be full. A `node` limit applies to this node alone."}
+              used: {$ref: "#/components/schemas/Count"}
+              maximum: {$ref: "#/components/schemas/Count"}
+        history:
+          description: The history on this node's disk.
+          type: object
+          required: [bytes, bytes_max, needed_bytes, retention_ms]
+          properties:
+            bytes: {$ref: "#/components/schemas/Count"}
+            bytes_max: {$ref: "#/components/schemas/Count"}
+            needed_bytes: {$ref: "#/components/schemas/Count", description: "The size that `retention_ms` needs at the rate of the retained events."}
+            retention_ms: {$ref: "#/components/schemas/Count"}
+        config:
+          description: The state of this node's cluster.yml.
+          type: object
+          required: [outdated_limits, reload_refused, secondary_secret]
+          properties:
+            outdated_limits: {type: array, items: {type: string}, description: The limits in which the file differs from the replicated ones.}
+            reload_refused: {type: boolean, description: Whether the last reload was refused.}
+            secondary_secret: {type: boolean, description: "Whether a second cluster secret is valid, as during a rotation."}
         redis_databases:
           description: Whether the database numbers of the Redis port have their own locks.
           type: object

@@ -1,13 +1,20 @@
 """The data types of a node's diagnostic report.
 
 `holdfast status` shows the report and `holdfast doctor` compares it across nodes. It contains no key, owner or secret.
-`DiskSyncTimes`, `CertificateReport` and `PeerReport` are sent unchanged, so their fields are part of the HTTP API.
+`DiskSyncTimes`, `CertificateReport`, `PeerReport`, `LimitUsage` and `HistoryUsage` are sent unchanged, so their fields
+are part of the HTTP API.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Literal
+
+from holdfast_coordinator.config import HistorySettings
+
+if TYPE_CHECKING:
+    from holdfast.table import Machine
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,10 +42,36 @@ class CertificateReport:
 
 
 @dataclass(frozen=True, slots=True)
+class LimitUsage:
+    """The usage of one limit; a quota's name has its label instead of its prefix or owner.
+
+    A `replicated` limit applies to the cluster and a `node` limit to this node. A `cache` is replicated and may be full.
+    """
+
+    limit: str
+    kind: Literal["replicated", "cache", "node"]
+    used: int
+    maximum: int
+
+
+@dataclass(frozen=True, slots=True)
+class HistoryUsage:
+    """The size of the history on disk and its bounds.
+
+    `needed_bytes` is the size that `retention_ms` of history would have at the average rate of the retained events.
+    """
+
+    bytes: int
+    bytes_max: int
+    needed_bytes: int
+    retention_ms: int
+
+
+@dataclass(frozen=True, slots=True)
 class ProcessHealth:
     """The health data of a node's process: disk latency, certificates, settings, free space and stalls.
 
-    `settings` holds those that should match on all nodes, as text or digests. `disk_free_bytes` is None if unknown.
+    `settings` holds those that should match on all nodes, as text or digests. Disk figures are None if unknown.
     """
 
     syncs: DiskSyncTimes = DiskSyncTimes()
@@ -49,6 +82,13 @@ class ProcessHealth:
     """The number of times the event loop was blocked for over half of the minimum election timeout."""
     shared_redis_databases: tuple[int, ...] = ()
     """The database numbers that the Redis port has recently served while they were shared."""
+    disk_used_bytes: int | None = None
+    """The bytes in use on the file system of the data directory, by this node or anything else."""
+    history: HistorySettings = field(default_factory=HistorySettings)
+    has_secondary_secret: bool = False
+    was_reload_refused: bool = False
+    find_outdated_limits: Callable[[Machine], Sequence[str]] = lambda _: ()
+    """A function that names the limits in which the node's cluster.yml differs from the given lock table."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,7 +12,6 @@ from collections import deque
 from typing import TYPE_CHECKING, Final
 
 from holdfast.reading.certificate_dates import earliest_expiry_ms
-from holdfast.table.limits import hash_limits
 from holdfast_coordinator.node.report import CertificateReport, DiskSyncTimes, ProcessHealth
 
 if TYPE_CHECKING:
@@ -61,13 +60,17 @@ class HealthCollector:
 
     def collect(self) -> ProcessHealth:
         """Collect the current health data, reading the certificate files and free disk space."""
+        used, free = _measure_disk(self._data_dir)
         return ProcessHealth(
             syncs=summarize_disk_sync_times(self._syncs),
             certificates=tuple(_read_certificate_expiry(use, file) for use, file in self._files),
             settings=self._settings,
-            disk_free_bytes=_free_disk_bytes(self._data_dir),
+            disk_free_bytes=free,
             stalls=self._stalls(),
             shared_redis_databases=self.shared_redis_databases(),
+            disk_used_bytes=used,
+            history=self._config.history,
+            was_reload_refused=self.reload_error is not None,
         )
 
 
@@ -86,16 +89,15 @@ def certificate_files(config: ClusterConfig, node: str) -> list[tuple[str, Path]
 
 
 def summarize_settings(config: ClusterConfig) -> dict[str, str]:
-    """Summarize the settings that should match on all nodes.
+    """Summarize the settings of cluster.yml that should match on all nodes.
 
-    `limits` must match: nodes with different limits reject each other.
+    Nodes of different versions are compared during an upgrade, so an existing summary must keep its form.
     """
     timing = config.timing
     nodes = [f"{each.name} http {each.http} raft {each.raft}" for each in config.nodes]
     rates = repr(sorted(map(repr, map(dataclasses.astuple, config.rates))))
     http_limits = repr(dataclasses.astuple(config.http_limits))
     return {
-        "limits": hash_limits(config.machine_limits).hex(),
         "nodes": "; ".join(sorted(nodes)),
         "timing": f"heartbeat {timing.heartbeat_ms} ms, election {timing.election_ms_min} to {timing.election_ms_max} ms",
         "raft_tls": "off" if config.raft_tls is None else "on",
@@ -135,9 +137,10 @@ def _read_certificate_expiry(use: str, file: Path) -> CertificateReport:
         return CertificateReport(use, str(file), None, str(error))
 
 
-def _free_disk_bytes(path: Path) -> int | None:
+def _measure_disk(path: Path) -> tuple[int, int] | tuple[None, None]:
+    """Return the used and the available bytes of a file system, as df(1) counts them."""
     try:
         found = os.statvfs(path)
     except OSError:
-        return None
-    return found.f_bavail * found.f_frsize
+        return None, None
+    return (found.f_blocks - found.f_bfree) * found.f_frsize, found.f_bavail * found.f_frsize

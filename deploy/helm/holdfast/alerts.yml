@@ -118,6 +118,54 @@ groups:
           summary: Programs of {{ $labels.cluster }} take the same keys in different orders; the cluster has refused to let them deadlock.
           runbook: docs/operations/runbook.md#holdfastdeadlocks
 
+  - name: holdfast-capacity
+    rules:
+      - alert: HoldfastLimitNearlyReached
+        # The value is the suggested limit: twice the present one, or twice the usage if that is higher. Caches have another kind.
+        expr: >-
+          2 * (
+            max by (cluster, limit) (holdfast_limit_used{kind="replicated"} > holdfast_limit_max)
+            or max by (cluster, limit) (holdfast_limit_max{kind="replicated"})
+          )
+          and max by (cluster, limit) (holdfast_limit_used{kind="replicated"} / holdfast_limit_max) >= 0.8
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.cluster }} uses 80 % or more of {{ $labels.limit }}."
+          remedy: holdfast limits set {{ $labels.limit }}={{ $value | printf "%.0f" }}
+          runbook: docs/operations/runbook.md#holdfastlimitnearlyreached
+      - alert: HoldfastNodeLimitNearlyReached
+        # The value is the suggested limit.
+        expr: 2 * holdfast_limit_max{kind="node"} and holdfast_limit_used{kind="node"} / holdfast_limit_max >= 0.8
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} uses 80 % or more of {{ $labels.limit }}."
+          remedy: >-
+            in cluster.yml, set {{ $labels.limit }} to {{ $value | printf "%.0f" }}, then
+            {{ if match "^quota" $labels.limit }}run: holdfast reload{{ else }}restart the nodes one at a time{{ end }}
+          runbook: docs/operations/runbook.md#holdfastnodelimitnearlyreached
+      - alert: HoldfastHistoryCutShort
+        # The value is the budget in MiB of which the whole retention time would use 80 %.
+        expr: >-
+          ceil(holdfast_history_needed_bytes / 0.8 / 1048576)
+          and holdfast_history_bytes / holdfast_history_max_bytes >= 0.8
+          and holdfast_history_needed_bytes > holdfast_history_max_bytes
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} uses 80 % or more of history.size_mib_max, which will end its history before retention_days."
+          remedy: in cluster.yml, set history.size_mib_max to {{ $value | printf "%.0f" }}, then restart the nodes one at a time
+          runbook: docs/operations/runbook.md#holdfasthistorycutshort
+      - alert: HoldfastDiskFilling
+        expr: holdfast_disk_used_bytes / (holdfast_disk_used_bytes + holdfast_disk_free_bytes) >= 0.8
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: The data disk of {{ $labels.instance }} is {{ $value | humanizePercentage }} full.
+          remedy: free up disk space or enlarge the disk
+          runbook: docs/operations/runbook.md#holdfastdiskfilling
+
   - name: holdfast-machines
     rules:
       - alert: HoldfastDiskSlow

@@ -132,9 +132,10 @@ def test_nothing_is_wrong_with_a_cluster_that_is_well() -> None:
         ({"syncs__p99_us": 300_000}, "disk", "bad", "300.0 ms"),
         ({"syncs__count": 0}, "disk", "warning", "no fsync has been measured"),
         ({"storage__free_bytes": 1 << 30}, "disk space", "warning", "1.00 GiB"),
+        ({"storage__used_bytes": 36 << 30, "storage__store_bytes": 5 << 30}, "disk space", "warning", "80 % full; the store"),
         ({"storage__free_bytes": 1 << 20}, "disk space", "bad", "0.00 GiB"),
         ({"settings": {"limits": "bb", "timing": "100 ms"}}, "settings", "bad", "n1, n3: aa; n2: bb"),
-        ({"settings": {"limits": "aa"}}, "settings", "warning", "timing differs"),
+        ({"settings": {"limits": "aa", "timing": "50 ms"}}, "settings", "warning", "timing differs"),
     ],
 )  # fmt: skip
 def test_what_is_wrong_with_one_node_is_found_and_nothing_else(
@@ -450,30 +451,85 @@ def test_a_node_that_gives_no_report_is_not_always_one_that_is_gone(
     assert status_watch.format_status_line({}, shown).endswith(f"http://n3 {word}")
 
 
-@pytest.mark.parametrize(
-    ("done", "attempts", "size", "expected"),
-    [
-        (70, 9, 799, None),
-        (70, 10, 0, "80 of 100 (done_max);"),
-        (1, 0, 800, "use 800 of 1,000 (done_bytes_max)"),
-        (100, 0, 1_000, "(done_max) and 1,000 of 1,000"),
-    ],
-)
-def test_done_records_warn_from_80_percent(
-    done: int, attempts: int, size: int, expected: str | None
-) -> None:
+def test_older_nodes_are_checked_by_their_counts() -> None:
     """The most advanced node counts: n1 lags, and n3 is too old to report its limits."""
     limits = {"done_max": 100, "done_bytes_max": 1_000}
     empty = {"done": 0, "attempts": 0, "done_bytes": 0}
-    locks = {"done": done, "attempts": attempts, "done_bytes": size}
+    locks = {"done": 70, "attempts": 10, "done_bytes": 799}
     lagging = {"limits": limits, "locks": empty, "applied_index": 1}
-    found = wrong(look(n1=lagging, n2={"limits": limits, "locks": locks}))
+    (found,) = wrong(look(n1=lagging, n2={"limits": limits, "locks": locks}))
+    assert (found.check, found.severity) == ("done records", "warning")
+    assert found.seen.startswith("done_max is 80 % used (80 of 100)")
+    assert found.advice.endswith(
+        "upgrade every node and then raise the limit: holdfast limits set done_max=200"
+    )
+
+
+def upgraded(*usage: tuple[str, str, int, int], **config: Any) -> dict[str, Any]:
+    """Return the fields that a node adds to its report from format level 7 on."""
+    names = ("limit", "kind", "used", "maximum")
+    return {
+        "limits": {"changeable": True},
+        "usage": [dict(zip(names, each, strict=True)) for each in usage],
+        "config": {"outdated_limits": [], "reload_refused": False, "secondary_secret": False}
+        | config,
+    }
+
+
+@pytest.mark.parametrize(
+    ("usage", "expected"),
+    [
+        (("sessions_max", "replicated", 79, 100), None),
+        (("previous_max", "cache", 100, 100), None),
+        (("sessions_max", "replicated", 80, 100), ("limits", (), "holdfast limits set sessions_max=200")),
+        (("done_max", "replicated", 500, 100), ("done records", (), "holdfast limits set done_max=1000")),
+        (("watchers_max", "node", 8, 10), ("limits", ("n2",), "limits.watchers_max to 20, then restart the nodes one at a time")),
+        (("quota.acquires_per_second:2", "node", 8, 10), ("limits", ("n2",), "of quota 2 to 20, then run: holdfast reload")),
+    ],
+)  # fmt: skip
+def test_a_limit_warns_from_80_percent_with_its_remedy(
+    usage: tuple[str, str, int, int], expected: tuple[str, tuple[str, ...], str] | None
+) -> None:
+    found = wrong(look(n2=upgraded(usage)))
     if expected is None:
         assert found == []
     else:
         (finding,) = found
-        assert (finding.check, finding.severity) == ("done records", "warning")
-        assert expected in finding.seen
+        assert (finding.check, finding.nodes) == expected[:2]
+        assert finding.seen.startswith(usage[0])
+        assert finding.advice.endswith(expected[2])
+
+
+@pytest.mark.parametrize(
+    ("used", "needed", "warns"), [(79, 300, False), (99, 100, False), (80, 300, True)]
+)
+def test_the_history_budget_warns_only_if_it_comes_before_the_age(
+    used: int, needed: int, warns: bool
+) -> None:
+    sizes = {"bytes": used << 20, "bytes_max": 100 << 20, "needed_bytes": needed << 20}
+    found = wrong(look(n3={"history": sizes | {"retention_ms": 30 * DAY_MS}}))
+    assert [(each.check, each.nodes) for each in found] == [("history", ("n3",))] * warns
+    for each in found:
+        assert "hold 10 of the 30 days" in each.seen
+        assert "set history.size_mib_max to 375" in each.advice
+
+
+def test_an_outdated_or_refused_file_is_a_warning() -> None:
+    outdated = upgraded(outdated_limits=["done_max", "quotas"])
+    differs, refused = wrong(look(n1=outdated, n2=upgraded(reload_refused=True), n3=outdated))
+    assert (differs.check, differs.severity, differs.nodes) == ("cluster.yml", "warning", ("n1", "n3"))  # fmt: skip
+    assert differs.seen.endswith("in done_max, quotas")
+    assert "holdfast limits apply" in differs.advice
+    assert (refused.check, refused.severity, refused.nodes) == ("cluster.yml", "warning", ("n2",))
+
+
+def test_a_rotation_an_upgrade_and_a_lagging_replica_are_no_differing_settings() -> None:
+    rotating = upgraded(secondary_secret=True)
+    rotating["settings"] = {"limits": "bb", "format_level_max": "7", "added_later": "1"}
+    poll = look(n1=rotating, n2={"settings__format_level_max": "6"})
+    assert wrong(poll) == []
+    (note,) = [each for each in diagnose(poll, poll, now_ms=NOW_MS) if each.check == "secret"]
+    assert note.seen.endswith("a second secret is valid on n1")
 
 
 def redis_report(keys=0, mode="shared", in_use=(), configured="-"):
@@ -489,7 +545,7 @@ def redis_report(keys=0, mode="shared", in_use=(), configured="-"):
     [
         ({"in_use": [1], "keys": 79}, {"in_use": [1]}, None),
         ({"in_use": [1]}, {"in_use": [2]}, "databases 1, 2 are in use and share"),
-        ({"keys": 80}, {"keys": 80}, "80 of 100 (redis_keys_max)"),
+        ({"keys": 80}, {"keys": 80}, "redis_keys_max is 80 % used (80 of 100)"),
         ({"in_use": [1], "configured": "separate"}, {}, "are shared, although cluster.yml"),
         ({"configured": "separate"}, {}, None),  # no node has a Redis port
     ],

@@ -91,6 +91,9 @@ WHO: dict[str, tuple[Any, dict[str, Any]]] = {
     "GET /v1/cluster/node": (ALL, {}),
     "GET /v1/cluster/findings": (ALL, {}),
     "POST /v1/cluster/backup": ({"backup", "everything"}, {}),
+    "GET /v1/cluster/limits": (ADMINS, {}),
+    "POST /v1/cluster/limits/preview": (ADMINS, {"json": {"limits": {"done_max": 7}}}),
+    "POST /v1/cluster/limits": (ADMINS, {"json": {"revision": 0, "limits": {"done_max": 7}}}),
     "POST /v1/cluster/reload": (ADMINS, {}),
     "GET /v1/stream": (ALL, {}),  # what is asked on it: test_stream_access.py
     "GET /v1/openapi.yaml": (ALL, {}),

@@ -15,8 +15,8 @@ from holdfast.cli import diagnosis, exit_codes
 from holdfast.cli.arguments import EXISTING_DIRECTORY, SecondsRange
 from holdfast.cli.cluster_poll import collect_reports
 from holdfast.cli.connection import connect_cluster, endpoints_option
-from holdfast.cli.diagnosis import Finding, Severity
 from holdfast.cli.errors import run_coroutine_or_exit
+from holdfast.cli.finding import Finding, Severity
 from holdfast.cli.options import json_option
 from holdfast.cli.output import print_json, print_line
 from holdfast.runtime.clock import BootClock
@@ -50,7 +50,7 @@ def doctor(seconds: float, data_dir: Path | None, endpoints: str, as_json: bool)
     """Check the health of every node in --endpoints and suggest a remedy for each problem.
 
     The checks cover reachability, leadership, replication lag, quorum, disk latency and space, clock drift, versions
-    and format levels, certificate expiry, differing settings, and the limits on stored results.
+    and format levels, certificate expiry, differing settings, and every limit that is 80 % used.
 
     \b
     Exit codes:

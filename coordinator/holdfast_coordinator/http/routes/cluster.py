@@ -20,6 +20,7 @@ from holdfast_coordinator.http.routes.handler_context import (
     read_body,
     read_body_rejecting_query,
 )
+from holdfast_coordinator.http.routes.limits import LimitHandlers
 from holdfast_coordinator.http.routes.report_views import (
     NodeReportView,
     build_cluster_view,
@@ -52,6 +53,7 @@ class ClusterHandlers:
             define_post_route("/v1/cluster/step-down", self.step_down),
             define_post_route("/v1/cluster/replace-node", self.replace_node),
             define_post_route("/v1/cluster/reload", self.reload_peer_addresses),
+            *LimitHandlers(self._context).routes(),
             web.get("/v1/openapi.yaml", self.get_openapi_document),
             web.get("/healthz", self.check_liveness),
             web.get("/readyz", self.check_readiness),
@@ -134,11 +136,7 @@ class ClusterHandlers:
 
 async def read_node_report(context: HandlerContext) -> NodeReportView:
     """Return this node's diagnostic report, read while no log entry is partly applied."""
-    node = context.node
-    machine = await node.readable_table()
-    return build_node_report_view(
-        node.status(), node.diagnostic_report(), machine, ready=node.is_ready, lag_ms=node.lag_ms
-    )
+    return build_node_report_view(context, await context.node.readable_table())
 
 
 def _compute_state_hash(machine: Machine) -> bytes:

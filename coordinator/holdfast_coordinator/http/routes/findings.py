@@ -8,14 +8,18 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from holdfast.cli.cluster_poll import ClusterPoll
-from holdfast.cli.diagnosis import Finding, diagnose
+from holdfast.cli.diagnosis import diagnose
+from holdfast.cli.finding import Finding
 from holdfast.results.reports import parse_node_report
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
 SINGLE_NODE_CHECKS: Final = frozenset(
-    {"majority", "data directory", "lag", "disk", "disk space", "certificates", "done records"}
+    {
+        *("majority", "data directory", "lag", "disk", "certificates", "cluster.yml"),
+        *("disk space", "limits", "done records", "redis keys", "history"),
+    }
 )
 """Names of the health checks that need only one node's report."""
 

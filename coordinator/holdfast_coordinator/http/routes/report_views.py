@@ -7,15 +7,19 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from holdfast.protocol.views import ClusterView, MemberView
+from holdfast.table.limits import hash_limits
+from holdfast_coordinator.node import usage
 from holdfast_coordinator.node.report import (
     CertificateReport,
     DiskSyncTimes,
-    NodeReport,
+    HistoryUsage,
+    LimitUsage,
     PeerReport,
 )
 
 if TYPE_CHECKING:
     from holdfast.table.machine import Machine
+    from holdfast_coordinator.http.routes.handler_context import HandlerContext
     from holdfast_coordinator.node.types import ClusterStatus
 
 
@@ -28,12 +32,14 @@ class FormatLevelsView(msgspec.Struct, frozen=True):
 
 
 class StorageView(msgspec.Struct, frozen=True):
-    """A node's journal size, snapshot position and free disk space."""
+    """A node's journal and store sizes, snapshot position and disk space."""
 
     journal_bytes: int
     log_entries: int
     snapshot_index: int
     free_bytes: int | None
+    used_bytes: int | None
+    store_bytes: int
 
 
 class LockCountsView(msgspec.Struct, frozen=True):
@@ -57,12 +63,21 @@ class LockCountsView(msgspec.Struct, frozen=True):
 
 
 class LimitsView(msgspec.Struct, frozen=True):
-    """The replicated limits that `holdfast doctor` compares with the counts."""
+    """Whether the replicated limits can be changed, and the four values that older commands compare with the counts."""
 
     done_max: int
     done_bytes_max: int
     redis_keys_max: int
     redis_bytes_max: int
+    changeable: bool
+
+
+class ConfigView(msgspec.Struct, frozen=True):
+    """The state of a node's cluster.yml."""
+
+    outdated_limits: list[str]
+    reload_refused: bool
+    secondary_secret: bool
 
 
 class RedisDatabasesView(msgspec.Struct, frozen=True):
@@ -97,14 +112,17 @@ class NodeReportView(msgspec.Struct, frozen=True):
     locks: LockCountsView
     limits: LimitsView
     redis_databases: RedisDatabasesView
+    usage: list[LimitUsage]
+    history: HistoryUsage
+    config: ConfigView
 
 
-def build_node_report_view(
-    status: ClusterStatus, report: NodeReport, machine: Machine, *, ready: bool, lag_ms: int | None
-) -> NodeReportView:
+def build_node_report_view(context: HandlerContext, machine: Machine) -> NodeReportView:
     """Combine a node's Raft status, health data and lock counts into its diagnostic report."""
+    node, metrics = context.node, context.metrics
+    status, report = node.status(), node.diagnostic_report()
     vitals, counts, limits = report.vitals, machine.counts(), machine.state.limits
-    storage = status.storage
+    storage, outdated = status.storage, list(vitals.find_outdated_limits(machine))
     levels = (report.format_level, report.format_level_min, report.format_level_max)
     return NodeReportView(
         cluster=status.cluster,
@@ -113,8 +131,8 @@ def build_node_report_view(
         format_levels=FormatLevelsView(*levels),
         leader=status.leader,
         term=status.term,
-        ready=ready,
-        lag_ms=lag_ms,
+        ready=node.is_ready,
+        lag_ms=node.lag_ms,
         commit_index=status.commit_index,
         applied_index=status.applied_index,
         leader_changes=status.leader_changes,
@@ -128,14 +146,25 @@ def build_node_report_view(
             storage.log_entries,
             storage.snapshot_index,
             vitals.disk_free_bytes,
+            vitals.disk_used_bytes,
+            storage.store_bytes,
         ),
         certificates=list(vitals.certificates),
-        settings=dict(vitals.settings),
+        settings={"limits": hash_limits(limits).hex(), **vitals.settings},
         locks=LockCountsView(*(getattr(counts, name) for name in LockCountsView.__struct_fields__)),
-        limits=LimitsView(*(getattr(limits, name) for name in LimitsView.__struct_fields__)),
+        limits=LimitsView(
+            limits.done_max,
+            limits.done_bytes_max,
+            limits.redis_keys_max,
+            limits.redis_bytes_max,
+            usage.can_change_limits(machine),
+        ),
         redis_databases=RedisDatabasesView("separate", [])
         if machine.state.redis.has_separate_databases
         else RedisDatabasesView("shared", list(vitals.shared_redis_databases)),
+        usage=metrics.measure_limit_usage(machine),
+        history=usage.measure_history(machine, vitals.history),
+        config=ConfigView(outdated, vitals.was_reload_refused, vitals.has_secondary_secret),
     )
 
 

@@ -20,12 +20,15 @@ from prometheus_client.registry import Collector
 from holdfast import wire
 from holdfast._version import __version__
 from holdfast_coordinator.http.server.histogram import DurationHistogram
+from holdfast_coordinator.node import usage
+from holdfast_coordinator.node.report import LimitUsage
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
     from prometheus_client.metrics_core import Metric
 
+    from holdfast.table import Machine
     from holdfast_coordinator.node.report import NodeReport, ProcessHealth
     from holdfast_coordinator.node.types import ClusterStatus, NodePort
 
@@ -41,9 +44,6 @@ _APPLY_BUCKETS: Final = (
 )  # fmt: skip
 # A snapshot takes under a second for thousands of locks, a minute for a million, and times out after ten minutes.
 _SNAPSHOT_BUCKETS: Final = (0.1, 0.25, 0.5, 1, 2.5, 5, 10, 25, 60, 120, 300, 600)
-
-QUOTA_LIMIT_PREFIX: Final = "quota."
-"""Prefix of the limit names that denote tenant quotas, as in `quota.<kind>:<tenant>`."""
 
 _CONNECTION_LIMIT_NAMES: Final = frozenset({"connections_max", "connections_per_peer_max"})
 """Limits that drop a connection without a response, and so are counted separately from rejected requests."""
@@ -147,6 +147,7 @@ class Metrics:
     def register_node(self, node: NodePort) -> None:
         """Include the state of `node` in every metrics scrape; call once per node."""
         self.registry.register(_NodeMetricsCollector(node))
+        self.registry.register(_UsageCollector(self, node))
 
     def count_dropped_connection(self, reason: str) -> None:
         """Count a client connection that the node rejected or aborted."""
@@ -171,13 +172,27 @@ class Metrics:
         """Count a rejected request by error code and, if given, by the limit that was reached."""
         self._rejected_by[reason].inc()  # cached: a label lookup costs more than the count
         if limit is not None:
-            self._limits_reached.labels(self._get_limit_label(limit)).inc()
+            self._limits_reached.labels(usage.hide_tenant(limit, self.quota_labels)).inc()
 
-    def _get_limit_label(self, limit: str) -> str:
-        if not limit.startswith(QUOTA_LIMIT_PREFIX):
-            return limit
-        kind, _, tenant = limit.partition(":")
-        return f"{kind}:{self.quota_labels.get(tenant, 'unknown')}"
+    def measure_limit_usage(self, machine: Machine) -> list[LimitUsage]:
+        """Return the usage of the replicated limits and quotas, and of this node's own limits."""
+        labels = usage.label_quotas(machine.limits.quotas, self.quota_labels)
+        used, caches = usage.measure_table_usage(machine), machine.cache_usage()
+        found = [
+            LimitUsage(
+                usage.hide_tenant(name, labels),
+                "cache" if name in caches else "replicated",
+                used[name],
+                maximum,
+            )
+            for name, maximum in usage.list_limit_values(machine.limits).items()
+            if name in used
+        ]
+        return found + [
+            LimitUsage(usage.hide_tenant(name, labels), "node", *figures)
+            for source in self.usage_sources
+            for name, figures in source().items()
+        ]
 
     def count_watch_ended(self, reason: str) -> None:
         """Count an event watch that the node terminated."""
@@ -201,6 +216,7 @@ class _NodeMetricsCollector(Collector):
         report = self._node.diagnostic_report()
         counts = self._node.machine.counts()
         event_log = self._node.machine.event_log
+        history = usage.measure_history(self._node.machine, report.vitals.history)
         text = "Always 1; the label gives the Holdfast version."
         yield _build_labelled(GaugeMetricFamily, "build_info", text, "version", [(__version__, 1)])
         gauges = (
@@ -226,6 +242,10 @@ class _NodeMetricsCollector(Collector):
             ("journal_segments", "Number of journal segment files.", storage.journal_segments),
             ("snapshot_index", "Log index of the newest snapshot, or 0.", storage.snapshot_index),
             ("snapshot_bytes", "Bytes of the newest snapshot.", storage.snapshot_bytes),
+            ("store_bytes", "Size of the records and the history on disk.", storage.store_bytes),
+            ("history_bytes", "Size of the history on disk.", history.bytes),
+            ("history_max_bytes", "Disk budget of the history.", history.bytes_max),
+            ("history_needed_bytes", "Size that the retention time needs.", history.needed_bytes),
             ("checkpoints", "Keys that carry a checkpoint.", counts.checkpoints),
             ("redis_keys", "Keys of the Redis port.", counts.redis_keys),
             ("trail_revision", "Revision of the newest event.", event_log.last_revision),
@@ -275,6 +295,23 @@ class _NodeMetricsCollector(Collector):
         yield _build_labelled(CounterMetricFamily, "snapshots", text, "outcome", snapshots)
 
 
+class _UsageCollector(Collector):
+    """A Prometheus collector for the usage of every limit."""
+
+    def __init__(self, metrics: Metrics, node: NodePort) -> None:
+        self._metrics = metrics
+        self._node = node
+
+    def collect(self) -> Iterator[Metric]:
+        machine, labels = self._node.machine, ("limit", "kind")
+        used = GaugeMetricFamily("holdfast_limit_used", "Usage of a limit.", labels=labels)
+        maximum = GaugeMetricFamily("holdfast_limit_max", "Value of a limit.", labels=labels)
+        for each in self._metrics.measure_limit_usage(machine):
+            used.add_metric((each.limit, each.kind), each.used)
+            maximum.add_metric((each.limit, each.kind), each.maximum)
+        yield from (used, maximum)
+
+
 def _has_leader(status: ClusterStatus, report: NodeReport) -> bool:
     """Return whether this node is the leader or is connected to the leader.
 
@@ -285,10 +322,13 @@ def _has_leader(status: ClusterStatus, report: NodeReport) -> bool:
 
 
 def _collect_health_metrics(vitals: ProcessHealth) -> Iterator[Metric]:
-    """Yield gauges for free disk space and certificate expiry, omitting unknown values."""
+    """Yield gauges for disk space and certificate expiry, omitting unknown values."""
     if vitals.disk_free_bytes is not None:
         text = "Free bytes on the file system of the data directory."
         yield GaugeMetricFamily("holdfast_disk_free_bytes", text, value=vitals.disk_free_bytes)
+    if vitals.disk_used_bytes is not None:
+        text = "Used bytes on the file system of the data directory."
+        yield GaugeMetricFamily("holdfast_disk_used_bytes", text, value=vitals.disk_used_bytes)
     text = "Certificate expiry in Unix seconds, by configuration setting."
     expiry = [
         (each.use, each.not_after_ms / 1000)

@@ -1,0 +1,234 @@
+"""The `holdfast limits` commands, which show and change the replicated limits and quotas of a running cluster.
+
+The nodes validate a change and compute its difference. Only `apply` reads cluster.yml and needs the server extra.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import re
+import sys
+from pathlib import Path
+from typing import Any, Final, NoReturn
+
+import click
+from click.core import ParameterSource
+
+from holdfast.cli import admin_api, exit_codes
+from holdfast.cli.connection import endpoints_option
+from holdfast.cli.options import CommandFunction, json_option
+from holdfast.cli.output import fail, print_json, print_line, print_notice
+from holdfast.wire import Code
+from holdfast_coordinator.cli import limit_tables
+from holdfast_coordinator.cli.config_loading import config_option, load_config, resolve_config_path
+
+_INTEGER: Final = re.compile(r"-?[0-9](?:_?[0-9]){0,18}")
+_FAILOVER_CODES: Final = frozenset(
+    {Code.NO_LEADER, Code.OVERLOADED, Code.NOT_FOUND, Code.UNKNOWN_OUTCOME}
+)
+"""Error codes after which the next node is tried. The revision makes it safe to repeat a change."""
+
+
+def _confirmation_options(command: CommandFunction) -> CommandFunction:
+    yes = click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
+    dry_run = click.option(
+        "--dry-run", is_flag=True, help="Show the difference and change nothing."
+    )
+    return yes(dry_run(command))
+
+
+@click.group(invoke_without_command=True, short_help="Show or change limits and quotas.")
+@endpoints_option
+@json_option
+@click.pass_context
+def limits(context: click.Context, endpoints: str, as_json: bool) -> None:
+    """Show the replicated limits and quotas with their usage.
+
+    The subcommands change them while the cluster serves. All need the right `admin`.
+
+    \b
+    Exit codes:
+      0   the limits were listed
+      1   the request was rejected (see standard error)
+      69  no node responded, or there is no leader
+    """
+    if context.invoked_subcommand is not None:
+        _reject_options_before_subcommand(context)
+        return
+    try:
+        view = asyncio.run(_send_request(endpoints, "limits", None))
+    except admin_api.AdminRequestError as error:
+        _exit_with_refusal(error)
+    print_json(view) if as_json else limit_tables.print_limits(view)
+
+
+@limits.command("set", short_help="Change single limits or quotas.")
+@click.argument("assignments", metavar="NAME=VALUE...", nargs=-1, required=True)
+@_confirmation_options
+@endpoints_option
+@json_option
+def set_limits(
+    assignments: tuple[str, ...], yes: bool, dry_run: bool, endpoints: str, as_json: bool
+) -> None:
+    """Show how the given values differ from the cluster's, ask for confirmation, and change them.
+
+    NAME is a name that `holdfast limits` lists. Lowering a limit below its usage drops no lock or record.
+
+    \b
+      holdfast limits set done_max=100000000 sessions_max=400000
+      holdfast limits set quota.holds:reports/=500
+
+    \b
+    Exit codes:
+      0   the limits have these values (with --dry-run: the change is valid)
+      1   the change was rejected or not confirmed; nothing changed
+      2   invalid arguments; nothing changed
+      69  no node responded, there is no leader, or the outcome is unknown
+    """
+    preview = _preview_or_exit(endpoints, {"limits": _parse_assignments(assignments)})
+    if _confirm_and_change(endpoints, preview, yes=yes, dry_run=dry_run, as_json=as_json):
+        print_notice(
+            "write the new values into cluster.yml on every node; a restore takes its limits from that file"
+        )
+
+
+@limits.command("apply", short_help="Change limits and quotas to match cluster.yml.")
+@config_option("The file with the desired limits and quotas (default: cluster.yml).")
+@_confirmation_options
+@endpoints_option
+@json_option
+@click.pass_context
+def apply(
+    context: click.Context,
+    config_path: Path | None,
+    yes: bool,
+    dry_run: bool,
+    endpoints: str,
+    as_json: bool,
+) -> None:
+    """Show how the file's limits and quotas differ from the cluster's, ask for confirmation, and change them.
+
+    A limit that the file omits returns to its default, and a quota that it omits is removed. Without --endpoints, the
+    command contacts the nodes listed in the file.
+
+    \b
+    Exit codes:
+      0   the limits match the file (with --dry-run: the change is valid)
+      1   the change was rejected or not confirmed; nothing changed
+      2   invalid arguments or configuration; nothing changed
+      69  no node responded, there is no leader, or the outcome is unknown
+    """
+    config = load_config(resolve_config_path(config_path))
+    if context.get_parameter_source("endpoints") is ParameterSource.DEFAULT:
+        endpoints = config.endpoints
+    values = dataclasses.asdict(config.machine_limits)
+    quotas = values.pop("quotas")
+    preview = _preview_or_exit(endpoints, {"limits": values, "quotas": quotas})
+    if preview["cluster"] != config.cluster_id:
+        fail(
+            f"{config.file} describes the cluster {config.cluster_id}, but the nodes belong to {preview['cluster']}; "
+            "check --config and --endpoints",
+            exit_codes.USAGE,
+        )
+    if config.rates or config.http_limits != type(config.http_limits)():
+        print_notice(
+            "the file's HTTP limits and acquires_per_second are not replicated; each node reads them when it starts"
+        )
+    if _confirm_and_change(endpoints, preview, yes=yes, dry_run=dry_run, as_json=as_json):
+        print_notice("copy the file's limits and quotas into cluster.yml on every node")
+
+
+def _reject_options_before_subcommand(context: click.Context) -> None:
+    """Reject `holdfast limits --endpoints URL set ...`, which would otherwise change the default cluster."""
+    for option in context.command.params:
+        if context.get_parameter_source(option.name or "") is ParameterSource.COMMANDLINE:
+            name, command = option.opts[0], context.invoked_subcommand
+            raise click.UsageError(
+                f"{name} must follow the subcommand, as in: holdfast limits {command} {name} ..."
+            )
+
+
+def _parse_assignments(assignments: tuple[str, ...]) -> dict[str, int | str]:
+    """Parse NAME=VALUE arguments. A value that is no integer stays text, for which the node suggests a spelling."""
+    values: dict[str, int | str] = {}
+    for assignment in assignments:
+        name, _, value = assignment.rpartition("=")
+        if not name or not value:
+            raise click.UsageError(f"{assignment!r} is not NAME=VALUE, such as done_max=100000000")
+        if name in values:
+            raise click.UsageError(f"{name!r} is given twice; give each limit once")
+        values[name] = int(value) if _INTEGER.fullmatch(value) else value
+    return values
+
+
+def _preview_or_exit(endpoints: str, body: dict[str, Any]) -> dict[str, Any]:
+    try:
+        return asyncio.run(_send_request(endpoints, "limits/preview", body))
+    except admin_api.AdminRequestError as error:
+        _exit_with_refusal(error)
+
+
+def _confirm_and_change(
+    endpoints: str, preview: dict[str, Any], *, yes: bool, dry_run: bool, as_json: bool
+) -> bool:
+    """Show a previewed change, make it once it is confirmed, and return whether the limits changed."""
+    cluster, changes = preview["cluster"], preview["changes"]
+
+    def report(outcome: str, text: str = "", revision: int | None = None) -> None:
+        if as_json:
+            print_json(
+                {"cluster": cluster, "outcome": outcome, "revision": revision, "changes": changes}
+            )
+        elif text:
+            print_line(text)
+
+    revision = preview["request"]["revision"]
+    if not changes:
+        report("unchanged", "the limits already have these values", revision)
+        return False
+    must_ask = not yes and not dry_run
+    if not as_json or (must_ask and _has_terminal()):
+        limit_tables.print_changes(cluster, changes, to_stderr=as_json)
+    if dry_run:
+        report("dry_run", "dry run: nothing was changed", revision)
+        return False
+    if must_ask and not (_has_terminal() and click.confirm("Change these limits?", err=True)):
+        report("not_confirmed", revision=revision)
+        remedy = (
+            "" if _has_terminal() else ", because there is no terminal to confirm on; pass --yes"
+        )
+        fail(f"nothing was changed{remedy}", exit_codes.FAILED)
+    try:
+        revision = asyncio.run(_send_request(endpoints, "limits", preview["request"]))["revision"]
+    except admin_api.AdminRequestError as error:
+        if not error.may_have_acted:
+            report("refused")
+            _exit_with_refusal(error)
+        report("unknown")
+        fail(
+            "the outcome is unknown: the limits may have changed, or may still change. Check with `holdfast limits`, or "
+            f"run this command again. The last error was: {error}",
+            exit_codes.UNREACHABLE,
+        )
+    report("changed", f"the limits were changed (revision {revision})", revision)
+    return True
+
+
+def _has_terminal() -> bool:
+    return sys.stdin is not None and sys.stdin.isatty()
+
+
+async def _send_request(endpoints: str, action: str, body: dict[str, Any] | None) -> dict[str, Any]:
+    urls, method = admin_api.parse_node_urls(endpoints), "GET" if body is None else "POST"
+    async with admin_api.open_http_session(admin_api.ADMIN_TIMEOUT_SECONDS) as http:
+        return await admin_api.send_to_cluster(http, urls, method, action, body, _FAILOVER_CODES)
+
+
+def _exit_with_refusal(error: admin_api.AdminRequestError) -> NoReturn:
+    if error.code == Code.NOT_FOUND:
+        fail(
+            "the nodes are too old to show or change their limits; upgrade every node (docs/operations/upgrading.md)",
+            exit_codes.FAILED,
+        )
+    fail(str(error), error.exit_code)
