@@ -72,7 +72,7 @@ const listing = (by, closed, age, page) =>
         tr(
           { key: each.key },
           td({ class: "main" }, lockLink(each.key)),
-          td({ "data-label": "Last hold" }, `${ENDINGS[getClosureCause(each)]} (token ${each.token})`),
+          td({ "data-label": "Last hold", class: "brief" }, `${ENDINGS[getClosureCause(each)]} (token ${each.token})`),
           by === "done" ? null : origin(each),
           td({ "data-label": "Opens", class: "figure" }, each.remaining_ms === null ? "when resolved" : `in ${duration(each.remaining_ms - age)}`),
           td({ class: "does" }, div({ class: "buttons" }, resolutions(each).map((action) => button({ type: "button", onClick: () => page.open(action) }, action.label)))),
