@@ -141,7 +141,7 @@ def test_a_changed_record_is_found_and_its_block_named(
         lambda lines: [],
         lambda lines: [*lines, lines[-1]],
         lambda lines: [b"no json\n", *lines[1:]],
-        lambda lines: [lines[0].replace(b'"format":1', b'"format":2'), *lines[1:]],
+        lambda lines: [lines[0].replace(b'"format":1', b'"format":3'), *lines[1:]],
         lambda lines: [lines[0].replace(b'"first_revision":1', b'"first_revision":2'), *lines[1:]],
         lambda lines: [*lines[:-2], lines[-1]],
     ],

@@ -105,7 +105,8 @@ def test_a_search_finds_what_a_scan_of_all_events_finds(node, monkeypatch, colli
     monkeypatch.setattr(history_search, "BYTES_PER_PROBE", 1)
     if collide:
         monkeypatch.setattr(history_layout, "hash_packed_key", lambda _: 0xFFFF_FFFF)
-    draw, keys = random.Random(7), ["a", "ab", "é", "\udc80", "rare"]
+    draw = random.Random(7)  # noqa: S311 - test data
+    keys = ["a", "ab", "é", "\udc80", "rare"]
     for turn in range(9):
         for _ in range(draw.choice([1, 5, 50])):
             node.pass_time(10, draw.randint(-30, 50))
@@ -206,7 +207,7 @@ def test_an_archive_that_expired_completely_continues_its_chain(node):
 
 
 def test_the_size_budget_bounds_the_files_and_is_reported(node):
-    draw, budget = random.Random(1), 400_000
+    draw, budget = random.Random(1), 400_000  # noqa: S311 - test data
     for turn in range(10):
         for _ in range(100):
             node.write(1, owner=draw.randbytes(1_000).hex())

@@ -80,7 +80,7 @@ def format_closed_key_reason(closed: holdfast.Closure) -> str:
         return f"done (token {closed.token}), remembered{left}: {closed.result}"
     cause = f"its last hold (token {closed.token}) {describe_ending(closed)}"
     if closed.ended_at is not None:
-        cause += f" at {format_time(closed.ended_at)}, held by {format_holder(closed.owner, closed.context)}"
+        cause += f"; left by {format_holder(closed.owner, closed.context)} at {format_time(closed.ended_at)}"
     if closed.by == "in_doubt":
         return f"in doubt: {cause}; closed until it is recovered or resolved"
     return f"closed{left}: {cause}"

@@ -122,6 +122,8 @@ class HistoryWriter:
         self._database.write([(self._old_catalog_key, None)])
         if len(catalog.segments) < count:
             start, end = layout.encode_revision(0), layout.encode_revision(catalog.first_revision)
+            # In one file with the newest keys, the deletion would overlap all files and have them rewritten.
+            self._database.flush()
             self._database.delete_range(start, end)
             self._database.reclaim_range(start, end)
         self._database.write([(layout.build_catalog_key(catalog), msgspec.msgpack.encode(catalog))])

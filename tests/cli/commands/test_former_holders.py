@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from datetime import datetime
 from typing import Any
 
@@ -59,7 +60,7 @@ def test_history_accepts_the_first_and_the_last_time_there_is() -> None:
 
 def test_explain_and_closed_name_who_left_a_key_in_doubt_and_when() -> None:
     told = run("explain", "k").stdout
-    assert "(token 2) forced at 2026-11-25T09:00:00+00:00, held by anna" in told
+    assert re.search(r"\(token 2\) forced; left by anna .*at 2026-11-25T09:00:00\+00:00;", told)
     assert "last held by anna" in told
     assert "2 grants since 2026-11-23T09:00:00+00:00" in told
     assert HORIZON in told
