@@ -131,7 +131,7 @@ def test_a_majority_seldom_fails_before_the_cluster_has_recovered() -> None:
 def test_wider_faults_come_in_place_of_narrow_ones() -> None:
     """Where the seed draws the kinds, all are drawn by one or another; where they are given, they are these."""
     drawn = [each for seed in range(99) for each in plan.draw(Rng(seed), begin=0, end=SECOND * 20)]
-    assert {each.kind for each in drawn} == set(plan.KINDS) - set(plan.CHANGES)
+    assert {each.kind for each in drawn} == set(plan.KINDS) - {*plan.CHANGES, plan.LIMIT_CHANGE}
     given = plan.draw(Rng(1), begin=0, end=SECOND * 200, kinds=("kill", "pause"))
     assert {each.kind for each in given} == {"kill", "pause"}
 

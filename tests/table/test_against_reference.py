@@ -2,7 +2,8 @@
 
 Hypothesis invents entries (batches, repeats, gaps, newer boots, time); both must give every origin the same outcomes, show the
 same locks, keep the same event log, and agree on tokens and time. After every entry the invariants hold, and a machine that is
-restored from a snapshot of any moment continues as if nothing had happened.
+restored from a snapshot of any moment continues as if nothing had happened. From format level 7 on, the machine also moves its
+records into a store at arbitrary moments, which must not change anything.
 """
 
 from __future__ import annotations
@@ -16,12 +17,19 @@ import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
-from reference.attempt_walks import FEW_BYTES, FEW_RECORDS, attempt_walk_operation
+from reference.attempt_walks import (
+    FEW_BYTES,
+    FEW_RECORDS,
+    attempt_walk_operation,
+    store_walk_operation,
+)
 from reference.drawing import TIGHT, WIDE, Aimed, sends, walk_operation
 from reference.pair import Pair, Sends
 
-from holdfast.table import Limits, Operation
-from holdfast.table.levels import ATTEMPTS_LEVEL, HIGHEST_LEVEL
+from holdfast.table import Limits, Operation, done_records, scanning, stored_records
+from holdfast.table.levels import ATTEMPTS_LEVEL, HIGHEST_LEVEL, STORED_RECORDS_LEVEL
+
+STORE_ACTIONS: Final = (Pair.build_store, Pair.attach_store, Pair.restore_beside_store)
 
 
 class MachineAgainstModel(RuleBasedStateMachine):
@@ -48,6 +56,10 @@ class MachineAgainstModel(RuleBasedStateMachine):
     def restore(self) -> None:
         self.pair.restore()
 
+    @rule(action=st.sampled_from(STORE_ACTIONS))
+    def use_store(self, action: Callable[[Pair], None]) -> None:
+        action(self.pair)
+
     @invariant()
     def agree(self) -> None:
         self.pair.agree()
@@ -66,13 +78,14 @@ def walk(
     limits: Limits,
     draw: Callable[[random.Random], Operation | Aimed] = walk_operation,
     level: int = 1,
+    raised_at: int = 10,
 ) -> Counter[str]:
-    """A hundred dense entries in step with the model; returns what they met with. The tenth raises the log to `level`."""
+    """A hundred dense entries in step with the model; returns what they met with. Entry `raised_at` raises the log to `level`."""
     rng = random.Random(seed)  # noqa: S311 -- a reproducible walk
     pair = Pair(limits)
     term = 1
     for number in range(1, 101):
-        pair.level = level if number >= 10 else 1
+        pair.level = level if number >= raised_at else 1
         steps = ("next",) * 30 + ("seen", "gap", "boot")
         sent: Sends = [
             (rng.choice(("n1", "n2")), rng.choice(steps), draw(rng))
@@ -80,9 +93,14 @@ def walk(
         ]
         term += rng.random() < 0.05
         pair.step(sent, rng.choice((0,) * 6 + (1, 20, 20, 20, 60, 60, 200, 9_000)), term)
+        has_store = pair.level >= STORED_RECORDS_LEVEL
+        for action in STORE_ACTIONS if has_store else ():
+            if rng.random() < 0.2:
+                action(pair)
         pair.agree()
         if rng.random() < 0.1:
-            pair.restore()
+            if not has_store or rng.random() < 0.2:
+                pair.restore()
             pair.agree_on_reads()
     pair.agree_on_reads()
     return pair.met + Counter(pair.model.totals)
@@ -135,6 +153,32 @@ def test_attempts_and_failed_holds_stay_in_step_with_the_model() -> None:
         limits = (WIDE, FEW_RECORDS, FEW_BYTES)[seed % 3]
         met += walk(seed, limits, attempt_walk_operation, ATTEMPTS_LEVEL)
     assert cases_of(MET_AT_LEVEL_5) - set(met) == set()
+
+
+MET_AT_LEVEL_7: Final = """
+store attached | store attached late | restored beside a store | lapsed record touched | completed, and forgotten
+unclean end evicted | unclean end outlived a newer one | limit in_doubt_max | limit sessions_max | limit done_max
+limits already set | limits changed meanwhile | retry outside of the bounds | limit quota.holds:b | limit quota.waiters:b
+above sessions_max | above keys_held_max | above done_max | above done_bytes_max | above in_doubt_max
+above unclean_max | above checkpoints_max
+"""
+STORE_WALKS: Final = 60
+
+
+def test_stores_and_changed_limits_stay_in_step_with_the_model(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The walks rise to level 7 with records in place, switch stores, lower limits below the usage, and leave expired records."""
+    met: Counter[str] = Counter()
+    monkeypatch.setattr(done_records, "EXPIRIES_PER_MS", 0)
+    for seed in range(STORE_WALKS):
+        # Four keys never exceed the shipped sizes. A negative allowance leaves the deletions to large entries.
+        monkeypatch.setattr(done_records, "EXPIRIES_PER_ENTRY", (16, 0, -6, -6)[seed % 4])
+        monkeypatch.setattr(stored_records, "READ_AHEAD_RECORDS", (1, 2, 256)[seed % 3])
+        monkeypatch.setattr(scanning, "STORED_KEYS_PER_STEP", (1, 2, 256)[seed % 3])
+        limits = (WIDE, WIDE, TIGHT, FEW_RECORDS, FEW_BYTES)[seed % 5]
+        met += walk(seed, limits, store_walk_operation, STORED_RECORDS_LEVEL, 1 + seed % 7 * 6)
+    assert cases_of(MET_AT_LEVEL_7) - set(met) == set()
 
 
 def cases_of(text: str) -> set[str]:

@@ -1,4 +1,4 @@
-"""Redis transactions among all other operations, against the naive model, through the rise to format level 6."""
+"""Redis transactions among all other operations, against the naive model, through the rise to format levels 6 and 7."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import random
 from collections import Counter
 
 import pytest
-from reference.drawing import KEYS, TIGHT, WIDE, walk_operation
+from reference.drawing import KEYS, TIGHT, WIDE, Aimed, walk_operation
 from reference.pair import Pair
 
 from holdfast.table import Acquire, ForceRelease
@@ -43,7 +43,7 @@ def draw_transaction(rng, model):
 
 def draw_operation(rng, model, number):
     chance = rng.random()
-    if chance < (0.1 if model.level == 6 else 0.7):
+    if chance < (0.1 if model.level >= 6 else 0.7):
         keys, ttl_ms = (
             rng.sample(KEYS, rng.randint(1, 2)),
             rng.choice((700, model.limits.ttl_ms_max)),
@@ -51,6 +51,8 @@ def draw_operation(rng, model, number):
         return Acquire(tuple(keys), f"redis:{number}", ttl_ms, owner="port", context="x")
     if model.level < 6 or chance < 0.55:
         return draw_transaction(rng, model)
+    if model.level >= 7 and chance > 0.95:
+        return Aimed("set limits", rng.randrange(1000))
     return (
         ForceRelease(rng.choice(KEYS), None, "hung", "olga")
         if chance < 0.6
@@ -66,13 +68,14 @@ def test_walks_stay_in_step_with_the_model(limits):
     for seed in range(12):
         rng, pair = random.Random(seed), Pair(limits, 5)  # noqa: S311 - a reproducible walk
         for number in range(80):
-            pair.level = 5 if number < 2 else 6
+            pair.level = 5 if number < 2 else 6 if number < 7 * seed else 7
             count = rng.choice((1, 1, 2, 4))
             sends = [
                 ("n1", "next", draw_operation(rng, pair.model, f"{number}.{n}"))
                 for n in range(count)
             ]
             pair.step(sends, rng.choice((0, 0, 20, 60, 200)), 1)
+            rng.choice((pair.build_store, pair.attach_store, pair.restore_beside_store))()
             pair.agree()
             if rng.random() < 0.1:
                 pair.restore()

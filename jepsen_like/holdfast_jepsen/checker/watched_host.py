@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from holdfast_jepsen.sim.ports import Machine
 
 STATE_HASH_EVERY = 64
-"""The whole state is hashed at every so manieth index; the entry, the last token and the cluster's time are compared at each.
+"""The whole state is hashed at every so manieth index; the entry, the last token, the time and the limits are compared at each.
 What the state must be in itself is checked where it is reached first: on the others it is the same."""
 
 
@@ -60,6 +60,7 @@ class WatchedHost:
     def _applied(self, index: int, payload: bytes) -> None:
         machine = self._node.machine
         state: tuple[Any, ...] = payload, machine.last_token, machine.cluster_time_ms
+        state = *state, machine.limits_revision, machine.limits
         if index % STATE_HASH_EVERY == 0:
             if index not in self._watch.states:
                 check_invariants(machine)

@@ -11,6 +11,7 @@ import functools
 from typing import TYPE_CHECKING
 
 from holdfast_jepsen.faults.course import Course
+from holdfast_jepsen.faults.limits import LimitChanges
 from holdfast_jepsen.faults.machines import Machines
 from holdfast_jepsen.faults.members import Members
 from holdfast_jepsen.faults.plan import SUSPENSION
@@ -77,7 +78,7 @@ class Nemesis(Course):
             "reset": lambda f, r: self._connection(cluster.network.reset, r),
             "supersede": lambda f, r: self._connection(cluster.network.supersede, r),
         }
-        self._actions |= Machines(self).actions | Members(self).actions
+        self._actions |= Machines(self).actions | Members(self).actions | LimitChanges(self).actions
         for fault in plan:
             cluster.world.at(fault.at, self._act, fault)
 

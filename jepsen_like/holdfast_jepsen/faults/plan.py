@@ -40,7 +40,9 @@ SPOILING = ("wipe", "bit-flip", "truncate")
 """After these a disk is replaced. The others have to be a majority without that node, so there are at least three voters."""
 CHANGES = ("add-member", "remove-member")
 """Drawn by `faults.members`."""
-KINDS = (*DRAWN, *(kind for kinds in WIDER.values() for kind in kinds), *CHANGES)
+LIMIT_CHANGE = "change-limits"
+"""Drawn by `faults.limits`."""
+KINDS = (*DRAWN, *(kind for kinds in WIDER.values() for kind in kinds), *CHANGES, LIMIT_CHANGE)
 
 GROUPS = {
     "partition": ("isolate", "isolate-leader", "halves", "bridge", "one-way", "ring", "swizzle"),

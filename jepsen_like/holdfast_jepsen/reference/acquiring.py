@@ -21,6 +21,10 @@ def acquire(model: Model, origin: Origin, op: Acquire) -> None:
     if op.ttl_ms is not None and session is None and op.session in model.gone:
         model.say(origin, model.absent(op.session))
         return
+    is_full = len(model.sessions) >= model.limits.sessions_max
+    if op.ttl_ms is not None and session is None and is_full:
+        model.say(origin, refused("limit_reached", limit="sessions_max"))
+        return
     implicit_repeat = session and session.implicit and op.request_id is not None
     if op.ttl_ms is not None and session is not None and not implicit_repeat:
         model.say(origin, refused("conflict"))
@@ -91,6 +95,8 @@ def fresh(
     request.owner, request.context, request.since = op.owner, op.context, model.now
     if request.owner is None and session is not None:
         request.owner = session.owner
+    for key in op.keys:
+        model.touch(key)
     queued = any(model.queue(key) for key in op.keys)
     open_to_it = not queued and all(model.free(key, op.terms) for key in op.keys)
     if open_to_it:

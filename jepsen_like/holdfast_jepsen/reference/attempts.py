@@ -32,16 +32,18 @@ def mismatch(*digests: str | None) -> Refused | None:
 
 def record_sizes(table: Table) -> dict[str, int]:
     """Return the bytes that each key occupies or reserves among the done records."""
-    sizes = {c.key: 0 for c in table.closures if c.digest is not None}
-    sizes |= {c.key: len(c.result.encode()) for c in table.closures if c.result is not None}
+    closures = [*table.closures, *table.lapsed]
+    sizes = {c.key: 0 for c in closures if c.digest is not None}
+    sizes |= {c.key: len(c.result.encode()) for c in closures if c.result is not None}
     return sizes | {r.keys[0]: wire.RESULT_BYTES_MAX for r in table.held() if r.terms.attempt}
 
 
 def check_room(table: Table, keys: tuple[str, ...], size: int) -> Refused | None:
-    """Refuse to give each of `keys` a record of `size` bytes beyond the limits."""
-    after = record_sizes(table) | dict.fromkeys(keys, size)
-    if len(after) > table.limits.done_max:
+    """Refuse to give each of `keys` a record of `size` bytes beyond the limits. What does not grow always fits."""
+    before = record_sizes(table)
+    after = before | dict.fromkeys(keys, size)
+    if len(after) > max(table.limits.done_max, len(before)):
         return refused("limit_reached", limit="done_max")
-    if sum(after.values()) > table.limits.done_bytes_max:
+    if sum(after.values()) > max(table.limits.done_bytes_max, sum(before.values())):
         return refused("limit_reached", limit="done_bytes_max")
     return None

@@ -18,7 +18,6 @@ from holdfast.table import (
     Completed,
     CompleteKeys,
     Entry,
-    EventRecord,
     ForceRelease,
     ForceReleased,
     ForceReleaseWithin,
@@ -43,11 +42,11 @@ from holdfast.table import (
     Withdraw,
     Withdrawn,
 )
-from holdfast.table.operations import RedisTransaction
-from holdfast_jepsen.reference import attempts, redis_keys, resolving
+from holdfast.table.operations import RedisTransaction, SetLimits
+from holdfast_jepsen.reference import attempts, limits, redis_keys, resolving
 from holdfast_jepsen.reference.acquiring import acquire, named, quota_of_sessions
 from holdfast_jepsen.reference.records import ModelClosure, ModelRequest, ModelSession, refused
-from holdfast_jepsen.reference.table import Table
+from holdfast_jepsen.reference.table import STORE_LEVEL, Table
 from holdfast_jepsen.reference.waits import Step
 from holdfast_jepsen.reference.wellformed import is_wellformed
 
@@ -57,6 +56,8 @@ ATTEMPTS_LEVEL = 5
 
 def level_of(op: Operation) -> int:
     """Return the lowest format level that knows the operation."""
+    if isinstance(op, SetLimits):
+        return STORE_LEVEL
     if isinstance(op, RedisTransaction):
         return redis_keys.LEVEL
     if isinstance(op, ReleaseWithOutcome | CompleteKeys | ResolveDone):
@@ -72,7 +73,9 @@ class Model(Table):
     origins: dict[str, tuple[int, int]] = field(default_factory=dict)
     circles: dict[Origin, tuple[list[Step], ModelRequest]] = field(default_factory=dict)
     elapsed_max: int = 500
-    level: int = 1
+    deletions_per_entry: int = 16
+    deletions_per_ms: int = 2
+    """With one for each operation, these give the number of lapsed done records that an entry deletes."""
     not_searched: frozenset[Origin] = frozenset()
     """Requests of the next entry that wait although they may close a circle: the search for one has a bound."""
     unverifiable: frozenset[Origin] = frozenset()
@@ -80,11 +83,15 @@ class Model(Table):
 
     def apply(self, entry: Entry) -> list[tuple[Origin, Outcome]]:
         self.out, self.circles = [], {}
+        before = self.now
         if entry.term == self.term:
             self.now += max(0, min(self.elapsed_max, entry.elapsed_ms))
         self.term, self.wall = entry.term, entry.wall_ms
         if self.level < redis_keys.LEVEL <= entry.level:
             redis_keys.migrate(self)
+        if self.level < STORE_LEVEL <= entry.level:
+            for key in [key for key in self.last if self.has_unresolved_unclean_end(key)]:
+                self.remember_crash(key, self.last[key])
         self.level = max(self.level, entry.level)
         live, newer = self.sequence(entry)
         first = [
@@ -100,6 +107,10 @@ class Model(Table):
                 self.take_out(request)
         self.promote()
         self.expire()
+        allowed = self.deletions_per_entry + len(entry.operations)
+        allowed += self.deletions_per_ms * (self.now - before)
+        for closure in sorted(self.lapsed, key=lambda c: (c.deadline, c.key))[: max(0, allowed)]:
+            self.delete_done_record(closure)
         for addressed in live:
             if addressed not in first:
                 self.act(*addressed)
@@ -145,10 +156,9 @@ class Model(Table):
             else:
                 self.closures.remove(record)
                 if record.by == "done":
-                    revision, when = len(self.event_log) + 1, (self.now, self.wall)
-                    self.event_log.append(
-                        EventRecord(revision, "forgotten", *when, record.token, (record.key,))
-                    )
+                    self.lapsed.append(record)
+                    if self.level < STORE_LEVEL:
+                        self.delete_done_record(record)
                 self.promote()
 
     def take_out(self, request: ModelRequest) -> None:
@@ -158,8 +168,22 @@ class Model(Table):
         if session.implicit:
             self.sessions.remove(session)
 
+    def is_retry(self, op: Operation) -> bool:
+        """Return whether an operation repeats the opening of a session or an acquire that is still known."""
+        if not isinstance(op, OpenSession | Acquire) or self.session(op.session) is None:
+            return False
+        return isinstance(op, OpenSession) or named(self, op.session, op.request_id) is not None
+
     def act(self, origin: Origin, operation: Operation) -> None:
-        if self.level < level_of(operation) or not is_wellformed(operation, self.limits):
+        bounds = self.limits
+        if (
+            self.limits_revision
+            and not is_wellformed(operation, bounds)
+            and self.is_retry(operation)
+        ):
+            self.count("retry outside of the bounds")
+            bounds = limits.without_request_bounds(bounds)
+        if self.level < level_of(operation) or not is_wellformed(operation, bounds):
             operation = Malformed("")
         match operation:
             case OpenSession(name, ttl, owner):
@@ -205,6 +229,8 @@ class Model(Table):
                 self.say(origin, Withdrawn(bool(found)))
                 for request in found:
                     self.take_out(request)
+            case SetLimits():
+                self.say(origin, limits.set_limits(self, operation))
             case Barrier():
                 self.say(origin, Passed())
             case Malformed():
@@ -226,6 +252,8 @@ class Model(Table):
             return SessionOpened(name, ttl, self.remaining(name), False)
         if name in self.gone:
             return self.absent(name)
+        if len(self.sessions) >= self.limits.sessions_max:
+            return refused("limit_reached", limit="sessions_max")
         if (limit := quota_of_sessions(self, owner)) is not None:
             return refused("limit_reached", limit=limit)
         self.sessions.append(ModelSession(name, ttl, False, self.now + ttl, owner))
@@ -334,11 +362,14 @@ class Model(Table):
         return Checkpointed(op.token)
 
     def exceeded_by(self, notes: dict[str, StoredCheckpoint]) -> str | None:
-        """Return the name of the limit that these checkpoints exceed, or None."""
-        if len(notes) > self.limits.checkpoints_max:
+        """Return the name of the limit that these checkpoints exceed, or None. What does not grow always fits."""
+        if len(notes) > max(self.limits.checkpoints_max, len(self.notes)):
             return "checkpoints_max"
-        size = sum(len(note.value.encode()) for note in notes.values())
-        return "checkpoint_bytes_max" if size > self.limits.checkpoint_bytes_max else None
+        size, before = (
+            sum(len(n.value.encode()) for n in of.values()) for of in (notes, self.notes)
+        )
+        is_exceeded = size > max(self.limits.checkpoint_bytes_max, before)
+        return "checkpoint_bytes_max" if is_exceeded else None
 
     # --- holds that have a session of their own ------------------------------------------------------------------------
 

@@ -79,6 +79,7 @@ def _write(table: Table, write: RedisWrite, owner: str) -> None:
         table.end(request, "released")
         request = None
     if request is None:
+        table.touch(write.key)
         request = ModelRequest(f"{SESSION_PREFIX}{table.token + 1}", None, None, (write.key,), "")
         request.owner, request.context, request.since = owner, text, table.now
         request.redis = ModelRedisKey(deadline)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from holdfast.table import Refused, decode_entry
+from holdfast.table import Refused, decode_entry, done_records
 from holdfast.wire import Code
 from holdfast_jepsen.reference import views
 from holdfast_jepsen.reference.model import Model
@@ -31,7 +31,12 @@ class Referee:
     `finds_circles`: the search for one is not given up early."""
 
     def __init__(self, limits: Limits, elapsed_ms_max: int, *, finds_circles: bool) -> None:
-        self._model = Model(limits, elapsed_max=elapsed_ms_max)
+        self._model = Model(
+            limits,
+            elapsed_max=elapsed_ms_max,
+            deletions_per_entry=done_records.EXPIRIES_PER_ENTRY,
+            deletions_per_ms=done_records.EXPIRIES_PER_MS,
+        )
         self._finds_circles = finds_circles
         self._outcomes: dict[int, list[tuple[Origin, Outcome]]] = {}
         """Of each entry, where it was applied first."""
@@ -92,6 +97,9 @@ class Referee:
             ("whether time matters", table.has_deadlines, model.has_deadlines()),
             ("the last revision", table.event_log.last_revision, len(model.event_log)),
             ("the numbers", _of(table.counts(), counted), counted),
+            ("the limits", table.limits, model.limits),
+            ("the revision of the limits", table.limits_revision, model.limits_revision),
+            ("the usage", table.usage(), table.usage() | views.usage(model)),
             ("the event log", *self._news(table)),
             *self._of_a_key(table, number),
         ):

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from holdfast.table import EventRecord, Resolved
 from holdfast_jepsen.reference.attempts import check_room
 from holdfast_jepsen.reference.records import ModelClosure, refused
+from holdfast_jepsen.reference.table import STORE_LEVEL
 
 if TYPE_CHECKING:
     from holdfast.table import Outcome, Resolve, ResolveDone
@@ -40,7 +41,9 @@ def mark_done(table: Table, op: ResolveDone) -> Outcome:
     end = closure or (table.last[op.key] if table.is_unfinished(op.key) else None)
     if end is None or end.token != op.token or table.holding(op.key):
         return Resolved(False)
-    if closure is None and table.keys_in_use() >= table.limits.keys_held_max:
+    table.touch(op.key)
+    is_counted = closure is None and table.level < STORE_LEVEL
+    if is_counted and table.keys_in_use() >= table.limits.keys_held_max:
         return refused("limit_reached", limit="keys_held_max")
     if refusal := check_room(table, (op.key,), len(op.result.encode())):
         return refusal
@@ -62,7 +65,7 @@ def mark_done(table: Table, op: ResolveDone) -> Outcome:
 def _mark_resolved(table: Table, op: Resolve) -> bool:
     if not table.has_unresolved_unclean_end(op.key) or table.last[op.key].token != op.token:
         return False
-    table.last[op.key] = replace(table.last[op.key], resolved=True)
+    table.remember_ends({op.key: replace(table.last[op.key], resolved=True)})
     return True
 
 

@@ -24,11 +24,21 @@ from holdfast_jepsen.reference.records import ModelClosure, ModelRequest, ModelS
 
 UNCLEAN = ("expired", "forced")
 FAILURES = ("failed", "unclean")
+STORE_LEVEL = 7
+
+
+def is_unresolved(end: Previous) -> bool:
+    """Return whether an end is unclean and no operator has resolved it."""
+    if end.resolved:
+        return False
+    return end.ended in UNCLEAN if end.unclean is None else end.unclean
 
 
 @dataclass
 class Table:
     limits: Limits
+    limits_revision: int = 0
+    level: int = 1
     now: int = 0
     wall: int = 0
     token: int = 0
@@ -37,10 +47,14 @@ class Table:
     gone: dict[str, str] = field(default_factory=dict)
     requests: list[ModelRequest] = field(default_factory=list)
     closures: list[ModelClosure] = field(default_factory=list)
+    lapsed: list[ModelClosure] = field(default_factory=list)
+    """Done records past their deadline that are not yet deleted. They close nothing, but take room."""
     notes: dict[str, StoredCheckpoint] = field(default_factory=dict)
     evictable: list[str] = field(default_factory=list)
     """Keys whose checkpoint a failed hold left, oldest first."""
     last: dict[str, Previous] = field(default_factory=dict)
+    crashed: list[str] = field(default_factory=list)
+    """The keys of `last` that count towards `unclean_max` instead of `previous_max`, oldest first."""
     endings: list[ModelRequest] = field(default_factory=list)
     event_log: list[EventRecord] = field(default_factory=list)
     totals: dict[str, int] = field(default_factory=dict)
@@ -98,7 +112,7 @@ class Table:
 
     def has_deadlines(self) -> bool:
         timed = any(closure.deadline is not None for closure in self.closures)
-        return bool(self.sessions) or timed or any(r.redis for r in self.held())
+        return bool(self.sessions or self.lapsed) or timed or any(r.redis for r in self.held())
 
     def holder(self, r: ModelRequest) -> Holder:
         return Holder(
@@ -131,20 +145,23 @@ class Table:
 
     def keys_in_use(self) -> int:
         standing = {key for r in self.held() if r.redis is None for key in r.keys}
-        standing |= {c.key for c in self.closures}
+        if self.level < STORE_LEVEL:
+            standing |= {c.key for c in self.closures}
         return len(standing) + sum(len(r.keys) for r in self.waiting())
 
     def is_unfinished(self, key: str) -> bool:
         return key in self.last and (self.last[key].failed or self.last[key].ended in UNCLEAN)
 
     def has_unresolved_unclean_end(self, key: str) -> bool:
-        last = self.last.get(key)
-        if last is None or last.resolved:
-            return False
-        return last.ended in UNCLEAN if last.unclean is None else last.unclean
+        return key in self.last and is_unresolved(self.last[key])
 
     def check_options_allow_grant(self, request: ModelRequest) -> Refused | None:
         """Return why a request is refused although its keys are open, or None."""
+        may_close = request.terms.attempt or request.terms.on_unclean != "grant"
+        is_recovery = self.closure(request.keys[0]) is not None
+        is_full = sum(c.by != "done" for c in self.closures) >= self.limits.in_doubt_max
+        if self.level >= STORE_LEVEL and may_close and is_full and not is_recovery:
+            return refused("limit_reached", limit="in_doubt_max")
         if request.terms.attempt:
             return attempts.check_room(self, request.work_keys, wire.RESULT_BYTES_MAX)
         for key in request.keys:
@@ -257,23 +274,61 @@ class Table:
                 else:
                     self.drop_note(key)
         self.happened("ended", request, held_ms=self.now - request.granted_at, ended=how, **said)
+        ends = {}
         for key in request.keys:
             ended = "released" if how == "completed" and key not in done else how
-            self.last[key] = self.previous_after(request, key, ended, outcome)
-        while len(self.last) > self.limits.previous_max:
-            oldest = min(self.last, key=lambda key: (self.last[key].token, key))
-            self.horizon = max(self.horizon, self.last.pop(oldest).token)
-        if request.redis is None or floor is not None:
+            if outcome == "unused" and self.is_unfinished(key):
+                self.count("unfinished end kept")
+            else:
+                ends[key] = self.previous_after(request, key, ended, outcome)
+        if self.level >= STORE_LEVEL and request.redis is None:
+            for key in [key for key in ends if is_unresolved(ends[key])]:
+                self.remember_crash(key, ends.pop(key))
+        self.remember_ends(ends)
+        room = max(self.limits.endings_max, len(self.endings))
+        is_known = request.redis and any(r.token == request.token for r in self.endings)
+        if request.redis is None or (floor is not None and not is_known):
             self.endings.append(request)
-        while len(self.endings) > self.limits.endings_max:
+        while len(self.endings) > room:
             del self.endings[0]
         self.close_after(request, outcome)
 
+    def remember_crash(self, key: str, end: Previous) -> None:
+        """Record an unclean end, which only newer unclean ends can evict."""
+        room = max(self.limits.unclean_max, len(self.crashed))
+        self.last[key] = end
+        self.crashed = [*(each for each in self.crashed if each != key), key]
+        if len(self.crashed) > room:
+            self.count("unclean end evicted")
+            self.horizon = max(self.horizon, self.last.pop(self.crashed.pop(0)).token)
+
+    def remember_ends(self, ends: dict[str, Previous]) -> None:
+        """Record ends that count towards `previous_max`, and evict those with the lowest tokens."""
+        room = max(self.limits.previous_max, len(self.last) - len(self.crashed))
+        self.last |= ends
+        self.crashed = [key for key in self.crashed if key not in ends]
+        while len(evictable := self.last.keys() - set(self.crashed)) > room:
+            oldest = min(evictable, key=lambda key: (self.last[key].token, key))
+            self.horizon = max(self.horizon, self.last.pop(oldest).token)
+            if any(self.last[key].token < self.horizon for key in self.crashed):
+                self.count("unclean end outlived a newer one")
+
+    def delete_done_record(self, closure: ModelClosure) -> None:
+        """Delete a done record that is past its deadline."""
+        self.lapsed.remove(closure)
+        revision, when = len(self.event_log) + 1, (self.now, self.wall)
+        self.event_log.append(
+            EventRecord(revision, "forgotten", *when, closure.token, (closure.key,))
+        )
+
+    def touch(self, key: str) -> None:
+        """Delete the lapsed done record of a key that a request wants to use."""
+        for closure in [each for each in self.lapsed if each.key == key]:
+            self.count("lapsed record touched")
+            self.delete_done_record(closure)
+
     def previous_after(self, r: ModelRequest, key: str, how: Any, outcome: str | None) -> Previous:
         """Return what the next holder of `key` learns about the hold that ends."""
-        if outcome == "unused" and self.is_unfinished(key):
-            self.count("unfinished end kept")
-            return self.last[key]
         failed, lost = outcome in FAILURES, how in UNCLEAN
         if not failed and not lost:
             return Previous(r.token, how)
@@ -349,8 +404,9 @@ class Table:
 
     def remove(self, session: ModelSession, how: str) -> None:
         self.sessions.remove(session)
+        room = max(self.limits.ended_sessions_max, len(self.gone))
         self.gone[session.name] = how
-        while len(self.gone) > self.limits.ended_sessions_max:
+        while len(self.gone) > room:
             del self.gone[next(iter(self.gone))]
         self.forget(session.name)
 

@@ -41,7 +41,7 @@ def told(outcomes: list[tuple[Origin, Outcome]]) -> dict[Origin, list[Outcome]]:
 
 def counted(model: Model) -> dict[str, int]:
     held, totals = model.held(), model.totals
-    by = Counter(closure.by for closure in model.closures)
+    by = Counter(closure.by for closure in [*model.closures, *model.lapsed])
     records = record_sizes(model)
     return {
         "sessions": len(model.sessions),
@@ -64,6 +64,25 @@ def counted(model: Model) -> dict[str, int]:
         "forced_total": totals.get("forced", 0),
         "deadlocks_total": totals.get("deadlocks", 0),
         "revision": len(model.event_log),
+    }
+
+
+def usage(model: Model) -> dict[str, int]:
+    """Return the usage of the limits that the model knows."""
+    records = record_sizes(model)
+    queues = Counter(key for r in model.waiting() for key in r.keys)
+    return {
+        "sessions_max": len(model.sessions),
+        "keys_held_max": model.keys_in_use(),
+        "waiters_max": len(model.waiting()),
+        "waiters_per_key_max": max(queues.values(), default=0),
+        "done_max": len(records),
+        "done_bytes_max": sum(records.values()),
+        "in_doubt_max": sum(closure.by != "done" for closure in model.closures),
+        "unclean_max": len(model.crashed),
+        "checkpoints_max": len(model.notes),
+        "checkpoint_bytes_max": sum(len(note.value.encode()) for note in model.notes.values()),
+        "redis_keys_max": sum(r.redis is not None for r in model.held()),
     }
 
 

@@ -34,6 +34,7 @@ from holdfast_coordinator.raft.scheduler import RoundScheduler
 from holdfast_coordinator.raft.snapshot.snapshots import SnapshotStore, SnapshotWriter, file_name
 from holdfast_coordinator.raft.storage import recovery, segments
 from holdfast_coordinator.raft.storage.journal import Journal
+from holdfast_jepsen.scoreboard import store_mutants
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -322,6 +323,8 @@ BY_TEST = (
     ByTest("body-without-lock", "G10", "a block is entered whatever the cluster said",
            "tests/client/test_acquire.py::test_the_body_never_runs_without_the_lock", (Lock, "__aenter__", _enters_anyway),
            ((Lock, "__aexit__", _leaves_anyway),)),
+    *[ByTest(each.name, "store", each.story, store_mutants.TEST, (each.owner, each.attribute, each.value))
+      for each in store_mutants.TESTED],
 )  # fmt: skip
 
 

@@ -29,6 +29,7 @@ from holdfast_coordinator.raft.storage import recovery, segments
 from holdfast_coordinator.raft.storage.journal import Journal
 from holdfast_coordinator.raft.testing.memory_disk import MemoryFile
 from holdfast_coordinator.raft.transport import frames
+from holdfast_jepsen.scoreboard import store_mutants
 from holdfast_jepsen.scoreboard.member_mutants import RULES
 from holdfast_jepsen.scoreboard.once_mutants import CHANGES
 from holdfast_jepsen.sim.client import SimClient, SimTransport
@@ -358,6 +359,8 @@ MUTANTS: tuple[Mutant, ...] = (
     *[Mutant(each.name, "members", each.story, _patch(each.owner, each.attribute, each.value, kinds=each.kinds)) for each in RULES],
     *[Mutant(each.name, "once", each.story,
              _patch(each.owner, each.attribute, each.value, workload=ONCE, refereed=0.0)) for each in CHANGES],
+    *[Mutant(each.name, "limits", each.story, _patch(each.owner, each.attribute, each.value, kinds=store_mutants.KINDS))
+      for each in store_mutants.SIMULATED],
 )  # fmt: skip
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from holdfast.table.levels import HIGHEST_LEVEL, LOWEST_LEVEL
 from holdfast_coordinator.raft.membership.peers import ACCEPTED
 from holdfast_jepsen.checker.raft_invariants import RaftInvariants
 from holdfast_jepsen.history import History
@@ -107,10 +108,11 @@ class Nodes:
         ].survives(second.on_peer_accepted, one, ours, by_first)
 
     def begin_with_old_versions(self, rng: Rng) -> None:
-        """One node at least runs a version that knows only the first format level."""
-        count = rng.between(1, len(self.servers))
-        for server in rng.sample(self.servers, count):
-            server.begin_old()
+        """One node at least runs a version that knows only the first format level, or lacks the newest one."""
+        old = rng.sample(self.servers, rng.between(1, len(self.servers)))
+        level = rng.choice((LOWEST_LEVEL, HIGHEST_LEVEL - 1))
+        for server in old:
+            server.begin_old(level)
 
     # An operator.
 

@@ -1,7 +1,8 @@
 """The end of some runs: everything stops, and a new cluster begins from a backup of the old one.
 
-Rule: the way of `holdfast restore`, with the product's own parts: the state is read back, set to the next incarnation, and seeded
-into empty directories. What happened after the backup is forgotten there, and must not be contradicted: tokens, fences and
+Rule: the way of `holdfast restore`, with the product's own parts: the state is read back, given the limits of the
+configuration, set to the next incarnation, and seeded into empty directories.
+What happened after the backup is forgotten there, and must not be contradicted: tokens, fences and
 revisions go on above all that there ever were, and the history is linked to the one before.
 """
 
@@ -15,9 +16,12 @@ from unittest import mock
 from holdfast import verifying
 from holdfast.protocol.export import export_event_log
 from holdfast.table import Machine, begin_incarnation, check_invariants
+from holdfast.table.limit_rules import replace_limits
 from holdfast.table.limits import INCARNATION_BITS
 from holdfast.table.outcomes import UNCLEAN
-from holdfast.table.records import SharedHoldGroup
+from holdfast.table.record_store import UNCLEAN_END, decode_record
+from holdfast.table.records import Closure, SharedHoldGroup
+from holdfast.table.steps import run_all_steps
 from holdfast_coordinator.raft.storage import seeding
 from holdfast_coordinator.raft.storage.journal import Journal
 from holdfast_jepsen.sim.cluster import Cluster
@@ -62,6 +66,8 @@ def restored(old: Cluster, backup: Backup, seed: int, rng: Rng, settings: Settin
     machine = Machine.restore(backup.state, settings.limits)
     before = Machine.restore(backup.state, settings.limits).state
     keep_holds = rng.chance(0.5)
+    if machine.limits != settings.limits:
+        run_all_steps(replace_limits(machine.state, settings.limits))
     begin_incarnation(machine, 1, keep_holds=keep_holds)
     check_invariants(machine)
     new = Cluster(
@@ -100,10 +106,20 @@ def _not_as_before(before: State, after: State, *, keep_holds: bool) -> Iterator
     for session in after.sessions.values():
         if session.deadline_ms != after.cluster_time_ms + session.ttl_ms:
             yield "a session has not its whole lease"
+    ends = dict(before.history.previous)
     if len(after.history.previous) >= after.limits.previous_max:
-        return  # some may have been dropped
-    for key, last in before.history.previous.items():
-        known = after.history.previous.get(key)
+        ends.clear()  # some may have been dropped
+    for key, data in before.records:
+        record = decode_record(key, data)
+        if isinstance(record, Closure):
+            if after.records.find_done(key) is None:
+                yield f"{key} is no longer done"
+        elif after.records.counts[UNCLEAN_END] < min(
+            before.limits.unclean_max, after.limits.unclean_max
+        ):
+            ends[key] = record
+    for key, last in ends.items():
+        known = after.history.last_hold(key)
         if known is not None and known.token in before.holds:
             continue  # the restore has ended this one, which others had shared
         if last.ended in UNCLEAN and (known is None or known.token < last.token):

@@ -23,7 +23,7 @@ import structlog
 from holdfast.table import check_invariants
 from holdfast.table.levels import HIGHEST_LEVEL
 from holdfast_jepsen.checker import closures, ledger, linearizability, orders, story, transactions
-from holdfast_jepsen.faults import members
+from holdfast_jepsen.faults import limits, members
 from holdfast_jepsen.faults import plan as plans
 from holdfast_jepsen.faults.nemesis import Nemesis
 from holdfast_jepsen.history import History
@@ -77,6 +77,8 @@ REFEREED = 0.5
 """Part of the runs in which the naive model judges every entry. There an event costs a fifth more."""
 CHANGING = 0.2
 """Part of the runs in which the members change."""
+LIMITING = 0.25
+"""Share of the runs in which the limits and quotas change. The reference model judges these too."""
 OURS = (SimEngine, WiredEngine)
 """With the shield: the index of an entry is the same on every node, and what was applied stays."""
 LAST_WORD_TTL_MS = 2_000
@@ -108,6 +110,8 @@ class Variant:
     """These faults, at times of pace 1; None: drawn from the seed."""
     changing: float = CHANGING
     """Part of the runs, of those with faults as the seed draws them, in which members change."""
+    limiting: float = LIMITING
+    """Likewise the share in which the limits change."""
     around: Callable[[], contextlib.AbstractContextManager[Any]] = contextlib.nullcontext
     refereed: float = REFEREED
     """Share of the runs that are compared with the reference model."""
@@ -243,7 +247,8 @@ def _run_at(seed: int, variant: Variant, world: World, faults: int) -> Outcome:
         carry=wire.through_the_codec if rng.chance(0.25) else None,
         client_class=variant.client_class,
     )
-    if varied.engine_class in OURS and Rng(seed, "referee").chance(variant.refereed):
+    refereed = 1.0 if variant.refereed and plans.LIMIT_CHANGE in planned else variant.refereed
+    if varied.engine_class in OURS and Rng(seed, "referee").chance(refereed):
         cluster.watch.referee = sizes.referee(varied.limits, pace)
     if isinstance(cluster, ChangingCluster) and planned & set(plans.SPOILING):
         cluster.voters_min = 3
@@ -323,6 +328,8 @@ def _plan(seed: int, variant: Variant, *, begin: int, end: int, pace: int) -> li
     plan = plans.draw(Rng(seed, "faults"), begin=begin, end=end, kinds=variant.kinds, pace=pace)
     if not variant.kinds and Rng(seed, "changing").chance(variant.changing):
         plan += members.draw(Rng(seed, "changes"), begin=begin, end=end, pace=pace)
+    if not variant.kinds and Rng(seed, "limiting").chance(variant.limiting):
+        plan += limits.draw(Rng(seed, "limits"), begin=begin, end=end, pace=pace)
     if variant.plan is not None:
         plan = [replace(f, at=f.at * pace, duration=f.duration * pace) for f in variant.plan]
     if variant.only is not None:

@@ -142,7 +142,7 @@ class Server:
 
     @property
     def is_old(self) -> bool:
-        """It runs a version that knows only the first format level."""
+        """It runs a version that lacks the newest format level."""
         return self.levels != SUPPORTED_LEVELS
 
     @property
@@ -150,9 +150,9 @@ class Server:
         """The format level of the log, as far as it is applied here; 0: it is not running."""
         return 0 if self.node is None else self.node._table.level
 
-    def begin_old(self) -> None:
+    def begin_old(self, level: int) -> None:
         """Whatever is started here is of the older version, until it is upgraded."""
-        self.levels = FormatLevelRange(LOWEST_LEVEL, LOWEST_LEVEL)
+        self.levels = FormatLevelRange(LOWEST_LEVEL, level)
 
     def upgrade(self) -> None:
         """The older version ends; what is started next is the newer one."""

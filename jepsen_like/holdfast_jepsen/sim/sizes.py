@@ -14,7 +14,16 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final
 
 from holdfast.sessions import session
-from holdfast.table import deadlines, event_log, history, scanning, steps, swept_heap
+from holdfast.table import (
+    deadlines,
+    done_records,
+    event_log,
+    history,
+    scanning,
+    steps,
+    stored_records,
+    swept_heap,
+)
 from holdfast.table import deadlocks as blocking
 from holdfast.table import snapshot as table_snapshot
 from holdfast.table.limits import DEADLOCK_STEPS_MAX, ELAPSED_MS_MAX, Quota
@@ -47,7 +56,7 @@ SIZES: Final[tuple[tuple[tuple[ModuleType, ...], str, tuple[int, ...]], ...]] = 
     ((library,), "ENTRIES_PER_APPEND_MAX", (1, 2, SHIPPED)),
     ((replication,), "REPLICATION_BYTES_PER_TICK", (0, 100, 1000, SHIPPED)),
     ((apply,), "APPLY_PER_TICK_MAX", (1, 4, SHIPPED)),
-    ((swept_heap, deadlines, history), "STALE_ITEMS_SLACK", (0, 3, SHIPPED)),
+    ((swept_heap, deadlines, history, stored_records), "STALE_ITEMS_SLACK", (0, 3, SHIPPED)),
     ((steps,), "RECORDS_VISITED_PER_STEP", (1, SHIPPED)),
     ((steps,), "STEPS_BEFORE_PAUSE", (1, 3, SHIPPED)),
     ((event_log,), "EVENT_BLOCK_RECORDS", (1, 7, SHIPPED)),
@@ -63,6 +72,8 @@ SIZES: Final[tuple[tuple[tuple[ModuleType, ...], str, tuple[int, ...]], ...]] = 
     ((batch_delay,), "BATCH_TARGET_OPERATIONS", (2, SHIPPED)),
     ((history,), "EVICTION_HEAP_THRESHOLD", (0, 2, SHIPPED)),
     ((swept_heap,), "SWEEP_BATCH_SIZE", (1, 5, SHIPPED)),
+    ((done_records,), "EXPIRIES_PER_ENTRY", (0, SHIPPED)),
+    ((done_records,), "EXPIRIES_PER_MS", (0, SHIPPED)),
 )
 """The modules that read a name, and what it may stand for: zero or one, a few, and as shipped."""
 REMEMBERED: Final[dict[str, tuple[int, ...]]] = {
@@ -72,6 +83,7 @@ REMEMBERED: Final[dict[str, tuple[int, ...]]] = {
     "trail_blocks_max": (0, 3, SHIPPED),
     "trail_bytes_max": (0, 2000, SHIPPED),
     "waiters_per_key_max": (1, SHIPPED, SHIPPED),
+    "unclean_max": (1, SHIPPED, SHIPPED),
 }
 """Of `Limits`: how much the lock table remembers or tolerates. Part of what nodes agree on, so that all of a run have the same."""
 

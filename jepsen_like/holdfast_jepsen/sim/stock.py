@@ -348,5 +348,6 @@ def variant(**more: Any) -> Variant:
         settings=lambda settings: replace(settings, engine_class=StockEngine),
         around=_on_simulated_machines,
         changing=0.0,  # the library lets a newcomer vote at once, and its nodes know each other from the beginning
+        limiting=0.0,
         **more,
     )

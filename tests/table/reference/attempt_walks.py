@@ -25,3 +25,11 @@ def attempt_walk_operation(rng: random.Random) -> Operation | Aimed:
     if isinstance(operation, Acquire) and rng.random() < 0.4:
         return as_attempt(operation, rng.randrange(1000))
     return operation
+
+
+def store_walk_operation(rng: random.Random) -> Operation | Aimed:
+    """Draw a change of the limits, a completion, or an operation of the level-5 walk."""
+    if rng.random() < 0.2:
+        act = rng.choice(("set limits", "set limits", "complete", "complete", "complete again"))
+        return Aimed(act, rng.randrange(10_000))
+    return attempt_walk_operation(rng)

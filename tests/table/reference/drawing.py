@@ -34,6 +34,7 @@ from holdfast.table import (
     Terms,
     Withdraw,
 )
+from holdfast.table.operations import QuotaValues, SetLimits
 from holdfast_jepsen.reference.model import Model
 from holdfast_jepsen.reference.records import ModelRequest
 
@@ -64,6 +65,35 @@ TIGHT: Final = Limits(
     ),
 )
 """Every bound so low that a walk runs into it."""
+
+LIMIT_VALUES: Final = {
+    "ttl_ms_min": (400,),
+    "ttl_ms_max": (800,),
+    "wait_ms_max": (250,),
+    "keys_per_acquire_max": (1, 2),
+    "sessions_max": (2, 4),
+    "keys_held_max": (1, 5),
+    "waiters_max": (0, 2),
+    "waiters_per_key_max": (1,),
+    "previous_max": (0, 1, 2),
+    "endings_max": (0, 3),
+    "ended_sessions_max": (0, 4),
+    "done_max": (0, 1, 2),
+    "done_bytes_max": (0, 4, 4_100),
+    "checkpoints_max": (0, 1),
+    "checkpoint_bytes_max": (0, 4),
+    "in_doubt_max": (0, 1),
+    "unclean_max": (0, 1, 2),
+    "redis_keys_max": (0, 1),
+}
+"""The low values that `SetLimits` gives each limit. They are often below the usage."""
+QUOTAS: Final = (
+    QuotaValues("a", None, None, 1, 2),
+    QuotaValues("b", None, None, 0, 0),
+    QuotaValues("", None, None, 3, None),
+    QuotaValues(None, "o1", 1, 2, 2),
+    QuotaValues(None, "o2", 0, None, 1),
+)
 
 SHARED: Final = Terms("shared")
 TERMS: Final = (
@@ -155,9 +185,29 @@ def _mark_done(key: str, token: int, pick: int) -> ResolveDone:
     return ResolveDone(key, token, "found it", "olga", VALUES[pick % 4], RETAINED[pick % 2])
 
 
+def _set_limits(model: Model, pick: int) -> SetLimits:
+    """Change some limits and the quotas. A few picks give an outdated, invalid or empty change."""
+    rng = random.Random(pick)  # noqa: S311 -- a reproducible choice
+    names = rng.sample(sorted(LIMIT_VALUES), rng.choice((0, 2, 5, 8)))
+    values = [
+        (name, rng.choice(LIMIT_VALUES[name]) if rng.random() < 0.4 else getattr(WIDE, name))
+        for name in names
+    ]
+    quotas = rng.sample(QUOTAS, rng.choice((0, 0, 1, 2)))
+    match rng.randrange(40):
+        case 0:
+            values.append(rng.choice((("no_such_max", 1), ("done_max", -1), ("quotas", 0))))
+        case 1:
+            quotas.append(QuotaValues(*rng.choice(((None, None), ("a", "o1"))), 1, 1, 1))
+    revision = max(0, model.limits_revision + rng.choice((*(0,) * 8, -1, 1)))
+    return SetLimits(revision, tuple(values), tuple(quotas))
+
+
 def aim(model: Model, aimed: Aimed) -> Operation:
     """Make an operation of it; a barrier when there is nothing to aim at."""
     act, pick = aimed.act, aimed.pick
+    if act == "set limits":
+        return _set_limits(model, pick)
     if act == "keep":
         name = SESSIONS[pick % len(SESSIONS)]
         living = model.session(name) is not None
@@ -333,7 +383,9 @@ _acquires = st.builds(
     st.sampled_from(TERMS),
 )
 _attempts = st.builds(as_attempt, _acquires, st.integers(0, 50))
-_aimed = st.builds(Aimed, st.sampled_from(ACTS + LEVEL_5_ACTS), st.integers(0, 50))
+_aimed = st.builds(
+    Aimed, st.sampled_from(ACTS + LEVEL_5_ACTS + ("set limits",) * 8), st.integers(0, 50)
+)
 _steps = st.sampled_from(("next",) * 20 + ("seen", "gap", "boot"))
 sends = st.lists(
     st.tuples(

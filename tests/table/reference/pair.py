@@ -20,13 +20,15 @@ from holdfast.table import (
     Refused,
     check_invariants,
     decode_entry,
+    done_records,
     encode_entry,
 )
 from holdfast_jepsen.reference.model import Model
-from holdfast_jepsen.reference.views import counted, explanation, lock, told
+from holdfast_jepsen.reference.views import counted, explanation, lock, told, usage
 from holdfast_jepsen.reference.waits import is_a_circle
 
 from .drawing import KEYS, OWNERS, SESSIONS, Aimed, aim
+from .memory_store import MemoryRecordStore
 
 Sends = list[tuple[str, str, Operation | Aimed]]
 
@@ -66,7 +68,15 @@ class Pair:
         """The format level of the next entries."""
         self.limits = limits
         self.machine = Machine(limits)
-        self.model = Model(limits)
+        self.twin = Machine(limits)
+        """A replica that never has a store and never loads a snapshot."""
+        self.model = Model(
+            limits,
+            deletions_per_entry=done_records.EXPIRIES_PER_ENTRY,
+            deletions_per_ms=done_records.EXPIRIES_PER_MS,
+        )
+        self.built: MemoryRecordStore | None = None
+        """A store that is built and not yet attached."""
         self.sent = {"n1": (1, 0), "n2": (1, 0)}
         self.met: Counter[str] = Counter()
         self.read_up_to = 0
@@ -94,6 +104,7 @@ class Pair:
         entry = Entry(term, elapsed_ms, addressed, 1_700_000_000_000 - self.model.now, self.level)
         assert decode_entry(encode_entry(entry)) == entry
         outcomes = self.machine.apply(entry)
+        assert outcomes == self.twin.apply(entry)
         assert told(outcomes) == told(self.model.apply(entry))
         now = {origin for origin, _ in addressed}
         for origin, outcome in outcomes:
@@ -111,13 +122,44 @@ class Pair:
         """From here on it is another machine, made of the snapshot of the first."""
         restored = Machine.restore(self.machine.snapshot(), self.limits)
         assert restored.state_hash() == self.machine.state_hash()
-        self.machine = restored
+        self.machine, self.built = restored, None
+
+    def build_store(self) -> None:
+        """Write the next store from the current one and the changes, as the snapshot process does."""
+        records = self.machine.state.records
+        if records.is_enabled:
+            records.expects_store = True
+            self.built = MemoryRecordStore.build(records)
+
+    def attach_store(self) -> None:
+        """Switch to the store that was built last, which may lack later entries."""
+        if self.built is not None:
+            is_late = self.built.writes < self.machine.state.records.writes
+            self.met["store attached late" if is_late else "store attached"] += 1
+            self.machine.attach_store(self.built)
+            self.built = None
+
+    def restore_beside_store(self) -> None:
+        """Continue with a machine that is loaded from a snapshot without the records of its store."""
+        records = self.machine.state.records
+        if records.store is not None:
+            self.met["restored beside a store"] += 1
+            self.machine = Machine.restore(self.machine.snapshot_beside_store(), self.limits)
+            self.machine.attach_store(records.store)
 
     # --- what must agree ----------------------------------------------------------------------------------------------
 
     def agree(self) -> None:
         machine, model = self.machine, self.model
         check_invariants(machine)
+        assert machine.state_hash() == self.twin.state_hash()
+        assert machine.next_deadline_ms is not None or not model.lapsed
+        assert (machine.limits, machine.limits_revision) == (model.limits, model.limits_revision)
+        used = usage(model)
+        assert {name: machine.usage()[name] for name in used} == used
+        self.met.update(
+            f"above {name}" for name in used if used[name] > getattr(model.limits, name)
+        )
         assert machine.last_token == model.token
         assert machine.cluster_time_ms == model.now
         assert list(machine.state.evictable) == model.evictable
@@ -137,6 +179,13 @@ class Pair:
     def agree_on_reads(self) -> None:
         """What is too dear to compare after every entry."""
         machine, model = self.machine, self.model
+        assert machine.snapshot() == self.twin.snapshot()
+        done = sorted(each.key for each in model.closures if each.by == "done")
+        for after in ("", *KEYS):
+            rest = [key for key in done if key > after]
+            page, following = machine.closures("", "done", after, 1)
+            assert [each.key for each in page] == rest[:1]
+            assert following == (rest[0] if rest[1:] else None)
         first = machine.event_log.first_revision
         assert (
             machine.event_log.read(first - 1, len(model.event_log)) == model.event_log[first - 1 :]
