@@ -30,16 +30,12 @@ def forget_expired_records(state: State, operations: int, elapsed_ms: int) -> St
         yield
 
 
-def is_done_after_expiry(state: State, key: str) -> bool:
-    """Return whether a key is done. An expired record is deleted first, so that its event precedes the key's next grant."""
+def forget_if_expired(state: State, key: str) -> None:
+    """Delete a key's done record if it has expired, so that its event precedes the key's next grant."""
     closure = state.records.find_done(key)
-    if closure is None:
-        return False
-    if (closure.deadline_ms or 0) > state.cluster_time_ms:
-        return True
-    state.records.delete(key)
-    append_forgotten_event(state, key, closure.token)
-    return False
+    if closure is not None and (closure.deadline_ms or 0) <= state.cluster_time_ms:
+        state.records.delete(key)
+        append_forgotten_event(state, key, closure.token)
 
 
 def append_forgotten_event(state: State, key: str, token: int) -> None:

@@ -7,6 +7,7 @@ The contract of `rules.py` applies. The event log records the operator and the r
 from __future__ import annotations
 
 from holdfast import wire
+from holdfast.table import done_records
 from holdfast.table.attempts import check_result_capacity
 from holdfast.table.checkpoints import drop_checkpoint, keep_checkpoint_for_next_holder
 from holdfast.table.limits import REPORTED_FORCED_TOKENS_MAX
@@ -151,6 +152,7 @@ def resolve_done(
     ended = _hold_end_reason_if_resolvable(state, key, token)
     is_repeat = closure is not None and closure.result == result and closure.token >= token
     if refusal is None and ended is not None and not is_repeat:
+        done_records.forget_if_expired(state, key)
         refusal = _check_room_for_result(state, closure, result) or check_tokens_not_exhausted(
             state
         )

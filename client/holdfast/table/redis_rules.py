@@ -148,7 +148,7 @@ def _apply_write(state: State, write: RedisWrite, owner: str) -> None:
 def _grant_key(state: State, write: RedisWrite, owner: str, epoch: int) -> RedisKey:
     """Create a Redis key without a TTL, under the next token."""
     if state.records.counts[DONE]:
-        done_records.is_done_after_expiry(state, write.key)
+        done_records.forget_if_expired(state, write.key)
     token = state.last_token = state.last_token + 1
     key, value, now_ms = write.key, write.value or b"", state.cluster_time_ms
     record = RedisKey(key, value, token, redis_keys.share_text(owner), now_ms, epoch, write.kind, 1)

@@ -323,8 +323,9 @@ def _grant_or_enqueue(
     is_grantable = are_keys_available(state, keys, terms)
     if state.records.counts[DONE]:
         for key in keys:
-            if done_records.is_done_after_expiry(state, key):
-                is_grantable = False
+            if state.records.find_done(key) is not None:
+                done_records.forget_if_expired(state, key)
+                is_grantable = is_grantable and state.records.find_done(key) is None
     refusal = (
         check_options_allow_grant(state, keys, terms)
         if is_grantable
