@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -220,6 +221,15 @@ def test_the_size_budget_bounds_the_files_and_is_reported(node):
         node.export(after=1)
     node.pass_time(0, 31 * DAY_MS)
     assert not node.snapshot(bytes_max=budget).is_cut_short
+
+
+@pytest.mark.parametrize(("total", "cap"), [(4_000, 2_000), (0, INTEGER_MAX)])
+def test_the_budget_is_at_most_half_of_the_disk_if_its_size_is_known(node, monkeypatch, total, cap):
+    monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(total=total))
+    node.write(20 * BLOCK)
+    archive = node.snapshot()
+    assert 0 < archive.size_bytes <= archive.disk_cap_bytes == cap
+    assert archive.is_cut_short == (total > 0)
 
 
 def test_an_export_spans_archive_and_memory_and_a_restore(node):

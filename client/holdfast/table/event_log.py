@@ -138,6 +138,10 @@ class EventArchive(Protocol):
         """The uncompressed size of the blocks and their index, which counts against the size budget."""
 
     @property
+    def disk_cap_bytes(self) -> int:
+        """The largest size budget that the disk allows. The effective budget is the lower of this and the configured one."""
+
+    @property
     def is_cut_short(self) -> bool:
         """Whether the size budget has removed events that are still within the retention."""
 

@@ -6,11 +6,13 @@ state: each node prunes its own by its own settings. `history_layout.py` describ
 
 from __future__ import annotations
 
+import shutil
 from bisect import bisect_left, bisect_right
 from typing import TYPE_CHECKING, Any, Final
 
 from holdfast.table.event_log import Probe
 from holdfast.table.packing import pack
+from holdfast.wire import INTEGER_MAX
 from holdfast_coordinator.store import history_layout as layout
 from holdfast_coordinator.store.database import StoreDamaged
 from holdfast_coordinator.store.history_writer import HistoryWriter
@@ -25,6 +27,12 @@ if TYPE_CHECKING:
 DEFAULT_RETENTION_MS: Final = 30 * 24 * 3600 * 1000
 DEFAULT_BYTES_MAX: Final = 16 << 30
 
+DISK_FRACTION_MAX: Final = 0.5
+"""The fraction of its file system that caps any size budget, so that the default does not fill a small volume."""
+
+_NO_CAP: Final = INTEGER_MAX
+"""The cap on a file system that reports no size."""
+
 
 def archive_events(database: Database, machine: Machine, parameters: Mapping[str, Any]) -> None:
     """Append and index the machine's sealed blocks that the archive lacks, then prune by age and size.
@@ -38,13 +46,17 @@ def archive_events(database: Database, machine: Machine, parameters: Mapping[str
     writer = HistoryWriter(
         database,
         settings.get("retention_ms", DEFAULT_RETENTION_MS),
-        settings.get("bytes_max", DEFAULT_BYTES_MAX),
+        min(settings.get("bytes_max", DEFAULT_BYTES_MAX), _measure_disk_cap(database)),
     )
     before, blocks = machine.event_log.copy_blocks_in_memory(writer.catalog.last_revision)
     for block in blocks:
         writer.append_block(before, block)
         before = block.hash
     writer.finish(machine.cluster_time_ms, machine.state.wall_ms)
+
+
+def _measure_disk_cap(database: Database) -> int:
+    return int(shutil.disk_usage(database.path).total * DISK_FRACTION_MAX) or _NO_CAP
 
 
 class HistoryArchive:
@@ -60,6 +72,7 @@ class HistoryArchive:
         self.chain_first_revision = max(catalog.chain_first_revision, catalog.first_revision)
         self.oldest_wall_ms = segments[0].first_wall_ms if segments else None
         self.size_bytes = sum(each.size_bytes for each in segments)
+        self.disk_cap_bytes = _measure_disk_cap(database)
         self.is_cut_short = catalog.evicted_wall_ms is not None
 
     def probe_blocks(self, query: EventQuery) -> Iterator[Probe]:
