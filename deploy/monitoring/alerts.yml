@@ -154,8 +154,10 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} uses 80 % or more of history.size_mib_max, which will end its history before retention_days."
-          remedy: in cluster.yml, set history.size_mib_max to {{ $value | printf "%.0f" }}, then restart the nodes one at a time
+          summary: "{{ $labels.instance }} uses 80 % or more of its history budget, which will end its history before retention_days."
+          remedy: >-
+            in cluster.yml, set history.size_mib_max to at least {{ $value | printf "%.0f" }} on a disk of twice that size,
+            then restart the nodes one at a time
           runbook: docs/operations/runbook.md#holdfasthistorycutshort
       - alert: HoldfastDiskFilling
         expr: holdfast_disk_used_bytes / (holdfast_disk_used_bytes + holdfast_disk_free_bytes) >= 0.8

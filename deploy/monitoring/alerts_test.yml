@@ -197,8 +197,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: n1}
             exp_annotations:
-              summary: n1 uses 80 % or more of history.size_mib_max, which will end its history before retention_days.
-              remedy: in cluster.yml, set history.size_mib_max to 250, then restart the nodes one at a time
+              summary: n1 uses 80 % or more of its history budget, which will end its history before retention_days.
+              remedy: in cluster.yml, set history.size_mib_max to at least 250 on a disk of twice that size, then restart the nodes one at a time
               runbook: docs/operations/runbook.md#holdfasthistorycutshort
       - eval_time: 18m
         alertname: HoldfastDiskFilling

@@ -82,12 +82,13 @@ def check_history_budget(poll: ClusterPoll) -> list[Finding]:
             continue
         days = history["retention_ms"] / DAY_MS
         seen = (
-            f"the history uses {history['bytes'] * 100 // budget} % of its {budget >> 20:,} MiB (history.size_mib_max), "
+            f"the history uses {history['bytes'] * 100 // budget} % of its {budget >> 20:,} MiB "
+            f"(history.size_mib_max, or half of the disk), "
             f"which at the present rate hold {days * budget / needed:.3g} of the {days:g} days to be kept"
         )
         size_mib = math.ceil(needed * 100 / USAGE_PERCENT_WARNING / 2**20)
         advice = (
-            f"in cluster.yml, set history.size_mib_max to {size_mib} if the disk has room, or lower "
+            f"in cluster.yml, set history.size_mib_max to at least {size_mib} on a disk of twice that size, or lower "
             "history.retention_days; then restart the nodes one at a time"
         )
         findings.append(Finding("history", "warning", (report.node,), seen, advice))

@@ -90,4 +90,7 @@ def measure_history(machine: Machine, settings: HistorySettings) -> HistoryUsage
     if archive is not None and (oldest_ms := archive.oldest_wall_ms) is not None:
         span_ms = max(1, machine.state.wall_ms - oldest_ms)
         needed = min(size * settings.retention_ms // span_ms, wire.INTEGER_MAX)
-    return HistoryUsage(size, settings.bytes_max, needed, settings.retention_ms)
+    budget = (
+        settings.bytes_max if archive is None else min(settings.bytes_max, archive.disk_cap_bytes)
+    )
+    return HistoryUsage(size, budget, needed, settings.retention_ms)

@@ -511,7 +511,7 @@ def test_the_history_budget_warns_only_if_it_comes_before_the_age(
     assert [(each.check, each.nodes) for each in found] == [("history", ("n3",))] * warns
     for each in found:
         assert "hold 10 of the 30 days" in each.seen
-        assert "set history.size_mib_max to 375" in each.advice
+        assert "set history.size_mib_max to at least 375" in each.advice
 
 
 def test_an_outdated_or_refused_file_is_a_warning() -> None:

@@ -223,9 +223,11 @@ async def test_the_needed_history_size_follows_from_the_time_that_it_spans(
     assert (await caller.get("/v1/cluster/node")).body["history"]["needed_bytes"] == 0
     await node.barrier()
     oldest_ms = node.wall_ms - days * 86_400_000
-    node.machine.event_log.archive = SimpleNamespace(size_bytes=900, oldest_wall_ms=oldest_ms)
+    node.machine.event_log.archive = SimpleNamespace(
+        size_bytes=900, oldest_wall_ms=oldest_ms, disk_cap_bytes=1_000
+    )
     history = (await caller.get("/v1/cluster/node")).body["history"]
-    assert (history["bytes"], history["needed_bytes"]) == (900, needed)
+    assert (history["bytes"], history["bytes_max"], history["needed_bytes"]) == (900, 1_000, needed)
 
 
 async def test_reordered_quotas_are_a_change(caller: Any, node: Any) -> None:

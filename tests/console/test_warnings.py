@@ -1,0 +1,34 @@
+"""The console warns of a limit that is nearly reached."""
+
+from __future__ import annotations
+
+import aiohttp
+import pytest
+from playwright.async_api import expect
+
+pytestmark = [
+    pytest.mark.cluster,
+    pytest.mark.timeout(240),  # it may start the cluster and the browser
+    pytest.mark.asyncio(loop_scope="session"),
+]
+
+
+async def test_a_full_quota_is_announced_with_the_command_that_raises_it(cluster, scene, page):
+    async def set_quotas(*quotas):
+        url = f"{cluster.url('n1')}/v1/cluster/limits"
+        async with aiohttp.ClientSession(raise_for_status=True) as http:
+            preview = await (await http.post(f"{url}/preview", json={"quotas": quotas})).json()
+            await http.post(url, json=preview["request"])
+
+    await (await scene.program("tenant", 120_000)).lock("full/1")
+    await set_quotas({"prefix": "full/", "holds": 1})
+    try:
+        await page.goto(f"{cluster.url('n1')}/ui/")
+        await page.get_by_role("link", name="What to do").click()
+        findings = page.locator(".findings")
+        await expect(findings).to_contain_text("quota.holds:@1 is 100 % used")
+        await expect(findings.locator("code", has_text="limits set")).to_have_text(
+            "holdfast limits set quota.holds:@1=2"
+        )
+    finally:
+        await set_quotas()
