@@ -1,19 +1,24 @@
 """kill -9 of nodes under load, again and again, and a check of everything that was acknowledged.
 
-    python tools/kill_loop.py [--kills 200] [--all] [--compaction] [--minutes 20] [--seed 1]
+    python tools/kill_loop.py [--kills 200] [--all] [--compaction] [--power] [--minutes 20] [--seed 1]
 
 Three real node processes on loopback. Several clients take and release locks over HTTP, each through
-whichever node answers, and ask again under the same request id until they know the outcome. A random
+whichever node answers, and ask again under the same request id until they know the outcome. They also
+complete payments, leave some in doubt, reopen some, and end holds uncleanly. A random
 node is killed (`--all`: all three in the same moment; 50 times unless told otherwise) and started
 again. After each start the clients pause, and this is checked:
 
 * the lock table, read through the node that has just started, is what the clients were told, to the
   token: no acknowledged grant and no acknowledged release is lost, and nothing is there that nobody has;
+* so are the done records with their results, the keys in doubt, and the unclean ends;
 * every grant had a token above all that were acknowledged before its request was sent;
 * at equal applied indices the states of the three nodes have equal hashes.
 
 `--compaction` has the nodes take a snapshot every second or two, and makes half of the kills hit a
-node that is writing one. One line a kill, then the verdict; the exit code is 0 if nothing was wrong,
+node that is writing one; the records then move through the store on disk. `--power` makes each kill a
+power cut, which loses all unsynced writes (it needs `make setup`).
+
+One line a kill, then the verdict; the exit code is 0 if nothing was wrong,
 1 if something was, 2 if the time was over before the last kill. The data and the logs of the nodes are kept
 if something was wrong.
 """
@@ -23,6 +28,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
+import os
 import random
 import shutil
 import sys
@@ -31,15 +37,18 @@ import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import aiohttp
 
 from holdfast_coordinator.local_cluster import LocalCluster, LocalClusterError
 
+T = TypeVar("T")
+
 CLIENTS = 6
 TTL_MS = 3_600_000
 """Nothing expires while this runs: what ends, ends because a client said so."""
+RETAIN_MS = 86_400_000
 OWN_KEYS = 25
 """Of each client, for itself: their grants and releases must be exactly what it was told."""
 SHARED_KEYS = 4
@@ -57,7 +66,13 @@ LOAD_SECONDS = (0.05, 0.25)
 COMPACTING_SECONDS_MAX = 4.0
 """How long a kill waits for its victim to write a snapshot."""
 COMPACTION = "snapshots: {after_entries: 200, keep_entries: 10}"
-PAGE = 100
+PAGE = 1_000
+PAYMENT_SHARE = 0.2
+"""The share of steps that make or reopen a payment."""
+JOB_SHARE = 0.1
+"""The share of steps that end a hold of one of the client's `JOB_KEYS`, uncleanly in most cases."""
+JOB_KEYS = 8
+POWERED_NODE = (sys.executable, "-m", "holdfast_jepsen.live.node", '{"has_power": true}')
 
 
 class Wrong(Exception):
@@ -70,6 +85,10 @@ class Told:
 
     held: dict[str, int] = field(default_factory=dict)
     """Key to token. A release that was asked for is no longer in it."""
+    closed: dict[str, tuple[str, int, str | None]] = field(default_factory=dict)
+    """The state, token and result of each payment that is done or in doubt."""
+    jobs: dict[str, tuple[int, bool]] = field(default_factory=dict)
+    """The token of each job's last hold, and whether it ended uncleanly."""
     highest_token: int = 0
     grants: int = 0
     releases: int = 0
@@ -104,13 +123,50 @@ class Client:
         self._request_id = 0
         self._mine: dict[str, int] = {}
         self._own = [f"own/{number}/{each}" for each in range(OWN_KEYS)]
+        self._jobs = [f"job/{number}/{each}" for each in range(JOB_KEYS)]
+        self._payment_prefix = f"payment/{number}/"
+        self._payments: list[str] = []
         self._shared = [f"shared/{each}" for each in range(SHARED_KEYS)]
 
     async def open(self) -> None:
         await self._outcome("/v1/sessions", {"session": self.session, "ttl_ms": TTL_MS})
 
     async def step(self) -> None:
-        """Take a lock that it does not hold, or release the one that it drew."""
+        """Make or reopen a payment, run a job, or take or release a lock."""
+        chance = self._rng.random()
+        if chance < PAYMENT_SHARE:
+            await (self._reopen() if self._payments and self._rng.random() < 0.15 else self._pay())
+        elif chance < PAYMENT_SHARE + JOB_SHARE:
+            await self._run_job(self._rng.choice(self._jobs))
+        else:
+            await self._toggle_lock()
+
+    async def _pay(self) -> None:
+        key = f"{self._payment_prefix}{self._request_id}"
+        await self._acquire(key, attempt={"digest": "amount"})
+        token, result = self._mine[key], f'{{"receipt":{self._rng.getrandbits(256)}}}'
+        if self._rng.random() < 0.9:
+            await self._release(key, "complete", result=result, retain_ms=RETAIN_MS)
+            self._told.closed[key] = ("done", token, result)
+        else:
+            await self._release(key, outcome="failed")
+            self._told.closed[key] = ("in_doubt", token, None)
+        self._payments.append(key)
+
+    async def _reopen(self) -> None:
+        """Delete the record of an earlier payment, which must not come back."""
+        key = self._payments.pop(self._rng.randrange(len(self._payments)))
+        _, token, _ = self._told.closed.pop(key)
+        body = {"key": key, "token": token, "reason": "refunded", "operator": "kill loop"}
+        await self._outcome("/v1/locks/resolve", body)
+
+    async def _run_job(self, key: str) -> None:
+        await self._acquire(key)
+        token, is_unclean = self._mine[key], self._rng.random() < 0.8
+        await (self._release(key, outcome="unclean") if is_unclean else self._release(key))
+        self._told.jobs[key] = (token, is_unclean)
+
+    async def _toggle_lock(self) -> None:
         key = self._rng.choice(self._own if self._rng.random() < 0.7 else self._shared)
         if key in self._mine:
             await self._release(key)
@@ -120,7 +176,7 @@ class Client:
     async def think(self) -> None:
         await asyncio.sleep(THINK_SECONDS * self._rng.random())
 
-    async def _acquire(self, key: str) -> None:
+    async def _acquire(self, key: str, **terms: Any) -> None:
         self._request_id += 1
         body = {
             "key": key,
@@ -128,20 +184,21 @@ class Client:
             "request_id": self._request_id,
             "settled": self._request_id - 1,
             "wait_ms": self._rng.choice((0, WAIT_MS)),
+            **terms,
         }
         above = self._told.highest_token
         status, answer = await self._outcome("/v1/locks/acquire", body)
         if status == 200:
             self._told.granted(key, answer["token"], above)
             self._mine[key] = answer["token"]
-        elif key in self._own:
+        elif key not in self._shared:
             raise Wrong(f"{key}: nobody else asks for it, and yet it is {answer.get('code')}")
 
-    async def _release(self, key: str) -> None:
+    async def _release(self, key: str, call: str = "release", **fields: Any) -> None:
         token = self._mine.pop(key)
         del self._told.held[key]
         status, answer = await self._outcome(
-            "/v1/locks/release", {"token": token, "session": self.session}
+            f"/v1/locks/{call}", {"token": token, "session": self.session, **fields}
         )
         if status != 200:
             raise Wrong(f"{key}: token {token} was granted, and now it is {answer.get('code')}")
@@ -228,6 +285,7 @@ class Checks:
 
     async def all_through(self, node: str) -> None:
         await self._nothing_lost(node)
+        await self._no_record_lost(node)
         await self._equal_hashes()
 
     async def leader(self) -> str | None:
@@ -260,17 +318,40 @@ class Checks:
                 return table
             query["after"] = page["next"]
 
-    async def _nothing_lost(self, node: str) -> None:
+    async def _records(self, node: str) -> dict[str, tuple[Any, ...]]:
+        """Read all closed keys, and the last hold of each job."""
+        records: dict[str, tuple[Any, ...]] = {}
+        query = {"limit": str(PAGE)}
+        while True:
+            page = await self._get(node, "/v1/closed", **query)
+            records |= {c["key"]: (c["by"], c["token"], c["result"]) for c in page["closed"]}
+            if page["next"] is None:
+                break
+            query["after"] = page["next"]
+        for key in self._told.jobs:
+            if previous := (await self._get(node, "/v1/locks", key=key))["previous"]:
+                records[key] = (previous["token"], previous.get("failed", False))
+        return records
+
+    async def _read(self, node: str, read: Callable[[str], Awaitable[T]]) -> T:
+        """Retry a read until the node serves it."""
         end = time.perf_counter() + OUTCOME_SECONDS_MAX
         while True:
             try:
-                table = await self._table(node)
-                break
+                return await read(node)
             except (aiohttp.ClientError, TimeoutError):
                 if time.perf_counter() > end:
                     raise Wrong(f"{node} answers no read for {OUTCOME_SECONDS_MAX:g} s") from None
                 await asyncio.sleep(RETRY_SECONDS)
-        told = self._told.held
+
+    async def _nothing_lost(self, node: str) -> None:
+        self._compare(node, self._told.held, await self._read(node, self._table))
+
+    async def _no_record_lost(self, node: str) -> None:
+        told = {**self._told.closed, **self._told.jobs}
+        self._compare(node, told, await self._read(node, self._records))
+
+    def _compare(self, node: str, told: dict[str, Any], table: dict[str, Any]) -> None:
         lost = {key: token for key, token in told.items() if table.get(key) != token}
         more = {key: token for key, token in table.items() if told.get(key) != token}
         if lost or more:
@@ -334,6 +415,8 @@ class KillLoop:
         await asyncio.gather(*(client.open() for client in self._clients))
         self._load.begin()
         try:
+            if self._options.compaction and self._options.power:  # so that every cut hits a store
+                await self._load.watch(self._until_each_has_a_snapshot())
             for number in range(1, self._options.kills + 1):
                 begun = time.perf_counter()
                 victims = await self._one(number)
@@ -342,10 +425,13 @@ class KillLoop:
                 say(
                     f"{number:4}/{self._options.kills}  killed {'+'.join(victims)}  {seconds:4.1f} s  "
                     f"{told.grants} grants, {told.releases} releases, {told.repeats} asked again, "
-                    f"{len(told.held)} held"
+                    f"{len(told.held)} held, {len(told.closed)} payments"
                 )
             if self._options.compaction:
                 await self._load.watch(self._until_each_has_a_snapshot())
+                await self._load.pause()
+                for name in self._cluster.names:
+                    await self._checks.all_through(name)
         finally:
             await self._load.end()
 
@@ -386,8 +472,27 @@ class KillLoop:
             await asyncio.sleep(0.05)
 
     def _has_snapshot(self, name: str) -> bool:
-        files = self._cluster.data_dir(name).glob("snapshot-*[0-9]*")
-        return any(file.suffix != ".tmp" for file in files)
+        """Return whether a node has committed a snapshot that has a store."""
+        directory = self._cluster.data_dir(name)
+        stores = [each.name for each in directory.glob("store-*") if each.suffix != ".tmp"]
+        return any((directory / each.replace("store", "snapshot")).exists() for each in stores)
+
+
+class PoweredCluster(LocalCluster):
+    """A cluster whose nodes lose their unsynced writes when they are killed."""
+
+    async def _spawn(self, name: str, *options: str) -> None:
+        serve = ("serve", "--node", name, "--config", str(self.config_path))
+        with (self.directory / f"{name}.log").open("ab") as output:
+            self._processes[name] = await asyncio.create_subprocess_exec(
+                *POWERED_NODE,
+                *serve,
+                *("--supervised-by", str(os.getpid()), *options),
+                stdin=asyncio.subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                start_new_session=True,
+            )
 
 
 async def kill_loop(options: argparse.Namespace, directory: Path) -> int:
@@ -399,7 +504,9 @@ async def kill_loop(options: argparse.Namespace, directory: Path) -> int:
     verdict, code = "nothing was lost", 0
     async with (
         aiohttp.ClientSession(timeout=timeout) as http,
-        LocalCluster(directory, settings=settings) as cluster,
+        (PoweredCluster if options.power else LocalCluster)(
+            directory, settings=settings
+        ) as cluster,
     ):
         loop = KillLoop(options, cluster, http)
         try:
@@ -412,8 +519,8 @@ async def kill_loop(options: argparse.Namespace, directory: Path) -> int:
     told, tally = loop.told, loop.tally
     _say(
         f"{verdict}. {tally.kills} kills ({tally.leaders} with the leader, {tally.while_compacting} while a snapshot "
-        f"was written), {told.grants} grants, {told.releases} releases, {told.repeats} asked again, highest token "
-        f"{told.highest_token}, {time.perf_counter() - begun:.0f} s"
+        f"was written), {told.grants} grants, {told.releases} releases, {len(told.closed)} payments, "
+        f"{told.repeats} asked again, highest token {told.highest_token}, {time.perf_counter() - begun:.0f} s"
     )
     return code
 
@@ -435,6 +542,7 @@ def main(arguments: list[str] | None = None) -> int:
         "--all", action="store_true", help="kill all three nodes in the same moment"
     )
     parser.add_argument("--compaction", action="store_true", help="snapshots all the time")
+    parser.add_argument("--power", action="store_true", help="a kill also loses unsynced writes")
     parser.add_argument(
         "--minutes", type=float, default=20.0, help="end after this time (exit code 2)"
     )

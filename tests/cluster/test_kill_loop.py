@@ -59,6 +59,29 @@ def test_a_table_that_is_not_what_the_clients_were_told_is_noticed(
         asyncio.run(tool.Checks(None, None, told)._nothing_lost("n1"))
 
 
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"paid": None},
+        {"paid": ("done", 5, "other")},
+        {"job": (6, False)},
+        {"reopened": ("done", 4, "")},
+    ],
+    ids=["lost", "another result", "an unclean end lost", "a deletion undone"],
+)
+def test_records_that_are_not_what_the_clients_were_told_are_noticed(
+    tool: ModuleType, change: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    told = tool.Told(closed={"paid": ("done", 5, "receipt")}, jobs={"job": (6, True)})
+
+    async def read(_self: Any, _node: str) -> dict[str, Any]:
+        return {key: each for key, each in (told.closed | told.jobs | change).items() if each}
+
+    monkeypatch.setattr(tool.Checks, "_records", read)
+    with pytest.raises(tool.Wrong, match=f"read through n1.*{next(iter(change))}"):
+        asyncio.run(tool.Checks(None, None, told)._no_record_lost("n1"))
+
+
 def test_states_that_differ_at_the_same_index_are_noticed(
     tool: ModuleType, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -88,16 +111,18 @@ def run(*options: str) -> str:
 
 @marked
 def test_kills_across_compactions_lose_nothing() -> None:
-    """kill -9 of random nodes under load, while they write snapshots all the time; after each start every acknowledged grant and
-    release is there, tokens have risen, and the three states have one hash."""
+    """kill -9 of random nodes under load, while they write snapshots all the time; after each start every acknowledged grant,
+    release, done record and unclean end is there, tokens have risen, and the three states have one hash."""
     verdict = run("--kills", "8", "--compaction")
     assert verdict.startswith("nothing was lost. 8 kills")
     compacting = re.search(r"(\d+) while a snapshot was written", verdict)
     assert compacting is not None
     assert int(compacting[1]) > 0
+    assert re.search(r" [1-9]\d+ payments", verdict)
 
 
 @marked
-def test_all_nodes_killed_at_once_lose_nothing() -> None:
-    """What was acknowledged rests on the disks alone."""
-    assert run("--kills", "4", "--all").startswith("nothing was lost. 4 kills")
+def test_power_cuts_of_all_nodes_at_once_lose_nothing() -> None:
+    """What was acknowledged rests on the synced part of the disks alone: journals, snapshots and stores."""
+    verdict = run("--kills", "4", "--all", "--power", "--compaction")
+    assert verdict.startswith("nothing was lost. 4 kills")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 from pathlib import Path
 
@@ -9,9 +10,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from holdfast_coordinator.raft.storage.disk import Directory, replace_file
+from holdfast_coordinator.raft.snapshot.attachments import seal_directory
+from holdfast_coordinator.raft.storage.disk import Directory, OsDirectory, replace_file
 from holdfast_coordinator.raft.testing.memory_disk import MemoryDisk
-from holdfast_jepsen.live import power
+from holdfast_jepsen.live import power, store_power
 from holdfast_jepsen.live.power import VolatileDisk, unsynced
 
 NAMES = st.sampled_from("abc")
@@ -96,3 +98,21 @@ def test_whoever_ends_the_process_knows_what_was_lost(tmp_path: Path) -> None:
     assert (tmp_path / "n1" / "vote").read_bytes() == b"for n2"
     VolatileDisk().open_directory(tmp_path / "n1")
     assert unsynced(tmp_path / "n1") == 0
+
+
+def test_a_store_keeps_only_what_was_synced(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in store_power.SYNC_CALLS:
+        monkeypatch.setattr(os, name, store_power.with_sync_log(getattr(os, name)))
+    folder = tmp_path / "n1" / "store-7.tmp" / "records"
+    folder.mkdir(parents=True)
+    (folder / "sealed").write_bytes(b"kept")
+    seal_directory(folder.parent, ())
+    (folder / "named").write_bytes(b"lost")
+    OsDirectory(folder).sync()
+    (folder / "unnamed").write_bytes(b"lost")
+    store = folder.parent.rename(tmp_path / "n1" / "store-7")
+    store_power.lose_unsynced_store_files(tmp_path / "n1")
+    left = {path.name: path.read_bytes() for path in (store / "records").iterdir()}
+    assert left == {"sealed": b"kept", "named": b""}

@@ -38,7 +38,7 @@ class SmallDisk:
 
     def fill(self) -> None:
         """Not a byte is left."""
-        with (self.where / "ballast").open("wb", buffering=0) as ballast:
+        with (self.where / "ballast").open("ab", buffering=0) as ballast:
             try:
                 while ballast.write(PIECE) == len(PIECE):
                     pass

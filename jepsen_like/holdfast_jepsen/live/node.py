@@ -36,10 +36,14 @@ def serve(around: Around) -> None:
 
         clock.disturb(*around.clock)
     if around.has_power:
+        from holdfast_coordinator.node import compaction
         from holdfast_coordinator.raft.storage import datadir
+        from holdfast_jepsen.live import store_power
         from holdfast_jepsen.live.power import VolatileDisk
 
         vars(datadir)["OsDisk"] = VolatileDisk
+        vars(compaction)["snapshot_subprocess_command"] = store_power.snapshot_subprocess_command
+        store_power.log_store_syncs()
     if around.mutant:
         from holdfast_jepsen.live import mutant  # with half of the simulator behind it
 

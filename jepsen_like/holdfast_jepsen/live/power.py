@@ -6,6 +6,7 @@ Rules:
   what was never synced, and all of it. Any subset of it, torn writes and syncs that fail are for the simulator.
 * What is held back is counted beside the directory, so that whoever ended the process knows what was lost.
 * The process that takes snapshots has the real disk. Its file is nothing until the node has named it, which goes through here.
+  The contents of a store are left to `store_power.py`.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ import time
 from typing import TYPE_CHECKING, Final
 
 from holdfast_coordinator.raft.storage.disk import OsDisk
+from holdfast_jepsen.live.store_power import lose_unsynced_store_files
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -103,6 +105,7 @@ class VolatileDirectory:
         for left in self._real.list_files():
             if left.endswith(UNNAMED):
                 self._real.remove(left)
+        lose_unsynced_store_files(self.path)
 
     def close(self) -> None:
         os.close(self._counter)
