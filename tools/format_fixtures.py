@@ -9,20 +9,23 @@ level. (Level 1 was made by the last version that knew no other.) What it makes:
     snapshot.bin    that state, as the machine writes it
     frames.json     what two nodes say to each other: hello, proof, verdict, each kind of message, forwarded operations
     cluster.tar.gz  the data directories of three real nodes that ran, took snapshots and were stopped while locks were held
-    cluster.json    what was held there
+    cluster.json    what was held there; from level 7 on, `stored/` has records in the store and `journal/` newer ones
+    backup.gz       from level 7 on: a backup of that cluster, which carries its store
 
-Everything but the data directories is the same each time.
+Everything but the data directories and the backup is the same each time.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import gzip
 import io
 import json
 import sys
 import tarfile
 import tempfile
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any, Final
 
@@ -48,6 +51,7 @@ from holdfast.table import (
     OpenSession,
     Operation,
     Origin,
+    Quota,
     Release,
     ReleaseWithOutcome,
     RenewSession,
@@ -64,7 +68,9 @@ from holdfast.table.levels import (
     HIGHEST_LEVEL,
     MEMBERSHIP_CHANGES_LEVEL,
     REDIS_KEYS_LEVEL,
+    STORED_RECORDS_LEVEL,
 )
+from holdfast.table.limit_rules import build_set_limits
 from holdfast.table.operations import (
     FlushRedisScripts,
     LoadRedisScript,
@@ -90,7 +96,7 @@ HELD: Final = 40
 SETTINGS: Final = "snapshots: {after_entries: 60, keep_entries: 10}"
 SNAPSHOT_WITHIN_SECONDS: Final = 60.0
 TRIES: Final = 20
-"""To change the members, a second apart."""
+"""The number of tries of a request or a change of members, a second apart."""
 
 
 def operations() -> list[Operation]:
@@ -179,6 +185,15 @@ def redis_operations() -> list[Operation]:
     ]
 
 
+def limit_operations() -> list[Operation]:
+    """Return the operations of level 7. They name every limit, so the state does not depend on later defaults."""
+    quotas = (Quota(prefix="payments/", holds=1), Quota(owner="worker-a", sessions=9, waiters=5))
+    return [
+        build_set_limits(Limits(done_max=1, unclean_max=7, quotas=quotas), 0),
+        build_set_limits(Limits(), 0),  # refused: its revision is outdated
+    ]
+
+
 def entries(level: int) -> list[bytes]:
     """A few operations each; then time passes, and sessions expire."""
     made, sequence, kinds = [], 0, operations()
@@ -191,6 +206,7 @@ def entries(level: int) -> list[bytes]:
     if level >= ATTEMPTS_LEVEL:
         later = attempt_operations(machine_after(made).last_token)
         later += redis_operations() if level >= REDIS_KEYS_LEVEL else []
+        later += limit_operations() if level >= STORED_RECORDS_LEVEL else []
         further = enumerate(later, sequence + 1)
         numbered = tuple((Origin("n1", 1, number), each) for number, each in further)
         made.append(encode_entry(_entry(level, 7, 25, numbered)))
@@ -282,15 +298,24 @@ async def data_directories(directory: Path, level: int) -> dict[str, Any]:
     ):
 
         async def post(path: str, body: dict[str, Any], node: str = "n1") -> dict[str, Any]:
-            async with http.post(f"{cluster.url(node)}/v1/{path}", json=body) as response:
-                answer: dict[str, Any] = await response.json(content_type=None)
-                if response.status >= 300:
-                    raise RuntimeError(f"{path}: {answer}")
-                return answer
+            for _ in range(TRIES):
+                async with http.post(f"{cluster.url(node)}/v1/{path}", json=body) as response:
+                    answer: dict[str, Any] = await response.json(content_type=None)
+                if response.status < 300:
+                    return answer
+                if (
+                    answer["code"] != "no_leader"
+                ):  # a definite refusal, usual after a change of members
+                    break
+                await asyncio.sleep(1)
+            raise RuntimeError(f"{path}: {answer}")
 
         if level >= MEMBERSHIP_CHANGES_LEVEL:
             await _leave_and_join(cluster, "n3")
         session = (await post("sessions", {"ttl_ms": DAY_MS, "owner": "keeper"}))["session"]
+        has_store = level >= STORED_RECORDS_LEVEL
+        if has_store:
+            await _leave_records(post, session, "stored")
         held: dict[str, int] = {}
         for number in range(3 * HELD):
             key = f"kept/{number}"
@@ -315,7 +340,26 @@ async def data_directories(directory: Path, level: int) -> dict[str, Any]:
         async with asyncio.timeout(SNAPSHOT_WITHIN_SECONDS):
             while not all(_has_snapshot(cluster, name) for name in cluster.names):
                 await post("sessions/renew", {"session": session})
-        return {"session": session, "held": held, "checkpoint": {"kept/0": "psp_called"}}
+        told = {"session": session, "held": held, "checkpoint": {"kept/0": "psp_called"}}
+        if has_store:
+            async with http.post(f"{cluster.url('n1')}/v1/cluster/backup") as response:
+                response.raise_for_status()
+                (directory / "backup").write_bytes(await response.read())
+            await _leave_records(post, session, "journal")
+        return told
+
+
+async def _leave_records(
+    post: Callable[..., Awaitable[dict[str, Any]]], session: str, prefix: str
+) -> None:
+    """Leave a done record and an unclean end under `prefix`."""
+    done = {"result": f"result of {prefix}", "retain_ms": DAY_MS}
+    for name, call, fields in (
+        ("done", "complete", done),
+        ("unclean", "release", {"outcome": "unclean"}),
+    ):
+        grant = await post("locks/acquire", {"key": f"{prefix}/{name}", "session": session})
+        await post(f"locks/{call}", {"session": session, "token": grant["token"], **fields})
 
 
 async def _leave_and_join(cluster: LocalCluster, name: str) -> None:
@@ -338,6 +382,9 @@ async def _leave_and_join(cluster: LocalCluster, name: str) -> None:
             await asyncio.sleep(1)
         else:
             raise RuntimeError(f"members {arguments[0]} did not succeed")
+    await cluster.wait_ready(
+        name
+    )  # the command returns before the node has applied its own admission
 
 
 def _has_snapshot(cluster: LocalCluster, name: str) -> bool:
@@ -372,6 +419,8 @@ def write(level: int, out: Path) -> None:
     with tempfile.TemporaryDirectory() as name:
         held = asyncio.run(data_directories(Path(name), level))
         (directory / "cluster.tar.gz").write_bytes(pack_directories(Path(name)))
+        if (backup := Path(name) / "backup").exists():
+            (directory / "backup.gz").write_bytes(gzip.compress(backup.read_bytes()))
     _write_json(directory / "cluster.json", held)
 
 

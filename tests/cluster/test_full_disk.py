@@ -5,18 +5,21 @@ from __future__ import annotations
 import asyncio
 import os
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import aiohttp
 import pytest
 
+import holdfast
 from holdfast_coordinator.local_cluster import LocalCluster
+from holdfast_jepsen.live.disk import SmallDisk
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
 
 DISK_BYTES = 6 << 20
 """Room for one reservation of the journal (4 MiB) and a little more, but not for the next."""
+POLL_SECONDS = 0.05
 KEYS, KEY_CHARS = 64, 500
 """About 32 kB an acquire, so that it takes some hundred of them."""
 
@@ -70,3 +73,50 @@ async def test_the_node_stops_with_exit_code_1_and_the_others_go_on(small_disk: 
         assert "No space left on device" in cluster.log("n3")
         assert "repair the disk" in cluster.log("n3")
         assert await acquire(http, cluster.url("n2"), number + 1) > token
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can mount a small file system")
+async def test_a_disk_that_fills_up_under_the_store_loses_no_done_record(tmp_path: Path) -> None:
+    """A lone node has no peer to recover from. Its next store does not fit, and it is killed on the full disk."""
+    settings = "snapshots: {after_entries: 40, keep_entries: 5}"
+    cluster, data = LocalCluster(tmp_path, nodes=1, settings=settings), tmp_path / "data" / "n1"
+    charges: list[int] = []
+
+    def stores() -> set[str]:
+        return {each.name for each in data.glob("store-*") if each.suffix != ".tmp"}
+
+    def has_snapshot_failed() -> bool:
+        disk.fill()  # again, in case a finished snapshot has freed its predecessor
+        return "No space left on device" in cluster.log("n1")
+
+    async with (
+        SmallDisk(data) as disk,
+        cluster,
+        holdfast.connect(cluster.endpoints, ttl=60.0) as client,
+    ):
+
+        @client.once("payments/{number}")
+        async def pay(number: int) -> str:
+            charges.append(number)
+            return f"receipt {number}"
+
+        async def pay_until(condition: Callable[[], object]) -> None:
+            """Pay enough for a snapshot, then slowly: the snapshot process has the lowest priority."""
+            for _ in range(25):
+                await pay(len(charges))
+            async with asyncio.timeout(120):
+                while not condition():
+                    await asyncio.gather(pay(len(charges)), asyncio.sleep(POLL_SECONDS))
+
+        await pay_until(stores)
+        disk.fill()
+        await pay_until(has_snapshot_failed)
+        await cluster.kill("n1")
+        disk.make_room()
+        before = stores()
+        await cluster.start("n1")
+        await pay_until(lambda: stores() - before)
+        count = len(charges)
+        receipts = await asyncio.gather(*map(pay, range(count)))
+        assert receipts == [f"receipt {number}" for number in range(count)]
+        assert charges == list(range(count))

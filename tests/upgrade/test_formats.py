@@ -2,28 +2,51 @@
 
 from __future__ import annotations
 
+import gzip
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
 import kept
 import msgpack
 import pytest
 
-from holdfast.table import Limits, Machine, check_invariants, decode_entry, peek_format_level
+from holdfast.table import (
+    Entry,
+    Limits,
+    Machine,
+    check_invariants,
+    decode_entry,
+    encode_entry,
+    incarnation_of,
+    peek_format_level,
+)
 from holdfast.table.codec import EMPTY_ENTRY
-from holdfast.table.levels import HIGHEST_LEVEL, LOWEST_LEVEL
-from holdfast.table.limits import LIMITS_ADDED_LATER, hash_limits
+from holdfast.table.levels import ATTEMPTS_LEVEL, HIGHEST_LEVEL, LOWEST_LEVEL, STORED_RECORDS_LEVEL
+from holdfast.table.limits import LIMITS_ADDED_LATER, hash_limits, with_former_defaults
 from holdfast.table.operations import Malformed
+from holdfast_coordinator import backups, config
 from holdfast_coordinator.node import compaction
 from holdfast_coordinator.node.forwarding import MESSAGE_VERSION
 from holdfast_coordinator.raft.core import messages
 from holdfast_coordinator.raft.membership.configuration import split_snapshot_payload
+from holdfast_coordinator.raft.snapshot import snapshots
+from holdfast_coordinator.raft.snapshot.attachments import split_manifest
 from holdfast_coordinator.raft.storage import verification
 from holdfast_coordinator.raft.transport import frames
+from holdfast_coordinator.store.generation import StoreGeneration
 
 pytestmark = pytest.mark.parametrize("level", kept.LEVELS)
 
 ENTRY_BYTES_MAX = 512 * 1024
 DIGEST_OF_THE_DEFAULTS = "af82e199c71bc989ee55d227d6c12f95"
+RESTORED_CLUSTER = """\
+cluster: kept
+incarnation: 1
+data_dir: ./restored
+secret: the secret of a cluster that is never started
+nodes: [{name: n1, http: "127.0.0.1:1", raft: "127.0.0.1:2"}]
+"""
 
 
 def replayed(level: int) -> Machine:
@@ -93,34 +116,99 @@ def _alone(operation: object) -> bytes:
     return packed
 
 
-@pytest.mark.parametrize("node", ["n1", "n2", "n3"])
-def test_a_data_directory_is_read_offline(level: int, node: str, tmp_path: Path) -> None:
-    """Journal and snapshot together give the locks that were held when the nodes were stopped."""
-    kept.unpack_directories(level, tmp_path)
-    directory = tmp_path / "data" / node
-    found = verification.read_verified_journal(directory)
-    assert (found.cluster, found.node, found.torn_bytes) == ("kept", node, 0)
-    newest = max(path for path in directory.iterdir() if path.name.startswith("snapshot-"))
+@contextmanager
+def opened_snapshot(directory: Path) -> Iterator[tuple[int, Machine]]:
+    """Yield the index and the lock table of a data directory's newest snapshot, with its store if it has one."""
+    newest = max(directory.glob("snapshot-*[0-9]"))
     assert compaction.inspect_snapshot(newest)["holds"]
-    machine = Machine.restore(split_snapshot_payload(newest.read_bytes()[512:])[1])
-    index = int(newest.name.removeprefix("snapshot-"))
-    for command, at, _ in found.entries:
-        if at > index and command[:1] == messages.ENTRY_APPLICATION:
-            machine.apply(decode_entry(command[1:]))
+    manifest, payload = split_manifest(snapshots.read_verified_snapshot(newest)[1])
+    machine = Machine.restore(split_snapshot_payload(payload)[1])
+    assert bool(manifest) == (machine.level >= STORED_RECORDS_LEVEL)
+    with ExitStack() as stack:
+        if manifest:
+            store = StoreGeneration(directory / snapshots.attachments_name(newest.name))
+            stack.enter_context(closing(store)).attach_to(machine)
+        yield snapshots.parse_snapshot_index(newest.name), machine
+
+
+def check_kept_state(machine: Machine, level: int, prefixes: tuple[str, ...]) -> None:
+    """Check the locks and records that the tool has left. `prefixes` are those of the records of level 7."""
     told = kept.read_json(level, "cluster.json")
-    assert machine.level == level
+    check_invariants(machine)
     held = {key: machine.lock(key).holders[0].token for key in told["held"]}
     assert held == told["held"]
     for key, note in told["checkpoint"].items():
         checkpoint = machine.lock(key).checkpoint
         assert checkpoint is not None
         assert checkpoint.value == note
+    if level >= ATTEMPTS_LEVEL:
+        assert machine.closure("once/complete").result == "1"
+        assert machine.closure("once/release").by == "in_doubt"
+    for prefix in prefixes if level >= STORED_RECORDS_LEVEL else ():
+        assert machine.closure(f"{prefix}/done").result == f"result of {prefix}"
+        assert machine.state.history.has_unresolved_unclean_end(f"{prefix}/unclean")
+
+
+@pytest.mark.parametrize("node", ["n1", "n2", "n3"])
+def test_a_data_directory_is_read_offline(level: int, node: str, tmp_path: Path) -> None:
+    """Journal, snapshot and store together give what was there when the nodes were stopped, also at the newest level."""
+    kept.unpack_directories(level, tmp_path)
+    directory = tmp_path / "data" / node
+    found = verification.read_verified_journal(directory)
+    assert (found.cluster, found.node, found.torn_bytes) == ("kept", node, 0)
+    with opened_snapshot(directory) as (index, machine):
+        for command, at, _ in found.entries:
+            if at > index and command[:1] == messages.ENTRY_APPLICATION:
+                machine.apply(decode_entry(command[1:]))
+        assert machine.level == level
+        check_kept_state(machine, level, ("stored", "journal"))
+        machine.apply(Entry(0, 0, level=HIGHEST_LEVEL))
+        check_kept_state(machine, level, ("stored", "journal"))
+
+
+def test_a_backup_is_restored_whole(level: int, tmp_path: Path) -> None:
+    """Below level 7, a node's snapshot file is its backup."""
+    if level >= STORED_RECORDS_LEVEL:
+        backup = tmp_path / "backup"
+        backup.write_bytes(gzip.decompress((kept.folder(level) / "backup.gz").read_bytes()))
+    else:
+        kept.unpack_directories(level, tmp_path)
+        backup = max((tmp_path / "data" / "n1").glob("snapshot-*[0-9]"))
+    path = tmp_path / "cluster.yml"
+    path.write_text(RESTORED_CLUSTER)
+    before = backups.inspect_backup(backup)
+    backups.restore(backup, config.load(path, {}), (), keep_holds=True)
+    with opened_snapshot(tmp_path / "restored" / "n1") as (_, machine):
+        assert (machine.level, incarnation_of(machine)) == (level, 1)
+        for name in ("holds", "sessions", "done", "in_doubt", "checkpoints"):
+            assert getattr(machine.counts(), name) == before[name]
+        if level >= STORED_RECORDS_LEVEL:
+            check_kept_state(machine, level, ("stored",))
+
+
+def test_the_records_of_a_snapshot_move_into_a_store(level: int, tmp_path: Path) -> None:
+    """The first snapshot at the newest level stores every done record and unclean end, and each key looks as before."""
+    before = replayed(level)
+    keys = {*before.state.occupants, *before.state.history.previous, *dict(before.state.records)}
+    replayer = compaction.LockTableReplayer(
+        compaction.serialize_limits(Limits()), before.snapshot()
+    )
+    replayer.apply(1, 1, encode_entry(Entry(0, 0, level=HIGHEST_LEVEL)))
+    replayer.write_attachments(tmp_path, 1)
+    machine = Machine.restore(replayer.snapshot())
+    with closing(StoreGeneration(tmp_path)) as store:
+        store.attach_to(machine)
+        check_invariants(machine)
+        assert machine.state.records.change_count == 0
+        assert sum(machine.state.records.counts) > 0
+        assert [machine.lock(key) for key in keys] == [before.lock(key) for key in keys]
 
 
 def test_the_digest_of_the_limits_is_that_of_the_first_release(level: int) -> None:
-    """Or nodes of two versions would refuse each other. A new limit goes into `LIMITS_ADDED_LATER`; defaults never change."""
+    """Or nodes of two versions would refuse each other. A new limit goes into `LIMITS_ADDED_LATER`,
+    and a changed default into `FORMER_DEFAULTS`."""
     del level
-    assert hash_limits(Limits()).hex() == DIGEST_OF_THE_DEFAULTS
+    assert hash_limits(with_former_defaults(Limits())).hex() == DIGEST_OF_THE_DEFAULTS
     assert hash_limits(Limits(waiters_max=7)) != hash_limits(Limits())
     assert all(name in Limits.__dataclass_fields__ for name in LIMITS_ADDED_LATER)
 

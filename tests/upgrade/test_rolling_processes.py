@@ -133,7 +133,8 @@ async def test_the_directories_of_level_1_are_upgraded_node_by_node_under_load(
 async def test_level_4_is_upgraded_under_load_and_then_serves_once(tmp_path: Path) -> None:
     """Below level 5 a failed block still frees its lock, and `once` is refused before its body. Attempts then survive restarts.
 
-    Redis locks stay held, with their fences, while their records and the database mode change.
+    Redis locks stay held, with their fences, while their records and the database mode change. The done record, the key in
+    doubt and the unclean end of level 4 are in the end answered from the store.
     """
     kept.unpack_directories(1, tmp_path)
     told = kept.read_json(1, "cluster.json")
@@ -164,6 +165,7 @@ async def test_level_4_is_upgraded_under_load_and_then_serves_once(tmp_path: Pat
         with pytest.raises(holdfast.Refused, match="format level 5"):
             await collect("early")
         redis_locks = await take_redis_locks(cluster)
+        tokens = await leave_records(cluster, http)
 
         work = Work(client)
         working = asyncio.ensure_future(work.go_on())
@@ -176,6 +178,10 @@ async def test_level_4_is_upgraded_under_load_and_then_serves_once(tmp_path: Pat
         with pytest.raises(TimeoutError):
             await collect("timeout")
 
+        working.cancel()  # the snapshot processes have the lowest priority
+        await asyncio.gather(working, return_exceptions=True)
+        await asyncio.gather(*(write_store(cluster, http, name) for name in cluster.names))
+        working = asyncio.ensure_future(work.go_on())
         await restart_each(cluster, http, work)
         working.cancel()
         await asyncio.gather(working, return_exceptions=True)
@@ -183,9 +189,51 @@ async def test_level_4_is_upgraded_under_load_and_then_serves_once(tmp_path: Pat
         with pytest.raises(holdfast.InDoubt):
             await collect("timeout")
         assert charges == ["paid", "timeout"]
+        await check_records(cluster, http, tokens)
         assert await read_redis_locks(cluster) == redis_locks
         assert work.tokens == sorted(set(work.tokens))
         await check_held(cluster, http, told)
+
+
+async def leave_records(cluster: Kept, http: aiohttp.ClientSession) -> dict[str, int]:
+    """Leave a done record, a key in doubt and an unclean end, and return their tokens."""
+
+    async def post(call: str, **body: object) -> dict[str, Any]:
+        async with http.post(f"{cluster.url('n1')}/v1/locks/{call}", json=body) as response:
+            assert response.status == 200, await response.text()
+            return await response.json()
+
+    grants = {
+        key: await post("acquire", key=key, ttl_ms=60_000, on_unclean=on_unclean)
+        for key, on_unclean in (("done", "grant"), ("doubt", "refuse"), ("unclean", "grant"))
+    }
+    tokens = {key: grant["token"] for key, grant in grants.items()}
+    session = grants["done"]["session"]
+    await post("complete", session=session, token=tokens["done"], result="7", retain_ms=3_600_000)
+    for key in ("doubt", "unclean"):
+        await post("force-release", key=key, token=tokens[key], reason="hung", operator="olga")
+    return tokens
+
+
+async def write_store(cluster: Kept, http: aiohttp.ClientSession, name: str) -> None:
+    """Make a node take a snapshot, by asking it for a backup."""
+    async with http.post(f"{cluster.url(name)}/v1/cluster/backup") as response:
+        assert response.status == 200
+        await response.read()
+    assert any(cluster.data_dir(name).glob("store-*/records/*.sst"))
+
+
+async def check_records(cluster: Kept, http: aiohttp.ClientSession, tokens: dict[str, int]) -> None:
+    """Check that every node knows what `leave_records` left."""
+    for name in cluster.names:
+        locks = {}
+        for key in tokens:
+            async with http.get(f"{cluster.url(name)}/v1/locks", params={"key": key}) as response:
+                locks[key] = await response.json()
+        assert {key: lock["previous"]["token"] for key, lock in locks.items()} == tokens
+        assert locks["done"]["closed"]["result"] == "7"
+        assert locks["doubt"]["closed"]["by"] == "in_doubt"
+        assert locks["unclean"]["previous"]["ended"] == "forced"
 
 
 def connect_redis(cluster: Kept) -> redis.asyncio.Redis:

@@ -52,10 +52,6 @@ def _attach_with_stale_absences(records: Any, store: Any) -> None:
     records._absent = absent
 
 
-def _is_done_without_deleting(state: Any, key: str) -> bool:
-    return key not in state.closures and state.find_closure(key) is not None
-
-
 KINDS: Final = (LIMIT_CHANGE, "kill", "crash-client")
 SIMULATED: Final = (
     Change("lowering-drops-done", "lowering done_max deletes the records above it",
@@ -77,7 +73,7 @@ TESTED: Final = (
     Change("expired-counts-as-done", "an expired record closes its key until it is deleted",
            State, "_find_unexpired_done_record", lambda state, key: state.records.find_done(key)),
     Change("expired-kept-on-grant", "an acquire leaves the expired record of its key",
-           done_records, "is_done_after_expiry", _is_done_without_deleting),
+           done_records, "forget_if_expired", lambda state, key: None),
 )  # fmt: skip
 """The mutants that need a store or a backlog of expired records, which `TEST` has."""
 

@@ -16,11 +16,12 @@ from unittest import mock
 from holdfast import verifying
 from holdfast.protocol.export import export_event_log
 from holdfast.table import Machine, begin_incarnation, check_invariants
+from holdfast.table.levels import STORED_RECORDS_LEVEL
 from holdfast.table.limit_rules import replace_limits
 from holdfast.table.limits import INCARNATION_BITS
 from holdfast.table.outcomes import UNCLEAN
 from holdfast.table.record_store import UNCLEAN_END, decode_record
-from holdfast.table.records import Closure, SharedHoldGroup
+from holdfast.table.records import Closure, RedisKey, SharedHoldGroup
 from holdfast.table.steps import run_all_steps
 from holdfast_coordinator.raft.storage import seeding
 from holdfast_coordinator.raft.storage.journal import Journal
@@ -66,7 +67,7 @@ def restored(old: Cluster, backup: Backup, seed: int, rng: Rng, settings: Settin
     machine = Machine.restore(backup.state, settings.limits)
     before = Machine.restore(backup.state, settings.limits).state
     keep_holds = rng.chance(0.5)
-    if machine.limits != settings.limits:
+    if machine.level >= STORED_RECORDS_LEVEL:
         run_all_steps(replace_limits(machine.state, settings.limits))
     begin_incarnation(machine, 1, keep_holds=keep_holds)
     check_invariants(machine)
@@ -106,19 +107,18 @@ def _not_as_before(before: State, after: State, *, keep_holds: bool) -> Iterator
     for session in after.sessions.values():
         if session.deadline_ms != after.cluster_time_ms + session.ttl_ms:
             yield "a session has not its whole lease"
-    ends = dict(before.history.previous)
-    if len(after.history.previous) >= after.limits.previous_max:
-        ends.clear()  # some may have been dropped
-    for key, data in before.records:
-        record = decode_record(key, data)
-        if isinstance(record, Closure):
-            if after.records.find_done(key) is None:
-                yield f"{key} is no longer done"
-        elif after.records.counts[UNCLEAN_END] < min(
-            before.limits.unclean_max, after.limits.unclean_max
-        ):
-            ends[key] = record
+    stored = {key: decode_record(key, data) for key, data in before.records}
+    for key, record in stored.items():
+        if isinstance(record, Closure) and after.records.find_done(key) is None:
+            yield f"{key} is no longer done"
+    if after.records.counts[UNCLEAN_END] >= after.limits.unclean_max:
+        return  # some may have been dropped
+    ends = {key: each for key, each in stored.items() if not isinstance(each, Closure)}
+    if len(after.history.previous) < after.limits.previous_max:
+        ends |= before.history.previous
     for key, last in ends.items():
+        if isinstance(before.occupants.get(key), RedisKey):
+            continue  # its end replaces this one, and counts towards `previous_max`
         known = after.history.last_hold(key)
         if known is not None and known.token in before.holds:
             continue  # the restore has ended this one, which others had shared
