@@ -216,3 +216,14 @@ def test_a_failed_write_loses_nothing_and_is_no_damage(node):
     assert f"{Path('records')} cannot be written" in result["error"]
     node.take_snapshot()
     assert read_whole_state(node.snapshots) == node.twin.snapshot()
+
+
+def test_a_lack_of_descriptors_is_not_reported_as_damage(node):
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (0, limits[1]))
+    try:
+        with pytest.raises(SnapshotError) as raised:
+            node.store.switch(node.machine, node.store_path)
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+    assert "Remove the cause, then start the node again" in str(raised.value)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from holdfast_coordinator.raft.errors import AttachmentsDamaged
+from holdfast_coordinator.raft.errors import AttachmentsDamaged, SnapshotError
 from holdfast_coordinator.store.database import StoreDamaged
 from holdfast_coordinator.store.generation import StoreGeneration
 
@@ -29,7 +29,8 @@ class NodeStore:
         """Make `machine` read the generation in `directory`, if any, and close the previous generation.
 
         Raises:
-            AttachmentsDamaged: The generation cannot be opened, or does not belong to the machine's state.
+            AttachmentsDamaged: The generation is damaged, or does not belong to the machine's state.
+            SnapshotError: It cannot be opened for another reason, such as a full disk.
         """
         generation = None
         try:
@@ -38,6 +39,8 @@ class NodeStore:
                 generation.attach_to(machine)
         except (StoreDamaged, ValueError) as error:
             raise AttachmentsDamaged.because(error) from error
+        except OSError as error:
+            raise SnapshotError(f"{error}. Remove the cause, then start the node again") from error
         self.close()
         self._generation = generation
 

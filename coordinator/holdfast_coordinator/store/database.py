@@ -6,6 +6,8 @@ which it never unpickles. There is no write-ahead log: a writer's changes count 
 
 from __future__ import annotations
 
+import errno
+import os
 import time
 from itertools import islice
 from typing import TYPE_CHECKING, Final, Literal, cast
@@ -37,6 +39,15 @@ FILE_FORMAT_VERSION: Final = 5
 
 COMPACTION_POLL_SECONDS: Final = 0.005
 
+_ERRNOS_WITHOUT_DAMAGE: Final = (
+    errno.ENOSPC,
+    errno.EDQUOT,
+    errno.EMFILE,
+    errno.EACCES,
+    errno.EROFS,
+)
+"""Reasons why a sound database cannot be opened. Even a reader writes one small file."""
+
 _SCRATCH_FILES: Final = ("LOCK", "LOG", "LOG.old.*", "rocksdict-config.json")
 """Files that the library recreates whenever it opens a database."""
 
@@ -46,7 +57,7 @@ class StoreDamaged(Exception):
 
 
 class Database:
-    """An open RocksDB database. Reads raise `StoreDamaged`; writes also raise `OSError`, for example on a full disk.
+    """An open RocksDB database. Reads raise `StoreDamaged`; opening and writing also raise `OSError`, for example on a full disk.
 
     Attributes:
         on_damage: A callback that receives each `StoreDamaged` before it is raised.
@@ -63,6 +74,8 @@ class Database:
         try:
             self._rocks = rocksdict.Rdict(str(path), options, access_type=access)
         except Exception as error:  # the library raises only this type
+            if any(os.strerror(number) in str(error) for number in _ERRNOS_WITHOUT_DAMAGE):
+                raise OSError(f"{path} cannot be opened: {error}") from error
             raise self._translate(error) from error
 
     @classmethod
