@@ -19,7 +19,7 @@ import msgspec
 from holdfast import wire
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Callable, Iterable, Mapping
 
 IDENTITIES_MAX: Final = 1_000
 """Maximum number of configured identities; one is needed per kind of worker, not per worker."""
@@ -86,6 +86,14 @@ class Identity:
         """Return whether this identity has the permission for every possible key."""
         return self.rights.get(right) == ("",)
 
+    def covers(self, other: Identity) -> bool:
+        """Return whether this is the same client as `other`, with at least its permissions."""
+        return self.name == other.name and all(
+            self.can_access(right, prefix)
+            for right, prefixes in other.rights.items()
+            for prefix in prefixes
+        )
+
     def permitted_prefixes(self, right: Right, prefix: str) -> tuple[str, ...]:
         """Return the sorted prefixes that cover exactly the keys under `prefix` for which the permission is granted."""
         granted = self.rights.get(right, ())
@@ -112,7 +120,10 @@ class IdentityRegistry:
 
     def identify_by_token(self, token: bytes) -> Identity | None:
         """Return the identity that owns a bearer token, or None."""
-        digest = hashlib.sha256(token).digest()
+        return self.identify_by_digest(hash_token(token))
+
+    def identify_by_digest(self, digest: bytes) -> Identity | None:
+        """Return the identity that owns the bearer token with this digest, or None."""
         # The lookup's timing may leak the first bytes of a stored digest. That makes no token easier to guess,
         # and the full digest is compared in constant time.
         found = None
@@ -127,6 +138,30 @@ class IdentityRegistry:
             identity.name: identity for name in names if (identity := self.by_certificate.get(name))
         }
         return next(iter(found.values())) if len(found) == 1 else None
+
+
+class AccessRules:
+    """The identities in force on a node, which a reload replaces; `registry` is None without access control."""
+
+    def __init__(self, registry: IdentityRegistry | None) -> None:
+        self.registry = registry
+        self._listeners: list[Callable[[IdentityRegistry], None]] = []
+
+    def on_replaced(self, listener: Callable[[IdentityRegistry], None]) -> None:
+        """Register a callback that applies new identities to connections that are already authenticated."""
+        self._listeners.append(listener)
+
+    def replace(self, registry: IdentityRegistry) -> None:
+        """Put other identities in force. Access control cannot be turned off this way."""
+        if registry != self.registry:
+            self.registry = registry
+            for listener in self._listeners:
+                listener(registry)
+
+
+def hash_token(token: bytes) -> bytes:
+    """Return the digest under which a bearer token is configured."""
+    return hashlib.sha256(token).digest()
 
 
 class PermissionSettings(msgspec.Struct, forbid_unknown_fields=True, frozen=True):

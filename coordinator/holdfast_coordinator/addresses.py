@@ -10,44 +10,35 @@ may be added to or removed from the file.
 
 from __future__ import annotations
 
-import dataclasses
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
-from holdfast_coordinator.config import ClusterConfig, ConfigError, load
 from holdfast_coordinator.node.types import AdminRefused, MovedMember
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-NON_RELOADABLE_SETTINGS: Final = ("cluster", "incarnation", "machine_limits", "secret", "data_dir")
-"""Settings that must not differ on reload, because they define a node's identity or replicated behaviour.
-
-Changes to other settings take effect at the next start.
-"""
+    from holdfast_coordinator.config import ClusterConfig
 
 
-class ConfigAddressBook:
-    """A node's source of peer addresses, reloadable from cluster.yml."""
+class AddressBook:
+    """A node's source of peer addresses, to which a reload hands the configuration that it has read."""
 
-    def __init__(self, config: ClusterConfig, name: str, environ: Mapping[str, str]) -> None:
-        self._config = config
+    def __init__(self, config: ClusterConfig, name: str) -> None:
+        self._config = self._offered = config
         self._name = name
-        self._environ = environ
 
     @property
     def epoch(self) -> int:
         """The version number of the address configuration in use."""
         return self._config.epoch
 
+    def offer(self, config: ClusterConfig) -> None:
+        """Set the configuration whose addresses the next `reload_addresses` takes over."""
+        self._offered = config
+
     def reload_addresses(self, connected: frozenset[str]) -> tuple[MovedMember, ...]:
-        """Reload cluster.yml and return the changed peer addresses, or raise `AdminRefused`."""
-        try:
-            new = load(self._config.file, self._environ)
-        except ConfigError as error:
-            raise AdminRefused("conflict", str(error)) from error
+        """Take over the offered addresses and return those that have changed, or raise `AdminRefused`."""
+        new, self._offered = self._offered, self._config
         moved = find_address_changes(self._config, new, self._name, connected)
-        # All other settings take effect only at the next start.
-        self._config = dataclasses.replace(self._config, nodes=new.nodes, epoch=new.epoch)
+        self._config = self._offered = new
         return moved
 
 
@@ -58,9 +49,6 @@ def find_address_changes(
 
     Raises `AdminRefused` if a running node may not apply the change.
     """
-    for name in NON_RELOADABLE_SETTINGS:
-        if getattr(old, name) != getattr(new, name):
-            raise _conflict_error(new, f"{name} has changed, which needs a restart of the node")
     before = {node.name: node for node in old.nodes}
     after = {node.name: node for node in new.nodes}
     moved = [name for name in after if name in before and before[name] != after[name]]

@@ -15,11 +15,10 @@ from collections.abc import Callable
 import structlog
 
 from holdfast.runtime.boot_clock import boot_ns
-from holdfast.table import FormatLevelRange
+from holdfast.table import FormatLevelRange, Limits
 from holdfast.table.levels import HIGHEST_LEVEL
-from holdfast.table.limits import hash_limits
 from holdfast_coordinator import descriptors, logs
-from holdfast_coordinator.addresses import ConfigAddressBook
+from holdfast_coordinator.addresses import AddressBook
 from holdfast_coordinator.bootstrap_check import (
     find_token_reuse_error,
     format_bootstrap_advice,
@@ -30,6 +29,8 @@ from holdfast_coordinator.config.certificates import CertificateError
 from holdfast_coordinator.http import HttpListenError, HttpServer, Metrics, start_http
 from holdfast_coordinator.node import Node, compaction
 from holdfast_coordinator.node.gc_tuning import GcTuner
+from holdfast_coordinator.node.initial_limits import InitialLimitsHost
+from holdfast_coordinator.node.limits_keeper import LimitsKeeper
 from holdfast_coordinator.node.node import explain_unsupported_entry
 from holdfast_coordinator.node.readiness import ReadinessLog, format_status_line
 from holdfast_coordinator.node.vitals import HealthCollector
@@ -37,6 +38,7 @@ from holdfast_coordinator.raft import CompactionConfig, Engine, EngineConfig, En
 from holdfast_coordinator.raft.ports import EnginePort
 from holdfast_coordinator.reachability import find_loopback_hostnames
 from holdfast_coordinator.redis import RedisListenError, RedisServer, start_redis
+from holdfast_coordinator.reloading import ConfigReloader
 from holdfast_coordinator.server_certificates import ReloadingServerTlsContext
 from holdfast_coordinator.service_manager import SystemdNotifier
 
@@ -60,7 +62,7 @@ EXIT_CONFIGURATION = 2
 
 
 def run(config: ClusterConfig, node: str, *, bootstrap: bool = False) -> int:
-    """Run a node until SIGTERM or SIGINT, and return the process exit code.
+    """Run a node until SIGTERM or SIGINT, and return the process exit code. SIGHUP reloads the configuration.
 
     The code is 0 after a graceful stop, 1 after a fatal error, and 2 if the node could not start; the reason is on
     standard error. With `bootstrap`, a new data directory forms a new cluster with its peers instead of waiting to be
@@ -84,10 +86,14 @@ async def _serve(
     stop: asyncio.Future[str] = asyncio.get_running_loop().create_future()
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, _request_stop, stop, number.name)
+    reload_requested = asyncio.Event()
+    asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, reload_requested.set)
     address = config.node(name).http
     metrics = Metrics()
     metrics.quota_labels = config.quota_labels
-    node, engine = build_node(config, name, bootstrap=bootstrap)
+    addresses = AddressBook(config, name)
+    node, engine = build_node(config, name, addresses, bootstrap=bootstrap)
+    reloader = ConfigReloader(config, os.environ, addresses, node.reload_addresses)
     node.apply_observer = metrics.observe_apply
     limits = descriptors.cap_connection_limits(
         config.http_limits, descriptors.raise_open_file_limit()
@@ -110,7 +116,6 @@ async def _serve(
             node,
             address.host,
             address.port,
-            machine_limits=config.machine_limits,
             http_limits=limits,
             rates=config.rates,
             access=config.access,
@@ -118,7 +123,14 @@ async def _serve(
             metrics=metrics,
             console=config.console,
             history=config.history,
+            reloader=reloader.reload,
         )
+        reloader.result_observer = lambda why_not: setattr(signs, "reload_error", why_not)
+        reloader.listeners += [
+            lambda new: http.reconfigure(new.access, new.rates, new.quota_labels),
+            lambda new: _apply_secrets(new, node, engine),
+            signs.set_config,
+        ]
         redis = await _start_redis_listener(config, name, node, http, certificate)
         if redis is not None:
             signs.shared_redis_databases = redis.list_shared_databases
@@ -135,8 +147,14 @@ async def _serve(
     )
     readiness = ReadinessLog(node)
     readiness.start()
+    await node.readable_table()
+    keeper = LimitsKeeper(node, reloader.config)
+    reloader.listeners.append(keeper.set_config)
+    reloading = asyncio.create_task(reloader.reload_on_request(reload_requested), name="reload")
     await asyncio.wait((stop, engine.failed), return_when=asyncio.FIRST_COMPLETED)
     readiness.stop()
+    reloading.cancel()
+    await keeper.stop()
     manager.notify_stopping()
     if not engine.failed.done():
         # This node keeps serving clients as a follower until its listeners close.
@@ -170,10 +188,8 @@ async def _start_redis_listener(
             http,
             address.host,
             address.port,
-            machine_limits=config.machine_limits,
             unix_ms=wall_time_ms,
             databases=config.redis_databases,
-            access=config.access,
             certificate=certificate,
             nodes=len(config.nodes),
         )
@@ -194,15 +210,25 @@ def is_node_making_progress(node: Node, engine: Engine) -> bool:
     )
 
 
-def build_node(config: ClusterConfig, name: str, *, bootstrap: bool = False) -> tuple[Node, Engine]:
+def build_node(
+    config: ClusterConfig, name: str, addresses: AddressBook, *, bootstrap: bool = False
+) -> tuple[Node, Engine]:
     """Create a node and its Raft engine from the configuration, without starting them."""
-    secret = config.secret.reveal()
+    secret, secondary_secret = _reveal_secrets(config)
     highest = config.format_level_max
     levels = FormatLevelRange(highest=highest, held=highest < HIGHEST_LEVEL)
+    history = {"retention_ms": config.history.retention_ms, "bytes_max": config.history.bytes_max}
+    snapshot_parameters = {"history": history}
+
+    def replay_with(limits: Limits) -> None:
+        node.use_initial_limits(limits)
+        snapshot_parameters.update(compaction.serialize_limits(limits))
+
     engine_config = EngineConfig(
         node=name,
         cluster=config.cluster_id,
         secret=secret,
+        secondary_secret=secondary_secret,
         members=config.raft_addresses,
         http={member.name: config.http_url(member) for member in config.nodes},
         epoch=config.epoch,
@@ -210,17 +236,11 @@ def build_node(config: ClusterConfig, name: str, *, bootstrap: bool = False) -> 
         heartbeat_ms=config.timing.heartbeat_ms,
         election_ms=(config.timing.election_ms_min, config.timing.election_ms_max),
         bootstrap=bootstrap,
-        limits_digest=hash_limits(config.machine_limits),
+        limits=InitialLimitsHost(config.initial_limits, replay_with),
         certificates=None if config.raft_tls is None else config.raft_tls.files_for_node(name),
         compaction=CompactionConfig(
             command=compaction.snapshot_subprocess_command(),
-            parameters={
-                **compaction.serialize_limits(config.machine_limits),
-                "history": {
-                    "retention_ms": config.history.retention_ms,
-                    "bytes_max": config.history.bytes_max,
-                },
-            },
+            parameters=snapshot_parameters,
             after_entries=config.snapshots.after_entries,
             after_bytes=config.snapshots.after_mib << 20,
             keep_entries=config.snapshots.keep_entries,
@@ -228,7 +248,6 @@ def build_node(config: ClusterConfig, name: str, *, bootstrap: bool = False) -> 
         why_not_readable=lambda payload: explain_unsupported_entry(payload, levels),
     )
     engines: list[Engine] = []
-    addresses = ConfigAddressBook(config, name, os.environ)
 
     def factory(node: Node) -> EnginePort:
         engines.append(Engine(engine_config, node))
@@ -239,16 +258,33 @@ def build_node(config: ClusterConfig, name: str, *, bootstrap: bool = False) -> 
         factory,
         clock_ns=boot_time_ns,
         wall_ms=wall_time_ms,
-        limits=config.machine_limits,
+        limits=config.initial_limits,
         cluster=config.cluster_id,
         members={
             member.name: (config.http_url(member), str(member.raft)) for member in config.nodes
         },
-        session_ref_key=config.cluster.encode() + secret,
+        session_ref_key=_derive_session_ref_key(config),
         addresses=addresses,
         levels=levels,
     )
+    node.on_store_damaged = engines[0].fail
+    node.initial_limits_observer = engines[0].on_peer_limits
     return node, engines[0]
+
+
+def _apply_secrets(config: ClusterConfig, node: Node, engine: Engine) -> None:
+    engine.set_secrets(*_reveal_secrets(config))
+    node.set_session_ref_key(_derive_session_ref_key(config))
+
+
+def _reveal_secrets(config: ClusterConfig) -> tuple[bytes, bytes | None]:
+    secondary = config.secondary_secret
+    return config.secret.reveal(), None if secondary is None else secondary.reveal()
+
+
+def _derive_session_ref_key(config: ClusterConfig) -> bytes:
+    """Return the key of session references. It follows the primary secret, so that restarted nodes agree with the others."""
+    return config.cluster.encode() + config.secret.reveal()
 
 
 def wall_time_ms() -> int:

@@ -67,6 +67,22 @@ def refused(path: Path, environ: dict[str, str] | None = None) -> ConfigError:
     return caught.value
 
 
+def test_the_initial_limits_are_those_of_older_versions_unless_the_file_sets_them(write):
+    """Otherwise the nodes of a rolling upgrade would refuse each other."""
+    unset = load(write(good()), {})
+    assert (unset.initial_limits.done_max, unset.machine_limits.done_max) == (100_000, 50_000_000)
+    chosen = load(write(good() | {"limits": {"done_max": 50_000_000}}), {}).initial_limits
+    assert (chosen.done_max, chosen.done_bytes_max) == (50_000_000, 64 * 2**20)
+
+
+def test_a_secondary_secret_comes_from_the_file_or_the_environment(write):
+    other = SECRET[::-1]
+    path = write(good() | {"secret": SECRET, "secondary_secret": other})
+    assert load(path, {}).secondary_secret == config.Secret(other.encode())
+    assert other not in repr(load(path, {}))
+    assert load(path, {"HOLDFAST_SECONDARY_SECRET": SECRET}).secondary_secret is None
+
+
 def test_history_is_kept_thirty_days_unless_the_file_sets_a_time(write):
     default = load(write(good()), {}).history
     assert (default.retention_ms, default.bytes_max) == (30 * 86_400_000, 16 * 2**30)
@@ -245,6 +261,8 @@ def test_the_process_that_takes_snapshots_decides_by_the_same_limits(write):
         ({"history": {"retention_days": float("nan")}}, "$.history.retention_days", "nan must"),
         ({"history": {"retention_days": "30d"}}, "$.history.retention_days", "Expected `float`"),
         ({"history": {"size_mib_max": 2**34}}, "$.history.size_mib_max", "is outside 1 to"),
+        ({"secondary_secret": SECRET}, "$.secondary_secret", "set secret_file (or secret) too"),
+        ({"secret": SECRET, "secondary_secret": "x"}, "$.secondary_secret", "at least 16"),
         ({"secret": "short"}, "$.secret", "has 5 bytes; at least 16"),
         ({"secret": 1234567890123456}, "$.secret", "(the value is not shown)"),
         ({"secret": [SECRET]}, "$.secret", "(the value is not shown)"),

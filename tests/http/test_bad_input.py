@@ -353,7 +353,7 @@ async def test_a_page_is_no_longer_than_the_configuration_allows(serve, node):
 async def test_the_machines_bounds_are_those_of_the_configuration(serve, make_node):
     """A test cluster may have shorter leases than a real one."""
     limits = Limits(ttl_ms_min=10, wait_ms_max=50, keys_per_acquire_max=1)
-    caller = await serve(make_node(limits), machine_limits=limits)
+    caller = await serve(make_node(limits))
     assert (await caller.acquire("k", ttl_ms=10)).status == 200
     assert (await caller.acquire("k", wait_ms=51)).body["field"] == "wait_ms"
     two = await caller.post(ACQUIRE, {"keys": ["a", "b"], "ttl_ms": 10})

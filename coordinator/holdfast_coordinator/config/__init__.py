@@ -1,8 +1,8 @@
 """Loading and validation of the cluster configuration file, cluster.yml.
 
 Every mistake that can be detected without opening a socket is rejected here, with the file, the setting and the value. No
-repr, error or log line shows a secret. All nodes must have the same `cluster`, `nodes`, `validate_limits` and `quotas`: limits
-decide the outcome of lock operations, so replicas would diverge otherwise. The environment is passed in as a parameter.
+repr, error or log line shows a secret. All nodes must have the same `cluster` and `nodes`, and those that create a cluster
+also the same `limits` and `quotas`. The environment is passed in as a parameter.
 
 `file` parses the YAML and `values` normalizes single values. `nodes`, `bounds`, `secrets`, `quotas`, `http_settings` and
 `exposure` validate the sections. `types` defines the result.
@@ -20,6 +20,7 @@ from holdfast import wire
 from holdfast.reading import small_files
 from holdfast.table import INCARNATION_MAX
 from holdfast.table.levels import HIGHEST_LEVEL
+from holdfast.table.limits import FORMER_DEFAULTS, with_former_defaults
 from holdfast_coordinator import access, logs
 from holdfast_coordinator.access import AccessConfigError, AccessSettings, IdentityRegistry
 from holdfast_coordinator.config import bounds, exposure, http_settings, setting_paths
@@ -84,6 +85,8 @@ class ClusterFile(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     epoch: int = 0
     secret: str | None = None
     secret_file: str | None = None
+    secondary_secret: str | None = None
+    secondary_secret_file: str | None = None
     raft_tls: RaftTlsSection | None = None
     http_tls: HttpTlsSection | None = None
     access: AccessSettings | None = None
@@ -130,7 +133,8 @@ def _build_config(path: Path, text: str, environ: Mapping[str, str]) -> ClusterC
     timing = bounds.validate_timing(path, raw.timing)
     machine_limits, http_limits = bounds.validate_limits(path, raw.limits)
     quotas = config_quotas.validate_quotas(path, raw.quotas)
-    secret, secret_warnings = load_secret(path, raw.secret, raw.secret_file, environ)
+    machine_limits = dataclasses.replace(machine_limits, quotas=quotas.replicated)
+    secret, secondary_secret, secret_warnings = _load_secrets(path, raw, environ)
     warnings += secret_warnings
     access_rules = _validate_access(path, raw)
     insecure = exposure.parse_insecure_setting(path, raw.insecure)
@@ -156,11 +160,13 @@ def _build_config(path: Path, text: str, environ: Mapping[str, str]) -> ClusterC
         nodes=nodes,
         timing=timing,
         snapshots=bounds.validate_snapshots(path, raw.snapshots),
-        machine_limits=dataclasses.replace(machine_limits, quotas=quotas.replicated),
+        machine_limits=machine_limits,
+        initial_limits=with_former_defaults(machine_limits, FORMER_DEFAULTS.keys() - raw.limits),
         http_limits=http_limits,
         rates=quotas.rates,
         quota_labels=quotas.labels,
         secret=secret or well_known,
+        secondary_secret=secondary_secret,
         has_secret=secret is not None,
         raft_tls=_validate_raft_tls(path, raw.raft_tls),
         warnings=tuple(warnings),
@@ -172,6 +178,20 @@ def _build_config(path: Path, text: str, environ: Mapping[str, str]) -> ClusterC
         redis_databases=raw.redis_databases,
         history=bounds.validate_history(path, raw.history),
     )
+
+
+def _load_secrets(
+    path: Path, raw: ClusterFile, environ: Mapping[str, str]
+) -> tuple[Secret | None, Secret | None, list[str]]:
+    """Return the primary secret, the secondary one if it differs, and any warnings."""
+    secret, warnings = load_secret(path, raw.secret, raw.secret_file, environ)
+    secondary, more_warnings = load_secret(
+        path, raw.secondary_secret, raw.secondary_secret_file, environ, "secondary_secret"
+    )
+    if secondary is not None and secret is None:
+        detail = "is only an addition to the cluster secret; set secret_file (or secret) too"
+        raise ConfigError(path, "$.secondary_secret", detail)
+    return secret, None if secondary == secret else secondary, warnings + more_warnings
 
 
 def _resolve_data_dir(path: Path, raw: str) -> tuple[Path, list[str]]:

@@ -109,6 +109,10 @@ SETTINGS: Final[dict[str, SettingDoc]] = {
         f"{_SECRET_LENGTH}; relative to this file",
         "File with the secret. Spaces and line ends around it do not count. The node warns if all users can read the file.",
     ),
+    "secondary_secret": SettingDoc(
+        "text", _SECRET_LENGTH, "A second valid secret, for a [rotation](../operations/security.md#rotate-the-cluster-secret)."
+    ),
+    "secondary_secret_file": SettingDoc("file", f"{_SECRET_LENGTH}; relative to this file", "File with the second secret."),
     "raft_tls": SettingDoc(
         "section",
         None,
@@ -160,7 +164,8 @@ SETTINGS: Final[dict[str, SettingDoc]] = {
         "Older events are deleted. Fractions are allowed: 0.5 is twelve hours.",
     ),
     "history.size_mib_max": SettingDoc(
-        "MiB", ValueRange(1, bounds.HISTORY_MIB_MAX), "Disk budget. Beyond it, the oldest events are deleted before their time."
+        "MiB", ValueRange(1, bounds.HISTORY_MIB_MAX), "Disk budget, in uncompressed size; at most half of the file system counts. "
+"Beyond it, the oldest events are deleted before their time."
     ),
     "log": SettingDoc("section", None, "What a node logs. Nodes can differ."),
     "limits": SettingDoc("section", None, "Limits for callers; see below."),

@@ -1,4 +1,4 @@
-"""Loading of the cluster secret from the environment, a secret file, or cluster.yml.
+"""Loading of the cluster secrets from the environment, a secret file, or cluster.yml.
 
 The environment takes precedence; if both variables exist, an empty one counts as unset. Whitespace and byte-order marks
 around the secret are stripped. No error message contains the secret.
@@ -7,7 +7,7 @@ around the secret are stripped. No error message contains the secret.
 from __future__ import annotations
 
 import stat
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Literal
 
 from holdfast.reading import small_files
 from holdfast.reading.text_encoding import NotText
@@ -28,27 +28,34 @@ ENV_SECRET_FILE: Final = "HOLDFAST_SECRET_FILE"  # noqa: S105 - the name of a va
 
 
 def load_secret(
-    path: Path, secret: str | None, secret_file: str | None, environ: Mapping[str, str]
+    path: Path,
+    secret: str | None,
+    secret_file: str | None,
+    environ: Mapping[str, str],
+    setting: Literal["secret", "secondary_secret"] = "secret",
 ) -> tuple[Secret | None, list[str]]:
-    """Return the cluster secret (None if unset) and any warnings, or raise `ConfigError`."""
+    """Return the value of `setting` (None if unset) and any warnings, or raise `ConfigError`."""
+    variable = f"HOLDFAST_{setting.upper()}"
+    file_variable = f"{variable}_FILE"
     try:
         env_secret, file_name = small_files.choose_value_or_file(
-            environ.get(ENV_SECRET), environ.get(ENV_SECRET_FILE)
+            environ.get(variable), environ.get(file_variable)
         )
     except ValueError:
-        detail = f"{ENV_SECRET} and {ENV_SECRET_FILE} are both set; set one"
-        raise ConfigError(path, "$.secret", detail) from None
+        detail = f"{variable} and {file_variable} are both set; set one"
+        raise ConfigError(path, f"$.{setting}", detail) from None
     if env_secret is not None:
-        where = f"{ENV_SECRET} in the environment"
+        where = f"{variable} in the environment"
         return _validate_secret(path, where, small_files.env_variable_bytes(env_secret)), []
     if file_name is not None:
-        return _read_secret_file(path, f"{ENV_SECRET_FILE} in the environment", file_name, None)
+        return _read_secret_file(path, f"{file_variable} in the environment", file_name, None)
     if secret is not None and secret_file is not None:
-        raise ConfigError(path, "$.secret_file", "secret and secret_file are both given; give one")
+        detail = f"{setting} and {setting}_file are both given; give one"
+        raise ConfigError(path, f"$.{setting}_file", detail)
     if secret is not None:
-        return _validate_secret(path, "$.secret", secret.encode()), []
+        return _validate_secret(path, f"$.{setting}", secret.encode()), []
     if secret_file is not None:
-        return _read_secret_file(path, "$.secret_file", secret_file, path.parent)
+        return _read_secret_file(path, f"$.{setting}_file", secret_file, path.parent)
     return None, []
 
 

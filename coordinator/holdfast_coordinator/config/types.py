@@ -237,6 +237,9 @@ class ClusterConfig:
     timing: RaftTiming
     snapshots: SnapshotThresholds
     machine_limits: Limits
+    """The replicated limits and quotas that the file asks for. Those in force are in the lock table."""
+    initial_limits: Limits
+    """The limits with which a new cluster starts its log: `machine_limits`, but with the defaults of older versions."""
     http_limits: HttpLimits
     rates: tuple[TenantRateLimit, ...]
     secret: Secret = field(repr=False)
@@ -258,6 +261,8 @@ class ClusterConfig:
     """Whether the node serves the web console at `/ui/`."""
     redis_databases: RedisDatabases | None = None
     """The database mode that the node's Redis port proposes, or None to leave the cluster's mode unchanged."""
+    secondary_secret: Secret | None = field(default=None, repr=False)
+    """Another secret that peers may use during a rotation."""
     history: HistorySettings = field(default_factory=HistorySettings)
     """The retention and the disk budget of the lock history."""
 

@@ -44,6 +44,9 @@ class PeerEventDispatcher:
         """Pass a peer's Raft messages to the kernel, and schedule a round if one is needed."""
         if (kernel := self._resources.healthy_kernel) is None:
             return
+        limits = self._resources.limits
+        if limits is not None and not limits.has_log and not limits.admit_messages(messages):
+            return
         is_round_due = False
         try:
             for message in messages:

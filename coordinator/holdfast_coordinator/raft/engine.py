@@ -185,7 +185,8 @@ class Engine:
             journal_segments=journal.segment_count,
             log_entries=len(journal),
             snapshot_index=0 if newest is None else newest.index,
-            snapshot_bytes=0 if newest is None else newest.length,
+            snapshot_bytes=0 if newest is None else newest.length - store.attached_bytes,
+            store_bytes=store.attached_bytes,
             snapshots=self.stats.snapshots.counts_by_outcome(),
             snapshots_sent=kernel.stats.snapshots_sent,
             snapshots_installed=kernel.stats.snapshots_installed,
@@ -246,6 +247,16 @@ class Engine:
             kernel.update_member_address(Member(name, address, http), epoch)
             self._scheduler.update_peer_addresses(kernel)
 
+    def on_peer_limits(self, peer: str, encoded: bytes | None) -> None:
+        """Handle the initial limits that a peer reports, which a new node adopts; raise `EngineFailure` on a disk error."""
+        if (limits := self._resources.limits) is not None:
+            limits.on_peer_limits(peer, encoded)
+
+    def set_secrets(self, secret: bytes, secondary: bytes | None) -> None:
+        """Replace the cluster secrets, and move the peer connections to `secret`."""
+        if (network := self._resources.network) is not None:
+            network.set_secrets(secret, secondary)
+
     async def step_down(self) -> str:
         """Make the leader transfer its leadership, and return the new leader's name."""
         return await self._admin.step_down()
@@ -277,6 +288,10 @@ class Engine:
     async def open_backup(self) -> tuple[bytes, SnapshotReader]:
         """Return the header of an up-to-date snapshot, and a payload reader that the caller must close."""
         return await self._admin.open_backup()
+
+    def fail(self, error: Exception) -> None:
+        """Stop the engine permanently, because its host has met an error after which continuing is unsafe."""
+        self._fail(error)
 
     def _fail(self, error: Exception) -> None:
         """Stop the engine permanently, so that it sends and receives no more messages."""

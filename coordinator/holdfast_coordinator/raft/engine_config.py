@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from holdfast_coordinator.config.certificates import CertificateFiles
 from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.membership.configuration import Member
-from holdfast_coordinator.raft.membership.peers import DIGEST_BYTES
+from holdfast_coordinator.raft.membership.limits_agreement import LimitsHost
 from holdfast_coordinator.raft.snapshot.compaction import CompactionConfig
 from holdfast_coordinator.raft.transport.frames import NAME_BYTES_MAX
 
@@ -25,13 +25,14 @@ class EngineConfig:
         node: This node's name, at most 255 bytes.
         cluster: The cluster's name, at most 255 bytes.
         secret: The secret that all nodes share.
+        secondary_secret: Another secret that peers may use during a rotation.
         members: Host and port of every node in cluster.yml, including this one. The log decides the actual membership.
         data_dir: Directory of the journal and the snapshots.
         heartbeat_ms: The leader's heartbeat interval; below a third of the minimum election timeout.
         election_ms: Minimum and maximum of the random election timeout.
         bootstrap: Whether a new data directory forms a new cluster with the other nodes, instead of waiting to be
             admitted. Ignored for a directory that was used before.
-        limits_digest: Digest of the state machine's limits. Nodes with different digests refuse each other.
+        limits: The state machine's initial limits, on which all nodes must agree, or None if it has none.
         max_entry_bytes: Maximum size of one payload of the host.
         max_uncommitted_entries: Number of uncommitted entries at which the leader pauses proposals.
         certificates: TLS files for peer connections, or None for no encryption. A certificate must name its node.
@@ -51,7 +52,7 @@ class EngineConfig:
     heartbeat_ms: int = 100
     election_ms: tuple[int, int] = (400, 800)
     bootstrap: bool = False
-    limits_digest: bytes = bytes(DIGEST_BYTES)
+    limits: LimitsHost | None = None
     max_entry_bytes: int = 512 * 1024
     max_uncommitted_entries: int = 1024
     certificates: CertificateFiles | None = None
@@ -59,6 +60,7 @@ class EngineConfig:
     why_not_readable: Callable[[bytes], str | None] | None = None
     http: Mapping[str, str] = field(default_factory=dict)
     epoch: int = 0
+    secondary_secret: bytes | None = None
 
     @property
     def configured_members(self) -> tuple[Member, ...]:

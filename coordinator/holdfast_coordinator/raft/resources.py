@@ -16,9 +16,10 @@ from holdfast_coordinator.raft.engine_stats import EngineStats
 from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.membership import peers
 from holdfast_coordinator.raft.membership.directory_gate import DirectoryIdPeerPolicy
+from holdfast_coordinator.raft.membership.limits_agreement import LimitsAgreement
 from holdfast_coordinator.raft.snapshot.compaction import Compactor
 from holdfast_coordinator.raft.snapshot.snapshots import SnapshotStore
-from holdfast_coordinator.raft.storage.datadir import DataDirectory, verify_or_store_limits
+from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_coordinator.raft.storage.journal import Journal
 from holdfast_coordinator.raft.transport.peer_connection import TransportConfig
 from holdfast_coordinator.raft.transport.peer_network import PeerNetwork
@@ -51,6 +52,7 @@ class EngineResources:
         self.book: peers.PeerRegistry | None = None
         self.journal: Journal | None = None
         self.snapshots: SnapshotStore | None = None
+        self.limits: LimitsAgreement | None = None
         self.kernel: Kernel | None = None
         self.network: PeerNetwork | None = None
         self.compactor: Compactor | None = None
@@ -76,13 +78,22 @@ class EngineResources:
             config.data_dir, cluster=config.cluster, node=config.node
         )
         try:
-            verify_or_store_limits(directory.files, config.limits_digest)
             self.book = self._open_peer_registry(directory)
             self.journal = Journal(directory)
             self._check_entry_formats_supported(self.journal)
             self.snapshots = SnapshotStore(
                 directory.files, cluster=config.cluster, life=directory.boot
             )
+            if config.limits is not None:
+                # Every journal starts with an entry 1 that no leader wrote.
+                has_entries = any(index > 1 for _, index, _ in self.journal[-1:])
+                self.limits = LimitsAgreement(
+                    directory.files,
+                    config.limits,
+                    self.book,
+                    self._disconnect_all,
+                    has_log=has_entries or bool(self.snapshots.snapshot_indices()),
+                )
             self.kernel = self.healthy_kernel = self._create_kernel(host)
             self.network = self._create_network(self.book, receiver, new_nonce)
             stats = EngineStats(self.kernel.stats, self.network.stats, self.journal)
@@ -125,6 +136,10 @@ class EngineResources:
         if directory is not None:
             directory.close()
 
+    def _disconnect_all(self) -> None:
+        if self.network is not None:
+            self.network.disconnect_all()
+
     def _open_peer_registry(self, directory: DataDirectory) -> peers.PeerRegistry:
         config = self.config
         registry = peers.PeerRegistry.open(
@@ -132,7 +147,6 @@ class EngineResources:
             node=config.node,
             directory=directory.id,
             members=tuple(config.members),
-            limits=config.limits_digest,
             bootstrap=config.bootstrap,
         )
         if registry.build_introduction().state == peers.NEWCOMER:
@@ -195,11 +209,12 @@ class EngineResources:
                 secret=config.secret,
                 members=config.members,
                 entry_bytes_max=config.max_entry_bytes,
+                secondary_secret=config.secondary_secret,
             ),
             receiver,
             rng=self._rng,
             new_nonce=new_nonce,
-            gate=DirectoryIdPeerPolicy(registry, self._fail),
+            gate=DirectoryIdPeerPolicy(registry, self._fail, self.limits),
             certificates=certificates,
         )
 

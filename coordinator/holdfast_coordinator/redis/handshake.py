@@ -9,7 +9,13 @@ from typing import TYPE_CHECKING, Final
 
 from holdfast import wire
 from holdfast._version import __version__
-from holdfast_coordinator.access import UNRESTRICTED_IDENTITY, Identity, IdentityRegistry, Right
+from holdfast_coordinator.access import (
+    UNRESTRICTED_IDENTITY,
+    Identity,
+    IdentityRegistry,
+    Right,
+    hash_token,
+)
 from holdfast_coordinator.http.auth.authentication import find_identity
 from holdfast_coordinator.redis import commands
 from holdfast_coordinator.redis.arguments import (
@@ -50,6 +56,9 @@ class ClientConnectionState:
         self.version = 2
         self._database = 0
         self._access = access
+        self._certificate = certificate
+        self._token_digest: bytes | None = None
+        """The digest of the token with which the client last authenticated."""
         self._peer = peer
         self._client_id = client_id
         self._node_count = node_count
@@ -62,6 +71,16 @@ class ClientConnectionState:
         """Run one of the `HANDSHAKE_COMMANDS` and return its reply, or raise `CommandError`."""
         self._cached_caller = None
         return HANDSHAKE_COMMANDS[name](self, arguments)
+
+    def apply_access(self, access: IdentityRegistry) -> bool:
+        """Authenticate the connection again under new identities; return False if it has lost a right and must close."""
+        before, digest = self.identity, self._token_digest
+        self._access, self._cached_caller = access, None
+        if digest is None:
+            self.identity = find_identity(access, [], self._certificate)
+        else:
+            self.identity = access.identify_by_digest(digest)
+        return before is None or (self.identity is not None and self.identity.covers(before))
 
     @property
     def caller(self) -> Caller:
@@ -126,10 +145,11 @@ class ClientConnectionState:
             raise CommandError(
                 "ERR AUTH was sent, but authentication is disabled; remove the password, or set access in cluster.yml"
             )
-        identity: Identity | None = self._access.identify_by_token(token)
+        digest = hash_token(token)
+        identity: Identity | None = self._access.identify_by_digest(digest)
         if identity is None or user not in (b"default", b"", (identity.name or "").encode()):
             raise CommandError("WRONGPASS invalid username-password pair or user is disabled.")
-        self.identity = identity
+        self.identity, self._token_digest = identity, digest
 
     def _handle_select(self, arguments: list[bytes]) -> Reply:
         self._database = parse_database(require_argument_count(arguments, 1, b"select")[0])

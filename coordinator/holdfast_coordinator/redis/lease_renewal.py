@@ -29,10 +29,10 @@ SCAN_BATCH_SIZE: Final = 1_000
 """Number of sessions scanned before yielding to the event loop, about 0.1 ms of work."""
 
 
-async def run_renewal_loop(node: NodePort, ttl_ms_max: int) -> None:
+async def run_renewal_loop(node: NodePort) -> None:
     """Periodically renew all Redis locks without a TTL, until the cluster no longer needs it."""
-    while (await node.readable_table()).level < REDIS_KEYS_LEVEL:
-        await asyncio.sleep(ttl_ms_max / 1000 / SCANS_PER_LEASE)
+    while (machine := await node.readable_table()).level < REDIS_KEYS_LEVEL:
+        await asyncio.sleep(machine.limits.ttl_ms_max / 1000 / SCANS_PER_LEASE)
         await renew_locks_without_ttl(node)
 
 

@@ -20,8 +20,7 @@ from holdfast_coordinator.redis.stream import RedisConnectionProtocol
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from holdfast.table import Limits
-    from holdfast_coordinator.access import IdentityRegistry
+    from holdfast_coordinator.access import AccessRules, IdentityRegistry
     from holdfast_coordinator.config.types import RedisDatabases
     from holdfast_coordinator.http import HttpServer
     from holdfast_coordinator.node.types import NodePort
@@ -38,22 +37,17 @@ class RedisListenError(Exception):
 class RedisServer:
     """The server for the Redis clients of one node; call `close` before the node stops."""
 
-    def __init__(
-        self,
-        context: SharedRequestServices,
-        access: IdentityRegistry | None,
-        nodes: int,
-        ttl_ms_max: int,
-    ) -> None:
+    def __init__(self, context: SharedRequestServices, access: AccessRules, nodes: int) -> None:
         self._context = context
         self._access = access
         self._nodes = nodes
         self._notifier = ReleaseNotifier(context.node)
         self._client_ids = itertools.count(1)
         self._streams: set[RedisConnectionProtocol] = set()
-        self._renewal_task = asyncio.create_task(run_renewal_loop(context.node, ttl_ms_max))
+        self._renewal_task = asyncio.create_task(run_renewal_loop(context.node))
         self._listener: connections.ConnectionListener | None = None
         self.port = 0
+        access.on_replaced(self._apply_access)
 
     async def open(
         self, http: HttpServer, host: str, port: int, certificate: ReloadingServerTlsContext | None
@@ -80,6 +74,10 @@ class RedisServer:
         """Return the database numbers that this node has recently served while they were shared."""
         return self._context.databases.list_shared_in_use()
 
+    def _apply_access(self, registry: IdentityRegistry) -> None:
+        for stream in tuple(self._streams):
+            stream.apply_access(registry)
+
     def _create_stream(self) -> connections.SlotHoldingProtocol:
         return RedisConnectionProtocol(self._create_dispatcher)
 
@@ -92,7 +90,7 @@ class RedisServer:
         return CommandDispatcher(
             self._context,
             self._notifier,
-            ClientConnectionState(self._access, certificate, peer, number, self._nodes),
+            ClientConnectionState(self._access.registry, certificate, peer, number, self._nodes),
             stream.disconnected,
             stream.respond,
             stream.send,
@@ -105,22 +103,20 @@ async def start_redis(
     host: str,
     port: int,
     *,
-    machine_limits: Limits,
     unix_ms: Callable[[], int],
     databases: RedisDatabases | None = None,
-    access: IdentityRegistry | None = None,
     certificate: ReloadingServerTlsContext | None = None,
     nodes: int = 1,
 ) -> RedisServer:
     """Start a Redis server on `host` and `port` (0 for any free port), or raise `RedisListenError`.
 
-    The server shares connection limits, tenant rate limits and metrics with `http`. `unix_ms` reads the wall clock for
-    absolute expiry times, and `databases` is the mode to propose to the cluster.
+    The server shares connection limits, access rules, tenant rate limits and metrics with `http`. `unix_ms` reads the wall
+    clock for absolute expiry times, and `databases` is the mode to propose to the cluster.
     """
     context = SharedRequestServices(
         node, http.metrics, http.rates, DatabaseMode(node, databases), _generate_session_id, unix_ms
     )
-    server = RedisServer(context, access, nodes, machine_limits.ttl_ms_max)
+    server = RedisServer(context, http.access, nodes)
     try:
         await server.open(http, host, port, certificate)
     except OSError as error:

@@ -19,6 +19,7 @@ from holdfast_coordinator.redis import protocol
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from holdfast_coordinator.access import IdentityRegistry
     from holdfast_coordinator.redis.connection import CommandDispatcher
 
 READ_BYTES: Final = 64 * 1024
@@ -190,6 +191,14 @@ class RedisConnectionProtocol(asyncio.Protocol, SlotHoldingProtocol):
         """Close the connection immediately and cancel the request in progress."""
         self._dispatcher.cancel_request()
         self.transport.abort()
+
+    def apply_access(self, access: IdentityRegistry) -> None:
+        """Apply new identities, and abort the connection if that takes a right from it."""
+        if not self._dispatcher.handshake.apply_access(access):
+            self._dispatcher.has_quit = (
+                True  # buffered requests must not start before the connection is gone
+            )
+            self.abort()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Create the connection's dispatcher and start the authentication timeout."""

@@ -231,7 +231,7 @@ async def test_events_that_are_no_longer_kept_are_a_clear_410(serve, make_node):
     node = make_node(limits)
     await node.submit(OpenSession(ALICE, 600_000))
     await _cycles(node, EVENT_BLOCK_RECORDS)
-    caller = await serve(node, machine_limits=limits)
+    caller = await serve(node)
     oldest = EVENT_BLOCK_RECORDS + 1
     for query, headers in (({"after": oldest - 2}, {}), ({}, {"Last-Event-ID": str(oldest - 2)})):
         gone = await caller.send("GET", "/v1/events", params=query, headers=headers)
@@ -250,7 +250,7 @@ async def test_a_watcher_that_was_overtaken_is_told_and_let_go(serve, make_node)
     for each in (node, ahead):
         await each.submit(OpenSession(ALICE, 600_000))
     metrics = Observed()
-    caller = await serve(node, machine_limits=limits, metrics=metrics)
+    caller = await serve(node, metrics=metrics)
     await _cycle(node)
     await _cycles(ahead, EVENT_BLOCK_RECORDS)
     async with watching(caller) as watch:

@@ -126,7 +126,7 @@ async def test_a_long_search_lets_others_in(worker, node, monkeypatch):
 async def test_what_was_dropped_from_the_trail_is_said_to_be(serve, make_node):
     """A history without its beginning must not look like one that has it."""
     limits = Limits(trail_blocks_max=1)
-    caller = await serve(make_node(limits), machine_limits=limits)
+    caller = await serve(make_node(limits))
     await caller.open(ALICE, 600_000)
     for token in range(1, EVENT_BLOCK_RECORDS + 2):
         await _cycle(caller, "k", token)

@@ -197,7 +197,7 @@ async def test_work_that_is_done_is_answered_and_not_worked_again(workers, node)
 async def test_at_the_limit_of_results_a_hold_cannot_be_completed_and_goes_on(serve, make_node):
     """A result is never forgotten early to make room for another."""
     limits = Limits(done_max=1)
-    caller = await serve(make_node(limits), machine_limits=limits)
+    caller = await serve(make_node(limits))
     await caller.open(ALICE)
     for token, key in ((1, "a"), (2, "b")):
         await caller.acquire(key, session=ALICE)
@@ -463,7 +463,7 @@ async def test_a_limit_that_is_reached_is_named_and_leaves_no_trace(
 ):
     """Neither a result nor a checkpoint of another key is forgotten to make room; the hold goes on."""
     node = make_node(Limits(**limits))
-    caller = await serve(node, machine_limits=Limits(**limits))
+    caller = await serve(node)
     await caller.post("/v1/sessions", {"session": ALICE, "ttl_ms": 600_000, "owner": "o"})
     for key in ("k/1", "k/2"):
         await caller.acquire(key, session=ALICE)

@@ -100,13 +100,13 @@ async def test_metrics_name_no_tenant(serve, make_node, clock):
     limits = Limits(quotas=(Quota(prefix="pay/", holds=0), Quota(owner="batch", sessions=0)))
     rates = [TenantRateLimit("slow/", None, 1)]
     for labels, expected in (
-        ({}, ("1", "2", "3")),
+        ({}, ("@1", "@2", "1")),
         ({"pay/": "gold", "owner batch": "2", "slow/": "3"}, ("gold", "2", "3")),
     ):
         metrics = Metrics(clock)
         metrics.quota_labels = labels
         node = make_node(limits)
-        caller = await serve(node, machine_limits=limits, rates=rates, metrics=metrics)
+        caller = await serve(node, rates=rates, metrics=metrics)
         assert (await caller.acquire("pay/1")).body["limit"] == "quota.holds:pay/"
         await caller.post("/v1/sessions", {"ttl_ms": 10_000, "owner": "batch"})
         assert [(await caller.acquire(f"slow/{n}")).status for n in range(2)] == [200, 429]
@@ -141,7 +141,7 @@ async def test_a_quota_of_holds_names_itself(serve, make_node):
     """Exact and the same on all nodes, because the machine counts; a release makes room."""
     limits = Limits(quotas=(Quota(prefix="pay/", holds=1, waiters=1),))
     node = make_node(limits)
-    caller = await serve(node, machine_limits=limits)
+    caller = await serve(node)
     grant = (await caller.acquire("pay/1")).body
     before = node.hash_but_for_counters()
     refused = await caller.acquire("pay/2")
@@ -156,7 +156,7 @@ async def test_a_quota_of_holds_names_itself(serve, make_node):
 
 async def test_a_quota_of_sessions_is_by_owner(serve, make_node):
     limits = Limits(quotas=(Quota(owner="batch", sessions=1),))
-    caller = await serve(make_node(limits), machine_limits=limits)
+    caller = await serve(make_node(limits))
     first = await caller.post("/v1/sessions", {"ttl_ms": 10_000, "owner": "batch"})
     assert first.status == 201
     refused = await caller.post("/v1/sessions", {"ttl_ms": 10_000, "owner": "batch"})

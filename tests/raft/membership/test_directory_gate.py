@@ -13,8 +13,7 @@ from recording_host import RecordingHost
 
 from holdfast_coordinator.local_cluster import find_free_ports
 from holdfast_coordinator.raft import Engine, EngineConfig
-from holdfast_coordinator.raft.errors import AdminRefused, EngineFailure
-from holdfast_coordinator.raft.storage.datadir import LIMITS_FILE
+from holdfast_coordinator.raft.errors import AdminRefused
 
 NAMES = ("n1", "n2", "n3")
 
@@ -30,7 +29,7 @@ class Engines:
         self.engines: dict[str, Engine] = {}
         self.hosts: dict[str, RecordingHost] = {}
 
-    async def start(self, name: str, *, bootstrap: bool, digest: bytes = bytes(16)) -> Engine:
+    async def start(self, name: str, *, bootstrap: bool) -> Engine:
         config = EngineConfig(
             node=name,
             cluster="c",
@@ -38,7 +37,6 @@ class Engines:
             members=self.members,
             data_dir=self.path / name,
             bootstrap=bootstrap,
-            limits_digest=digest,
         )
         self.hosts[name] = RecordingHost()
         rng = random.Random(name)  # noqa: S311 - a seeded run
@@ -98,23 +96,6 @@ async def test_a_lost_directory_is_refused_counted_admitted_and_caught_up(cluste
     leader.request_round()
     await cluster.until(lambda: cluster.hosts["n3"].payloads == [b"x"])
     await cluster.until(lambda: leader.match_index["n3"] == leader.last_index)
-
-
-async def test_nodes_with_other_limits_refuse_each_other(cluster: Engines) -> None:
-    """Counted at both; the others go on. (A directory that has not begun to keep its limits; with them it does not start.)"""
-    await cluster.stop("n3")
-    with pytest.raises(EngineFailure, match="other `limits` or `quotas`"):
-        await cluster.start("n3", bootstrap=False, digest=b"x" * 16)
-    (cluster.path / "n3" / LIMITS_FILE).unlink()
-    odd = await cluster.start("n3", bootstrap=False, digest=b"x" * 16)
-    await cluster.until(lambda: odd.stats.frames_rejected["other limits"] > 0)
-    await cluster.until(
-        lambda: (
-            cluster.engines["n1"].stats.frames_rejected["other limits"] > 0
-            or cluster.engines["n1"].stats.frames_rejected["refused by peer: other limits"] > 0
-        )
-    )
-    assert odd.connected_peers == frozenset()
 
 
 async def test_the_leadership_moves_when_any_node_is_asked(cluster: Engines) -> None:

@@ -31,7 +31,8 @@ def test_it_says_who_and_why_and_what_to_do(told: Told) -> None:
     """A stranger has an address only."""
     assert told.record("wrong secret") == (
         "n1 closed a connection with n2 (10.0.0.9): wrong secret; "
-        "the peer has another cluster secret; configure the same secret on all nodes"
+        "the peer has another cluster secret; configure the same secret on all nodes, or during a rotation "
+        "finish each step on all nodes before the next"
     )
     said = told.record("certificate expired", peer=None, detail="yesterday")
     assert said.startswith(

@@ -44,6 +44,8 @@ def serve(
 ) -> None:
     """Run one node of the cluster in the foreground until SIGTERM or SIGINT.
 
+    SIGHUP reloads access, the secrets, rate limits and addresses.
+
     \b
     Exit codes:
       0  stopped by a signal

@@ -13,7 +13,12 @@ from aiohttp import hdrs, web
 from holdfast.protocol.bearer import BEARER_BYTES_MAX
 from holdfast.protocol.problems import Problem
 from holdfast.wire import Code
-from holdfast_coordinator.access import UNRESTRICTED_IDENTITY, Identity, IdentityRegistry
+from holdfast_coordinator.access import (
+    UNRESTRICTED_IDENTITY,
+    AccessRules,
+    Identity,
+    IdentityRegistry,
+)
 from holdfast_coordinator.config.certificates import subject_alt_names
 from holdfast_coordinator.http.auth import rights
 from holdfast_coordinator.http.auth.audit import log_audit_line_on_exit
@@ -26,6 +31,8 @@ if TYPE_CHECKING:
 AUDIT_REQUEST_KEY: Final = web.RequestKey("audit", dict[str, Any])
 IDENTITY_REQUEST_KEY: Final = web.RequestKey("identity", Identity)
 _BEARER_PREFIX: Final = "bearer "
+_RELOAD_CALL: Final = "POST /v1/cluster/reload"
+_STREAM_CALL: Final = "GET /v1/stream"
 
 
 def get_identity(request: web.Request) -> Identity:
@@ -47,25 +54,53 @@ def get_route_name(request: web.Request) -> str | None:
     return f"{method} {resource.canonical}"
 
 
-def create_auth_middleware(access: IdentityRegistry | None) -> Middleware:
-    """Create the middleware that authenticates, authorizes and audits each request."""
+def create_auth_middleware(access: AccessRules) -> Middleware:
+    """Create the middleware that authenticates, authorizes and audits each request, and ends it if its rights are revoked."""
+    in_progress: dict[int, web.Request] = {}  # by id, because a request is not hashable
+    access.on_replaced(
+        lambda registry: _abort_outdated_requests(registry, list(in_progress.values()))
+    )
 
     @web.middleware
     async def check_access(request: web.Request, handler: Handler) -> web.StreamResponse:
         call = get_route_name(request)
-        if call is not None:
-            reject_cross_origin(request.headers)
-            identity = authenticate_request(access, request, call)
-            request[IDENTITY_REQUEST_KEY] = identity
-            rule = rights.ROUTE_ACCESS_RULES.get(call)
+        if call is None:
+            return await handler(request)
+        reject_cross_origin(request.headers)
+        identity = authenticate_request(access.registry, request, call)
+        request[IDENTITY_REQUEST_KEY] = identity
+        rule = rights.ROUTE_ACCESS_RULES.get(call)
+        in_progress[id(request)] = request
+        try:
             if rule is not None and rule.audited:
                 with log_audit_line_on_exit(identity, call) as request[AUDIT_REQUEST_KEY]:
                     rights.authorize(identity, call)
                     return await handler(request)
             rights.authorize(identity, call)
-        return await handler(request)
+            return await handler(request)
+        finally:
+            del in_progress[id(request)]
 
     return check_access
+
+
+def _abort_outdated_requests(registry: IdentityRegistry, requests: list[web.Request]) -> None:
+    """Abort the connection of every request whose credential has lost a right; its outcome is then unknown to the client.
+
+    A WebSocket is aborted if it gains a right too, because it keeps its identity. Its client reconnects and retries.
+    """
+    for request in requests:
+        call = get_route_name(request) or ""
+        if call == _RELOAD_CALL or request.transport is None:
+            continue  # an administrator who replaces their own credential must learn the outcome
+        before = get_identity(request)
+        try:
+            now = authenticate_request(registry, request, call)
+            is_valid = now == before if call == _STREAM_CALL else now.covers(before)
+        except Problem:
+            is_valid = False
+        if not is_valid:
+            request.transport.abort()
 
 
 def authenticate_request(

@@ -8,7 +8,9 @@ which is how the node notices. Handlers must never catch or shield that cancella
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 import msgspec
@@ -18,9 +20,13 @@ from holdfast import wire
 from holdfast.protocol import bodies, queries, views
 from holdfast.protocol.calls import problem_for_outcome
 from holdfast.protocol.problems import Problem, bad_request, problem_from_refusal
+from holdfast.table import Limits
+from holdfast.table.levels import STORED_RECORDS_LEVEL
+from holdfast.table.operations import Acquire
 from holdfast.table.outcomes import Outcome, Refused
 from holdfast.wire import Code
 from holdfast_coordinator.config import HistorySettings
+from holdfast_coordinator.config.bounds import KEYS_PER_ACQUIRE_CEILING
 from holdfast_coordinator.http.auth import ownership
 from holdfast_coordinator.http.auth.rights import build_forbidden_error
 from holdfast_coordinator.http.auth.visibility import redact_deadlock_cycle
@@ -28,11 +34,12 @@ from holdfast_coordinator.http.routes.late_writes import RejectedStaleWriteLog
 from holdfast_coordinator.http.server import media, problem_responses
 from holdfast_coordinator.http.server.time_slices import TimeSliceScheduler
 from holdfast_coordinator.node.types import NodePort, Unknown
+from holdfast_coordinator.node.usage import label_quotas
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Awaitable, Callable, Mapping
 
-    from holdfast.table import Limits, Machine
+    from holdfast.table import Machine
     from holdfast.table.operations import Operation
     from holdfast.table.state import State
     from holdfast_coordinator.access import Identity
@@ -44,6 +51,12 @@ if TYPE_CHECKING:
 BODY_READ_SECONDS_MAX: Final = 10.0
 """Timeout for receiving a request body; a client that needs longer for 64 KiB is stuck or malicious."""
 
+_WIDEST_LIMITS: Final = Limits(
+    ttl_ms_min=1,
+    ttl_ms_max=wire.INTEGER_MAX,
+    wait_ms_max=wire.INTEGER_MAX,
+    keys_per_acquire_max=KEYS_PER_ACQUIRE_CEILING,
+)
 _JSON_HEADERS: Final = {"Content-Type": wire.MEDIA_JSON, "Cache-Control": "no-store"}
 _MSGPACK_HEADERS: Final = {"Content-Type": wire.MEDIA_MSGPACK, "Cache-Control": "no-store"}
 _encode_json = msgspec.json.Encoder().encode
@@ -63,13 +76,14 @@ class IncrementalScan(Protocol):
         """Advance the search by one step and return whether it is complete."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(eq=False, slots=True)
 class HandlerContext:
     """The node, metrics and limits shared by all HTTP handlers, with helpers to read and change the lock table."""
 
     node: NodePort
     metrics: Metrics
     machine_limits: Limits
+    """The lock table's limits as of the last applied entry, which can be read at any time."""
     limits: HttpLimits
     new_session: Callable[[], str]
     history: HistorySettings = field(default_factory=HistorySettings)
@@ -77,6 +91,21 @@ class HandlerContext:
     """The function that reloads cluster.yml, or None to reload only the node's addresses."""
     time_slices: TimeSliceScheduler = field(default_factory=TimeSliceScheduler)
     late_writes: RejectedStaleWriteLog = field(default_factory=RejectedStaleWriteLog)
+    _can_limits_change: bool = field(default=False, init=False)
+    _configured_labels: Mapping[str, str] = field(default_factory=dict, init=False)
+
+    def follow_limits(self) -> None:
+        """Copy the limits from the lock table; call it after each applied entry."""
+        state = self.node.machine.state
+        self._can_limits_change = state.level >= STORED_RECORDS_LEVEL
+        if state.limits is not self.machine_limits:
+            self.machine_limits = state.limits
+            self.set_quota_labels(self._configured_labels)
+
+    def set_quota_labels(self, configured: Mapping[str, str]) -> None:
+        """Give the metrics a label for every quota in force, preferring those `configured` in cluster.yml."""
+        self._configured_labels = configured
+        self.metrics.quota_labels = label_quotas(self.machine_limits.quotas, configured)
 
     async def reload_config(self) -> int:
         """Reload the configuration and return its epoch, or raise `AdminRefused`."""
@@ -84,7 +113,25 @@ class HandlerContext:
 
     def build_operation(self, parse: Callable[[B, Callable[[], str], Limits], T], body: B) -> T:
         """Validate a request body against the limits, and return its operation or raise `Problem`."""
-        return parse(body, self.new_session, self.machine_limits)
+        try:
+            return parse(body, self.new_session, self.machine_limits)
+        except Problem as problem:
+            if getattr(body, "session", None) is None:
+                raise  # each attempt gets a new session, so this is no retry
+            return self.build_possible_retry(partial(parse, body, self.new_session), problem)
+
+    def build_possible_retry(self, build: Callable[[Limits], T], problem: Problem) -> T:
+        """Return the operation of a request that only the current limits reject, if it may be a retry; else raise `problem`.
+
+        Time 0: an acquire is granted, and its response is lost. Time 1: `ttl_ms_max` is lowered. Time 2: the retry must get
+        the grant. Only the lock table can tell, so it decides; it refuses a first attempt with the same code and field.
+        """
+        if self._can_limits_change:
+            with contextlib.suppress(Problem):  # `problem` names the range in force
+                operation = build(_WIDEST_LIMITS)
+                if not isinstance(operation, Acquire) or operation.request_id is not None:
+                    return operation
+        raise problem
 
     async def submit(self, identity: Identity, operation: Operation, expected: type[O]) -> O:
         """Submit an operation on behalf of `identity` and return its successful outcome.

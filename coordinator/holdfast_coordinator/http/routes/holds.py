@@ -53,7 +53,7 @@ class SessionAndHoldHandlers:
 
         async def handle(request: web.Request) -> web.Response:
             body = await read_body_rejecting_query(request, decode)
-            operation = call.operation(body, context.new_session, context.machine_limits)
+            operation = context.build_operation(call.operation, body)
             outcome = await context.submit(get_identity(request), operation, call.success)
             return build_response(request, call.answer(outcome), call.status)
 

@@ -17,8 +17,8 @@ from aiohttp import web
 
 from holdfast import wire
 from holdfast.protocol.problems import Problem
-from holdfast.table import Limits
 from holdfast.wire import Code
+from holdfast_coordinator.access import AccessRules
 from holdfast_coordinator.config import HistorySettings, HttpLimits, TenantRateLimit
 from holdfast_coordinator.console import ConsoleHandlers
 from holdfast_coordinator.http.auth.authentication import create_auth_middleware
@@ -46,7 +46,7 @@ from holdfast_coordinator.http.stream.endpoint import StreamEndpoint
 from holdfast_coordinator.http.stream.watchers import WatcherRegistry
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Awaitable, Callable, Mapping, Sequence
 
     from aiohttp.typedefs import Handler, Middleware
 
@@ -68,6 +68,7 @@ SHUTDOWN_GRACE_SECONDS: Final = 1.0
 
 _UNMATCHED_ROUTE_LABEL: Final = "(none)"
 
+ACCESS_APP_KEY: Final = web.AppKey("access", AccessRules)
 METRICS_APP_KEY: Final = web.AppKey("metrics", Metrics)
 RATE_LIMITER_APP_KEY: Final = web.AppKey("rates", RateLimiter)
 FAST_PATH_APP_KEY: Final = web.AppKey("direct", HttpFastPath)
@@ -92,7 +93,6 @@ def read_openapi_document() -> bytes:
 def create_app(
     node: NodePort,
     *,
-    machine_limits: Limits | None = None,
     http_limits: HttpLimits | None = None,
     rates: Sequence[TenantRateLimit] = (),
     access: IdentityRegistry | None = None,
@@ -101,30 +101,36 @@ def create_app(
     timeouts: StreamTimeouts = StreamTimeouts(),  # noqa: B008 - frozen
     console: bool = True,
     history: HistorySettings = HistorySettings(),  # noqa: B008 - frozen
+    reloader: Callable[[], Awaitable[int]] | None = None,
 ) -> web.Application:
     """Create the aiohttp application that serves the HTTP API for `node`.
 
-    `machine_limits` must match the limits of the node's lock table. `console` enables the web console. Run the
+    `console` enables the web console, and `reloader` serves the reload route. Run the
     application with `handler_cancellation=True`, as `start_http` does, or the node will not notice when a waiting
     client disconnects.
     """
     limits = http_limits or HttpLimits()
     metrics = metrics or Metrics()
     metrics.register_node(node)
-    machine_limits = machine_limits or Limits()
-    metrics.quota_labels = metrics.quota_labels or tenant_label_map(machine_limits.quotas, rates)
-    context = HandlerContext(node, metrics, machine_limits, limits, new_session, history)
+    context = HandlerContext(
+        node, metrics, node.machine.limits, limits, new_session, history, reloader
+    )
+    context.set_quota_labels(metrics.quota_labels or tenant_label_map(rates))
+    context.follow_limits()
+    stop_following_limits = node.on_applied(context.follow_limits)
+    rules = AccessRules(access)
     watchers = WatcherRegistry(node)
     metrics.open_watchers.set_function(lambda: watchers.count)
     in_flight = InFlightCounter(limits.requests_in_flight_max)
     app = web.Application(
         middlewares=[
             _create_middleware(metrics, in_flight),
-            create_auth_middleware(access),
+            create_auth_middleware(rules),
         ],
         client_max_size=limits.body_bytes_max,
     )
     app[METRICS_APP_KEY] = metrics
+    app[ACCESS_APP_KEY] = rules
     app[RATE_LIMITER_APP_KEY] = rate_limiter = RateLimiter(rates, metrics.now)
     metrics.usage_sources += [
         lambda: {
@@ -133,7 +139,7 @@ def create_app(
         },
         rate_limiter.measure_usage,
     ]
-    app[FAST_PATH_APP_KEY] = HttpFastPath(context, access, rate_limiter, in_flight)
+    app[FAST_PATH_APP_KEY] = HttpFastPath(context, rules, rate_limiter, in_flight)
     streams = StreamEndpoint(StreamContext(context, rate_limiter, watchers, timeouts))
     metrics.open_streams.set_function(lambda: len(streams))
     for each in (
@@ -154,6 +160,7 @@ def create_app(
     _check_routes_have_access_rules(app)
 
     async def stop_watching(app: web.Application) -> None:
+        stop_following_limits()
         watchers.stop()
         await streams.stop()
 
@@ -278,7 +285,7 @@ class HttpServer:
     """A handle to a node's running HTTP server.
 
     Close the server before stopping the node, so that the node can still withdraw the cancelled waiters. The connection
-    limiter, metrics and rate limiter are shared with the Redis port.
+    limiter, metrics, rate limiter and access rules are shared with the Redis port.
     """
 
     _runner: web.AppRunner
@@ -286,8 +293,21 @@ class HttpServer:
     connection_limiter: connections.ConnectionLimiter
     metrics: Metrics
     rates: RateLimiter
+    access: AccessRules
     host: str
     port: int
+
+    def reconfigure(
+        self,
+        access: IdentityRegistry | None,
+        rates: Sequence[TenantRateLimit],
+        quota_labels: Mapping[str, str],
+    ) -> None:
+        """Apply reloaded settings to new requests and open connections. Without `access`, the current rules stay."""
+        if access is not None:
+            self.access.replace(access)
+        self.rates.set_rates(rates)
+        self._runner.app[FAST_PATH_APP_KEY].context.set_quota_labels(quota_labels)
 
     async def close(self) -> None:
         """Stop listening, and cancel requests that outlast the shutdown grace period; safe to call twice."""
@@ -300,7 +320,6 @@ async def start_http(
     host: str,
     port: int,
     *,
-    machine_limits: Limits | None = None,
     http_limits: HttpLimits | None = None,
     rates: Sequence[TenantRateLimit] = (),
     access: IdentityRegistry | None = None,
@@ -310,6 +329,7 @@ async def start_http(
     certificate: ReloadingServerTlsContext | None = None,
     console: bool = True,
     history: HistorySettings = HistorySettings(),  # noqa: B008 - frozen
+    reloader: Callable[[], Awaitable[int]] | None = None,
     shutdown_grace_seconds: float = SHUTDOWN_GRACE_SECONDS,
 ) -> HttpServer:
     """Start serving the HTTP API for `node` on `host` and `port`.
@@ -321,7 +341,6 @@ async def start_http(
     """
     app = create_app(
         node,
-        machine_limits=machine_limits,
         http_limits=http_limits,
         rates=rates,
         access=access,
@@ -330,6 +349,7 @@ async def start_http(
         timeouts=timeouts,
         console=console,
         history=history,
+        reloader=reloader,
     )
     runner = web.AppRunner(
         app, access_log=None, handler_cancellation=True, shutdown_timeout=shutdown_grace_seconds
@@ -370,5 +390,12 @@ async def start_http(
         reason = error.strerror or str(error)
         raise HttpListenError(f"cannot listen for HTTP on {host}:{port}: {reason}") from error
     return HttpServer(
-        runner, listener, connection_limiter, counts, app[RATE_LIMITER_APP_KEY], host, listener.port
+        runner,
+        listener,
+        connection_limiter,
+        counts,
+        app[RATE_LIMITER_APP_KEY],
+        app[ACCESS_APP_KEY],
+        host,
+        listener.port,
     )

@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 
     from holdfast.table.operations import Operation
     from holdfast.table.outcomes import Outcome
-    from holdfast_coordinator.access import IdentityRegistry
+    from holdfast_coordinator.access import AccessRules
     from holdfast_coordinator.http.routes.handler_context import HandlerContext
     from holdfast_coordinator.http.server.rate_limits import RateLimiter
 
@@ -150,14 +150,14 @@ class HttpFastPath:
     def __init__(
         self,
         context: HandlerContext,
-        access: IdentityRegistry | None,
+        access: AccessRules,
         rates: RateLimiter,
         in_flight: InFlightCounter,
     ) -> None:
         self.context = context
         self.in_flight = in_flight
         self._access = access
-        self._has_rates = bool(rates)
+        self._rates = rates
         self._routes = {path: _build_route(path) for path in _ELIGIBLE_URL_PATHS}
 
     def try_prepare_request(
@@ -188,9 +188,9 @@ class HttpFastPath:
         if hdrs.ORIGIN in headers or hdrs.EXPECT in headers or hdrs.CONTENT_ENCODING in headers:
             return None
         identity = UNRESTRICTED_IDENTITY
-        if self._access is not None:
+        if (registry := self._access.registry) is not None:
             authorization = headers.getall(hdrs.AUTHORIZATION, [])
-            found = find_identity(self._access, authorization, transport.get_extra_info("peercert"))
+            found = find_identity(registry, authorization, transport.get_extra_info("peercert"))
             if found is None:
                 return None
             identity = found
@@ -212,7 +212,7 @@ class HttpFastPath:
                 decoded, self.context.new_session, self.context.machine_limits
             )
             keys = operation.keys if type(operation) is Acquire else None
-            if keys is not None and self._has_rates:
+            if keys is not None and self._rates.has_rates:
                 return None
             if identity is not UNRESTRICTED_IDENTITY:
                 authorize(identity, route.name, keys)

@@ -16,7 +16,7 @@ from holdfast.wire import Code
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
-    from holdfast.table import Machine, Quota
+    from holdfast.table import Machine
     from holdfast.table.operations import Acquire
     from holdfast_coordinator.config import TenantRateLimit
 
@@ -31,12 +31,19 @@ class RateLimiter:
     """The token buckets that limit acquires on one node; falsy if no rate is configured."""
 
     def __init__(self, rates: Sequence[TenantRateLimit], now: Callable[[], float]) -> None:
-        started = now()
         self._now = now
-        self._buckets = [_TokenBucket(rate, started) for rate in rates]
+        self._buckets: list[_TokenBucket] = []
+        self.has_rates = False
+        self.set_rates(rates)
 
     def __bool__(self) -> bool:
-        return bool(self._buckets)
+        return self.has_rates
+
+    def set_rates(self, rates: Sequence[TenantRateLimit]) -> None:
+        """Replace the rate limits; the buckets of unchanged ones keep their tokens."""
+        kept = {bucket.rate: bucket for bucket in self._buckets}
+        self._buckets = [kept.get(rate) or _TokenBucket(rate, self._now()) for rate in rates]
+        self.has_rates = bool(rates)
 
     def consume_token(self, keys: tuple[str, ...], owner: str | None) -> None:
         """Take one token from every bucket that matches the acquire's keys or owner.
@@ -84,10 +91,9 @@ def enforce_rate_limits(rates: RateLimiter, machine: Machine, operation: Acquire
     rates.consume_token(operation.keys, owner)
 
 
-def tenant_label_map(quotas: Iterable[Quota], rates: Iterable[TenantRateLimit]) -> dict[str, str]:
+def tenant_label_map(rates: Iterable[TenantRateLimit]) -> dict[str, str]:
     """Assign each tenant a number as its metric label, to hide key prefixes and owners."""
-    tenants = dict.fromkeys([*(each.name for each in quotas), *(each.name for each in rates)])
-    return {tenant: str(number) for number, tenant in enumerate(tenants, 1)}
+    return {rate.name: str(number) for number, rate in enumerate(rates, 1)}
 
 
 class _TokenBucket:

@@ -131,7 +131,6 @@ class StreamConnection:
         assert transport is not None  # noqa: S101 - `prepare` has written to it
         self._transport = transport
         self._loop = asyncio.get_running_loop()
-        self._has_rates = bool(shared.rates)
         self._pending_requests: set[_StreamRequest] = set()
         self._outgoing_entries: list[Any] = []
         """Entries for the next outgoing frame, sent ahead of the responses for `succeeded`."""
@@ -267,7 +266,11 @@ class StreamConnection:
         shared, identity = self._shared, self._identity
         if not self._has_all_rights:
             authorize(identity, frames.ENTRY_ROUTES[type(entry)], frames.get_requested_keys(entry))
-        operation = frames.build_operation(entry, shared.context.machine_limits)
+        try:
+            operation = frames.build_operation(entry, shared.context.machine_limits)
+        except Problem as problem:
+            build = partial(frames.build_operation, entry)
+            operation = shared.context.build_possible_retry(build, problem)
         name = entry.session
         tracked = self._sessions.get(name)
         if tracked is None:
@@ -276,7 +279,7 @@ class StreamConnection:
                 self._sessions[name] = tracked
         if tracked.session != name:
             operation = replace(operation, session=tracked.session)
-        if self._has_rates and type(operation) is Acquire:
+        if shared.rates.has_rates and type(operation) is Acquire:
             enforce_rate_limits(shared.rates, machine, operation)
         if type(operation) is CloseSession:
             self._sessions.pop(name, None)

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.membership.peers import (
     ACCEPTED,
+    LIMITS_MISMATCH,
     HandshakeIdentity,
     HandshakeVerdict,
     PeerRegistry,
@@ -16,6 +17,8 @@ from holdfast_coordinator.raft.membership.peers import (
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+
+    from holdfast_coordinator.raft.membership.limits_agreement import LimitsAgreement
 
 log = logging.getLogger("holdfast_coordinator.raft.engine")
 """The engine's logger, whose name operators may filter on."""
@@ -27,7 +30,13 @@ class DirectoryIdPeerPolicy:
     A refusal is logged once until its reason changes. A disk error stops the engine through `fail`.
     """
 
-    def __init__(self, registry: PeerRegistry, fail: Callable[[Exception], None]) -> None:
+    def __init__(
+        self,
+        registry: PeerRegistry,
+        fail: Callable[[Exception], None],
+        limits: LimitsAgreement | None = None,
+    ) -> None:
+        self._limits = limits
         self._fail = fail
         self._registry = registry
         self._logged_refusals: dict[tuple[str, str], str] = {}
@@ -39,6 +48,9 @@ class DirectoryIdPeerPolicy:
     def check_peer(self, peer: str, theirs: HandshakeIdentity) -> HandshakeVerdict:
         """Decide whether to accept a peer's identity, and log a new refusal."""
         verdict = self._registry.check_peer(peer, theirs)
+        limits = self._limits
+        if verdict.code == LIMITS_MISMATCH and limits and limits.on_other_digest(peer, theirs):
+            return verdict  # the next handshake presents the peer's digest
         if verdict.code != ACCEPTED and self._record_refusal_if_new("judge", peer, verdict.code):
             log.warning(
                 "%s refuses %s: %s", self._registry.node, peer, explain_refusal(peer, verdict.code)

@@ -126,7 +126,8 @@ class PeerRegistry:
         self.members = self.founders
         """The nodes that may connect to this node, and this node itself."""
         self._files = files
-        self._limits = limits
+        self.limits_digest = limits
+        """The digest of the initial limits that this node presents, and expects of its peers."""
         self._votes_after_term: int | None = None
         self._restored_state_digest = ""
         self._known_without_handshake: set[str] = set()
@@ -194,6 +195,12 @@ class PeerRegistry:
     def is_self_admitted(self) -> bool:
         """Whether this node knows that its own data directory belongs to the cluster."""
         return self.node in self.known
+
+    @property
+    def has_founded_cluster(self) -> bool:
+        """Whether this node is an initial member that has finished the bootstrap."""
+        own = self.known.get(self.node)
+        return own is not None and own.admission == 0 and not self.founding
 
     def may_vote(self, term: int) -> bool:
         """Return whether this node may vote in `term` without repeating a vote of a lost disk."""
@@ -343,8 +350,8 @@ class PeerRegistry:
         matched both.
         """
         if state != FOUNDER or not self._restored_state_digest:
-            return self._limits
-        combined = self._limits + bytes.fromhex(self._restored_state_digest)
+            return self.limits_digest
+        combined = self.limits_digest + bytes.fromhex(self._restored_state_digest)
         return hashlib.blake2b(combined, digest_size=DIGEST_BYTES).digest()
 
     def _record_reported_directory(self, name: str, reported: RegisteredDirectory) -> None:
@@ -426,8 +433,7 @@ class PeerRegistry:
             return
         # Older versions read the founders from cluster.yml at each start. A founder knows exactly the other founders,
         # so use those: a cluster.yml edited before the upgrade must not change the quorum permanently.
-        own = self.known.get(self.node)
-        if own is not None and own.admission == 0 and not self.founding:
+        if self.has_founded_cluster:
             self.founders = self.voters = self.members = frozenset(self.known)
         if self._are_initial_members_final:
             self._save()
@@ -464,7 +470,8 @@ def explain_refusal(node: str, code: str) -> str:
             )
         case "other limits":
             return (
-                f"{node} runs with other machine limits, or was restored from another backup or with different options; all "
-                "nodes need the same `limits` and `quotas`, and the same restore"
+                f"{node} runs with other machine limits, or was restored from another backup or with different options; the "
+                "nodes that create a cluster need the same `limits` and `quotas`, and the same restore. A node that joins "
+                "later takes the limits over by itself"
             )
     return "the peer gave no reason for refusing the connection"

@@ -7,7 +7,7 @@ is rejected before anything in it changes. The journal keeps its files beside th
 * `identity.json`: format, cluster, node and a random directory id; written once.
 * `boot`: how often the directory was opened, and that number's CRC-32C in hexadecimal. Durable before `open` returns,
   so two starts never share a number. A file without a checksum was written by an operator.
-* `limits`: a digest of the limits under which the log was applied (`verify_or_store_limits`).
+* `initial-limits` and `limits`: the limits with which the log is replayed, and their digest (membership/limits_agreement.py).
 """
 
 from __future__ import annotations
@@ -40,7 +40,6 @@ FORMAT_VERSION = 1
 LOCK_FILE = "lock"
 IDENTITY_FILE = "identity.json"
 BOOT_COUNTER_FILE = "boot"
-LIMITS_FILE = "limits"
 ID_BYTES = 16  # random: two directories never share an id
 
 
@@ -182,28 +181,6 @@ def write_identity(files: Directory, *, cluster: str, node: str, identity: str) 
     """Write `identity.json`, which marks a new data directory as complete and so must come last."""
     fields = {"format": FORMAT_VERSION, "cluster": cluster, "node": node, "id": identity}
     replace_file(files, IDENTITY_FILE, (json.dumps(fields, indent=2) + "\n").encode())
-
-
-def verify_or_store_limits(files: Directory, digest: bytes) -> None:
-    """Verify that the configured limits match those stored in the directory, storing them on first use.
-
-    Time 0: a node grants the third hold under a quota of three. Time 1: it restarts with a quota of two, replays its
-    journal and refuses that grant. A node with a newer snapshot replays less, so the replicas diverge.
-
-    Raises:
-        EngineFailure: The limits differ.
-    """
-    try:
-        stored = read_file(files, LIMITS_FILE)
-    except FileNotFoundError:
-        replace_file(files, LIMITS_FILE, digest.hex().encode() + b"\n")
-        return
-    if stored != digest.hex().encode() + b"\n":
-        raise EngineFailure(
-            f"the log in {files.path} was written under other `limits` or `quotas` than those now configured, so "
-            "replaying it would give different results; put the old values back. To change them, back up the "
-            "cluster, stop it, and restore it with the new values"
-        )
 
 
 def _increment_boot_counter(files: Directory) -> int:

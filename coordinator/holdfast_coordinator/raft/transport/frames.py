@@ -31,7 +31,9 @@ INTRODUCTION_BYTES = 1 + peers.ID_BYTES + peers.DIGEST_BYTES
 HELLO_BYTES_MAX = (
     len(MAGIC) + 3 * (1 + NAME_BYTES_MAX) + INTRODUCTION_BYTES + NONCE_BYTES + PROOF_BYTES
 )
-KIND_RAFT, KIND_APPLICATION, KIND_VERDICT = 0, 1, 2
+KIND_RAFT, KIND_APPLICATION, KIND_VERDICT, KIND_REDIAL = 0, 1, 2, 3
+REDIAL_BODY = msgpack.packb([KIND_REDIAL])
+"""The frame body with which an acceptor asks for a new connection. An older version disconnects, and so redials as well."""
 VERDICT_SEQUENCE = 2**64 - 1
 """The sequence number reserved for the handshake's accept-or-reject frame; later frames count from 0."""
 LENGTH_PREFIX = struct.Struct("<I")

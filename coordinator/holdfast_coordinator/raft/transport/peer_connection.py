@@ -14,6 +14,7 @@ Handshake (all numbers little-endian; H is HMAC-SHA256 under the cluster secret)
     dialer   -> acceptor   proof     H("dialer", both hellos)
     each     -> other      verdict   the first frame: whether it accepts the other's data directory (peers)
 
+The acceptor uses its primary secret. The dialer continues with whichever of its two secrets matches the acceptor's proof.
 The proof covers both names and the cluster, so it is valid only for this pair, direction and connection. Without TLS,
 traffic can be read in transit but not modified.
 """
@@ -40,6 +41,7 @@ from holdfast_coordinator.raft.transport.frames import (
     LENGTH_BYTES,
     LENGTH_PREFIX,
     PROOF_BYTES,
+    REDIAL_BODY,
     VERDICT_SEQUENCE,
     ConnectionRejected,
     compute_handshake_hmac,
@@ -64,6 +66,8 @@ if TYPE_CHECKING:
 
 HANDSHAKE_SECONDS = 2.0
 """The timeout for the handshake, which takes a real peer only milliseconds."""
+DROPPED_SECRET_SECONDS = 1.0
+"""The time for which a connection outlives its secret, so that its replacement can be established first."""
 PING_SECONDS = 0.5
 """The idle time after which an empty frame is sent as a keepalive."""
 IDLE_TIMEOUT_SECONDS = 3.0
@@ -141,6 +145,13 @@ class TransportConfig:
     secret: bytes
     members: Mapping[str, tuple[str, int]]
     entry_bytes_max: int
+    secondary_secret: bytes | None = None
+
+    @property
+    def valid_secrets(self) -> tuple[bytes, ...]:
+        """The secrets that may authenticate a connection: one, or two during a rotation."""
+        second = self.secondary_secret
+        return (self.secret,) if second is None else (self.secret, second)
 
     @cached_property
     def frame_bytes_max(self) -> int:
@@ -189,6 +200,8 @@ class PeerConnection(asyncio.Protocol):
         """Whether the handshake is complete: both sides are authenticated and have accepted each other."""
         self.was_refused = False
         self.closed = asyncio.Event()
+        self.needs_replacement = asyncio.Event()
+        """Set when the connection has closed, or its secret is outdated."""
         self.close_reason = ""
         """The reason the connection closed, for logging; empty while it is open."""
         self._network = network
@@ -201,6 +214,8 @@ class PeerConnection(asyncio.Protocol):
         """Whether sending and delivery are disabled, because the connection is not yet open or was closed."""
         self._is_full = False
         """Whether the send buffer has reached its high-water mark and not yet drained."""
+        self._secret: bytes | None = None
+        """The secret that authenticates this connection, once the handshake has chosen it."""
         self._own_hello = b""
         self._hellos = (b"", b"")
         self._keys = (b"", b"")
@@ -245,6 +260,7 @@ class PeerConnection(asyncio.Protocol):
         self.close()
         self._network.on_closed(self)
         self.closed.set()
+        self.needs_replacement.set()
 
     def pause_writing(self) -> None:
         """Notify the listener that the send buffer is full."""
@@ -268,6 +284,25 @@ class PeerConnection(asyncio.Protocol):
             self._transport.abort()
         self._transport, self._is_inactive = None, True
         self._buffer.clear()
+
+    def check_secret(self) -> None:
+        """Have the connection replaced if its secret is outdated, and close it if that secret is no longer valid."""
+        config = self._network.config
+        if self._secret is None or self._secret == config.secret:
+            return
+        if self.ready and not self.dialed:
+            self.send_frame(REDIAL_BODY)
+        if self._secret in config.valid_secrets:
+            return
+        if self.ready:
+            self.needs_replacement.set()
+            asyncio.get_running_loop().call_later(DROPPED_SECRET_SECONDS, self._close_as_outdated)
+        else:
+            self._close_as_outdated()
+
+    def _close_as_outdated(self) -> None:
+        self.close_reason = self.close_reason or "its cluster secret is no longer valid"
+        self.close()
 
     def reject(self, reason: str) -> None:
         """Close the connection and count it as rejected for `reason`."""
@@ -417,6 +452,8 @@ class PeerConnection(asyncio.Protocol):
         stats.bytes_in += len(frame)
         if not body:
             return  # a ping
+        if body == REDIAL_BODY:
+            return self.needs_replacement.set()
         kind, items = decode_body(body, network.config.entry_bytes_max)
         if kind == KIND_RAFT:
             network.receiver.on_messages(self.peer or "", items)
@@ -440,13 +477,13 @@ class PeerConnection(asyncio.Protocol):
     def _on_handshake(self, frame: bytes) -> None:
         if self.dialed:
             self._finish_outgoing_handshake(frame)
-        elif self.peer is None:
+        elif self._secret is None:
             self._respond_to_hello(frame)
         else:
-            expected = compute_handshake_hmac(self._network.config.secret, b"dialer", *self._hellos)
+            expected = compute_handshake_hmac(self._secret, b"dialer", *self._hellos)
             if not hmac.compare_digest(frame, expected):
                 raise ConnectionRejected("wrong secret")
-            self._derive_keys_and_check_peer()
+            self._derive_keys_and_check_peer(self._secret)
 
     def _respond_to_hello(self, frame: bytes) -> None:
         sender, self._peer_introduction = self._network.check_hello(frame)
@@ -456,24 +493,27 @@ class PeerConnection(asyncio.Protocol):
         own = self._network.build_hello(sender)
         self.peer = sender
         self._hellos = (frame, own)
-        response = own + compute_handshake_hmac(
-            self._network.config.secret, b"acceptor", *self._hellos
-        )
+        self._secret = self._network.config.secret
+        response = own + compute_handshake_hmac(self._secret, b"acceptor", *self._hellos)
         self._write_handshake(response)
 
     def _finish_outgoing_handshake(self, frame: bytes) -> None:
         response, peer_proof = frame[:-PROOF_BYTES], frame[-PROOF_BYTES:]
         self._hellos = (self._own_hello, response)
         # Check the proof first, so that unauthenticated data is never parsed.
-        expected = compute_handshake_hmac(self._network.config.secret, b"acceptor", *self._hellos)
-        if not hmac.compare_digest(peer_proof, expected):
+        for secret in self._network.config.valid_secrets:
+            expected = compute_handshake_hmac(secret, b"acceptor", *self._hellos)
+            if hmac.compare_digest(peer_proof, expected):
+                self._secret = secret
+                break
+        else:
             raise ConnectionRejected("wrong secret")
         sender, self._peer_introduction = self._network.check_hello(response)
         if sender != self.peer:
             raise ConnectionRejected("another node")
-        own_proof = compute_handshake_hmac(self._network.config.secret, b"dialer", *self._hellos)
+        own_proof = compute_handshake_hmac(secret, b"dialer", *self._hellos)
         self._write_handshake(own_proof)
-        self._derive_keys_and_check_peer()
+        self._derive_keys_and_check_peer(secret)
 
     def _send_hello(self) -> None:
         """Send the hello that starts the handshake on an outgoing connection."""
@@ -483,8 +523,7 @@ class PeerConnection(asyncio.Protocol):
     def _write_handshake(self, data: bytes) -> None:
         self._write(LENGTH_PREFIX.pack(len(data)) + data)
 
-    def _derive_keys_and_check_peer(self) -> None:
-        secret = self._network.config.secret
+    def _derive_keys_and_check_peer(self, secret: bytes) -> None:
         out, back = (b"dialer key", b"acceptor key")
         if not self.dialed:
             out, back = back, out

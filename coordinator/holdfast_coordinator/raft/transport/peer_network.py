@@ -5,6 +5,8 @@
 * The number of unauthenticated connections is bounded.
 * The set of peers can change at run time (`set_members`). A non-member learns that it is rejected only after proving
   that it knows the secret.
+* A connection uses the acceptor's primary secret. When that changes, the acceptor asks for a new connection, and the old one
+  serves until it is replaced: followers that lose their connection to the leader would start an election at once.
 
 The handshake and framing are in peer_connection.py.
 """
@@ -12,6 +14,7 @@ The handshake and framing are in peer_connection.py.
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import logging
 from typing import TYPE_CHECKING
 
@@ -164,8 +167,18 @@ class PeerNetwork:
     def close_connections(self) -> None:
         """Close all connections and refuse new ones; `stop` must still be called."""
         self._stopped = True
+        self.disconnect_all()
+
+    def disconnect_all(self) -> None:
+        """Close all connections, including those still in their handshake."""
         for connection in [*self._connections.values(), *self._unauthenticated]:
             connection.close()
+
+    def set_secrets(self, secret: bytes, secondary: bytes | None) -> None:
+        """Replace the secrets, and replace the connections that use an outdated one."""
+        self.config = dataclasses.replace(self.config, secret=secret, secondary_secret=secondary)
+        for connection in [*self._connections.values(), *self._unauthenticated]:
+            connection.check_secret()
 
     def send_messages(self, peer: str, messages: Sequence[Message]) -> None:
         """Send Raft messages to `peer` in order, dropping them if it is not connected."""
@@ -266,6 +279,7 @@ class PeerNetwork:
         self._rejections.reset_suppression(peer)
         log.info("peer_connected", extra={"peer": peer})
         self.receiver.on_connected(peer)
+        connection.check_secret()  # it may have changed during the handshake
 
     def on_closed(self, connection: PeerConnection) -> None:
         """Unregister a closed connection, and notify the listener if it was the peer's active one."""
@@ -289,7 +303,9 @@ class PeerNetwork:
                 connection = None
             pause = REDIAL_SECONDS
             if connection is not None:
-                await connection.closed.wait()
+                await connection.needs_replacement.wait()
+                if not connection.close_reason:
+                    continue  # still open: the secret has changed
                 if connection.was_refused:
                     pause = REFUSED_REDIAL_SECONDS
             await asyncio.sleep(self._rng.uniform(*pause))

@@ -23,7 +23,8 @@ _UNKNOWN_CA_ADVICE = (
 )
 
 ADVICE_BY_REASON: Final = {
-    "wrong secret": "the peer has another cluster secret; configure the same secret on all nodes",
+    "wrong secret": "the peer has another cluster secret; configure the same secret on all nodes, or during a rotation "
+    "finish each step on all nodes before the next",
     "another cluster": "the peer's cluster has a different name or incarnation (restore count); check its configuration",
     tls.NO_TLS: "the peer does not use TLS; set `raft_tls` on all nodes or on none",
     tls.UNEXPECTED_TLS: "the peer uses TLS and this node does not; set `raft_tls` on all nodes or on none",

@@ -1,0 +1,128 @@
+"""Access, the secret and the file's limits change while real nodes serve."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import itertools
+import json
+import signal
+from typing import TYPE_CHECKING, Any
+
+import aiohttp
+import pytest
+from redis import asyncio as redis
+
+import holdfast
+from holdfast_coordinator.config import load as load_config
+from holdfast_coordinator.local_cluster import LocalCluster
+from servers.load import WITHIN_SECONDS, load, more_than
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from pathlib import Path
+
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
+
+OLD, NEW = "the-old-secret-of-the-cluster", "the-new-secret-of-the-cluster"
+ANN = "ann"
+HEADERS = {"Authorization": f"Bearer {ANN}"}
+
+
+def access(*names: str) -> str:
+    may = [{"rights": ["acquire", "read"]}, {"rights": ["admin"]}]
+    identities = [
+        {"name": name, "bearer_sha256": [hashlib.sha256(name.encode()).hexdigest()], "may": may}
+        for name in names
+    ]
+    return f"access: {json.dumps({'identities': identities})}\n"
+
+
+def edit(cluster: LocalCluster, old: str, new: str) -> None:
+    text = cluster.config_path.read_text()
+    assert old in text
+    cluster.config_path.write_text(text.replace(old, new))
+
+
+async def until(condition: Callable[[], object]) -> None:
+    async with asyncio.timeout(WITHIN_SECONDS):
+        while not condition():  # noqa: ASYNC110 - other processes decide
+            await asyncio.sleep(0.02)
+
+
+async def send_sighup(cluster: LocalCluster, event: str = "config_reloaded") -> None:
+    before = {name: cluster.log(name).count(event) for name in cluster.running}
+    for name in before:
+        cluster.signal(name, signal.SIGHUP)
+    await until(lambda: all(cluster.log(name).count(event) > before[name] for name in before))
+
+
+async def call(cluster: LocalCluster, name: str, path: str, body: Any = None) -> Any:
+    method = "GET" if body is None else "POST"
+    async with aiohttp.request(method, cluster.url(name) + path, json=body, headers=HEADERS) as got:
+        return await got.json(content_type=None)
+
+
+async def revoke_a_redis_client(cluster: LocalCluster) -> None:
+    async with (
+        redis.from_url(f"redis://:bob@{cluster.redis['n1']}", single_connection_client=True) as bob,
+        redis.from_url(f"redis://:ann@{cluster.redis['n1']}", single_connection_client=True) as ann,
+    ):
+        connection = await ann.client_id()
+        edit(cluster, access("ann", "bob"), "")
+        await send_sighup(cluster, "config_reload_refused")
+        assert await bob.set("bob", "1", nx=True, px=60_000)
+        edit(cluster, "limits:", access("ann") + "limits:")
+        await send_sighup(cluster)
+        with pytest.raises(redis.ConnectionError):
+            await bob.get("bob")
+        assert await ann.client_id() == connection
+
+
+async def rotate_the_secret(cluster: LocalCluster) -> None:
+    steps = [
+        f"secret: {OLD}\n",
+        f"secret: {OLD}\nsecondary_secret: {NEW}\n",
+        f"secret: {NEW}\nsecondary_secret: {OLD}\n",
+        f"secret: {NEW}\n",
+    ]
+    for before, after in itertools.pairwise(steps):
+        edit(cluster, before, after)
+        await send_sighup(cluster)
+
+
+async def test_settings_change_without_a_lost_lock_or_an_election(tmp_path: Path) -> None:
+    """In the end a node joins with only the new secret, and with limits under which the log would replay differently."""
+    timing = "timing: {heartbeat_ms: 200, election_ms_min: 1000, election_ms_max: 1300}\n"
+    settings = f"{timing}secret: {OLD}\n{access('ann', 'bob')}limits: {{sessions_max: 500}}"
+    async with (
+        LocalCluster(tmp_path, settings=settings, redis=True) as cluster,
+        holdfast.connect(cluster.endpoints, ttl=60, timeout=60, token=ANN) as client,
+        client.lock("held") as held,
+    ):
+        await until(lambda: all("limits_changed" in cluster.log(name) for name in cluster.names))
+        term = (await call(cluster, "n1", "/v1/cluster"))["term"]
+        async with load(client) as tokens:
+            await revoke_a_redis_client(cluster)
+            await rotate_the_secret(cluster)
+            await more_than(tokens, len(tokens) + 5)
+        assert not any("limits_differ_from_file" in cluster.log(name) for name in cluster.names)
+        edit(cluster, "sessions_max: 500", "keys_held_max: 1")
+        cluster.add_node_to_config("n4")
+        await cluster.start_without_waiting("n4")
+        await until(lambda: '"serving"' in cluster.log("n4"))
+        assert (await call(cluster, "n1", "/v1/cluster"))["term"] == term
+        n4 = load_config(cluster.config_path, {}).node("n4")
+        member = {"node": "n4", "raft": str(n4.raft), "http": cluster.url("n4")}
+        async with asyncio.timeout(WITHIN_SECONDS):
+            while "code" in await call(cluster, "n1", "/v1/cluster/members/add", member):  # noqa: ASYNC110 - until n4 is seen
+                await asyncio.sleep(0.1)
+        await until(lambda: "limits_differ_from_file" in cluster.log("n4"))
+        assert "initial_limits_adopted" in cluster.log("n4")
+        for key, token in (("held", held.token), ("bob", None)):
+            holders = [
+                (await call(cluster, name, f"/v1/locks?key={key}"))["holders"][0]
+                for name in ("n1", "n4")
+            ]
+            assert len({(each["token"], each["session_ref"]) for each in holders}) == 1
+            assert token in (None, holders[0]["token"])

@@ -1,0 +1,143 @@
+"""A running node reloads cluster.yml: everything that may change, or nothing."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import pytest
+
+from holdfast_coordinator.addresses import AddressBook
+from holdfast_coordinator.config import INSECURE, ClusterConfig, load
+from holdfast_coordinator.node.types import AdminRefused, MovedMember
+from holdfast_coordinator.reloading import ConfigReloader
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+OLD, NEW = "0123456789abcdef0123", "fedcba9876543210fedc"
+ACCESS = f"access: {{identities: [{{name: a, bearer_sha256: ['{'0' * 64}']}}]}}\n"
+GUARDED = f"secret: {OLD}\n{ACCESS}"
+
+
+def text(epoch: int = 0, n3: int = 3, n2: int = 2, n1: int = 1, more: str = "") -> str:
+    ports = {"n1": n1, "n2": n2, "n3": n3}
+    lines = ["cluster: c", "data_dir: ./data", f"epoch: {epoch}", "nodes:"]
+    lines += [
+        f"  - {{name: {name}, http: '127.0.0.1:760{port}', raft: '127.0.0.1:770{port}'}}"
+        for name, port in ports.items()
+    ]
+    return "\n".join([*lines, more, ""])
+
+
+@pytest.fixture
+def file(tmp_path: Path) -> Path:
+    return tmp_path / "cluster.yml"
+
+
+class Running:
+    """The reloader of node n1, and what it has passed on."""
+
+    def __init__(self, file: Path, content: str) -> None:
+        file.write_text(content)
+        self.file = file
+        self.connected: frozenset[str] = frozenset()
+        self.moved: tuple[MovedMember, ...] = ()
+        self.applied: list[ClusterConfig] = []
+        self.results: list[str | None] = []
+        config = load(file, {})
+        self.book = AddressBook(config, "n1")
+        self.reloader = ConfigReloader(config, {}, self.book, self._reload_addresses)
+        self.reloader.listeners.append(self.applied.append)
+        self.reloader.result_observer = self.results.append
+
+    async def _reload_addresses(self) -> int:
+        self.moved = self.book.reload_addresses(self.connected)
+        return self.book.epoch
+
+    async def reload(self, content: str) -> list[str]:
+        self.file.write_text(content)
+        await self.reloader.reload()
+        return [each.name for each in self.moved]
+
+
+@pytest.fixture
+def node(file: Path) -> Running:
+    return Running(file, text())
+
+
+async def test_the_new_addresses_of_one_other_node_are_taken_over(node: Running) -> None:
+    """Once: asked again, nothing has changed."""
+    node.connected = frozenset({"n2"})
+    await node.reload(text(epoch=1, n3=9))
+    moved = MovedMember("n3", "http://127.0.0.1:7609", "127.0.0.1:7709", ("127.0.0.1", 7709))
+    assert (node.moved, node.book.epoch) == ((moved,), 1)
+    node.connected = frozenset({"n2", "n3"})
+    assert await node.reload(text(epoch=1, n3=9)) == []
+
+
+async def test_a_change_after_a_change(node: Running) -> None:
+    """It is held against what was taken over last, not against what the node was started with."""
+    await node.reload(text(epoch=1, n3=9))
+    assert await node.reload(text(epoch=2, n3=9, n2=8)) == ["n2"]
+
+
+async def test_the_file_may_name_another_node_than_before(node: Running) -> None:
+    """One that joined. It can move later, as any other."""
+    more = "  - {name: n4, http: '127.0.0.1:7604', raft: '127.0.0.1:7704'}"
+    assert await node.reload(text(more=more)) == []
+    await node.reload(text(epoch=1, more=more.replace("4',", "5',").replace("4'}", "5'}")))
+    moved = MovedMember("n4", "http://127.0.0.1:7605", "127.0.0.1:7705", ("127.0.0.1", 7705))
+    assert node.moved == (moved,)
+
+
+async def test_a_node_that_is_connected_is_not_moved(node: Running) -> None:
+    node.connected = frozenset({"n2", "n3"})
+    with pytest.raises(AdminRefused, match="n3 is connected at its old address; stop it first"):
+        await node.reload(text(epoch=1, n3=9))
+
+
+BY_CERTIFICATE = """http_tls: {certificate: c, key: k, ca: ca}
+access: {identities: [{name: a, certificate_names: [a.example]}]}"""
+
+
+@pytest.mark.parametrize(
+    ("new", "words"),
+    [
+        (text(epoch=0, n3=9, more=GUARDED), "epoch is 0 in the file and 0 on this node"),
+        (text(epoch=2, n3=9, more=GUARDED), "epoch is 2 in the file and 0 on this node"),
+        (text(epoch=1, n3=9, n2=8, more=GUARDED), "n2 and n3 have changed; change one node at"),
+        (text(epoch=1, n1=9, more=GUARDED), "own addresses have changed"),
+        (text(epoch=1, n3=9, more=GUARDED + "incarnation: 1"), "incarnation has changed"),
+        (text(more=GUARDED).replace("cluster: c", "cluster: d"), "cluster has changed"),
+        (text(epoch=1, n3=3, n2=3), "is taken already"),
+        ("nodes: 7", "cluster.yml"),
+        (text(more=f"secret: {NEW}\n{ACCESS}"), "first add the new one as secondary_secret_file"),
+        (text(more=ACCESS), "secret was added or removed"),
+        (text(more=f"secret: {OLD}"), "the access section is missing"),
+        (text(more=f"secret: {OLD}\naccess:"), "the access section is missing"),
+        (text(more=f"secret: {OLD}\ninsecure: {INSECURE}"), "the access section is missing"),
+        (text(more=f"secret: {OLD}\n{BY_CERTIFICATE}"), "started without http_tls.ca"),
+    ],
+    ids=lambda value: "" if "\n" in value else value,
+)
+async def test_anything_else_is_refused_and_nothing_is_taken_over(
+    file: Path, new: str, words: str
+) -> None:
+    node = Running(file, text(more=GUARDED))
+    before = node.reloader.config
+    with pytest.raises(AdminRefused, match=f"{words}.*previous settings stay in force") as caught:
+        await node.reload(new)
+    assert (caught.value.code, node.results) == ("conflict", [str(caught.value)])
+    assert not any(secret in str(caught.value) for secret in (OLD, NEW))
+    assert (node.book.epoch, node.applied, node.reloader.config) == (0, [], before)
+    assert await node.reload(text(epoch=1, n3=9, more=GUARDED)) == ["n3"]
+    assert node.results[-1] is None
+
+
+async def test_settings_that_need_a_restart_stay_as_they_were(node: Running) -> None:
+    """Other replicated limits in the file do not prevent a reload, and access control may be turned on."""
+    more = "limits: {done_max: 7, watchers_max: 3}\nquotas: [{owner: o, acquires_per_second: 5}]\n"
+    await node.reload(text(more=more + ACCESS))
+    [config] = node.applied
+    assert (config.machine_limits.done_max, len(config.rates)) == (7, 1)
+    assert (config.access is not None, config.http_limits.watchers_max) == (True, 1_000)

@@ -1,0 +1,204 @@
+"""Every node replays the log with the cluster's initial limits, whatever its own file says."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+import pytest
+from recording_host import RecordingHost
+
+from holdfast.table import Limits, Quota
+from holdfast.table.limits import hash_limits
+from holdfast_coordinator.local_cluster import find_free_ports
+from holdfast_coordinator.node.initial_limits import InitialLimitsHost, encode_limits
+from holdfast_coordinator.raft import Engine, EngineConfig
+from holdfast_coordinator.raft.errors import EngineFailure
+from holdfast_coordinator.raft.membership.limits_agreement import DIGEST_FILE, LIMITS_FILE
+from holdfast_coordinator.raft.transport import peer_network
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable
+    from pathlib import Path
+
+TWO = Limits(quotas=(Quota(owner="a", holds=2),))
+THREE = Limits(quotas=(Quota(owner="a", holds=3),))
+
+
+@dataclass
+class Host(RecordingHost):
+    """Reports its limits as a node does. With `report` False it says nothing; with None it acts as an older version."""
+
+    report: bool | None = True
+    limits: Limits | None = None
+    engine: Engine | None = None
+
+    def use(self, limits: Limits) -> None:
+        assert not self.applied
+        self.limits = limits
+
+    def on_peer_connected(self, peer: str) -> None:
+        assert self.engine is not None
+        assert self.limits is not None
+        super().on_peer_connected(peer)
+        if self.report is not False:
+            self.engine.send_to_peer(peer, encode_limits(self.limits) if self.report else b"")
+
+    def on_message(self, peer: str, payload: bytes) -> None:
+        assert self.engine is not None
+        self.engine.on_peer_limits(peer, payload or None)
+
+
+class Cluster:
+    def __init__(self, path: Path, names: tuple[str, ...]) -> None:
+        self.path = path
+        self.members = {name: ("127.0.0.1", find_free_ports(1)[0]) for name in names}
+        self.engines: dict[str, Engine] = {}
+        self.hosts: dict[str, Host] = {}
+
+    async def start(self, name: str, limits: Limits, *, bootstrap: bool = True) -> Host:
+        if name in self.engines:
+            await self.stop(name)
+        host = self.hosts[name] = Host()
+        config = EngineConfig(
+            name, "c", b"secret", self.members, self.path / name, 20, (100, 200), bootstrap,
+            InitialLimitsHost(limits, host.use),
+        )  # fmt: skip
+        host.engine = Engine(config, host)
+        await host.engine.start()
+        self.engines[name] = host.engine
+        return host
+
+    async def stop(self, name: str) -> None:
+        await self.engines.pop(name).stop()
+
+    async def commit_on_all(self) -> None:
+        for name, engine in self.engines.items():
+            self.hosts[name].queue.append(b"x")
+            engine.request_round()
+        await until(lambda: all(self.hosts[name].payloads for name in self.engines))
+
+    async def replace_disk_of_n3(self, limits: Limits, *, bootstrap: bool = False) -> Host:
+        await self.stop("n3")
+        shutil.rmtree(self.path / "n3")
+        host = await self.start("n3", limits, bootstrap=bootstrap)
+        others = [self.engines[name] for name in ("n1", "n2")]
+        await until(
+            lambda: (
+                all(each.stats.frames_rejected["another data directory"] for each in others)
+                and any(each.has_own_term_commit for each in others)
+            )
+        )
+        await self.engines["n1"].replace_node("n3")
+        return host
+
+
+async def until(condition: Callable[[], object]) -> None:
+    async with asyncio.timeout(50):
+        while not condition():  # noqa: ASYNC110 - sockets decide
+            await asyncio.sleep(0.005)
+
+
+@pytest.fixture
+async def make(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[Callable[..., Cluster]]:
+    monkeypatch.setattr(peer_network, "REDIAL_SECONDS", (0.01, 0.02))
+    monkeypatch.setattr(peer_network, "REFUSED_REDIAL_SECONDS", (0.01, 0.02))
+    made: list[Cluster] = []
+
+    def make(*names: str) -> Cluster:
+        made.append(Cluster(tmp_path, names))
+        return made[-1]
+
+    yield make
+    for cluster in made:
+        for name in list(cluster.engines):
+            await cluster.stop(name)
+
+
+@pytest.fixture
+async def three(make: Callable[..., Cluster]) -> Cluster:
+    """Three founders with a log written under `THREE`."""
+    cluster = make("n1", "n2", "n3")
+    for name in cluster.members:
+        await cluster.start(name, THREE)
+    await cluster.commit_on_all()
+    return cluster
+
+
+async def test_a_node_with_an_outdated_file_replays_with_the_stored_limits(three):
+    host = await three.start("n3", TWO)
+    await until(lambda: host.payloads and len(three.engines["n3"].connected_peers) == 2)
+    assert host.limits == THREE
+    stored = (three.path / "n3" / DIGEST_FILE).read_text()
+    assert stored == hash_limits(THREE).hex() + "\n", "an older version compares exactly this"
+
+
+@pytest.mark.parametrize(
+    "copy", [None, b"\xff{", encode_limits(TWO)], ids=["absent", "bad", "other"]
+)
+async def test_without_a_usable_copy_only_the_old_values_start_the_node(make, copy):
+    """A directory of an older version has only the digest. One start with the old values completes it."""
+    cluster = make("n1")
+    await cluster.start("n1", THREE)
+    await cluster.commit_on_all()
+    file = cluster.path / "n1" / LIMITS_FILE
+    file.unlink()
+    if copy is not None:
+        file.write_bytes(copy)
+    with pytest.raises(EngineFailure, match=r"put the old values back.*holdfast limits"):
+        await cluster.start("n1", TWO)
+    await cluster.start("n1", THREE)
+    assert (await cluster.start("n1", TWO)).limits == THREE
+
+
+async def test_founders_with_other_limits_refuse_each_other_until_the_file_is_corrected(make):
+    cluster = make("n1", "n2")
+    await cluster.start("n1", THREE)
+    await cluster.start("n2", TWO)
+    engines = cluster.engines.values()
+    await until(lambda: all(each.stats.frames_rejected["other limits"] > 2 for each in engines))
+    assert [host.connected for host in cluster.hosts.values()] == [[], []]
+    host = await cluster.start("n2", THREE)
+    await cluster.commit_on_all()
+    assert host.limits == THREE
+
+
+@pytest.mark.parametrize("bootstrap", [False, True])
+async def test_a_new_disk_adopts_the_limits_before_its_first_entry_and_keeps_them(three, bootstrap):
+    host = await three.replace_disk_of_n3(TWO, bootstrap=bootstrap)
+    await until(lambda: host.payloads)
+    assert host.limits == THREE
+    for name in ("n1", "n2"):
+        await three.stop(name)
+    assert (await three.start("n3", TWO)).limits == THREE
+
+
+async def test_a_node_that_restarts_between_admission_and_adoption_starts_over(three):
+    """The leader is connected and sends entries, but none is accepted until the limits have arrived."""
+    three.hosts["n1"].report = three.hosts["n2"].report = False
+    host = await three.replace_disk_of_n3(TWO)
+    engine = three.engines["n3"]
+    await until(lambda: len(host.connected) >= 2 and engine.stats.transport.frames_in > 10)
+    assert (engine.last_index, engine.leader, host.limits) == (1, None, TWO)
+    # As after a crash between the two files.
+    (three.path / "n3" / LIMITS_FILE).write_bytes(encode_limits(THREE))
+    await three.stop("n3")
+    three.hosts["n1"].report = three.hosts["n2"].report = True
+    host = await three.start("n3", TWO, bootstrap=False)
+    await until(lambda: host.payloads)
+    assert host.limits == THREE
+
+
+async def test_members_of_an_older_version_refuse_a_new_disk_with_other_limits(three, caplog):
+    three.hosts["n1"].report = three.hosts["n2"].report = None
+    host = await three.replace_disk_of_n3(TWO)
+    engine = three.engines["n3"]
+    await until(lambda: caplog.text.count("its version cannot pass them on") == 2)
+    await until(lambda: "n3 refuses n1: n1 runs with other machine limits" in caplog.text)
+    assert (engine.last_index, host.limits) == (1, TWO)
+    host = await three.start("n3", THREE, bootstrap=False)
+    await until(lambda: host.payloads)
