@@ -28,7 +28,7 @@ CLUSTER = "jepsen-live"
 SECRET = "of a test cluster, and no secret"  # noqa: S105 - the addresses end with the run
 SETTINGS = """\
 timing: {heartbeat_ms: 100, election_ms_min: 400, election_ms_max: 800}
-snapshots: {after_entries: 400, keep_entries: 50}
+snapshots: {after_entries: 200, keep_entries: 50}
 limits: {ttl_ms_min: 100}
 """
 """Snapshots all the time, and leases as short as those of the simulator."""

@@ -36,6 +36,11 @@ class SmallDisk:
     async def __aexit__(self, *_: object) -> None:
         await _run("umount", "--lazy", str(self.where))
 
+    @property
+    def is_full(self) -> bool:
+        """Whether the disk was filled and no room has been made since."""
+        return (self.where / "ballast").exists()
+
     def fill(self) -> None:
         """Not a byte is left."""
         with (self.where / "ballast").open("ab", buffering=0) as ballast:

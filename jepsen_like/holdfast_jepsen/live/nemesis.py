@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import os
 import shutil
 from collections import Counter
@@ -133,10 +134,11 @@ class Nemesis(ClientNemesis):
             status = self._cluster.forget_ended(name)
             if status is None:
                 continue
-            if name in self._full and status == 1:
+            said = self._cluster.log(name).strip()[-300:]
+            could_not_start = status == 2 and os.strerror(errno.ENOSPC) in said
+            if name in self._full and (status == 1 or could_not_start):
                 self._say(f"{name} stopped itself: its disk is full")
             else:
-                said = self._cluster.log(name).strip()[-300:]
                 self.failures.append(f"{name} ended by itself with {status}: {said}")
 
     # Processes.
@@ -242,7 +244,8 @@ class Nemesis(ClientNemesis):
         self.look_around()
         for name in names:
             if not self._cluster.is_running(name):
-                self._full.discard(name)
+                if name in self._full and not self._disks[name].is_full:
+                    self._full.discard(name)
                 await self._cluster.start_without_waiting(name)
 
     async def _rolling_restart(self, fault: Fault, rng: Rng) -> bool:

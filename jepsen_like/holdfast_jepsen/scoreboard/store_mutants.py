@@ -66,13 +66,13 @@ SIMULATED: Final = (
 """The mutants that simulated runs with changing limits must expose."""
 
 TESTED: Final = (
-    Change("switch-loses-deletion", "a record that was deleted while the next store was written returns with that store",
+    Change("deletion-lost", "a record that was deleted while the next store was written returns with that store",
            StoredRecords, "attach_store", _attach_without_deletions),
-    Change("switch-hides-record", "a key that the previous store lacked counts as absent from the next",
+    Change("record-hidden", "a key that the previous store lacked counts as absent from the next",
            StoredRecords, "attach_store", _attach_with_stale_absences),
-    Change("expired-counts-as-done", "an expired record closes its key until it is deleted",
+    Change("expired-still-done", "an expired record closes its key until it is deleted",
            State, "_find_unexpired_done_record", lambda state, key: state.records.find_done(key)),
-    Change("expired-kept-on-grant", "an acquire leaves the expired record of its key",
+    Change("expired-kept", "an acquire leaves the expired record of its key",
            done_records, "forget_if_expired", lambda state, key: None),
 )  # fmt: skip
 """The mutants that need a store or a backlog of expired records, which `TEST` has."""

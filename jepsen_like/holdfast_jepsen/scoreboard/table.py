@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 STARTS = (0, 10_000, 20_000)
 """Each hunt begins at several seeds: how soon a mutant is found is a matter of luck."""
 BROKEN = ("TypeError(", "AttributeError(", "NameError(", "UnboundLocalError(", "ImportError(")
-"""A reason that begins so says nothing of the product: the mutant fits it no more, and was found by nobody."""
+"""A reason that names one of these, also as the cause of a stopped node, says nothing of the product: the mutant fits it no more, and was found by nobody."""
 REASON_CHARS_MAX = 160
 """Of a sentence in the page."""
 SECONDS_MAX = 600.0
@@ -74,7 +74,7 @@ def hunt(
     began = time.process_time()
     for seed in range(start, start + seeds):
         outcome = run(seed, variant=mutant.variant(), fault_seconds=fault_seconds)
-        if outcome.verdict == "invalid" and outcome.reasons[0].startswith(BROKEN):
+        if outcome.verdict == "invalid" and any(each in outcome.reasons[0] for each in BROKEN):
             return None, f"the mutant does not fit the product any more: {outcome.reasons[0]}"
         if outcome.verdict == "invalid":
             return seed, outcome.reasons[0]
