@@ -6,9 +6,10 @@
 HTTPS, mutual TLS between the nodes, identities and rights are on. Workers collect payments through the ledger all day long, each
 message twice, and a night watch holds one lock from the morning to the restore. In the order of the day: a rolling restart, the
 leader is killed, a node comes back on another machine, certificates are rotated, a backup is made, the cluster is upgraded node
-by node to the next format level, grows to five nodes, loses two of them at once, leaves the last machine of the morning, and the
-backup is restored into a second cluster. After each step its longest time without a grant is printed. Exit code 0: no lock was
-lost, no payment was collected twice or not at all, the books balance; else 1.
+by node to the next format level, a limit is raised, the cluster secret is rotated, the cluster grows to five nodes, loses two of
+them at once, leaves the last machine of the morning, and the backup is restored into a second cluster. After each step its longest
+time without a grant is printed. Exit code 0: no lock was lost, no payment was collected twice or not at all, the books balance;
+else 1.
 
 Nothing outside of the namespaces is touched, and they end with the run. Each node runs under a user of its own where others
 can read the interpreter and the directory, else as root, which is said.
@@ -21,6 +22,7 @@ import asyncio
 import functools
 import hashlib
 import itertools
+import json
 import os
 import secrets
 import shutil
@@ -61,6 +63,8 @@ WITHIN_SECONDS: Final = 60.0
 """Any wait; a machine may be busy."""
 EPOCH = "epoch: {epoch}\n"
 LEVEL = "format_level_max: 1\n"
+DONE_MAX: Final = 5
+"""The limit on done records in the morning, small enough to reach."""
 
 
 class Failed(Exception):
@@ -95,6 +99,9 @@ class Day:
         self.running: dict[str, asyncio.subprocess.Process] = {}
         self.nodes_ca, self.http_ca = trustme.CA(), trustme.CA()
         self.worker, self.operator = secrets.token_urlsafe(32), secrets.token_urlsafe(32)
+        self.secret = secrets.token_hex(32)
+        self.secondary_secret: str | None = None
+        self.done_max = DONE_MAX
         self.has_users = _others_can_run_python(directory)
         self.http_ca.cert_pem.write_to_path(directory / "http-ca.pem")
         self.tls = holdfast.tls_context(ca_file=directory / "http-ca.pem")
@@ -111,6 +118,7 @@ class Day:
             "cluster: payments",
             f"data_dir: {home}/data",
             f"secret_file: {home}/secret",
+            f"limits: {{done_max: {self.done_max}}}",
             f"epoch: {epoch}",
             f"incarnation: {incarnation}",
             "nodes:",
@@ -128,16 +136,22 @@ class Day:
             f"    - {{name: operator, bearer_sha256: [{_digest(self.operator)}],",
             "       may: [{rights: [read, force]}, {rights: [admin]}]}",
         ]
+        (home / "secret").write_text(self.secret)
+        (home / "secondary-secret").unlink(missing_ok=True)
+        if self.secondary_secret is not None:
+            (home / "secondary-secret").touch(0o600)
+            (home / "secondary-secret").write_text(self.secondary_secret)
+            lines.append(f"secondary_secret_file: {home}/secondary-secret")
         path = home / "cluster.yml"
         path.write_text("\n".join(lines) + "\n" + level)
         self._give(home, machine)
         return path
 
-    def furnish(self, node: str, secret: str) -> None:
+    def furnish(self, node: str) -> None:
         """A machine for `node`: the secret and its certificates."""
         home = self.home(self.places[node])
         home.mkdir()
-        (home / "secret").write_text(secret)
+        (home / "secret").write_text(self.secret)
         self.nodes_ca.cert_pem.write_to_path(home / "raft-ca.pem")
         self.certify(node)
 
@@ -204,7 +218,7 @@ class Day:
             if self.running[node].returncode is None:
                 await self.end(node)
 
-    async def command(self, *arguments: str, environ: dict[str, str] | None = None) -> str:
+    async def command(self, *arguments: str, exit_codes: tuple[int, ...] = (0,)) -> str:
         """What one `holdfast` of the operator prints. Raises Failed."""
         shown = {
             "HOLDFAST_BEARER": self.operator,
@@ -212,16 +226,29 @@ class Day:
         }
         process = await asyncio.create_subprocess_exec(
             *(sys.executable, "-m", "holdfast", *arguments),
-            env=os.environ | shown | (environ or {}),
+            env=os.environ | shown,
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.STDOUT,
         )
         output, _ = await process.communicate()
-        if process.returncode != 0:
+        if process.returncode not in exit_codes:
             raise Failed(
                 f"holdfast {' '.join(arguments)}: exit {process.returncode}: {output.decode()}"
             )
         return output.decode()
+
+    async def reload(self) -> None:
+        """Write the present settings to every machine, and make the nodes read them."""
+        for node in self.places:
+            self.write_config(node, epoch=1)
+        await self.command("reload", "--endpoints", self.endpoints)
+
+    async def advice(self, *checks: str) -> list[str]:
+        """Return the advice of `holdfast doctor` for those of the given checks that it does not pass."""
+        asked = ("doctor", "--json", "--seconds", "0.1", "--endpoints", self.endpoints)
+        # A busy machine may fail other checks, such as that of the disk.
+        findings = json.loads(await self.command(*asked, exit_codes=(0, 1)))["findings"]
+        return [f["advice"] for f in findings if f["check"] in checks and f["severity"] != "ok"]
 
     # -- asking ------------------------------------------------------------------------------------------------------------
 
@@ -389,7 +416,7 @@ async def replace_a_node(day: Day) -> None:
     await day.end("n3", signal.SIGKILL)
     shutil.rmtree(day.home("n3"))
     day.places["n3"] = "spare"
-    day.furnish("n3", SECRET)
+    day.furnish("n3")
     paths = [day.write_config(node, epoch=1, level=LEVEL) for node in NODES]
     command = asyncio.ensure_future(day.command("replace-node", "n3", "--config", str(paths[0])))
     await day.spawn("n3")
@@ -434,6 +461,37 @@ async def rolling_upgrade(day: Day) -> None:
     await until(f"the format level is {HIGHEST_LEVEL} everywhere", is_raised)
 
 
+async def raise_a_limit(day: Day) -> None:
+    """Fill 80 % of `done_max`, run the command that `doctor` gives, pass the former limit, and update the files."""
+
+    async def complete(numbers: range) -> None:
+        async with holdfast.connect(day.endpoints, token=day.worker, tls=day.tls) as client:
+            for number in numbers:
+                async with client.lock(f"payments/done-{number}") as grant:
+                    await grant.complete("paid", retain=3600)
+
+    await complete(range(DONE_MAX - 1))
+    advice = await day.advice("done records")
+    if len(advice) != 1:
+        raise Failed(f"doctor does not warn of done_max once: {advice}")
+    words = advice[0].rpartition(": holdfast ")[2].split()
+    await day.command(*words, "--yes", "--endpoints", day.endpoints)
+    await complete(range(DONE_MAX - 1, DONE_MAX + 1))
+    day.done_max = int(words[-1].removeprefix("done_max="))
+    await day.reload()
+
+
+async def rotate_the_secret(day: Day) -> None:
+    """Accept the new secret, switch to it, and drop the old one. The nodes that join later know only the new one."""
+    old, new = day.secret, secrets.token_hex(32)
+    for day.secret, day.secondary_secret in ((old, new), (new, old), (new, None)):
+        await day.reload()
+        if day.secondary_secret == old and (
+            advice := await day.advice("done records", "cluster.yml", "settings", "secret")
+        ):
+            raise Failed(f"doctor warns during the rotation: {advice}")
+
+
 async def grow(day: Day) -> None:
     """From three nodes to five."""
     for node in JOINING:
@@ -443,7 +501,7 @@ async def grow(day: Day) -> None:
 async def join(day: Day, node: str) -> None:
     """A machine of its own, an empty directory, and a vote."""
     day.places[node] = node
-    day.furnish(node, SECRET)
+    day.furnish(node)
     path = day.write_config(node, epoch=1)
     await day.spawn(node)
     asked = ("--config", str(path), "--endpoints", day.endpoints)
@@ -473,7 +531,7 @@ async def restore(day: Day, work: Work) -> None:
     await day.stop()
     day.places = {"n1": "m1", "n2": "m2", "n3": "m3"}
     for node in NODES:
-        day.furnish(node, SECRET)
+        day.furnish(node)
         path = day.write_config(node, incarnation=1)
         await day.command(
             "restore",
@@ -501,7 +559,6 @@ async def restore(day: Day, work: Work) -> None:
         raise Failed("the ledger took a token of before the restore")
 
 
-SECRET: Final = secrets.token_hex(32)
 STEPS: Final = (
     ("rolling restart", rolling_restart),
     ("leader killed", kill_the_leader),
@@ -509,6 +566,8 @@ STEPS: Final = (
     ("certificates rotated", rotate_certificates),
     ("backup", back_up),
     (f"rolling upgrade to format level {HIGHEST_LEVEL}", rolling_upgrade),
+    ("limit raised", raise_a_limit),
+    ("cluster secret rotated", rotate_the_secret),
     ("from three nodes to five", grow),
     ("two lost at once, and removed", lose_two),
     ("the last founder replaced by n6", leave_the_last_founder),
@@ -518,7 +577,7 @@ STEPS: Final = (
 async def a_day(day: Day, ledger: Ledger) -> list[str]:
     """What went wrong."""
     for node in NODES:
-        day.furnish(node, SECRET)
+        day.furnish(node)
         day.write_config(node, level=LEVEL)
     await day.start(*NODES, options=("--bootstrap",))
     work = Work(day, ledger)

@@ -1,5 +1,5 @@
-"""A day in the life of a cluster: restarts, a killed leader, a replaced node, new certificates, backup, upgrade, two more nodes,
-two lost, the last founder replaced, restore."""
+"""A day in the life of a cluster: restarts, a killed leader, a replaced node, new certificates, backup, upgrade, a higher limit,
+a new secret, two more nodes, two lost, the last founder replaced, restore."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from holdfast_jepsen.live.namespaces import why_not
 from servers.absent import cannot_run
 
 DAY = Path(__file__).parents[2] / "tools" / "day.py"
-STEPS = 10
+STEPS = 12
 
 
 @pytest.mark.cluster

@@ -12,6 +12,7 @@ import trustme
 import yaml
 
 from holdfast.reading.certificate_dates import earliest_expiry_ms
+from holdfast.table import Entry, Limits, Machine
 from holdfast.table.levels import HIGHEST_LEVEL
 from holdfast_coordinator import config
 from holdfast_coordinator.config import ClusterConfig
@@ -143,6 +144,21 @@ def test_summaries_equal_those_of_the_previous_release(tmp_path: Path) -> None:
     assert [summary[name] for name in ("access", "http_limits", "rates")] == [
         *("ac6de7a23458258b", "7923e53909a7164b", "180b634c390b07d7")
     ]
+
+
+def test_a_reload_changes_what_is_reported_of_the_file(tmp_path: Path) -> None:
+    machine = Machine(Limits(waiters_max=7))
+    machine.apply(Entry(1, 0, (), 0, HIGHEST_LEVEL))
+    signs = HealthCollector(written(tmp_path, secret="a" * 32), "n1")
+    signs.reload_error = "the file is wrong"
+    before = signs.collect()
+    assert before.find_outdated_limits(machine) == ["waiters_max"]
+    assert (before.has_secondary_secret, before.was_reload_refused) == (False, True)
+    secrets = {"secret": "a" * 32, "secondary_secret": "b" * 32}
+    signs.set_config(written(tmp_path, limits={"waiters_max": 7}, **secrets))
+    after = signs.collect()
+    assert (after.find_outdated_limits(machine), after.has_secondary_secret) == ([], True)
+    assert after.settings == before.settings
 
 
 @pytest.mark.parametrize("level", [0, HIGHEST_LEVEL + 1, -1])

@@ -9,9 +9,11 @@ import dataclasses
 import hashlib
 import os
 from collections import deque
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from holdfast.reading.certificate_dates import earliest_expiry_ms
+from holdfast_coordinator.node.limits_keeper import find_outdated_limits
 from holdfast_coordinator.node.report import CertificateReport, DiskSyncTimes, ProcessHealth
 
 if TYPE_CHECKING:
@@ -70,7 +72,9 @@ class HealthCollector:
             shared_redis_databases=self.shared_redis_databases(),
             disk_used_bytes=used,
             history=self._config.history,
+            has_secondary_secret=self._config.secondary_secret is not None,
             was_reload_refused=self.reload_error is not None,
+            find_outdated_limits=partial(find_outdated_limits, self._config),
         )
 
 
