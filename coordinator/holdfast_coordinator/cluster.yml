@@ -1,5 +1,5 @@
 # A Holdfast cluster: three nodes on this machine. `holdfast up` runs it unchanged.
-# All nodes read the same file. `cluster`, `nodes`, `limits` and `quotas` must be the same on all of them.
+# All nodes read the same file. SIGHUP or `holdfast reload` applies access, the secrets, rates and addresses without a restart.
 # docs/reference/configuration.md describes every setting.
 
 # Name of the cluster. A node refuses connections and data of a cluster with another name.
@@ -18,6 +18,7 @@ data_dir: ./data
 # The nodes authenticate each other with this secret. It is required as soon as an address is not on loopback.
 # HOLDFAST_SECRET_FILE and HOLDFAST_SECRET in the environment take precedence.
 # secret_file: ./cluster.secret     # made with: openssl rand -hex 32 > cluster.secret && chmod 600 cluster.secret
+# secondary_secret_file: ./next.secret   # also valid, during a rotation (docs/operations/security.md)
 
 # TLS 1.3 between the nodes, with certificates on both sides, in addition to the secret. Set it on all nodes or on none. Files are PEM,
 # relative to this file; {node} is the name of the node. `ca` must sign the certificates, and their subjectAltName must contain
@@ -74,7 +75,7 @@ redis_databases: separate
 # How much history each node keeps on disk. The oldest events are deleted when either bound is reached.
 # history:
 #   retention_days: 30
-#   size_mib_max: 16384
+#   size_mib_max: 16384       # uncompressed; at most half of the file system counts
 
 # Limits the format level during an upgrade, so that nodes can return to the previous version (docs/operations/upgrading.md).
 # format_level_max: 1
@@ -83,6 +84,7 @@ redis_databases: separate
 # console: false
 
 # A request beyond a limit gets 429 `limit_reached` (or 413) with the name of the limit.
+# The replicated limits (done_max and below) and the quotas apply to a new cluster; `holdfast limits` changes them in a running one.
 # limits:
 #   body_bytes_max: 65536     # size of a request body
 #   list_limit_max: 1000      # locks in one page of a listing
@@ -92,7 +94,10 @@ redis_databases: separate
 #   head_read_ms_max: 10000   # timeout for receiving the request headers
 #   header_bytes_max: 8190    # size of one header
 #   headers_max: 64           # headers per request
-#   done_max: 100000          # retained done records
+#   done_max: 50000000        # retained done records
+#   done_bytes_max: 17179869184   # size of their results
+#   in_doubt_max: 1000000     # keys in doubt or delayed
+#   unclean_max: 10000000     # keys whose unclean end is retained
 
 # Limits for one tenant: for all keys with a prefix, or for all sessions with an owner. The cluster counts `sessions`, `holds` and
 # `waiters`; each node counts `acquires_per_second` for itself. A request beyond a quota gets 429 `limit_reached` with its name

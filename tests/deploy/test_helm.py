@@ -152,6 +152,20 @@ def test_the_commands_of_the_page_install_it(tmp_path: Path) -> None:
     assert [identity.name for identity in access.identities] == ["workers", "chart"]
 
 
+def test_a_secondary_secret_is_mounted_and_named() -> None:
+    secret = {**GIVEN["secret"], "secondaryKey": "next"}
+    pod = rendered({**GIVEN, "secret": secret})["StatefulSet/locks-holdfast"]["spec"]["template"][
+        "spec"
+    ]
+    [items] = [each["secret"]["items"] for each in pod["volumes"] if each["name"] == "secret"]
+    assert {"key": "next", "path": "secondary"} in items
+    variable = {
+        "name": "HOLDFAST_SECONDARY_SECRET_FILE",
+        "value": "/run/secrets/holdfast/secondary",
+    }
+    assert variable in pod["containers"][0]["env"]
+
+
 def test_settings_reach_the_configuration() -> None:
     """What stands under `settings` stands in cluster.yml."""
     text = rendered(EVERYTHING)["ConfigMap/locks-holdfast"]["data"]["cluster.yml"]

@@ -66,6 +66,7 @@ def test_the_unit_fits_what_a_node_does() -> None:
     """It says READY=1 by itself, an exit of 2 is not tried again, and it is given the time to hand over."""
     service = Unit()["Service"]
     assert service["Type"] == "notify"
+    assert service["ExecReload"] == "kill -HUP $MAINPID"
     assert service["RestartPreventExitStatus"] == str(EXIT_CONFIGURATION) == str(exit_codes.USAGE)
     assert int(service["TimeoutStopSec"]) > 10 * LEADERSHIP_TRANSFER_SECONDS
     assert f"{ENV_SECRET_FILE}=%d/cluster.secret" in service["Environment"]

@@ -172,7 +172,8 @@ SETTINGS: Final[dict[str, SettingDoc]] = {
     "quotas[]": SettingDoc(
         "list",
         f"at most {QUOTAS_MAX}",
-        f"Limits for one tenant. A refusal names the first one that is exhausted. {_SAME_ON_ALL_NODES}",
+        "Limits for one tenant. A refusal names the first one that is exhausted. "
+        "[Replicated](#replicated-limits), except for rates.",
     ),
     "quotas[].prefix": SettingDoc(
         "text",

@@ -13,8 +13,8 @@ All nodes read the same YAML file, `cluster.yml` (`--config`, or `HOLDFAST_CONFI
 
 * Unknown settings and duplicate keys are refused. The message suggests the nearest name.
 * An empty setting or section has its default.
-* Numbers are whole, in the unit at the end of the name (`heartbeat_ms: 150`). Numbers that begin with a zero are refused, because
-  YAML reads them in another base.
+* Numbers are in the unit at the end of the name (`heartbeat_ms: 150`), and whole except for `retention_days`. Numbers that
+  begin with a zero are refused, because YAML reads them in another base.
 
 `holdfast config check [FILE]` checks the file without starting a node:
 
@@ -42,15 +42,35 @@ An even number tolerates no more losses than the odd number below it, and each g
 | --- | --- |
 | `HOLDFAST_SECRET_FILE` | `secret` and `secret_file`: a file with the cluster secret, such as a systemd credential |
 | `HOLDFAST_SECRET` | the same, with the secret itself. Set only one of the two; an empty variable counts as not set |
+| `HOLDFAST_SECONDARY_SECRET_FILE`, `HOLDFAST_SECONDARY_SECRET` | `secondary_secret` and `secondary_secret_file`, in the same way |
 | `HOLDFAST_CONFIG` | `--config` of `up`, `serve` and `config check` |
 | `HOLDFAST_LOG_FORMAT` | `log.format` |
 
 Keys of certificates are always files. Secrets never appear in output, logs or errors.
 
+## Changing a setting
+
+| setting | takes effect |
+| --- | --- |
+| `access`, the secrets, `acquires_per_second` and `name` of a quota, addresses of other nodes | on reload |
+| [replicated limits](#replicated-limits) and the rest of `quotas` | with `holdfast limits` |
+| all others | when the node restarts |
+
+`holdfast reload` reloads all nodes, and SIGHUP one. A node applies all reloadable settings or none. If it refuses the file,
+the previous settings stay in force, and the command, the log (`config_reload_refused`) and `holdfast doctor` say why.
+It refuses a file that
+
+* is invalid, or changes `cluster`, `incarnation`, `data_dir` or the node's own addresses;
+* removes `access`, or adds or removes the cluster secret;
+* shares no secret with those in force (see [rotation](../operations/security.md#rotate-the-cluster-secret));
+* has `certificate_names` although the node started without `http_tls.ca`;
+* breaks the rules for a [change of an address](../operations/replacing-a-node.md).
+
+The log event `config_reloaded` lists what has changed, and what `needs_restart`.
+
 ## The file
 
-`cluster`, `nodes`, `quotas` and the replicated `limits` must be the same on every node. Nodes with different limits refuse each
-other.
+`cluster` and `nodes` must be the same on every node.
 """
 
 SECTION_INTROS: Final = {
@@ -68,10 +88,16 @@ A request beyond a limit gets 429 `limit_reached` (413 if it is too large, 400 f
     "limits.machine": """\
 ### Replicated limits
 
-These limits and the quotas must be the same on every node. A node replays its log at each start, and other limits would change the
-outcome. So a node refuses data that was written under other limits or quotas, and connections of nodes with other ones.
-To change them, make a [backup](../operations/backup-and-restore.md), stop all nodes, and restore it with the new values. For
-`acquires_per_second` of a quota, a rolling restart is enough.
+These limits and the quotas are part of the cluster's state. The file sets them for a new or restored cluster, whose nodes refuse
+each other unless their values are equal. After that, [`holdfast limits`](../operations/operators.md#change-a-limit) changes them
+while the cluster serves.
+
+* A node whose file differs starts with the cluster's values, and logs `limits_differ_from_file`. So does a node that joins
+  or has a new disk.
+* Below [format level](../operations/upgrading.md#format-levels) 7 the limits cannot change, and the defaults of `done_max` and
+  `done_bytes_max` are 100,000 and 64 MiB. At level 7 the leader raises these two values to those of its file, or to the
+  defaults below.
+* A data directory that only an older version has opened must start once with unchanged limits.
 """,
     "limits.http": """\
 ### Limits of the HTTP server

@@ -30,6 +30,8 @@ secret:
   #   kubectl create secret generic holdfast --from-literal=cluster-secret="$(openssl rand -hex 32)"
   existingSecret: ""
   key: cluster-secret
+  # The key of a second valid secret, during a rotation (docs/operations/deployment.md).
+  secondaryKey: ""
 
 # Further settings of cluster.yml, as they stand there (docs/reference/configuration.md): http_tls, timing, snapshots, limits, quotas, raft_tls, ...
 # REQUIRED among them: `access`, who may call (docs/operations/security.md); or `insecure`, word for word, where everybody may.

@@ -103,11 +103,12 @@ class LimitsAgreement:
         if not self._is_awaiting_limits:
             return
         if encoded is None:
-            log.error(
-                "%s has other `limits` or `quotas` than this node, and its version cannot pass them on; copy them into the "
-                "cluster.yml of this node and restart it",
-                peer,
-            )
+            if peer not in self._peers_without_limits:
+                log.error(
+                    "%s has other `limits` or `quotas` than this node, and its version cannot pass them on; copy them "
+                    "into the cluster.yml of this node and restart it",
+                    peer,
+                )
             self._peers_without_limits.add(peer)
             self._present(self._digest)
         elif self._host.compute_digest(encoded) == self._registry.limits_digest:

@@ -53,6 +53,9 @@ spec:
           env:
             - {name: NODE, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             - {name: HOLDFAST_SECRET_FILE, value: /run/secrets/holdfast/secret}
+            {{- if .Values.secret.secondaryKey }}
+            - {name: HOLDFAST_SECONDARY_SECRET_FILE, value: /run/secrets/holdfast/secondary}
+            {{- end }}
           ports:
             - {name: http, containerPort: 7601}
             - {name: raft, containerPort: 7701}
@@ -77,7 +80,11 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /var/lib/holdfast}
             {{- include "holdfast.mounts" . | nindent 12 }}
-      volumes: {{- include "holdfast.volumes" (dict "root" . "items" (list (dict "key" .Values.secret.key "path" "secret"))) | nindent 8 }}
+      {{- $items := list (dict "key" .Values.secret.key "path" "secret") }}
+      {{- if .Values.secret.secondaryKey }}
+      {{- $items = append $items (dict "key" .Values.secret.secondaryKey "path" "secondary") }}
+      {{- end }}
+      volumes: {{- include "holdfast.volumes" (dict "root" . "items" $items) | nindent 8 }}
   # A volume outlives its node: what a node has promised is on it.
   persistentVolumeClaimRetentionPolicy: {whenDeleted: Retain, whenScaled: Retain}
   volumeClaimTemplates:
