@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 STARTS = (0, 10_000, 20_000)
 """Each hunt begins at several seeds: how soon a mutant is found is a matter of luck."""
 BROKEN = ("TypeError(", "AttributeError(", "NameError(", "UnboundLocalError(", "ImportError(")
-"""A reason that names one of these, also as the cause of a stopped node, says nothing of the product: the mutant fits it no more, and was found by nobody."""
+"""A reason that names one of these, also as the cause of a stopped node, means that the mutant no longer fits the product."""
 REASON_CHARS_MAX = 160
 """Of a sentence in the page."""
 SECONDS_MAX = 600.0
