@@ -43,7 +43,7 @@ def reload(endpoints: str, as_json: bool) -> None:
         raise click.exceptions.Exit(exit_codes.UNREACHABLE)
     if missing:
         fail(
-            f"no reload was confirmed by {', '.join(missing)}; run the command again with the URL of each in --endpoints",
+            f"no reload was confirmed by {', '.join(missing)}; correct any error above, and retry with every member in --endpoints",
             exit_codes.FAILED,
         )
     if not members:

@@ -89,7 +89,7 @@ def set_limits(
     preview = _preview_or_exit(endpoints, {"limits": _parse_assignments(assignments)})
     if _confirm_and_change(endpoints, preview, yes=yes, dry_run=dry_run, as_json=as_json):
         print_notice(
-            "write the new values into cluster.yml on every node; a restore takes its limits from that file"
+            "write the new values into cluster.yml on every node, then run: holdfast reload"
         )
 
 
@@ -133,10 +133,12 @@ def apply(
         )
     if config.rates or config.http_limits != type(config.http_limits)():
         print_notice(
-            "the file's HTTP limits and acquires_per_second are not replicated; each node reads them when it starts"
+            "the file's HTTP limits and acquires_per_second are not replicated; each node takes them from its own file"
         )
     if _confirm_and_change(endpoints, preview, yes=yes, dry_run=dry_run, as_json=as_json):
-        print_notice("copy the file's limits and quotas into cluster.yml on every node")
+        print_notice(
+            "copy the file's limits and quotas into cluster.yml on every node, then run: holdfast reload"
+        )
 
 
 def _reject_options_before_subcommand(context: click.Context) -> None:
