@@ -111,7 +111,7 @@ def restore(
     machine = _load_state_machine(backup, NO_LIMITS)
     changed_limits: dict[str, str] = {}
     if machine.level < STORED_RECORDS_LEVEL:
-        machine = _load_state_machine(backup, config.machine_limits)
+        machine = _load_state_machine(backup, config.initial_limits)
     else:
         changed_limits = _describe_changed_limits(machine.limits, config.machine_limits)
         run_all_steps(limit_rules.replace_limits(machine.state, config.machine_limits))
