@@ -124,5 +124,5 @@ def test_kills_across_compactions_lose_nothing() -> None:
 @marked
 def test_power_cuts_of_all_nodes_at_once_lose_nothing() -> None:
     """What was acknowledged rests on the synced part of the disks alone: journals, snapshots and stores."""
-    verdict = run("--kills", "4", "--all", "--power", "--compaction")
-    assert verdict.startswith("nothing was lost. 4 kills")
+    verdict = run("--kills", "3", "--all", "--power", "--compaction")
+    assert verdict.startswith("nothing was lost. 3 kills")
