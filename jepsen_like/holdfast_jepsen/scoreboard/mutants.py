@@ -275,7 +275,7 @@ _record_renewal_failure = LeaseKeeper._record_renewal_failure
 
 def _never_acted(tries: Any) -> NoReturn:
     """What got no answer took no effect, it says."""
-    raise Unreachable(tries.last)
+    raise Unreachable(tries.last_error)
 
 
 class ClockStopsInSuspend(SimClient):
