@@ -24,6 +24,7 @@ from holdfast.table.levels import STORED_RECORDS_LEVEL
 from holdfast.table.limits import LIMIT_NAMES
 from holdfast.table.steps import run_all_steps
 from holdfast_coordinator.config import ClusterConfig
+from holdfast_coordinator.node.compaction import serialize_history_settings
 from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.membership.configuration import split_snapshot_payload
 from holdfast_coordinator.raft.snapshot import attachments, snapshots
@@ -129,11 +130,7 @@ def restore(
         with closing(StoreGeneration(directory, writable=True)) as generation:
             machine.attach_store(generation.records)
             state = begin_incarnation()
-            budget = {
-                "retention_ms": config.history.retention_ms,
-                "bytes_max": config.history.bytes_max,
-            }
-            generation.archive_events(machine, {"history": budget})
+            generation.archive_events(machine, serialize_history_settings(config.history))
         return attachments.prepend_manifest(
             attachments.seal_directory(directory, backup.manifest), state
         )

@@ -217,8 +217,7 @@ def build_node(
     secret, secondary_secret = _reveal_secrets(config)
     highest = config.format_level_max
     levels = FormatLevelRange(highest=highest, held=highest < HIGHEST_LEVEL)
-    history = {"retention_ms": config.history.retention_ms, "bytes_max": config.history.bytes_max}
-    snapshot_parameters = {"history": history}
+    snapshot_parameters = compaction.serialize_history_settings(config.history)
 
     def replay_with(limits: Limits) -> None:
         node.use_initial_limits(limits)

@@ -205,6 +205,7 @@ class FakeNode:
             (CertificateReport("raft_tls.certificate", "n1.pem", 1_800_000_000_000),),
             {"limits": "af82"},
             disk_free_bytes=1 << 30,
+            disk_used_bytes=1 << 20,
             stalls=4,
         )
         return NodeReport("0.1", 1, 1, 2, 5_000_000, 3, peers, vitals)

@@ -150,8 +150,10 @@ Such a limit enters the digest only if it differs from its default, so adjacent 
 
 
 def with_former_defaults(limits: Limits, names: Iterable[str] = FORMER_DEFAULTS) -> Limits:
-    """Return `limits` with the `FORMER_DEFAULTS` of the given names."""
-    values: dict[str, Any] = {name: FORMER_DEFAULTS[name] for name in names}
+    """Return `limits` with the given names lowered to their `FORMER_DEFAULTS`."""
+    values: dict[str, Any] = {
+        name: min(getattr(limits, name), FORMER_DEFAULTS[name]) for name in names
+    }
     return dataclasses.replace(limits, **values)
 
 

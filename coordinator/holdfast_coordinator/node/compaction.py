@@ -13,7 +13,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from holdfast.table import Limits, Machine, Quota, decode_entry
 from holdfast.table.codec import EMPTY_ENTRY
@@ -24,6 +24,9 @@ from holdfast_coordinator.raft.snapshot import attachments, compactor, snapshots
 from holdfast_coordinator.store.database import StoreDamaged
 from holdfast_coordinator.store.generation import StoreGeneration
 
+if TYPE_CHECKING:
+    from holdfast_coordinator.config import HistorySettings
+
 
 def snapshot_subprocess_command() -> tuple[str, ...]:
     """Return the command line that starts the snapshot subprocess with the current interpreter."""
@@ -33,6 +36,11 @@ def snapshot_subprocess_command() -> tuple[str, ...]:
 def serialize_limits(limits: Limits) -> dict[str, Any]:
     """Serialize the lock table's limits for the snapshot subprocess, since they affect the replay."""
     return {"limits": dataclasses.asdict(limits)}
+
+
+def serialize_history_settings(settings: HistorySettings) -> dict[str, Any]:
+    """Serialize the history's retention and size budget for the snapshot subprocess."""
+    return {"history": {"retention_ms": settings.retention_ms, "bytes_max": settings.bytes_max}}
 
 
 def parse_limits(serialized: dict[str, Any]) -> Limits:

@@ -37,7 +37,7 @@ def held_from_monday_to_wednesday(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def run(*words: str) -> Any:
-    result = CliRunner().invoke(command, list(words))
+    result = CliRunner().invoke(command, list(words), env={"COLUMNS": None})
     assert result.exit_code == 0, result.output
     return result
 

@@ -43,26 +43,19 @@ def closed(
     if as_json:
         print_json(page.raw)
         return
+    more = ("HOLDER", "SINCE") if any(each.ended_at for each in page.closed) else ()
     table = create_table(
-        "KEY", "BY", "TOKEN", "ENDED", "LEFT", "RESULT", "HOLDER", "SINCE", right_aligned={"LEFT"}
+        "KEY", "BY", "TOKEN", "ENDED", "LEFT", "RESULT", *more, right_aligned={"LEFT"}
     )
     for each in page.closed:
         left = "until resolved" if each.remaining is None else f"{each.remaining:.1f} s"
         result = "-" if each.result is None else escape_unprintable(each.result)
-        holder = since = "-"
+        details = ["-"] * len(more)
         if each.ended_at is not None:
             holder = escape_unprintable(format_holder(each.owner, each.context))
-            since = format_time(each.ended_at)
-        table.add_row(
-            escape_unprintable(each.key),
-            each.by,
-            str(each.token),
-            describe_ending(each),
-            left,
-            result,
-            holder,
-            since,
-        )
+            details = [holder, format_time(each.ended_at)]
+        key, ended = escape_unprintable(each.key), describe_ending(each)
+        table.add_row(key, each.by, str(each.token), ended, left, result, *details)
     create_console().print(table)
     if page.next is not None:
         print_notice(f"more keys are available; continue with --after {shlex.quote(page.next)}")
