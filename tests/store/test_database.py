@@ -64,3 +64,12 @@ def test_a_reader_creates_no_database(tmp_path):
     with pytest.raises(StoreDamaged, match="is missing"):
         Database.open_reader(tmp_path / "absent", "records")
     assert not list(tmp_path.iterdir())
+
+
+def test_absent_keys_need_no_read_in_the_files_of_any_generation(path):
+    writer = Database.open_writer(path, "records")
+    writer.write((key + b"/second", value) for key, value in ITEMS.items())
+    writer.close()
+    reader = Database.open_reader(path, "records")
+    assert sum(reader.may_contain(key + b"/absent") for key in ITEMS) < len(ITEMS) / 10
+    reader.close()

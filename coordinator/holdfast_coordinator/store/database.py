@@ -72,7 +72,10 @@ class Database:
         if not writable and not path.is_dir():
             raise StoreDamaged(f"{path} is missing")
         try:
-            self._rocks = rocksdict.Rdict(str(path), options, access_type=access)
+            # Without `column_families`, the library takes an existing database's options from its files, less the filter.
+            self._rocks = rocksdict.Rdict(
+                str(path), options, column_families={"default": options}, access_type=access
+            )
         except Exception as error:  # the library raises only this type
             if any(os.strerror(number) in str(error) for number in _ERRNOS_WITHOUT_DAMAGE):
                 raise OSError(f"{path} cannot be opened: {error}") from error
@@ -91,12 +94,13 @@ class Database:
     def get(self, key: bytes) -> bytes | None:
         """Return the value of a key, or None."""
         try:
-            # The first call asks only the filters in memory, in a third of the time.
-            if not self._rocks.key_may_exist(key):
-                return None
-            return cast("bytes | None", self._rocks.get(key))
+            return cast("bytes | None", self._rocks.get(key)) if self.may_contain(key) else None
         except Exception as error:
             raise self._translate(error) from error
+
+    def may_contain(self, key: bytes) -> bool:
+        """Return False if the filters in memory rule a key out, which takes a third of the time of a lookup."""
+        return bool(self._rocks.key_may_exist(key))
 
     def scan(self, start: bytes, count: int) -> list[tuple[bytes, bytes]]:
         """Return up to `count` keys from `start` on, in order, with their values."""
