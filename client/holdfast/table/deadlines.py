@@ -7,7 +7,7 @@ once they outnumber current ones. Items are ordered by deadline, then kind (sess
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from holdfast.table.records import Closure, Occupant, RedisKey, Session, Waiter
@@ -37,21 +37,30 @@ class DeadlineHeap:
         sessions: dict[str, Session],
         waiters: dict[int, Waiter],
         closures: dict[str, Closure],
-        occupants: dict[str, Occupant],
+        occupants: Mapping[str, Occupant],
         redis: RedisKeyspace,
     ) -> None:
         self._sessions = sessions
         self._waiters = waiters
         self._closures = closures
         self._redis = redis
+        self.heap: LazyDeletionHeap[Item] = LazyDeletionHeap()
+        self.use_occupants(occupants)
+
+    def use_occupants(self, occupants: Mapping[str, Occupant]) -> None:
+        """Look Redis keys up in `occupants` from now on."""
 
         def find_redis_key(key: str) -> RedisKey | None:
             record = occupants.get(key)
             return record if type(record) is RedisKey else None
 
         self._lookup_by_kind: tuple[Callable[[Any], Expiring | None], ...]
-        self._lookup_by_kind = (sessions.get, waiters.get, closures.get, find_redis_key)
-        self.heap: LazyDeletionHeap[Item] = LazyDeletionHeap()
+        self._lookup_by_kind = (
+            self._sessions.get,
+            self._waiters.get,
+            self._closures.get,
+            find_redis_key,
+        )
 
     def schedule_session_expiry(self, session: Session) -> None:
         """Schedule the expiry of a session, if its lease has started."""

@@ -173,6 +173,7 @@ class Machine:
                 yield from empty_steps_for_work_done(state)
             # No pause after each operation: an entry has at most 64, and a long one pauses by itself.
         deadlines.sweep()
+        state.shard_if_large()
 
     def _advance_time(self, entry: Entry) -> None:
         """Advance cluster time by the entry's elapsed time.

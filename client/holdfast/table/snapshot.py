@@ -194,6 +194,7 @@ def _decode_sections_in_steps(
     for read in readers:
         for item in sections.items():
             if sections.should_pause:
+                state.shard_if_large()
                 yield
             read(state, *item)
     sections.check_fully_read()

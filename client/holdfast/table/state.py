@@ -6,9 +6,11 @@ Equal logs make equal states, so no set is ever iterated: replicas must agree on
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import MutableMapping
 from dataclasses import dataclass, field
 
 from holdfast import wire
+from holdfast.table import sharded_dict
 from holdfast.table.deadlines import DeadlineHeap
 from holdfast.table.event_log import EventLog
 from holdfast.table.history import HoldAndSessionEndHistory
@@ -104,8 +106,8 @@ class State:
         self.wall_ms = 0
         self.effort = 0  # records that the current operation has visited without pausing
         self.sessions: dict[str, Session] = {}
-        self.holds: dict[int, Hold] = {}
-        self.occupants: dict[str, Occupant] = {}
+        self.holds: MutableMapping[int, Hold] = {}
+        self.occupants: MutableMapping[str, Occupant] = {}
         self.redis = RedisKeyspace()
         self.closures: dict[str, Closure] = {}
         self.records = StoredRecords()
@@ -127,6 +129,15 @@ class State:
         self.tally = UsageCounts(
             quota_sessions=[0] * count, quota_holds=[0] * count, quota_waiters=[0] * count
         )
+
+    def shard_if_large(self) -> None:
+        """Replace `occupants` and `holds` by sharded mappings once they are large; nothing may be iterating over them."""
+        count_max = sharded_dict.PLAIN_DICT_ITEMS_MAX
+        if len(self.occupants) > count_max and type(self.occupants) is dict:
+            self.occupants = sharded_dict.ShardedDict(sharded_dict.shard_of_key, self.occupants)
+            self.deadlines.use_occupants(self.occupants)
+        elif len(self.holds) > count_max and type(self.holds) is dict:
+            self.holds = sharded_dict.ShardedDict(sharded_dict.shard_of_token, self.holds)
 
     @property
     def keys_in_use(self) -> int:

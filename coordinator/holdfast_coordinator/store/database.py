@@ -26,8 +26,8 @@ BLOCK_BYTES: Final = 16 << 10
 BLOCK_CACHE_BYTES: Final = 2 << 20
 """The size of RocksDB's own cache; the page cache does the rest."""
 
-FILTER_BITS_PER_KEY: Final = 8
-"""The size of the Bloom filters, with which 98 % of the lookups of absent keys need no read."""
+FILTER_BITS_PER_KEY: Final = 12
+"""The size of the Bloom filters, with which 99 % of the lookups of absent keys need no read, which may go to the disk."""
 
 WRITE_BUFFER_BYTES: Final = 32 << 20
 WRITE_BATCH_ITEMS: Final = 10_000
