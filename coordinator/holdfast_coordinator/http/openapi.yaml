@@ -1827,7 +1827,7 @@ components:
         limit: {oneOf: [{$ref: "#/components/schemas/Permits"}, {type: "null"}]}
         held_ms: {$ref: "#/components/schemas/Milliseconds"}
         remaining_ms: {$ref: "#/components/schemas/Milliseconds"}
-        redis: {const: true, description: "Present for a key of the Redis port, whose `session_ref` names no session."}
+        redis: {type: boolean, const: true, description: "Present for a key of the Redis port, whose `session_ref` names no session."}
     Waiter:
       type: object
       additionalProperties: false
@@ -2001,7 +2001,7 @@ components:
         held_ms: {$ref: "#/components/schemas/Milliseconds"}
         ttl_ms: {$ref: "#/components/schemas/Milliseconds"}
         remaining_ms: {$ref: "#/components/schemas/Milliseconds"}
-        redis: {const: true, description: "Present for a key of the Redis port, whose `session_ref` names no session."}
+        redis: {type: boolean, const: true, description: "Present for a key of the Redis port, whose `session_ref` names no session."}
     TopLocks:
       type: object
       additionalProperties: false
