@@ -31,7 +31,7 @@ async def test_a_node_tells_of_itself(caller: Any) -> None:
         "log_entries": 4,
         "snapshot_index": 3,
         "free_bytes": 1 << 30,
-        "used_bytes": None,
+        "used_bytes": 1 << 20,
         "store_bytes": 0,
     }
     assert body["settings"] == {"limits": "af82"}
