@@ -19,8 +19,13 @@ def is_new_cluster(config: ClusterConfig) -> bool:
 
 
 def find_missing_bootstrap_error(config: ClusterConfig) -> str | None:
-    """Return an error message if nodes await admission but no cluster exists to admit them, or None."""
+    """Return an error message if nodes would await admission but no cluster exists to admit them, or None."""
     directories = [node.data_dir for node in config.nodes]
+    if config.incarnation > 0:
+        unrestored = [each for each in directories if _is_new_or_waiting(each)]
+        if any(is_bootstrapped(each) and each not in unrestored for each in directories):
+            return None
+        return _format_restore_advice(config, *unrestored) if unrestored else None
     waiting = [each for each in directories if is_awaiting_admission(each)]
     if not waiting or any(is_bootstrapped(each) and each not in waiting for each in directories):
         return None
@@ -56,4 +61,33 @@ def find_token_reuse_error(config: ClusterConfig, node: str) -> str | None:
     return (
         f"{config.file} sets incarnation {config.incarnation}, which requires a restore instead of --bootstrap: run "
         "holdfast restore FILE or, if there is no backup, holdfast restore --without-backup"
+    )
+
+
+def explain_ignored_bootstrap(config: ClusterConfig, node: str) -> str | None:
+    """Return why a node must wait for admission although it was started with `--bootstrap`, or None.
+
+    Only a restore creates a cluster of a later incarnation. One created by the flag would reissue fencing tokens, and could run
+    beside the restored cluster.
+    """
+    directory = config.node(node).data_dir
+    if config.incarnation == 0:
+        return format_bootstrap_advice(directory) if is_awaiting_admission(directory) else None
+    if not _is_new_or_waiting(directory):
+        return None
+    return (
+        f"{node} waits to be admitted by the restored cluster: run holdfast members add {node} for a new node, or holdfast "
+        f"replace-node {node} for a lost disk. If that cluster does not exist yet: {_format_restore_advice(config, directory)}"
+    )
+
+
+def _is_new_or_waiting(directory: Path) -> bool:
+    return not (directory / PEERS_FILE_NAME).exists() or is_awaiting_admission(directory)
+
+
+def _format_restore_advice(config: ClusterConfig, *directories: Path) -> str:
+    names = ", ".join(map(str, directories))
+    return (
+        f"{config.file} sets incarnation {config.incarnation}, which requires a restore instead of --bootstrap. Stop the nodes, "
+        f"empty {names}, and run holdfast restore FILE or, if there is no backup, holdfast restore --without-backup"
     )
