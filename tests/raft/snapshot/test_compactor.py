@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import random
+import re
 import subprocess
 import sys
 from dataclasses import asdict, replace
@@ -20,6 +21,7 @@ from holdfast_coordinator.node import compaction as machine_compaction
 from holdfast_coordinator.raft.core.kernel import Kernel, KernelConfig
 from holdfast_coordinator.raft.core.messages import encode_directory_admission_entry
 from holdfast_coordinator.raft.errors import SnapshotError
+from holdfast_coordinator.raft.snapshot import compaction
 from holdfast_coordinator.raft.snapshot.compaction import (
     CompactionConfig,
     Compactor,
@@ -31,6 +33,7 @@ from holdfast_coordinator.raft.snapshot.compactor import (
     SnapshotJob,
     build_snapshot,
 )
+from holdfast_coordinator.raft.snapshot.memory_limits import MemoryLimit
 from holdfast_coordinator.raft.snapshot.snapshot_transfer import SnapshotReceiver
 from holdfast_coordinator.raft.snapshot.snapshots import (
     SnapshotInfo,
@@ -354,6 +357,76 @@ async def test_a_process_that_fails_costs_only_a_line_in_the_log(
     missing = life.compactor(("/no/such/program",))
     assert await missing.take_snapshot_now() is None
     assert (life.failures, life.names, life.journal[0][1]) == ([], [], 1)
+
+
+async def test_a_killed_process_is_retried_with_backoff_until_it_succeeds(
+    real: Any, list_process: tuple[str, ...], tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """SIGKILL is what the OOM killer sends. A success resets the delay."""
+    life = real()
+    life.propose(*words(10))
+    healthy = tmp_path / "healthy"
+    command = (
+        "sh",
+        "-c",
+        'test -e "$0" && exec "$@"; read job; kill -9 $$',
+        str(healthy),
+        *list_process,
+    )
+    compactor = life.compactor(command, after_entries=1)
+    assert await compactor.take_snapshot_now() is None
+    for delay in (30, 60, 120, 240, 300):
+        life.clock.now += delay - 1
+        compactor.start_if_due()
+        assert compactor._task is None
+        life.clock.now += 1.001
+        compactor.start_if_due()
+        assert compactor._task is not None
+        assert await compactor.take_snapshot_now() is None
+    healthy.touch()
+    assert await compactor.take_snapshot_now() is not None
+    healthy.unlink()
+    life.propose(b"more")
+    assert await compactor.take_snapshot_now() is None
+    delays = re.findall(r"retried in (\d+) s.*SIGKILL.*more memory", caplog.text)
+    assert delays == ["30", "60", "120", "240", "300", "300", "30"]
+    assert life.failures == []
+
+
+async def test_the_node_kills_the_process_before_the_container_is_full(
+    real: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The process prints a warning, and then reports its own growth into the reserve of a made-up control group."""
+    life = real()
+    life.propose(*words(10))
+    (tmp_path / "memory.stat").write_text(f"anon {300 << 20}\n")
+    (tmp_path / "grown").write_text(f"anon {1950 << 20}\n")
+    limits = [MemoryLimit(tmp_path, "cgroup2", 2 << 30)]
+    monkeypatch.setattr(compaction, "find_memory_limits", lambda: limits)
+    script = 'read job; echo warning; mv "$0/grown" "$0/memory.stat"; exec sleep 50'
+    compactor = life.compactor(("sh", "-c", script, str(tmp_path)))
+    assert await compactor.take_snapshot_now() is None
+    assert compactor._process.returncode == -9
+    assert "less than 128 MiB of the memory limit of 2048 MiB" in caplog.text
+    assert (life.failures, compactor.stats.failed) == ([], 1)
+
+
+async def test_the_process_is_the_first_choice_of_the_oom_killer(
+    real: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    """Only Linux has the score. A page cache that fills the container does not stop the snapshot."""
+    life = real()
+    life.propose(*words(10))
+    (tmp_path / "memory.stat").write_text(f"anon {700 << 20}\nfile {1348 << 20}\n")
+    limits = [MemoryLimit(tmp_path, "cgroup2", 2 << 30)]
+    monkeypatch.setattr(compaction, "find_memory_limits", lambda: limits)
+    check = """
+def replayer(*arguments, replayer=replayer):
+    assert sys.platform != "linux" or open("/proc/self/oom_score_adj").read() == "1000\\n"
+    return replayer(*arguments)
+sys.exit("""
+    code = LIST_PROCESS.format(tests=str(Path(__file__).parent)).replace("\nsys.exit(", check)
+    assert await life.compactor((sys.executable, "-c", code)).take_snapshot_now() is not None
 
 
 async def test_a_node_that_stops_ends_the_process(real: Any) -> None:

@@ -2,8 +2,9 @@
 
 * A subprocess (compactor.py) builds the snapshot, so the event loop never waits. The node only starts it, renames one
   file and trims the journal.
-* One snapshot is taken at a time. A failure is counted, logged and retried later, while the journal grows. Only
-  damaged attachments stop the node.
+* One snapshot is taken at a time. A failure is counted, logged and retried with backoff, while the journal grows.
+  Only damaged attachments stop the node.
+* The node kills the subprocess before their container runs out of memory (memory_limits.py).
 * The journal is not trimmed while the subprocess reads it, and the job covers only committed, durable entries. A
   leader's snapshot installed meanwhile supersedes the result.
 * Some entries before the snapshot are retained, so that a slightly lagging peer needs no snapshot.
@@ -19,6 +20,9 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import os
+import selectors
+import signal
 import subprocess
 import threading
 from dataclasses import dataclass, field
@@ -29,6 +33,7 @@ from holdfast_coordinator.raft.errors import AttachmentsDamaged, SnapshotError
 from holdfast_coordinator.raft.ports import AttachmentHost
 from holdfast_coordinator.raft.snapshot.compactor import JOB_VERSION, SnapshotJob
 from holdfast_coordinator.raft.snapshot.install_snapshot import announce_attachments
+from holdfast_coordinator.raft.snapshot.memory_limits import MemoryLimit, find_memory_limits
 from holdfast_coordinator.raft.snapshot.snapshots import SnapshotFileError, SnapshotInfo
 
 if TYPE_CHECKING:
@@ -44,6 +49,12 @@ SNAPSHOT_TIMEOUT_SECONDS = 600.0
 """The timeout for the snapshot subprocess; beyond it, the process is stuck or the machine is overloaded."""
 RETRY_SECONDS = 30.0
 """The delay before retrying a failed snapshot, long because a full disk or low memory tends to persist."""
+RETRY_SECONDS_MAX = 300.0
+"""The limit of that delay, which doubles with each consecutive failure."""
+GROWTH_BYTES_PER_SECOND_MAX = 4 << 30
+"""The assumed top speed of allocation. Memory is measured again before the headroom can be used up at this speed."""
+MEMORY_POLL_SECONDS_MIN = 0.005
+MEMORY_POLL_SECONDS_MAX = 1.0
 SUBPROCESS_OUTPUT_BYTES_MAX = 1 << 16
 JOURNAL_GROWTH_FACTOR_MAX = 4
 """How far the journal may grow for a lagging peer, as a multiple of the snapshot threshold.
@@ -153,6 +164,7 @@ class Compactor:
         self._clock = clock
         self._fail = fail
         self._retry_at = float("-inf")
+        self._retry_seconds = RETRY_SECONDS
         self._task: asyncio.Task[SnapshotInfo | None] | None = None
         self._process: subprocess.Popen[bytes] | None = None
         self._stopped = threading.Event()
@@ -233,6 +245,7 @@ class Compactor:
         trim_journal(self._kernel, self._journal, info.index, self._config)
         self._store.remove_older_snapshots()
         self._kernel.bytes_since_snapshot -= min(bytes_before, self._kernel.bytes_since_snapshot)
+        self._retry_at, self._retry_seconds = float("-inf"), RETRY_SECONDS
         self.stats.taken += 1
         self.stats.last_bytes = info.length
         self.stats.last_seconds = self._clock() - started_at
@@ -256,11 +269,13 @@ class Compactor:
         if isinstance(error, AttachmentsDamaged):
             raise error
         self.stats.failed += 1
-        self._retry_at = self._clock() + RETRY_SECONDS
+        self._retry_at = self._clock() + self._retry_seconds
         log.error(
-            "taking a snapshot failed and will be retried; the journal grows meanwhile: %s",
+            "taking a snapshot failed and will be retried in %d s; the journal grows meanwhile: %s",
+            self._retry_seconds,
             str(error) or "timed out",
         )
+        self._retry_seconds = min(2 * self._retry_seconds, RETRY_SECONDS_MAX)
 
     def _build_job(self) -> SnapshotJob:
         index = self._durable_applied_index()
@@ -278,6 +293,7 @@ class Compactor:
 
     def _run_subprocess(self, job: SnapshotJob) -> SnapshotInfo:
         """Run the snapshot subprocess and block until it finishes, raising `SnapshotError` on failure."""
+        limits = find_memory_limits()  # each time, because a limit can change while the node runs
         try:
             process = subprocess.Popen(  # noqa: S603 - the command is the host's own
                 self._config.command,
@@ -296,13 +312,38 @@ class Compactor:
             # Leaving the block closes the subprocess's input, which makes it exit, and waits for it.
             with process:
                 assert process.stdin is not None  # noqa: S101
-                assert process.stdout is not None  # noqa: S101
                 process.stdin.write(job.to_json().encode() + b"\n")
                 process.stdin.flush()
-                output = process.stdout.read(SUBPROCESS_OUTPUT_BYTES_MAX)
+                output = _read_output_within_limits(process, limits)
         except OSError as error:
             raise SnapshotError(f"the snapshot subprocess exited early: {error}") from error
         return _parse_subprocess_result(output, process.returncode)
+
+
+def _read_output_within_limits(
+    process: subprocess.Popen[bytes], limits: list[MemoryLimit]
+) -> bytes:
+    """Read the subprocess's output to its end, or kill it and raise `SnapshotError` when memory runs short."""
+    assert process.stdout is not None  # noqa: S101 - it is a pipe
+    output = b""
+    with selectors.DefaultSelector() as selector:
+        selector.register(process.stdout, selectors.EVENT_READ)
+        while len(output) < SUBPROCESS_OUTPUT_BYTES_MAX:
+            seconds = MEMORY_POLL_SECONDS_MAX
+            for limit in limits:
+                if (headroom := limit.measure_headroom()) < 0:
+                    process.kill()
+                    raise SnapshotError(
+                        f"the node killed the snapshot subprocess, because less than {limit.reserve_bytes >> 20} MiB "
+                        f"of the memory limit of {limit.bytes_max >> 20} MiB ({limit.directory}) were free; raise that limit"
+                    )
+                seconds = min(seconds, headroom / GROWTH_BYTES_PER_SECOND_MAX)
+            if selector.select(max(seconds, MEMORY_POLL_SECONDS_MIN)):
+                piece = os.read(process.stdout.fileno(), SUBPROCESS_OUTPUT_BYTES_MAX - len(output))
+                if not piece:
+                    break
+                output += piece
+    return output
 
 
 def _parse_subprocess_result(output: bytes, code: int) -> SnapshotInfo:
@@ -314,6 +355,10 @@ def _parse_subprocess_result(output: bytes, code: int) -> SnapshotInfo:
         digest = bytes.fromhex(result["digest"])
         return SnapshotInfo(result["index"], result["term"], result["length"], digest)
     except (ValueError, KeyError, TypeError, IndexError) as error:
+        if code == -signal.SIGKILL:
+            raise SnapshotError(
+                "the snapshot subprocess was killed by SIGKILL, probably by the OOM killer; give the node more memory"
+            ) from error
         output_tail = output.decode("utf-8", "replace").strip()[-500:] or "nothing"
         raise SnapshotError(
             f"the snapshot subprocess exited with code {code} and printed: {output_tail}"

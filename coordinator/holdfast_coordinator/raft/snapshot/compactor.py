@@ -3,7 +3,8 @@
 * It reads only committed entries and writes one temporary file, and a temporary directory for attachments. It changes no
   other file and holds no lock or socket, so its failure cannot damage the node's files (D1 and D23 in docs/internals/engine.md).
 * It exits when its standard input closes, and therefore with its parent.
-* It has the lowest CPU priority and a memory limit, and is the OOM killer's first choice.
+* It has the lowest CPU priority, and is the OOM killer's first choice. The node keeps it within the memory limit of their
+  container (memory_limits.py); without such a limit, it bounds its own address space.
 
 The protocol:
 
@@ -41,6 +42,7 @@ from holdfast_coordinator.raft.membership.configuration import (
     split_snapshot_payload,
 )
 from holdfast_coordinator.raft.snapshot import attachments
+from holdfast_coordinator.raft.snapshot.memory_limits import find_memory_limits
 from holdfast_coordinator.raft.snapshot.snapshots import (
     SnapshotFileError,
     SnapshotInfo,
@@ -59,8 +61,8 @@ if TYPE_CHECKING:
 
     from holdfast_coordinator.raft.storage.disk import Directory
 
-MEMORY_BYTES_MAX = 8 << 30
-"""The snapshot subprocess's address space limit: several times what the largest state needs."""
+ADDRESS_SPACE_BYTES_MAX = 8 << 30
+"""The address space limit where no control group limits memory: several times what the largest state needs."""
 NICENESS = 19
 OOM_SCORE_MAX = "1000"
 JOB_BYTES_MAX = 1 << 16
@@ -224,10 +226,11 @@ def _limit_own_resources() -> None:
     gc.disable()
     os.umask(0o077)  # for the attachments
     os.nice(NICENESS)
-    with contextlib.suppress(ImportError, OSError, ValueError):  # not on every system
-        import resource
+    if not find_memory_limits():
+        with contextlib.suppress(ImportError, OSError, ValueError):  # not on every system
+            import resource
 
-        resource.setrlimit(resource.RLIMIT_AS, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
+            resource.setrlimit(resource.RLIMIT_AS, (ADDRESS_SPACE_BYTES_MAX,) * 2)
     with contextlib.suppress(OSError):  # Linux only
         Path("/proc/self/oom_score_adj").write_text(OOM_SCORE_MAX)
 
