@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import configparser
+import os
 import re
 import sys
 from pathlib import Path
@@ -71,6 +72,19 @@ def test_the_unit_fits_what_a_node_does() -> None:
     assert int(service["TimeoutStopSec"]) > 10 * LEADERSHIP_TRANSFER_SECONDS
     assert f"{ENV_SECRET_FILE}=%d/cluster.secret" in service["Environment"]
     assert service["LoadCredential"].startswith("cluster.secret:")
+
+
+def test_a_temporary_bind_failure_is_retried_without_limit() -> None:
+    unit = Unit()
+    assert unit["Service"]["Restart"] == "on-failure"
+    assert str(os.EX_TEMPFAIL) not in unit["Service"]["RestartPreventExitStatus"].split()
+    assert unit["Unit"]["StartLimitIntervalSec"] == "0"
+
+
+def test_the_unit_survives_an_oom_kill_of_the_snapshot_subprocess() -> None:
+    service = Unit()["Service"]
+    assert service["OOMPolicy"] == "continue"
+    assert int(service["OOMScoreAdjust"]) < 0
 
 
 def test_the_configuration_beside_the_unit_is_good(tmp_path: Path) -> None:

@@ -23,7 +23,7 @@ from holdfast_coordinator.cli.processes import exit_with_parent
     "--bootstrap",
     is_flag=True,
     help="Create a new cluster; pass this to every node on its first start. Otherwise a node with a new data "
-    "directory waits for `holdfast replace-node`. Ignored if the directory is already initialized.",
+    "directory waits for `holdfast replace-node`. Ignored if the directory is already initialized, and in a restored cluster.",
 )
 @click.option(
     "--log-format",
@@ -48,9 +48,10 @@ def serve(
 
     \b
     Exit codes:
-      0  stopped by a signal
-      1  stopped by a fatal error, such as a failing disk
-      2  could not start because of its configuration, address or data directory
+      0   stopped by a signal
+      1   stopped by a fatal error, such as a failing disk
+      2   could not start because of its configuration or data directory
+      75  could not listen on its address; a later start may succeed
     """
     if supervised_by is not None:
         exit_with_parent(supervised_by)
