@@ -151,7 +151,7 @@ class AdmissionController:
         return recent[tenant] * 2 * tenants < recent.total()
 
     def retry_after_ms(self, now_ns: int, tenant: str = "", wait_ms: int = 0) -> int:
-        """Assign a rejected caller a retry delay in milliseconds, capped at `wait_ms` if that is nonzero."""
+        """Assign a rejected caller a retry delay in milliseconds, capped at `wait_ms` if that is positive."""
         self._samples_since_rejection = 0
         earliest_ns = now_ns + RETRY_AFTER_MS_MIN * 1_000_000
         retry_ns = max(earliest_ns, self._last_retry_ns.get(tenant, 0) + self._retry_spacing_ns)
@@ -160,7 +160,7 @@ class AdmissionController:
             retry_ns = now_ns + RETRY_AFTER_MS_MAX // 2 * 1_000_000
         self._last_retry_ns[tenant] = retry_ns
         after_ms = (retry_ns - now_ns) // 1_000_000
-        return min(after_ms, wait_ms) if wait_ms else after_ms
+        return min(after_ms, wait_ms) if wait_ms > 0 else after_ms
 
     def record_sample(self, now_ns: int, *, applied: int, oldest_ns: int | None) -> None:
         """Adjust the in-flight limit and the retry rate from a load sample.

@@ -36,6 +36,7 @@ from holdfast_coordinator.http.auth.ownership import (
 from holdfast_coordinator.http.auth.rights import authorize
 from holdfast_coordinator.http.routes.holds import SESSION_AND_HOLD_PATHS
 from holdfast_coordinator.http.server import media, problem_responses
+from holdfast_coordinator.http.server.wait_hint import cap_retry_delay
 from holdfast_coordinator.node.types import Submission, Unknown, overload_refusal
 
 if TYPE_CHECKING:
@@ -120,16 +121,8 @@ _RequestResult = tuple[str, int, bytes]
 """A finished request's outcome label for metrics, HTTP status and encoded response."""
 
 
-class _AcquireWaitTime(msgspec.Struct):
-    """The `wait_ms` field of a rejected acquire request, which caps the suggested retry delay."""
-
-    wait_ms: int | None = None
-
-
 _OVERLOADED_CODE: Final = Code.OVERLOADED.value
 _OVERLOADED_STATUS: Final = wire.HTTP_STATUS[Code.OVERLOADED]
-_decode_json_wait_time = msgspec.json.Decoder(_AcquireWaitTime).decode
-_decode_msgpack_wait_time = msgspec.msgpack.Decoder(_AcquireWaitTime).decode
 _encode_json = msgspec.json.Encoder().encode
 _encode_msgpack = msgspec.msgpack.Encoder().encode
 _RESPONSE_TEMPLATE: Final = (
@@ -224,13 +217,7 @@ class HttpFastPath:
         )
 
     def _reject_as_overloaded(self, after_ms: int, data: bytes, *, is_msgpack: bool) -> bytes:
-        decode = _decode_msgpack_wait_time if is_msgpack else _decode_json_wait_time
-        try:
-            wait_ms = decode(data).wait_ms
-        except msgspec.MsgspecError:
-            wait_ms = None  # an invalid body is reported once the node has capacity
-        if wait_ms:
-            after_ms = min(after_ms, wait_ms)
+        after_ms = cap_retry_delay(after_ms, data, is_msgpack=is_msgpack)
         metrics = self.context.metrics
         metrics.count_rejected(_OVERLOADED_CODE)
         metrics.observe_acquire(_OVERLOADED_CODE, 0.0)

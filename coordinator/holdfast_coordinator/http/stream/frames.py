@@ -206,6 +206,8 @@ def _split_frame_into_raw_entries(data: bytes) -> list[msgspec.Raw]:
         return _decode_raw(data)
     except msgspec.ValidationError as error:
         raise MalformedFrameError("the frame is not a msgpack array") from error
+    except (msgspec.DecodeError, RecursionError) as error:
+        raise MalformedFrameError("the frame is not valid msgpack") from error
 
 
 def _decode_or_reject_entry(raw: msgspec.Raw) -> AnyEntry | InvalidEntry:
@@ -220,7 +222,7 @@ def _decode_or_reject_entry(raw: msgspec.Raw) -> AnyEntry | InvalidEntry:
     try:
         items = _decode_any(raw)
         kind, call, *_ = items
-    except (msgspec.DecodeError, UnicodeDecodeError, ValueError) as error:
+    except (msgspec.DecodeError, UnicodeDecodeError, ValueError, RecursionError) as error:
         raise MalformedFrameError("a frame entry has no valid call number") from error
     if type(call) is not int or not 0 < call <= CALL_NUMBER_MAX:
         raise MalformedFrameError("a frame entry has no valid call number")
