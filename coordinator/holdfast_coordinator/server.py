@@ -6,8 +6,10 @@ This is the only module that wires together the real clock, the Raft engine, the
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import signal
+import socket
 import sys
 import time
 from collections.abc import Callable
@@ -19,11 +21,7 @@ from holdfast.table import FormatLevelRange, Limits
 from holdfast.table.levels import HIGHEST_LEVEL
 from holdfast_coordinator import descriptors, logs
 from holdfast_coordinator.addresses import AddressBook
-from holdfast_coordinator.bootstrap_check import (
-    find_token_reuse_error,
-    format_bootstrap_advice,
-    is_awaiting_admission,
-)
+from holdfast_coordinator.bootstrap_check import explain_ignored_bootstrap
 from holdfast_coordinator.config import ClusterConfig
 from holdfast_coordinator.config.certificates import CertificateError
 from holdfast_coordinator.http import HttpListenError, HttpServer, Metrics, start_http
@@ -41,6 +39,7 @@ from holdfast_coordinator.redis import RedisListenError, RedisServer, start_redi
 from holdfast_coordinator.reloading import ConfigReloader
 from holdfast_coordinator.server_certificates import ReloadingServerTlsContext
 from holdfast_coordinator.service_manager import SystemdNotifier
+from holdfast_coordinator.stalls import StallWatchdog
 
 log = structlog.get_logger("holdfast.server")
 
@@ -59,14 +58,16 @@ Even installing a snapshot proceeds in steps of milliseconds.
 EXIT_OK = 0
 EXIT_FAILED = 1
 EXIT_CONFIGURATION = 2
+EXIT_TEMPORARY = 75
+"""EX_TEMPFAIL of sysexits.h. Service managers restart the node after it, unlike after `EXIT_CONFIGURATION`."""
 
 
 def run(config: ClusterConfig, node: str, *, bootstrap: bool = False) -> int:
     """Run a node until SIGTERM or SIGINT, and return the process exit code. SIGHUP reloads the configuration.
 
-    The code is 0 after a graceful stop, 1 after a fatal error, and 2 if the node could not start; the reason is on
-    standard error. With `bootstrap`, a new data directory forms a new cluster with its peers instead of waiting to be
-    admitted.
+    The code is 0 after a graceful stop, 1 after a fatal error, 75 if a listen address is unavailable for now, and 2 if
+    the node could not start for another reason; the reason is on standard error. With `bootstrap`, a new data directory
+    forms a new cluster with its peers instead of waiting to be admitted.
     """
     logs.configure_logging(config.log, node)
     manager = SystemdNotifier.from_environment(os.environ, os.getpid())
@@ -78,11 +79,9 @@ def run(config: ClusterConfig, node: str, *, bootstrap: bool = False) -> int:
 async def _serve(
     config: ClusterConfig, name: str, manager: SystemdNotifier, *, bootstrap: bool
 ) -> int:
-    if bootstrap and (why_not := find_token_reuse_error(config, name)):
-        sys.stderr.write(f"holdfast: node {name} cannot start: {why_not}\n")
-        return EXIT_CONFIGURATION
-    if bootstrap and is_awaiting_admission(data_dir := config.node(name).data_dir):
-        log.warning("bootstrap_has_no_effect", node=name, reason=format_bootstrap_advice(data_dir))
+    if bootstrap and (advice := explain_ignored_bootstrap(config, name)):
+        log.warning("bootstrap_has_no_effect", node=name, reason=advice)
+        bootstrap = False
     stop: asyncio.Future[str] = asyncio.get_running_loop().create_future()
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, _request_stop, stop, number.name)
@@ -137,7 +136,7 @@ async def _serve(
     except (EngineFailure, HttpListenError, CertificateError, RedisListenError) as failure:
         sys.stderr.write(f"holdfast: node {name} cannot start: {failure}\n")
         await node.stop()
-        return EXIT_CONFIGURATION
+        return choose_start_exit_code(failure)
     for hidden in await find_loopback_hostnames(config.node(name)):
         why = f"{hidden.host} resolves to a loopback address, so other machines cannot connect; check /etc/hosts"
         log.warning("only_on_this_machine", node=name, address=str(hidden), reason=why)
@@ -145,6 +144,8 @@ async def _serve(
     manager.notify_ready(
         lambda: is_node_making_progress(node, engine), lambda: format_status_line(node)
     )
+    watchdog = StallWatchdog(name, http.listener, None if redis is None else redis.listener)
+    watchdog.start()
     readiness = ReadinessLog(node)
     readiness.start()
     await node.readable_table()
@@ -163,12 +164,26 @@ async def _serve(
     reason = engine.failed.exception() if engine.failed.done() else None
     if reason is not None:
         log.error("node_failed", node=name, reason=str(reason))
+    watchdog.stop()
     if redis is not None:
         await redis.close()
     await http.close()
     await node.stop()
     log.info("stopped", node=name)
     return EXIT_OK if reason is None else EXIT_FAILED
+
+
+def choose_start_exit_code(failure: Exception) -> int:
+    """Return the exit code for a failed start, depending on whether a later start may succeed unchanged.
+
+    At boot, an address may not be assigned or resolvable yet, and the previous process may still hold the port.
+    """
+    cause = failure.__cause__
+    # asyncio reports "could not bind on any address" as a plain `OSError` without a number.
+    is_temporary = isinstance(cause, socket.gaierror) or (
+        type(cause) is OSError and cause.errno in (errno.EADDRINUSE, errno.EADDRNOTAVAIL, None)
+    )
+    return EXIT_TEMPORARY if is_temporary else EXIT_CONFIGURATION
 
 
 async def _start_redis_listener(

@@ -45,7 +45,7 @@ class RedisServer:
         self._client_ids = itertools.count(1)
         self._streams: set[RedisConnectionProtocol] = set()
         self._renewal_task = asyncio.create_task(run_renewal_loop(context.node))
-        self._listener: connections.ConnectionListener | None = None
+        self.listener: connections.ConnectionListener | None = None
         self.port = 0
         access.on_replaced(self._apply_access)
 
@@ -53,16 +53,16 @@ class RedisServer:
         self, http: HttpServer, host: str, port: int, certificate: ReloadingServerTlsContext | None
     ) -> None:
         """Start listening on `host` and `port`, or raise `OSError`."""
-        self._listener = connections.ConnectionListener(
+        self.listener = connections.ConnectionListener(
             http.connection_limiter, self._create_stream, certificate
         )
-        await self._listener.open(host, port, BACKLOG)
-        self.port = self._listener.port
+        await self.listener.open(host, port, BACKLOG)
+        self.port = self.listener.port
 
     async def close(self) -> None:
         """Stop listening and abort all connections; requests in progress may have taken effect."""
-        if self._listener is not None:
-            self._listener.close()
+        if self.listener is not None:
+            self.listener.close()
         self._notifier.stop()
         self._context.databases.stop()
         for stream in self._streams:

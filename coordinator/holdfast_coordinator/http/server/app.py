@@ -289,7 +289,7 @@ class HttpServer:
     """
 
     _runner: web.AppRunner
-    _listener: connections.ConnectionListener
+    listener: connections.ConnectionListener
     connection_limiter: connections.ConnectionLimiter
     metrics: Metrics
     rates: RateLimiter
@@ -311,7 +311,7 @@ class HttpServer:
 
     async def close(self) -> None:
         """Stop listening, and cancel requests that outlast the shutdown grace period; safe to call twice."""
-        self._listener.close()
+        self.listener.close()
         await self._runner.cleanup()
 
 

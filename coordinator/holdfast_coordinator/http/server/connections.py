@@ -16,6 +16,7 @@ files are checked for each connection, so replacing them needs no restart.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import ipaddress
 import os
 import socket
@@ -32,6 +33,7 @@ from holdfast_coordinator.http.server import plaintext_rejection
 from holdfast_coordinator.http.server.fast_path import FAST_PATH_REQUEST_LINES
 
 if TYPE_CHECKING:
+    import ssl
     from collections.abc import Callable
 
     from holdfast_coordinator.http.server.fast_path import FastPathRequest, HttpFastPath
@@ -56,6 +58,9 @@ HEADER_GRACE_ITERATIONS: Final = 16
 
 IPV6_NETWORK_BITS: Final = 64
 """Length of the IPv6 prefix whose addresses count as a single client."""
+
+DISCARD_BYTES_MAX: Final = 256 * 1024
+"""The most unread data that is discarded when a stalled node disconnects a client."""
 
 END_OF_HEADERS: Final = b"\r\n\r\n"
 
@@ -384,6 +389,17 @@ class ConnectionListener:
         self._sockets: list[socket.socket] = []
         self._handshakes: set[asyncio.Task[None]] = set()
         self._is_closed = False
+        self._clients: dict[socket.socket, Any] = {}
+        """The sockets of the connected clients, with their peer addresses."""
+        self.tls_context: ssl.SSLContext | None = (
+            None if self._certificate is None else self._certificate.contexts()
+        )
+        """The TLS context of the latest connection, which is available without reading a file."""
+
+    @property
+    def sockets(self) -> tuple[socket.socket, ...]:
+        """The listening sockets, which do not block."""
+        return tuple(self._sockets)
 
     @property
     def port(self) -> int:
@@ -416,6 +432,14 @@ class ConnectionListener:
         for task in self._handshakes:
             loop.call_soon(task.cancel)  # the task must start first, to own its socket
 
+    def disconnect_clients(self) -> None:
+        """Shut down all client connections. Another thread may call this while the event loop is blocked."""
+        for raw, address in self._clients.copy().items():
+            # The loop may resume, close the socket and reuse its descriptor; hence the duplicate and the address check.
+            with contextlib.suppress(OSError), raw.dup() as duplicate:
+                if duplicate.getpeername() == address:
+                    _shut_down_socket(duplicate)
+
     def _start_accepting(self, listening: socket.socket) -> None:
         if not self._is_closed:
             asyncio.get_running_loop().add_reader(listening, self._accept_connections, listening)
@@ -437,6 +461,7 @@ class ConnectionListener:
             if not self._limiter.try_reserve_slot(peer):
                 loop.call_soon(_reset_socket, raw)
                 continue
+            self._clients[raw] = address
             task = loop.create_task(self._establish_connection(raw, peer))
             self._handshakes.add(task)
             task.add_done_callback(self._handshakes.discard)
@@ -444,7 +469,7 @@ class ConnectionListener:
     async def _establish_connection(self, raw: socket.socket, peer: str) -> None:
         connection = self._protocol_factory()
         connection.connection_limiter = self._limiter
-        connection.release_slot = lambda: self._limiter.release_slot(peer)
+        connection.release_slot = lambda: self._release_client(raw, peer)
         loop, certificate = asyncio.get_running_loop(), self._certificate
         try:
             if certificate is None:
@@ -452,18 +477,30 @@ class ConnectionListener:
             elif await plaintext_rejection.reject_if_plaintext(raw, TLS_HANDSHAKE_TIMEOUT_SECONDS):
                 self._limiter.on_dropped(REASON_TLS_FAILED)
             else:
-                context = certificate.contexts()
+                self.tls_context = certificate.contexts()
                 await loop.connect_accepted_socket(
                     lambda: connection,
                     raw,
-                    ssl=context,
+                    ssl=self.tls_context,
                     ssl_handshake_timeout=TLS_HANDSHAKE_TIMEOUT_SECONDS,
                 )
         except OSError:  # handshake failure, disconnect or timeout
             self._limiter.on_dropped(REASON_TLS_FAILED)
         finally:
             if not connection.was_established:
-                self._limiter.release_slot(peer)
+                self._release_client(raw, peer)
+
+    def _release_client(self, raw: socket.socket, peer: str) -> None:
+        self._clients.pop(raw, None)
+        self._limiter.release_slot(peer)
+
+
+def _shut_down_socket(raw: socket.socket) -> None:
+    """End a connection without closing its descriptor, and discard the requests that the client will now send elsewhere."""
+    raw.shutdown(socket.SHUT_RDWR)
+    # Discard all or nothing, so that the event loop never reads from the middle of a request.
+    if len(raw.recv(DISCARD_BYTES_MAX, socket.MSG_PEEK)) < DISCARD_BYTES_MAX:
+        raw.recv(DISCARD_BYTES_MAX)
 
 
 def _reset_socket(raw: socket.socket) -> None:

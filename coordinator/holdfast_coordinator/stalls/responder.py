@@ -1,0 +1,101 @@
+"""Refusal of new client connections while the node's event loop is blocked.
+
+A client gets an error response and the node never sees its request, so the refusal is definite. The ports stay open on
+purpose: by default, nginx bans a server that refuses a connection for 10 s, so a short stall of shared storage would make
+it ban all nodes for longer than a lease.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import TYPE_CHECKING, Final
+
+from holdfast.protocol.problems import Problem
+from holdfast.wire import Code
+from holdfast_coordinator.http.server import problem_responses
+from holdfast_coordinator.http.server.fast_path import encode_http_response
+
+if TYPE_CHECKING:
+    import socket
+    from collections.abc import Callable
+
+    from holdfast_coordinator.http.server.connections import ConnectionListener
+
+CONNECTIONS_MAX: Final = 64
+"""Connections that one port refuses at a time, out of the node's reserved descriptors; others wait in the accept queue."""
+
+CONNECTION_SECONDS_MAX: Final = 2.0
+"""The time that a client gets to send its request and read the refusal."""
+
+READ_BYTES: Final = 64 * 1024
+
+
+def encode_http_refusal(message: str) -> bytes:
+    """Encode the 503 response of a stalled node, which asks for an immediate retry elsewhere."""
+    problem = Problem(Code.NO_LEADER, message, retry_after_ms=0, headers={"Connection": "close"})
+    headers = problem_responses.build_error_headers(problem)
+    head = "".join(f"{name}: {value}\r\n" for name, value in headers.items()).encode()
+    return encode_http_response(problem.status, head, problem_responses.encode_error_body(problem))
+
+
+def encode_redis_refusal(message: str) -> bytes:
+    """Encode the Redis error of a stalled node, with the code that the port uses for every safe retry."""
+    return f"-LOADING {message}; nothing was done\r\n".encode()
+
+
+class StallResponder:
+    """The acceptor that refuses the new connections of one port, on the watchdog's event loop."""
+
+    def __init__(self, listener: ConnectionListener, encode: Callable[[str], bytes]) -> None:
+        self.listener = listener
+        self._encode = encode
+        self._response = b""
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def refuse_connections(self, message: str) -> None:
+        """Start or continue answering new connections with `message`; call it at every sample of a stall."""
+        self._response = self._encode(message)
+        for listening in self.listener.sockets:
+            asyncio.get_running_loop().add_reader(listening, self._accept_connection, listening)
+
+    def stop_accepting(self) -> None:
+        """Leave new connections to the node's event loop."""
+        for listening in self.listener.sockets:
+            asyncio.get_running_loop().remove_reader(listening)
+
+    def _accept_connection(self, listening: socket.socket) -> None:
+        if len(self._tasks) >= CONNECTIONS_MAX:
+            self.stop_accepting()  # until the next sample
+            return
+        try:
+            raw, _ = listening.accept()
+        except (BlockingIOError, InterruptedError, ConnectionError):
+            return
+        except OSError:  # out of descriptors or memory
+            self.stop_accepting()
+            return
+        task = asyncio.create_task(self._send_refusal(raw))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        task.add_done_callback(lambda _: raw.close())  # also if it is cancelled before it starts
+
+    async def _send_refusal(self, raw: socket.socket) -> None:
+        reader = asyncio.StreamReader()
+        protocol = asyncio.StreamReaderProtocol(reader)
+        # The client may disconnect, stay silent or fail the TLS handshake.
+        with contextlib.suppress(OSError):
+            async with asyncio.timeout(CONNECTION_SECONDS_MAX):
+                transport, _ = await asyncio.get_running_loop().connect_accepted_socket(
+                    lambda: protocol, raw, ssl=self.listener.tls_context
+                )
+                try:
+                    if await reader.read(READ_BYTES):
+                        transport.write(self._response)
+                        if transport.can_write_eof():
+                            transport.write_eof()
+                    # Closing with unread data would send a reset, which can overtake the response.
+                    while await reader.read(READ_BYTES):
+                        pass
+                finally:
+                    transport.abort()
