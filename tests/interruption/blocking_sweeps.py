@@ -1,0 +1,187 @@
+"""A sweep that raises `KeyboardInterrupt` in a blocking caller at every step from its request to its grant.
+
+CPython runs a signal handler when a Python function starts, when a C function returns, and inside a C function that waits. A
+profile function in the caller's thread raises at each of these steps in turn. The client is used through its public API only.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import gc
+import sys
+import threading
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+
+import holdfast
+from interruption.local_nodes import TTL_SECONDS, LocalNodes, local_nodes
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine, Iterator
+    from types import FrameType
+
+    Call = Callable[[holdfast.Client, str, float, Callable[[], object]], Callable[[], None]]
+    """Takes a client, a key, the seconds to wait and a function to call under the lock; returns the call to interrupt."""
+
+STEPS_MIN, STEPS_MAX = 10, 3000
+WAIT_SECONDS = 60.0
+
+
+def lock(
+    hf: holdfast.Client, key: str, wait: float, on_grant: Callable[[], object]
+) -> Callable[[], None]:
+    block = hf.lock(key, wait=wait)
+
+    def call() -> None:
+        with block:
+            on_grant()
+
+    return call
+
+
+def acquire_lock(
+    hf: holdfast.Client, key: str, wait: float, on_grant: Callable[[], object]
+) -> Callable[[], None]:
+    def call() -> None:
+        assert hf.acquire_lock(key, wait)
+        on_grant()
+        assert hf.release_lock(key)
+
+    return call
+
+
+def once(
+    hf: holdfast.Client, key: str, wait: float, on_grant: Callable[[], object]
+) -> Callable[[], None]:
+    work = _decorated_once(hf, wait)
+    return lambda: work(key, on_grant)
+
+
+@functools.lru_cache(maxsize=2)
+def _decorated_once(hf: holdfast.Client, wait: float) -> Callable[..., None]:
+    """Return a function whose first call, which inspects its annotations in hundreds of steps, is already made."""
+
+    # An interrupt just before the body cannot be told from one inside it, so the key may be in doubt.
+    @hf.once("{key}", wait=wait, payload=(), recover=lambda key, on_grant: holdfast.NOT_DONE)
+    def work(key: str, on_grant: Any) -> None:
+        on_grant()
+
+    work("first", lambda: None)
+    return work
+
+
+class Interrupter:
+    """Raises `KeyboardInterrupt` at one step of the current thread, unless `on_grant` is called first."""
+
+    def __init__(self, step: int) -> None:
+        self._steps_left = step
+        self.place = ""
+        """Where the interrupt was raised; empty if it was not."""
+
+    def on_grant(self) -> None:
+        """Mark the end of the steps."""
+
+    def run(self, call: Callable[[], None]) -> None:
+        """Make the call, and check that an interrupt reaches the caller."""
+        gc.disable()  # a finalizer would swallow the interrupt
+        try:
+            sys.setprofile(self._on_event)
+            call()
+        except KeyboardInterrupt:
+            assert self.place
+        else:
+            assert not self.place, f"the interrupt at {self.place} was swallowed"
+        finally:
+            sys.setprofile(None)
+            gc.enable()
+
+    def _on_event(self, frame: FrameType, event: str, _: object) -> None:
+        code = frame.f_code
+        if code is Interrupter.on_grant.__code__:
+            sys.setprofile(None)
+        elif "weakref" in code.co_filename and code.co_name.endswith("remove"):
+            return  # CPython discards an exception in the callback of a weak reference
+        elif event in ("call", "c_call", "c_return") and code.co_filename != __file__:
+            self._steps_left -= 1
+            if self._steps_left < 0:
+                self.place = f"{event} in {code.co_qualname}, line {frame.f_lineno}"
+                raise KeyboardInterrupt
+
+
+@contextmanager
+def nodes_on_a_thread() -> Iterator[tuple[LocalNodes, Callable[[Coroutine[Any, Any, Any]], Any]]]:
+    """Run the nodes in real time, and yield them with a function that runs a coroutine on their loop."""
+    started: Future[tuple[LocalNodes, asyncio.AbstractEventLoop, asyncio.Event]] = Future()
+
+    async def serve() -> None:
+        async with local_nodes() as nodes:
+            stop = asyncio.Event()
+            started.set_result((nodes, asyncio.get_running_loop(), stop))
+            await stop.wait()
+
+    thread = threading.Thread(target=asyncio.run, args=(serve(),))
+    thread.start()
+    nodes, loop, stop = started.result(WAIT_SECONDS)
+    try:
+        yield nodes, lambda work: asyncio.run_coroutine_threadsafe(work, loop).result(WAIT_SECONDS)
+    finally:
+        loop.call_soon_threadsafe(stop.set)
+        thread.join()
+
+
+def sweep_blocking(
+    call: Call,
+    *,
+    waits: bool,
+    stream: bool = True,
+    new_threads: bool = False,
+    patience: float = 10.0,
+) -> list[str]:
+    """Interrupt a call at every step, and return the first place at which that stranded a lock, if any.
+
+    After each interrupt, another client must get the key within `patience` seconds, and then the caller must get it again.
+    With `new_threads`, each call is the first that its thread makes.
+    """
+    with (
+        nodes_on_a_thread() as (nodes, run_on_nodes),
+        holdfast.connect_sync(nodes.urls, ttl=TTL_SECONDS, stream=stream) as hf,
+        holdfast.connect_sync(nodes.urls, ttl=TTL_SECONDS) as other,
+    ):
+        assert hf.acquire_lock("bystander")
+        bystander = hf.grant_of("bystander")
+
+        def is_stranded_by(interrupter: Interrupter, key: str) -> bool:
+            if waits:
+                run_on_nodes(nodes.occupy(key))
+            interrupter.run(call(hf, key, WAIT_SECONDS if waits else 0.0, interrupter.on_grant))
+            if not interrupter.place:
+                return False
+            if waits:
+                run_on_nodes(nodes.vacate())
+            try:
+                with other.lock(key, wait=patience):
+                    pass
+            except holdfast.InDoubt:
+                assert call is once
+            except holdfast.NotAcquired:
+                return True
+            call(hf, key, patience, lambda: None)()
+            return False
+
+        for step in range(STEPS_MAX):
+            interrupter = Interrupter(step)
+            if new_threads:
+                with ThreadPoolExecutor(1) as pool:
+                    is_stranded = pool.submit(is_stranded_by, interrupter, f"step/{step}").result()
+            else:
+                is_stranded = is_stranded_by(interrupter, f"step/{step}")
+            if is_stranded:
+                return [interrupter.place]
+            if not interrupter.place:
+                break
+        assert STEPS_MIN <= step < STEPS_MAX - 1, f"the call took {step} steps"
+        assert bystander is not None
+        assert not bystander.is_lost, "an interrupt cost the client another lock"
+        return []

@@ -1,0 +1,61 @@
+"""No cancellation or disconnect between request and grant strands a lock, with the real client and the real handlers."""
+
+from __future__ import annotations
+
+import pytest
+
+from interruption import async_sweeps as sweeps
+from interruption.local_nodes import FOLLOWER, LEADER
+from interruption.stepped_loop import run_stepped
+
+transports = pytest.mark.parametrize("stream", [True, False], ids=["stream", "http"])
+acquires = pytest.mark.parametrize("waits", [False, True], ids=["immediate", "waiting"])
+
+
+@transports
+@acquires
+@pytest.mark.parametrize("call", [sweeps.lock, sweeps.acquire_lock, sweeps.once])
+def test_a_cancellation_at_any_step_strands_no_lock(
+    call: sweeps.Call, waits: bool, stream: bool
+) -> None:
+    assert not run_stepped(sweeps.sweep_client(call, "cancel", stream=stream, waits=waits))
+
+
+@transports
+@acquires
+@pytest.mark.parametrize("fault", ["disconnect", "both"])
+def test_a_disconnect_at_any_step_strands_no_lock(
+    fault: sweeps.Fault, waits: bool, stream: bool
+) -> None:
+    """A caller that stays gets its grant; the request of one that is cancelled too is withdrawn over a new connection."""
+    call = sweeps.once if waits else sweeps.lock
+    assert not run_stepped(sweeps.sweep_client(call, fault, stream=stream, waits=waits))
+
+
+@transports
+def test_a_cancellation_while_the_client_connects_strands_no_lock(stream: bool) -> None:
+    sweep = sweeps.sweep_client(
+        sweeps.lock, "cancel", stream=stream, waits=False, setting="new client"
+    )
+    assert not run_stepped(sweep)
+
+
+@acquires
+def test_a_cancellation_while_two_nodes_have_the_request_strands_no_lock(waits: bool) -> None:
+    sweep = sweeps.sweep_client(
+        sweeps.lock, "cancel", stream=True, waits=waits, setting="mute node"
+    )
+    assert not run_stepped(sweep)
+
+
+@transports
+def test_the_node_withdraws_the_waiter_of_a_client_that_vanished_at_any_step(stream: bool) -> None:
+    assert not run_stepped(sweeps.sweep_vanishing_waiter(stream=stream))
+
+
+@pytest.mark.parametrize("node", [LEADER, FOLLOWER])
+@pytest.mark.parametrize(("version", "waits"), [("1.1", False), ("1.0", False), ("1.1", True)])
+def test_the_node_releases_the_grant_of_a_plain_caller_that_left_at_any_step(
+    version: str, node: str, waits: bool
+) -> None:
+    assert not run_stepped(sweeps.sweep_plain_caller(node=node, waits=waits, version=version))

@@ -1,0 +1,72 @@
+"""The sweeps find mistakes that strand a lock, planted in the client's hand-over of a grant and in the node's cleanup."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from holdfast.acquiring import Acquirer
+from holdfast.blocking.lock import BlockingLock
+from holdfast.sessions.unacknowledged import CleanupRetrier
+from holdfast_coordinator.http.stream.connection import StreamConnection
+from holdfast_coordinator.node.submissions import FutureSubmission, SubmissionTracker
+from interruption import async_sweeps, blocking_sweeps
+from interruption.local_nodes import FOLLOWER
+from interruption.stepped_loop import run_stepped
+
+
+def do_nothing(*_: object) -> None:
+    pass
+
+
+def test_a_suspension_between_grant_and_caller_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    acquire = Acquirer.acquire
+
+    async def acquire_and_yield(*args: Any, **options: Any) -> object:
+        grant = await acquire(*args, **options)
+        await asyncio.sleep(0)
+        return grant
+
+    monkeypatch.setattr(Acquirer, "acquire", acquire_and_yield)
+    sweep = async_sweeps.sweep_client(async_sweeps.lock, "cancel", stream=True, waits=False)
+    assert len(run_stepped(sweep)) == 1
+
+
+def test_a_request_that_is_not_withdrawn_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(CleanupRetrier, "retry_cancel_acquire", do_nothing)
+    assert run_stepped(
+        async_sweeps.sweep_client(async_sweeps.once, "both", stream=True, waits=True)
+    )
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited:RuntimeWarning")
+def test_a_call_between_grant_and_blocking_caller_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    enter = BlockingLock.__enter__
+
+    def enter_and_call(lock: Any) -> object:
+        grant = enter(lock)
+        do_nothing()
+        return grant
+
+    monkeypatch.setattr(BlockingLock, "__enter__", enter_and_call)
+    assert blocking_sweeps.sweep_blocking(blocking_sweeps.lock, waits=False, patience=0.2)
+
+
+def test_a_grant_for_a_caller_that_has_gone_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    record = SubmissionTracker.record_outcome
+    monkeypatch.setattr(
+        SubmissionTracker, "record_outcome", lambda *args: do_nothing(record(*args))
+    )
+    assert run_stepped(async_sweeps.sweep_plain_caller(node=FOLLOWER, waits=False, version="1.1"))
+
+
+def test_a_grant_that_its_handler_never_read_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(FutureSubmission, "delivered_outcome", None)
+    assert run_stepped(async_sweeps.sweep_plain_caller(node=FOLLOWER, waits=False, version="1.0"))
+
+
+def test_a_waiter_of_a_closed_stream_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(StreamConnection, "_abandon_requests", do_nothing)
+    assert run_stepped(async_sweeps.sweep_vanishing_waiter(stream=True))
