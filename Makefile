@@ -18,8 +18,9 @@ QUICK_TESTS := tests/table tests/client tests/testing tests/node tests/upgrade/t
   --ignore tests/table/test_against_reference.py
 # How long `make torture` goes on; it may be left overnight.
 TORTURE_MINUTES ?= 10
-# The Python of `make bench-publish`.
+# The Python of `make bench-publish`, and its environment.
 OPTIMIZED ?= /usr/bin/python3
+OPTIMIZED_VENV ?= .venv-optimized
 
 # With it every process that a test starts would compile Holdfast anew: half a second for each node.
 unexport PYTHONDONTWRITEBYTECODE
@@ -66,13 +67,13 @@ format: $(VENV)/.ready-to-develop ## format the code and apply automatic lint fi
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
 
-bench: $(VENV)/.ready-to-measure ## beside etcd, ZooKeeper, Redis, PostgreSQL; table and charts (ARGS=--quick, ARGS=--full)
+bench: $(VENV)/.ready-to-measure ## lock cycles and latency beside etcd and Redis, twelve minutes (ARGS=--quick)
 	$(BIN)/python bench/run.py $(ARGS)
 
-# On a Python that was built with profile-guided optimization, as that of Debian is; the page says what the other one costs.
-bench-publish: $(VENV)/.ready-to-measure ## the same on a quiet machine, half an hour: every figure of the pages is written anew
-	@$(MAKE) --no-print-directory VENV=.venv-optimized PYTHON="$(OPTIMIZED)" .venv-optimized/.ready-to-measure
-	.venv-optimized/bin/python bench/run.py --full --publish --minutes 31 --other-python $(BIN)/python $(ARGS)
+# On a Python that was built with profile-guided optimization, as that of Debian is.
+bench-publish: ## the same on a quiet machine; rewrites the figures of the pages (ARGS="--only failover")
+	@$(MAKE) --no-print-directory VENV=$(OPTIMIZED_VENV) PYTHON="$(OPTIMIZED)" $(OPTIMIZED_VENV)/.ready-to-measure
+	$(OPTIMIZED_VENV)/bin/python bench/run.py --publish $(ARGS)
 
 bench-harness: $(VENV)/.ready-to-develop ## virtual hours of the simulator an hour of one core, and what the checker decides how fast
 	$(BIN)/python bench/simulator.py

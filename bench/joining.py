@@ -31,7 +31,6 @@ from typing import Any
 import aiohttp
 import uvloop
 from measuring import Tape, answer, cpu_seconds, family, parser, say
-from promises import JOINING_ACQUIRE_MS_MAX, JOINING_SHARE_MIN
 
 import holdfast
 from holdfast.table import Acquire, Entry, Machine, OpenSession, Origin
@@ -41,6 +40,8 @@ from holdfast_coordinator.raft.storage.seeding import InitialState, seed_data_di
 
 LOCKS, QUICK_LOCKS = 1_000_000, 20_000
 WORKERS = 64
+JOINING_ACQUIRE_MS_MAX, JOINING_SHARE_MIN = 250, 0.7
+"""The targets while a node joins: the longest acquire, and the throughput relative to before."""
 SESSIONS = 8
 DAY_MS = 24 * 3600 * 1000
 BASE_SECONDS, QUICK_BASE_SECONDS = 20.0, 3.0

@@ -22,10 +22,8 @@ import sys
 import sysconfig
 import time
 from collections.abc import Iterable, Sequence
-from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, field
 from multiprocessing.connection import Connection
-from multiprocessing.synchronize import Barrier
 from pathlib import Path
 from typing import Any, Final
 
@@ -40,9 +38,6 @@ DISTURBED_CORES: Final = 0.15
 the strangers; on a quiet machine all of them together use half of it."""
 SPAWN: Final = multiprocessing.get_context("spawn")
 """For the processes that measure the machine: whoever asks for that may have threads, which a fork does not survive."""
-START_SECONDS_MAX: Final = 60.0
-WRITERS: Final = 3
-"""As many nodes as the clusters have here, each of which syncs its log on the one disk."""
 FOLDER: Final = Path(__file__).parent
 
 
@@ -74,6 +69,12 @@ def cpu_seconds(pids: Iterable[int]) -> float:
     return sum(int(each[11]) + int(each[12]) for each in fields) / TICKS_PER_SECOND
 
 
+def tree_cpu_seconds(roots: Iterable[int]) -> float:
+    """Return the CPU time of these processes and all their descendants, including those that have ended."""
+    fields = [found for found in map(_stat, family(roots)) if found is not None]
+    return sum(int(ticks) for each in fields for ticks in each[11:15]) / TICKS_PER_SECOND
+
+
 def resident_mib(pid: int) -> float:
     """What this process has in memory."""
     return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * PAGE_BYTES / MIB
@@ -87,7 +88,7 @@ def _stat(pid: int) -> list[str] | None:
         return None
 
 
-def _busy_seconds() -> float:
+def busy_seconds() -> float:
     """Of all cores of this machine together."""
     with Path("/proc/stat").open() as file:
         user, nice, system, _, _, irq, soft_irq, *_ = map(int, file.readline().split()[1:])
@@ -117,7 +118,7 @@ class Usage:
     def _read(self) -> tuple[float, float, float, float]:
         return (
             time.perf_counter(),
-            _busy_seconds(),
+            busy_seconds(),
             cpu_seconds(self._clients),
             cpu_seconds(self._servers),
         )
@@ -195,7 +196,6 @@ def machine_facts(directory: Path) -> dict[str, Any]:
         **python_facts(),
         "file_system": _file_system(directory),
         "fdatasync_us": fdatasync_us(directory),
-        "fdatasync_of_three_us": fdatasync_of_three_us(directory),
         "round_trip_us": round_trip_us(),
         "load_average": round(os.getloadavg()[0], 2),
         "commit": _commit(),
@@ -226,19 +226,6 @@ def fdatasync_us(directory: Path, count: int = 1000) -> float:
         os.close(descriptor)
         path.unlink()
     return round(percentile(sorted(took), 0.5) * 1e6, 1)
-
-
-def fdatasync_of_three_us(directory: Path) -> float:
-    """The same by WRITERS processes at a time, each into a file of its own: the median of their medians."""
-    together = SPAWN.Barrier(WRITERS, timeout=START_SECONDS_MAX)
-    with ProcessPoolExecutor(WRITERS, SPAWN, _share, (together,)) as pool:
-        took = list(pool.map(fdatasync_us, [directory] * WRITERS))
-    return percentile(sorted(took), 0.5)
-
-
-def _share(together: Barrier) -> None:
-    """None of them begins before all are there."""
-    together.wait()
 
 
 def round_trip_us(count: int = 3000) -> float:

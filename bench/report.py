@@ -1,207 +1,296 @@
-"""Render a benchmark result as a terminal report, charts, the performance page and the README's figures.
+"""Render benchmark results as Markdown tables, for the terminal, the performance page and the README.
 
-    python bench/report.py bench/results/latest.json               print the report; draw into bench/results/charts
-    python bench/report.py bench/results/published.json --publish  also update the pages between their markers
+    python bench/report.py     rewrite the figures of both pages from bench/results/published.json
 
-Targets and installation hints appear only in the terminal. The page shows every figure and the caveats of the run.
+A result maps the name of each part to its measurements. The page has one pair of markers for each part. Targets appear only in
+the terminal.
 """
 
 from __future__ import annotations
 
-import argparse
 import json
 import textwrap
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from measuring import DISTURBED_CORES, FOLDER
-from promises import NOT_MEASURED, figures
-from tables import grid_of_headline, tables
+from rounds import compute_ratio
 
 PAGE = FOLDER.parent / "docs" / "internals" / "performance.md"
 README = FOLDER.parent / "README.md"
-CHARTS = PAGE.parent / "performance"
-PAGE_COLUMNS = 140
-BEGIN, END = "<!-- figures: written by bench/report.py -->", "<!-- end of figures -->"
-MARKS = {True: "reached", False: "not reached", None: ""}
+PUBLISHED = FOLDER / "results" / "published.json"
+BEGIN, END = "<!-- {}: written by bench/report.py -->", "<!-- end of {} -->"
+PAGE_COLUMNS: Final = 140
+SYSTEMS: Final = {"holdfast": "Holdfast", "etcd": "etcd", "redis": "one fsyncing Redis"}
+CONDITIONS: Final = {"local": "this machine", "delayed": "1 ms between nodes, 2 ms per sync"}
+SETTINGS: Final = {"restricted": "prefix rights and a quota", "tls": "the same with TLS"}
+FAST_PATH_LOADS: Final = {
+    "client": "256 tasks",
+    "http": "wrk, 64 connections",
+    "redis-release": "redis-py, 32 processes",
+}
+
+Part = dict[str, Any]
 
 
-def collected(result: dict[str, Any], fact: str) -> dict[str, str]:
-    """Merge the `missing` or `versions` entries of all measurements."""
-    found: dict[str, str] = {}
-    for measured in result["measurements"].values():
-        found |= measured.get(fact, {})
-    return found
+def format_table(head: Sequence[str], rows: Iterable[Sequence[str]], labels: int = 1) -> str:
+    """Format a table whose first `labels` columns are text, and whose others are figures."""
+    rule = ["---"] * labels + ["---:"] * (len(head) - labels)
+    return "\n".join(f"| {' | '.join(row)} |" for row in (head, rule, *rows))
 
 
-def disturbances(result: dict[str, Any]) -> list[str]:
-    """Describe the measurements that competed for CPU or needed a retry."""
-    found = []
-    for name, measured in result["measurements"].items():
-        rows = measured.get("rows", measured.get("throughput", []))
-        cores = [row.get("cpu_other_max", row.get("cpu_other", 0.0)) for row in rows]
-        disturbed = [each for each in cores if each > DISTURBED_CORES]
-        if disturbed:
-            found.append(
-                f"Other programs used up to {max(disturbed):.2f} cores during `{name}`, "
-                f"in {len(disturbed)} of {len(rows)} rows."
-            )
-        found += [
-            f"`{name}` needed a second attempt ({why})." for why in measured.get("retried", [])
+def format_rate(summary: Part) -> str:
+    return f"{summary['per_second']:,.0f}"
+
+
+def format_rate_and_cpu(summary: Part) -> str:
+    return f"{format_rate(summary)} ({summary['client_us']:,.0f} + {summary['server_us']:,.0f})"
+
+
+def format_ratio(ours: Part, theirs: Part) -> str:
+    low, median, high = compute_ratio(ours, theirs)
+    return f"{median:.2f} ({low:.2f} to {high:.2f})"
+
+
+def list_shape_rows(part: Part) -> Iterator[tuple[str, Part, Part, Part]]:
+    """Yield the label and the summaries of Holdfast, etcd and Redis: first with Holdfast's client, then on its Redis port."""
+    for client, suffix in (("holdfast", ""), ("redis-port", ", redis-py on the Redis port")):
+        for shape, row in part["comparisons"].items():
+            if client in row:
+                yield shape + suffix, row[client], row["etcd"], row["redis"]
+
+
+def render_shapes(part: Part) -> str:
+    rows = [
+        [
+            label,
+            *map(format_rate_and_cpu, (ours, *peers)),
+            *(format_ratio(ours, peer) for peer in peers),
         ]
-    return found
+        for label, ours, *peers in list_shape_rows(part)
+    ]
+    table = format_table(["workers", *SYSTEMS.values(), "to etcd", "to Redis"], rows)
+    shape, row = next(iter(part["comparisons"].items()))
+    memory = ", ".join(
+        f"{row[name]['client_mib']:.0f} MiB for {title}" for name, title in SYSTEMS.items()
+    )
+    return f"{table}\n\nWith {shape}, a client process uses {memory}."
 
 
-def caveats(result: dict[str, Any]) -> list[str]:
-    """Return sentences on the conditions that limit the accuracy of a run."""
-    return [
-        *disturbances(result),
+def render_production(part: Part) -> str:
+    rows = [
+        [
+            title,
+            shape,
+            format_rate_and_cpu(row["default"]),
+            format_rate_and_cpu(row[name]),
+            format_ratio(row[name], row["default"]),
+        ]
+        for name, title in SETTINGS.items()
+        for shape, row in part["comparisons"].items()
+    ]
+    return format_table(["settings", "workers", "without", "with", "ratio"], rows, labels=2)
+
+
+def render_pairs(part: Part, head: Sequence[str], base: str, other: str, label: str = "{}") -> str:
+    rows = [
+        [
+            label.format(title),
+            format_rate_and_cpu(row[base]),
+            format_rate_and_cpu(row[other]),
+            format_ratio(row[other], row[base]),
+        ]
+        for title, row in part["comparisons"].items()
+    ]
+    return format_table([*head, "ratio"], rows)
+
+
+def render_once(part: Part) -> str:
+    label = f"{{}}, {part['records']:,} records on disk"
+    return render_pairs(part, ["workers", "lock cycle", "`once`"], "cycle", "once", label)
+
+
+def render_baseline(part: Part) -> str:
+    return render_pairs(part, ["workers", "baseline", "this tree"], "baseline", "this tree")
+
+
+def render_fast_paths(part: Part) -> str:
+    rows = {f"{name} ({FAST_PATH_LOADS[name]})": row for name, row in part["comparisons"].items()}
+    return render_pairs({"comparisons": rows}, ["fast path (load)", "off", "on"], "off", "on")
+
+
+def render_latency(part: Part) -> str:
+    rows = [
+        [
+            CONDITIONS[condition],
+            *(
+                " / ".join(f"{row[name][p]:.1f}" for p in ("p50_ms", "p99_ms", "p999_ms"))
+                for name in SYSTEMS
+            ),
+        ]
+        for condition, row in part["comparisons"].items()
+    ]
+    return format_table(
+        [f"p50 / p99 / p99.9 in ms, {part['rate']} cycles a second", *SYSTEMS.values()], rows
+    )
+
+
+def render_failover(part: Part) -> str:
+    if "markdown" in part:
+        return str(part["markdown"])
+    labels: dict[str, str] = {}
+    cells = {}
+    for row in part["rows"]:
+        labels.setdefault(row["kind"], row.get("label") or f"leader {row['kind']}")
+        cells[row["kind"], row["contender"]] = f"{row['p50_ms']:,.0f} ({row['max_ms']:,.0f})"
+    rows = [
+        [label, *(cells.get((kind, name), "") for name in ("holdfast", "etcd"))]
+        for kind, label in labels.items()
+    ]
+    return format_table(["ms without grants: median (longest)", "Holdfast", "etcd"], rows)
+
+
+RENDERERS: Final[dict[str, Callable[[Part], str]]] = {
+    "shapes": render_shapes,
+    "production": render_production,
+    "once": render_once,
+    "latency": render_latency,
+    "failover": render_failover,
+    "fast-paths": render_fast_paths,
+    "baseline": render_baseline,
+}
+
+
+def list_caveats(results: dict[str, Part]) -> Iterator[str]:
+    """Yield a sentence for each part whose accuracy is limited."""
+    if quick := [f"`{name}`" for name, part in results.items() if part.get("quick")]:
+        yield f"Only a quick, approximate run measured {', '.join(quick)}."
+    for name, part in results.items():
+        rows = [each for row in part.get("comparisons", {}).values() for each in row.values()]
+        # The delaying relay and strace count as other programs.
+        rows = [
+            each for each in rows if each not in part["comparisons"].get("delayed", {}).values()
+        ]
+        if (cores := max((each["other_cores"] for each in rows), default=0)) > DISTURBED_CORES:
+            yield f"Other programs used up to {cores:.2f} cores during `{name}`."
+        for why in part.get("missing", {}).values():
+            yield f"`{name}` ran without {why}."
+
+
+def render_machine(results: dict[str, Part]) -> str:
+    """Describe the machine, versions and commit of the first part, and name the parts of other runs."""
+    first = next(iter(results.values()))
+    facts = first["machine"]
+    versions = ", ".join(f"{name} {version}" for name, version in first["versions"].items())
+    sentences = [
+        f"Measured on {first['at'][:10]} at commit `{facts['commit']}`: {facts['cores']} cores of {facts['cpu']}, "
+        f"{facts['memory_gib']:.0f} GiB, Linux {facts['kernel']}, {facts['file_system']}. An `fdatasync` of 4 KiB took "
+        f"{facts['fdatasync_us']:.0f} µs, and a loopback round trip {facts['round_trip_us']:.0f} µs. "
+        f"Python {facts['python']} ({facts['python_build']}), {versions}.",
         *(
-            f"`{name}` was measured separately, on {run['at'][:10]} at commit `{run['commit']}`."
-            for name, run in result.get("apart", {}).items()
+            f"`{name}` was measured on {part['at'][:10]} at commit `{part['machine']['commit']}`."
+            for name, part in results.items()
+            if part["machine"]["commit"] != facts["commit"]
         ),
-        *(["This was a quick run, so its figures are approximate."] if result.get("quick") else []),
+        *list_caveats(results),
     ]
+    return wrap(" ".join(sentences))
 
 
-def remarks(result: dict[str, Any]) -> list[str]:
-    """Return the missing programs, failures and caveats for the terminal report."""
-    return [
-        *(f"not found: {name}: {why}" for name, why in collected(result, "missing").items()),
-        *(f"failed: {name}: {why}" for name, why in result["failed"].items()),
-        *caveats(result),
+def list_targets(results: dict[str, Part]) -> Iterator[tuple[str, float, str, float]]:
+    """Yield each measured target as its name, the figure, "at least" or "at most", and the bound."""
+    for part, shape, ours, theirs, bound in (
+        ("shapes", "32 processes", "holdfast", "redis", 1.0),
+        ("shapes", "32 processes", "holdfast", "etcd", 3.3),
+        ("shapes", "32 threads", "holdfast", "redis", 1.5),
+        ("shapes", "256 tasks", "holdfast", "redis", 1.3),
+        ("production", "64 tasks", "restricted", "default", 0.95),
+        ("once", "32 processes", "once", "cycle", 0.8),
+    ):
+        if row := results.get(part, {}).get("comparisons", {}).get(shape):
+            yield (
+                f"{shape}: {ours} to {theirs}",
+                compute_ratio(row[ours], row[theirs])[1],
+                "at least",
+                bound,
+            )
+    if row := results.get("shapes", {}).get("comparisons", {}).get("32 processes"):
+        ours, theirs = row["holdfast"], row["redis"]
+        yield (
+            "CPU of the blocking client to redis-py's",
+            ours["client_us"] / theirs["client_us"],
+            "at most",
+            0.5,
+        )
+        yield "MiB of a client process", ours["client_mib"], "at most", 38
+
+
+def render_terminal(results: dict[str, Part]) -> str:
+    """Return the tables of all parts, the targets and the caveats."""
+    blocks = [
+        "Cycles a second (CPU per cycle in µs: clients + servers); ratios are medians (quartiles)."
     ]
-
-
-def text(result: dict[str, Any]) -> str:
-    """Return the terminal report, which compares each figure with its target."""
-    lines = [
-        f"{each.what:84} {each.measured:>24}   {each.to_reach:32} {MARKS[each.reached].upper()}"
-        for each in figures(result)
+    blocks += [RENDERERS[name](part) for name, part in results.items()]
+    targets = [
+        [
+            name,
+            f"{figure:.2f}",
+            f"{side} {bound}",
+            "yes" if (figure >= bound if side == "at least" else figure <= bound) else "NO",
+        ]
+        for name, figure, side, bound in list_targets(results)
     ]
-    for table in tables(result):
-        lines += ["", table.title]
-        for label, *cells in table.grid():
-            lines.append(f"{label:40}" + "".join(f"{cell:>18}" for cell in cells))
-    return "\n".join([*lines, "", *remarks(result)])
+    if targets:
+        blocks.append(format_table(["figure", "measured", "target", "reached"], targets))
+    return "\n\n".join([*blocks, *list_caveats(results)])
 
 
-def markdown(result: dict[str, Any]) -> str:
-    """Return the part of docs/internals/performance.md between its markers."""
-    facts = result["machine"]
-    versions = ", ".join(
-        f"{name} {version}" for name, version in collected(result, "versions").items()
+def render_readme(results: dict[str, Part]) -> str:
+    """Return the README's headline and table: the process fleet first, and every row in which Holdfast is slower."""
+    shapes = list(list_shape_rows(results["shapes"]))
+    label, ours, etcd, redis = shapes[0]
+    headline = (
+        f"**With {label} as workers, three nodes do {compute_ratio(ours, etcd)[1]:.1f} times the lock cycles of etcd, "
+        f"and {compute_ratio(ours, redis)[1]:.1f} times those of one Redis that syncs every write.**"
     )
-    found = figures(result)
-    measured = [[each.what, each.measured] for each in found if each.measured != NOT_MEASURED]
-    missing = [each.what for each in found if each.measured == NOT_MEASURED]
-    # The prototype of the log is an optional input that is not in the repository.
-    missing += sorted({*collected(result, "missing"), *result["failed"]} - {*missing, "prototype"})
-    lines = [
-        *headline(result),
-        _wrapped(
-            f"Measured on {result['at'][:10]} at commit `{facts['commit']}`: {facts['cores']} cores of {facts['cpu']}, "
-            f"{facts['memory_gib']:.0f} GiB, Linux {facts['kernel']}, {facts['file_system']}; "
-            f"before any server ran, one `fdatasync` of 4 KiB took {facts['fdatasync_us']:.0f} µs "
-            f"({facts['fdatasync_of_three_us']:.0f} µs when three processes did it at a time, as three nodes do), "
-            f"a round trip to another process over loopback {facts['round_trip_us']:.0f} µs, "
-            f"and the load average was {facts['load_average']}. {versions}."
-        ),
-        "",
-        _wrapped(describe_python(result)),
-        "",
-        *_markdown_grid([["figure", "measured"], *measured]),
-        "",
+    rows = [
+        [f"lock cycles a second, {label}", *map(format_rate, summaries)]
+        for label, *summaries in shapes
     ]
-    for table in tables(result):
-        lines += [f"{table.title}:", "", *_markdown_grid(table.grid()), ""]
-    lines += caveats(result)
-    lines += [f"Not measured in this run: {', '.join(missing)}."] if missing else []
-    lines += [
-        "",
-        *(f"![{path.stem}](performance/{path.name})" for path in sorted(CHARTS.glob("*.svg"))),
-    ]
-    return "\n".join(lines)
+    if latency := results.get("latency"):
+        row = latency["comparisons"]["delayed"]
+        cells = (f"{row[name]['p50_ms']:.1f} ms" for name in SYSTEMS)
+        rows.append([f"acquire, p50, with {CONDITIONS['delayed']}", *cells])
+    failovers = results.get("failover", {}).get("rows", [])
+    if killed := {row["contender"]: row["p50_ms"] for row in failovers if row["kind"] == "killed"}:
+        cells = (f"{killed[name]:,.0f} ms" if name in killed else "" for name in SYSTEMS)
+        rows.append(["time without grants after the leader is killed, p50", *cells])
+    return f"{wrap(headline)}\n\n{format_table(['', *SYSTEMS.values()], rows)}"
 
 
-def describe_python(result: dict[str, Any]) -> str:
-    """Describe the Python build of the run, and the CPU cost of another build."""
-    facts = result["machine"]
-    sentence = f"Clients and nodes ran on Python {facts['python']}, {facts['python_build']}."
-    builds = result["measurements"].get("python_builds")
-    if builds is None:
-        return sentence
-    other = builds["other"]
-    share = other["cycle_us"] / builds["this"]["cycle_us"] - 1
-    than = "more" if share >= 0 else "less"
-    return (
-        f"{sentence} With Python {other['python']}, {other['build']}, a lock cycle takes {abs(share):.0%} {than} CPU time "
-        f"(64 workers, client and nodes; the median of {builds['rounds']} runs each, in turn)."
-    )
-
-
-def headline(result: dict[str, Any]) -> list[str]:
-    """Return one sentence on the throughput relative to etcd. Redis is left out, because its client limits its rate."""
-    rows = result["measurements"].get("cycles", {}).get("rows", [])
-    rates = {(row["contender"], row["workers"]): row["per_second"] for row in rows}
-    workers = max((n for name, n in rates if name == "holdfast"), default=0)
-    if ("etcd", workers) not in rates:
-        return []
-    ratio = rates["holdfast", workers] / rates["etcd", workers]
-    return [
-        f"**Three nodes do {ratio:.1f} times the lock cycles of etcd ({workers} tasks in one client process).**",
-        "",
-    ]
-
-
-def readme(result: dict[str, Any]) -> str:
-    """Return the part of README.md between its markers."""
-    return "\n".join([*headline(result), *_markdown_grid(grid_of_headline(result))])
-
-
-def _wrapped(text: str) -> str:
+def wrap(text: str) -> str:
     return textwrap.fill(text, PAGE_COLUMNS, break_long_words=False, break_on_hyphens=False)
 
 
-def _markdown_grid(grid: list[list[str]]) -> list[str]:
-    head, *rows = ["| " + " | ".join(each) + " |" for each in grid]
-    return [head, "| --- |" + " ---: |" * (len(grid[0]) - 1), *rows]
+def publish(results: dict[str, Part]) -> None:
+    """Write each part between its markers in the performance page, and the headline into the README."""
+    results = {name: results[name] for name in RENDERERS if name in results}
+    for name, part in results.items():
+        replace_block(PAGE, name, RENDERERS[name](part))
+    replace_block(PAGE, "machine", render_machine(results))
+    if "shapes" in results:
+        replace_block(README, "figures", render_readme(results))
 
 
-def publish(result: dict[str, Any]) -> None:
-    """Update the charts and the page, and the README if lock cycles were measured."""
-    from charts import draw
-
-    draw(result, CHARTS)
-    _replace(PAGE, markdown(result))
-    if "cycles" in result["measurements"]:
-        _replace(README, readme(result))
-
-
-def _replace(page: Path, figures_part: str) -> None:
-    before, found, rest = page.read_text().partition(BEGIN)
-    _, ended, after = rest.partition(END)
-    if not found or not ended:
-        raise SystemExit(f"{page} lacks the markers {BEGIN} and {END}; restore them")
-    page.write_text(f"{before}{BEGIN}\n\n{figures_part}\n\n{END}{after}")
-
-
-def main() -> None:
-    options = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    options.add_argument("result", type=Path)
-    options.add_argument("--publish", action="store_true")
-    arguments = options.parse_args()
-    result = json.loads(arguments.result.read_text())
-    print(text(result))
-    if arguments.publish:
-        publish(result)
-    else:
-        from charts import draw  # the table needs no matplotlib
-
-        draw(result, FOLDER / "results" / "charts")
+def replace_block(page: Path, name: str, text: str) -> None:
+    begin, end = BEGIN.format(name), END.format(name)
+    before, has_begin, rest = page.read_text().partition(begin)
+    _, has_end, after = rest.partition(end)
+    if not has_begin or not has_end:
+        raise SystemExit(f"{page} lacks the markers {begin} and {end}; restore them")
+    page.write_text(f"{before}{begin}\n\n{text}\n\n{end}{after}")
 
 
 if __name__ == "__main__":
-    main()
+    publish(json.loads(PUBLISHED.read_text()))

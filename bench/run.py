@@ -1,13 +1,11 @@
-"""Every measurement, one after the other, with the peers that are found; then the table and the charts.
+"""Run the parts of the benchmark one after the other, then print their tables or publish them.
 
-    make bench                              some twenty minutes; writes bench/results/latest.json and charts beside it
-    make bench ARGS=--quick                 some five minutes: is everything in working order, and where about are we
-    make bench ARGS=--full                  with a million held locks: half an hour or more
-    make bench-publish                      the same as --full, on an optimized Python; every figure of the pages is written anew
-    make bench-publish ARGS="--only gateway"      only that one anew; what else was published stays
+    make bench                                    all parts but failover, about twelve minutes
+    make bench ARGS=--quick                       about two minutes; approximate
+    make bench-publish                            the same on an optimized Python; rewrites the figures of the pages
+    make bench-publish ARGS="--only failover"     measures and publishes one part; the others stay as published
 
-Rule: a measurement is a program of its own, and one that fails is named in the result and makes this one fail; the others are made
-all the same. What is not on this machine is named with how to install it.
+Each part is a program of its own. If one fails, the others still run, and this program exits with 1.
 """
 
 from __future__ import annotations
@@ -25,51 +23,13 @@ from pathlib import Path
 from typing import Any
 
 import report
+from fleet import PARTS
 from measuring import FOLDER, family, machine_facts, parser, say
 
-RESULTS = FOLDER / "results"
 STEP_SECONDS_MAX = 1800.0
 """A backstop; each program bounds itself."""
 END_SECONDS_MAX = 60.0
 """For a program that was told to end, and its servers with it."""
-FAILOVER_ROUNDS = 8
-QUICK_PEERS = {"handover": "etcd,zookeeper-wire", "idle_sessions": "etcd"}
-"""Beside whom a first look is taken, unless --peers says so."""
-
-
-def steps(arguments: argparse.Namespace) -> dict[str, list[str]]:
-    """Name of each measurement -> the program and its options."""
-    quick = ["--quick"] if arguments.quick else []
-    prototype = ["--prototype", str(arguments.prototype)] if arguments.prototype else []
-    many = [] if arguments.full else ["--many", "200000"]
-
-    def peers(name: str) -> list[str]:
-        chosen = arguments.peers
-        if chosen is None and arguments.quick:
-            chosen = QUICK_PEERS.get(name)
-        return [] if chosen is None else ["--peers", chosen]
-
-    made = {
-        "cycles": ["cycles.py", *quick, *peers("cycles"), *(["--workers", "1,64"] if quick else [])],
-        "gateway": ["gateway.py", *quick, *peers("gateway")],
-        "handover": ["handover.py", *quick, *peers("handover")],
-        "idle_sessions": ["idle_sessions.py", *quick, *peers("idle_sessions")],
-        "held_locks": ["held_locks.py", *(quick or many), *peers("held_locks")],
-        "overload": ["overload.py", *quick],
-        "snapshot_pause": ["snapshot_pause.py", *quick],
-        "redis_port": ["redis_port.py", *quick],
-        "calls": ["calls.py", *quick],
-        "engine": ["engine.py", *prototype, *(["--quick", "--in-flight", "64"] if quick else ["--rounds", "2", "--seconds", "3"])],
-        "failover": ["failover.py", *(quick or ["--rounds", str(FAILOVER_ROUNDS)]), *peers("failover")],
-    }  # fmt: skip
-    if arguments.other_python:
-        made["python_builds"] = ["python_builds.py", *quick, "--other", str(arguments.other_python)]
-    if arguments.full and not quick:
-        made["snapshot_pause_million"] = ["snapshot_pause.py", "--locks", "1000000"]
-    if arguments.full:
-        made["joining"] = ["joining.py", *quick]
-    chosen = arguments.only.split(",") if arguments.only else list(made)
-    return {name: command for name, command in made.items() if name in chosen}
 
 
 def run_step(command: list[str], directory: Path) -> Any:
@@ -94,7 +54,7 @@ def run_step(command: list[str], directory: Path) -> Any:
 
 
 def end(process: subprocess.Popen[str], seconds_max: float) -> None:
-    """Tell a program to end. If it does not, end it and all that it started: its servers are in sessions of their own."""
+    """Tell a program to end. If it does not, end it and all that it started: its servers are in process groups of their own."""
     process.terminate()
     try:
         process.wait(seconds_max)
@@ -105,87 +65,46 @@ def end(process: subprocess.Popen[str], seconds_max: float) -> None:
         process.wait()
 
 
-def run(arguments: argparse.Namespace) -> dict[str, Any]:
-    directory = arguments.directory
-    directory.mkdir(parents=True, exist_ok=True)
-    result: dict[str, Any] = {
+def measure_part(name: str, arguments: argparse.Namespace) -> dict[str, Any]:
+    quick = ["--quick"] if arguments.quick else []
+    if name == "failover":
+        return run_step(["failover.py", *quick], arguments.directory)
+    return run_step(["fleet.py", name, *quick], arguments.directory)[name]
+
+
+def run(arguments: argparse.Namespace) -> int:
+    """Measure the chosen parts, saving each as soon as it is complete, and return the number that failed."""
+    arguments.directory.mkdir(parents=True, exist_ok=True)
+    facts = {
         "at": datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds"),
         "quick": arguments.quick,
-        "machine": machine_facts(directory),
-        "measurements": {},
-        "failed": {},
+        "machine": machine_facts(arguments.directory),
     }
-    all_began = time.perf_counter()
-    for name, command in steps(arguments).items():
+    path = report.PUBLISHED if arguments.publish else report.PUBLISHED.with_name("latest.json")
+    earlier = json.loads(path.read_text()) if arguments.publish and path.exists() else {}
+    results = {}
+    for name in arguments.only:
         say(f"-- {name}")
         began = time.perf_counter()
-        if began - all_began > arguments.minutes * 60:
-            result["failed"][name] = f"left out: {arguments.minutes:g} minutes were over"
-            continue
         try:
-            result["measurements"][name] = run_step(command, directory)
+            results[name] = measure_part(name, arguments) | facts
         except (RuntimeError, subprocess.TimeoutExpired, ValueError) as error:
-            result["failed"][name] = str(error)
             say(f"FAILED: {name}: {error}")
+            continue
         say(f"   {time.perf_counter() - began:.0f} s")
-    return result
-
-
-def merged(published: dict[str, Any], result: dict[str, Any], *, is_whole: bool) -> dict[str, Any]:
-    """What is published after a run: the newest of each measurement. A whole run replaces everything but what it could not measure;
-    another one replaces only what it has measured. `apart` says of which run a measurement is, if not of that of the page."""
-    base, failed = result, result["failed"]
-    if not is_whole:
-        base = published
-        measured = result["measurements"]
-        failed = {n: why for n, why in published["failed"].items() if n not in measured} | failed
-    runs = _runs(published) | _runs(result)
-    return base | {
-        "measurements": published["measurements"] | result["measurements"],
-        "failed": failed,
-        "apart": {name: run for name, run in runs.items() if run != _run_of(base)},
-    }
-
-
-def _run_of(result: dict[str, Any]) -> dict[str, str]:
-    return {"at": result["at"], "commit": result["machine"]["commit"]}
-
-
-def _runs(result: dict[str, Any]) -> dict[str, dict[str, str]]:
-    """Of which run each measurement is."""
-    return dict.fromkeys(result["measurements"], _run_of(result)) | result.get("apart", {})
+        path.parent.mkdir(exist_ok=True)
+        path.write_text(json.dumps(earlier | results, indent=1) + "\n")
+        if arguments.publish:
+            report.publish(earlier | results)
+    print(json.dumps(results) if arguments.json else report.render_terminal(results))
+    return len(set(arguments.only) - set(results))
 
 
 def main() -> int:
     options = parser(__doc__)
-    options.add_argument("--full", action="store_true", help="a million held locks, too")
-    options.add_argument(
-        "--publish", action="store_true", help="write docs/internals/performance.md anew"
-    )
-    options.add_argument("--only", help="some of them, e.g. cycles,handover")
-    options.add_argument("--peers", help="some of them, e.g. etcd,redis; '' for none")
-    options.add_argument(
-        "--minutes", type=float, default=60.0, help="nothing is begun after so many"
-    )
-    options.add_argument("--other-python", type=Path, help="beside which build the CPU is told")
-    options.add_argument("--prototype", type=Path, help="the file of the engine's prototype")
-    arguments = options.parse_args()
-    result = run(arguments)
-    RESULTS.mkdir(exist_ok=True)
-    written = RESULTS / ("published.json" if arguments.publish else "latest.json")
-    if arguments.publish:
-        is_whole = arguments.only is None
-        result = merged(json.loads(written.read_text()), result, is_whole=is_whole)
-    written.write_text(json.dumps(result, indent=1, sort_keys=True) + "\n")
-    print(json.dumps(result) if arguments.json else report.text(result))
-    say(f"written: {written}")
-    if arguments.publish:
-        report.publish(result)
-    else:
-        from charts import draw  # what is measured, and how, needs no matplotlib
-
-        draw(result, RESULTS / "charts")
-    return 1 if result["failed"] else 0
+    options.add_argument("--publish", action="store_true", help="rewrite the figures of the pages")
+    options.add_argument("--only", nargs="+", choices=[*PARTS, "failover"], default=list(PARTS))
+    return 1 if run(options.parse_args()) else 0
 
 
 if __name__ == "__main__":

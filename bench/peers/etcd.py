@@ -10,6 +10,7 @@ from signal import Signals
 from typing import Any
 
 from peers import PACKAGES
+from peers.delays import SLOW_SYNC_COMMAND
 from peers.processes import Processes, find_free_ports
 
 
@@ -25,9 +26,11 @@ def program() -> Path | None:
 class Server:
     """See `peers.Server`. The address is the list of client ports."""
 
-    title = "etcd, three nodes"
+    title = "etcd"
 
-    def __init__(self) -> None:
+    def __init__(self, *, delayed: bool = False) -> None:
+        self._delayed = delayed
+        self._dialed: list[int] = []
         self._processes = Processes()
         self._ports: list[int] = []
         self._peers: list[int] = []
@@ -44,19 +47,24 @@ class Server:
         ports = find_free_ports(6)
         self._ports, self._peers = ports[:3], ports[3:]
         self._directory = directory
+        self._dialed = self._peers
+        if self._delayed:
+            self._dialed = await self._processes.start_relay(self._peers, directory)
         for number in range(len(self._ports)):
             await self._spawn(number)
         await self._processes.listening(self._ports)
 
     async def _spawn(self, number: int) -> None:
-        cluster = ",".join(f"n{n}=http://127.0.0.1:{port}" for n, port in enumerate(self._peers))
+        cluster = ",".join(f"n{n}=http://127.0.0.1:{port}" for n, port in enumerate(self._dialed))
         client = f"http://127.0.0.1:{self._ports[number]}"
         own = f"http://127.0.0.1:{self._peers[number]}"
+        dialed = f"http://127.0.0.1:{self._dialed[number]}"
         await self._processes.spawn(
             f"n{number}",
-            [program() or "etcd", "--name", f"n{number}", "--data-dir", self._directory / f"n{number}",
+            [*(SLOW_SYNC_COMMAND if self._delayed else ()),
+             program() or "etcd", "--name", f"n{number}", "--data-dir", self._directory / f"n{number}",
              "--listen-client-urls", client, "--advertise-client-urls", client,
-             "--listen-peer-urls", own, "--initial-advertise-peer-urls", own,
+             "--listen-peer-urls", own, "--initial-advertise-peer-urls", dialed,
              "--initial-cluster", cluster, "--initial-cluster-state", "new",
              "--logger", "zap", "--log-level", "error"],
             self._directory,

@@ -1,25 +1,20 @@
-"""etcd through grpc.aio, which of its Python clients was the fastest here, connected to the leader.
+"""The etcd calls of a lock, through gRPC without a wrapper library.
 
-A worker's own key: put if absent under the worker's lease, delete if it is still that revision (two transactions; the revision is
-the fence). A contended key: etcd's own lock service, where the server does the waiting. Leases are kept alive on one stream.
+An acquire puts the key if it is absent, under a lease. A release deletes it if it still has that revision, which is the fence.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import itertools
-import secrets
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
 import grpc
-from measuring import Tape
 
-from peers.loops import Pair, loops, renew_evenly
+Pair = tuple[Callable[[], Awaitable[None]], Callable[[], Awaitable[None]]]
+"""The functions that acquire and release one lock."""
 
-LEASE_SECONDS = 10
-OPENED_AT_ONCE = 200
 pb: Any = grpc.protos("peers/etcd.proto")  # found along sys.path
 
 
@@ -31,38 +26,12 @@ class Client:
         self._channel = grpc.aio.insecure_channel(f"127.0.0.1:{port}", options=options)
         self.txn = self._call("etcdserverpb.KV/Txn", pb.TxnRequest, pb.TxnResponse)
         self.grant = self._call("etcdserverpb.Lease/LeaseGrant", pb.GrantRequest, pb.GrantResponse)
-        self.revoke = self._call(
-            "etcdserverpb.Lease/LeaseRevoke", pb.RevokeRequest, pb.RevokeResponse
-        )
-        self.lock = self._call("v3lockpb.Lock/Lock", pb.LockRequest, pb.LockResponse)
-        self.unlock = self._call("v3lockpb.Lock/Unlock", pb.UnlockRequest, pb.UnlockResponse)
         self.status = self._call(
             "etcdserverpb.Maintenance/Status", pb.StatusRequest, pb.StatusResponse
-        )
-        self._keep_alive = self._channel.stream_stream(
-            "/etcdserverpb.Lease/LeaseKeepAlive",
-            pb.KeepAliveRequest.SerializeToString,
-            pb.KeepAliveResponse.FromString,
         )
 
     def _call(self, path: str, request: Any, response: Any) -> Any:
         return self._channel.unary_unary(f"/{path}", request.SerializeToString, response.FromString)
-
-    async def keep_alive(self, leases: list[int], ttl_seconds: float) -> None:
-        """Renew each lease each third of its TTL, until cancelled. Raises RuntimeError if one has ended."""
-        stream = self._keep_alive()
-
-        async def watch() -> None:
-            async for answer in stream:
-                if answer.ttl <= 0:
-                    raise RuntimeError("a lease was lost")
-
-        async def renew(number: int) -> None:
-            await stream.write(pb.KeepAliveRequest(id=leases[number]))
-
-        async with asyncio.TaskGroup() as group:
-            group.create_task(watch())
-            group.create_task(renew_evenly(len(leases), ttl_seconds / 3, renew))
 
     async def close(self) -> None:
         await self._channel.close()
@@ -93,79 +62,33 @@ async def leader_port(ports: list[int]) -> int:
     raise RuntimeError("etcd has no leader")
 
 
-def own_key(client: Client, key: bytes, lease: int) -> Pair:
-    revision = 0
+def build_acquire(key: bytes, lease: int) -> Any:
     put = pb.Operation(put=pb.Put(key=key, value=b"owner", lease=lease))
-    delete = pb.Operation(delete=pb.Delete(key=key))
+    return pb.TxnRequest(compare=[_has_revision(key, 0)], success=[put])
 
-    def is_revision(number: int) -> Any:
-        return pb.Compare(result=0, target=1, key=key, create_revision=number)
+
+def build_release(key: bytes, revision: int) -> Any:
+    delete = pb.Operation(delete=pb.Delete(key=key))
+    return pb.TxnRequest(compare=[_has_revision(key, revision)], success=[delete])
+
+
+def _has_revision(key: bytes, revision: int) -> Any:
+    return pb.Compare(result=0, target=1, key=key, create_revision=revision)
+
+
+def own_key(client: Client, key: bytes, lease: int) -> Pair:
+    """Return the functions that acquire and release a key that no other worker uses."""
+    revision = 0
 
     async def acquire() -> None:
         nonlocal revision
-        done = await client.txn(pb.TxnRequest(compare=[is_revision(0)], success=[put]))
+        done = await client.txn(build_acquire(key, lease))
         if not done.succeeded:
-            raise RuntimeError("somebody else holds a key that nobody else wants")
+            raise RuntimeError(f"the new key {key!r} is already held")
         revision = done.header.revision
 
     async def release() -> None:
-        done = await client.txn(pb.TxnRequest(compare=[is_revision(revision)], success=[delete]))
-        if not done.succeeded:
-            raise RuntimeError("a lock was lost")
+        if not (await client.txn(build_release(key, revision))).succeeded:
+            raise RuntimeError(f"the lock of {key!r} was lost")
 
     return acquire, release
-
-
-def shared_key(client: Client, name: bytes, lease: int) -> Pair:
-    held = b""
-
-    async def acquire() -> None:
-        nonlocal held
-        held = (await client.lock(pb.LockRequest(name=name, lease=lease))).key
-
-    async def release() -> None:
-        await client.unlock(pb.UnlockRequest(key=held))
-
-    return acquire, release
-
-
-async def drive(address: list[int], tape: Tape, *, contended: bool) -> None:
-    async with connected(await leader_port(address)) as client:
-        leases = await _grant(client, tape.workers, LEASE_SECONDS)
-        keeping = asyncio.ensure_future(client.keep_alive(leases, LEASE_SECONDS))
-        if contended:
-            pairs = [shared_key(client, b"contended", lease) for lease in leases]
-        else:
-            pairs = [own_key(client, b"cycles/%d" % n, lease) for n, lease in enumerate(leases)]
-        try:
-            await loops(pairs, tape)
-        finally:
-            keeping.cancel()
-            await asyncio.wait([keeping])
-            for lease in leases:
-                await client.revoke(pb.RevokeRequest(id=lease))
-
-
-async def idle(
-    address: list[int], sessions: int, ttl_seconds: float, ready: Callable[[], object]
-) -> None:
-    """One lease a session with one key under it, all kept alive on one stream: the least that it can cost."""
-    async with connected(await leader_port(address)) as client:
-        leases: list[int] = []
-        ours = secrets.token_hex(4).encode()  # another try may have left keys
-        for first in range(0, sessions, OPENED_AT_ONCE):
-            # Long at first: opening thousands takes longer than the TTL. It plays no part in the cost of keeping them.
-            some = await _grant(client, min(OPENED_AT_ONCE, sessions - first), 3600)
-            keys = (b"idle/%s/%d" % (ours, number) for number in itertools.count(first))
-            pairs = [own_key(client, key, lease) for key, lease in zip(keys, some, strict=False)]
-            await asyncio.gather(*(acquire() for acquire, _ in pairs))
-            leases += some
-        ready()
-        await client.keep_alive(leases, ttl_seconds)
-
-
-async def _grant(client: Client, count: int, ttl_seconds: int) -> list[int]:
-    made = await asyncio.gather(
-        *(client.grant(pb.GrantRequest(ttl=ttl_seconds)) for _ in range(count))
-    )
-    return [each.id for each in made]

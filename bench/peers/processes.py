@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import signal
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 from holdfast_coordinator.local_cluster import find_free_ports as find_free_ports
+from peers.delays import build_relay_command
 
 READY_SECONDS_MAX = 60.0
-"""Three Java machines that start at once on two cores."""
 STOP_SECONDS_MAX = 15.0
 POLL_SECONDS = 0.05
+RELAY = "relay"
 
 
 class ServerError(Exception):
@@ -30,7 +30,7 @@ class Processes:
 
     @property
     def pids(self) -> list[int]:
-        return [process.pid for process, _ in self._running.values()]
+        return [process.pid for name, (process, _) in self._running.items() if name != RELAY]
 
     async def spawn(
         self, name: str, command: Sequence[str | Path], directory: Path, **options: Any
@@ -43,10 +43,19 @@ class Processes:
                 stdin=asyncio.subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
-                start_new_session=True,  # Ctrl-C goes to the benchmark, which then ends it
+                # Ctrl-C goes to the benchmark. A new session would also get a larger share of the CPU.
+                process_group=0,
                 **options,
             )
         self._running[name] = (process, log)
+
+    async def start_relay(self, ports: list[int], directory: Path) -> list[int]:
+        """Start a delaying relay to each of the ports, and return the ports on which it listens."""
+        listening = find_free_ports(len(ports))
+        await self.spawn(
+            RELAY, build_relay_command(dict(zip(listening, ports, strict=True))), directory
+        )
+        return listening
 
     def send(self, name: str, number: signal.Signals) -> None:
         self._running[name][0].send_signal(number)
@@ -97,15 +106,3 @@ async def _connects(port: int) -> bool:
 
 def _tail(log: Path) -> str:
     return log.read_text(errors="replace")[-600:]
-
-
-def free_files() -> None:
-    """Ten thousand sessions are as many connections: allow as many files as the system lets us."""
-    import resource
-
-    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-
-
-def is_root() -> bool:
-    return os.geteuid() == 0

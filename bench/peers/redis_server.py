@@ -10,9 +10,8 @@ from typing import Any
 
 from holdfast_jepsen.servers import programs
 from peers import PACKAGES
+from peers.delays import SLOW_SYNC_COMMAND
 from peers.processes import Processes, find_free_ports
-
-CLIENTS_MAX = 9_000
 
 
 def program() -> Path | None:
@@ -23,9 +22,10 @@ def program() -> Path | None:
 class Server:
     """See `peers.Server`. The address is the port."""
 
-    title = "Redis, one server"
+    title = "Redis"
 
-    def __init__(self) -> None:
+    def __init__(self, *, delayed: bool = False) -> None:
+        self._delayed = delayed
         self._processes = Processes()
         self._port = 0
 
@@ -40,9 +40,9 @@ class Server:
         (self._port,) = find_free_ports(1)
         await self._processes.spawn(
             "redis",
-            [program() or "redis-server", "--port", self._port, "--bind", "127.0.0.1", "--dir", directory,
-             "--save", "", "--appendonly", "yes", "--appendfsync", "always",
-             "--maxclients", CLIENTS_MAX],
+            [*(SLOW_SYNC_COMMAND if self._delayed else ()),
+             program() or "redis-server", "--port", self._port, "--bind", "127.0.0.1", "--dir", directory,
+             "--save", "", "--appendonly", "yes", "--appendfsync", "always"],
             directory,
         )  # fmt: skip
         await self._processes.listening([self._port])

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 import resource
 import signal
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any
 
 import pytest
 
@@ -43,13 +40,6 @@ def test_a_round_trip_goes_to_another_process() -> None:
     assert of_children() > before
 
 
-def test_three_writers_leave_no_files(tmp_path: Path) -> None:
-    import measuring
-
-    assert measuring.fdatasync_of_three_us(tmp_path) > 0
-    assert list(tmp_path.iterdir()) == []
-
-
 async def test_the_clock_of_a_failover_begins_with_the_signal(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -73,39 +63,6 @@ async def test_the_clock_of_a_failover_begins_with_the_signal(
             self.is_led = False
 
     assert await failover.without(Service(), "n1", signal.SIGKILL) >= 1.5
-
-
-async def test_the_load_beside_a_snapshot_comes_at_the_rate_that_was_asked_for(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """Each operation takes a millisecond here: the pauses are so much shorter."""
-    import snapshot_pause
-
-    from holdfast.table.outcomes import Granted
-
-    clock, done, turns = Clock(), 0, 0
-
-    class Node:
-        async def submit(self, operation: Any) -> Any:
-            nonlocal done
-            done += 1
-            clock.now += 0.001
-            return Granted(1, 1, ("k",), "exclusive", "s", 1000, (None,), 0)
-
-    async def sleep(seconds: float) -> None:
-        nonlocal turns
-        turns += 1
-        clock.now += max(0.0, seconds)
-        if turns == 100:
-            raise asyncio.CancelledError
-
-    monkeypatch.setattr(snapshot_pause, "time", clock)
-    monkeypatch.setattr(
-        snapshot_pause, "asyncio", SimpleNamespace(gather=asyncio.gather, sleep=sleep)
-    )
-    with pytest.raises(asyncio.CancelledError):
-        await snapshot_pause.load(Node(), 500, 0)
-    assert done / clock.now == pytest.approx(500)
 
 
 def test_a_run_of_the_simulator_without_invariants_is_a_whole_one() -> None:

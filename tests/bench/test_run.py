@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import os
 import select
 import signal
@@ -34,22 +33,6 @@ def run(monkeypatch: pytest.MonkeyPatch) -> Any:
     return run
 
 
-def options(**chosen: Any) -> argparse.Namespace:
-    none = dict.fromkeys(("prototype", "peers", "only", "other_python"))
-    return argparse.Namespace(**{"quick": False, "full": False, **none, **chosen})
-
-
-BESIDE_PEERS = ("cycles", "gateway", "handover", "idle_sessions", "held_locks", "failover")
-
-
-@pytest.mark.parametrize("quick", [True, False])
-def test_the_peers_that_were_chosen_are_those_of_every_measurement(run: Any, quick: bool) -> None:
-    commands = run.steps(options(quick=quick, peers="redis"))
-    for name in BESIDE_PEERS:
-        command = commands[name]
-        assert command[command.index("--peers") + 1] == "redis"
-
-
 def test_a_program_that_ends_with_an_error_has_failed_whatever_it_wrote(
     run: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
@@ -72,36 +55,3 @@ def test_a_program_that_does_not_end_is_ended_with_the_servers_that_it_started(r
             assert ended
         finally:
             os.close(server)
-
-
-def published(commit: str, **more: Any) -> dict[str, Any]:
-    return {"at": "2026-01-01T00:00:00", "machine": {"commit": commit}, "failed": {}, **more}
-
-
-def test_one_measurement_made_again_leaves_the_others_as_published(run: Any) -> None:
-    """And the page says of which commit it is."""
-    old = published("old", measurements={"cycles": 1, "gateway": 1}, failed={"handover": "no port"})
-    again = published("new", measurements={"gateway": 2, "handover": 2})
-    result = run.merged(old, again, is_whole=False)
-    assert result["measurements"] == {"cycles": 1, "gateway": 2, "handover": 2}
-    assert result["failed"] == {}
-    assert result["machine"] == {"commit": "old"}
-    assert {name: of["commit"] for name, of in result["apart"].items()} == {
-        "gateway": "new",
-        "handover": "new",
-    }
-
-
-def test_what_a_whole_run_could_not_measure_stays_as_published(run: Any) -> None:
-    """Also if that was of a still earlier run."""
-    apart = {"gateway": {"at": "2025-12-01T00:00:00", "commit": "oldest"}}
-    old = published("old", measurements={"cycles": 1, "gateway": 1, "overload": 1}, apart=apart)
-    new = published("new", measurements={"cycles": 2}, failed={"gateway": "no port"})
-    result = run.merged(old, new, is_whole=True)
-    assert result["measurements"] == {"cycles": 2, "gateway": 1, "overload": 1}
-    assert result["failed"] == {"gateway": "no port"}
-    assert result["machine"] == {"commit": "new"}
-    assert {name: of["commit"] for name, of in result["apart"].items()} == {
-        "gateway": "oldest",
-        "overload": "old",
-    }

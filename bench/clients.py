@@ -1,0 +1,161 @@
+"""One lock cycle on each system, through its fastest usual Python client.
+
+Each `connect_*` function takes the address of its server and returns a cycle: a function that acquires the lock of a payment and
+releases it. A blocking cycle returns the time of the grant. A refused acquire or a lost lock raises an exception.
+
+Libraries are imported on demand, so that a worker's memory is that of its own client.
+"""
+
+from __future__ import annotations
+
+import os
+import ssl
+from collections.abc import Awaitable, Callable
+from time import perf_counter
+from typing import Any, Final
+
+Cycle = Callable[[str], float]
+AsyncCycle = Callable[[str], Awaitable[object]]
+
+KEY: Final = "payments/{payment}/collect"
+TTL_SECONDS: Final = 10
+RETAIN_SECONDS: Final = 3_600
+ETCD_LEASE_SECONDS: Final = 3_600
+"""Longer than a run, so etcd's workers need not renew their leases."""
+REDIS_RELEASE_SCRIPT: Final = (
+    "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) end return 0"
+)
+
+
+def _holdfast_options(address: dict[str, Any]) -> dict[str, Any]:
+    tls = ssl.create_default_context(cafile=address["ca"]) if address["ca"] else None
+    return {"ttl": TTL_SECONDS, "token": address["token"], "tls": tls}
+
+
+def connect_holdfast(address: dict[str, Any]) -> Cycle:
+    import holdfast
+
+    client = holdfast.connect_sync(address["endpoints"], **_holdfast_options(address))
+
+    def cycle(payment: str) -> float:
+        with client.lock(f"payments/{payment}/collect"):
+            return perf_counter()
+
+    return cycle
+
+
+def connect_holdfast_once(address: dict[str, Any]) -> Cycle:
+    import holdfast
+
+    client = holdfast.connect_sync(address["endpoints"], **_holdfast_options(address))
+
+    @client.once(KEY, retain=RETAIN_SECONDS)
+    def charge(payment: str, amount: int) -> dict[str, Any]:
+        return {"id": payment, "amount": amount, "status": "succeeded", "at": perf_counter()}
+
+    return lambda payment: charge(payment, 1999)["at"]
+
+
+async def connect_holdfast_async(address: dict[str, Any]) -> AsyncCycle:
+    import holdfast
+
+    client = await holdfast.connect(address["endpoints"], **_holdfast_options(address)).__aenter__()
+
+    async def cycle(payment: str) -> None:
+        async with client.lock(f"payments/{payment}/collect"):
+            pass
+
+    return cycle
+
+
+def connect_redis(port: int) -> Cycle:
+    """Use redis-py's `Lock`, with the hiredis parser."""
+    import redis
+
+    client = redis.Redis("127.0.0.1", port)
+
+    def cycle(payment: str) -> float:
+        with client.lock(f"payments/{payment}/collect", timeout=TTL_SECONDS, blocking=False):
+            return perf_counter()
+
+    return cycle
+
+
+def connect_redis_port(address: dict[str, Any]) -> Cycle:
+    """Use redis-py on one node of Holdfast; the processes of a fleet spread over the nodes."""
+    ports = address["redis_ports"]
+    return connect_redis(ports[os.getpid() % len(ports)])
+
+
+async def connect_redis_async(port: int) -> AsyncCycle:
+    """Use valkey-glide, which multiplexes all tasks on one connection."""
+    import glide
+
+    node = glide.NodeAddress("127.0.0.1", port)
+    configuration = glide.GlideClientConfiguration([node], request_timeout=TTL_SECONDS * 1000)
+    client = await glide.GlideClient.create(configuration)
+    script = await client.custom_command(["SCRIPT", "LOAD", REDIS_RELEASE_SCRIPT])
+    ttl_ms = str(TTL_SECONDS * 1000)
+
+    async def cycle(payment: str) -> None:
+        key = f"payments/{payment}/collect"
+        _require(await client.custom_command(["SET", key, payment, "NX", "PX", ttl_ms]))
+        _require(await client.custom_command(["EVALSHA", script, "1", key, payment]))
+
+    return cycle
+
+
+def connect_etcd(leader_port: int) -> Cycle:
+    """Use gRPC directly, at the leader: put if absent under a lease, then delete if unchanged."""
+    import grpc
+    from peers.etcd_client import build_acquire, build_release, pb
+
+    channel = grpc.insecure_channel(f"127.0.0.1:{leader_port}")
+
+    def bind(path: str, request: Any, response: Any) -> Any:
+        return channel.unary_unary(path, request.SerializeToString, response.FromString)
+
+    grant = bind("/etcdserverpb.Lease/LeaseGrant", pb.GrantRequest, pb.GrantResponse)
+    txn = bind("/etcdserverpb.KV/Txn", pb.TxnRequest, pb.TxnResponse)
+    lease = grant(pb.GrantRequest(ttl=ETCD_LEASE_SECONDS)).id
+
+    def cycle(payment: str) -> float:
+        key = f"payments/{payment}/collect".encode()
+        acquired = txn(build_acquire(key, lease))
+        granted_at = perf_counter()
+        _require(acquired.succeeded and txn(build_release(key, acquired.header.revision)).succeeded)
+        return granted_at
+
+    return cycle
+
+
+async def connect_etcd_async(leader_port: int) -> AsyncCycle:
+    from peers.etcd_client import Client, own_key, pb
+
+    client = Client(leader_port)
+    lease = (await client.grant(pb.GrantRequest(ttl=ETCD_LEASE_SECONDS))).id
+
+    async def cycle(payment: str) -> None:
+        acquire, release = own_key(client, f"payments/{payment}/collect".encode(), lease)
+        await acquire()
+        await release()
+
+    return cycle
+
+
+def _require(succeeded: object) -> None:
+    if not succeeded:
+        raise RuntimeError("the lock of a new key was refused or lost; check the server's log")
+
+
+CLIENTS: Final[dict[str, tuple[str, Callable[[Any], Any]]]] = {
+    "holdfast": ("holdfast", connect_holdfast),
+    "holdfast-once": ("holdfast", connect_holdfast_once),
+    "holdfast-async": ("holdfast", connect_holdfast_async),
+    "redis-port": ("redis", connect_redis_port),
+    "redis": ("redis", connect_redis),
+    "redis-async": ("glide", connect_redis_async),
+    "etcd": ("peers.etcd_client", connect_etcd),
+    "etcd-async": ("peers.etcd_client", connect_etcd_async),
+}
+"""Each client's module, which is imported before the workers fork, and its `connect_*` function."""

@@ -1,0 +1,271 @@
+"""Measure lock cycles as users run them: in processes, threads and tasks, each cycle under a new key.
+
+    python bench/fleet.py                                    all parts, about twelve minutes
+    python bench/fleet.py shapes --shapes processes --quick  one comparison, for a first look
+    python bench/fleet.py --baseline CHECKOUT                this tree beside another checkout
+
+Parts:
+    shapes      Holdfast beside etcd and one fsyncing Redis
+    production  prefix rights, a quota and TLS, relative to the default settings
+    once        `once` with a million records on disk, relative to a plain lock cycle
+    latency     percentiles at a fixed arrival rate, also with a slower network and slower disks
+    fast-paths  each fast path, relative to the same code without it
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import contextlib
+import importlib.util
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import AsyncIterator, Mapping
+from pathlib import Path
+from typing import Any, Final
+
+import report
+import wrk
+from measuring import FOLDER, answer, parser
+from peers import PACKAGES, Server, etcd, holdfast_cluster, redis_server
+from rounds import Contender, Shape, compare, start_workers
+
+SHAPES: Final = {
+    "processes": Shape("32 processes", 32, 1),
+    "threads": Shape("32 threads", 1, 32),
+    "tasks": Shape("256 tasks", 1, 256, is_async=True),
+    "single": Shape("1 process", 1, 1),
+}
+TASKS_64: Final = Shape("64 tasks", 1, 64, is_async=True)
+ARRIVALS_PER_SECOND: Final = 400
+"""The rate of the latency part: under half of what the slowest contender can do."""
+RECORDS, QUICK_RECORDS = 1_000_000, 20_000
+QUICK_ROUNDS, QUICK_SECONDS = 2, 0.4
+FAST_PATHS: Final = {
+    "client": ("holdfast.connection.requester.Requester.send_on_fast_path", "lambda *_: None"),
+    "http": ("holdfast_coordinator.http.server.connections.can_use_fast_path", "lambda: False"),
+    "redis-release": ("holdfast_coordinator.redis.scripts._RELEASE_TOKENS", "[]"),
+}
+"""Each fast path's entry point, and the source of a replacement that switches it off."""
+
+
+class Run:
+    """The servers and results of one part. Leaving `stack` stops the servers."""
+
+    def __init__(self, arguments: argparse.Namespace, stack: contextlib.AsyncExitStack) -> None:
+        self.arguments = arguments
+        folder = tempfile.TemporaryDirectory(prefix="run-", dir=arguments.directory)
+        self.directory = Path(stack.enter_context(folder)).resolve()
+        self._stack = stack
+        self.result: dict[str, Any] = {"versions": {}, "comparisons": {}}
+
+    async def start(self, server: Server) -> Server:
+        if (why := server.missing()) is not None:
+            raise SystemExit(f"{server.title} cannot be measured without {why}")
+        self._stack.push_async_callback(server.stop)
+        await server.start(Path(tempfile.mkdtemp(dir=self.directory)))
+        self.result["versions"][server.title] = server.version()
+        return server
+
+    async def start_holdfast(self, **settings: Any) -> Server:
+        return await self.start(holdfast_cluster.Server(**settings))
+
+    async def start_systems(self, *, delayed: bool = False) -> dict[str, Server]:
+        """Start Holdfast, etcd and Redis, and return them by the names of their clients."""
+        return {
+            "holdfast": await self.start_holdfast(delayed=delayed),
+            "etcd": await self.start(etcd.Server(delayed=delayed)),
+            "redis": await self.start(redis_server.Server(delayed=delayed)),
+        }
+
+    async def compare(
+        self,
+        title: str,
+        contenders: Mapping[str, contextlib.AbstractAsyncContextManager[Contender]],
+        rounds: int,
+        seconds: float,
+    ) -> None:
+        """Start the contenders' clients, measure them in interleaved rounds, and record the result under `title`."""
+        if self.arguments.quick:
+            rounds, seconds = QUICK_ROUNDS, QUICK_SECONDS
+        rounds, seconds = self.arguments.rounds or rounds, self.arguments.seconds or seconds
+        async with contextlib.AsyncExitStack() as stack:
+            started = {
+                name: await stack.enter_async_context(each) for name, each in contenders.items()
+            }
+            self.result["comparisons"][title] = await compare(title, started, rounds, seconds)
+
+
+@contextlib.asynccontextmanager
+async def connect(
+    client: str, server: Server, shape: Shape, **options: Any
+) -> AsyncIterator[Contender]:
+    address = server.address
+    if client == "etcd":
+        from peers.etcd_client import leader_port
+
+        address = await leader_port(address)
+    async with start_workers(client, address, shape, **options) as load:
+        yield Contender(server, load)
+
+
+@contextlib.asynccontextmanager
+async def connect_wrk(server: Server) -> AsyncIterator[Contender]:
+    yield Contender(server, await wrk.prepare_load(server.address["endpoints"][0]))
+
+
+def require_program(name: str) -> None:
+    if shutil.which(name) is None:
+        raise SystemExit(f"{name} is not installed; run: apt-get install {name}")
+
+
+async def measure_shapes(run: Run) -> None:
+    if importlib.util.find_spec("glide") is None:
+        raise SystemExit(f"valkey-glide is not installed; {PACKAGES}")
+    servers = await run.start_systems()
+    for name in run.arguments.shapes:
+        shape = SHAPES[name]
+        contenders = {client: connect(client, server, shape) for client, server in servers.items()}
+        if shape.concurrency == 1:
+            contenders["redis-port"] = connect("redis-port", servers["holdfast"], shape)
+        await run.compare(shape.title, contenders, 7, 0.7 if name == "single" else 2)
+
+
+async def measure_production(run: Run) -> None:
+    servers = {
+        "default": await run.start_holdfast(),
+        "restricted": await run.start_holdfast(restricted=True),
+        "tls": await run.start_holdfast(restricted=True, tls=True),
+    }
+    for shape in (TASKS_64, SHAPES["processes"]):
+        contenders = {name: connect("holdfast", server, shape) for name, server in servers.items()}
+        await run.compare(shape.title, contenders, 15, 1)
+
+
+async def measure_once(run: Run) -> None:
+    records = run.result["records"] = QUICK_RECORDS if run.arguments.quick else RECORDS
+    backup = run.arguments.directory / f"records-{records}.backup"
+    if not backup.exists():
+        command = [sys.executable, FOLDER / "bulk_load.py", backup, str(records)]
+        await asyncio.to_thread(subprocess.run, command, check=True)
+    shape = SHAPES["processes"]
+    contenders = {
+        "cycle": connect("holdfast", await run.start_holdfast(backup=backup), shape),
+        "once": connect("holdfast-once", await run.start_holdfast(backup=backup), shape),
+    }
+    await run.compare(shape.title, contenders, 11, 2)
+
+
+async def measure_latency(run: Run) -> None:
+    require_program("strace")
+    run.result["rate"] = ARRIVALS_PER_SECOND
+    for title, delayed in (("local", False), ("delayed", True)):
+        servers = await run.start_systems(delayed=delayed)
+        contenders = {
+            client: connect(client, server, SHAPES["processes"], rate=ARRIVALS_PER_SECOND)
+            for client, server in servers.items()
+        }
+        await run.compare(title, contenders, 5, 5)
+        for server in servers.values():
+            await server.stop()
+
+
+async def measure_fast_paths(run: Run) -> None:
+    require_program("wrk")
+    fast = await run.start_holdfast()
+    for name, (target, replacement) in FAST_PATHS.items():
+        folder = run.directory / name
+        folder.mkdir()
+        # Python only warns about an error in sitecustomize, which would leave the path switched on.
+        (folder / "sitecustomize.py").write_text(
+            "import os, traceback, unittest.mock\n"
+            f"try: unittest.mock.patch({target!r}, {replacement}).start()\n"
+            "except Exception: traceback.print_exc(); os._exit(1)\n"
+        )
+        off = {"PYTHONPATH": str(folder)}
+        if name == "client":
+            contenders = {
+                "on": connect("holdfast", fast, SHAPES["tasks"]),
+                "off": connect("holdfast", fast, SHAPES["tasks"], environment=off),
+            }
+            await run.compare(name, contenders, 11, 1)
+            continue
+        general = await run.start_holdfast(environment=off)
+        contenders = {
+            side: connect_wrk(server)
+            if name == "http"
+            else connect("redis-port", server, SHAPES["processes"])
+            for side, server in (("on", fast), ("off", general))
+        }
+        await run.compare(name, contenders, 11, 1)
+        await general.stop()
+
+
+async def measure_baseline(run: Run) -> None:
+    checkout = run.arguments.baseline.resolve()
+    theirs = {"PYTHONPATH": f"{checkout}/client:{checkout}/coordinator"}
+    ours, baseline = await run.start_holdfast(), await run.start_holdfast(environment=theirs)
+    client = {} if run.arguments.same_client else theirs
+    for name in run.arguments.shapes:
+        shape = SHAPES[name]
+        contenders = {
+            "this tree": connect("holdfast", ours, shape),
+            "baseline": connect("holdfast", baseline, shape, environment=client),
+        }
+        await run.compare(shape.title, contenders, 15, 1)
+
+
+PARTS: Final = {
+    "shapes": measure_shapes,
+    "production": measure_production,
+    "once": measure_once,
+    "latency": measure_latency,
+    "fast-paths": measure_fast_paths,
+}
+
+
+async def measure(arguments: argparse.Namespace) -> dict[str, Any]:
+    parts = {name: PARTS[name] for name in arguments.parts or PARTS}
+    results = {}
+    for name, part in ({"baseline": measure_baseline} if arguments.baseline else parts).items():
+        async with contextlib.AsyncExitStack() as stack:
+            run = Run(arguments, stack)
+            await part(run)
+        results[name] = run.result
+    return results
+
+
+def main() -> None:
+    options = parser(__doc__)
+    options.add_argument("parts", nargs="*", metavar="PART", help="default: all")
+    options.add_argument(
+        "--shapes",
+        nargs="+",
+        choices=SHAPES,
+        default=list(SHAPES),
+        help="for the part `shapes` and --baseline",
+    )
+    options.add_argument("--rounds", type=int, help="rounds of each comparison; at least 2")
+    options.add_argument("--seconds", type=float, help="length of a window")
+    options.add_argument("--baseline", type=Path, help="compare with this checkout instead")
+    options.add_argument(
+        "--same-client", action="store_true", help="use this tree's client on the baseline's nodes"
+    )
+    arguments = options.parse_args()
+    if unknown := set(arguments.parts) - set(PARTS):
+        options.error(f"unknown part {unknown.pop()!r}; choose from {', '.join(PARTS)}")
+    if arguments.rounds is not None and arguments.rounds < 2:
+        options.error(f"--rounds must be at least 2, not {arguments.rounds}")
+    if arguments.seconds is not None and not arguments.seconds > 0:
+        options.error(f"--seconds must be positive, not {arguments.seconds}")
+    if arguments.baseline and not (arguments.baseline / "client" / "holdfast").is_dir():
+        options.error(f"{arguments.baseline} is not a checkout of Holdfast")
+    arguments.directory.mkdir(parents=True, exist_ok=True)
+    results = asyncio.run(measure(arguments))
+    answer(results, as_json=arguments.json, table=report.render_terminal(results))
+
+
+if __name__ == "__main__":
+    main()
