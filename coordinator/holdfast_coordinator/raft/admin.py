@@ -10,10 +10,12 @@ from __future__ import annotations
 import contextlib
 from typing import TYPE_CHECKING, Any, cast
 
+from holdfast.protocol.advice import LOST_QUORUM_ADVICE
 from holdfast_coordinator.raft.core import messages
 from holdfast_coordinator.raft.core.kernel import Kernel
 from holdfast_coordinator.raft.errors import AdminRefused, EngineFailure
 from holdfast_coordinator.raft.membership.configuration import Member
+from holdfast_coordinator.raft.membership.peers import ROLLED_BACK, explain_refusal
 from holdfast_coordinator.raft.resources import EngineResources
 from holdfast_coordinator.raft.scheduler import RoundScheduler
 from holdfast_coordinator.raft.snapshot import snapshots
@@ -91,6 +93,11 @@ class AdminCommands:
 
     async def replace_node(self, name: str) -> None:
         """Admit the new data directory of node `name`, and wait until the admission is committed."""
+        if self._leader is None:
+            raise AdminRefused(
+                "no_leader",
+                f"cannot replace {name}: there is no leader; retry later. {LOST_QUORUM_ADVICE}",
+            )
         kernel, leader = self._require_leader(f"replace {name}")
         registry, network = self._resources.book, self._resources.network
         assert registry is not None  # noqa: S101
@@ -100,6 +107,8 @@ class AdminCommands:
                 f"{name} is running with its registered data directory; there is nothing to replace",
             )
         directory = registry.refused.get(name)
+        if directory is None and self._resources.refused_directories.get(name) == ROLLED_BACK:
+            raise AdminRefused("conflict", explain_refusal(name, ROLLED_BACK))
         if directory is None:
             raise AdminRefused(
                 "conflict",

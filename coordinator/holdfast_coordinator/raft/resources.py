@@ -17,10 +17,12 @@ from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.membership import peers
 from holdfast_coordinator.raft.membership.directory_gate import DirectoryIdPeerPolicy
 from holdfast_coordinator.raft.membership.limits_agreement import LimitsAgreement
+from holdfast_coordinator.raft.membership.rollback import RollbackGuard
 from holdfast_coordinator.raft.snapshot.compaction import Compactor
 from holdfast_coordinator.raft.snapshot.snapshots import SnapshotStore
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_coordinator.raft.storage.journal import Journal
+from holdfast_coordinator.raft.storage.run_history import RUN_ID_BYTES
 from holdfast_coordinator.raft.transport.peer_connection import TransportConfig
 from holdfast_coordinator.raft.transport.peer_network import PeerNetwork
 
@@ -54,6 +56,7 @@ class EngineResources:
         self.snapshots: SnapshotStore | None = None
         self.limits: LimitsAgreement | None = None
         self.kernel: Kernel | None = None
+        self.guard: RollbackGuard | None = None
         self.network: PeerNetwork | None = None
         self.compactor: Compactor | None = None
         self.healthy_kernel: Kernel | None = None
@@ -64,6 +67,23 @@ class EngineResources:
         """The last log index that the newest local snapshot covers, or 0 if there is no snapshot."""
         newest = None if self.snapshots is None else self.snapshots.newest
         return 0 if newest is None else newest.index
+
+    @property
+    def refused_directories(self) -> dict[str, str]:
+        """The members whose data directory is refused, each with the handshake verdict; this node if it is rolled back."""
+        registry, guard, network = self.book, self.guard, self.network
+        if registry is None or guard is None or network is None:
+            return {}
+        unregistered = {
+            name
+            for name, directory in registry.refused.items()
+            if name in registry.voters
+            and name in registry.known
+            and name not in network.connected_peers
+            and registry.pending_replacements.get(name) != directory
+        }
+        rolled_back = dict.fromkeys(guard.rolled_back_nodes, peers.ROLLED_BACK)
+        return rolled_back | dict.fromkeys(unregistered, peers.DIRECTORY_MISMATCH)
 
     async def recover_and_listen(
         self, host: Host, receiver: NetworkListener, new_nonce: Callable[[int], bytes]
@@ -95,6 +115,15 @@ class EngineResources:
                     has_log=has_entries or bool(self.snapshots.snapshot_indices()),
                 )
             self.kernel = self.healthy_kernel = self._create_kernel(host)
+            self.guard = RollbackGuard(
+                directory,
+                self.book,
+                self.journal,
+                self.kernel,
+                run_id=new_nonce(RUN_ID_BYTES),
+                disconnect_all=self._disconnect_all,
+                fail=self._fail,
+            )
             self.network = self._create_network(self.book, receiver, new_nonce)
             stats = EngineStats(self.kernel.stats, self.network.stats, self.journal)
             await self._start_listening(self.network)
@@ -125,6 +154,9 @@ class EngineResources:
         network, self.network = self.network, None
         if network is not None:
             await network.stop()
+        guard, self.guard = self.guard, None
+        if guard is not None and self.healthy_kernel is not None:
+            guard.close()
         if self.kernel is not None:
             self.kernel.close()
         journal, self.journal = self.journal, None
@@ -216,6 +248,7 @@ class EngineResources:
             new_nonce=new_nonce,
             gate=DirectoryIdPeerPolicy(registry, self._fail, self.limits),
             certificates=certificates,
+            guard=self.guard,
         )
 
     async def _start_listening(self, network: PeerNetwork) -> None:

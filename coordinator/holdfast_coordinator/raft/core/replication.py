@@ -6,6 +6,7 @@ pysyncobj decides which entries each peer needs and which are committed. This mo
   snapshot.
 * An acknowledgement counts only in its own term, only for entries that were sent, and only from an admitted data
   directory (D3, D20, D37).
+* A peer that lacks entries that it has acknowledged is refused, because its data directory was rolled back.
 * An entry is taken from the host in the same step that appends it (D35).
 """
 
@@ -66,6 +67,8 @@ class Replication:
         self._deferred: set[str] = set()
         """Peers that wait for a snapshot, or for the commit of their own removal."""
         self._reset_stamp: dict[str, int] = {}
+        self._probe_stamp: dict[str, int] = {}
+        """For each peer that asked for entries that it had acknowledged: the stamp of the next append that it must accept, or 0."""
         self.commit_notice_deadline = float("inf")
         """The time by which the leader must send its new commit index to the followers."""
         self._is_commit_notice_due = False
@@ -92,6 +95,10 @@ class Replication:
             tuple([(term, command) for command, _, term in entries]),
         )
         self._appends.append((peer, append))
+        if self._probe_stamp.get(peer) == 0 and (
+            append.prev_index <= replica.raft.match_index[replica.peers[peer]]
+        ):
+            self._probe_stamp[peer] = append.stamp
         self._append_bytes[peer] += sum([len(entry[0]) for entry in entries])
         if self._append_bytes[peer] > REPLICATION_BYTES_PER_TICK:
             # pysyncobj keeps queueing appends for as long as it considers the peer connected.
@@ -134,6 +141,7 @@ class Replication:
         """Discard a disconnected peer's queued appends, snapshot transfer and flow control state."""
         for peers in (self._paused, self._blocked, self._deferred):
             peers.discard(peer)
+        self._probe_stamp.pop(peer, None)
         if self._snapshots is not None:
             self._snapshots.cancel(peer)
         self._appends = [item for item in self._appends if item[0] != peer]
@@ -152,6 +160,8 @@ class Replication:
             return replica.count_dropped_message("ack of what was never sent")
         node, next_index, heard_at = replica.peers[peer], raft.next_index, raft.heard_at
         match_index = raft.match_index[node]
+        if ack.reset and self._probe_stamp.get(peer) == ack.stamp > 0:
+            return self._admission.on_acknowledged_entries_lost(peer)
         # After a gap, a follower rejects every append in flight. Only the first rejection moves the leader back.
         reset = ack.reset and ack.stamp > self._reset_stamp.get(peer, -1)
         counts = self._admission.can_count_ack(
@@ -175,12 +185,16 @@ class Replication:
             self._reset_stamp[peer] = replica.stamp
             matches = raft.match_index[node]
             next_index[node] = message_filter.next_index_after_rejection(ack, matches, last_index)
+            if ack.next_index <= matches:
+                # Not yet proof of a loss: a follower with a conflict also asks for a whole term again (D22).
+                self._probe_stamp[peer] = 0
             raft.replicate_soon()
         return None
 
     def on_became_leader(self) -> None:
         """Forget the append rejections of earlier terms when this node becomes leader."""
         self._reset_stamp.clear()
+        self._probe_stamp.clear()
 
     # Snapshots, for peers whose next entry the log no longer has.
 

@@ -6,14 +6,18 @@ entry is committed, the new directory is accepted (D37). `peers` stores the dire
 
 from __future__ import annotations
 
+import logging
 from typing import TYPE_CHECKING
 
 from holdfast_coordinator.raft.core import messages
+from holdfast_coordinator.raft.membership.peers import ROLLED_BACK, explain_refusal
 
 if TYPE_CHECKING:
     from holdfast_coordinator.raft.core.replica import Replica
     from holdfast_coordinator.raft.membership.configuration import Configuration
     from holdfast_coordinator.raft.membership.peers import PeerRegistry
+
+log = logging.getLogger("holdfast_coordinator.raft.engine")
 
 
 class DirectoryAdmission:
@@ -43,6 +47,15 @@ class DirectoryAdmission:
         if self._registry is not None and (admitted := self._registry.admitted_directories()):
             self._replica.send(peer, messages.AdmittedDirectories(tuple(admitted)))
 
+    def on_acknowledged_entries_lost(self, peer: str) -> None:
+        """Refuse a peer that has rejected an append at or below the index that it acknowledged in this term."""
+        registry = self._registry
+        if registry is None or peer not in registry.known:
+            return
+        registry.record_lost_entries(peer)
+        log.error("%s refuses %s: %s", registry.node, peer, explain_refusal(peer, ROLLED_BACK))
+        self._reset_match_index_and_disconnect(peer)
+
     def propose_admission(self, node: str, directory: str) -> bool:
         """Append a log entry that admits a new data directory for `node`, unless one is already pending.
 
@@ -57,9 +70,9 @@ class DirectoryAdmission:
         if node not in configuration.names or configuration.index > raft.commit_index:
             return False  # an admission counts as a membership change: only one at a time
         command = messages.encode_directory_admission_entry(node, directory)
-        log = replica.journal
-        unapplied = range(max(raft.last_applied + 1 - log[0][1], 0), len(log))
-        if not any(log[position][0] == command for position in unapplied):
+        journal = replica.journal
+        unapplied = range(max(raft.last_applied + 1 - journal[0][1], 0), len(journal))
+        if not any(journal[position][0] == command for position in unapplied):
             self.on_entry_appended(replica.append_internal_entry(command), command)
         return True
 

@@ -8,7 +8,11 @@ from typing import TYPE_CHECKING
 from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.membership.peers import (
     ACCEPTED,
+    DIRECTORY_MISMATCH,
+    JOINING,
     LIMITS_MISMATCH,
+    NEW_DIRECTORY,
+    ROLLED_BACK,
     HandshakeIdentity,
     HandshakeVerdict,
     PeerRegistry,
@@ -51,10 +55,13 @@ class DirectoryIdPeerPolicy:
         limits = self._limits
         if verdict.code == LIMITS_MISMATCH and limits and limits.on_other_digest(peer, theirs):
             return verdict  # the next handshake presents the peer's digest
-        if verdict.code != ACCEPTED and self._record_refusal_if_new("judge", peer, verdict.code):
-            log.warning(
-                "%s refuses %s: %s", self._registry.node, peer, explain_refusal(peer, verdict.code)
-            )
+        is_unregistered = verdict.code in (NEW_DIRECTORY, DIRECTORY_MISMATCH)
+        if is_unregistered and self._registry.is_being_admitted(peer, theirs):
+            verdict = HandshakeVerdict(JOINING)
+        if self._registry.has_lost_entries(peer, theirs.directory.hex()):
+            self._log_own_refusal(peer, ROLLED_BACK)
+        elif verdict.code != ACCEPTED:
+            self._log_own_refusal(peer, verdict.code)
         return verdict
 
     def on_peer_accepted(
@@ -72,8 +79,18 @@ class DirectoryIdPeerPolicy:
 
     def on_refused_by_peer(self, peer: str, code: str) -> None:
         """Log that a peer refused this node, unless the same reason was already logged."""
-        if self._record_refusal_if_new("refused", peer, code):
-            log.error("%s refuses this node: %s", peer, explain_refusal(self._registry.node, code))
+        if code == ROLLED_BACK:  # the peer's verdict on itself
+            self._log_own_refusal(peer, code)
+        elif self._record_refusal_if_new("refused", peer, code):
+            level = logging.INFO if code == JOINING else logging.ERROR
+            advice = explain_refusal(self._registry.node, code)
+            log.log(level, "%s refuses this node: %s", peer, advice)
+
+    def _log_own_refusal(self, peer: str, code: str) -> None:
+        if self._record_refusal_if_new("judge", peer, code):
+            level = logging.INFO if code == JOINING else logging.WARNING
+            node = self._registry.node
+            log.log(level, "%s refuses %s: %s", node, peer, explain_refusal(peer, code))
 
     def _record_refusal_if_new(self, direction: str, peer: str, code: str) -> bool:
         before, self._logged_refusals[direction, peer] = (

@@ -21,7 +21,8 @@ The rules, which docs/internals/engine.md proves sufficient:
 * A joining node is admitted in the same way, as is a directory that reuses the name of a removed node.
 
 The `peers` file holds one line of JSON and its CRC-32C: the founders, the bootstrap flag, the known ids (and during
-bootstrap, which of them no handshake has confirmed), the term above which this node votes, and the digest of a restored state.
+bootstrap, which of them no handshake has confirmed), the term above which this node votes, the digest of a restored state, and the
+directories that have lost acknowledged entries.
 """
 
 from __future__ import annotations
@@ -60,7 +61,23 @@ DIRECTORY_MISMATCH = "another data directory"
 NOT_A_MEMBER = "not a member"
 NEW_DIRECTORY = "new data directory"
 LIMITS_MISMATCH = "other limits"
-VERDICTS = frozenset({ACCEPTED, DIRECTORY_MISMATCH, NEW_DIRECTORY, NOT_A_MEMBER, LIMITS_MISMATCH})
+ROLLED_BACK = "rolled back"
+"""The verdict of a node on itself: the receiver's evidence, or earlier evidence, shows that it has lost data."""
+JOINING = "not admitted yet"
+"""The verdict on a directory whose admission needs nothing more from an operator."""
+OLDER_VERDICTS = {JOINING: NEW_DIRECTORY}
+"""The verdicts that an older version does not know, and what it is sent instead."""
+VERDICTS = frozenset(
+    {
+        ACCEPTED,
+        DIRECTORY_MISMATCH,
+        NEW_DIRECTORY,
+        NOT_A_MEMBER,
+        LIMITS_MISMATCH,
+        ROLLED_BACK,
+        JOINING,
+    }
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,6 +145,10 @@ class PeerRegistry:
         self._files = files
         self.limits_digest = limits
         """The digest of the initial limits that this node presents, and expects of its peers."""
+        self.is_self_rolled_back = False
+        """Whether this node's own directory is an older copy of itself (`rollback`)."""
+        self._lost_entries: dict[str, str] = {}
+        """The directory id of each peer that, with this node as leader, lacked entries that it had acknowledged."""
         self._votes_after_term: int | None = None
         self._restored_state_digest = ""
         self._known_without_handshake: set[str] = set()
@@ -205,7 +226,7 @@ class PeerRegistry:
     def may_vote(self, term: int) -> bool:
         """Return whether this node may vote in `term` without repeating a vote of a lost disk."""
         own = self.known.get(self.node)
-        if own is None or not self.knows_all_voter_directories:
+        if own is None or self.is_self_rolled_back or not self.knows_all_voter_directories:
             return False
         return own.admission == 0 or (
             self._votes_after_term is not None and term > self._votes_after_term
@@ -217,6 +238,15 @@ class PeerRegistry:
         if known is None or peer in self.pending_replacements:
             return False
         return known.admission <= min(index, commit_index)
+
+    def has_lost_entries(self, peer: str, directory: str) -> bool:
+        """Return whether this directory of a peer was found to lack entries that it had acknowledged."""
+        return self._lost_entries.get(peer) == directory
+
+    def is_being_admitted(self, peer: str, theirs: HandshakeIdentity) -> bool:
+        """Return whether the leader admits the directory that a member presents without a further command."""
+        is_new_learner = peer not in self.voters and theirs.state != MEMBER
+        return is_new_learner or self.pending_replacements.get(peer) == theirs.directory.hex()
 
     def boot_id(self, opened: int) -> int:
         """Return a boot number that is unique across all of this node's data directories.
@@ -258,7 +288,8 @@ class PeerRegistry:
         known = self.known.get(peer)
         if known is None:
             return self._check_unknown_peer(peer, theirs)
-        if known.directory == directory and peer not in self.pending_replacements:
+        is_withdrawn = peer in self.pending_replacements or self.has_lost_entries(peer, directory)
+        if known.directory == directory and not is_withdrawn:
             return HandshakeVerdict(ACCEPTED, known.admission)
         if known.directory != directory:
             self._record_refusal(peer, theirs)
@@ -298,6 +329,11 @@ class PeerRegistry:
             self._save()
 
     # Updates from the log.
+
+    def record_lost_entries(self, peer: str) -> None:
+        """Refuse a peer's registered directory from now on, because it lacks entries that it acknowledged."""
+        self._lost_entries[peer] = self.known[peer].directory
+        self._save()
 
     def record_new_directory(self, name: str, index: int, directory: str) -> bool:
         """Record the committed admission of a node's new data directory, and return whether it was new.
@@ -392,6 +428,8 @@ class PeerRegistry:
         }
         if self.founding and self._known_without_handshake:
             fields["unmet"] = sorted(self._known_without_handshake)
+        if self._lost_entries:
+            fields["lost_entries"] = dict(self._lost_entries)
         if self._are_initial_members_final:
             fields["founders"] = sorted(self.founders)
         return (
@@ -428,6 +466,7 @@ class PeerRegistry:
         self._votes_after_term = fields["votes_above"]
         self._restored_state_digest = fields.get("start", "")
         self._known_without_handshake = set(fields.get("unmet", ()))
+        self._lost_entries = fields.get("lost_entries", {})
         if "founders" in fields:
             self.founders = self.voters = self.members = frozenset(fields["founders"])
             return
@@ -457,7 +496,23 @@ def is_bootstrapped(path: Path) -> bool:
 def explain_refusal(node: str, code: str) -> str:
     """Return the explanation and remedy to log when `node` is refused in a handshake."""
     match code:
-        case "another data directory" | "new data directory":
+        case "rolled back":
+            return (
+                f"the data directory of {node} was rolled back to an older copy, such as a VM snapshot, and may lack "
+                f"acknowledged writes. Stop {node}, move the directory away, start it with an empty one, and run: "
+                f"holdfast replace-node {node}"
+            )
+        case "not admitted yet":
+            return (
+                f"{node} is joining, and connects once the leader has admitted its data directory"
+            )
+        case "new data directory":
+            return (
+                f"the data directory of {node} is not admitted yet. A new node is admitted by `holdfast members add`, and "
+                "a member that lost its directory by `holdfast replace-node`. (To create a new cluster, start all its "
+                "nodes with: holdfast serve --bootstrap)"
+            )
+        case "another data directory":
             return (
                 f"the data directory of {node} is not the one that the cluster knows. Restore the original if it "
                 f"still exists; if it is lost, run: holdfast replace-node {node}. (To create a new "

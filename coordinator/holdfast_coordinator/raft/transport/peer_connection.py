@@ -12,7 +12,8 @@ Handshake (all numbers little-endian; H is HMAC-SHA256 under the cluster secret)
     dialer   -> acceptor   hello     magic, cluster, own name, other's name, introduction, 32 random bytes
     acceptor -> dialer     hello     the same, its own random bytes, then H("acceptor", both hellos)
     dialer   -> acceptor   proof     H("dialer", both hellos)
-    each     -> other      verdict   the first frame: whether it accepts the other's data directory (peers)
+    each     -> other      run       if both versions know it: its run, and its evidence about the other (run_frames.py)
+    each     -> other      verdict   whether it accepts the other's data directory (peers)
 
 The acceptor uses its primary secret. The dialer continues with whichever of its two secrets matches the acceptor's proof.
 The proof covers both names and the cluster, so it is valid only for this pair, direction and connection. Without TLS,
@@ -25,7 +26,7 @@ import asyncio
 import contextlib
 import hmac
 from collections import Counter
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import TYPE_CHECKING, Protocol, cast
 
@@ -33,7 +34,15 @@ import msgpack
 
 from holdfast.protocol.wrong_port import looks_like_http, wrong_port_response
 from holdfast_coordinator.raft.core.messages import Message
-from holdfast_coordinator.raft.membership.peers import ACCEPTED, HandshakeIdentity, HandshakeVerdict
+from holdfast_coordinator.raft.membership.peers import (
+    ACCEPTED,
+    DIRECTORY_MISMATCH,
+    OLDER_VERDICTS,
+    ROLLED_BACK,
+    HandshakeIdentity,
+    HandshakeVerdict,
+)
+from holdfast_coordinator.raft.transport import run_frames
 from holdfast_coordinator.raft.transport.frames import (
     HELLO_BYTES_MAX,
     KIND_RAFT,
@@ -63,6 +72,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from holdfast_coordinator.config.certificates import PeerCertificates
+    from holdfast_coordinator.raft.membership.rollback import RollbackGuard, RunIntroduction
 
 HANDSHAKE_SECONDS = 2.0
 """The timeout for the handshake, which takes a real peer only milliseconds."""
@@ -72,6 +82,11 @@ PING_SECONDS = 0.5
 """The idle time after which an empty frame is sent as a keepalive."""
 IDLE_TIMEOUT_SECONDS = 3.0
 """The time without any data from a peer after which its connection is closed."""
+PARTIAL_FRAME_BYTES_MIN = 64 * 1024
+"""The bytes by which an incomplete frame must grow in each idle timeout.
+
+After a corrupted length prefix, later frames only fill the buffer. Heartbeats alone would take hours to reach the announced length.
+"""
 FRAME_TARGET_BYTES = 512 * 1024
 """The approximate size up to which messages are batched into one frame."""
 SEND_BUFFER_HIGH_BYTES = 8 * 2**20
@@ -169,6 +184,7 @@ class ConnectionOwner(Protocol):
     config: TransportConfig
     certificates: PeerCertificates | None
     gate: PeerPolicy
+    guard: RollbackGuard | None
     receiver: NetworkListener
     stats: TransportStats
 
@@ -221,9 +237,15 @@ class PeerConnection(asyncio.Protocol):
         self._keys = (b"", b"")
         self._has_keys = False
         self._peer_introduction = HandshakeIdentity()
+        self._guard: RollbackGuard | None = None
+        """The rollback guard, if both sides exchange the frames of run_frames.py."""
+        self._peer_run: RunIntroduction | None = None
+        self._reported_index = 0
         self._sequences = [0, 0]
         self._timer: asyncio.TimerHandle | None = None
         self._last_sent_at = self._last_received_at = self._checked_at = 0.0
+        self._frame_progress = (0, 0, 0.0)
+        """The number of received frames, the buffered bytes, and the time at which reception was last seen to advance."""
         self._now: Callable[[], float] = lambda: 0.0
         """The event loop's clock, cached because looking up the running loop makes a system call."""
 
@@ -258,6 +280,8 @@ class PeerConnection(asyncio.Protocol):
             self._record_rejection(TLS_HANDSHAKE_ABORTED)
         self.close_reason = self.close_reason or str(exc or "the peer closed the connection")
         self.close()
+        if self.ready and self._guard is not None:
+            self._guard.on_peer_disconnected()
         self._network.on_closed(self)
         self.closed.set()
         self.needs_replacement.set()
@@ -454,8 +478,13 @@ class PeerConnection(asyncio.Protocol):
             return  # a ping
         if body == REDIAL_BODY:
             return self.needs_replacement.set()
+        guard = self._guard
+        if guard is not None and body[:1] == run_frames.PROGRESS_PREFIX:
+            return guard.on_progress_report(self.peer or "", run_frames.decode_progress(body))
         kind, items = decode_body(body, network.config.entry_bytes_max)
         if kind == KIND_RAFT:
+            if guard is not None:
+                guard.observe_messages(self.peer or "", items)
             network.receiver.on_messages(self.peer or "", items)
         else:
             network.receiver.on_payloads(self.peer or "", items)
@@ -468,7 +497,10 @@ class PeerConnection(asyncio.Protocol):
 
     def _on_setup_frame(self, frame: bytes) -> None:
         """Handle a frame during connection setup: a handshake message, or the peer's accept-or-reject decision."""
-        if self._has_keys:
+        if self._guard is not None and self._peer_run is None:
+            body = verify_frame(self._keys[1], run_frames.INTRODUCTION_SEQUENCE, frame)
+            self._on_run_introduction(self._guard, run_frames.decode_introduction(body))
+        elif self._has_keys:
             body = verify_frame(self._keys[1], VERDICT_SEQUENCE, frame)
             self._on_handshake_verdict(decode_handshake_verdict(body))
         else:
@@ -532,7 +564,34 @@ class PeerConnection(asyncio.Protocol):
             compute_handshake_hmac(secret, back, *self._hellos),
         )
         self._has_keys = True
-        verdict = self._network.gate.check_peer(self.peer or "", self._peer_introduction)
+        peer, guard = self.peer or "", self._network.guard
+        directory = self._peer_introduction.directory.hex()
+        if guard is not None and all(map(run_frames.offers_run_frames, self._hellos)):
+            self._guard = guard
+            body = run_frames.encode_introduction(guard.build_introduction(peer, directory))
+            self._write(pack_frame(self._keys[0], run_frames.INTRODUCTION_SEQUENCE, body))
+        elif guard is not None and guard.is_rolled_back:
+            # An older version would take any verdict for a fault of its own.
+            self._record_rejection(ROLLED_BACK)
+            self._half_close()
+        elif guard is not None and guard.is_refused(peer, directory):
+            self._network.gate.on_refused_by_peer(peer, ROLLED_BACK)
+            self._send_verdict(HandshakeVerdict(DIRECTORY_MISMATCH))
+        else:
+            verdict = self._network.gate.check_peer(peer, self._peer_introduction)
+            self._send_verdict(
+                replace(verdict, code=OLDER_VERDICTS.get(verdict.code, verdict.code))
+            )
+
+    def _on_run_introduction(self, guard: RollbackGuard, theirs: RunIntroduction) -> None:
+        self._peer_run, peer = theirs, self.peer or ""
+        guard.check_self(peer, theirs)
+        if guard.is_rolled_back:
+            self._send_verdict(HandshakeVerdict(ROLLED_BACK))
+        else:
+            self._send_verdict(self._network.gate.check_peer(peer, self._peer_introduction))
+
+    def _send_verdict(self, verdict: HandshakeVerdict) -> None:
         body = msgpack.packb([KIND_VERDICT, verdict.code, verdict.admission])
         self._write(pack_frame(self._keys[0], VERDICT_SEQUENCE, body))
         if verdict.code != ACCEPTED:
@@ -541,28 +600,44 @@ class PeerConnection(asyncio.Protocol):
 
     def _on_handshake_verdict(self, verdict: HandshakeVerdict) -> None:
         peer, gate = self.peer or "", self._network.gate
+        guard, directory = self._guard, self._peer_introduction.directory.hex()
         if verdict.code != ACCEPTED:
             self.was_refused = True
             gate.on_refused_by_peer(peer, verdict.code)
+            if guard is not None and verdict.code == ROLLED_BACK:
+                guard.on_peer_rolled_back(peer, directory)
+                raise ConnectionRejected(ROLLED_BACK)
             raise ConnectionRejected(f"refused by peer: {verdict.code}")
         if not gate.on_peer_accepted(peer, self._peer_introduction, verdict):
+            return self.close()
+        if guard and self._peer_run and not guard.on_peer_accepted(peer, directory, self._peer_run):
             return self.close()
         self.ready = True
         if self._timer is not None:
             self._timer.cancel()
         self._last_sent_at = self._last_received_at = self._checked_at = self._now()
+        self._frame_progress = 0, 0, self._checked_at
         self._timer = asyncio.get_running_loop().call_later(PING_SECONDS, self._ping_or_time_out)
         self._network.on_established(self)
 
     def _ping_or_time_out(self) -> None:
         loop = asyncio.get_running_loop()
         now = loop.time()
-        if now - self._checked_at > 2 * PING_SECONDS:
+        if was_paused := now - self._checked_at > 2 * PING_SECONDS:
             # This process was paused, so the peer's data may still be unread.
             self._last_received_at = now
         self._checked_at = now
         if now - self._last_received_at > IDLE_TIMEOUT_SECONDS:
             return self.reject("silent peer")
+        frames, buffered, advanced_at = self._frame_progress
+        has_grown = len(self._buffer) >= buffered + PARTIAL_FRAME_BYTES_MIN
+        if was_paused or not self._buffer or self._sequences[1] > frames or has_grown:
+            self._frame_progress = self._sequences[1], len(self._buffer), now
+        elif now - advanced_at > IDLE_TIMEOUT_SECONDS:
+            return self.reject("incomplete frame")
         self._timer = loop.call_later(PING_SECONDS, self._ping_or_time_out)
-        if now - self._last_sent_at >= PING_SECONDS:
+        if self._guard and (index := self._guard.stored_commit_index) != self._reported_index:
+            self._reported_index = index
+            self.send_frame(run_frames.encode_progress(index))
+        elif now - self._last_sent_at >= PING_SECONDS:
             self.send_frame(b"")

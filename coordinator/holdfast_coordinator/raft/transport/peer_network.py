@@ -23,7 +23,7 @@ import msgspec
 
 from holdfast_coordinator.raft.core.messages import Ack, Append, Message, encode
 from holdfast_coordinator.raft.membership.peers import HandshakeIdentity, HandshakeVerdict
-from holdfast_coordinator.raft.transport import frames
+from holdfast_coordinator.raft.transport import frames, run_frames
 from holdfast_coordinator.raft.transport.peer_connection import (
     FRAME_TARGET_BYTES,
     NetworkListener,
@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from holdfast_coordinator.config.certificates import PeerCertificates
+    from holdfast_coordinator.raft.membership.rollback import RollbackGuard
 
 log = logging.getLogger("holdfast_coordinator.raft.transport")
 
@@ -89,11 +90,13 @@ class PeerNetwork:
         new_nonce: Callable[[int], bytes],
         gate: PeerPolicy | None = None,
         certificates: PeerCertificates | None = None,
+        guard: RollbackGuard | None = None,
     ) -> None:
         """Create the network, which uses TLS on every connection if `certificates` are given."""
         self.config = config
         self.certificates = certificates
         self.gate: PeerPolicy = gate if gate is not None else AcceptAllPeers()
+        self.guard = guard
         self._is_gated = gate is not None
         self.receiver = receiver
         self._rejections = RejectionLog(config.node)
@@ -219,7 +222,8 @@ class PeerNetwork:
 
     def build_hello(self, peer: str) -> bytes:
         """Build a handshake hello for `peer` with a fresh nonce."""
-        nonce = self._new_nonce(frames.NONCE_BYTES)
+        marker = b"" if self.guard is None else run_frames.NONCE_MARKER
+        nonce = marker + self._new_nonce(frames.NONCE_BYTES - len(marker))
         return frames.encode_hello(
             self.config.cluster, self.config.node, peer, nonce, self.gate.build_introduction()
         )
