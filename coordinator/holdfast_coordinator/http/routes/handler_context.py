@@ -23,7 +23,7 @@ from holdfast.protocol.problems import Problem, bad_request, problem_from_refusa
 from holdfast.table import Limits
 from holdfast.table.levels import STORED_RECORDS_LEVEL
 from holdfast.table.operations import Acquire
-from holdfast.table.outcomes import Outcome, Refused
+from holdfast.table.outcomes import Granted, Outcome, Refused
 from holdfast.wire import Code
 from holdfast_coordinator.config import HistorySettings
 from holdfast_coordinator.config.bounds import KEYS_PER_ACQUIRE_CEILING
@@ -33,6 +33,7 @@ from holdfast_coordinator.http.auth.visibility import redact_deadlock_cycle
 from holdfast_coordinator.http.routes.late_writes import RejectedStaleWriteLog
 from holdfast_coordinator.http.server import media, problem_responses
 from holdfast_coordinator.http.server.time_slices import TimeSliceScheduler
+from holdfast_coordinator.node.submissions import FutureSubmission
 from holdfast_coordinator.node.types import NodePort, Unknown
 from holdfast_coordinator.node.usage import label_quotas
 
@@ -147,6 +148,15 @@ class HandlerContext:
         if isinstance(outcome, expected):
             return outcome
         raise self.convert_to_problem(identity, outcome)
+
+    def release_unsent_grant(
+        self, identity: Identity, operation: Acquire, granted: Granted
+    ) -> None:
+        """Release a grant whose caller has disconnected, unless a request id lets the caller ask again."""
+        scoped = ownership.scope_session_id(identity, operation)
+        submission = FutureSubmission(scoped, 0)
+        submission.respond(msgspec.structs.replace(granted, session=scoped.session))
+        self.node.abandon(submission)
 
     def convert_to_problem(self, identity: Identity, outcome: Outcome | Unknown) -> Problem:
         """Convert an unsuccessful outcome to an API error, hiding keys that `identity` may not see."""

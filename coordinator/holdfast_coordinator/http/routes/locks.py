@@ -86,6 +86,9 @@ class LockHandlers:
                 )
             granted = await context.submit(identity, operation, Granted)
             outcome = "granted"
+            if request.transport is None or request.transport.is_closing():
+                # aiohttp cancels the handler one loop iteration after the disconnect, which is too late now.
+                context.release_unsent_grant(identity, operation, granted)
         except Problem as problem:
             outcome = problem.code.value
             raise
