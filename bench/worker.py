@@ -3,7 +3,7 @@
     python bench/worker.py CLIENT ADDRESS PROCESSES CONCURRENCY
 
 The first process imports the client library and forks the others, as gunicorn and Celery do. Each then connects by itself.
-A line is a JSON object with `start` and `end` on the system-wide `perf_counter`, and `rate`: arrivals a second, or null for a closed loop.
+A line is a JSON object with `start` and `end` on the system-wide `perf_counter`, and `rate`: arrivals a second, or null.
 The response is one line with the totals of all processes. All of them exit at the end of the input.
 """
 
