@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import re
+import subprocess
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -42,11 +44,17 @@ def _helm() -> None:
         cannot_run("Helm's library", "pip install --group deploy")
 
 
-def rendered(values: Mapping[str, Any] = GIVEN) -> dict[str, dict[str, Any]]:
-    """The objects, by kind and name. Raises helm's errors."""
+def rendered_files(values: Mapping[str, Any], release: str = "locks") -> dict[str, str]:
     with helm.Chart.load(str(CHART)) as chart:
         chart.validate_schema(dict(values))
-        files = chart.render(dict(values), name="locks", namespace="prod")
+        return chart.render(dict(values), name=release, namespace="prod")
+
+
+def rendered(
+    values: Mapping[str, Any] = GIVEN, release: str = "locks"
+) -> dict[str, dict[str, Any]]:
+    """The objects, by kind and name. Raises helm's errors."""
+    files = rendered_files(values, release)
     objects = [
         each
         for name, text in files.items()
@@ -247,3 +255,124 @@ def test_the_alerts_of_the_chart_are_those_of_the_kit() -> None:
 
 def test_the_chart_and_the_package_have_one_version() -> None:
     assert yaml.safe_load((CHART / "Chart.yaml").read_text())["appVersion"] == __version__
+
+
+def node_pod(values: Mapping[str, Any]) -> dict[str, Any]:
+    pod: dict[str, Any] = rendered(values)["StatefulSet/locks-holdfast"]["spec"]["template"]
+    return pod
+
+
+@pytest.mark.parametrize("key", ["kubernetes.io/hostname", "topology.kubernetes.io/zone"])
+def test_no_two_nodes_share_a_machine(key: str) -> None:
+    """Two nodes may still share a zone, or five would not fit into three."""
+    pod = node_pod({**GIVEN, "spread": {"topologyKey": key}})
+    selector = {"matchLabels": pod["metadata"]["labels"]}
+    term = {"topologyKey": "kubernetes.io/hostname", "labelSelector": selector}
+    assert pod["spec"]["affinity"] == {
+        "podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}
+    }
+    assert pod["spec"]["topologySpreadConstraints"][0]["topologyKey"] == key
+
+
+def test_a_test_cluster_may_put_nodes_on_one_machine() -> None:
+    values = {**GIVEN, "spread": {"whenUnsatisfiable": "ScheduleAnyway"}}
+    stateful = rendered(values)["StatefulSet/locks-holdfast"]
+    kubernetes_validate.validate(stateful, KUBERNETES, strict=True)
+    rules = stateful["spec"]["template"]["spec"]["affinity"]["podAntiAffinity"]
+    assert list(rules) == ["preferredDuringSchedulingIgnoredDuringExecution"]
+
+
+@pytest.mark.parametrize(("more", "bootstraps"), [({}, True), ({"incarnation": 1}, False)])
+def test_a_restored_cluster_is_not_bootstrapped(more: dict[str, int], bootstraps: bool) -> None:
+    (node,) = node_pod({**GIVEN, "settings": SETTINGS | more})["spec"]["containers"]
+    assert node["args"] == ["serve", "--node", "$(NODE)", *["--bootstrap"] * bootstraps]
+
+
+@pytest.mark.parametrize(
+    ("release", "name", "job"),
+    [
+        ("r" * 37, "r" * 37 + "-holdfast", "r" * 37 + "-holdfast"),
+        ("r" * 38, "r" * 38 + "-holdfast", "r" * 38 + "-holdfas"),
+        ("r" * 45, "r" * 45 + "-hold", "r" * 45),
+        ("r" * 53, "r" * 50, "r" * 46),
+        ("r" * 48 + "--r", "r" * 48, "r" * 46),
+        ("eu.locks", "eu-locks-holdfast", "eu-locks-holdfast"),
+        ("2026", "hf-2026-holdfast", "hf-2026-holdfast"),
+        ("true", "true-holdfast", "true-holdfast"),
+    ],
+)
+def test_names_and_labels_are_valid_for_every_release_name(
+    release: str, name: str, job: str, tmp_path: Path
+) -> None:
+    """Helm allows 53 characters, dots and leading digits."""
+    objects = rendered(EVERYTHING, release)
+    for each in objects.values():
+        metadata = each["metadata"]
+        assert re.fullmatch(r"[a-z]([a-z0-9-]{0,61}[a-z0-9])?", metadata["name"])
+        assert metadata["labels"]["app.kubernetes.io/instance"] == release
+        assert all(len(value) <= 63 for value in metadata["labels"].values())
+    assert f"StatefulSet/{name}" in objects
+    assert len(f"{name}-0123456789") <= 63, "the label controller-revision-hash of its pods"
+    assert any(re.fullmatch(f"Job/{job}-members-[0-9a-f]{{8}}", each) for each in objects)
+    file = tmp_path / "cluster.yml"
+    file.write_text(objects[f"ConfigMap/{name}"]["data"]["cluster.yml"])
+    assert load(file, {ENV_SECRET: "0123456789abcdef" * 4}).cluster == release
+
+
+def scrape_endpoint(settings: dict[str, Any], **monitoring: Any) -> dict[str, Any]:
+    values = {**EVERYTHING, "probes": {}, "settings": settings}
+    objects = rendered({**values, "monitoring": {"podMonitor": True, **monitoring}})
+    endpoint: dict[str, Any]
+    (endpoint,) = objects["PodMonitor/locks-holdfast"]["spec"]["podMetricsEndpoints"]
+    return endpoint
+
+
+@pytest.mark.parametrize(
+    ("settings", "monitoring", "key"),
+    [
+        (SETTINGS, {}, "metrics-token"),
+        (SETTINGS, {"tokenKey": "scraper"}, "scraper"),
+        (SETTINGS, {"tlsConfig": {"cert": {"secret": {"name": "s", "key": "k"}}}}, None),
+        ({"access": {**ACCESS, "metrics_open": True}}, {}, None),
+        ({"insecure": INSECURE}, {}, None),
+    ],
+)
+def test_prometheus_has_its_own_token_where_it_needs_one(
+    settings: dict[str, Any], monitoring: dict[str, Any], key: str | None
+) -> None:
+    expected = key and {"type": "Bearer", "credentials": {"name": "holdfast", "key": key}}
+    assert scrape_endpoint(settings, **monitoring).get("authorization") == expected
+
+
+def test_prometheus_verifies_each_node_under_its_host_name() -> None:
+    tls = {"ca": {"secret": {"name": "holdfast-tls", "key": "ca.crt"}}}
+    endpoint = scrape_endpoint(SETTINGS, tlsConfig=tls)
+    assert (endpoint["scheme"], endpoint["tlsConfig"]) == ("https", tls)
+    assert {
+        "sourceLabels": ["__meta_kubernetes_pod_name"],
+        "targetLabel": "__address__",
+        "replacement": "${1}.locks-holdfast-nodes.prod.svc.cluster.local:7601",
+    } in endpoint["relabelings"]
+    assert scrape_endpoint({"access": ACCESS})["scheme"] == "http"
+
+
+@pytest.mark.parametrize(("key", "token"), [("admin", "stored"), ("", "TOKEN")])
+def test_the_command_of_the_notes_has_credentials_and_tls(
+    key: str, token: str, tmp_path: Path
+) -> None:
+    """The shell runs it with stand-ins for kubectl and holdfast. The token is on no command line."""
+    values = {**GIVEN, "members": {**EVERYTHING["members"], "tokenKey": key}}
+    notes = rendered_files(values)["holdfast/templates/NOTES.txt"]
+    script = re.search(r"hf\(\) \{.*?hf status", notes, re.DOTALL)
+    assert script is not None
+    for program, text in {
+        "kubectl": '[ "$3" = get ] && exec printf stored; shift 6; exec env -i PATH="$PATH" "$@"',
+        "holdfast": 'echo "$@" $HOLDFAST_BEARER $HOLDFAST_CA_FILE ${HOLDFAST_ENDPOINTS%%,*}',
+    }.items():
+        (tmp_path / program).write_text(f"#!/bin/sh\n{text}\n")
+        (tmp_path / program).chmod(0o700)
+    said = subprocess.check_output(  # noqa: S603 - the chart's own notes
+        ["/bin/sh", "-c", script[0]], env={"PATH": f"{tmp_path}:{os.defpath}"}, text=True
+    )
+    first = "https://locks-holdfast-0.locks-holdfast-nodes.prod.svc.cluster.local:7601"
+    assert said.split() == ["status", token, "/etc/ca.pem", first]

@@ -8,7 +8,8 @@ replicas: 3
 members:
   # The key in secret.existingSecret of a bearer token whose identity has the right `admin`. Empty: no Job, unless settings.insecure is set.
   tokenKey: ""
-  # Further variables, as for a container: HOLDFAST_CA_FILE, for instance, where the nodes' certificates are of your own authority.
+  # Further variables, as for a container. With TLS: HOLDFAST_CA_FILE for your own authority, and HOLDFAST_CERTIFICATE_FILE and
+  # HOLDFAST_KEY_FILE for a client certificate, all from `files`. The command that the release's notes print uses them too.
   env: []
 
 image:
@@ -40,13 +41,15 @@ settings: {}
 # Files for those settings, mounted read-only: [{name: tls, mountPath: /etc/holdfast/tls, secretName: holdfast-tls}]
 files: []
 
+# A disk that keeps what was flushed. Every grant waits for its fdatasync, so its latency is the cluster's. Kubernetes refuses to change
+# these values in an existing release; docs/operations/deployment.md says how to enlarge the volumes.
 storage:
-  # A disk that keeps what was flushed. Every grant waits for its fdatasync, so its latency is the cluster's.
-  size: 10Gi
+  # Empty: what the release already has, or 32Gi for a new one, which carries a million payments a day (docs/operations/sizing.md).
+  size: ""
   # Empty: the default class.
   className: ""
-  # ReadWriteOncePod keeps a second pod from the disk. Drivers that do not know it leave the claims pending: then ReadWriteOnce.
-  accessMode: ReadWriteOncePod
+  # Empty: what the release already has, or ReadWriteOnce for a new one. ReadWriteOncePod needs Kubernetes 1.32 and a driver that supports it.
+  accessMode: ""
 
 resources:
   # A node has one thread.
@@ -54,15 +57,16 @@ resources:
   limits: {memory: 2Gi}
 
 probes:
-  # HTTPS where the HTTP side has TLS. The kubelet shows no client certificate: where the node asks every caller for one, set `tcp`,
+  # settings.http_tls implies HTTPS. The kubelet shows no client certificate: where the node asks every caller for one, set `tcp`,
   # which asks only whether the node listens.
   scheme: HTTP
   tcp: false
 
-# No two nodes on one machine; where there are fewer machines than nodes, ScheduleAnyway places them all the same, and the cluster
-# dies with the machine that has two.
 spread:
+  # The nodes are spread evenly over the values of this label, for example topology.kubernetes.io/zone.
   topologyKey: kubernetes.io/hostname
+  # DoNotSchedule: no two nodes on one machine; a pod without a machine of its own stays Pending.
+  # ScheduleAnyway: for test clusters with too few machines. The cluster can then fail with a single machine.
   whenUnsatisfiable: DoNotSchedule
 nodeSelector: {}
 tolerations: []
@@ -71,6 +75,11 @@ priorityClassName: ""
 # Prometheus Operator: who scrapes, and the alerts of deploy/monitoring/alerts.yml.
 monitoring:
   podMonitor: false
+  # The key in secret.existingSecret of the bearer token with which Prometheus scrapes; its identity needs no rights. Empty: metrics-token,
+  # or no token with settings.insecure, settings.access.metrics_open or a client certificate in tlsConfig.
+  tokenKey: ""
+  # The PodMonitor's tlsConfig: {ca: {secret: {name: holdfast-tls, key: ca.crt}}}, with `cert` and `keySecret` for a client certificate.
+  tlsConfig: {}
   prometheusRule: false
   labels: {}
 

@@ -1,17 +1,34 @@
-{{/* The name of everything. At most 50 characters, so that a node's (with -0 and the like) stays a name for cluster.yml. */}}
+{{/*
+`helm upgrade --reuse-values` renders with the defaults of the release's previous chart. Any value that was added after the first chart can
+therefore be missing, and its default belongs in the template.
+*/}}
+
+{{/*
+The base of all names. 50 characters leave room for the suffixes of pods, their revision label and the headless Service. A Service's name
+has no dots and, unless the cluster has already accepted it, begins with a letter. Changing a valid name would orphan the release's volumes.
+*/}}
 {{- define "holdfast.fullname" -}}
-{{- if contains .Chart.Name .Release.Name -}}{{ .Release.Name | trunc 50 | trimSuffix "-" }}
-{{- else -}}{{ printf "%s-%s" .Release.Name .Chart.Name | trunc 50 | trimSuffix "-" }}{{- end -}}
+{{- $name := ternary .Release.Name (printf "%s-%s" .Release.Name .Chart.Name) (contains .Chart.Name .Release.Name) -}}
+{{- $name = include "holdfast.truncate" (list 50 (replace "." "-" $name)) -}}
+{{- if and (regexMatch "^[0-9]" $name) (not (lookup "v1" "Service" .Release.Namespace $name)) -}}
+{{- $name = include "holdfast.truncate" (list 50 (printf "hf-%s" $name)) -}}
+{{- end -}}
+{{ $name }}
+{{- end -}}
+
+{{/* Takes (list LENGTH NAME). A name cannot end with a hyphen. */}}
+{{- define "holdfast.truncate" -}}
+{{ last . | trunc (first .) | trimAll "-" }}
 {{- end -}}
 
 {{- define "holdfast.selector" -}}
 app.kubernetes.io/name: {{ .Chart.Name }}
-app.kubernetes.io/instance: {{ .Release.Name }}
+app.kubernetes.io/instance: {{ toYaml .Release.Name }}
 {{- end -}}
 
 {{- define "holdfast.members.selector" -}}
 app.kubernetes.io/name: {{ .Chart.Name }}-members
-app.kubernetes.io/instance: {{ .Release.Name }}
+app.kubernetes.io/instance: {{ toYaml .Release.Name }}
 {{- end -}}
 
 {{- define "holdfast.labels" -}}
@@ -23,8 +40,45 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version }}
 
 {{/* The full name of a node's machine: its own /etc/hosts has it too, so that a node can listen before DNS knows it. */}}
 {{- define "holdfast.host" -}}
-{{- $name := include "holdfast.fullname" .root -}}
-{{ printf "%s-%d.%s-nodes.%s.svc.%s" $name .number $name .root.Release.Namespace .root.Values.clusterDomain }}
+{{ printf "%s-%d.%s" (include "holdfast.fullname" .root) .number (include "holdfast.domain" .root) }}
+{{- end -}}
+
+{{- define "holdfast.domain" -}}
+{{ printf "%s-nodes.%s.svc.%s" (include "holdfast.fullname" .) .Release.Namespace .Values.clusterDomain }}
+{{- end -}}
+
+{{- define "holdfast.scheme" -}}
+{{ if .Values.settings.http_tls }}https{{ else }}{{ lower .Values.probes.scheme }}{{ end }}
+{{- end -}}
+
+{{/* The key of the bearer token with which Prometheus scrapes, or nothing if it needs none. */}}
+{{- define "holdfast.metricsTokenKey" -}}
+{{- $access := .Values.settings.access -}}
+{{- if .Values.monitoring.tokenKey -}}
+{{ .Values.monitoring.tokenKey }}
+{{- else if and $access (not $access.metrics_open) (not (.Values.monitoring.tlsConfig).cert) -}}
+metrics-token
+{{- end -}}
+{{- end -}}
+
+{{/*
+The size and access mode of the volumes, as YAML. Kubernetes refuses any change to a StatefulSet's volumeClaimTemplates, so a value that is
+not set follows the existing StatefulSet. An upgrade that cannot see the release's ConfigMap is rendered without a cluster; it assumes the
+defaults of the first chart.
+*/}}
+{{- define "holdfast.storage" -}}
+{{- $name := include "holdfast.fullname" . -}}
+{{- $storage := dict "size" "32Gi" "accessMode" "ReadWriteOnce" -}}
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $name -}}
+{{- $claim := (first .spec.volumeClaimTemplates).spec -}}
+{{- $storage = dict "size" $claim.resources.requests.storage "accessMode" (first $claim.accessModes) -}}
+{{- else -}}
+{{- if and .Release.IsUpgrade (not (lookup "v1" "ConfigMap" .Release.Namespace $name)) -}}
+{{- $storage = dict "size" "10Gi" "accessMode" "ReadWriteOncePod" -}}
+{{- end -}}
+{{- end -}}
+size: {{ .Values.storage.size | default $storage.size | toYaml }}
+accessMode: {{ .Values.storage.accessMode | default $storage.accessMode }}
 {{- end -}}
 
 {{- define "holdfast.config" -}}
@@ -45,7 +99,7 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version }}
 {{- if .root.Values.probes.tcp -}}
 tcpSocket: {port: http}
 {{- else -}}
-httpGet: {path: {{ .path }}, port: http, scheme: {{ .root.Values.probes.scheme }}}
+httpGet: {path: {{ .path }}, port: http, scheme: {{ include "holdfast.scheme" .root | upper }}}
 {{- end -}}
 {{- end -}}
 

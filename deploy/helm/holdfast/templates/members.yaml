@@ -28,22 +28,23 @@ template:
         args: [members, apply]
         env:
           - {name: HOLDFAST_SECRET_FILE, value: /run/secrets/holdfast/secret}
-          {{- if .Values.members.tokenKey }}
+          {{- if (.Values.members).tokenKey }}
           - {name: HOLDFAST_BEARER_FILE, value: /run/secrets/holdfast/token}
           {{- end }}
-          {{- with .Values.members.env }}{{ toYaml . | nindent 10 }}{{ end }}
+          {{- with (.Values.members).env }}{{ toYaml . | nindent 10 }}{{ end }}
         resources: {requests: {cpu: 50m, memory: 128Mi}, limits: {memory: 512Mi}}
         {{- include "holdfast.confined" . | nindent 8 }}
         volumeMounts: {{- include "holdfast.mounts" . | nindent 10 }}
     {{- $items := list (dict "key" .Values.secret.key "path" "secret") }}
-    {{- with .Values.members.tokenKey }}{{ $items = append $items (dict "key" . "path" "token") }}{{ end }}
+    {{- with (.Values.members).tokenKey }}{{ $items = append $items (dict "key" . "path" "token") }}{{ end }}
     volumes: {{- include "holdfast.volumes" (dict "root" . "items" $items) | nindent 6 }}
 {{- end -}}
-{{- if or .Values.members.tokenKey .Values.settings.insecure }}
+{{- if or (.Values.members).tokenKey .Values.settings.insecure }}
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: {{ include "holdfast.fullname" . }}-members-{{ include "holdfast.members" . | sha256sum | trunc 8 }}
+  {{- /* The name becomes a label of the Job's pods, which has at most 63 characters. The hash covers the release's whole name. */}}
+  name: {{ include "holdfast.truncate" (list 46 (include "holdfast.fullname" .)) }}-members-{{ include "holdfast.members" . | sha256sum | trunc 8 }}
   labels: {{- include "holdfast.labels" . | nindent 4 }}
 spec:
   backoffLimit: 20

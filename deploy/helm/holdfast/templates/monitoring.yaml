@@ -10,11 +10,23 @@ spec:
     matchLabels: {{- include "holdfast.selector" . | nindent 6 }}
   podMetricsEndpoints:
     - port: http
-      scheme: {{ lower .Values.probes.scheme }}
+      scheme: {{ include "holdfast.scheme" . }}
+      {{- with include "holdfast.metricsTokenKey" . }}
+      authorization:
+        type: Bearer
+        credentials: {name: {{ quote $.Values.secret.existingSecret }}, key: {{ quote . }}}
+      {{- end }}
+      {{- with .Values.monitoring.tlsConfig }}
+      tlsConfig: {{- toYaml . | nindent 8 }}
+      {{- end }}
       relabelings:
+        {{- if and (eq (include "holdfast.scheme" .) "https") (not (.Values.monitoring.tlsConfig).serverName) }}
+        # A node's certificate names its host, not the address of its pod.
+        - {sourceLabels: [__meta_kubernetes_pod_name], targetLabel: __address__, replacement: "${1}.{{ include "holdfast.domain" . }}:7601"}
+        {{- end }}
         # The alerts know the nodes as job "holdfast", and a cluster by its label.
         - {targetLabel: job, replacement: holdfast}
-        - {targetLabel: cluster, replacement: {{ .Values.clusterName | default .Release.Name }}}
+        - {targetLabel: cluster, replacement: {{ .Values.clusterName | default .Release.Name | quote }}}
         - {sourceLabels: [__meta_kubernetes_pod_name], targetLabel: instance}
 {{- end }}
 {{- if .Values.monitoring.prometheusRule }}

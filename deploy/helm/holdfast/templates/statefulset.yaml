@@ -1,3 +1,4 @@
+{{- $storage := include "holdfast.storage" . | fromYaml -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -36,6 +37,15 @@ spec:
       {{- with .Values.tolerations }}
       tolerations: {{- toYaml . | nindent 8 }}
       {{- end }}
+      # The spread constraint alone allows two nodes on one machine once every machine has one.
+      affinity:
+        podAntiAffinity:
+          {{- $term := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" (include "holdfast.selector" . | fromYaml)) }}
+          {{- if eq .Values.spread.whenUnsatisfiable "ScheduleAnyway" }}
+          preferredDuringSchedulingIgnoredDuringExecution: [{weight: 100, podAffinityTerm: {{ toJson $term }}}]
+          {{- else }}
+          requiredDuringSchedulingIgnoredDuringExecution: [{{ toJson $term }}]
+          {{- end }}
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: {{ .Values.spread.topologyKey }}
@@ -49,7 +59,8 @@ spec:
         - name: holdfast
           {{- include "holdfast.image" . | nindent 10 }}
           # --bootstrap may stay: a directory that is in use takes no notice of it, and one that was lost is refused by the others.
-          args: [serve, --node, $(NODE), --bootstrap]
+          # A restored cluster is never bootstrapped: a node with an empty volume waits to be added or replaced.
+          args: [serve, --node, $(NODE){{ if not (int .Values.settings.incarnation) }}, --bootstrap{{ end }}]
           env:
             - {name: NODE, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             - {name: HOLDFAST_SECRET_FILE, value: /run/secrets/holdfast/secret}
@@ -92,8 +103,8 @@ spec:
         name: data
         labels: {{- include "holdfast.selector" . | nindent 10 }}
       spec:
-        accessModes: [{{ .Values.storage.accessMode }}]
+        accessModes: [{{ $storage.accessMode }}]
         {{- with .Values.storage.className }}
         storageClassName: {{ . }}
         {{- end }}
-        resources: {requests: {storage: {{ .Values.storage.size }}}}
+        resources: {requests: {storage: {{ toYaml $storage.size }}}}
