@@ -51,19 +51,6 @@ def format_bootstrap_advice(*directories: Path) -> str:
     )
 
 
-def find_token_reuse_error(config: ClusterConfig, node: str) -> str | None:
-    """Return an error message if `--bootstrap` would reissue the fencing tokens of an earlier cluster, or None.
-
-    The flag has no effect on an initialized directory, so it is allowed there.
-    """
-    if config.incarnation == 0 or (config.node(node).data_dir / PEERS_FILE_NAME).exists():
-        return None
-    return (
-        f"{config.file} sets incarnation {config.incarnation}, which requires a restore instead of --bootstrap: run "
-        "holdfast restore FILE or, if there is no backup, holdfast restore --without-backup"
-    )
-
-
 def explain_ignored_bootstrap(config: ClusterConfig, node: str) -> str | None:
     """Return why a node must wait for admission although it was started with `--bootstrap`, or None.
 

@@ -14,8 +14,8 @@ from click.testing import CliRunner, Result
 from holdfast.cli.app import command
 from holdfast.table import Acquire, Entry, Limits, Machine, OpenSession, Origin
 from holdfast_coordinator.bootstrap_check import (
+    explain_ignored_bootstrap,
     find_missing_bootstrap_error,
-    find_token_reuse_error,
 )
 from holdfast_coordinator.config import load
 from holdfast_coordinator.local_cluster import find_free_ports
@@ -183,13 +183,17 @@ def test_no_cluster_is_founded_in_the_place_of_a_restore(
 ) -> None:
     """`--bootstrap` on an empty directory would give out tokens of the incarnation before; on a restored one it does nothing."""
     path = config(1, nodes=1)
-    result = run("serve", "--node", "n1", "--bootstrap", "--config", path)
-    assert result.exit_code == 2
+    result = run("up", "--config", path)
+    assert (result.exit_code, "requires a restore" in result.stderr) == (2, True)
     loaded = load(path, {})
-    assert "requires a restore" in (find_token_reuse_error(loaded, "n1") or "")
+    assert "requires a restore" in (explain_ignored_bootstrap(loaded, "n1") or "")
     done("restore", file, "--holds", "keep", "--config", path)
-    assert find_token_reuse_error(loaded, "n1") is None
-    assert find_token_reuse_error(load(config(0, nodes=1), {}), "n1") is None
+    assert explain_ignored_bootstrap(loaded, "n1") is None
+    assert find_missing_bootstrap_error(loaded) is None
+    grown = load(config(1, nodes=3), {})
+    assert "holdfast members add n2" in (explain_ignored_bootstrap(grown, "n2") or "")
+    assert find_missing_bootstrap_error(grown) is None
+    assert explain_ignored_bootstrap(load(config(0, nodes=3), {}), "n2") is None
 
 
 def test_a_start_that_would_wait_for_ever_is_refused(config: Callable[..., Path]) -> None:
