@@ -116,7 +116,7 @@ def restore(
     else:
         changed_limits = _describe_changed_limits(machine.limits, config.machine_limits)
         run_all_steps(limit_rules.replace_limits(machine.state, config.machine_limits))
-    _require_newer_incarnation(path, config, machine)
+    _require_newer_incarnation(config, machine)
 
     def begin_incarnation() -> bytes:
         if table.incarnation_of(machine) < config.incarnation:  # once for all directories
@@ -178,6 +178,16 @@ def restore_without_backup(
     return _write_data_dirs(config, nodes, data_dir, machine, seed)
 
 
+def resolve_data_dirs(
+    config: ClusterConfig, nodes: tuple[str, ...], data_dir: Path | None
+) -> dict[str, Path]:
+    """Return the directories that a restore of `nodes` (all nodes if empty) writes, by node name."""
+    wanted = [config.node(name) for name in nodes] or list(config.nodes)
+    return {
+        node.name: node.data_dir if data_dir is None else data_dir / node.name for node in wanted
+    }
+
+
 def _write_data_dirs(
     config: ClusterConfig,
     nodes: tuple[str, ...],
@@ -185,10 +195,7 @@ def _write_data_dirs(
     machine: table.Machine,
     seed: seeding.InitialState,
 ) -> RestoreResult:
-    wanted = [config.node(name) for name in nodes] or list(config.nodes)
-    directories = {
-        node.name: node.data_dir if data_dir is None else data_dir / node.name for node in wanted
-    }
+    directories = resolve_data_dirs(config, nodes, data_dir)
     try:
         info = seeding.seed_data_directories(
             seed, directories, [node.name for node in config.nodes]
@@ -263,12 +270,12 @@ def _check_backup_invariants(backup: _Backup, machine: table.Machine) -> None:
         ) from violation
 
 
-def _require_newer_incarnation(path: Path, config: ClusterConfig, machine: table.Machine) -> None:
+def _require_newer_incarnation(config: ClusterConfig, machine: table.Machine) -> None:
     before = table.incarnation_of(machine)
     if config.incarnation > before:
         return
     raise BackupError(
-        f"{config.file}: $.incarnation is {config.incarnation}, but {path} is from incarnation {before}; write "
+        f"{config.file}: $.incarnation is {config.incarnation}, but the backup is from incarnation {before}; write "
         f"`incarnation: {before + 1}` on every machine (or a higher, unused value if the cluster was restored since "
         "that backup). This keeps new tokens above all earlier ones and locks out the old cluster's nodes"
     )

@@ -13,6 +13,22 @@ if TYPE_CHECKING:
 INTERVAL_SECONDS: Final = 3.0
 
 
+def begin_step(
+    action: str, clock: Callable[[], float] = boot_seconds
+) -> Callable[[int, int], None]:
+    """Print the start of a step, and return a callback that prints its percentage done every few seconds."""
+    print_notice(action)
+    printed_at = clock()
+
+    def print_if_due(done: int, total: int) -> None:
+        nonlocal printed_at
+        if (now := clock()) - printed_at >= INTERVAL_SECONDS:
+            printed_at = now
+            print_notice(f"{action}: {100 * done // total} %")
+
+    return print_if_due
+
+
 class ByteProgress:
     """A callback that prints the bytes done, and the total if known, every few seconds. Short work prints nothing."""
 

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 from holdfast import wire
 from holdfast.cli.admin_api import open_http_session
 from holdfast.cli.connection import REQUEST_TIMEOUT_SECONDS
+from holdfast.protocol.advice import LOST_QUORUM_ADVICE
 from holdfast_coordinator.cli.config_loading import exit_on_import_or_config_error
 
 if TYPE_CHECKING:
@@ -132,7 +133,7 @@ async def check_surviving_quorum(
     if len(others) < majority:
         raise UnsafeReplacementError(
             f"only {len(others)} of {len(plan.addresses)} nodes remain without {plan.node}, which is not a quorum, so "
-            "acknowledged writes may be missing. Restart another node with its data directory, or restore a backup"
+            f"acknowledged writes may be missing. Restart another node with its data directory. {LOST_QUORUM_ADVICE}"
         )
     reported = {}
     for name in others:
@@ -140,7 +141,7 @@ async def check_surviving_quorum(
         if each is None:
             raise UnsafeReplacementError(
                 f"{name} does not respond at {plan.addresses[name].http}; restart it first. If it is lost too and the "
-                f"remaining nodes form a quorum, pass --without {name}"
+                f"remaining nodes form a quorum, pass --without {name}. {LOST_QUORUM_ADVICE}"
             )
         reported[name] = each
     for name, each in reported.items():
@@ -173,8 +174,10 @@ def _find_replacement_blocker(plan: ReplacementPlan, reported: NodeStatus) -> st
     ]
     if moved:
         return f"has a different address for {moved[0]} than the file; change one node at a time"
-    if reported.leader is None or not reported.is_ready:
-        return "is not ready: it knows no leader, or has not caught up yet"
+    if reported.leader is None:
+        return f"is not ready: it knows no leader. {LOST_QUORUM_ADVICE}"
+    if not reported.is_ready:
+        return "is not ready: it has not caught up yet"
     return None
 
 

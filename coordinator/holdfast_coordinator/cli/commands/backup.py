@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import os
+from collections.abc import Callable
 from pathlib import Path
 from typing import IO, Any, Final
 
@@ -11,13 +13,19 @@ import click
 
 from holdfast import wire
 from holdfast.cli import admin_api, exit_codes
-from holdfast.cli.arguments import EXISTING_FILE, FILE_PATH, DefaultCommandGroup
+from holdfast.cli.arguments import EXISTING_DIRECTORY, EXISTING_FILE, FILE_PATH, DefaultCommandGroup
 from holdfast.cli.connection import endpoints_option
 from holdfast.cli.errors import exit_on_exception
 from holdfast.cli.options import json_option
 from holdfast.cli.output import fail, print_verified
-from holdfast_coordinator.cli.config_loading import exit_on_import_or_config_error
-from holdfast_coordinator.cli.progress import ByteProgress
+from holdfast.protocol.advice import LOST_QUORUM_ADVICE
+from holdfast_coordinator.cli.config_loading import (
+    config_option,
+    exit_on_import_or_config_error,
+    load_config,
+    print_warnings,
+)
+from holdfast_coordinator.cli.progress import ByteProgress, begin_step
 
 CONNECT_TIMEOUT_SECONDS: Final = 5.0
 READ_TIMEOUT_SECONDS: Final = 600.0
@@ -36,10 +44,11 @@ FILE_MODE: Final = 0o600
     short_help="Create or verify a backup of the cluster.",
 )
 def backup() -> None:
-    """Back up a running cluster to a file, or verify a backup.
+    """Back up a running cluster or a stopped node to a file, or verify a backup.
 
     \b
       holdfast backup FILE           (or: holdfast backup create FILE, for a file named like a command)
+      holdfast backup --data-dir DIR FILE
       holdfast backup verify FILE
       holdfast restore FILE          restores a cluster from the backup
     """
@@ -47,34 +56,37 @@ def backup() -> None:
 
 @backup.command("create", short_help="Write and verify a backup.")
 @click.argument("file", type=FILE_PATH)
+@click.option(
+    "--data-dir",
+    metavar="DIR",
+    type=EXISTING_DIRECTORY,
+    help="Back up this data directory of a stopped node (such as data/n1) instead of the running cluster.",
+)
+@config_option("With --data-dir: the node's cluster.yml, needed only if the command asks for it.")
 @endpoints_option
 @json_option
-def create(file: Path, endpoints: str, as_json: bool) -> None:
+def create(
+    file: Path, data_dir: Path | None, config_path: Path | None, endpoints: str, as_json: bool
+) -> None:
     """Write a consistent backup of the running cluster to FILE.
 
     The backup includes every change acknowledged before it started. FILE is created only after verification. It
     contains keys and session IDs, so only its owner can read it.
 
+    If the cluster has lost its quorum for good, stop a surviving node and pass --data-dir. The directory is only read.
+    The backup then holds every log entry that this node has received, committed or not, and lacks those that it missed.
+
     \b
     Exit codes:
       0   the backup was written and verified
-      1   the request was rejected, or verification failed
+      1   the request was rejected, verification failed, or DIR is in use or damaged
       69  no node responded, there is no leader, or the transfer was interrupted
     """
-    partial = file.with_name(file.name + ".partial")
-    try:
-        with open(partial, "wb", opener=_open_owner_only) as out:
-            asyncio.run(_download_backup(endpoints, out))
-            out.flush()
-            os.fsync(out.fileno())
-        found = _inspect_backup(partial)
-        partial.replace(file)
-        _sync_directory(file.parent)
-    except OSError as error:
-        fail(f"{file}: {error.strerror or error}", exit_codes.FAILED)
-    finally:
-        partial.unlink(missing_ok=True)
-    print_verified(file, found, as_json=as_json)
+    if data_dir is None:
+        found = _write_verified(file, lambda out: asyncio.run(_download_backup(endpoints, out)))
+        print_verified(file, found, as_json=as_json)
+    else:
+        _back_up_directory(data_dir, file, config_path, as_json=as_json)
 
 
 @backup.command("verify", short_help="Verify that a backup can be restored.")
@@ -92,6 +104,47 @@ def verify(file: Path, as_json: bool) -> None:
 
 
 @exit_on_import_or_config_error()
+def _back_up_directory(
+    source: Path, file: Path, config_path: Path | None, *, as_json: bool
+) -> None:
+    from holdfast_coordinator import backups, offline_backup
+
+    limits = None if config_path is None else load_config(config_path).initial_limits
+    with (
+        exit_on_exception(backups.BackupError),
+        offline_backup.replay_data_directory(
+            source, beside=file, configured_limits=limits, begin_step=begin_step
+        ) as replayed,
+    ):
+        on_progress = begin_step(f"writing {file}")
+        found = _write_verified(file, lambda out: replayed.write_backup(out, on_progress))
+    summary = dataclasses.asdict(replayed.summary)
+    if as_json:
+        print_verified(file, found | {"source": summary}, as_json=True)
+    else:
+        print_verified(file, found, as_json=False)
+        print_warnings(replayed.summary.warnings)
+
+
+def _write_verified(file: Path, write: Callable[[IO[bytes]], None]) -> dict[str, Any]:
+    """Create `file` with the backup that `write` produces, once it has passed verification, and return its summary."""
+    partial = file.with_name(file.name + ".partial")
+    try:
+        with open(partial, "wb", opener=_open_owner_only) as out:
+            write(out)
+            out.flush()
+            os.fsync(out.fileno())
+        found = _inspect_backup(partial)
+        partial.replace(file)
+        _sync_directory(file.parent)
+    except OSError as error:
+        fail(f"{file}: {error.strerror or error}", exit_codes.FAILED)
+    finally:
+        partial.unlink(missing_ok=True)
+    return found
+
+
+@exit_on_import_or_config_error()
 def _inspect_backup(file: Path) -> dict[str, Any]:
     from holdfast_coordinator import backups
 
@@ -104,6 +157,7 @@ async def _download_backup(endpoints: str, out: IO[bytes]) -> None:
     import aiohttp
 
     message, exit_code = "no node of the cluster responded", exit_codes.UNREACHABLE
+    code = None
     async with admin_api.open_http_session(
         None, sock_connect=CONNECT_TIMEOUT_SECONDS, sock_read=READ_TIMEOUT_SECONDS
     ) as http:
@@ -121,12 +175,15 @@ async def _download_backup(endpoints: str, out: IO[bytes]) -> None:
                     message = str(
                         problem.get("detail", f"{endpoint} returned HTTP {response.status}")
                     )
-                    exit_code = admin_api.exit_code_for_error(problem.get("code"))
+                    code = problem.get("code")
+                    exit_code = admin_api.exit_code_for_error(code)
             except (aiohttp.ClientError, TimeoutError, ValueError) as error:
                 out.seek(0)
                 out.truncate()
                 message = admin_api.describe_request_error(endpoint, error)
                 exit_code = exit_codes.UNREACHABLE
+    if exit_code == exit_codes.UNREACHABLE or code == wire.Code.UNKNOWN_OUTCOME:
+        message = f"{message}. {LOST_QUORUM_ADVICE}"
     fail(message, exit_code)
 
 

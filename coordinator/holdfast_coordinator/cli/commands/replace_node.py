@@ -50,7 +50,8 @@ def replace_node(
 
     A node that restarts with an empty directory has lost the writes it acknowledged, so its peers reject it. Start
     NODE, then run this command while the other nodes are up. NODE copies the state from the leader and becomes a voter
-    once it has caught up. Its old directory is rejected from then on.
+    once it has caught up. Its old directory is rejected from then on. If the directory was rolled back to an older copy,
+    move it away first.
 
     With --config, NODE can move to a new address. First give every machine a cluster.yml with the new address and the
     next `epoch`. The command makes the other nodes reload it one at a time, waits for NODE and admits it. It stops if a

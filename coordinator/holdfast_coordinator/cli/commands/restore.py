@@ -3,21 +3,26 @@
 from __future__ import annotations
 
 import dataclasses
+from contextlib import AbstractContextManager, ExitStack
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 
 from holdfast.cli import exit_codes
-from holdfast.cli.arguments import EXISTING_FILE
 from holdfast.cli.errors import exit_on_exception
 from holdfast.cli.options import json_option
 from holdfast.cli.output import fail, print_fields, print_json, print_notice
 from holdfast_coordinator.cli import config_loading
-from holdfast_coordinator.cli.progress import ByteProgress
+from holdfast_coordinator.cli.progress import ByteProgress, begin_step
+
+if TYPE_CHECKING:
+    from holdfast_coordinator.config import ClusterConfig
+    from holdfast_coordinator.offline_backup import ReplayedDirectory
 
 
 @click.command(short_help="Restore a stopped cluster from a backup.")
-@click.argument("file", required=False, type=EXISTING_FILE)
+@click.argument("file", required=False, type=click.Path(exists=True, path_type=Path))
 @click.option(
     "--without-backup",
     is_flag=True,
@@ -56,6 +61,8 @@ def restore(
 ) -> None:
     """Initialize empty data directories from the backup FILE.
 
+    FILE may also be the data directory of a stopped node, which is only read; see `holdfast backup create --help`.
+
     The restored cluster is a new incarnation: its tokens exceed all that could have been granted since the backup, and
     nodes of the old cluster cannot join it. It may have a different number of nodes.
 
@@ -85,12 +92,16 @@ def restore(
             "stopped until every machine is restored",
             exit_codes.FAILED,
         )
-    with exit_on_exception(backups.BackupError):
+    source, summary = file, None
+    with exit_on_exception(backups.BackupError), ExitStack() as stack:
+        if file is not None and file.is_dir():
+            replayed = stack.enter_context(_replay_directory(file, config, nodes, data_dir))
+            source, summary = replayed.snapshot, replayed.summary
         done = dataclasses.asdict(
             backups.restore_without_backup(config, nodes, data_dir=data_dir)
-            if file is None
+            if source is None
             else backups.restore(
-                file,
+                source,
                 config,
                 nodes,
                 keep_holds=holds == "keep",
@@ -99,6 +110,8 @@ def restore(
             )
         )
     if as_json:
+        if summary is not None:
+            done["source"] = dataclasses.asdict(summary)
         print_json({"file": None if file is None else str(file), "ok": True, **done})
         return
     directories = done.pop("directories")
@@ -109,6 +122,22 @@ def restore(
         click.echo(f"  {name}: {where}")
     for name, change in changed_limits.items():
         print_notice(f"the limits of {path} replace those of the backup: {name} {change}")
+    if summary is not None:
+        config_loading.print_warnings(summary.warnings)
     print_notice(
         "run the same restore on every other machine, compare the sha256, then start all nodes"
+    )
+
+
+def _replay_directory(
+    source: Path, config: ClusterConfig, nodes: tuple[str, ...], data_dir: Path | None
+) -> AbstractContextManager[ReplayedDirectory]:
+    """Replay a stopped node's data directory beside the first directory to be restored."""
+    from holdfast_coordinator import backups, offline_backup
+
+    targets = list(backups.resolve_data_dirs(config, nodes, data_dir).values())
+    for target in targets:
+        offline_backup.require_outside(source, target)
+    return offline_backup.replay_data_directory(
+        source, beside=targets[0], configured_limits=config.initial_limits, begin_step=begin_step
     )

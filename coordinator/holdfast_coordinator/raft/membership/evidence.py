@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import msgspec
 from crc32c import crc32c
 
-from holdfast_coordinator.raft.storage.disk import replace_file
+from holdfast_coordinator.raft.storage.disk import read_file, replace_file
 
 if TYPE_CHECKING:
     from holdfast_coordinator.raft.storage.disk import Directory
@@ -117,6 +117,13 @@ class EvidenceFile:
     def _encode_slot(self) -> bytes:
         body = msgspec.msgpack.encode((self._generation, self.by_peer))
         return _SLOT_HEADER.pack(len(body), crc32c(body)) + body
+
+
+def read_evidence(files: Directory) -> dict[str, Evidence]:
+    """Return the stored evidence about each peer without changing the file, or raise `OSError`."""
+    data = read_file(files, EVIDENCE_FILE) if EVIDENCE_FILE in files.list_files() else b""
+    slots = filter(None, (_parse_slot(data[:SLOT_BYTES]), _parse_slot(data[SLOT_BYTES:])))
+    return max(slots, key=lambda slot: slot[0], default=(0, {}))[1]
 
 
 def _parse_slot(slot: bytes) -> tuple[int, dict[str, Evidence]] | None:

@@ -44,10 +44,27 @@ class RestoredSnapshot:
 
     info: SnapshotInfo
     payload: bytes
+    replaces_journal: bool = False
+    """Whether the snapshot's installation was interrupted, so that the journal still holds the superseded log."""
 
 
 def recover_from_snapshot(journal: Any, store: SnapshotStore) -> RestoredSnapshot | None:
-    """Load the newest usable snapshot and durably reconcile the journal with it.
+    """Load the snapshot that `select_snapshot` chooses, durably reconcile the journal with it, and remove unused files."""
+    restored = select_snapshot(journal, store)
+    if restored is not None:
+        if restored.replaces_journal:
+            log.info(
+                "finishing the interrupted installation of %s", store.path(restored.info.index)
+            )
+            reset_log_to_snapshot(journal, restored.info)
+        store.set_newest(restored.info)
+    store.remove_temporary_files()
+    store.remove_older_snapshots()
+    return restored
+
+
+def select_snapshot(journal: Any, store: SnapshotStore) -> RestoredSnapshot | None:
+    """Load the newest usable snapshot and check it against the journal, without changing any file.
 
     A damaged snapshot is skipped only if the journal can rebuild the same state from an older snapshot or from entry 1.
 
@@ -64,12 +81,9 @@ def recover_from_snapshot(journal: Any, store: SnapshotStore) -> RestoredSnapsho
         except SnapshotFileError as unreadable:
             damaged.append(f"{store.path(index)}: {unreadable}")
             continue
-        _reconcile_journal(journal, store, header, damaged)
+        is_continued = _is_continued_by_journal(journal, store, header, damaged)
         _log_damaged_snapshots(damaged)
-        store.set_newest(header.info)
-        store.remove_temporary_files()
-        store.remove_older_snapshots()
-        return RestoredSnapshot(header.info, payload)
+        return RestoredSnapshot(header.info, payload, replaces_journal=not is_continued)
     if damaged and not (len(journal) and journal[0][1] == 1):
         raise SnapshotError(
             f"{damaged[0]}; the journal no longer has the entries needed to rebuild this snapshot. {_RECOVERY_ADVICE}"
@@ -80,7 +94,6 @@ def recover_from_snapshot(journal: Any, store: SnapshotStore) -> RestoredSnapsho
             f" entries is missing. {_RECOVERY_ADVICE}"
         )
     _log_damaged_snapshots(damaged)
-    store.remove_temporary_files()
     return None
 
 
@@ -95,9 +108,10 @@ def reset_log_to_snapshot(journal: Any, info: SnapshotInfo) -> None:
     journal.sync()
 
 
-def _reconcile_journal(
+def _is_continued_by_journal(
     journal: Any, store: SnapshotStore, header: SnapshotHeader, damaged: list[str]
-) -> None:
+) -> bool:
+    """Return whether the journal has the snapshot's last entry; raise `SnapshotError` if no crash explains its absence."""
     info = header.info
     where = store.path(info.index)
     because = f" ({damaged[0]})" if damaged else ""
@@ -112,14 +126,13 @@ def _reconcile_journal(
             f"entry {info.index}{because}. {_RECOVERY_ADVICE}"
         )
     if info.index <= last and message_filter.term_at(journal, info.index) == info.term:
-        return
+        return True
     if not header.installed or damaged:
         found = f"ends at entry {last}" if info.index > last else "contradicts its last entry"
         raise SnapshotError(
             f"snapshot {where} was taken from this journal, which now {found}{because}. {_RECOVERY_ADVICE}"
         )
-    log.info("finishing the interrupted installation of %s", where)
-    reset_log_to_snapshot(journal, info)
+    return False
 
 
 def _log_damaged_snapshots(damaged: list[str]) -> None:
