@@ -28,6 +28,10 @@ class Course:
         self.points: Counter[tuple[str, str]] = Counter()
         """By kind, at which of the named points it happened."""
         self.is_over = False
+        self.ends_at = 1 << 62
+        """When everything will be healed."""
+        self.on_fault: Callable[[], None] = lambda: None
+        """Called when a fault begins."""
         self._held: dict[Hashable, dict[int, Any]] = {}
         """What faults put in place for a while, in the order in which they did; see `hold`."""
         self._holds = 0

@@ -14,6 +14,7 @@ from holdfast_jepsen.faults.course import Course
 from holdfast_jepsen.faults.limits import LimitChanges
 from holdfast_jepsen.faults.machines import Machines
 from holdfast_jepsen.faults.members import Members
+from holdfast_jepsen.faults.outages import Outages
 from holdfast_jepsen.faults.plan import SUSPENSION
 from holdfast_jepsen.sim import disks
 from holdfast_jepsen.sim.network import links
@@ -79,6 +80,7 @@ class Nemesis(Course):
             "supersede": lambda f, r: self._connection(cluster.network.supersede, r),
         }
         self._actions |= Machines(self).actions | Members(self).actions | LimitChanges(self).actions
+        self._actions |= Outages(self).actions
         for fault in plan:
             cluster.world.at(fault.at, self._act, fault)
 
@@ -91,6 +93,7 @@ class Nemesis(Course):
         if self.is_over:
             return
         self.cluster.world.note(f"fault {fault.kind}")
+        self.on_fault()
         if self._actions[fault.kind](fault, Rng(fault.draw)):
             self.fired[fault.kind] += 1
 

@@ -43,6 +43,14 @@ CHANGES = ("add-member", "remove-member")
 LIMIT_CHANGE = "change-limits"
 """Drawn by `faults.limits`."""
 KINDS = (*DRAWN, *(kind for kinds in WIDER.values() for kind in kinds), *CHANGES, LIMIT_CHANGE)
+OUTAGES = (
+    "slow-leader-disk", "slow-follower-disk", "slow-disks", "hung-leader-disk", "hung-follower-disk",
+    "power-leader", "cut-leader-clients",
+)  # fmt: skip
+MOVE = "move-members"
+PROXY_KINDS = ("nginx", "haproxy")
+OUTAGE_KINDS = (*OUTAGES, MOVE, *PROXY_KINDS)
+"""Drawn by `faults.outages`. Each of them makes a run an outage run."""
 
 GROUPS = {
     "partition": ("isolate", "isolate-leader", "halves", "bridge", "one-way", "ring", "swizzle"),
@@ -51,6 +59,7 @@ GROUPS = {
     "kill": ("kill", "kill-leader", "kill-minority", "kill-majority", "kill-all"),
     "power": ("power", "power-all"),
     "members": CHANGES,
+    "outages": OUTAGES,
 }
 """What `--nemesis` takes, beside the kinds themselves."""
 
@@ -76,7 +85,7 @@ def kinds_of(names: str) -> tuple[str, ...] | None:
     ValueError that names an unknown one."""
     if names == "none":
         return None
-    return resolve(names.split(",") if names else (), GROUPS, KINDS, also="none")
+    return resolve(names.split(",") if names else (), GROUPS, (*KINDS, *OUTAGE_KINDS), also="none")
 
 
 def resolve(

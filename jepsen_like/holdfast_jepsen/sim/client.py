@@ -2,6 +2,8 @@
 
 The library lives in its own scale of time: one second on its clock is `pace` seconds of the run, so that its constants keep their
 proportions to leases and elections at any pace (see `pace`). Milliseconds in its requests and answers are translated here.
+
+In a run on sockets (`http_stack`) the pace is 1, and each library client has the shipped transport instead.
 """
 
 from __future__ import annotations
@@ -14,32 +16,36 @@ from typing import TYPE_CHECKING, Any
 import msgpack
 import msgspec
 
+from holdfast.client import Ports, Settings, _create_transport
 from holdfast.connection import stream_frames
-from holdfast.connection.http import response_from_http
+from holdfast.connection.http import HttpTransport, response_from_http
 from holdfast.connection.transport import NoResponse, NotSent, Response
-from holdfast.protocol import stream_wire as numbers
 from holdfast.protocol.requests import request_fields
 from holdfast.runtime.clock import SLEEP_SLICE_SECONDS
 from holdfast_jepsen.sim import redis_front
+from holdfast_jepsen.sim.addresses import PROXY, host_of, url_of
 from holdfast_jepsen.sim.front import NUMBER
 from holdfast_jepsen.sim.gateway import NOBODY_LISTENS
-from holdfast_jepsen.sim.plain_sends import Sender, ToldInFrame
+from holdfast_jepsen.sim.http_stack import ClientProcess
 from holdfast_jepsen.sim.world import SECOND, Actor
 from holdfast_jepsen.workloads.client import Client
+from holdfast_jepsen.workloads.recorded_transport import RecordedTransport
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Mapping
     from contextlib import AbstractAsyncContextManager
 
+    from holdfast.connection.transport import Transport
     from holdfast.protocol.requests import Request
     from holdfast_jepsen.history import History
     from holdfast_jepsen.sim.gateway import Gateway
     from holdfast_jepsen.sim.rng import Rng
+    from holdfast_jepsen.sim.tcp import TcpNetwork
     from holdfast_jepsen.sim.world import World
     from holdfast_jepsen.workloads.parameters import Mix
 
-STREAMING = 0.5
-"""Part of the processes that have a stream on which plain locks are asked for at once."""
+STREAMING = 0.75
+"""The share of the processes on sockets that use the stream. The others use plain HTTP."""
 ASKED_MS = ("ttl_ms", "wait_ms", "retain_ms", "delay_ms")
 TOLD_MS = ("ttl_ms", "remaining_ms", "retry_after_ms")
 
@@ -95,15 +101,8 @@ class SimTransport:
         else:
             [answered] = msgpack.unpackb(told)
             decoded = stream_frames.decode_response(answered, request, sent_at, endpoint)
-            found = ToldInFrame(
-                self._translated(decoded.body), self.sent(sent_at), endpoint, decoded.code
-            )
-            found.entry = answered
-            if answered[0] == numbers.ACQUIRE:
-                answered[3] //= self._pace
-            elif answered[0] == numbers.REFUSED:
-                answered[3] = self._translated(answered[3])
-            return found
+            translated = self._translated(decoded.body)
+            return Response(translated, self.sent(sent_at), endpoint, decoded.code)
         return response_from_http(status, self._translated(answer), self.sent(sent_at), endpoint)
 
     def sent(self, sent_at: float) -> float:
@@ -166,33 +165,42 @@ class SimClient(Client):
         rng: Rng,
         rate: float,
         ref: Callable[[str], str],
+        tcp: TcpNetwork | None = None,
     ) -> None:
         self._world = world
         self._gateway = gateway
         self._clock_base, self._clock_from = 0, world.now
         self.rate = rate
-        self.actor = Actor(world, name, clock=self.clock_ns, rate=rate)
+        self.actor = ClientProcess(world, name, clock=self.clock_ns, rate=rate)
         clock = ClientClock(self.actor, mix.pace)
-        transport = self._transport = self.transport_class(
+        self._transport = self.transport_class(
             self.actor, clock, gateway, mix.pace, hangs_up=rng.chance(0.5)
         )
+        self._tcp = tcp
+        endpoints = tuple(gateway.servers)
+        if tcp is not None:
+            self.actor.tcp = tcp
+            endpoints = tuple(map(url_of, (PROXY,) if PROXY in tcp.listeners else endpoints))
         super().__init__(
             name,
             mix=mix,
             rng=rng,
             history=history,
-            endpoints=tuple(gateway.servers),
+            endpoints=endpoints,
             clock=clock,
-            transport=transport,
+            transport=self._transport if tcp is None else HttpTransport(clock=clock),
             now=lambda: world.now,
             ref=ref,
             shop=gateway.shop,
         )
-        if self.odds.chance(STREAMING):
-            attempt = self._recorder.send_once
-            self._recorder.connections = {
-                each: Sender(each, clock, attempt) for each in gateway.servers
-            }
+        self.uses_stream = self.odds.chance(STREAMING)
+
+    def _transport_for_library(self) -> Transport:
+        if self._tcp is None:
+            return self._recorder
+        settings = Settings(endpoints=self.endpoints, owner=self.name, stream=self.uses_stream)
+        ports = Ports(clock=self._clock, draw=self._library_rng.random)
+        return RecordedTransport(_create_transport(settings, ports), self._recorder)
 
     def clock_ns(self) -> int:
         """Its own clock."""
@@ -233,6 +241,8 @@ class SimClient(Client):
         self.is_gone()
         self.actor.end()
         self._gateway.hang_up_all(self.name)
+        if self._tcp is not None:
+            self._tcp.end_process(self.name, silently=False)
 
     async def ask_redis_port(
         self, endpoint: str, requests: list[list[bytes]], *, seconds: float
@@ -240,6 +250,9 @@ class SimClient(Client):
         """See `Client.ask_redis_port`."""
         request = b"".join(map(redis_front.packed, requests))
         seconds /= self.mix.pace
+        if self._tcp is not None:  # the Redis port is not behind the proxy
+            host = host_of(endpoint)
+            endpoint = self.odds.choice(tuple(self._gateway.servers)) if host == PROXY else host
         told = await self._transport.ask(endpoint, request, seconds, is_frame=False)
         return redis_front.replies_of(told)
 

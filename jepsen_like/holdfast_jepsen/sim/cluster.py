@@ -6,13 +6,16 @@ from typing import TYPE_CHECKING
 
 from holdfast_jepsen.sim.client import SimClient
 from holdfast_jepsen.sim.health import Health
+from holdfast_jepsen.sim.http_stack import HttpPort
 from holdfast_jepsen.sim.leaks import Leaks
 from holdfast_jepsen.sim.nodes import SKEW, Nodes
 from holdfast_jepsen.sim.pace_of_answers import PaceOfAnswers
 from holdfast_jepsen.sim.payments import SimPayments
+from holdfast_jepsen.sim.proxy import Proxy, ProxySettings
 from holdfast_jepsen.sim.reader import Reader
 from holdfast_jepsen.sim.rng import Rng
 from holdfast_jepsen.sim.server import SESSION_REF_KEY, Server
+from holdfast_jepsen.sim.tcp import TcpNetwork
 from holdfast_jepsen.workloads import mix as workloads
 from holdfast_jepsen.workloads import once
 from holdfast_jepsen.workloads.recorder import session_refs
@@ -46,6 +49,8 @@ class Cluster(Nodes):
         mix: Mix,
         carry: Callable[[Any], Any] | None,
         client_class: type[SimClient] = SimClient,
+        on_sockets: bool = False,
+        proxy: ProxySettings | None = None,
     ) -> None:
         super().__init__(world, seed, size=size, settings=settings, mix=mix, carry=carry)
         self.done_before = 0
@@ -59,10 +64,17 @@ class Cluster(Nodes):
         self.health = Health(self)
         self.watch.on_deposed = self.health.on_deposed
         self.leaks = Leaks(self, self._majority)
+        self.tcp = TcpNetwork(self.gateway) if on_sockets else None
+        self.proxy = Proxy(self.tcp, proxy, lambda: self.names) if self.tcp and proxy else None
         pace_of_answers = PaceOfAnswers(self)
         for server in self.servers:
-            server.on_orphan = self.leaks.caller_has_gone
+            self._connect_to_clients(server)
             server.on_decided = pace_of_answers.served
+
+    def _connect_to_clients(self, server: Server) -> None:
+        server.on_orphan = self.leaks.caller_has_gone
+        if self.tcp is not None:
+            server.http_port = HttpPort(server, self.tcp)
 
     def _majority(self, period: int) -> list[Server]:
         return self.health.majority(period)
@@ -89,8 +101,8 @@ class Cluster(Nodes):
         reader.start()
         self.watch.on_elected = reader.on_elected
 
-    def new_client(self) -> SimClient:
-        """A new process."""
+    def new_client(self, mix: Mix | None = None) -> SimClient:
+        """Create a client process, by default with the workload of the run."""
         self._clients_made += 1
         name = f"c{self._clients_made}"
         return self._client_class(
@@ -98,10 +110,11 @@ class Cluster(Nodes):
             world=self.world,
             gateway=self.gateway,
             history=self.history,
-            mix=self.mix,
+            mix=mix or self.mix,
             rng=Rng(self._seed, name),
             rate=self._client_rates.uniform(1 - SKEW, 1 + SKEW),
             ref=session_ref,
+            tcp=self.tcp,
         )
 
     def replace_client(self, place: int) -> None:
@@ -125,12 +138,16 @@ class Cluster(Nodes):
         self.network.heal()
         self.gateway.cut.clear()
         self.gateway.slow.clear()
+        self.gateway.unreachable.clear()
+        if self.tcp is not None:
+            self.tcp.silent.clear()
         for server in self.servers:
             server.lift_disk_errors()
             server.lift_traps()
             if server.is_old:
                 server.upgrade()
             server.sync_slowdown = 1
+            server.delay_syncs(0)
             if server in away:
                 server.kill()
                 continue

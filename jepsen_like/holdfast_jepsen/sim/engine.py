@@ -22,6 +22,7 @@ from holdfast_coordinator.raft.snapshot import compactor
 from holdfast_coordinator.raft.snapshot.compaction import CompactionConfig, Compactor
 from holdfast_coordinator.raft.snapshot.snapshots import SnapshotInfo, SnapshotStore
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
+from holdfast_jepsen.sim.addresses import url_of
 from holdfast_jepsen.sim.network import Network
 from holdfast_jepsen.sim.watched_journal import WatchedJournal
 from holdfast_jepsen.sim.world import SECOND, Actor, cancel
@@ -48,7 +49,7 @@ TIMER_SLACK = 2_000
 
 def place_of(name: str) -> Member:
     """Where cluster.yml says that a node is."""
-    return Member(name, (name, 1), f"{name}:http")
+    return Member(name, (name, 1), url_of(name))
 
 
 class InlineCompactor(Compactor):
@@ -162,7 +163,7 @@ class SimEngine:
             server=server,
             segment_bytes=SEGMENT_BYTES,
             reserve_bytes=RESERVE_BYTES,
-            clock=lambda: 0.0,
+            clock=server.clock_seconds,
         )
         self.store = SnapshotStore(directory.files, cluster="simulated", life=directory.boot)
         self.kernel = settings.kernel_class(

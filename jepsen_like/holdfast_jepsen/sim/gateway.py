@@ -26,6 +26,8 @@ class Gateway:
         self.servers = {server.name: server for server in servers}
         self.cut: set[tuple[str, str]] = set()
         """(client, server): nothing gets through, in both directions."""
+        self.unreachable: set[str] = set()
+        """The nodes whose address is silent for all clients on sockets."""
         self.slow: dict[str, int] = {}
         """By client: answers may take up to so many nanoseconds more."""
         self.troubled: dict[str, int] = {}
@@ -57,10 +59,7 @@ class Gateway:
             if pair in self.cut:
                 self.troubled[client.name] = self.world.now
                 return
-            delay = self._network.one_way() + server.late
-            if slow := self.slow.get(client.name, 0):
-                delay += self._rng.below(slow)
-                self.troubled[client.name] = self.world.now + delay
+            delay = self.draw_latency_to(client.name) + server.late
             self.world.after(delay, receive, told, actor=client)
 
         def receive(told: bytes | str | None) -> None:
@@ -84,6 +83,14 @@ class Gateway:
 
         self.world.after(self._network.one_way(), arrive)
         return call
+
+    def draw_latency_to(self, host: str) -> int:
+        """Return the travel time of a packet to this host, which is longer for a slow client."""
+        delay = self._network.one_way()
+        if slow := self.slow.get(host, 0):
+            delay += self._rng.below(slow)
+            self.troubled[host] = self.world.now + delay
+        return delay
 
     def settled(self, client: str, call: int) -> None:
         """The client waits for this one no more."""

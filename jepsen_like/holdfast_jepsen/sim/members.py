@@ -80,7 +80,7 @@ class ChangingCluster(Cluster):
             rate=rates.uniform(1 - SKEW, 1 + SKEW),
         )
         server.is_newcomer = True
-        server.on_orphan = self.leaks.caller_has_gone
+        self._connect_to_clients(server)
         self.watch.add(name)
         self.watch.servers[name] = server
         self.gateway.servers[name] = server

@@ -23,12 +23,12 @@ import structlog
 from holdfast.table import check_invariants
 from holdfast.table.levels import HIGHEST_LEVEL
 from holdfast_jepsen.checker import closures, ledger, linearizability, orders, story, transactions
-from holdfast_jepsen.faults import limits, members
+from holdfast_jepsen.faults import limits, members, outages
 from holdfast_jepsen.faults import plan as plans
 from holdfast_jepsen.faults.nemesis import Nemesis
 from holdfast_jepsen.history import History
+from holdfast_jepsen.sim import http_stack, restore, sizes, stranger, wire
 from holdfast_jepsen.sim import pace as paces
-from holdfast_jepsen.sim import restore, sizes, stranger, wire
 from holdfast_jepsen.sim.asked import ask_operator_calls
 from holdfast_jepsen.sim.client import SimClient
 from holdfast_jepsen.sim.cluster import Cluster, session_ref
@@ -36,6 +36,8 @@ from holdfast_jepsen.sim.engine import SimEngine
 from holdfast_jepsen.sim.members import ChangingCluster
 from holdfast_jepsen.sim.operator import Operator, told_by_fences
 from holdfast_jepsen.sim.people import People
+from holdfast_jepsen.sim.promise import Promise
+from holdfast_jepsen.sim.proxy import PROXIES
 from holdfast_jepsen.sim.rng import Rng
 from holdfast_jepsen.sim.server import Settings
 from holdfast_jepsen.sim.stranger import Stranger
@@ -79,6 +81,12 @@ CHANGING = 0.2
 """Part of the runs in which the members change."""
 LIMITING = 0.25
 """Share of the runs in which the limits and quotas change. The reference model judges these too."""
+OUTAGE_RUNS = 0.0
+"""Share of the seeds that are outage runs (`faults.outages`)."""
+OUTAGE_STRETCH = 2
+"""The factor by which the fault phase of an outage run is longer."""
+OUTAGE_CLIENTS = 2
+"""The ordinary clients of an outage run, beside those of `sim.promise`."""
 OURS = (SimEngine, WiredEngine)
 """With the shield: the index of an entry is the same on every node, and what was applied stays."""
 LAST_WORD_TTL_MS = 2_000
@@ -115,6 +123,15 @@ class Variant:
     around: Callable[[], contextlib.AbstractContextManager[Any]] = contextlib.nullcontext
     refereed: float = REFEREED
     """Share of the runs that are compared with the reference model."""
+    outages: float = OUTAGE_RUNS
+    """Share of the seeds that are outage runs, unless the faults, the pace or the workload are given."""
+
+    def is_outage_run(self, seed: int) -> bool:
+        """Return whether this seed has the shipped periods and sizes, long faults, and the checker of `sim.promise`."""
+        if self.kinds or self.plan is not None:
+            named = {*self.kinds, *(fault.kind for fault in self.plan or ())}
+            return not named.isdisjoint(plans.OUTAGE_KINDS)
+        return not self.pace and not self.workload and Rng(seed, "outage").chance(self.outages)
 
     def under(self, nemesis: str) -> Variant:
         """With the faults that `--nemesis` names (`plan.kinds_of`)."""
@@ -203,15 +220,31 @@ def run_briefly(
 
 
 def _run(seed: int, variant: Variant, keep_trace: bool, faults: int) -> Outcome:
-    pace = variant.pace or paces.draw(Rng(seed, "pace"))
-    with paces.stretched(pace), sizes.cut(sizes.draw(Rng(seed, "sizes"))):
-        return _run_at(seed, variant, World(keep_trace=keep_trace, pace=pace), faults * pace)
+    is_outage = variant.is_outage_run(seed)
+    pace = 1 if is_outage else variant.pace or paces.draw(Rng(seed, "pace"))
+    faults *= OUTAGE_STRETCH if is_outage else pace
+    with contextlib.ExitStack() as stack:
+        if not is_outage:
+            stack.enter_context(paces.stretched(pace))
+            stack.enter_context(sizes.cut(sizes.draw(Rng(seed, "sizes"))))
+        if pace == 1:
+            stack.enter_context(http_stack.simulated_sockets())
+        return _run_in_new_world(seed, variant, keep_trace, pace, faults)
 
 
-def _run_at(seed: int, variant: Variant, world: World, faults: int) -> Outcome:
+def _run_in_new_world(
+    seed: int, variant: Variant, keep_trace: bool, pace: int, faults: int
+) -> Outcome:
+    with contextlib.closing(World(keep_trace=keep_trace, pace=pace)) as world:
+        return _run_at(seed, variant, world, faults)
+
+
+def _build_cluster(
+    seed: int, variant: Variant, world: World, planned: set[str]
+) -> tuple[Cluster, Settings]:
+    """Draw the cluster of a seed. Also return its settings as they were before the variant changed them."""
     rng = Rng(seed, "run")
     pace = world.pace
-    quiet = QUIET * pace
     mix = (
         workloads.make(variant.workload, rng)
         if variant.workload
@@ -230,14 +263,15 @@ def _run_at(seed: int, variant: Variant, world: World, faults: int) -> Outcome:
         uncommitted_max=Rng(seed, "uncommitted").choice((1, 3, 1024)),
         steps_per_turn=Rng(seed, "steps").choice((1, 8, 512)),
     )
-    plan = _plan(seed, variant, begin=quiet, end=quiet + faults, pace=pace)
-    planned = {fault.kind for fault in plan}
     if not planned & set(NEEDS_MESSAGES) and Rng(seed, "wired").chance(WIRED):
         settings = replace(settings, engine_class=WiredEngine)
     if planned & set(NEEDS_SNAPSHOTS):
         settings = replace(settings, compact_after=settings.compact_after or 300, compact_keep=1)
+    if is_outage := variant.is_outage_run(seed):
+        settings = Settings(engine_class=WiredEngine)
+        mix = replace(mix, clients=OUTAGE_CLIENTS, crowd=0)
     varied = variant.settings(settings)
-    cluster_class = ChangingCluster if planned & set(plans.CHANGES) else Cluster
+    cluster_class = ChangingCluster if planned & {*plans.CHANGES, plans.MOVE} else Cluster
     cluster = cluster_class(
         world,
         seed,
@@ -246,28 +280,43 @@ def _run_at(seed: int, variant: Variant, world: World, faults: int) -> Outcome:
         mix=mix.stretched(pace),
         carry=wire.through_the_codec if rng.chance(0.25) else None,
         client_class=variant.client_class,
+        on_sockets=pace == 1 and varied.engine_class in OURS,
+        proxy=next((PROXIES[kind] for kind in plans.PROXY_KINDS if kind in planned), None),
     )
     refereed = 1.0 if variant.refereed and plans.LIMIT_CHANGE in planned else variant.refereed
-    if varied.engine_class in OURS and Rng(seed, "referee").chance(refereed):
+    if varied.engine_class in OURS and not is_outage and Rng(seed, "referee").chance(refereed):
         cluster.watch.referee = sizes.referee(varied.limits, pace)
     if isinstance(cluster, ChangingCluster) and planned & set(plans.SPOILING):
         cluster.voters_min = 3
     if planned & set(NEEDS_OLD_VERSIONS):
         cluster.begin_with_old_versions(Rng(seed, "versions"))
-    if Rng(seed, "votes").chance(LATE_VOTES):
+    return cluster, settings
+
+
+def _run_at(seed: int, variant: Variant, world: World, faults: int) -> Outcome:
+    pace, is_outage = world.pace, variant.is_outage_run(seed)
+    quiet = QUIET * pace
+    plan = _plan(seed, variant, begin=quiet, end=quiet + faults, pace=pace)
+    cluster, settings = _build_cluster(seed, variant, world, {fault.kind for fault in plan})
+    if not is_outage and Rng(seed, "votes").chance(LATE_VOTES):
         latest = int(2 * settings.election_s[1] * SECOND)
         world.at(quiet, setattr, cluster.network, "votes_late_by", latest)
     nemesis = Nemesis(cluster, plan)
-    _look_after_locks(cluster, seed)
+    promise = Promise(cluster)
+    nemesis.ends_at, nemesis.on_fault = quiet + faults, promise.on_fault
+    _look_after_locks(cluster, seed, may_force=not is_outage)
     if cluster.payments is not None:
         cluster.payments.schedule_faults(quiet, quiet + faults)
     phases: list[int] = []
     last: _LastWord | None = None
     try:
         cluster.start()
+        if is_outage:
+            promise.start()
         for until in (quiet, quiet + faults):
             world.run(until)
             phases.append(cluster.done)
+        promise.stop()
         ending = Rng(seed, "ending")
         away = cluster.may_be_away(ending) if ending.chance(AWAY) else []
         nemesis.heal(away)
@@ -284,13 +333,14 @@ def _run_at(seed: int, variant: Variant, world: World, faults: int) -> Outcome:
         for server in cluster.servers:
             if server.node is not None and server.node.is_table_readable:
                 check_invariants(server.node.machine)
-        if last.is_spoken and varied.engine_class is WiredEngine:
+        if last.is_spoken and cluster.servers[0].settings.engine_class is WiredEngine:
             ask_operator_calls(cluster, ending)
         if last.is_spoken and backup is not None:
             _restore(cluster, backup, seed, ending, settings)
     except Exception as error:  # noqa: BLE001 - whatever the product raises is a finding
         where = traceback.extract_tb(error.__traceback__)[-1]
         cluster.watch.violated(f"{error!r} at {where.filename.rsplit('/', 1)[-1]}:{where.lineno}")
+    promise.stop()
     phases.append(cluster.done)
     return _judge(seed, cluster, nemesis, plan, phases, last)
 
@@ -315,9 +365,9 @@ def _restore(
         cluster.watch.violated(violation)
 
 
-def _look_after_locks(cluster: Cluster, seed: int) -> None:
+def _look_after_locks(cluster: Cluster, seed: int, *, may_force: bool = True) -> None:
     rng = Rng(seed, "operator of locks")
-    Operator(cluster, rng, forces=FORCES if rng.chance(FORCING) else 0.0).start()
+    Operator(cluster, rng, forces=FORCES if may_force and rng.chance(FORCING) else 0.0).start()
     People(cluster, Rng(seed, "people")).start()
     is_busy = cluster.mix.crowd > 0  # which is as much as some of the drawn nodes can take
     if cluster.watch.referee is not None and not is_busy:
@@ -330,6 +380,8 @@ def _plan(seed: int, variant: Variant, *, begin: int, end: int, pace: int) -> li
         plan += members.draw(Rng(seed, "changes"), begin=begin, end=end, pace=pace)
     if not variant.kinds and Rng(seed, "limiting").chance(variant.limiting):
         plan += limits.draw(Rng(seed, "limits"), begin=begin, end=end, pace=pace)
+    if variant.is_outage_run(seed):
+        plan = outages.draw(Rng(seed, "outages"), begin=begin, end=end, kinds=variant.kinds)
     if variant.plan is not None:
         plan = [replace(f, at=f.at * pace, duration=f.duration * pace) for f in variant.plan]
     if variant.only is not None:

@@ -22,6 +22,7 @@ from holdfast_coordinator.raft.snapshot.snapshots import PREFIX as SNAPSHOT_PREF
 from holdfast_coordinator.raft.testing.memory_disk import DiskOperation, MemoryDisk
 from holdfast_jepsen.checker.watched_host import WatchedHost
 from holdfast_jepsen.sim import disks, redis_front
+from holdfast_jepsen.sim.addresses import url_of
 from holdfast_jepsen.sim.front import Front, refused
 from holdfast_jepsen.sim.world import MILLISECOND, SECOND, Actor, Crashed, World
 
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
     from holdfast.table.operations import Operation
     from holdfast_jepsen.checker.raft_invariants import RaftInvariants
     from holdfast_jepsen.sim.disks import DiskError
+    from holdfast_jepsen.sim.http_stack import HttpPort
     from holdfast_jepsen.sim.network import Network
     from holdfast_jepsen.sim.points import Trap
     from holdfast_jepsen.sim.ports import Engine
@@ -104,6 +106,8 @@ class Server:
         self.actor: Actor | None = None
         self.node: Node | None = None
         self.front: Front | None = None
+        self.http_port: HttpPort | None = None
+        """The shipped HTTP server, in runs on sockets."""
         self.engine: Engine | None = None
         self.lives = 0
         self.failure: EngineFailure | None = None
@@ -128,6 +132,10 @@ class Server:
         """It has to be admitted by the others."""
         self.wall_offset_ms = 0
         self.sync_slowdown = 1
+        self.sync_delay = 0
+        """The nanoseconds for which each sync of a slow disk blocks the process."""
+        self.disk_hung_until = 0
+        self.paused_until = 0
         self.disturbed_at = 0
         """When it last began, ended, or went on after it had stood still for long; later than now while it does."""
         self.handed_over_at = -SECOND * world.pace * 1_000
@@ -263,7 +271,7 @@ class Server:
             wall_ms=self.wall_ms,
             limits=self.settings.limits,
             cluster="simulated",
-            members={name: (f"{name}:http", f"{name}:raft") for name in self._names},
+            members={name: (url_of(name), f"{name}:raft") for name in self._names},
             levels=self.levels,
             steps_per_turn=self.settings.steps_per_turn,
             session_ref_key=SESSION_REF_KEY,
@@ -274,6 +282,8 @@ class Server:
         except StopIteration:
             self.world.note(f"{self.name} starts, life {self.lives}")
             self.watch.after_start(self)
+            if self.http_port is not None:
+                self.http_port.open()
         except EngineFailure as failure:
             self.on_failure(failure)
 
@@ -281,15 +291,31 @@ class Server:
         """SIGKILL: what was written is in the page cache."""
         if self._die("is killed"):
             self.disk = self.disk.copy_after_process_kill()
-            self.network.machine_gone(self.name, silently=False)
+            self._leave_networks(silently=False)
 
     def lose_power(self, rng: Rng) -> None:
         """Any subset of what was not synced is lost, and the clock starts again."""
         if self._die("loses power"):
             self.disk = self.disk.copy_after_power_cut(disks.survivors(self.disk.unsynced, rng))
-            self.network.machine_gone(self.name, silently=True)
+            self._leave_networks(silently=True)
             self._clock_from, self._read_at = self.world.now, -1
             self._clock_base = rng.between(1, 30) * SECOND
+
+    def _leave_networks(self, *, silently: bool) -> None:
+        self.network.machine_gone(self.name, silently=silently)
+        if self.http_port is not None:
+            self.http_port.close(silently=silently)
+
+    def delay_syncs(self, delay: int) -> None:
+        """Make each sync block the process for `delay` nanoseconds; 0 ends the fault."""
+        self.sync_delay = delay
+        self._watch_the_disk()
+
+    def hang_disk(self, until: int) -> None:
+        """Make the next sync block the process until this time."""
+        self.world.note(f"{self.name} has a hung disk")
+        self.disk_hung_until = max(self.disk_hung_until, until)
+        self._watch_the_disk()
 
     def set_trap(self, trap: Trap) -> None:
         """Something happens to it at a named point."""
@@ -343,9 +369,12 @@ class Server:
 
     def _watch_the_disk(self) -> None:
         """From when something is to happen at a step on it: there are thousands."""
-        self.disk.before = self._before_step if self.trap or self._disk_errors else None
+        is_slow = self.sync_delay or self.disk_hung_until > self.world.now
+        self.disk.before = self._before_step if self.trap or self._disk_errors or is_slow else None
 
     def _before_step(self, step: DiskOperation) -> None:
+        if step.call in disks.SYNCS:
+            self._block_in_sync()
         if self.trap is not None:
             if self._renamed_snapshot:
                 self._renamed_snapshot = False
@@ -361,6 +390,12 @@ class Server:
                 self.world.note(f"{self.name} disk error in {step.call} {step.name}")
                 raise
 
+    def _block_in_sync(self) -> None:
+        duration = max(self.sync_delay, self.disk_hung_until - self.world.now - self.late)
+        if duration > 0:
+            self.spend(duration)
+            self.disturbed_at = max(self.disturbed_at, self._turn_ends)
+
     def lose_disk(self) -> None:
         """Its disk is replaced by an empty one. Only of a machine that is not running."""
         self.disk = MemoryDisk()
@@ -374,6 +409,7 @@ class Server:
         """SIGSTOP, or a virtual machine that is moved."""
         if self.actor is not None:
             self.actor.pause(duration)
+            self.paused_until = max(self.paused_until, self.world.now + duration)
             self.network.silence(self.name, duration)
             self._stands_still(self.world.now + duration, duration)
 
@@ -402,7 +438,7 @@ class Server:
     def _exit(self, life: int) -> None:
         if life == self.lives and self._die("ends"):
             self.disk = self.disk.copy_after_process_kill()
-            self.network.machine_gone(self.name, silently=False)
+            self._leave_networks(silently=False)
 
     def _on_crash(self) -> None:
         if self.crash_loses_power:
@@ -420,6 +456,7 @@ class Server:
         self.watch.end_life(self)
         self.disturbed_at = self.world.now
         self.actor.kill()
+        self.paused_until = 0
         self.actor = self.node = self.front = self.engine = None
         calls, self.calls = self.calls, {}
         for _, hang_up, _ in calls.values():

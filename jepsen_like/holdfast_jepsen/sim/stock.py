@@ -345,6 +345,7 @@ def _on_simulated_machines() -> Iterator[None]:
 def variant(**more: Any) -> Variant:
     """Runs of the stock library; `more`: as in `Variant`."""
     return Variant(
+        outages=0.0,
         settings=lambda settings: replace(settings, engine_class=StockEngine),
         around=_on_simulated_machines,
         changing=0.0,  # the library lets a newcomer vote at once, and its nodes know each other from the beginning

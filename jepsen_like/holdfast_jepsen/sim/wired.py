@@ -19,6 +19,7 @@ from holdfast_coordinator.raft.engine_config import EngineConfig
 from holdfast_coordinator.raft.errors import AdminRefused, EngineFailure
 from holdfast_coordinator.raft.snapshot.compaction import CompactionConfig
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
+from holdfast_jepsen.sim.addresses import url_of
 from holdfast_jepsen.sim.engine import (
     DATA_DIR,
     RESERVE_BYTES,
@@ -63,7 +64,7 @@ class WiredEngine(Engine):
                 cluster="simulated",
                 secret=SECRET,
                 members={name: (name, 1) for name in names},
-                http={name: f"{name}:http" for name in names},
+                http={name: url_of(name) for name in names},
                 data_dir=DATA_DIR,
                 heartbeat_ms=round(settings.heartbeat_s * 1000),
                 election_ms=(
@@ -133,7 +134,7 @@ class WiredEngine(Engine):
             server=server,
             segment_bytes=SEGMENT_BYTES,
             reserve_bytes=RESERVE_BYTES,
-            clock=lambda: 0.0,
+            clock=server.clock_seconds,
         )
         with mock.patch.multiple(
             resources,

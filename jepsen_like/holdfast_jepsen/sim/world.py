@@ -83,6 +83,7 @@ class World:
         self.trace: list[str] | None = [] if keep_trace else None
         self.running: Actor | None = None
         """Whoever has had a turn last."""
+        self.actors: list[Actor] = []
         self._order = 0
         self._queue: list[Entry] = []
         """What is due later, by time and order of scheduling."""
@@ -172,6 +173,13 @@ class World:
         if actor.has_crashed:
             actor.die()
 
+    def close(self) -> None:
+        """End every process, so that no coroutine is left to the garbage collector, which has no event loop."""
+        for actor in self.actors:
+            actor.is_dead = True
+        for actor in self.actors:
+            actor.end()
+
     def note(self, what: str) -> None:
         """A line of the trace. Two runs are the same run if their traces are."""
         self._lines.append(f"{self.now} {what}\n")
@@ -209,6 +217,7 @@ class Actor(_EventLoop):
         self._pauses = 0
         self._paused_until = 0
         self._spent_until = 0
+        world.actors.append(self)
 
     # Faults.
 
@@ -255,7 +264,6 @@ class Actor(_EventLoop):
         for coro, _ in self._coroutines:
             if inspect.getcoroutinestate(coro) == inspect.CORO_CREATED:
                 coro.close()  # or Python would say that it was never awaited
-        self._coroutines.clear()
 
     def end(self) -> None:
         """The same for a process whose code cleans up behind itself: its coroutines are closed now, in their order, and

@@ -91,7 +91,7 @@ class Client:
         self.odds = Rng(self._library_rng.bits(), "odds")
         """For what few do with a lock."""
         self._history = history
-        self._endpoints = endpoints
+        self.endpoints = endpoints
         self._clock = clock
         self._now = now
         self._ref = ref
@@ -139,7 +139,7 @@ class Client:
         mix = self.mix
         return AsyncClient(
             Settings(
-                endpoints=self._endpoints,
+                endpoints=self.endpoints,
                 ttl=self._seconds(ttl_ms),
                 owner=self.name,
                 timeout=mix.attempts * mix.timeout_ns / SECOND / mix.pace,
@@ -148,9 +148,13 @@ class Client:
                 clock=self._clock,
                 draw=self._library_rng.random,
                 new_session_id=self._new_session_id,
-                transport=self._recorder,
+                transport=self._transport_for_library(),
             ),
         )
+
+    def _transport_for_library(self) -> Transport:
+        """Return the transport of a new library client. By default all share that of the process."""
+        return self._recorder
 
     def _new_session_id(self) -> str:
         return f"{self.name}-{self._library_rng.bits():016x}"
@@ -380,7 +384,7 @@ class Client:
         seconds = self.mix.timeout_ns / SECOND / pace + self._seconds(wait_ms)
         try:
             answer = await self._recorder.send_once(
-                self.rng.choice(self._endpoints),
+                self.rng.choice(self.endpoints),
                 recorder.ACQUIRE(**asked),
                 seconds=seconds,
             )

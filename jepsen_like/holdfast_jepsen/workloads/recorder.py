@@ -80,8 +80,6 @@ class Recorder:
     ) -> None:
         self.is_over = False
         """The process is gone: nothing is sent any more, whatever its code would do behind itself."""
-        self.connections: dict[str, Any] | None = None
-        """Streams on which something can be sent at once, by endpoint; None: there are none."""
         self.done = 0
         """Operations that were answered definitely."""
         self.asked: dict[str, list[Operation]] = {}
@@ -103,28 +101,42 @@ class Recorder:
 
     async def send_once(self, endpoint: str, request: Request, *, seconds: float) -> Response:
         """See `Transport`."""
+        return await self.send_through(self._inner, endpoint, request, seconds)
+
+    async def send_through(
+        self, transport: Transport, endpoint: str, request: Request, seconds: float
+    ) -> Response:
+        """Send one attempt through a transport, and record it."""
         if self.is_over:
             raise NotSent("the process is gone")
+        finish = self.begin_attempt(request)
+        try:
+            answer = await transport.send_once(endpoint, request, seconds=seconds)
+        except BaseException as error:
+            finish(error)
+            raise
+        finish(answer)
+        return answer
+
+    def begin_attempt(self, request: Request) -> Callable[[Response | BaseException | None], None]:
+        """Record the start of an attempt, and return the function that records its outcome (None if abandoned)."""
         record, sent = self._record_of(request), self._now()
         was_answered = record.operation.returned is not None
         self._before_sending()
         self.observer(type(request), "request")
         record.open += 1
-        try:
-            answer = await self._inner.send_once(endpoint, request, seconds=seconds)
-        except NotSent:
+
+        def finish(outcome: Response | BaseException | None) -> None:
             record.open -= 1
-            raise
-        except BaseException:
-            record.open -= 1
-            record.may_have = True
-            raise
-        record.open -= 1
-        if was_answered:
-            self._is_asked_in_vain(record)
-        self._answered(record, request, answer, sent)
-        self.observer(type(request), "response")
-        return answer
+            if not isinstance(outcome, Response):
+                record.may_have |= not isinstance(outcome, NotSent)
+                return
+            if was_answered:
+                self._is_asked_in_vain(record)
+            self._answered(record, request, outcome, sent)
+            self.observer(type(request), "response")
+
+        return finish
 
     def subscribe_session(
         self, session: str, told: Callable[[tuple[int, ...] | None], None]

@@ -80,7 +80,7 @@ async def _ask(client: Client, *words: str | int) -> Any:
 
 async def _ask_together(client: Client, requests: list[redis_transactions.Request]) -> list[Any]:
     """Any node. Raises `NotSent` if the last request has done nothing, and `NoResponse` if nobody knows."""
-    endpoint = client.rng.choice(client._endpoints)
+    endpoint = client.rng.choice(client.endpoints)
     sent = [[str(word).encode() for word in words] for words in requests]
     replies = await client.ask_redis_port(endpoint, sent, seconds=client.mix.timeout_ns / SECOND)
     errors = [each for each in replies if isinstance(each, PortError)]

@@ -1,0 +1,157 @@
+"""Outages: long faults of the kind that operators report, under which `sim/promise.py` checks availability.
+
+A run with one of these faults is an outage run. It has the shipped periods, sizes, engine, HTTP server and client.
+"""
+
+from __future__ import annotations
+
+import functools
+from typing import TYPE_CHECKING, Final
+
+from holdfast_jepsen.faults.plan import MOVE, OUTAGES, PROXY_KINDS, Fault
+from holdfast_jepsen.sim.members import ChangingCluster
+from holdfast_jepsen.sim.world import MILLISECOND, SECOND
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from holdfast_jepsen.faults.course import Course
+    from holdfast_jepsen.sim.rng import Rng
+    from holdfast_jepsen.sim.server import Server
+
+ALSO_DRAWN: Final = ("isolate-leader", "isolate", "kill-leader", "pause-leader", "pause", "power")
+"""The ordinary faults that outage runs also draw, with the duration of an outage."""
+DURATION_MS: Final = (3_000, 20_000)
+GAP_MS: Final = (500, 8_000)
+OVERLAP_SHARE: Final = 0.15
+PROXY_SHARE: Final = 0.4
+MOVE_SHARE: Final = 0.2
+MOVE_STEP: Final = SECOND
+MOVE_DURATION: Final = 9 * SECOND
+ONE_SLOW_DISK_MS: Final = (50, 100, 200, 350, 500)
+ALL_SLOW_DISKS_MS: Final = (100, 250, 500, 500)
+"""The duration of one sync."""
+
+
+def draw(rng: Rng, *, begin: int, end: int, kinds: tuple[str, ...] = ()) -> list[Fault]:
+    """Draw a plan of outages, mostly one at a time. Without `kinds`, the seed also chooses a proxy or a move."""
+    if not kinds:
+        kinds = (*OUTAGES, *ALSO_DRAWN)
+        if rng.chance(PROXY_SHARE):
+            kinds += (rng.choice(PROXY_KINDS),)
+        elif rng.chance(MOVE_SHARE / (1 - PROXY_SHARE)):
+            kinds += (MOVE,)
+    plan, at = [], begin + rng.below(SECOND)
+    if proxies := [kind for kind in kinds if kind in PROXY_KINDS]:
+        plan.append(Fault(begin, rng.choice(proxies), end - begin, 0))
+    if MOVE in kinds:
+        plan.append(Fault(at, MOVE, MOVE_DURATION, rng.bits()))
+        at += MOVE_DURATION
+    repeated = [kind for kind in kinds if kind not in (*PROXY_KINDS, MOVE)]
+    while repeated and at < end:
+        duration = rng.between(*DURATION_MS) * MILLISECOND
+        plan.append(Fault(at, rng.choice(repeated), duration, rng.bits()))
+        overlaps = rng.chance(OVERLAP_SHARE)
+        at += rng.below(duration) if overlaps else duration + rng.between(*GAP_MS) * MILLISECOND
+    return plan
+
+
+class Outages:
+    """Injects the outages of one run."""
+
+    def __init__(self, course: Course) -> None:
+        self._course = course
+        self._cluster = course.cluster
+
+    @property
+    def actions(self) -> dict[str, Callable[[Fault, Rng], bool | None]]:
+        """The action of each kind. It returns whether it had an effect, or None if that is counted later."""
+        return {
+            "slow-leader-disk": lambda f, r: self._slow(self._leader(), ONE_SLOW_DISK_MS, f, r),
+            "slow-follower-disk": lambda f, r: self._slow(
+                self._follower(r), ONE_SLOW_DISK_MS, f, r
+            ),
+            "slow-disks": lambda f, r: self._slow(self._cluster.servers, ALL_SLOW_DISKS_MS, f, r),
+            "hung-leader-disk": lambda f, r: self._hang(self._leader(), f),
+            "hung-follower-disk": lambda f, r: self._hang(self._follower(r), f),
+            "power-leader": self._power_off_leader,
+            "cut-leader-clients": self._cut_leader_from_clients,
+            MOVE: self._move,
+            **dict.fromkeys(PROXY_KINDS, self._count_proxy),
+        }
+
+    def _leader(self) -> list[Server]:
+        leader = self._cluster.leader
+        return [] if leader is None else [leader]
+
+    def _follower(self, rng: Rng) -> list[Server]:
+        leader = self._cluster.leader
+        return rng.sample([s for s in self._cluster.servers if s.actor and s is not leader], 1)
+
+    def _slow(
+        self, servers: list[Server], choices_ms: tuple[int, ...], fault: Fault, rng: Rng
+    ) -> bool:
+        delay = rng.choice(choices_ms) * MILLISECOND
+        for server in servers:
+            self._cluster.world.note(f"{server.name} syncs in {delay // MILLISECOND} ms")
+            self._course.hold(fault.duration, ("sync", server.name), server.delay_syncs, delay, 0)
+        return bool(servers)
+
+    def _hang(self, servers: list[Server], fault: Fault) -> bool:
+        for server in servers:
+            server.hang_disk(min(self._cluster.world.now + fault.duration, self._course.ends_at))
+        return bool(servers)
+
+    def _power_off_leader(self, fault: Fault, rng: Rng) -> bool:
+        leaders = self._leader()
+        for server in leaders:
+            server.lose_power(rng)
+            self._course.later(fault, server.start)
+        return bool(leaders)
+
+    def _cut_leader_from_clients(self, fault: Fault, _: Rng) -> bool:
+        """Make the leader's address silent for clients and the proxy. Its peers still reach it."""
+        leaders, unreachable = self._leader(), self._cluster.gateway.unreachable
+
+        def put(name: str, is_cut: bool) -> None:
+            (unreachable.add if is_cut else unreachable.discard)(name)
+
+        for server in leaders:
+            cut = functools.partial(put, server.name)
+            self._course.hold(fault.duration, ("unreachable", server.name), cut, True, False)
+        return bool(leaders)
+
+    def _count_proxy(self, fault: Fault, _: Rng) -> bool:
+        """Count the proxy, which is there for the whole run, if it has passed on a response."""
+        del fault
+        return self._cluster.proxy is not None and self._cluster.proxy.responses > 0
+
+    def _move(self, fault: Fault, rng: Rng) -> None:
+        """Replace the members one by one with spare machines, and switch each old machine off for good."""
+        cluster = self._cluster
+        assert isinstance(cluster, ChangingCluster)
+        steps = [
+            step
+            for new, old in zip(cluster.spares, cluster.servers, strict=False)
+            for step in ((new, True), (old, False))
+        ]
+
+        def begin_step() -> None:
+            server, adds = steps[0]
+            if cluster.may_change(adds=adds):
+                cluster.on_changed = lambda: self._course.after(0, finish_step)
+                cluster.begin(server, adds=adds)
+            else:
+                self._course.after(MOVE_STEP, begin_step)
+
+        def finish_step() -> None:
+            server, was_added = steps.pop(0)
+            if not was_added:
+                server.lose_power(rng)
+                cluster.gateway.unreachable.add(server.name)
+            if steps:
+                self._course.after(MOVE_STEP, begin_step)
+            else:
+                self._course.count(fault.kind)
+
+        begin_step()

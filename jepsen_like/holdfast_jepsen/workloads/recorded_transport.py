@@ -1,0 +1,111 @@
+"""A wrapper that records the requests of one library client's own transport, including those on the fast path."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from holdfast.connection.transport import FailedAttempt, LeaderAwareTransport, PushTransport
+from holdfast.protocol import bodies, stream_wire
+
+if TYPE_CHECKING:
+    import asyncio
+    from collections.abc import Callable
+
+    from holdfast.connection.endpoints import Endpoints
+    from holdfast.connection.pending_call import PendingCall
+    from holdfast.connection.stream_connection import StreamConnection
+    from holdfast.connection.stream_frames import Entry
+    from holdfast.connection.transport import Response, Transport
+    from holdfast.protocol.requests import Request
+    from holdfast_jepsen.workloads.recorder import Recorder
+
+ACQUIRE_FIELDS: Final = (
+    "session", "request_id", "key", "wait_ms", "settled", "owner", "context",
+    "mode", "limit", "on_unclean", "delay_ms", "require_clean", "attempt",
+)  # fmt: skip
+FAST_PATH_CALLS: Final = {
+    stream_wire.ACQUIRE: (bodies.AcquireBody, ACQUIRE_FIELDS),
+    stream_wire.RELEASE: (bodies.ReleaseBody, ("session", "token")),
+    stream_wire.COMPLETE: (bodies.CompleteBody, ("session", "token", "result", "retain_ms")),
+}
+"""The request type and the field names of each kind of entry that the fast path sends."""
+
+
+class RecordedTransport:
+    """A transport that records each attempt, and otherwise behaves as the transport that it wraps."""
+
+    def __init__(self, inner: Transport, recorder: Recorder) -> None:
+        self._inner = inner
+        self._recorder = recorder
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._inner, name)
+
+    @property
+    def connections(self) -> dict[str, _RecordedStream]:
+        """The open streams by endpoint, for the fast path."""
+        streams = getattr(self._inner, "connections", {})
+        return {name: _RecordedStream(each, self._recorder) for name, each in streams.items()}
+
+    async def send_once(self, endpoint: str, request: Request, *, seconds: float) -> Response:
+        """Send and record one attempt."""
+        return await self._recorder.send_through(self._inner, endpoint, request, seconds)
+
+    def subscribe_session(
+        self, session: str, callback: Callable[[tuple[int, ...] | None], None]
+    ) -> None:
+        """Register a session's push callback, if the transport supports pushes."""
+        if isinstance(self._inner, PushTransport):
+            self._inner.subscribe_session(session, callback)
+
+    def unsubscribe_session(self, session: str) -> None:
+        """Remove a session's push callback."""
+        if isinstance(self._inner, PushTransport):
+            self._inner.unsubscribe_session(session)
+
+    def track_leader(self, endpoints: Endpoints) -> None:
+        """Let the transport switch `endpoints` to the leader, if it can."""
+        if isinstance(self._inner, LeaderAwareTransport):
+            self._inner.track_leader(endpoints)
+
+    async def aclose(self) -> None:
+        """Close the transport's connections."""
+        await self._inner.aclose()
+
+
+class _RecordedStream:
+    """A stream connection as the fast path sees it."""
+
+    def __init__(self, inner: StreamConnection, recorder: Recorder) -> None:
+        self._inner = inner
+        self._recorder = recorder
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._inner, name)
+
+    def try_queue_request(self, entry: Entry, seconds: float) -> PendingCall | None:
+        """Queue and record one attempt."""
+        call = None if self._recorder.is_over else self._inner.try_queue_request(entry, seconds)
+        if call is None:
+            return None
+        request = _decode_request(entry)
+        finish = self._recorder.begin_attempt(request)
+
+        def record(future: asyncio.Future[Any]) -> None:
+            result = None if future.cancelled() else future.result()
+            if isinstance(result, list):
+                result = call.decode_outcome(result, request)
+            finish(result.error if isinstance(result, FailedAttempt) else result)
+
+        call.future.add_done_callback(record)
+        return call
+
+
+def _decode_request(entry: Entry) -> Request:
+    request_type, fields = FAST_PATH_CALLS[entry[0]]
+    named = zip(fields[: len(entry) - 2], entry[2:], strict=True)
+    body = {name: value for name, value in named if value is not None}
+    if isinstance(body.get("key"), tuple):
+        body["keys"] = list(body.pop("key"))
+    request: Request = request_type(**body)
+    return request
