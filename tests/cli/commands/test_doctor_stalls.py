@@ -1,0 +1,98 @@
+"""`holdfast doctor` names a stalled node and its remedy, whether it reaches the nodes directly or through a proxy."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+from types import SimpleNamespace
+
+import pytest
+
+import holdfast
+from holdfast.cli.cluster_poll import ClusterPoll
+from holdfast.cli.diagnosis import diagnose
+from holdfast.cli.proxied_poll import DIRECT_POLLS, poll_all_members
+from holdfast.cli.stalled_nodes import explain_stalls
+from holdfast.protocol.stalls import Stall, StallCause, format_stall, parse_stall
+from holdfast_coordinator.stalls.responder import encode_http_refusal
+
+from .test_doctor import NOW_MS, raw, report
+
+
+def stalled(node: str, cause: StallCause = StallCause.DISK) -> holdfast.HoldfastError:
+    return holdfast.Unreachable(f"no_leader: {format_stall(Stall(node, cause, 12.5))}")
+
+
+def report_without_n3(node: str):
+    peers = [peer | {"connected": peer["name"] != "n3"} for peer in raw(node)["peers"]]
+    return report(node, 0.0, peers=peers)
+
+
+def find_problems(poll: ClusterPoll):
+    findings = explain_stalls(diagnose(poll, poll, now_ms=NOW_MS), poll)
+    return [each for each in findings if each.severity == "bad"]
+
+
+class ProxiedClient:
+    """A client whose only endpoint gives `responses` in turn."""
+
+    def __init__(self, *responses, n3_url: str | None = None) -> None:
+        self._responses = itertools.cycle(responses)
+        self._n3_url = n3_url
+        self.polls = 0
+
+    async def reports(self):
+        self.polls += 1
+        return {"http://proxy": next(self._responses)}
+
+    async def statuses(self):
+        n3 = SimpleNamespace(name="n3", http=self._n3_url)
+        return {"http://proxy": SimpleNamespace(nodes=[n3])}
+
+
+@pytest.mark.parametrize("cause", StallCause)
+def test_each_cause_is_read_back_and_has_a_remedy(cause):
+    assert parse_stall(str(stalled("n3", cause))) == Stall("n3", cause, 12.5)
+    reports = (report_without_n3("n1"), report_without_n3("n2"))
+    first, *others = find_problems(ClusterPoll(reports, {"http://n3": stalled("n3", cause)}))
+    assert (first.nodes, cause in first.seen, "check" in first.advice) == (("n3",), True, True)
+    assert [(each.check, "start" in each.advice) for each in others] == [("majority", False)]
+
+
+def test_a_cluster_whose_disks_all_hang_is_not_called_stopped():
+    errors = {f"http://{name}": stalled(name) for name in ("n1", "n2", "n3")}
+    assert [each.check for each in find_problems(ClusterPoll((), errors))] == ["disk"] * 3
+
+
+async def test_all_nodes_are_found_behind_a_proxy():
+    client = ProxiedClient(*(report(name, 0.0) for name in ("n2", "n2", "n1", "n3")))
+    poll = await poll_all_members(client)
+    assert (sorted(poll.by_node), client.polls, find_problems(poll)) == (["n1", "n2", "n3"], 4, [])
+
+
+async def test_a_stalled_node_is_found_behind_a_proxy():
+    client = ProxiedClient(report_without_n3("n1"), stalled("n3"), report_without_n3("n2"))
+    first, *_ = find_problems(await poll_all_members(client))
+    assert (first.check, first.nodes) == ("disk", ("n3",))
+    assert "holdfast replace-node n3" in first.advice
+
+
+async def test_a_stalled_node_that_the_proxy_hides_is_asked_directly():
+    async def refuse(reader, writer):
+        with contextlib.closing(writer):
+            await reader.readuntil(b"\r\n\r\n")
+            writer.write(encode_http_refusal(format_stall(Stall("n3", StallCause.DISK, 5.0))))
+
+    async with await asyncio.start_server(refuse, "127.0.0.1", 0) as server:
+        url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        client = ProxiedClient(report_without_n3("n1"), report_without_n3("n2"), n3_url=url)
+        first, *_ = find_problems(await poll_all_members(client))
+    assert (first.check, first.nodes) == ("disk", ("n3",))
+
+
+async def test_a_direct_address_and_a_failed_one_are_not_polled_for_long():
+    direct, failed = ProxiedClient(report("n1", 0.0)), ProxiedClient(holdfast.Unreachable("down"))
+    await poll_all_members(direct)
+    await poll_all_members(failed)
+    assert (direct.polls, failed.polls) == (DIRECT_POLLS, 1)
