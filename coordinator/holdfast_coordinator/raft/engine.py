@@ -27,7 +27,7 @@ from holdfast_coordinator.raft.engine_config import EngineConfig
 from holdfast_coordinator.raft.engine_stats import EngineStats
 from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.membership.configuration import Member
-from holdfast_coordinator.raft.ports import StorageStatus
+from holdfast_coordinator.raft.ports import StorageStatus, TimingStatus
 from holdfast_coordinator.raft.resources import EngineResources
 from holdfast_coordinator.raft.scheduler import RoundScheduler
 from holdfast_coordinator.raft.snapshot.snapshots import SnapshotInfo, SnapshotReader
@@ -191,6 +191,12 @@ class Engine:
             snapshots_sent=kernel.stats.snapshots_sent,
             snapshots_installed=kernel.stats.snapshots_installed,
         )
+
+    @property
+    def timing(self) -> TimingStatus:
+        """The timeouts in force, and whether the disk is slow."""
+        kernel, (shortest, longest) = self._resources.kernel, self.config.election_ms
+        return TimingStatus(shortest, longest, longest) if kernel is None else kernel.timing
 
     async def start(self) -> None:
         """Open the data directory, listen for peers and connect to them.

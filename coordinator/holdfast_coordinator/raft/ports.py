@@ -44,6 +44,31 @@ class StorageStatus:
     store_bytes: int = 0
 
 
+@dataclass(frozen=True, slots=True)
+class TimingStatus:
+    """A node's timeouts in force, and the causes for which they exceed the configured ones.
+
+    The diagnostic report includes it unchanged, so its fields are part of the HTTP API.
+
+    Attributes:
+        election_ms_min: The minimum election timeout.
+        election_ms_max: The maximum election timeout.
+        quorum_check_ms: The time without responses from a quorum after which the node steps down as leader.
+        backoff_ms: The amount by which `quorum_check_ms` exceeds its configured value; 0 on a healthy node.
+        slow_sync_ms: The median duration of the recent slow syncs if the disk is persistently slow, or 0.
+        elections_without_leader: Terms that the node has entered since it last knew a leader.
+        slow_disk_transfers: Leadership transfers that the node has started because its disk was slow.
+    """
+
+    election_ms_min: int = 400
+    election_ms_max: int = 800
+    quorum_check_ms: int = 800
+    backoff_ms: int = 0
+    slow_sync_ms: int = 0
+    elections_without_leader: int = 0
+    slow_disk_transfers: int = 0
+
+
 class PartlyAppliedMarker(Enum):
     """Marker that `Host.apply` returns when a log entry is only partly applied."""
 
@@ -186,6 +211,10 @@ class EnginePort(Protocol):
     @property
     def storage_status(self) -> StorageStatus:
         """Journal and snapshot statistics."""
+
+    @property
+    def timing(self) -> TimingStatus:
+        """The timeouts in force, and whether the disk is slow."""
 
     async def start(self) -> None:
         """Open the log and connect to the peers."""

@@ -135,7 +135,7 @@ class RoundScheduler:
             while kernel.to_disconnect:
                 network.disconnect(kernel.to_disconnect.pop())
             if now >= self._journal_timer_at:
-                self._run_housekeeping(now)
+                self._run_housekeeping(kernel)
             self._schedule_next_round(kernel.next_deadline())
         except Exception as error:  # noqa: BLE001 - continuing after any error could violate safety
             self._fail(error)
@@ -197,9 +197,8 @@ class RoundScheduler:
         else:
             self.schedule_round()
 
-    def _run_housekeeping(self, now: float) -> None:
-        self._journal_timer_at = now + JOURNAL_TIMER_SECONDS
-        if self._resources.journal is not None:
-            self._resources.journal.onOneSecondTimer()
+    def _run_housekeeping(self, kernel: Kernel) -> None:
+        kernel.run_housekeeping()
+        self._journal_timer_at = self._clock() + JOURNAL_TIMER_SECONDS
         if self._resources.compactor is not None:
             self._resources.compactor.start_if_due()

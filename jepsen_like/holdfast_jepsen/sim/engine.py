@@ -17,7 +17,7 @@ from holdfast_coordinator.raft.core.kernel import Kernel, KernelConfig
 from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.membership.configuration import Member
 from holdfast_coordinator.raft.membership.peers import PeerRegistry
-from holdfast_coordinator.raft.ports import StorageStatus
+from holdfast_coordinator.raft.ports import StorageStatus, TimingStatus
 from holdfast_coordinator.raft.snapshot import compactor
 from holdfast_coordinator.raft.snapshot.compaction import CompactionConfig, Compactor
 from holdfast_coordinator.raft.snapshot.snapshots import SnapshotInfo, SnapshotStore
@@ -138,6 +138,10 @@ class SimEngine:
     @property
     def storage_status(self) -> StorageStatus:
         return StorageStatus()
+
+    @property
+    def timing(self) -> TimingStatus:
+        return TimingStatus() if self.kernel is None else self.kernel.timing
 
     async def start(self) -> None:
         """Open the disk as a process does that starts. Raises EngineFailure."""

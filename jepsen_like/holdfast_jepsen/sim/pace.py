@@ -19,7 +19,12 @@ from holdfast.sessions import lease
 from holdfast.table import machine
 from holdfast_coordinator.node import batcher, forwarding, node, orphans, submissions
 from holdfast_coordinator.raft import admin, scheduler
-from holdfast_coordinator.raft.core import leadership_transfer, replication
+from holdfast_coordinator.raft.core import (
+    leadership_transfer,
+    replication,
+    slow_leader,
+    sync_history,
+)
 from holdfast_coordinator.raft.transport import peer_connection
 from holdfast_coordinator.raft.transport import peer_network as transport
 
@@ -40,6 +45,11 @@ PERIODS: tuple[tuple[ModuleType, tuple[str, ...]], ...] = (
     (forwarding, ("FORWARD_AGAIN_MS", "RENEWAL_BATCH_DELAY_MS")),
     (orphans, ("PEER_DISCONNECTED_MS",)),
     (leadership_transfer, ("TRANSFER_TIMEOUT_SECONDS", "TRANSFER_RETRY_SECONDS")),
+    (
+        sync_history,
+        ("SLOW_SYNC_SECONDS", "SUSTAINED_SECONDS", "WINDOW_SECONDS", "IDLE_EXPIRY_SECONDS"),
+    ),
+    (slow_leader, ("PROBE_PAUSE_SECONDS", "HOLD_DOWN_SECONDS")),
     (replication, ("COMMIT_NOTICE_DELAY_SECONDS",)),
     (peer_connection, ("HANDSHAKE_SECONDS", "PING_SECONDS", "IDLE_TIMEOUT_SECONDS")),
     (transport, ("DIAL_SECONDS", "REDIAL_SECONDS", "REFUSED_REDIAL_SECONDS")),

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from holdfast_coordinator.raft.core.replica import Replica
+    from holdfast_coordinator.raft.core.timeouts import AdaptiveTimeouts
     from holdfast_coordinator.raft.membership.admission import DirectoryAdmission
 
 LEADER_LEASE_FRACTION = 0.75
@@ -42,6 +43,9 @@ EARLY_RETRY_TIMEOUT_FRACTIONS = (0.2, 0.6)
 The range applies until the leader has been disconnected for one minimum election timeout.
 """
 
+YIELD_DELAYS = 6
+"""Number of message delays for which a candidate yields after a split vote: enough for a pre-vote and a vote request."""
+
 
 class Election:
     """One node's pre-vote, voting and election timing logic.
@@ -50,9 +54,14 @@ class Election:
     """
 
     def __init__(
-        self, replica: Replica, admission: DirectoryAdmission, announce_leader: Callable[[], None]
+        self,
+        replica: Replica,
+        admission: DirectoryAdmission,
+        timeouts: AdaptiveTimeouts,
+        announce_leader: Callable[[], None],
     ) -> None:
         self._replica = replica
+        self._timeouts = timeouts
         self._admission = admission
         self._notify_host_of_leader_change = announce_leader
         self._leader_heard_at = float("-inf")
@@ -62,7 +71,11 @@ class Election:
         self._voters = message_filter.VoteTally()
         self._pre_voters = message_filter.VoteTally()
         self._pre_vote_term: int | None = None
-        self._candidate_term = -1
+        self._vote_request: messages.VoteRequest | None = None
+        """This node's vote request of the last term in which it was a candidate."""
+        self._votes_requested_at = 0.0
+        self._led_term = -1
+        """The last term that this process has led, or -1."""
         self._transfer_term = -1
         """The term for which the leader handed its leadership to this node, or -1."""
         self.may_start = False
@@ -90,7 +103,8 @@ class Election:
         shortest, longest = self._replica.config.election_s
         if self._replica.clock() < self._early_election_until:
             shortest, longest = (fraction * shortest for fraction in EARLY_RETRY_TIMEOUT_FRACTIONS)
-        return shortest + (longest - shortest) * self._replica.rng.random()
+        timeout = shortest + (longest - shortest) * self._replica.rng.random()
+        return timeout * self._timeouts.election_factor
 
     def postpone_election(self) -> None:
         """Postpone the next election until at least one election timeout from now."""
@@ -112,7 +126,7 @@ class Election:
         replica, raft = self._replica, self._replica.raft
         if raft.is_leader:
             return
-        shortest = replica.config.election_s[0]
+        shortest = replica.config.election_s[0] * self._timeouts.leader_lease_factor
         self._leader_heard_at = float("-inf")
         self._early_election_until = replica.clock() + shortest
         low, high = (fraction * shortest for fraction in EARLY_ELECTION_TIMEOUT_FRACTIONS)
@@ -156,10 +170,34 @@ class Election:
         A follower must have heard from the leader, and a leader from a quorum (D19).
         """
         replica, raft = self._replica, self._replica.raft
-        recently = replica.clock() - replica.config.election_s[0] * LEADER_LEASE_FRACTION
+        shortest = replica.config.election_s[0] * self._timeouts.leader_lease_factor
+        recently = replica.clock() - shortest * LEADER_LEASE_FRACTION
         if not raft.is_leader:
             return bool(self._leader_heard_at > recently and candidate != raft.leader)
         return replica.voter_set.has_quorum_with(replica.peers_responding_since(recently))
+
+    def on_became_leader(self) -> None:
+        """Remember the term that this node leads."""
+        self._led_term = self._replica.raft.term
+
+    def resume_leading_if_quorum_responds(self, peer: str, ack: messages.Ack) -> None:
+        """Lead again if this node stepped down in this term, and a quorum turns out to be merely slow.
+
+        The first slow sync of the followers looks like a partition, and an election would take several such syncs.
+        Resuming is safe: this node won the term, and neither its term nor its log has changed since.
+        """
+        replica, raft = self._replica, self._replica.raft
+        if not ack.term == raft.term == self._led_term or ack.stamp > replica.stamp:
+            return
+        node = replica.peers[peer]
+        if not self._admission.can_count_ack(peer, raft.match_index[node]):
+            return
+        raft.heard_at[node] = max(raft.heard_at[node], ack.stamp / 1_000_000)
+        since = replica.clock() - self._timeouts.quorum_check_seconds
+        voter_set = replica.voter_set
+        if voter_set.is_voter and voter_set.has_quorum_with(replica.peers_responding_since(since)):
+            self._pre_vote_term = None
+            raft.resume_leading()
 
     # As a candidate.
 
@@ -205,11 +243,22 @@ class Election:
     def request_vote(self, peer: str, message: dict[str, Any]) -> None:
         """Send pysyncobj's vote request to a peer."""
         term = message["term"]
-        if term != self._candidate_term:
-            self._candidate_term = term
+        if self._vote_request is None or term != self._vote_request.term:
+            last = message["last_log_index"], message["last_log_term"]
+            self._vote_request = messages.VoteRequest(term, *last, term == self._transfer_term)
+            self._votes_requested_at = self._replica.clock()
             self._replica.stats.elections += 1
-        last = message["last_log_index"], message["last_log_term"]
-        self._replica.send(peer, messages.VoteRequest(term, *last, term == self._transfer_term))
+        self._replica.send(peer, self._vote_request)
+
+    def repeat_vote_request(self, peer: str) -> None:
+        """Repeat a candidate's vote request to a voter that has reconnected.
+
+        Storing a vote on a very slow disk can take so long that the peer closes the silent connection.
+        """
+        replica, request = self._replica, self._vote_request
+        is_candidate = replica.raft.state == pysyncobj_adapter.CANDIDATE
+        if request is not None and is_candidate and peer in replica.voter_set.other_voters:
+            replica.send(peer, request)
 
     def on_pre_vote(self, peer: str, vote: messages.PreVote) -> None:
         """Count a granted pre-vote, and trigger the election once a quorum has granted one."""
@@ -229,6 +278,7 @@ class Election:
             return self._replica.count_dropped_message("vote of a node that has none")
         if not self._voters.record_vote(vote.term, peer):
             return self._replica.count_dropped_message("second vote of one node")
+        self._timeouts.record_response_time(peer, self._replica.clock() - self._votes_requested_at)
         self._replica.port.deliver(peer, {"type": "response_vote", "term": vote.term})
 
     def on_timeout_now(self, peer: str, message: messages.TimeoutNow) -> None:
@@ -255,6 +305,26 @@ class Election:
             replica.journal, request.last_index, request.last_term
         ):
             replica.send(peer, messages.PreVote(request.term))
+        elif self._timeouts.election_factor > 1 and replica.raft.leader_node is not None:
+            # The peer has lost the leader too, but cannot win. This node may be the only one that can.
+            at = replica.clock() + replica.config.election_s[0] * replica.rng.random()
+            replica.raft.election_deadline = min(replica.raft.election_deadline, at)
+
+    def _yield_to_rival_if_slow(self, peer: str, rival: messages.VoteRequest) -> None:
+        """Leave the next election to a rival candidate with a better log or name, if its request was slow to arrive.
+
+        Random timeouts separate candidates only if they differ by more than a round trip.
+        """
+        replica, own = self._replica, self._vote_request
+        if own is None or not own.term == rival.term == replica.raft.term:
+            return
+        now, (shortest, longest) = replica.clock(), replica.config.election_s
+        delay = now - self._votes_requested_at
+        own_rank = own.last_term, own.last_index, replica.config.node
+        if delay > shortest / 4 and (rival.last_term, rival.last_index, peer) > own_rank:
+            self._pre_vote_term = None
+            pause = YIELD_DELAYS * min(delay, 2 * longest)
+            replica.raft.election_deadline = max(replica.raft.election_deadline, now + pause)
 
     def on_vote_request(self, peer: str, request: messages.VoteRequest) -> None:
         """Pass a vote request to pysyncobj, unless it is stale, a leader is active, or this node may not vote."""
@@ -267,5 +337,8 @@ class Election:
         if not self._admission.may_vote(request.term):
             replica.count_dropped_message("vote request to a node that must not vote")
             return replica.adopt_term(peer, request.term)
+        if request.term == replica.raft.term and replica.journal.getVotedForNodeId() == peer:
+            return replica.send(peer, messages.Vote(request.term))  # pysyncobj responds only once
+        self._yield_to_rival_if_slow(peer, request)
         last = {"last_log_index": request.last_index, "last_log_term": request.last_term}
         return replica.port.deliver(peer, {"type": "request_vote", "term": request.term, **last})

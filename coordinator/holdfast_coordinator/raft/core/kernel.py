@@ -10,8 +10,12 @@ caller must stop the node.
 The kernel's components share one `Replica`:
 
     election             pre-votes, votes, the leader lease check, election timing
+    timeouts             backing off while disks or the network are slow
+    sync_history         judging this node's disk
     leadership_transfer  handing leadership to another node
+    slow_leader          handing it to a node with a faster disk
     replication          the leader's side: proposals, appends, acknowledgements, snapshot offers
+    proposal_pause       the leader's pause between long syncs
     follower             the follower's side: appends and acknowledgements
     install_snapshot     replacing the local log with a leader's snapshot
     apply                passing committed entries to the host
@@ -23,16 +27,20 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from holdfast_coordinator.raft.core import message_filter, messages, pysyncobj_adapter
+from holdfast_coordinator.raft.core import message_filter, messages, pysyncobj_adapter, sync_history
 from holdfast_coordinator.raft.core.apply import EntryApplier
 from holdfast_coordinator.raft.core.election import Election
 from holdfast_coordinator.raft.core.follower import Follower
 from holdfast_coordinator.raft.core.leadership_transfer import LeadershipTransfer
+from holdfast_coordinator.raft.core.proposal_pause import ProposalPause
 from holdfast_coordinator.raft.core.replica import KernelConfig, KernelStats, Replica
 from holdfast_coordinator.raft.core.replication import Replication
+from holdfast_coordinator.raft.core.slow_leader import SlowLeaderTransfer
+from holdfast_coordinator.raft.core.timeouts import AdaptiveTimeouts
 from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.membership.admission import DirectoryAdmission
 from holdfast_coordinator.raft.membership.reconfiguration import Membership
+from holdfast_coordinator.raft.ports import TimingStatus
 from holdfast_coordinator.raft.snapshot.install_snapshot import SnapshotInstaller, begin_restore
 from holdfast_coordinator.raft.snapshot.snapshots import file_name
 from holdfast_coordinator.raft.storage import recovery
@@ -75,15 +83,24 @@ class Kernel:
         """The leader name and term last reported to the host."""
         self._replica = replica = Replica(config, journal, host, clock=clock, rng=rng)
         self._admission = DirectoryAdmission(replica, book)
-        self._transfer = LeadershipTransfer(replica)
+        self._syncs = sync_history.SyncHistory(clock)
+        self._timeouts = AdaptiveTimeouts(replica, self._syncs)
+        self._transfer = LeadershipTransfer(replica, self._timeouts)
+        self._slow_leader = SlowLeaderTransfer(replica, self._syncs, self._transfer)
+        self._was_tick_deferred = False
+        self._pause = ProposalPause()
         self._membership = Membership(replica, self._admission, self._transfer, book)
-        self._election = Election(replica, self._admission, self._notify_host_of_leader_change)
+        self._election = Election(
+            replica, self._admission, self._timeouts, self._notify_host_of_leader_change
+        )
         self._replication = Replication(replica, self._admission, self._transfer, snapshots)
         self._follower = Follower(replica, self._election, self._admission, self._membership)
         self._installer = SnapshotInstaller(replica, self._election, self._membership, snapshots)
         self._applier = EntryApplier(replica, self._admission, self._membership, self._replication)
         self._library_ticks_at = 0.0
         """Time after which a follower no longer skips pysyncobj's tick."""
+        self._quorum_check_update_at = 0.0
+        """Time after which a leader recomputes the timeout of its quorum check."""
         self.stats = replica.stats
         self.to_disconnect = self._admission.to_disconnect
         """Removed or replaced peers whose connections the caller must close."""
@@ -228,6 +245,21 @@ class Kernel:
         """Whether proposals are paused for a leadership transfer."""
         return self._transfer.is_in_progress
 
+    @property
+    def timing(self) -> TimingStatus:
+        """The timeouts in force, and whether the disk is slow."""
+        timeouts, (shortest, longest) = self._timeouts, self.config.election_s
+        factor, quorum_check = timeouts.election_factor, timeouts.quorum_check_seconds
+        return TimingStatus(
+            election_ms_min=round(shortest * factor * 1000),
+            election_ms_max=round(longest * factor * 1000),
+            quorum_check_ms=round(quorum_check * 1000),
+            backoff_ms=round((quorum_check - longest) * 1000),
+            slow_sync_ms=round(self._syncs.slow_disk_seconds * 1000),
+            elections_without_leader=timeouts.elections_without_leader,
+            slow_disk_transfers=self.stats.slow_disk_transfers,
+        )
+
     # Inputs from the engine.
 
     def on_peer_connected(self, peer: str) -> None:
@@ -241,6 +273,7 @@ class Kernel:
         self._raft.replicate_soon()
         if peer == self.leader:
             self._election.on_leader_connected()
+        self._election.repeat_vote_request(peer)
         self._admission.on_peer_connected(peer)
         self._membership.on_peer_connected(peer)
 
@@ -278,7 +311,14 @@ class Kernel:
                     self._is_tick_due = was_tick_due
             case messages.Ack():
                 is_accepted = message.success and message.term == self._raft.term
+                # The newest stamp stands in for the clock; a leader creates one with every heartbeat.
+                age = (self._replica.stamp - message.stamp) / 1_000_000
+                if age > self._timeouts.slow_response_seconds:
+                    self._on_late_ack(peer, message, age)
+                    is_accepted = False
                 self._replication.on_ack(peer, message)
+                if self._slow_leader.probe_deadline is not None:
+                    self._slow_leader.on_ack(peer)
                 if is_accepted and message.next_index - 1 <= self._raft.commit_index:
                     return False  # a quorum has already acknowledged these entries
             case messages.VoteRequest():
@@ -321,11 +361,18 @@ class Kernel:
         A follower that has only received entries since its last tick has no such work, and skips the tick so that its
         acknowledgement leaves sooner. `sync_and_send` then applies the committed entries.
         """
+        if self._slow_leader.probe_deadline is not None:
+            self._was_tick_deferred = True
+            return  # the leader's newest entries are not durable yet
+        self._was_tick_deferred = False
         now, raft = self._clock(), self._raft
         has_only_acks_to_send = self._replica.outbox and not (self._is_tick_due or raft.is_leader)
         if has_only_acks_to_send and now < min(self._library_ticks_at, raft.election_deadline):
             return
         self._library_ticks_at = now + self.config.heartbeat_s
+        if raft.is_leader and now >= self._quorum_check_update_at:
+            self._quorum_check_update_at = now + self.config.heartbeat_s
+            raft.set_quorum_check_timeout(self._timeouts.quorum_check_seconds)
         self._set_clock_and_mark_tick_due()
         self._notify_host_of_leader_change()
         self._installer.load_next_part()
@@ -341,12 +388,16 @@ class Kernel:
     def sync_and_send(self, deliver: Callable[[str, Sequence[messages.Message]], None]) -> None:
         """Send queued appends, sync the journal, then send the messages that depend on durable state.
 
+        A leader with a slow disk may defer the sync until `next_deadline` (`slow_leader`).
+
         Raises:
             EngineFailure: The sync failed. No vote or acknowledgement is sent.
         """
         _deliver_by_peer(self._replication.drain_queued_appends(), deliver)
         self._replication.resume_paused_peers()
-        self._journal.sync()
+        if self._syncs.has_slow_syncs and self._slow_leader.should_defer_sync():
+            return
+        self._write_and_measure(self._journal.sync)
         replica = self._replica
         if not replica.outbox:
             return
@@ -360,15 +411,28 @@ class Kernel:
     def next_deadline(self) -> float | None:
         """Return the clock time at which the next tick is due, or None if only a message can cause work."""
         raft = self._raft
+        if self._slow_leader.probe_deadline is not None:
+            return self._slow_leader.probe_deadline
+        if self._was_tick_deferred:
+            return 0.0
         if raft.commit_index > raft.last_applied or self._installer.installation is not None:
             return 0.0
         if raft.state == pysyncobj_adapter.LEADER:
             if not raft.voters and raft.commit_index < self.last_index:
                 return 0.0  # the only voter commits its durable entries in the next tick
-            return min(self._replication.commit_notice_deadline, raft.heartbeat_at)
+            deadline = min(self._replication.commit_notice_deadline, raft.heartbeat_at)
+            paused_until = self._pause.until
+            return deadline if paused_until is None else min(deadline, paused_until)
         if self._replica.connected or raft.leader_node or not self._replica.voter_set.other_voters:
             return raft.election_deadline
         return None
+
+    def run_housekeeping(self) -> None:
+        """Let an idle journal seal its last write, and log a change of the timeouts; call this once a second."""
+        # Waiting for a slow peer is not being idle, and the seal would block this node for another sync.
+        if self._slow_leader.probe_deadline is None and not self._syncs.is_just_after_slow_sync:
+            self._write_and_measure(self._journal.onOneSecondTimer)
+        self._timeouts.log_if_changed()
 
     def postpone_election(self) -> None:
         """Postpone the election after an event loop stall, because a heartbeat may still be unread."""
@@ -429,15 +493,23 @@ class Kernel:
 
     def _propose_entries_if_leader(self) -> None:
         self._notify_host_of_leader_change()
-        if self._raft.is_leader:
-            self._replication.append_pending_entries()
-        else:
-            self._replication.commit_notice_deadline = float("inf")
+        replication, pause = self._replication, self._pause
+        if not self._raft.is_leader:
+            replication.commit_notice_deadline = float("inf")
+        elif pause.until is None or not pause.is_active(
+            self._clock(), is_log_committed=self._raft.commit_index == self.last_index
+        ):
+            replication.append_pending_entries()
+        elif replication.commit_notice_deadline <= self._clock():
+            replication.commit_notice_deadline = float("inf")
+            self._raft.send_appends()
 
     def _on_became_leader(self) -> None:
         """Sync the new leader's first entry and its vote to disk before a later tick counts them."""
         self._replication.on_became_leader()
-        self._journal.sync()
+        self._election.on_became_leader()
+        self._quorum_check_update_at = 0.0
+        self._write_and_measure(self._journal.sync)
 
     def _queue_pysyncobj_message(self, peer: str, message: dict[str, Any]) -> None:
         """Convert an outgoing pysyncobj message to Holdfast's schema and queue it, or drop an unsupported one."""
@@ -458,6 +530,37 @@ class Kernel:
 
     # Helpers.
 
+    def _write_and_measure(self, write: Callable[[], None]) -> None:
+        """Call a journal method that may sync, and adapt the node's timing if the disk is or was slow."""
+        journal, clock = self._journal, self._clock
+        count, started_at = journal.sync_count, clock()
+        write()
+        if journal.sync_count == count:
+            return
+        seconds = clock() - started_at
+        if seconds >= sync_history.SLOW_SYNC_SECONDS or self._syncs.has_slow_syncs:
+            self._adapt_to_sync(seconds)
+
+    def _on_late_ack(self, peer: str, ack: messages.Ack, age: float) -> None:
+        self._timeouts.record_response_time(peer, age)
+        self._quorum_check_update_at = 0.0
+        if not self._raft.is_leader:
+            self._election.resume_leading_if_quorum_responds(peer, ack)
+
+    def _adapt_to_sync(self, seconds: float) -> None:
+        raft = self._raft
+        if raft.leader_node is None:
+            seconds /= 2  # without a leader, a node writes only its vote, which takes two syncs
+        self._syncs.record(seconds)
+        self._slow_leader.on_synced(seconds)
+        if seconds <= self.config.heartbeat_s:
+            return
+        self._quorum_check_update_at = 0.0
+        if raft.is_leader:
+            self._pause.begin(self._clock(), seconds)
+        else:
+            self._election.postpone_election()
+
     def _set_clock_and_mark_tick_due(self) -> None:
         pysyncobj_adapter.set_clock(self._clock)
         self._is_tick_due = True
@@ -469,6 +572,8 @@ class Kernel:
             return
         previous_leader, self._announced_leader = self._announced_leader[0], (name, term)
         self._replication.cancel_snapshot_transfers()
+        self._slow_leader.reset()
+        self._timeouts.on_leader_change(name, term)
         if name not in (None, previous_leader):
             self.stats.leader_changes += 1
         self._replica.host.on_leader_change(name, term)

@@ -15,9 +15,10 @@ from holdfast_coordinator.raft.core.messages import TimeoutNow
 
 if TYPE_CHECKING:
     from holdfast_coordinator.raft.core.replica import Replica
+    from holdfast_coordinator.raft.core.timeouts import AdaptiveTimeouts
 
 TRANSFER_TIMEOUT_SECONDS = 1.0
-"""Time after which an unfinished leadership transfer is abandoned."""
+"""Time after which an unfinished leadership transfer is abandoned; it backs off with the election timeout."""
 
 TRANSFER_RETRY_SECONDS = 0.25
 """Interval at which the leader repeats `TimeoutNow` until a target starts an election."""
@@ -29,27 +30,33 @@ class _PendingTransfer:
 
     term: int
     until: float
+    target: str | None
+    """The only acceptable successor, or None for the most up-to-date voter."""
     retry_at: float = float("-inf")
 
 
 class LeadershipTransfer:
-    """Component that hands a leader's role to the most up-to-date connected voter."""
+    """Component that hands a leader's role to another connected voter."""
 
-    def __init__(self, replica: Replica) -> None:
+    def __init__(self, replica: Replica, timeouts: AdaptiveTimeouts) -> None:
         self._replica = replica
+        self._timeouts = timeouts
         self._transfer: _PendingTransfer | None = None
         self.is_in_progress = False
         """Whether proposals are paused for a leadership transfer."""
 
-    def begin(self) -> bool:
-        """Start a leadership transfer; return False if this node is not the leader or no other voter is connected."""
+    def begin(self, target: str | None = None) -> bool:
+        """Start a leadership transfer to `target`, or by default to the most up-to-date voter.
+
+        Returns:
+            False if this node is not the leader or no such voter is connected.
+        """
         replica = self._replica
-        if not replica.raft.is_leader or self._choose_target() is None:
+        if not replica.raft.is_leader or self._choose_target(target) is None:
             return False
         if self._transfer is None:
-            self._transfer = _PendingTransfer(
-                replica.raft.term, replica.clock() + TRANSFER_TIMEOUT_SECONDS
-            )
+            until = replica.clock() + TRANSFER_TIMEOUT_SECONDS * self._timeouts.election_factor
+            self._transfer = _PendingTransfer(replica.raft.term, until, target)
             self.is_in_progress = True
             replica.raft.replicate_soon()
         return True
@@ -61,7 +68,8 @@ class LeadershipTransfer:
             return
         replica, raft = self._replica, self._replica.raft
         now = replica.clock()
-        target = self._choose_target() if raft.is_leader and raft.term == transfer.term else None
+        still_leads = raft.is_leader and raft.term == transfer.term
+        target = self._choose_target(transfer.target) if still_leads else None
         if target is None or now > transfer.until:
             self._transfer, self.is_in_progress = None, False
             return
@@ -72,8 +80,10 @@ class LeadershipTransfer:
             transfer.retry_at = now + TRANSFER_RETRY_SECONDS
             replica.send(target, TimeoutNow(raft.term))
 
-    def _choose_target(self) -> str | None:
-        """Return the connected voter with the highest match index, or None."""
+    def _choose_target(self, required: str | None) -> str | None:
+        """Return the `required` voter or else the one with the highest match index, or None if none is connected."""
         matches, peers = self._replica.raft.match_index, self._replica.peers
         connected = sorted(self._replica.connected & self._replica.voter_set.other_voters)
+        if required is not None:
+            return required if required in connected else None
         return max(connected, key=lambda name: matches[peers[name]], default=None)

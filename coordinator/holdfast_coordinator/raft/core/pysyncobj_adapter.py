@@ -244,6 +244,15 @@ class Raft(library.SyncObj):  # type: ignore[misc]  # pysyncobj ships no types
         """Make the leader send appends in the next tick."""
         self.heartbeat_at = 0.0
 
+    def set_quorum_check_timeout(self, seconds: float) -> None:
+        """Set the time without responses from a quorum after which a leader steps down."""
+        self.conf.leaderFallbackTimeout = seconds
+
+    def resume_leading(self) -> None:
+        """Undo the step-down of a failed quorum check; the term, log and match indices must be those of then."""
+        self.state, self.leader_node = LEADER, self.selfNode
+        self.replicate_soon()
+
     def send_appends(self) -> None:
         """Send each connected follower its missing entries, or a heartbeat, now."""
         self._SyncObj__sendAppendEntries()

@@ -37,6 +37,13 @@ class JournalPort(Protocol):
     def durable_index(self) -> int:
         """The index of the last entry that is synced to disk."""
 
+    @property
+    def sync_count(self) -> int:
+        """The number of syncs that wrote to disk."""
+
+    def getVotedForNodeId(self) -> str | None:
+        """Return the node that received this node's vote in the current term, or None."""
+
     def sync(self) -> None:
         """Make all journal changes durable."""
 
@@ -69,6 +76,8 @@ class KernelStats:
     """The number of elections in which this node was a candidate."""
     dropped: Counter[str] = field(default_factory=Counter)
     """Counts of discarded Raft messages, by reason."""
+    slow_disk_transfers: int = 0
+    """The number of leadership transfers that this node has started because its disk was slow."""
     snapshots_installed: int = 0
     snapshots_sent: int = 0
     """The number of snapshot transfers that a follower has acknowledged."""

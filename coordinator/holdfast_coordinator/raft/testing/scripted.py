@@ -9,7 +9,13 @@ from collections.abc import Mapping
 
 from holdfast_coordinator.raft.errors import AdminRefused
 from holdfast_coordinator.raft.membership.configuration import Member
-from holdfast_coordinator.raft.ports import UNFINISHED, Host, SnapshotPayloadReader, StorageStatus
+from holdfast_coordinator.raft.ports import (
+    UNFINISHED,
+    Host,
+    SnapshotPayloadReader,
+    StorageStatus,
+    TimingStatus,
+)
 
 
 class ScriptedEngine:
@@ -22,6 +28,7 @@ class ScriptedEngine:
         self.boot_number = 1
         self.moved: dict[str, tuple[str, int]] = {}
         self.applied_index = 0
+        self.timing = TimingStatus()
         self.leader_commit_index: int | None = None
         self.members: tuple[Member, ...] = ()
 

@@ -1,0 +1,200 @@
+"""Slow disks and networks in virtual time: leadership transfer, and timeouts that back off and recover."""
+
+from __future__ import annotations
+
+import logging
+
+import pytest
+from one_node import JUST, LONGEST, SHORTEST, Node, follower, leader
+from slow_cluster import SlowCluster
+
+from holdfast_coordinator.raft.core.messages import (
+    Ack,
+    PreVote,
+    TermNotice,
+    Vote,
+    VoteRequest,
+)
+from holdfast_coordinator.raft.core.slow_leader import HOLD_DOWN_SECONDS
+from holdfast_coordinator.raft.ports import TimingStatus
+
+FAST = 0.001
+
+
+class TestSlowLeader:
+    @pytest.mark.parametrize("seconds", [0.05, 0.35])
+    @pytest.mark.parametrize("interval", [0.01, 0.25, 2.0])
+    def test_it_logs_the_cause_and_transfers_leadership_once(
+        self, seconds: float, interval: float, caplog: pytest.LogCaptureFixture
+    ) -> None:
+        cluster = SlowCluster(interval=interval)
+        slow, term = cluster.roles()[0], cluster.term
+        cluster.set_disks(seconds, slow)
+        cluster.run_for(3.5 + 5 * interval)
+        assert cluster.leader not in (slow, None)
+        assert cluster.longest_latency(2) < 0.02
+        assert cluster.term == term + 1
+        assert [each.message for each in caplog.records if "disk" in each.message] == [
+            "disk_slow",
+            "leader_disk_slow",
+        ]
+        assert slow.kernel.timing.slow_disk_transfers == 1
+
+    def test_it_transfers_if_few_syncs_are_slow_but_block_it_most_of_the_time(self) -> None:
+        cluster = SlowCluster(interval=0.02)
+        slow = cluster.roles()[0]
+        slow.sync_seconds = lambda: 0.2 if slow.journal.sync_count % 10 == 0 else FAST
+        cluster.run_for(8)
+        assert cluster.leader not in (slow, None)
+
+    @pytest.mark.parametrize("fault", ["slow", "lagging"])
+    @pytest.mark.parametrize("unfit", [1, 2])
+    def test_it_never_chooses_a_slow_or_lagging_voter(self, fault: str, unfit: int) -> None:
+        cluster = SlowCluster()
+        nodes, term = cluster.roles(), cluster.term
+        cluster.set_disks(0.09, nodes[0])
+        if fault == "slow":
+            cluster.set_disks(0.06, nodes[unfit])
+        else:
+            cluster.held.add(nodes[unfit].name)
+        cluster.run_for(5)
+        assert (cluster.leader, cluster.term) == (nodes[3 - unfit], term + 1)
+
+    @pytest.mark.parametrize("followers", [0.09, 0.045])
+    def test_it_stays_unless_a_voter_is_much_faster(self, followers: float) -> None:
+        cluster = SlowCluster()
+        term = cluster.term
+        cluster.set_disks(followers)
+        cluster.set_disks(0.09, cluster.roles()[0])
+        cluster.run_for(15)
+        assert cluster.term == term
+
+    def test_it_stays_if_all_disks_are_slow_at_random(self) -> None:
+        cluster = SlowCluster()
+        term = cluster.term
+        for node in cluster.nodes.values():
+            node.sync_seconds = lambda: 0.25 if cluster.random.random() < 0.3 else FAST
+        cluster.run_for(60)
+        assert cluster.term == term
+
+    def test_it_stays_after_single_slow_syncs(self, caplog: pytest.LogCaptureFixture) -> None:
+        cluster = SlowCluster()
+        node, term = cluster.roles()[0], cluster.term
+        node.sync_seconds = lambda: 0.25 if node.journal.sync_count % 8 == 0 else FAST
+        cluster.run_for(20)
+        assert cluster.term == term
+        assert "disk_slow" not in caplog.messages
+
+    def test_transfers_become_rare_if_the_fault_follows_the_leader(self) -> None:
+        cluster = SlowCluster()
+        for node in cluster.nodes.values():
+            node.sync_seconds = lambda node=node: 0.08 if node.kernel.is_leader else FAST
+        cluster.run_for(8 * HOLD_DOWN_SECONDS[0])
+        transfers = [node.kernel.timing.slow_disk_transfers for node in cluster.nodes.values()]
+        assert 2 <= max(transfers) <= 4  # after 0, 10, 30 and 70 s
+
+
+class TestBackoff:
+    @pytest.mark.parametrize("seconds", [0.3, 0.5, 1.0, 2.0])
+    @pytest.mark.parametrize("count", [3, 5])
+    def test_slow_disks_cause_no_election_and_a_request_takes_two_syncs(
+        self, seconds: float, count: int
+    ) -> None:
+        cluster = SlowCluster(count)
+        term = cluster.term
+        cluster.set_disks(seconds)
+        cluster.run_for(5 * seconds)
+        assert cluster.longest_latency(8 * seconds) < 2.5 * seconds
+        assert cluster.term == term
+
+    @pytest.mark.parametrize("seconds", [0.5, 2.0])
+    def test_slow_disks_can_elect_a_leader(self, seconds: float) -> None:
+        cluster = SlowCluster()
+        cluster.set_disks(seconds)
+        cluster.run_for(3 * seconds)
+        cluster.roles()[0].is_running = False
+        assert cluster.longest_gap(20 * seconds) < 15 * seconds
+
+    @pytest.mark.parametrize("seconds", [0.5, 2.0])
+    def test_a_fast_leader_keeps_its_term_with_slow_followers(self, seconds: float) -> None:
+        cluster = SlowCluster()
+        term = cluster.term
+        cluster.set_disks(seconds, *cluster.roles()[1:])
+        assert cluster.longest_gap(8 * seconds) < 1.5 * seconds
+        assert cluster.term == term
+
+    @pytest.mark.parametrize("latency", [0.3, 1.0])
+    def test_a_slow_network_keeps_its_leader_and_can_elect_another(self, latency: float) -> None:
+        cluster = SlowCluster()
+        cluster.latency = latency
+        assert cluster.longest_gap(10) < 2 * latency
+        cluster.roles()[0].is_running = False
+        assert cluster.longest_gap(25 * latency) < 20 * latency
+
+    def test_timeouts_recover_and_failover_is_fast_again(
+        self, caplog: pytest.LogCaptureFixture
+    ) -> None:
+        caplog.set_level(logging.INFO)
+        cluster = SlowCluster()
+        cluster.set_disks(0.5)
+        cluster.run_for(5)
+        for node in cluster.nodes.values():
+            timing = node.kernel.timing
+            assert (timing.election_ms_min, timing.slow_sync_ms) == (2000, 500)
+        cluster.set_disks(FAST)
+        cluster.run_for(8)
+        assert {node.kernel.timing for node in cluster.nodes.values()} == {TimingStatus()}
+        for event in ("disk_slow", "timeouts_backed_off", "disk_recovered", "timeouts_recovered"):
+            assert caplog.messages.count(event) == 3
+        cluster.roles()[0].is_running = False
+        assert cluster.longest_gap(3) < 1.3
+
+    def test_one_slow_follower_delays_neither_the_quorum_check_nor_a_failover(self) -> None:
+        cluster = SlowCluster(5)
+        old, slow, *_ = cluster.roles()
+        cluster.set_disks(1.0, slow)
+        cluster.run_for(5)
+        assert old.kernel.timing.backoff_ms == 0
+        old.is_running = False
+        assert cluster.longest_gap(3) < 1.3
+
+    def test_elections_without_a_winner_double_the_timeout(self) -> None:
+        node, timeouts = Node("n2", "n3"), []
+        for term in range(1, 8):
+            node.hears("n2", TermNotice(term))
+            timeouts.append(node.kernel.timing.election_ms_min / 1000 / SHORTEST)
+        assert timeouts == [1, 1, 1, 2, 4, 8, 8]
+
+
+class TestLateResponses:
+    def test_a_leader_that_stepped_down_resumes_only_in_its_own_term(self) -> None:
+        for has_successor in (False, True):
+            node = leader()
+            stamp = node.stamps["n2"]
+            node.after(LONGEST - JUST)
+            node.after(2 * JUST)
+            assert not node.kernel.is_leader
+            if has_successor:
+                node.hears("n3", TermNotice(2))
+            node.hears("n2", Ack(1, 3, True, False, stamp))
+            assert node.kernel.is_leader is not has_successor
+
+    def test_an_acknowledgement_makes_no_follower_a_leader(self) -> None:
+        node = follower()
+        node.hears("n3", Ack(1, 3, True, False, 0))
+        assert node.kernel.leader == "n2"
+
+    def test_a_candidate_repeats_its_request_on_a_new_connection(self) -> None:
+        node = Node("n2", "n3")
+        node.after(SHORTEST + JUST)
+        node.hears("n2", PreVote(1))
+        request = next(message for peer, message in node.after(0) if peer == "n2")
+        node.kernel.on_peer_connected("n2")
+        assert isinstance(request, VoteRequest)
+        assert ("n2", request) in node.after(0)
+
+    def test_a_voter_repeats_its_vote_only_to_the_same_candidate(self) -> None:
+        node, request = Node("n2", "n3"), VoteRequest(1, 1, 0)
+        assert node.hears("n2", request) == [("n2", Vote(1))]
+        assert node.hears("n2", request) == [("n2", Vote(1))]
+        assert node.hears("n3", request) == []

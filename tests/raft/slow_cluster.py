@@ -1,0 +1,177 @@
+"""A cluster of kernels in virtual time whose syncs block a node, as they block a real node's event loop."""
+
+from __future__ import annotations
+
+import heapq
+import itertools
+import random
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from recording_host import RecordingHost
+
+from holdfast_coordinator.raft.core.kernel import Kernel, KernelConfig
+from holdfast_coordinator.raft.core.messages import Message
+from holdfast_coordinator.raft.testing.memory_cluster import MemoryJournal
+
+
+class SlowJournal(MemoryJournal):
+    """A journal that calls `spend` for each fdatasync of the real one: two for a vote, and one for entries."""
+
+    def __init__(self, spend: Callable[[], None]) -> None:
+        super().__init__()
+        self._spend = spend
+        self._stored: tuple[object, object] = (self._vote, None)
+
+    def sync(self) -> None:
+        vote, last = self._stored
+        self._stored = self._vote, self[-1]
+        for _ in range(2 * (vote != self._vote) + (last != self[-1])):
+            self._spend()
+        super().sync()
+
+
+class SlowNode:
+    """One kernel, whose clock runs ahead of the cluster's while a sync blocks it."""
+
+    def __init__(self, cluster: SlowCluster, name: str) -> None:
+        self.name = name
+        self.sync_seconds: Callable[[], float] = lambda: 0.001
+        self.is_running = True
+        self.busy_until = 0.0
+        self.round_at = float("inf")
+        self.housekeeping_at = 0.0
+        self.inbox: list[tuple[str, Message]] = []
+        self.host, self.journal = RecordingHost(), SlowJournal(self._spend)
+        self._cluster = cluster
+        peers = tuple(each for each in cluster.names if each != name)
+        rng = random.Random(cluster.random.random())  # noqa: S311 - a seeded run
+        self.kernel = Kernel(
+            KernelConfig(name, peers), self.journal, self.host, clock=self.clock, rng=rng
+        )
+        for peer in peers:
+            self.kernel.on_peer_connected(peer)
+
+    def clock(self) -> float:
+        return max(self._cluster.now, self.busy_until)
+
+    def _spend(self) -> None:
+        self.busy_until = self.clock() + self.sync_seconds()
+
+
+class SlowCluster:
+    """Nodes with adjustable disks and network delay, and a client that proposes an entry every `interval` seconds."""
+
+    def __init__(self, count: int = 3, *, seed: int = 0, interval: float = 0.25) -> None:
+        self.now = 1000.0
+        self.latency = 0.0005
+        self.interval = interval
+        self.random = random.Random(seed)  # noqa: S311 - a seeded run
+        self.names = [f"n{number}" for number in range(1, count + 1)]
+        self.held: set[str] = set()
+        """Nodes to which no message is delivered."""
+        self.commits: list[tuple[float, float]] = []
+        """The time at which a leader applied each entry, and how long after its proposal that was."""
+        self._events: list[tuple[float, int, Callable[[], None]]] = []
+        self._numbers = itertools.count()
+        self._arrivals: dict[tuple[str, str], float] = {}
+        self.nodes = {name: SlowNode(self, name) for name in self.names}
+        for node in self.nodes.values():
+            self._wake(node, self.now)
+        self._propose()
+        self.run_for(2)
+
+    @property
+    def leader(self) -> SlowNode | None:
+        leaders = [n for n in self.nodes.values() if n.is_running and n.kernel.is_leader]
+        return max(leaders, key=lambda node: node.kernel.term, default=None)
+
+    @property
+    def term(self) -> int:
+        return max(node.kernel.term for node in self.nodes.values())
+
+    def roles(self) -> list[SlowNode]:
+        """Return the leader, then the other nodes."""
+        leader = self.leader
+        assert leader is not None
+        return [leader, *(node for node in self.nodes.values() if node is not leader)]
+
+    def set_disks(self, seconds: float, *nodes: SlowNode) -> None:
+        """Set the sync duration of the given nodes, or of all."""
+        for node in nodes or self.nodes.values():
+            node.sync_seconds = lambda: seconds
+
+    def run_for(self, seconds: float) -> None:
+        end = self.now + seconds
+        while self._events[0][0] <= end:
+            self.now, _, action = heapq.heappop(self._events)
+            action()
+        self.now = end
+
+    def longest_gap(self, seconds: float) -> float:
+        """Run for `seconds`, and return the longest time without a commit."""
+        begin = self.now
+        self.run_for(seconds)
+        times = [begin, *sorted(at for at, _ in self.commits if at > begin), self.now]
+        return max(later - earlier for earlier, later in itertools.pairwise(times))
+
+    def longest_latency(self, seconds: float) -> float:
+        """Run for `seconds`, and return the longest time from a proposal to its commit."""
+        count = len(self.commits)
+        self.run_for(seconds)
+        return max(latency for _, latency in self.commits[count:])
+
+    def _at(self, instant: float, action: Callable[[], None]) -> None:
+        heapq.heappush(self._events, (instant, next(self._numbers), action))
+
+    def _propose(self) -> None:
+        self._at(self.now + self.interval, self._propose)
+        if (leader := self.leader) is not None:
+            leader.host.queue.append(repr(self.now).encode())
+            self._wake(leader, self.now)
+
+    def _wake(self, node: SlowNode, instant: float) -> None:
+        instant = max(instant, node.clock())
+        if instant < node.round_at:
+            node.round_at = instant
+            self._at(instant, partial(self._run_round, node))
+
+    def _run_round(self, node: SlowNode) -> None:
+        if node.round_at != self.now or not node.is_running:
+            return
+        kernel, applied, commit_index = (
+            node.kernel,
+            len(node.host.applied),
+            node.kernel.commit_index,
+        )
+        inbox, node.inbox = node.inbox, []
+        for peer, message in inbox:
+            kernel.receive(peer, message)
+        durable_index = node.journal.durable_index
+        kernel.tick()
+        if kernel.is_leader:
+            assert kernel.commit_index <= max(commit_index, durable_index)
+        else:
+            node.host.queue.clear()
+        kernel.sync_and_send(partial(self._send, node))
+        if kernel.is_leader:  # a response leaves only after the round's sync
+            self.commits += [
+                (node.clock(), node.clock() - float(payload))
+                for _, _, payload in node.host.applied[applied:]
+            ]
+        if self.now >= node.housekeeping_at:
+            kernel.run_housekeeping()
+            node.housekeeping_at = node.clock() + 1
+        node.round_at = float("inf")
+        deadline = kernel.next_deadline()
+        self._wake(node, self.now + 1 if deadline is None else max(deadline, node.clock()) + 1e-4)
+
+    def _send(self, sender: SlowNode, peer: str, messages: Sequence[Message]) -> None:
+        link = sender.name, peer
+        at = self._arrivals[link] = max(self._arrivals.get(link, 0), sender.clock() + self.latency)
+        self._at(at, partial(self._deliver, sender.name, self.nodes[peer], messages))
+
+    def _deliver(self, sender: str, node: SlowNode, messages: Sequence[Message]) -> None:
+        if node.name not in self.held:
+            node.inbox += [(sender, message) for message in messages]
+            self._wake(node, self.now)
