@@ -22,6 +22,7 @@ from aiohttp import connector
 from holdfast_coordinator.http import Metrics, start_http
 from holdfast_coordinator.http.server import connections, problem_responses
 from holdfast_jepsen.sim.addresses import HTTP_PORT, host_of
+from holdfast_jepsen.sim.watchdog import Watchdog
 from holdfast_jepsen.sim.world import Actor
 
 if TYPE_CHECKING:
@@ -55,6 +56,7 @@ class HttpPort:
     def __init__(self, server: Server, tcp: TcpNetwork) -> None:
         self._server = server
         self._tcp = tcp
+        self.watchdog: Watchdog | None = None
 
     def open(self) -> None:
         """Start the shipped HTTP server in the process that has just started."""
@@ -94,7 +96,8 @@ class HttpPort:
             socket.attach(protocol)
 
         async def listen(*_: Any) -> None:
-            self._tcp.listen(cast("Actor", self._server.actor), accept)
+            listener = self._tcp.listen(cast("Actor", self._server.actor), accept)
+            self.watchdog = Watchdog(self._tcp, listener)
 
         return SimpleNamespace(open=listen, port=HTTP_PORT)
 

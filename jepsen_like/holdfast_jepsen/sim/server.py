@@ -395,6 +395,8 @@ class Server:
         if duration > 0:
             self.spend(duration)
             self.disturbed_at = max(self.disturbed_at, self._turn_ends)
+            if self.http_port is not None and self.http_port.watchdog is not None:
+                self.http_port.watchdog.watch_sync(self._turn_ends - duration, self._turn_ends)
 
     def lose_disk(self) -> None:
         """Its disk is replaced by an empty one. Only of a machine that is not running."""

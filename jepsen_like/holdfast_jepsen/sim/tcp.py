@@ -35,6 +35,8 @@ class Listener:
     process: Actor
     on_accepted: Callable[[Socket], None]
     backlog: deque[Socket] = field(default_factory=deque)
+    intercept: Callable[[Socket], None] | None = None
+    """Another thread of the process that takes new connections for now."""
 
     def accept_all(self) -> None:
         """Hand the waiting connections to the process."""
@@ -103,11 +105,9 @@ class Socket(asyncio.Transport):
 
     # The kernel, which also works while the process is stalled.
 
-    def shut_down(self, last_data: bytes = b"") -> None:
-        """End the connection now, after `last_data`. Unread data is discarded, and the process then reads the end."""
+    def shut_down(self) -> None:
+        """End the connection now. Unread data is discarded, and the process then reads the end."""
         if not self._is_shut_down:
-            if last_data:
-                self._transmit(last_data)
             self._transmit(END_OF_STREAM)
             self._received.clear()
             self._queue_for_process(END_OF_STREAM)
@@ -201,9 +201,10 @@ class TcpNetwork:
         self.draw_latency_to = gateway.draw_latency_to
         self._gateway = gateway
 
-    def listen(self, process: Actor, on_accepted: Callable[[Socket], None]) -> None:
+    def listen(self, process: Actor, on_accepted: Callable[[Socket], None]) -> Listener:
         """Accept connections to the host of `process`."""
-        self.listeners[process.name] = Listener(process, on_accepted)
+        listener = self.listeners[process.name] = Listener(process, on_accepted)
+        return listener
 
     async def connect(self, process: Actor, host: str) -> Socket:
         """Return a connection to `host`, or raise `ConnectionRefusedError`. The caller must set a timeout."""
@@ -256,7 +257,7 @@ class TcpNetwork:
             near.other, far.other = far, near
             for each in (near, far):
                 self.sockets.setdefault(each.process.name, {})[each] = None
-            listener.backlog.append(far)
+            (listener.intercept or listener.backlog.append)(far)
             self.world.at(self.world.now, listener.accept_all, actor=listener.process)
         latency = self.draw_latency_to(process.name)
         self.world.after(latency, _finish_connecting, connected, near, actor=process)
