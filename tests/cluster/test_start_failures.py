@@ -1,0 +1,62 @@
+"""A node that cannot listen exits with a code that service managers retry; a lasting error does not."""
+
+from __future__ import annotations
+
+import errno
+import socket
+from typing import TYPE_CHECKING
+
+import pytest
+
+from holdfast_coordinator import server
+from holdfast_coordinator.config import load
+from holdfast_coordinator.http import HttpListenError
+from holdfast_coordinator.local_cluster import find_free_ports
+from holdfast_coordinator.service_manager import SystemdNotifier
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+LISTENERS = ("http", "raft", "redis")
+
+
+@pytest.fixture
+def ports() -> dict[str, int]:
+    return dict(zip(LISTENERS, find_free_ports(3), strict=True))
+
+
+async def start_node(directory: Path, ports: dict[str, int]) -> int:
+    addresses = ", ".join(f"{name}: '127.0.0.1:{port}'" for name, port in ports.items())
+    path = directory / "cluster.yml"
+    path.write_text(f"cluster: c\ndata_dir: data\nnodes:\n  - {{name: n1, {addresses}}}\n")
+    return await server._serve(load(path, {}), "n1", SystemdNotifier(None), bootstrap=True)
+
+
+@pytest.mark.parametrize("listener", LISTENERS)
+async def test_a_port_in_use_is_temporary(tmp_path, ports, listener, capsys):
+    with socket.create_server(("127.0.0.1", ports[listener])):
+        assert await start_node(tmp_path, ports) == 75
+    assert f"127.0.0.1:{ports[listener]}" in capsys.readouterr().err
+
+
+async def test_an_unusable_data_directory_is_lasting(tmp_path, ports):
+    (tmp_path / "data").touch()
+    assert await start_node(tmp_path, ports) == 2
+
+
+@pytest.mark.parametrize(
+    ("cause", "code"),
+    [
+        (OSError(errno.EADDRNOTAVAIL, "Cannot assign requested address"), 75),
+        (OSError("could not bind on any address"), 75),
+        (socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution"), 75),
+        (socket.gaierror(socket.EAI_NONAME, "Name or service not known"), 75),
+        (OSError(errno.EACCES, "Permission denied"), 2),
+        (OSError(errno.EAFNOSUPPORT, "Address family not supported by protocol"), 2),
+    ],
+    ids=str,
+)
+def test_only_a_bind_failure_that_can_pass_is_temporary(cause, code):
+    failure = HttpListenError()
+    failure.__cause__ = cause
+    assert server.choose_start_exit_code(failure) == code

@@ -1,0 +1,187 @@
+"""While a call blocks the event loop, the watchdog's thread refuses clients; afterwards the node serves again.
+
+The test's own loop is the blocked one, so its clients use blocking sockets from inside the hung call.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import http.client
+import io
+import json
+import logging
+import os
+import socket
+import ssl
+from types import SimpleNamespace
+from typing import TYPE_CHECKING
+from unittest.mock import Mock
+
+import pytest
+import trustme
+
+from holdfast.protocol.stalls import StallCause, parse_stall
+from holdfast_coordinator.raft.storage.disk import OsDisk
+from holdfast_coordinator.redis import start_redis
+from holdfast_coordinator.server_certificates import (
+    HttpsCertificateFiles,
+    ReloadingServerTlsContext,
+)
+from holdfast_coordinator.stalls import StallWatchdog, detector, responder, watchdog
+
+from .test_https import issue
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+PATIENCE_SECONDS = 60
+ACQUIRE = json.dumps({"key": "k", "ttl_ms": 10_000})
+
+
+@pytest.fixture(autouse=True)
+def short_times(monkeypatch):
+    monkeypatch.setattr(watchdog, "SAMPLE_SECONDS", 0.005)
+    monkeypatch.setattr(detector, "REFUSE_SECONDS", 0.02)
+    monkeypatch.setattr(detector, "HUNG_SECONDS", 1_000)
+
+
+@contextlib.contextmanager
+def watching(*listeners):
+    dog = StallWatchdog("n1", *listeners)
+    dog.start()
+    try:
+        yield
+    finally:
+        dog.stop()
+
+
+@pytest.fixture
+def hang_disk(monkeypatch, tmp_path):
+    """Return a function that runs `clients` inside a sync or a write of a file, and returns their result."""
+
+    def hang(clients: Callable[[], object], system_call: str = "fdatasync"):
+        results = []
+        with (
+            contextlib.closing(OsDisk().open_directory(tmp_path).create("file")) as file,
+            monkeypatch.context() as patch,
+        ):
+            patch.setattr(os, system_call, lambda *_: results.append(clients()) or 1)
+            file.write(0, b"x")
+            file.sync()
+        return results[0]
+
+    return hang
+
+
+def acquire(port: int, tls: ssl.SSLContext | None = None):
+    kind, options = (
+        (http.client.HTTPConnection, {})
+        if tls is None
+        else (http.client.HTTPSConnection, {"context": tls})
+    )
+    with contextlib.closing(kind("127.0.0.1", port, timeout=PATIENCE_SECONDS, **options)) as client:
+        client.request("POST", "/v1/locks/acquire", ACQUIRE, {"Content-Type": "application/json"})
+        response = client.getresponse()
+        return response.status, json.load(response)
+
+
+async def acquire_after_stall(port: int) -> int:
+    """Return the first status other than 503; the watchdog refuses until its next sample."""
+    for _ in range(10_000):
+        status, _ = await asyncio.to_thread(acquire, port)
+        if status != 503:
+            break
+    return status
+
+
+@pytest.mark.parametrize("system_call", ["fdatasync", "pwrite"])
+async def test_a_hung_call_gets_a_definite_refusal_and_the_node_resumes(
+    caller, node, hang_disk, system_call
+):
+    with watching(caller.server.listener):
+        status, problem = hang_disk(lambda: acquire(caller.port), system_call)
+        assert (status, problem["code"], problem["retry_after_ms"]) == (503, "no_leader", 0)
+        assert parse_stall(problem["detail"])[:2] == ("n1", StallCause.DISK)
+        assert await acquire_after_stall(caller.port) == 200
+    assert len(node.submitted) == 1
+
+
+async def test_established_connections_are_closed_and_their_requests_dropped(
+    caller, node, hang_disk, monkeypatch
+):
+    with socket.create_connection(("127.0.0.1", caller.port), PATIENCE_SECONDS) as client:
+        client.sendall(b"GET /healthz HTTP/1.1\r\nHost: here\r\n\r\n")
+        while not (await asyncio.to_thread(client.recv, 4096)).endswith(b"}"):
+            pass
+        head = f"POST /v1/locks/acquire HTTP/1.1\r\nHost: here\r\nContent-Length: {len(ACQUIRE)}"
+
+        def send_and_read() -> bytes:
+            client.sendall(f"{head}\r\n\r\n{ACQUIRE}".encode())
+            monkeypatch.setattr(detector, "HUNG_SECONDS", 0.05)
+            end = client.recv(1)
+            acquire(caller.port)  # its refusal shows that the watchdog has finished disconnecting
+            return end
+
+        with watching(caller.server.listener):
+            assert hang_disk(send_and_read) == b""
+    assert await acquire_after_stall(caller.port) == 200
+    assert len(node.submitted) == 1
+
+
+async def test_silent_clients_do_not_block_the_refusals(caller, hang_disk, monkeypatch):
+    monkeypatch.setattr(responder, "CONNECTIONS_MAX", 2)
+
+    def crowd() -> int:
+        with contextlib.ExitStack() as stack:
+            address = ("127.0.0.1", caller.port)
+            stack.enter_context(socket.create_connection(address))
+            for _ in range(5):
+                socket.create_connection(address).close()
+            return acquire(caller.port)[0]
+
+    with watching(caller.server.listener):
+        assert hang_disk(crowd) == 503
+
+
+async def test_the_refusal_uses_tls(serve, node, hang_disk, tmp_path):
+    ca, tls = trustme.CA(), ssl.create_default_context()
+    files = HttpsCertificateFiles(tmp_path / "node.pem", tmp_path / "node.key", None, False)
+    issue(ca, files, "127.0.0.1")
+    ca.configure_trust(tls)
+    caller = await serve(node, certificate=ReloadingServerTlsContext(files, "n1"))
+    with watching(caller.server.listener):
+        assert hang_disk(lambda: acquire(caller.port, tls))[0] == 503
+
+
+async def test_the_redis_port_answers_loading(caller, node, hang_disk):
+    redis = await start_redis(node, caller.server, "127.0.0.1", 0, unix_ms=lambda: 0)
+
+    def ping() -> bytes:
+        with socket.create_connection(("127.0.0.1", redis.port), PATIENCE_SECONDS) as client:
+            client.sendall(b"PING\r\n")
+            return client.recv(4096)
+
+    try:
+        with watching(caller.server.listener, redis.listener):
+            assert hang_disk(ping).startswith(b"-LOADING node n1 is stalled: its disk")
+    finally:
+        await redis.close()
+
+
+async def test_a_hung_log_does_not_hang_the_watchdog(caller, monkeypatch):
+    responses = []
+
+    class HungStream(io.StringIO):
+        def write(self, text: str) -> int:
+            if "first" in text:
+                responses.extend(acquire(caller.port) for _ in range(2))
+            return super().write(text)
+
+    logger = logging.Logger("hung")  # noqa: LOG001 - unknown to other tests
+    logger.addHandler(logging.StreamHandler(HungStream()))
+    same_log = SimpleNamespace(error=lambda event, **_: logger.error(event), warning=Mock())
+    monkeypatch.setattr(watchdog, "log", same_log)
+    with watching(caller.server.listener):
+        logger.error("first")
+    assert [parse_stall(body["detail"]).cause for _, body in responses] == [StallCause.LOG] * 2

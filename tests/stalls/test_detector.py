@@ -1,0 +1,75 @@
+"""The watchdog tells a hung call from slow ones and from a paused process."""
+
+from __future__ import annotations
+
+import pytest
+
+from holdfast.protocol.stalls import StallCause
+from holdfast_coordinator.stalls.calls import BlockingCall
+from holdfast_coordinator.stalls.detector import (
+    SAMPLE_SECONDS,
+    SLOW_CALL_MEMORY_SECONDS,
+    StallDetector,
+)
+
+SYNC = BlockingCall(StallCause.DISK, "sync")
+
+
+class Timeline:
+    """A detector that is sampled in virtual time."""
+
+    def __init__(self) -> None:
+        self.detector = StallDetector()
+        self.now = 1_000.0
+
+    def run(self, seconds: float, call: BlockingCall | None) -> tuple[bool, bool]:
+        """Sample `call` for `seconds`, and return whether the node is then stalled, and hung."""
+        for _ in range(round(seconds / SAMPLE_SECONDS)):
+            self.now += SAMPLE_SECONDS
+            self.detector.record_sample(self.now, call)
+        return self.detector.is_stalled, self.detector.is_hung
+
+
+def test_a_hung_sync_refuses_then_disconnects_and_ends_with_the_call():
+    timeline = Timeline()
+    assert timeline.run(0.5, SYNC) == (False, False)
+    assert timeline.run(0.3, SYNC) == (True, False)
+    assert timeline.run(2.5, SYNC) == (True, True)
+    assert timeline.run(0.1, None) == (False, False)
+    assert timeline.run(0.8, SYNC) == (True, False), "a hang earns the next one no patience"
+
+
+@pytest.mark.parametrize("seconds", [0.5, 1.0, 2.0, 2.5])
+def test_a_slow_disk_is_refused_for_at_most_its_first_sync(seconds):
+    timeline = Timeline()
+    assert not timeline.run(seconds, SYNC)[1]
+    for _ in range(100):
+        timeline.run(0.1, None)
+        assert timeline.run(seconds, SYNC) == (False, False)
+    assert timeline.run(3.0, SYNC) == (True, True), "a slow disk can still hang"
+
+
+def test_a_slow_spell_is_forgotten():
+    timeline = Timeline()
+    timeline.run(2.0, SYNC)
+    timeline.run(SLOW_CALL_MEMORY_SECONDS + 1, None)
+    assert timeline.run(0.8, SYNC) == (True, False)
+
+
+def test_consecutive_calls_are_timed_separately():
+    timeline = Timeline()
+    for number in range(10):
+        assert timeline.run(0.5, SYNC._replace(stack=(("vote", number),))) == (False, False)
+
+
+def test_a_paused_process_is_not_stalled():
+    timeline = Timeline()
+    timeline.run(0.1, SYNC)
+    timeline.now += 600
+    assert timeline.run(0.2, SYNC) == (False, False)
+
+
+def test_a_call_outside_the_storage_gets_more_time():
+    timeline, call = Timeline(), BlockingCall(StallCause.OTHER, "apply")
+    assert timeline.run(2.9, call) == (False, False)
+    assert timeline.run(0.3, call) == (True, True)
