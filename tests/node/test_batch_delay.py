@@ -140,3 +140,14 @@ async def test_a_new_term_waits_for_nobody(leader: Leader) -> None:
     batcher.batch_delay.expect_follow_up_requests(outcomes(MANY))
     batcher.begin_term(2)
     assert not batcher.batch_delay.should_delay(1, AN_HOUR_NS)
+
+
+async def test_only_the_request_that_completes_a_batch_needs_a_round(leader: Leader) -> None:
+    batch_delay = leader.batch_delay
+    batch_delay.expect_follow_up_requests(outcomes(MANY))
+    assert not batch_delay.is_waiting_for_more(1)  # no timer would wake the leader yet
+    assert batch_delay.should_delay(1, AN_HOUR_NS)
+    assert batch_delay.is_waiting_for_more(MANY - 1)
+    assert not batch_delay.is_waiting_for_more(MANY)
+    batch_delay.begin_term()
+    assert not batch_delay.is_waiting_for_more(1)

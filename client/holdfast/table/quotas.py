@@ -25,7 +25,8 @@ def adjust_session_usage(state: State, session: Session, by: int) -> None:
 def adjust_hold_usage(state: State, hold: Hold, by: int) -> None:
     """Add a hold to (`by` = 1) or remove it from (`by` = -1) the usage of matching quotas."""
     for index, quota in enumerate(state.limits.quotas):
-        state.tally.quota_holds[index] += by * _count_matching_keys(quota, hold.keys, hold.owner)
+        if count := _count_matching_keys(quota, hold.keys, hold.owner):
+            state.tally.quota_holds[index] += by * count
 
 
 def adjust_redis_usage(state: State, record: RedisKey, by: int) -> None:
@@ -94,10 +95,10 @@ def check_key_quota(
     """Return a refusal if holding, or waiting for, these keys would exceed a quota, or None."""
     tally = state.tally
     used_by_quota = tally.quota_waiters if waiting else tally.quota_holds
-    for quota, used in zip(state.limits.quotas, used_by_quota, strict=True):
+    for index, quota in enumerate(state.limits.quotas):
         maximum = quota.waiters if waiting else quota.holds
         share = _count_matching_keys(quota, keys, owner)
-        if maximum is not None and share and used + share > maximum:
+        if maximum is not None and share and used_by_quota[index] + share > maximum:
             what = "waiters" if waiting else "holds"
             return limit_reached(f"quota.{what}:{quota.name}", maximum, f"{what} of this tenant")
     return None
@@ -122,6 +123,13 @@ def _count_redis_key(quota: Quota, key: str, owner: str) -> int:
 
 def _count_matching_keys(quota: Quota, keys: tuple[str, ...], owner: str | None) -> int:
     """Return how many of `keys` count against a quota."""
-    if quota.prefix is not None:
-        return sum(key.startswith(quota.prefix) for key in keys)
-    return len(keys) if quota.owner == owner else 0
+    prefix = quota.prefix
+    if prefix is None:
+        return len(keys) if quota.owner == owner else 0
+    count = 0
+    for key in (
+        keys
+    ):  # a third of the time of `sum` over a generator, and this runs three times for each hold
+        if key.startswith(prefix):
+            count += 1
+    return count

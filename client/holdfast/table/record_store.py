@@ -81,5 +81,12 @@ def summarize_record(key: str, data: bytes) -> RecordSummary:
     return RecordSummary(position, key, token, size, zlib.crc32(data, zlib.crc32(key.encode())))
 
 
+def summarize_done_record(closure: Closure, data: bytes) -> RecordSummary:
+    """Return what `summarize_record` returns for the encoding of a done record, without decoding it."""
+    key, size = closure.key, len((closure.result or "").encode())
+    checksum = zlib.crc32(data, zlib.crc32(key.encode()))
+    return RecordSummary(closure.deadline_ms or 0, key, closure.token, size, checksum)
+
+
 def _pack_exactly(fields: tuple[object, ...]) -> bytes:
     return bytes(memoryview(pack(fields)))  # msgspec over-allocates its buffer

@@ -93,11 +93,13 @@ class StoredRecords:
 
     def put_done(self, closure: Closure) -> None:
         """Store a done record, replacing any record of its key."""
-        self._put(closure.key, record_store.encode_done_record(closure))
+        data = record_store.encode_done_record(closure)
+        self._put(DONE, record_store.summarize_done_record(closure, data), data)
 
     def put_unclean_end(self, key: str, end: Previous) -> None:
         """Store an unclean end, replacing any record of its key."""
-        self._put(key, record_store.encode_unclean_end(end, self.writes + 1))
+        data = record_store.encode_unclean_end(end, self.writes + 1)
+        self._put(UNCLEAN_END, record_store.summarize_record(key, data), data)
 
     def delete(self, key: str) -> None:
         """Delete the record of a key, if it has one."""
@@ -118,11 +120,10 @@ class StoredRecords:
             self._absent.add(key)
         return data
 
-    def _put(self, key: str, data: bytes) -> None:
+    def _put(self, kind: int, summary: RecordSummary, data: bytes) -> None:
+        key = summary.key
         self.delete(key)
         self.writes += 1
-        kind = record_store.read_record_kind(data)
-        summary = record_store.summarize_record(key, data)
         self._count(kind, summary, 1)
         self._changes[key] = (self.writes, data)
         order = self._orders[kind]

@@ -11,7 +11,7 @@ from typing import Final
 
 from holdfast import wire
 from holdfast.table import operations, redis_keys
-from holdfast.table.limits import KEY_CHARS_WITHIN_BYTE_LIMIT, Limits
+from holdfast.table.limits import KEY_CHARS_WITHIN_BYTE_LIMIT, KEYS_PER_ACQUIRE_CEILING, Limits
 from holdfast.table.operations import DEFAULT_TERMS, Acquire, Terms
 from holdfast.table.outcomes import Refused
 from holdfast.table.refusals import bad_request
@@ -24,10 +24,14 @@ FORBIDDEN_CHARACTERS: Final = re.compile("[\x00-\x1f\x7f-\x9f\ud800-\udfff]")
 
 
 def relax_for_retry(limits: Limits) -> Limits:
-    """Return limits that accept every TTL and number of keys, for the retry of a request that earlier limits accepted."""
+    """Return limits that accept whatever any earlier limits could have accepted, for the retry of a request."""
     most = wire.INTEGER_MAX
     return dataclasses.replace(
-        limits, ttl_ms_min=0, ttl_ms_max=most, wait_ms_max=most, keys_per_acquire_max=most
+        limits,
+        ttl_ms_min=1,
+        ttl_ms_max=most,
+        wait_ms_max=most,
+        keys_per_acquire_max=KEYS_PER_ACQUIRE_CEILING,
     )
 
 

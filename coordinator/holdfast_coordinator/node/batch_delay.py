@@ -90,6 +90,14 @@ class BatchDelay:
             )
         return not self._has_waited
 
+    def is_waiting_for_more(self, count: int) -> bool:
+        """Return whether a delay is running that `count` operations do not end. Its expiry wakes the leader."""
+        return (
+            self._timer is not None
+            and count < self._expected_callers.count
+            and count < BATCH_TARGET_OPERATIONS
+        )
+
     def on_entry_appended(self, count: int) -> None:
         """End the current delay, after an entry with `count` operations was appended."""
         self._expected_callers.subtract_arrived_requests(count, has_waited=self._has_waited)

@@ -109,6 +109,10 @@ class LogEntryBatcher:
         """The number of operations waiting to be appended to the log."""
         return len(self._queue)
 
+    def is_collecting(self, arriving: int) -> bool:
+        """Return whether the next entry stays delayed if `arriving` operations join the queue, so that no round is needed."""
+        return self.batch_delay.is_waiting_for_more(len(self._queue) + arriving)
+
     def begin_term(self, term: int) -> None:
         """Start leading in `term`, with an empty queue and elapsed time counted from now."""
         self.term = term

@@ -38,5 +38,5 @@ def without_request_bounds(limits: Limits) -> Limits:
     """Return the limits for a retry, which stays valid when the bounds on its fields have changed."""
     huge = 2**53
     return replace(
-        limits, ttl_ms_min=0, ttl_ms_max=huge, wait_ms_max=huge, keys_per_acquire_max=huge
+        limits, ttl_ms_min=1, ttl_ms_max=huge, wait_ms_max=huge, keys_per_acquire_max=256
     )

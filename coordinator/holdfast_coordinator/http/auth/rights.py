@@ -49,6 +49,7 @@ class AccessRule(NamedTuple):
     """A second right that the route requires on the same keys."""
 
 
+_ALL: Final = AccessScope.ALL  # looking up a member of an enum is slow before Python 3.12
 _PUBLIC_RULE: Final = AccessRule(AccessScope.NOBODY)
 _AUTHENTICATED_RULE: Final = AccessRule(AccessScope.KNOWN)
 _OWN_SESSION_RULE: Final = AccessRule(AccessScope.SOME, Right.ACQUIRE)
@@ -130,13 +131,20 @@ def authorize(identity: Identity, call: str, keys: Iterable[str] | None = None) 
     right = rule.right
     if right is None:
         return
-    if rule.scope is AccessScope.ALL:
-        if not is_authorized_for_all_keys(identity, call):
-            raise build_forbidden_error()
-    elif not identity.has_right_on_any_key(right) or (
-        keys is not None and not all(identity.can_access(right, key) for key in keys)
-    ):
+    prefixes = identity.rights.get(right)
+    if prefixes is None or (rule.scope is _ALL and not is_authorized_for_all_keys(identity, call)):
         raise build_forbidden_error()
+    for key in keys or ():
+        if not key.startswith(prefixes):
+            raise build_forbidden_error()
+
+
+def is_always_authorized(identity: Identity, call: str) -> bool:
+    """Return whether `authorize` accepts every request of `identity` to a route, so that a connection may skip it."""
+    rule = ROUTE_ACCESS_RULES[call]
+    if rule.scope is AccessScope.SOME and rule.right is not None:
+        return identity.has_right_on_any_key(rule.right)
+    return is_authorized_for_all_keys(identity, call)
 
 
 def is_authorized_for_all_keys(identity: Identity, call: str) -> bool:

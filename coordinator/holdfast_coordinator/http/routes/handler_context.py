@@ -24,9 +24,9 @@ from holdfast.table import Limits
 from holdfast.table.levels import STORED_RECORDS_LEVEL
 from holdfast.table.operations import Acquire
 from holdfast.table.outcomes import Granted, Outcome, Refused
+from holdfast.table.validation import relax_for_retry
 from holdfast.wire import Code
 from holdfast_coordinator.config import HistorySettings
-from holdfast_coordinator.config.bounds import KEYS_PER_ACQUIRE_CEILING
 from holdfast_coordinator.http.auth import ownership
 from holdfast_coordinator.http.auth.rights import build_forbidden_error
 from holdfast_coordinator.http.auth.visibility import redact_deadlock_cycle
@@ -52,12 +52,6 @@ if TYPE_CHECKING:
 BODY_READ_SECONDS_MAX: Final = 10.0
 """Timeout for receiving a request body; a client that needs longer for 64 KiB is stuck or malicious."""
 
-_WIDEST_LIMITS: Final = Limits(
-    ttl_ms_min=1,
-    ttl_ms_max=wire.INTEGER_MAX,
-    wait_ms_max=wire.INTEGER_MAX,
-    keys_per_acquire_max=KEYS_PER_ACQUIRE_CEILING,
-)
 _JSON_HEADERS: Final = {"Content-Type": wire.MEDIA_JSON, "Cache-Control": "no-store"}
 _MSGPACK_HEADERS: Final = {"Content-Type": wire.MEDIA_MSGPACK, "Cache-Control": "no-store"}
 _encode_json = msgspec.json.Encoder().encode
@@ -129,7 +123,7 @@ class HandlerContext:
         """
         if self._can_limits_change:
             with contextlib.suppress(Problem):  # `problem` names the range in force
-                operation = build(_WIDEST_LIMITS)
+                operation = build(relax_for_retry(self.machine_limits))
                 if not isinstance(operation, Acquire) or operation.request_id is not None:
                     return operation
         raise problem

@@ -32,7 +32,7 @@ from holdfast_coordinator.http.auth.ownership import derive_scoped_session_id
 from holdfast_coordinator.http.auth.rights import (
     authorize,
     get_readable_prefixes,
-    is_authorized_for_all_keys,
+    is_always_authorized,
 )
 from holdfast_coordinator.http.server.rate_limits import enforce_rate_limits
 from holdfast_coordinator.http.stream import frames
@@ -81,8 +81,18 @@ class StreamContext:
     rates: RateLimiter
     watchers: WatcherRegistry
     timeouts: StreamTimeouts
-    unflushed_connections: set[StreamConnection] = field(default_factory=set)
-    """Connections with queued responses, flushed after the current log entry or event loop iteration."""
+    unflushed_connections: dict[StreamConnection, None] = field(default_factory=dict)
+    """Connections with queued responses, in order. They are flushed after the current log entry or loop iteration."""
+
+    def flush_connections(self) -> None:
+        """Send the queued responses of all connections."""
+        unflushed = self.unflushed_connections
+        try:
+            for connection in tuple(unflushed):
+                connection.flush()
+        finally:
+            if unflushed:  # one connection has raised an exception
+                asyncio.get_running_loop().call_soon(self.flush_connections)
 
 
 class _StreamRequest(Submission):
@@ -138,11 +148,12 @@ class StreamConnection:
         self._is_ended = False
         self._identity = get_identity(request)
         self._tenant = self._identity.name or ""
-        self._has_all_rights = all(
-            is_authorized_for_all_keys(self._identity, call)
-            for call in frames.ENTRY_ROUTES.values()
-        )
-        """Whether the client may run every operation on every key, so that entries need no authorization."""
+        self._routes_to_authorize = {
+            kind: call
+            for kind, call in frames.ENTRY_ROUTES.items()
+            if not is_always_authorized(self._identity, call)
+        }
+        """The routes of the entry types that this client's rights could forbid."""
         self._watches: dict[int, tuple[EventWatch, asyncio.Task[None]]] = {}
         self._drain_task: asyncio.Task[None] | None = None
         """The shared, never cancelled task that finishes when the send buffer drains or the connection closes."""
@@ -157,7 +168,7 @@ class StreamConnection:
         )
         self.notify_topology()
         self.flush()
-        socket, protocol = self._socket, self._request.protocol
+        socket, protocol, node = self._socket, self._request.protocol, self._shared.context.node
         while True:
             message = await socket.receive()
             if message.type is WSMsgType.BINARY:
@@ -166,7 +177,7 @@ class StreamConnection:
                         partial(self._process_frame, message.data)
                     )
                 else:
-                    machine = await self._shared.context.node.readable_table()
+                    machine = await node.readable_table()
                     is_valid = self._process_frame(message.data, machine)
                 if not is_valid:
                     return
@@ -264,8 +275,8 @@ class StreamConnection:
             Problem: The entry is invalid or not allowed for the identity that opened the connection.
         """
         shared, identity = self._shared, self._identity
-        if not self._has_all_rights:
-            authorize(identity, frames.ENTRY_ROUTES[type(entry)], frames.get_requested_keys(entry))
+        if (route := self._routes_to_authorize.get(type(entry))) is not None:
+            authorize(identity, route, frames.get_requested_keys(entry))
         try:
             operation = frames.build_operation(entry, shared.context.machine_limits)
         except Problem as problem:
@@ -341,12 +352,14 @@ class StreamConnection:
 
     def schedule_flush(self) -> None:
         """Schedule the queued responses to be sent in the next event loop iteration at the latest."""
-        self._shared.unflushed_connections.add(self)
-        self._loop.call_soon(self.flush)
+        unflushed = self._shared.unflushed_connections
+        if not unflushed:
+            self._loop.call_soon(self._shared.flush_connections)
+        unflushed[self] = None
 
     def flush(self) -> None:
         """Send all queued responses as one WebSocket frame."""
-        self._shared.unflushed_connections.discard(self)
+        self._shared.unflushed_connections.pop(self, None)
         if self.succeeded:
             self._queue_success_responses()
         answers, self._outgoing_entries = self._outgoing_entries, []

@@ -95,8 +95,7 @@ class StreamEndpoint:
         if not self._connections:
             return
         # Flush now, so that clients work while the next log entry is applied.
-        for connection in tuple(self._shared.unflushed_connections):
-            connection.flush()
+        self._shared.flush_connections()
         leader, members = self._node.leader, self._node.members_revision
         if members != self._members or leader not in (self._leader, None):
             self._leader, self._members = leader, members
