@@ -22,7 +22,7 @@ from holdfast.connection.endpoints import Endpoints
 from holdfast.connection.http import Encoding, HttpTransport
 from holdfast.connection.requester import Requester
 from holdfast.connection.stream_transport import StreamTransport
-from holdfast.connection.transport import LazyTransport, LeaderAwareTransport
+from holdfast.connection.transport import HedgingTransport, LazyTransport, LeaderAwareTransport
 from holdfast.decorator import (
     OnHeld,
     P,
@@ -160,7 +160,10 @@ class AsyncClient(ClusterCalls):
         """Create the per-process state: endpoints, sessions and the hold registry."""
         settings, ports = self._settings, self._ports
         endpoints = Endpoints(settings.endpoints, ports.draw)
-        self._requester = Requester(transport, endpoints, ports.clock, ports.draw)
+        is_hedging = settings.store is None and isinstance(transport, HedgingTransport)
+        self._requester = Requester(
+            transport, endpoints, ports.clock, ports.draw, is_hedging=is_hedging
+        )
         if isinstance(transport, LeaderAwareTransport):
             transport.track_leader(endpoints)
         self._holds = HoldRegistry()

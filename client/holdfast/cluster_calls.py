@@ -14,7 +14,8 @@ from holdfast import wire
 from holdfast.async_grant import require_string, retention_to_ms
 from holdfast.connection.endpoints import Endpoints
 from holdfast.connection.error_responses import error_from_response
-from holdfast.connection.requester import ATTEMPT_SECONDS, unreachable_error
+from holdfast.connection.failures import unreachable_error
+from holdfast.connection.requester import ATTEMPT_SECONDS
 from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.errors import ClientClosed, HoldfastError, Refused, UnknownOutcome, Unreachable
 from holdfast.export import download_event_log

@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 
 from holdfast import errors
 from holdfast.connection import retry
-from holdfast.connection.requester import ATTEMPT_SECONDS, unreachable_error
+from holdfast.connection.failures import unreachable_error
+from holdfast.connection.requester import ATTEMPT_SECONDS
 from holdfast.connection.retry import FailureKind
 from holdfast.connection.transport import EventTransport, NoResponse, NotSent
 from holdfast.results.records import Record, Restarted

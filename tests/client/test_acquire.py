@@ -377,7 +377,7 @@ async def test_a_withdrawal_that_is_refused_for_a_reason_that_may_pass_is_insist
     session = client._sessions._shared
     await kit.drive(lambda: "k" not in kit.cluster.holds or session.ids.retained_outcome_count == 0)
     assert "k" not in kit.cluster.holds
-    await eventually(lambda: session.ids.retained_outcome_count == 0)
+    await kit.drive(lambda: session.ids.retained_outcome_count == 0)
 
 
 @pytest.mark.parametrize("ttl", [None, 5.0], ids=["shared session", "its own"])

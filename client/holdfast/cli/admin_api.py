@@ -65,7 +65,7 @@ def exit_code_for_error(code: object) -> int:
 def describe_request_error(url: str, error: Exception) -> str:
     """Explain why a request to `url` got no usable response, with a remedy if one is known."""
     from holdfast.connection.connect_errors import CONNECT_ERRORS, classify_connect_error
-    from holdfast.connection.requester import unreachable_error
+    from holdfast.connection.failures import unreachable_error
 
     if isinstance(error, CONNECT_ERRORS):
         return str(unreachable_error(classify_connect_error(url, error)))

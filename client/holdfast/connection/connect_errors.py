@@ -58,7 +58,8 @@ def classify_connect_error(endpoint: str, error: Exception) -> NotSent:
 
 def classify_probe_error(endpoint: str, error: Exception, tls: ssl.SSLContext | None) -> NotSent:
     """Build the `NotSent` for a health probe that was disconnected or got a reply that is not HTTP."""
-    if not isinstance(error, aiohttp.ServerDisconnectedError | ConnectionResetError):
+    is_disconnect = isinstance(error, aiohttp.ServerDisconnectedError | ConnectionResetError)
+    if not (is_disconnect and endpoint.startswith("https:")):
         return NotSent(f"{endpoint}: {type(error).__name__}: {error}")
     return NotSent(
         f"{endpoint} closed the connection after the TLS handshake, probably because it does not accept the client's "

@@ -14,7 +14,8 @@ DISCOVERED_ENDPOINTS_MAX: Final = 16
 class Endpoints:
     """The addresses of the cluster's nodes, and the one currently in use.
 
-    A client keeps its endpoint until that fails or the leader's is known.
+    A client keeps its endpoint until that fails or the leader's is known. Configured addresses that the cluster no longer
+    lists as members may be switched off, so they are tried only after every member has failed.
     """
 
     def __init__(self, addresses: Sequence[str], draw: Callable[[], float]) -> None:
@@ -22,6 +23,9 @@ class Endpoints:
         self._configured: Final = tuple(addresses)
         self.all: tuple[str, ...] = self._configured
         """The configured addresses, followed by those discovered from the cluster."""
+        self._members: tuple[str, ...] = self._configured
+        self._failed: set[str] = set()
+        """The endpoints that have failed since the last definite response."""
         self.draw: Final = draw
         self.current: str = self.all[int(draw() * len(self.all)) % len(self.all)]
         """The endpoint that gets the next request."""
@@ -32,15 +36,25 @@ class Endpoints:
         return len(self.all)
 
     def next_after(self, endpoint: str) -> str:
-        """Return the address that follows `endpoint` in round-robin order."""
-        if endpoint not in self.all:
-            return self.all[0]  # its node was removed
-        return self.all[(self.all.index(endpoint) + 1) % len(self.all)]
+        """Return the address to try after `endpoint`: the next member in round-robin order, unless all have failed."""
+        members = self._members
+        if self._failed.issuperset(members):
+            for each in self.all:
+                if each not in self._failed:
+                    return each
+        return members[(members.index(endpoint) + 1) % len(members) if endpoint in members else 0]
 
     def fail_over_from(self, endpoint: str) -> None:
         """Fail over from `endpoint` to the next one, unless another request already has."""
         if endpoint == self.current:
+            self._failed.add(endpoint)
             self.current = self.next_after(endpoint)
+            if self._failed.issuperset(self.all):
+                self._failed.clear()
+
+    def record_success(self) -> None:
+        """Record a definite response, after which a failover begins with the members again."""
+        self._failed.clear()
 
     def mark_overloaded(self, endpoint: str) -> None:
         """Switch away from an overloaded endpoint temporarily."""
@@ -57,7 +71,8 @@ class Endpoints:
         scheme = reporter.partition("://")[0]
         if reporter in addresses and reporter in self.all:
             new = [each for each in addresses if each.partition("://")[0] == scheme]
-            self.all = tuple(dict.fromkeys([*self._configured, *new[:DISCOVERED_ENDPOINTS_MAX]]))
+            self._members = tuple(new[:DISCOVERED_ENDPOINTS_MAX])
+            self.all = tuple(dict.fromkeys([*self._configured, *self._members]))
 
     def switch_to(self, endpoint: str) -> None:
         """Send requests to `endpoint` until it fails."""

@@ -57,10 +57,10 @@ class PoolKind(Enum):
 CONNECTIONS_MAX: Final = {
     PoolKind.ACQUIRE: 1000,
     PoolKind.CONTROL: 64,
-    PoolKind.RENEW: 8,
+    PoolKind.RENEW: 32,
     PoolKind.STREAM: 64,
 }
-"""The size of each connection pool of a client. A waiting acquire occupies one connection."""
+"""The size of each connection pool for one endpoint, so that a silent node cannot exhaust it. A waiting acquire occupies one."""
 
 
 _POOL_BY_REQUEST: Final[dict[type[Request], PoolKind]] = {
@@ -131,7 +131,11 @@ class HttpTransport:
         """Send one HTTP request and return its response, or raise `NotSent` or `NoResponse`."""
         session = self._session_for_pool(_POOL_BY_REQUEST.get(type(request), PoolKind.CONTROL))
         if endpoint not in self._probed:
-            await self._probe_tls(session, endpoint, seconds)
+            # With TLS 1.3 the client sends its request before the node checks the certificate. A rejection closes the
+            # connection without a response, which would look like an unknown outcome.
+            if endpoint.startswith("https:"):
+                await self._check_health(session, endpoint, seconds)
+            self._probed.add(endpoint)
         headers = self.headers
         data: bytes | None = None
         if request.__struct_fields__:
@@ -157,28 +161,36 @@ class HttpTransport:
                 self._probed.discard(endpoint)  # the node may reject the next connection too
             raise _classify_http_error(endpoint, error, seconds) from error
 
-    async def _probe_tls(
+    async def probe(self, endpoint: str, *, seconds: float) -> bool:
+        """Return whether the endpoint responds to a health check within `seconds`."""
+        try:
+            await self.require_reachable(endpoint, seconds)
+        except NotSent:
+            return False
+        return True
+
+    async def require_reachable(self, endpoint: str, seconds: float) -> None:
+        """Raise `NotSent` unless the endpoint responds to a health check within `seconds`."""
+        await self._check_health(self._session_for_pool(PoolKind.CONTROL), endpoint, seconds)
+
+    def distrust_connection(self, endpoint: str, since: float) -> None:
+        """Do nothing: an unanswered attempt occupies its HTTP connection, so the next one uses another."""
+
+    async def _check_health(
         self, session: aiohttp.ClientSession, endpoint: str, seconds: float
     ) -> None:
-        """Check that a node accepts the client's certificate before sending a real request, or raise `NotSent`.
-
-        With TLS 1.3 the client sends its request before the node checks the certificate. A rejection closes the connection
-        without a response, which would look like an unknown outcome.
-        """
-        if endpoint.startswith("https:"):
-            try:
-                async with (
-                    self._clock.timeout(seconds),
-                    session.get(endpoint + wire.HEALTH_PATH, allow_redirects=False) as response,
-                ):
-                    await _read_body(response, RESPONSE_BYTES_MAX)
-            except connect_errors.CONNECT_ERRORS as error:
-                raise connect_errors.classify_connect_error(endpoint, error) from error
-            except TimeoutError as error:
-                raise NotSent(f"{endpoint} did not respond within {seconds:.3g} s") from error
-            except (aiohttp.ClientError, OSError, ValueError) as error:
-                raise connect_errors.classify_probe_error(endpoint, error, self._tls) from error
-        self._probed.add(endpoint)
+        try:
+            async with (
+                self._clock.timeout(seconds),
+                session.get(endpoint + wire.HEALTH_PATH, allow_redirects=False) as response,
+            ):
+                await _read_body(response, RESPONSE_BYTES_MAX)
+        except connect_errors.CONNECT_ERRORS as error:
+            raise connect_errors.classify_connect_error(endpoint, error) from error
+        except TimeoutError as error:
+            raise NotSent(f"{endpoint} did not respond within {seconds:.3g} s") from error
+        except (aiohttp.ClientError, OSError, ValueError) as error:
+            raise connect_errors.classify_probe_error(endpoint, error, self._tls) from error
 
     async def open_feed(
         self, endpoint: str, prefix: str, after: int | None, *, seconds: float
@@ -240,7 +252,8 @@ class HttpTransport:
         session = self._sessions.get(pool)
         if session is None:
             connector = aiohttp.TCPConnector(
-                limit=CONNECTIONS_MAX[pool],
+                limit=0,
+                limit_per_host=CONNECTIONS_MAX[pool],
                 keepalive_timeout=KEEPALIVE_SECONDS,
                 ssl=self._tls if self._tls is not None else True,
                 resolver=self._resolver,

@@ -5,8 +5,7 @@ A pending call ends with its connection. It has a future, but no task or timer.
 
 from __future__ import annotations
 
-import asyncio
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Protocol, TypeAlias
 
 import msgspec
 
@@ -19,8 +18,13 @@ from holdfast.results.granted import Granted
 from holdfast.results.locks import MS_PER_SECOND, Previous
 
 if TYPE_CHECKING:
+    import asyncio
+
     from holdfast.connection.stream_frames import Entry
     from holdfast.connection.transport import NotSent
+
+CallResult: TypeAlias = "Entry | NotSent | NoResponse | None"
+"""The result of a call's future: the response, the failure, or None if the call is slow and stays open."""
 
 
 class CallConnection(Protocol):
@@ -37,17 +41,17 @@ class CallConnection(Protocol):
 class PendingCall(msgspec.Struct, eq=False):
     """A request on a stream that awaits its response.
 
-    Await `future` and decode its result with `outcome`; call `forget` if cancelled. This is a `Struct` because a Python
-    `__init__` takes three times as long, and every lock cycle creates two.
+    Await `future` and decode its result with `decode_outcome`; call `abandon` if cancelled. This is a `Struct` because a
+    Python `__init__` takes three times as long, and every lock cycle creates two.
     """
 
     connection: CallConnection
     number: int
     sent_at: float
+    due_at: float
+    """The time of the next deadline: the hedge delay for a call of the fast path, and then `give_up_at`."""
     give_up_at: float
-    future: asyncio.Future[Entry | NotSent | NoResponse] = msgspec.field(
-        default_factory=asyncio.Future
-    )
+    future: asyncio.Future[CallResult]
     is_wait: bool = False
     """Whether the call is a waiting acquire, whose timeout does not indicate a dead node."""
 
@@ -56,10 +60,25 @@ class PendingCall(msgspec.Struct, eq=False):
         """The address of the node that handles this call."""
         return self.connection.endpoint
 
+    async def wait_for_outcome(self, request: Request) -> Response | FailedAttempt:
+        """Wait until the call has a response or has failed."""
+        try:
+            while (result := await self.future) is None:
+                continue  # the call is slow, and has a new future
+        except BaseException:
+            self.abandon()
+            raise
+        return self._decode_final_result(result, request)
+
     def decode_outcome(
-        self, result: Entry | NotSent | NoResponse, request: Request | None = None
+        self, result: CallResult, request: Request | None = None
+    ) -> Response | FailedAttempt | PendingCall:
+        """Decode the future's result, or return this call if it is slow and still open. A grant needs `request`."""
+        return self if result is None else self._decode_final_result(result, request)
+
+    def _decode_final_result(
+        self, result: Entry | NotSent | NoResponse, request: Request | None
     ) -> Response | FailedAttempt:
-        """Decode the future's result into a response or a failed attempt. Grants and opened sessions need `request`."""
         endpoint = self.endpoint
         if not isinstance(result, list):
             self.abandon()
@@ -70,8 +89,8 @@ class PendingCall(msgspec.Struct, eq=False):
             return self._unreadable_response_failure(error)
 
     def decode_grant(
-        self, result: Entry | NotSent | NoResponse, key: str
-    ) -> Granted | Response | FailedAttempt:
+        self, result: CallResult, key: str
+    ) -> Granted | Response | FailedAttempt | PendingCall:
         """Decode the result of an exclusive single-key acquire on the fast path, without building a response body."""
         if not isinstance(result, list) or result[0] != stream_wire.ACQUIRE:
             return self.decode_outcome(result)
@@ -101,10 +120,10 @@ class PendingCall(msgspec.Struct, eq=False):
         unreadable.__cause__ = error
         return FailedAttempt(self.endpoint, unreadable)
 
-    def fail_with_no_response(self) -> None:
+    def fail_with_no_response(self, reason: str) -> None:
         """Wake the waiting caller with `NoResponse`."""
         if not self.future.done():
-            self.future.set_result(NoResponse("the session ended while waiting for the lock"))
+            self.future.set_result(NoResponse(reason))
 
     def abandon(self) -> None:
         """Abandon this call, and drop its request if it is still unsent."""

@@ -1,80 +1,69 @@
-"""Retries and failover: sends a request until it has a definite response or times out.
+"""Retries, hedging and failover: sends a request until it has a definite response or times out.
 
-A retry always repeats the same request, so callers must pass only idempotent ones: reads, and calls with a request id, a
-token or a client-chosen id. `no_leader` and `overloaded` are retried; other refusals are returned. A timeout raises
+A retry or a hedge always repeats the same request, so callers must pass only idempotent ones: reads, and calls with a request
+id, a token or a client-chosen id. `no_leader` and `overloaded` are retried; other refusals are returned. A timeout raises
 `Unreachable` if no attempt can have taken effect, and `UnknownOutcome` otherwise.
 """
 
 from __future__ import annotations
 
-import asyncio
 import math
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import TYPE_CHECKING, Final, TypeAlias, cast
 
 from holdfast import wire
 from holdfast.connection import retry
-from holdfast.connection.error_responses import http_status_of_error
+from holdfast.connection.failures import RetryableFailure, RetryState, classify_outcome
+from holdfast.connection.hedging import HEDGE_DELAY_SECONDS, HEDGED_ATTEMPT_SECONDS, HedgePolicy
+from holdfast.connection.liveness import LivenessMonitor
+from holdfast.connection.open_attempts import OpenAttempts
+from holdfast.connection.pending_call import PendingCall
 from holdfast.connection.retry import FailureKind
 from holdfast.connection.transport import (
     FailedAttempt,
+    HedgingTransport,
     NoResponse,
     NotSent,
     Response,
-    ResponseTimeout,
     Transport,
 )
-from holdfast.errors import (
-    UnknownOutcome,
-    Unreachable,
-)
 from holdfast.protocol.requests import Request
-from holdfast.results.locks import MS_PER_SECOND
 from holdfast.results.refusals import CLOSED_CODES, HELD_CODES
 from holdfast.runtime.values import hashable_dataclass
 
 if TYPE_CHECKING:
+    import asyncio
     from collections.abc import Callable, Mapping
 
     from holdfast.connection.endpoints import Endpoints
-    from holdfast.connection.pending_call import PendingCall
     from holdfast.connection.stream_connection import StreamConnection
     from holdfast.connection.stream_frames import Entry
     from holdfast.runtime.clock import Clock
 
 ATTEMPT_SECONDS: Final = 3.0
-"""The timeout of one attempt that does not wait for a lock. A healthy node responds in milliseconds."""
+"""The longest wait for one attempt before the next, unless it waits for a lock. A healthy node responds in milliseconds."""
 RESEND_INTERVAL_SECONDS: Final = 10.0
 """The interval at which a waiting acquire is resent through the next endpoint.
 
-It bounds how long a frozen node can hide a grant. It also extends the wait at the cluster (at most 30 s a call) early
-enough to keep the place in the queue.
+It bounds how long a node that responds to probes can hide a grant. It also extends the wait at the cluster (at most 30 s a
+call) early enough to keep the place in the queue.
 """
-OPEN_ATTEMPTS_MAX: Final = 4
-"""The maximum number of concurrent attempts of one waiting acquire."""
+OPEN_ATTEMPTS_MAX: Final = 8
+"""The maximum number of concurrent attempts of one request."""
+HEDGE_RECHECK_SECONDS: Final = HEDGE_DELAY_SECONDS / 2
+"""The interval at which an overdue request asks again whether it may be hedged."""
 
-BUSY_CODES: Final = frozenset({wire.Code.NO_LEADER, wire.Code.OVERLOADED})
 SESSION_GONE_CODES: Final = frozenset({wire.Code.SESSION_EXPIRED, wire.Code.NO_SUCH_SESSION})
 NOT_ACQUIRED_CODES: Final = (
     CLOSED_CODES | HELD_CODES | {wire.Code.DEADLOCK, wire.Code.PAYLOAD_MISMATCH}
 )
+NODE_LOCAL_CODES: Final = frozenset(
+    {wire.Code.LIMIT_REACHED, wire.Code.UNAUTHENTICATED, wire.Code.FORBIDDEN}
+)
+"""The refusals that one node may give to a hedge while another node has accepted the earlier attempt."""
 
-
-@dataclass(slots=True)
-class RetryState:
-    """The state of one request across its retries."""
-
-    attempts: int = 0
-    may_have_acted: bool = False
-    last_error: str = "nothing was tried"
-    refused: str = ""
-    """The last `no_leader` or `overloaded` message, which explains more than a later timeout."""
-    lasting_failures: int = 0
-    """The number of consecutive failures that an immediate retry would not fix."""
-    unsent: NotSent | None = None
-    """The connection error of the last attempt, if it had one."""
-    others: int = 0
-    """The number of other endpoints that were unreachable too."""
+FirstAttempt: TypeAlias = Response | FailedAttempt | PendingCall
+"""An attempt made on the fast path: its outcome, or the call itself if it is still unanswered."""
 
 
 @hashable_dataclass
@@ -96,15 +85,23 @@ class Requester:
     policy: retry.RetryPolicy = field(default_factory=retry.RetryPolicy)
     has_responded: bool = False
     """Whether any node has ever responded, which tells a restarting cluster from a wrong address."""
+    is_hedging: bool = False
+    """Whether the transport is a `HedgingTransport`. Otherwise an attempt ends before the next one begins."""
 
     bind_loop: Callable[[], None] = lambda: None
     """A hook that binds the client to the running event loop before a user's request."""
 
+    hedging: HedgePolicy = field(default_factory=HedgePolicy, init=False)
+    _liveness: LivenessMonitor = field(init=False)
+
+    def __post_init__(self) -> None:
+        self._liveness = LivenessMonitor(self.clock, self.hedging)
+
     def send_on_fast_path(self, entry: Entry, seconds: float) -> PendingCall | None:
         """Send a first attempt on the fast path: directly on an open stream, without a coroutine.
 
-        Returns None if no stream can take it now. In that case, or if the attempt fails, call `request` or
-        `send_waiting_acquire`, and pass the failed outcome as `first`.
+        Returns None if no stream can take it now. In that case, or if the attempt fails or is slow, call `send_and_retry`
+        or `send_waiting_acquire`, and pass the decoded outcome as `first`.
         """
         streams: Mapping[str, StreamConnection] | None = getattr(
             self.transport, "connections", None
@@ -120,48 +117,52 @@ class Requester:
         attempt_seconds: float = ATTEMPT_SECONDS,
         on_failure: Callable[[str], object] = lambda _: None,
         ended: asyncio.Future[str] | None = None,
-        first: Response | FailedAttempt | None = None,
+        first: FirstAttempt | None = None,
     ) -> FinalResponse:
         """Retry a request until it has a definite response.
 
         Args:
             request: An idempotent request.
             give_up_at: The deadline for all attempts.
-            attempt_seconds: The timeout of each attempt.
-            on_failure: Called with the message of each failed attempt.
+            attempt_seconds: The longest wait for one attempt before the next.
+            on_failure: Called with the message of each attempt that failed or was hedged.
             ended: A future whose completion stops further retries.
-            first: The outcome of an attempt already made on the fast path.
+            first: An attempt already made on the fast path.
 
         Raises:
             Unreachable: No attempt took effect.
             UnknownOutcome: An attempt may have taken effect.
         """
-        state: RetryState | None = None
-        while True:
-            endpoint = self.endpoints.current
-            seconds = min(attempt_seconds, max(give_up_at - self.clock.now(), 0.0))
-            try:
-                if first is None:
-                    response = await self.transport.send_once(endpoint, request, seconds=seconds)
+        state = RetryState()
+        attempts = OpenAttempts(self.clock, state)
+        try:
+            while True:
+                state.attempts += 1
+                endpoint, left = self.endpoints.current, max(give_up_at - self.clock.now(), 0.0)
+                outcome: Response | RetryableFailure | None
+                if isinstance(first, Response | FailedAttempt):
+                    outcome = classify_outcome(first)
+                elif self.is_hedging:
+                    seconds = min(HEDGED_ATTEMPT_SECONDS, left)
+                    self._start_attempt(attempts, first or endpoint, request, seconds)
+                    outcome = await self._wait_until_hedge(
+                        attempts, state, attempt_seconds, give_up_at
+                    )
                 else:
-                    endpoint, tried, first = first.endpoint, first, None
-                    if isinstance(tried, FailedAttempt):
-                        raise tried.error
-                    response = tried
-            except (NotSent, NoResponse) as error:
-                outcome = _classify_transport_error(error)
-            else:
-                self.has_responded = True
-                failed = _classify_response(endpoint, response)
-                if isinstance(failed, Response):
-                    return FinalResponse(response, state is not None and state.may_have_acted)
-                outcome = failed
-            state = state or RetryState()
-            state.attempts += 1
-            on_failure(outcome.message)
-            if ended is not None and ended.done():
-                give_up_at = -math.inf
-            await self._fail_over(state, outcome, endpoint, give_up_at)
+                    seconds = min(attempt_seconds, left)
+                    outcome = classify_outcome(await self._send_once(endpoint, request, seconds))
+                first = None
+                if not isinstance(outcome, Response):
+                    if ended is not None and ended.done():
+                        give_up_at = -math.inf
+                    on_failure(state.last_error if outcome is None else outcome.message)
+                    outcome = await self._prepare_retry(attempts, state, outcome, give_up_at)
+                if outcome is not None:
+                    now = self.clock.now()
+                    self.hedging.record_response(now, now - outcome.sent_at)
+                    return await self._conclude(attempts, state, outcome)
+        finally:
+            attempts.cancel_all()
 
     async def send_waiting_acquire(
         self,
@@ -170,9 +171,9 @@ class Requester:
         wait_until: float,
         request_timeout: float,
         ended: asyncio.Future[str],
-        first: Response | FailedAttempt | None = None,
+        first: FirstAttempt | None = None,
     ) -> FinalResponse | None:
-        """Send an acquire that waits in the queue, and resend it before each attempt's wait expires.
+        """Send an acquire that waits in the queue, and resend it before each attempt's wait expires or if its node is silent.
 
         `request_for(wait_ms)` builds the request. A resend attaches to the same waiter, and the superseded attempt's error
         is ignored. The first definite response of any attempt counts. Returns None if the session has `ended`, and gives up
@@ -180,195 +181,213 @@ class Requester:
         """
         give_up_at = wait_until + request_timeout
         state = RetryState()
-        pending: list[asyncio.Task[Response | _RetryableFailure]] = []
+        attempts = OpenAttempts(self.clock, state)
         endpoint = self.endpoints.current
         try:
             while True:
                 state.attempts += 1
-                if first is None:
-                    while len(pending) >= OPEN_ATTEMPTS_MAX:
-                        pending.pop(0).cancel()
-                    left = max(wait_until - self.clock.now(), 0.0)
-                    wait_ms = capped_wait_ms(left)
-                    newest = asyncio.create_task(
-                        self._send_once_and_classify(
-                            endpoint, request_for(wait_ms), left + request_timeout
-                        )
-                    )
-                    pending.append(newest)
-                    resend_at = self.clock.now() + (
-                        RESEND_INTERVAL_SECONDS if wait_ms else ATTEMPT_SECONDS
-                    )
-                    outcome = await self._wait_for_outcome(pending, newest, resend_at, ended)
+                hedges = state.hedges
+                outcome: Response | RetryableFailure | None
+                if isinstance(first, Response | FailedAttempt):
+                    outcome = classify_outcome(first)
                 else:
-                    endpoint, outcome, first = first.endpoint, _classify_first_attempt(first), None
+                    left = max(wait_until - self.clock.now(), 0.0)
+                    request = request_for(capped_wait_ms(left))
+                    self._start_attempt(
+                        attempts, first or endpoint, request, left + request_timeout
+                    )
+                    if left > 0.0 or not self.is_hedging:
+                        seconds = RESEND_INTERVAL_SECONDS if left else ATTEMPT_SECONDS
+                        outcome = await self._wait_in_queue(attempts, state, seconds, ended)
+                    else:
+                        outcome = await self._wait_until_hedge(
+                            attempts, state, ATTEMPT_SECONDS, give_up_at, ended
+                        )
+                first = None
+                is_resend = outcome is None and hedges == state.hedges
+                if not (isinstance(outcome, Response) or ended.done()):
+                    outcome = await self._prepare_retry(
+                        attempts, state, outcome, give_up_at, wait_until
+                    )
                 if ended.done():
                     return None
                 if isinstance(outcome, Response):
-                    return FinalResponse(outcome, state.may_have_acted)
-                if outcome is None:  # no response yet, which is normal while waiting
-                    state.may_have_acted = True
-                    state.last_error = f"{endpoint} did not respond"
-                    endpoint = self.endpoints.next_after(endpoint)
-                    if self.clock.now() >= give_up_at:
-                        _raise_retries_exhausted(state)
-                else:
-                    await self._fail_over(state, outcome, endpoint, give_up_at, wait_until)
-                    endpoint = self.endpoints.current
+                    return await self._conclude(attempts, state, outcome)
+                endpoints = self.endpoints
+                endpoint = (
+                    endpoints.next_after(attempts.endpoint) if is_resend else endpoints.current
+                )
         finally:
-            for task in pending:
-                task.cancel()
+            attempts.cancel_all()
 
-    async def _wait_for_outcome(
-        self,
-        pending: list[asyncio.Task[Response | _RetryableFailure]],
-        newest: asyncio.Task[Response | _RetryableFailure],
-        resend_at: float,
-        ended: asyncio.Future[str],
-    ) -> Response | _RetryableFailure | None:
-        """Return the first definite response of any attempt, the failure of the newest attempt, or None at `resend_at`."""
-        timer = asyncio.create_task(self.clock.sleep_until(resend_at))
-        try:
-            while True:
-                awaited: list[asyncio.Future[Any]] = [*pending, timer, ended]
-                await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED)
-                for task in [each for each in pending if each.done()]:
-                    outcome = task.result()
-                    pending.remove(task)
-                    if isinstance(outcome, Response) or task is newest:
-                        return outcome
-                if timer.done() or ended.done():
-                    return None
-        finally:
-            timer.cancel()
+    # -- attempts
 
-    async def _send_once_and_classify(
+    def _start_attempt(
+        self, attempts: OpenAttempts, target: str | PendingCall, request: Request, seconds: float
+    ) -> None:
+        """Send the request to an endpoint, or adopt the unanswered call of the fast path."""
+        if len(attempts) >= OPEN_ATTEMPTS_MAX:
+            attempts.cancel_oldest()
+        if isinstance(target, str):
+            attempts.add(target, self.clock.now(), self._send_once(target, request, seconds))
+        else:
+            attempts.add(target.endpoint, target.sent_at, target.wait_for_outcome(request))
+
+    async def _send_once(
         self, endpoint: str, request: Request, seconds: float
-    ) -> Response | _RetryableFailure:
+    ) -> Response | FailedAttempt:
         try:
             response = await self.transport.send_once(endpoint, request, seconds=seconds)
         except (NotSent, NoResponse) as error:
-            return _classify_transport_error(error)
-        return _classify_response(endpoint, response)
+            return FailedAttempt(endpoint, error)
+        self.has_responded = True
+        return response
 
-    async def _fail_over(
+    async def _conclude(
+        self, attempts: OpenAttempts, state: RetryState, response: Response
+    ) -> FinalResponse:
+        """Return the final response, and keep using the endpoint that gave it if the request was hedged."""
+        if response.code in NODE_LOCAL_CODES and state.hedges and attempts:
+            earlier = await attempts.drain(self.clock.now() + ATTEMPT_SECONDS)
+            response = earlier or response
+        if state.hedges:
+            self.endpoints.switch_to(response.endpoint)
+        self.endpoints.record_success()
+        return FinalResponse(response, state.may_have_acted or len(attempts) > 0)
+
+    # -- hedging
+
+    async def _wait_until_hedge(
         self,
+        attempts: OpenAttempts,
         state: RetryState,
-        failed: _RetryableFailure,
-        endpoint: str,
+        delay_max: float,
+        give_up_at: float,
+        *interrupts: asyncio.Future[str],
+    ) -> Response | RetryableFailure | None:
+        """Return the outcome of the open attempts, or None when the request is to be hedged or is interrupted."""
+        delay = self.hedging.delay_after(state.hedges, len(self.endpoints), self.clock.now())
+        due_at = attempts.sent_at + min(delay, delay_max)
+        while (outcome := await attempts.wait(due_at, *interrupts)) is None:
+            now = self.clock.now()
+            if any(each.done() for each in interrupts):
+                break
+            if now + retry.LAST_ATTEMPT_SECONDS_MIN >= give_up_at:
+                due_at = math.inf  # the attempts time out by themselves
+            elif self._try_hedge(attempts, state, attempts.sent_at):
+                break
+            else:
+                due_at = now + HEDGE_RECHECK_SECONDS
+        return outcome
+
+    async def _wait_in_queue(
+        self, attempts: OpenAttempts, state: RetryState, seconds: float, ended: asyncio.Future[str]
+    ) -> Response | RetryableFailure | None:
+        """Return the outcome of a waiting acquire, or None after `seconds`, at the session's end or when it is to be hedged."""
+        clock, resend_at = self.clock, attempts.sent_at + seconds
+        # After a hedge the probe starts at once, because the next node may be silent too.
+        probe_at = attempts.sent_at + (0.0 if state.hedges else HEDGE_DELAY_SECONDS)
+        while self.is_hedging and probe_at < resend_at:
+            if (outcome := await attempts.wait(probe_at, ended)) is not None or ended.done():
+                return outcome
+            transport = cast("HedgingTransport", self.transport)
+            with self._liveness.watch(transport, attempts.endpoint) as silence:
+                outcome = await attempts.wait(resend_at, ended, silence)
+            if outcome is not None or ended.done():
+                return outcome
+            if not silence.done():
+                break
+            silence.result()
+            now = clock.now()
+            delay = self.hedging.delay_after(state.hedges, len(self.endpoints), now)
+            since = max(attempts.sent_at, now - self.hedging.delay(now))
+            if now >= attempts.sent_at + delay and self._try_hedge(attempts, state, since):
+                return None
+            probe_at = now + HEDGE_RECHECK_SECONDS
+        state.last_error = f"{attempts.endpoint} did not respond"
+        return await attempts.wait(resend_at, ended)
+
+    def _try_hedge(self, attempts: OpenAttempts, state: RetryState, silent_since: float) -> bool:
+        """Fail over from the silent endpoint of the latest attempt, and return True, if the policy allows a hedge now."""
+        endpoint, now = attempts.endpoint, self.clock.now()
+        if not self.hedging.try_hedge(state.hedges, attempts.sent_at, now):
+            return False
+        state.hedges += 1
+        state.last_error = f"{endpoint} did not respond within {now - silent_since:.3g} s"
+        self.endpoints.fail_over_from(endpoint)
+        cast("HedgingTransport", self.transport).distrust_connection(endpoint, silent_since)
+        return True
+
+    # -- retrying
+
+    async def _prepare_retry(
+        self,
+        attempts: OpenAttempts,
+        state: RetryState,
+        failed: RetryableFailure | None,
         give_up_at: float,
         wait_until: float = math.inf,
-    ) -> None:
-        """Record a failed attempt, fail over and sleep before the retry; raise if no retry is left.
+    ) -> Response | None:
+        """Fail over and back off after a failed attempt, or go on at once after an unanswered one; raise if no retry is left.
 
-        A node's `retry_after` never extends the caller's own wait, which ends at `wait_until`.
+        Returns the response of an earlier attempt if one arrives meanwhile. A node's `retry_after` never extends the
+        caller's own wait, which ends at `wait_until`.
         """
-        state.last_error = failed.message
-        if failed.failure is FailureKind.REFUSED:
-            state.refused = failed.message
-        state.may_have_acted |= failed.failure is FailureKind.UNKNOWN
-        state.lasting_failures = state.lasting_failures + 1 if failed.is_lasting else 0
-        state.unsent = failed.unsent
-        if failed.is_overloaded:
-            self.endpoints.mark_overloaded(endpoint)
-        else:
-            self.endpoints.fail_over_from(endpoint)
-        if give_up_at < math.inf and self._should_fail_fast(state, failed):
-            state.others = len(self.endpoints) - 1
-            _raise_retries_exhausted(state)
         now = self.clock.now()
-        delay = retry.next_retry_delay(
+        delay = 0.0 if now < give_up_at else None
+        if failed is not None:
+            delay = self._fail_over(state, failed, give_up_at)
+        if delay is None:
+            # The attempts end at `give_up_at` by themselves, and then say whether they were sent at all.
+            until = min(give_up_at + HEDGE_RECHECK_SECONDS, now + HEDGED_ATTEMPT_SECONDS)
+            if (response := await attempts.drain(until)) is not None:
+                return response
+            state.may_have_acted |= len(attempts) > 0
+            raise state.build_error()
+        if delay <= 0.0:
+            return None
+        retry_at = min(now + delay, max(wait_until, now + self.policy.backoff_first))
+        if not attempts:
+            await self.clock.sleep_until(retry_at)
+            return None
+        outcome = await attempts.wait(retry_at)
+        return outcome if isinstance(outcome, Response) else None
+
+    def _fail_over(
+        self, state: RetryState, failed: RetryableFailure, give_up_at: float
+    ) -> float | None:
+        """Record a failed attempt and leave its endpoint; return the seconds before the retry, or None to give up."""
+        now, endpoints = self.clock.now(), self.endpoints
+        state.record_failure(failed)
+        if failed.is_overloaded:
+            endpoints.mark_overloaded(failed.endpoint)
+        else:
+            endpoints.fail_over_from(failed.endpoint)
+            if self.is_hedging and state.attempts >= len(endpoints):
+                # The endpoint may be a proxy, which gives a new connection to another node.
+                transport = cast("HedgingTransport", self.transport)
+                transport.distrust_connection(failed.endpoint, now - HEDGE_DELAY_SECONDS)
+        if give_up_at < math.inf and self._should_fail_fast(state, failed):
+            state.others = len(endpoints) - 1
+            return None
+        return retry.next_retry_delay(
             self.policy,
             failure=failed.failure,
             attempts=state.attempts,
-            endpoints=len(self.endpoints),
+            endpoints=len(endpoints),
             now=now,
             give_up_at=give_up_at,
             draw=self.draw(),
             retry_after=failed.retry_after,
         )
-        if delay is None:
-            _raise_retries_exhausted(state)
-        if delay > 0:
-            end_of_wait = max(wait_until, now + self.policy.backoff_first)
-            await self.clock.sleep_until(min(now + delay, end_of_wait))
 
-    def _should_fail_fast(self, state: RetryState, failed: _RetryableFailure) -> bool:
+    def _should_fail_fast(self, state: RetryState, failed: RetryableFailure) -> bool:
         """Return whether to stop retrying: the store reports a lasting fault, or no endpoint was ever reachable."""
         if failed.failure is FailureKind.REFUSED:
             return failed.is_lasting
         return state.lasting_failures >= len(self.endpoints) and not self.has_responded
 
 
-@dataclass(frozen=True, slots=True)
-class _RetryableFailure:
-    failure: FailureKind
-    message: str
-    retry_after: float = 0.0
-    is_overloaded: bool = False
-    is_lasting: bool = False
-    unsent: NotSent | None = None
-
-
-def _classify_first_attempt(first: Response | FailedAttempt) -> Response | _RetryableFailure | None:
-    """Classify the fast-path attempt of a waiting acquire; return None if it merely timed out."""
-    if not isinstance(first, FailedAttempt):
-        return _classify_response(first.endpoint, first)
-    error = first.error
-    return None if isinstance(error, ResponseTimeout) else _classify_transport_error(error)
-
-
-def _classify_transport_error(error: NotSent | NoResponse) -> _RetryableFailure:
-    if isinstance(error, NoResponse):
-        return _RetryableFailure(FailureKind.UNKNOWN, str(error))
-    return _RetryableFailure(
-        FailureKind.NOT_SENT, str(error), is_lasting=error.is_lasting, unsent=error
-    )
-
-
-def _classify_response(endpoint: str, response: Response) -> Response | _RetryableFailure:
-    """Return the response if it is definite, or else the failure to retry."""
-    code = response.code
-    if code is None:
-        return response
-    message = f"{endpoint}: {code}: {response.body.get('detail', '')}"
-    if code in BUSY_CODES:
-        after = float(response.body.get("retry_after_ms") or 0) / MS_PER_SECOND
-        # A full or read-only store also changes nothing, but reports that a retry will not help.
-        is_lasting = response.body.get("lasting") is True
-        return _RetryableFailure(
-            FailureKind.REFUSED, message, after, code == wire.Code.OVERLOADED, is_lasting
-        )
-    if code == wire.Code.UNKNOWN_OUTCOME or http_status_of_error(response) >= 500:
-        return _RetryableFailure(FailureKind.UNKNOWN, message)
-    return response
-
-
 def capped_wait_ms(seconds: float) -> int:
     """Convert the remaining wait to milliseconds, rounded up and capped at the limit for one request."""
     return wire.WAIT_MS_MAX if seconds * 1000 >= wire.WAIT_MS_MAX else math.ceil(seconds * 1000)
-
-
-def waiting_acquire_timeout(seconds: float) -> float:
-    """Return the timeout for one attempt of an acquire that may wait for `seconds`."""
-    return min(RESEND_INTERVAL_SECONDS, seconds)
-
-
-def _raise_retries_exhausted(state: RetryState) -> NoReturn:
-    before = f"; before: {state.refused}" if state.refused not in ("", state.last_error) else ""
-    message = f"last: {state.last_error}{before}"
-    if state.may_have_acted:
-        raise UnknownOutcome(f"timed out with an unknown outcome ({message})")
-    if state.lasting_failures and state.unsent is not None:
-        raise unreachable_error(state.unsent, state.others)
-    if state.lasting_failures:
-        raise Unreachable(state.last_error)
-    raise Unreachable(f"no node accepted the request before the timeout ({message})")
-
-
-def unreachable_error(error: NotSent, others: int = 0) -> Unreachable:
-    """Build the `Unreachable` error, with its remedy, for a failed connection. `others` counts further failed endpoints."""
-    where = f" (nor can the other {others})" if others else ""
-    message = Unreachable(f"{error}{where}" + (f". {error.remedy}" if error.remedy else ""))
-    message._may_be_starting = error.may_be_starting
-    return message

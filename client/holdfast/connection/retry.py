@@ -12,7 +12,8 @@ from typing import Final
 
 ATTEMPTS_MAX: Final = 10_000
 """A safety limit on the attempts of one request. The deadline normally ends a request much earlier."""
-
+IMMEDIATE_RETRIES_MAX: Final = 4
+"""How often a request follows a node's advice to retry at once. A proxy may choose the same node several times."""
 
 LAST_ATTEMPT_SECONDS_MIN: Final = 0.01
 """The minimum time that must remain to start another attempt.
@@ -47,12 +48,13 @@ def next_retry_delay(
     now: float,
     give_up_at: float,
     draw: float,
-    retry_after: float = 0.0,
+    retry_after: float | None = None,
 ) -> float | None:
     """Return the seconds to wait before the next attempt, or None to give up.
 
     `attempts` counts those already made, `draw` is uniform in [0, 1), and `retry_after` is the delay that the node
-    requested. Failing over from a dead endpoint to an untried one needs no backoff.
+    requested, if any. Failing over from a dead endpoint to an untried one needs no backoff. Nor does a delay of zero, with which
+    a stalled node asks for another node to be tried.
     """
     if attempts >= policy.attempts_max or now >= give_up_at:
         return None
@@ -60,5 +62,7 @@ def next_retry_delay(
         return 0.0
     doublings = min(max(attempts - 1, 0), 16)
     ceiling = min(policy.backoff_max, policy.backoff_first * 2.0**doublings)
-    delay = max(retry_after, ceiling * (0.5 + draw / 2))
+    delay = max(retry_after or 0.0, ceiling * (0.5 + draw / 2))
+    if retry_after == 0.0 and attempts <= IMMEDIATE_RETRIES_MAX:
+        delay = 0.0
     return None if now + delay + LAST_ATTEMPT_SECONDS_MIN >= give_up_at else delay

@@ -20,18 +20,13 @@ import msgpack
 import msgspec
 
 from holdfast import wire
+from holdfast.connection.hedging import HEDGE_DELAY_SECONDS
 from holdfast.connection.outbox import Outbox, pack_array
 from holdfast.connection.pending_call import PendingCall
-from holdfast.connection.transport import (
-    FailedAttempt,
-    NoResponse,
-    NotSent,
-    Response,
-    ResponseTimeout,
-)
+from holdfast.connection.transport import FailedAttempt, NoResponse, NotSent, Response
 from holdfast.protocol import stream_wire
 from holdfast.protocol.requests import Request
-from holdfast.protocol.stream_wire import ACQUIRE, RENEW
+from holdfast.protocol.stream_wire import ACQUIRE, REFUSED, RENEW
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -43,6 +38,9 @@ log: logging.Logger = logging.getLogger("holdfast")
 
 WINDOW_RESERVE: Final = 64
 """The window slots that acquires may not use, so that waiting acquires never block a renewal or release."""
+
+TIMER_INTERVAL_SECONDS_MIN: Final = 0.01
+"""The shortest time between two checks of the deadlines, because each check visits all pending calls."""
 
 CANCELLED_REASON: Final = "its tasks were cancelled"
 """The close reason when the connection's tasks are cancelled, as at the end of `asyncio.run`.
@@ -101,7 +99,10 @@ class StreamConnection:
         """The future that wakes the writer task. An `asyncio.Event` would cost five calls and a system call a frame."""
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf
-        self._last_received_at = clock.now()
+        self._last_received_at = self._last_success_at = clock.now()
+        self._on_recovered: Callable[[], bool] | None = None
+        self._next_frame: asyncio.Future[None] | None = None
+        """The future that the next received frame resolves, while a probe waits for one."""
         self._tasks: list[asyncio.Task[None]] = []
 
     async def start(self) -> None:
@@ -133,12 +134,7 @@ class StreamConnection:
         sent = self.try_queue_request(entry, seconds, has_slot=True)
         if sent is None:
             raise NotSent(f"the stream to {self.endpoint} was closed")
-        try:
-            result = await sent.future
-        except BaseException:
-            sent.abandon()
-            raise
-        outcome = sent.decode_outcome(result, request)
+        outcome = await sent.wait_for_outcome(request)
         if isinstance(outcome, FailedAttempt):
             raise outcome.error
         return outcome
@@ -148,7 +144,8 @@ class StreamConnection:
     ) -> PendingCall | None:
         """Queue a request without waiting; return None if the window is full or the connection is closed.
 
-        `has_slot` means that the caller has already waited for a window slot.
+        `has_slot` means that the caller has already waited for a window slot. Otherwise the call is one of the fast path,
+        and its caller is woken after the hedge delay if there is no response.
         """
         pending = self._pending
         if len(pending) >= self._pending_max and (self.is_closed or not has_slot):
@@ -157,9 +154,11 @@ class StreamConnection:
         entry[1] = number = next(self._numbers)
         # Encode each request separately, so that an encoding error affects only its own caller.
         self._waiting[number] = self._pack(entry)
-        give_up_at = sent_at + seconds
+        give_up_at = due_at = sent_at + seconds
+        if not has_slot and seconds > HEDGE_DELAY_SECONDS:
+            due_at = sent_at + HEDGE_DELAY_SECONDS
         sent = pending[number] = PendingCall(
-            self, number, sent_at, give_up_at, self.loop.create_future()
+            self, number, sent_at, due_at, give_up_at, self.loop.create_future()
         )
         kind = entry[0]
         if kind == ACQUIRE:
@@ -172,8 +171,8 @@ class StreamConnection:
             # The writer runs two loop iterations later, so that an acquire and a release from the next iteration share a frame.
             self._is_scheduled = True
             self.loop.call_soon(self._wake_writer)
-        if give_up_at < self._timer_at:
-            self._schedule_call_timeout(give_up_at)
+        if due_at < self._timer_at:
+            self._schedule_call_timeout(due_at)
         return sent
 
     def abandon_call(self, sent: PendingCall) -> None:
@@ -200,6 +199,32 @@ class StreamConnection:
         """Close the connection and wait for its tasks to finish."""
         self._close_and_fail_pending("the client was closed")
         await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    # -- liveness
+
+    async def probe(self, seconds: float) -> bool:
+        """Return whether the node sends anything within `seconds`. It is asked to cancel a watch that never existed."""
+        if self._next_frame is None:
+            self._next_frame = self.loop.create_future()
+        next_frame = self._next_frame
+        self.send_watch_message([stream_wire.UNWATCH, next(self._numbers)])
+        await asyncio.wait({next_frame}, timeout=seconds)
+        return next_frame.done()
+
+    def has_succeeded_since(self, since: float) -> bool:
+        """Return whether the connection was opened, or delivered a successful response, after the given time."""
+        return self._last_success_at > since
+
+    def retire_unless_it_recovers(self, on_recovered: Callable[[], bool]) -> None:
+        """Close the connection when idle, unless a response succeeds first and `on_recovered` takes it back into use.
+
+        Waiting acquires fail at once, because no probe would watch over them here. They keep their places when resent.
+        """
+        self._on_recovered = on_recovered
+        for each in self._pending.values():
+            if each.is_wait:
+                each.fail_with_no_response(f"{self.endpoint} stopped responding")
+        self.close_when_idle()
 
     # -- watches
 
@@ -351,7 +376,7 @@ class StreamConnection:
             self._handle_push(entry)
 
     def _handle_frame(self, data: bytes) -> None:
-        self._last_received_at = self._clock.now()
+        self._last_received_at = now = self._clock.now()
         pending = self._pending
         for entry in msgpack.unpackb(data):
             sent = pending.pop(entry[1], None)
@@ -359,6 +384,13 @@ class StreamConnection:
                 self._handle_push(entry)
             elif not sent.future.done():
                 sent.future.set_result(entry)
+                if entry[0] != REFUSED:
+                    self._last_success_at = now
+        if self._next_frame is not None:
+            self._next_frame.set_result(None)
+            self._next_frame = None
+        if self._on_recovered is not None and self._last_success_at == now:
+            self._is_retired, self._on_recovered = not self._on_recovered(), None
         self._on_calls_finished()
 
     def _handle_push(self, entry: Entry) -> None:
@@ -386,29 +418,32 @@ class StreamConnection:
         )
 
     def _expire_overdue_calls(self) -> None:
-        """Time out the overdue calls, and close the connection if the node has been silent since one was sent.
+        """Report slow calls, time out overdue ones, and close the connection if the node has been silent since one was sent.
 
         A waiting acquire is no evidence of a dead node.
         """
         self._timer, self._timer_at = None, math.inf
         now = self._clock.now()
         is_silent = False
-        overdue = [n for n, each in self._pending.items() if each.give_up_at <= now]
-        for number in overdue:
-            each = self._pending.pop(number)
-            is_unsent = self._outbox.remove_if_unsent(number)
+        for each in [each for each in self._pending.values() if each.due_at <= now]:
+            if now < each.give_up_at and not each.future.done():
+                each.future.set_result(None)
+                each.future, each.due_at = self.loop.create_future(), each.give_up_at
+                continue
+            del self._pending[each.number]
+            is_unsent = self._outbox.remove_if_unsent(each.number)
             if each.future.done():
                 continue
             is_silent |= self._last_received_at < each.sent_at and not each.is_wait
             seconds = each.give_up_at - each.sent_at
             text = f"{self.endpoint} did not respond within {seconds:.3g} s"
-            each.future.set_result(NotSent(text) if is_unsent else ResponseTimeout(text))
+            each.future.set_result(NotSent(text) if is_unsent else NoResponse(text))
         if is_silent:
             self._close_and_fail_pending("the node stopped responding")
             return
-        left = [each.give_up_at for each in self._pending.values() if not each.future.done()]
+        left = [each.due_at for each in self._pending.values() if not each.future.done()]
         if left:
-            self._schedule_call_timeout(min(left))
+            self._schedule_call_timeout(max(min(left), now + TIMER_INTERVAL_SECONDS_MIN))
 
     def _close_and_fail_pending(self, reason: str) -> None:
         """Mark the connection as closed, and fail all pending calls and watches."""

@@ -2,7 +2,7 @@
 
 When a stream breaks, its requests raise `NoResponse`. The client retries them elsewhere under the same request ids, and
 watches resume after their last revision. If an old node or a proxy refuses the stream, HTTP is used and the stream is
-retried later.
+retried later. A stream that has fallen silent keeps its open requests, but gets no new ones.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 import aiohttp
 
 from holdfast.connection.connect_errors import CONNECT_ERRORS, classify_connect_error
+from holdfast.connection.hedging import HEDGE_DELAY_SECONDS
 from holdfast.connection.http import CONNECT_SECONDS_MAX, RESPONSE_BYTES_MAX
 from holdfast.connection.leader_endpoint import LeaderTracker
 from holdfast.connection.stream_connection import StreamConnection
@@ -56,6 +57,7 @@ class StreamTransport:
         """The connections that take no new requests and close after their last response."""
         self._closing: set[asyncio.Task[None]] = set()
         self._opening: dict[str, asyncio.Task[StreamConnection | float]] = {}
+        self._opening_since: dict[str, float] = {}
         self._refused_until: dict[str, float] = {}
         self._push_callbacks: dict[str, Callable[[tuple[int, ...] | None], None]] = {}
         self._is_closed = False
@@ -86,6 +88,29 @@ class StreamTransport:
         if connection is None:
             return await self._plain.send_once(endpoint, request, seconds=seconds)
         return await connection.request(entry, request, seconds)
+
+    async def probe(self, endpoint: str, *, seconds: float) -> bool:
+        """Return whether the endpoint responds within `seconds`, on its stream if it has one."""
+        connection = self.connections.get(endpoint)
+        if connection is None:
+            return await self._plain.probe(endpoint, seconds=seconds)
+        return await connection.probe(seconds)
+
+    def distrust_connection(self, endpoint: str, since: float) -> None:
+        """Stop using the endpoint's stream if nothing has succeeded on it after `since`, until something does."""
+        connection = self.connections.get(endpoint)
+        if connection is not None and not connection.has_succeeded_since(since):
+            del self.connections[endpoint]
+            self._retired.add(connection)
+            connection.retire_unless_it_recovers(lambda: self._reinstate(endpoint, connection))
+
+    def _reinstate(self, endpoint: str, connection: StreamConnection) -> bool:
+        """Take a distrusted stream back into use unless it has a successor, and return whether that happened."""
+        if endpoint in self.connections or endpoint in self._opening:
+            return False
+        self._retired.discard(connection)
+        self.connections[endpoint] = connection
+        return True
 
     async def open_export(self, endpoint: str, after: int, *, seconds: float) -> ByteStream:
         """Start downloading the event log over HTTP."""
@@ -141,8 +166,13 @@ class StreamTransport:
             opening = asyncio.get_running_loop().create_task(
                 self._connect(endpoint), name="holdfast: stream"
             )
-            self._opening[endpoint] = opening
+            self._opening[endpoint], self._opening_since[endpoint] = opening, self._clock.now()
             opening.add_done_callback(lambda task: self._on_stream_open(endpoint, task))
+        elif self._clock.now() >= self._opening_since[endpoint] + HEDGE_DELAY_SECONDS:
+            # A hedge must not wait for the same handshake, because a proxy may choose another node. The check keeps the
+            # outcome definite if the address is silent.
+            await self._plain.require_reachable(endpoint, seconds)
+            return None
         # A caller's cancellation or timeout must not cancel the shared connection attempt.
         await asyncio.wait({opening}, timeout=seconds)
         if not opening.done():

@@ -6,7 +6,7 @@ what happens next. HTTP methods, paths and status codes are not part of this int
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Any, Protocol, cast, runtime_checkable
 
 from holdfast.runtime.values import hashable_dataclass
 
@@ -62,10 +62,6 @@ class NoResponse(Exception):
     """No usable response arrived, so the request may or may not have taken effect."""
 
 
-class ResponseTimeout(NoResponse):
-    """An attempt timed out without a response, which is normal for an acquire that waits in a queue."""
-
-
 @hashable_dataclass
 class FailedAttempt:
     """An attempt that got no response: its endpoint and its error."""
@@ -111,6 +107,17 @@ class LeaderAwareTransport(Protocol):
 
     def track_leader(self, endpoints: Endpoints) -> None:
         """Let the transport switch the current endpoint of `endpoints` to the leader."""
+
+
+@runtime_checkable
+class HedgingTransport(Protocol):
+    """A transport to a cluster, whose nodes may fall silent. The attempts of one request may overlap on it."""
+
+    async def probe(self, endpoint: str, *, seconds: float) -> bool:
+        """Return whether the endpoint responds within `seconds` to a request that costs the node no log entry."""
+
+    def distrust_connection(self, endpoint: str, since: float) -> None:
+        """Use a new connection for further requests to the endpoint, unless one has succeeded there after `since`."""
 
 
 class ByteStream(Protocol):
@@ -183,6 +190,19 @@ class LazyTransport:
     async def open_export(self, endpoint: str, after: int, *, seconds: float) -> ByteStream:
         """Start an event log export on the real transport."""
         return await self._require_event_transport().open_export(endpoint, after, seconds=seconds)
+
+    @property
+    def connections(self) -> object:
+        """The open streams of the real transport, for the fast path, or None."""
+        return getattr(self._inner, "connections", None)
+
+    async def probe(self, endpoint: str, *, seconds: float) -> bool:
+        """Probe an endpoint through the real transport, which must be a `HedgingTransport`."""
+        return await cast("HedgingTransport", self._transport()).probe(endpoint, seconds=seconds)
+
+    def distrust_connection(self, endpoint: str, since: float) -> None:
+        """Avoid a connection of the real transport, which must be a `HedgingTransport`."""
+        cast("HedgingTransport", self._transport()).distrust_connection(endpoint, since)
 
     def _require_event_transport(self) -> EventTransport:
         inner = self._transport()

@@ -30,9 +30,9 @@ if TYPE_CHECKING:
 log: logging.Logger = logging.getLogger("holdfast")
 
 RENEW_ATTEMPT_FRACTION: Final = 1 / 6
-"""The timeout of one renewal attempt as a fraction of the TTL, so that four attempts fit before expiry."""
+"""The longest wait for one renewal attempt as a fraction of the TTL, so that four attempts fit before expiry."""
 RENEW_ATTEMPT_SECONDS_MAX: Final = 5.0
-"""The maximum timeout of one renewal attempt, however long the TTL is."""
+"""The longest wait for one renewal attempt, however long the TTL is."""
 RETRY_FRACTION: Final = 1 / 20
 """The backoff after a temporary refusal, as a fraction of the TTL."""
 

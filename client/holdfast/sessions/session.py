@@ -17,13 +17,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 from holdfast import wire
 from holdfast.connection.error_responses import error_from_response
+from holdfast.connection.hedging import HEDGED_ATTEMPT_SECONDS
 from holdfast.connection.requester import (
-    ATTEMPT_SECONDS,
     NOT_ACQUIRED_CODES,
     SESSION_GONE_CODES,
     FinalResponse,
     capped_wait_ms,
-    waiting_acquire_timeout,
 )
 from holdfast.connection.stream_frames import LOCK_OPTION_DEFAULTS
 from holdfast.connection.transport import PushTransport, Response
@@ -45,9 +44,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Coroutine
 
     from holdfast.connection.pending_call import PendingCall
-    from holdfast.connection.requester import Requester
+    from holdfast.connection.requester import FirstAttempt, Requester
     from holdfast.connection.stream_frames import Entry
-    from holdfast.connection.transport import FailedAttempt
     from holdfast.grant import Grant
     from holdfast.options import LockOptions
     from holdfast.sessions.holds import HoldRegistry
@@ -98,7 +96,7 @@ class Session:
         self._holds: dict[int, Grant] = {}
         self._keeper = LeaseKeeper(self, requester, lease, self._holds, on_renewed)
         self._unacknowledged = CleanupRetrier(self, requester, lease, self.ids)
-        self._attempt_seconds = min(ATTEMPT_SECONDS, request_timeout)
+        self._attempt_seconds = min(HEDGED_ATTEMPT_SECONDS, request_timeout)
         self.is_open: bool = True
         """Whether the session accepts new acquires while its lease lasts."""
         self._waits: set[PendingCall] = set()
@@ -157,7 +155,7 @@ class Session:
         settled = ids.open[0] - 1
         if request_id - settled >= RETAINED_OUTCOMES_MAX:
             self.stop_accepting_acquires()
-        first: Granted | Response | FailedAttempt | None = None
+        first: Granted | FirstAttempt | None = None
         sent = None
         try:
             # Fast path, unless the options set a request field that this entry does not encode.
@@ -199,7 +197,7 @@ class Session:
         wait_until: float,
         context: str | None,
         options: LockOptions,
-        first: Response | FailedAttempt | None,
+        first: FirstAttempt | None,
     ) -> Granted | Response | None:
         """Retry an acquire on the general path until its outcome is known. `first` is the fast path's outcome, if any."""
         is_known = is_granted = False
@@ -295,9 +293,7 @@ class Session:
             first = sent.decode_outcome(result)
         return await self._release_with_retries(grant, first)
 
-    async def _release_with_retries(
-        self, grant: Grant, first: Response | FailedAttempt | None
-    ) -> bool:
+    async def _release_with_retries(self, grant: Grant, first: FirstAttempt | None) -> bool:
         """Retry a release on the general path. `first` is the fast path's outcome, if any."""
         request = bodies.ReleaseBody(grant.token, self.id, grant._outcome)
         if grant._outcome is not None:
@@ -354,9 +350,7 @@ class Session:
         )
         return None if response.code is None else response
 
-    async def request(
-        self, request: Request, first: Response | FailedAttempt | None = None
-    ) -> Response:
+    async def request(self, request: Request, first: FirstAttempt | None = None) -> Response:
         """Send an idempotent request about one of the session's holds; may raise `Unreachable` or `UnknownOutcome`."""
         self._requester.bind_loop()
         give_up_at = self._clock.now() + self._request_timeout
@@ -402,9 +396,7 @@ class Session:
     def _send_waiting_acquire(self, entry: Entry, left: float) -> PendingCall | None:
         """Send an acquire on the fast path that waits at the cluster for `left` seconds."""
         entry[5] = capped_wait_ms(left)
-        sent = self._requester.send_on_fast_path(
-            entry, waiting_acquire_timeout(left + self._request_timeout)
-        )
+        sent = self._requester.send_on_fast_path(entry, left + self._request_timeout)
         if sent is not None:
             self._waits.add(sent)
         return sent
@@ -416,7 +408,7 @@ class Session:
         wait_until: float,
         context: str | None,
         options: LockOptions,
-        first: Response | FailedAttempt | None,
+        first: FirstAttempt | None,
     ) -> Coroutine[Any, Any, FinalResponse | None]:
         now = self._clock.now()
         request_for = partial(
@@ -445,7 +437,7 @@ class Session:
         self.ended.set_result(reason)
         self.is_open = False
         for sent in self._waits:
-            sent.fail_with_no_response()
+            sent.fail_with_no_response("the session ended while waiting for the lock")
         self._background.cancel_all()
         for grant in list(self._holds.values()):
             self.mark_lost(grant, code, reason)

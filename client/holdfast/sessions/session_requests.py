@@ -12,8 +12,8 @@ from holdfast.protocol.requests import Request
 if TYPE_CHECKING:
     import asyncio
 
-    from holdfast.connection.requester import Requester
-    from holdfast.connection.transport import FailedAttempt, Response
+    from holdfast.connection.requester import FirstAttempt, Requester
+    from holdfast.connection.transport import Response
     from holdfast.options import LockOptions
     from holdfast.sessions.lease import RequestIdAllocator
 
@@ -47,7 +47,7 @@ async def send_with_fallback(
     request: Request,
     give_up_at: float,
     ended: asyncio.Future[str] | None = None,
-    first: Response | FailedAttempt | None = None,
+    first: FirstAttempt | None = None,
 ) -> Response:
     """Send a request; if a cluster below format level 5 rejects a release's `outcome`, release without it."""
     response = (

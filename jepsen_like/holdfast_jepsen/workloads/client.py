@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, cast
 
 from holdfast.client import AsyncClient, Ports, Settings
-from holdfast.connection.requester import BUSY_CODES
+from holdfast.connection.failures import BUSY_CODES
 from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.errors import HoldfastError, LockLost, UnknownOutcome, Unreachable
 from holdfast.sessions.lease import safe_lease_deadline

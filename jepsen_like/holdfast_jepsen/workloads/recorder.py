@@ -18,7 +18,8 @@ from typing import TYPE_CHECKING, Any
 from holdfast import wire
 from holdfast.connection.endpoints import Endpoints
 from holdfast.connection.error_responses import http_status_of_error
-from holdfast.connection.requester import BUSY_CODES, SESSION_GONE_CODES
+from holdfast.connection.failures import BUSY_CODES
+from holdfast.connection.requester import SESSION_GONE_CODES
 from holdfast.connection.transport import LeaderAwareTransport, NotSent, PushTransport, Response
 from holdfast.protocol import bodies
 from holdfast.protocol.requests import CloseSessionBody, RenewBody, Request, request_fields

@@ -888,3 +888,46 @@ async def test_who_is_told_that_a_node_is_overloaded_may_come_back(clock, code, 
     conclusion = await requester.send_and_retry(renewal(), give_up_at=clock.now() + 5)
     assert (conclusion.response.endpoint, chosen.current) == ("b", "b")
     assert told == [True] * comes_back
+
+
+async def test_a_slow_call_of_the_fast_path_wakes_its_caller_and_stays_open(
+    serve, transport, monkeypatch
+):
+    monkeypatch.setattr(stream_connection, "HEDGE_DELAY_SECONDS", 0.001)
+    node = await serve(Node())
+    await transport.send_once(node.url, renewal(), seconds=50)
+    node.answer = lambda entry: None
+    call = transport.connections[node.url].try_queue_request([numbers.RENEW, 0, SESSION], 50)
+    assert call.decode_outcome(await call.future) is call
+    await node.push([numbers.RENEW, call.number, 7, []])
+    assert (await call.wait_for_outcome(renewal())).body["remaining_ms"] == 7
+
+
+async def test_a_probe_needs_a_frame_on_the_stream_itself(serve, transport):
+    node = await serve(Node())
+    await transport.send_once(node.url, renewal(), seconds=50)
+    assert await transport.probe(node.url, seconds=50)
+    node.answer = lambda entry: None
+    assert not await transport.probe(node.url, seconds=0.01)
+    assert node.plain == []
+
+
+@pytest.mark.parametrize("recovers", [True, False])
+async def test_a_distrusted_stream_is_replaced_unless_it_responds_first(serve, transport, recovers):
+    node = await serve(Node())
+    await transport.send_once(node.url, renewal(), seconds=50)
+    answer, node.answer = node.answer, lambda entry: None
+    slow = asyncio.create_task(transport.send_once(node.url, renewal(), seconds=50))
+    waiting = asyncio.create_task(transport.send_once(node.url, acquiring(1), seconds=50))
+    await until(lambda: len(node.frames) == 2)
+    transport.distrust_connection(node.url, BootClock().now())
+    with pytest.raises(NoResponse, match="stopped responding"):
+        await waiting
+    node.answer = answer
+    if not recovers:
+        await transport.send_once(node.url, renewal(), seconds=50)
+    await node.sockets[0].send_bytes(msgpack.packb([answer(node.frames[1][0])]))
+    assert (await slow).code is None
+    await transport.send_once(node.url, renewal(), seconds=50)
+    assert len(node.sockets) == (1 if recovers else 2)
+    await until(lambda: node.sockets[0].closed is not recovers)

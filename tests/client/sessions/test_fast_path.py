@@ -52,7 +52,8 @@ class ScriptedNode:
 
     def try_queue_request(self, entry: list[Any], seconds: float) -> PendingCall:
         self.fast_operations.append(entry[0])
-        call = PendingCall(self, 0, self._clock.now(), self._clock.now() + seconds)
+        now = self._clock.now()
+        call = PendingCall(self, 0, now, now + seconds, now + seconds, asyncio.Future())
         call.future.set_result(self._reply(entry))
         return call
 

@@ -87,7 +87,7 @@ def test_the_mark_is_the_definition(order: list[int]) -> None:
 
 
 def ask(failure: FailureKind, attempts: int, **changes: float) -> float | None:
-    at = {"now": 0.0, "give_up_at": 10.0, "draw": 0.5, "retry_after": 0.0} | changes
+    at = {"now": 0.0, "give_up_at": 10.0, "draw": 0.5} | changes
     return next_retry_delay(RetryPolicy(), failure=failure, attempts=attempts, endpoints=3, **at)
 
 
@@ -97,6 +97,12 @@ def test_untried_endpoints_come_without_a_pause() -> None:
     assert ask(FailureKind.UNKNOWN, 2) == 0.0
     assert ask(FailureKind.NOT_SENT, 3)
     assert ask(FailureKind.REFUSED, 1)
+
+
+def test_a_stalled_node_is_left_without_a_pause_a_few_times() -> None:
+    pauses = [ask(FailureKind.REFUSED, attempts, retry_after=0.0) for attempts in range(1, 7)]
+    assert pauses[:4] == [0.0] * 4
+    assert all(pauses[4:])
 
 
 def test_the_pause_grows_up_to_a_ceiling_and_has_jitter() -> None:

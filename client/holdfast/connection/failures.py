@@ -1,0 +1,105 @@
+"""Classification of the outcome of one attempt, and the error that a request raises when no retry is left."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+from holdfast import wire
+from holdfast.connection.error_responses import http_status_of_error
+from holdfast.connection.retry import FailureKind
+from holdfast.connection.transport import FailedAttempt, NoResponse, NotSent, Response
+from holdfast.errors import UnknownOutcome, Unreachable
+
+BUSY_CODES: Final = frozenset({wire.Code.NO_LEADER, wire.Code.OVERLOADED})
+
+
+@dataclass(frozen=True, slots=True)
+class RetryableFailure:
+    """An attempt without a definite response."""
+
+    endpoint: str
+    failure: FailureKind
+    message: str
+    retry_after: float | None = None
+    """The delay that the node requested, if it stated one."""
+    is_overloaded: bool = False
+    is_lasting: bool = False
+    unsent: NotSent | None = None
+
+
+@dataclass(slots=True)
+class RetryState:
+    """The state of one request across its retries."""
+
+    attempts: int = 0
+    hedges: int = 0
+    may_have_acted: bool = False
+    last_error: str = "nothing was tried"
+    cause: str = ""
+    """The last `no_leader` or `overloaded` message, or the failure of a hedged attempt: it explains a later timeout."""
+    lasting_failures: int = 0
+    """The number of consecutive failures that an immediate retry would not fix."""
+    unsent: NotSent | None = None
+    """The connection error of the last attempt, if it had one."""
+    others: int = 0
+    """The number of other endpoints that were unreachable too."""
+
+    def record_failure(self, failed: RetryableFailure) -> None:
+        """Record the failure of the latest attempt."""
+        self.last_error = failed.message
+        if failed.failure is FailureKind.REFUSED:
+            self.cause = failed.message
+        self.may_have_acted |= failed.failure is FailureKind.UNKNOWN
+        self.lasting_failures = self.lasting_failures + 1 if failed.is_lasting else 0
+        self.unsent = failed.unsent
+
+    def build_error(self) -> UnknownOutcome | Unreachable:
+        """Build the error for a request that has no retry left."""
+        before = f"; before: {self.cause}" if self.cause not in ("", self.last_error) else ""
+        message = f"last: {self.last_error}{before}"
+        if self.may_have_acted:
+            return UnknownOutcome(f"timed out with an unknown outcome ({message})")
+        if self.lasting_failures and self.unsent is not None:
+            return unreachable_error(self.unsent, self.others)
+        if self.lasting_failures:
+            return Unreachable(self.last_error)
+        return Unreachable(f"no node accepted the request before the timeout ({message})")
+
+
+def classify_outcome(outcome: Response | FailedAttempt) -> Response | RetryableFailure:
+    """Return the response if it is definite, or else the failure to retry."""
+    endpoint = outcome.endpoint
+    if isinstance(outcome, FailedAttempt):
+        error = outcome.error
+        if isinstance(error, NoResponse):
+            return RetryableFailure(endpoint, FailureKind.UNKNOWN, str(error))
+        return RetryableFailure(
+            endpoint, FailureKind.NOT_SENT, str(error), is_lasting=error.is_lasting, unsent=error
+        )
+    code, body = outcome.code, outcome.body
+    if code is None:
+        return outcome
+    message = f"{endpoint}: {code}: {body.get('detail', '')}"
+    if code in BUSY_CODES:
+        after_ms = body.get("retry_after_ms")
+        return RetryableFailure(
+            endpoint,
+            FailureKind.REFUSED,
+            message,
+            retry_after=None if after_ms is None else float(after_ms) / wire.MS_PER_SECOND,
+            is_overloaded=code == wire.Code.OVERLOADED,
+            # A full or read-only store also changes nothing, but reports that a retry will not help.
+            is_lasting=body.get("lasting") is True,
+        )
+    if code == wire.Code.UNKNOWN_OUTCOME or http_status_of_error(outcome) >= 500:
+        return RetryableFailure(endpoint, FailureKind.UNKNOWN, message)
+    return outcome
+
+
+def unreachable_error(error: NotSent, others: int = 0) -> Unreachable:
+    """Build the `Unreachable` error, with its remedy, for a failed connection. `others` counts further failed endpoints."""
+    where = f" (nor can the other {others})" if others else ""
+    message = Unreachable(f"{error}{where}" + (f". {error.remedy}" if error.remedy else ""))
+    message._may_be_starting = error.may_be_starting
+    return message

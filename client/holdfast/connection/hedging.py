@@ -1,0 +1,69 @@
+"""The policy for hedging: when to send an unanswered request to another node while its earlier attempts stay open.
+
+A node without power, or without its peers, neither responds nor closes the connection. An overloaded cluster looks the same
+at first, and hedging must not multiply its load. Two rules prevent that:
+
+* The delay follows the latency of slow responses, so a cluster that is steadily slow gets no duplicates.
+* Only the first hedge of a request is unconditional. While nothing responds, one request of the client at a time tries
+  further nodes, and the others follow when it succeeds.
+
+This module has no clock and no I/O.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import Final
+
+HEDGE_DELAY_SECONDS: Final = 0.35
+"""The delay before a hedge while the cluster is fast: far above its latency, and below its shortest election timeout."""
+HEDGE_DELAY_SECONDS_MAX: Final = 3.0
+"""The longest delay before a hedge, however slow the cluster is."""
+LATENCY_FACTOR: Final = 2.0
+"""The hedge delay as a multiple of the latency of a slow response."""
+LATENCY_MEMORY_SECONDS: Final = 5.0
+"""How long a slow response lengthens the delay. It exceeds the default renewal interval, so an idle client remembers too."""
+REPEAT_SECONDS: Final = 1.0
+"""The shortest delay between hedges after a request has tried every endpoint."""
+FIRST_ROUND_MIN: Final = 3
+"""The attempts that count as trying every endpoint when there are fewer endpoints, because one may be a proxy."""
+HEDGED_ATTEMPT_SECONDS: Final = 6.0
+"""How long an attempt stays open beside its hedges: longer than a node takes to report an unknown outcome."""
+
+
+@dataclass(slots=True)
+class HedgePolicy:
+    """Decides when the requests of one client may be hedged."""
+
+    _slow_delay: float = 0.0
+    _slow_until: float = -math.inf
+    _responded_at: float = -math.inf
+    _hedged_at: float = -math.inf
+
+    def record_response(self, now: float, latency: float = 0.0) -> None:
+        """Record that a node responded, and how long that took if the request was not waiting for a lock."""
+        self._responded_at = now
+        if (delay := latency * LATENCY_FACTOR) > HEDGE_DELAY_SECONDS:
+            self._slow_delay = min(delay, HEDGE_DELAY_SECONDS_MAX)
+            self._slow_until = now + LATENCY_MEMORY_SECONDS
+
+    def delay(self, now: float) -> float:
+        """Return the seconds without a response after which a node counts as silent."""
+        return self._slow_delay if now < self._slow_until else HEDGE_DELAY_SECONDS
+
+    def delay_after(self, hedges: int, endpoints: int, now: float) -> float:
+        """Return the delay before the next hedge of a request that was hedged `hedges` times."""
+        is_first_round = hedges + 1 < max(endpoints, FIRST_ROUND_MIN)
+        return self.delay(now) if is_first_round else max(self.delay(now), REPEAT_SECONDS)
+
+    def try_hedge(self, hedges: int, sent_at: float, now: float) -> bool:
+        """Return whether an overdue request, last sent at `sent_at`, may be hedged now; if so, record the hedge."""
+        is_allowed = (
+            hedges == 0
+            or self._responded_at > sent_at
+            or now >= self._hedged_at + HEDGE_DELAY_SECONDS
+        )
+        if is_allowed and hedges:
+            self._hedged_at = now
+        return is_allowed

@@ -1,0 +1,112 @@
+"""The concurrent attempts of one request. The first definite response of any of them counts."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from typing import TYPE_CHECKING, Any
+
+from holdfast.connection.failures import RetryableFailure, RetryState, classify_outcome
+from holdfast.connection.retry import FailureKind
+from holdfast.connection.transport import FailedAttempt, Response
+
+if TYPE_CHECKING:
+    from collections.abc import Coroutine
+
+    from holdfast.runtime.clock import Clock
+
+
+class OpenAttempts:
+    """The unanswered attempts of one request, each in a task. Call `cancel_all` when the request ends."""
+
+    def __init__(self, clock: Clock, state: RetryState) -> None:
+        self._clock = clock
+        self._state = state
+        self._tasks: list[asyncio.Task[Response | FailedAttempt]] = []
+        self._latest: asyncio.Task[Response | FailedAttempt] | None = None
+        self._wakeup: asyncio.Future[None] | None = None
+        self.endpoint: str = ""
+        """The endpoint of the latest attempt."""
+        self.sent_at: float = -math.inf
+        """The time at which the latest attempt began."""
+
+    def __len__(self) -> int:
+        return len(self._tasks)
+
+    def add(
+        self, endpoint: str, sent_at: float, work: Coroutine[Any, Any, Response | FailedAttempt]
+    ) -> None:
+        """Start a task for an attempt, which becomes the latest."""
+        self.endpoint, self.sent_at = endpoint, sent_at
+        self._latest = asyncio.create_task(work, name="holdfast: attempt")
+        self._latest.add_done_callback(self._wake)
+        self._tasks.append(self._latest)
+
+    def cancel_oldest(self) -> None:
+        """Abandon the oldest attempt, whose outcome stays unknown."""
+        self._state.may_have_acted = True
+        _discard(self._tasks.pop(0))
+
+    def cancel_all(self) -> None:
+        """Abandon all attempts."""
+        for task in self._tasks:
+            _discard(task)
+
+    async def drain(self, until: float) -> Response | None:
+        """Wait until no attempt is left, at most to `until`, and return the first definite response."""
+        while self._tasks:
+            self._latest = self._tasks[-1]
+            outcome = await self.wait(until)
+            if not isinstance(outcome, RetryableFailure):
+                return outcome
+        return None
+
+    async def wait(
+        self, until: float, *interrupts: asyncio.Future[Any]
+    ) -> Response | RetryableFailure | None:
+        """Return the first definite response of any attempt, or the failure of the latest attempt.
+
+        Returns None at `until`, or when one of `interrupts` is done.
+        """
+        clock = self._clock
+        for each in interrupts:
+            each.add_done_callback(self._wake)
+        try:
+            while (outcome := self._take_outcome()) is None:
+                left = until - clock.now()
+                if left <= 0.0 or any(each.done() for each in interrupts):
+                    return None
+                self._wakeup = asyncio.get_running_loop().create_future()
+                try:
+                    async with clock.timeout(left):
+                        await self._wakeup
+                except TimeoutError:
+                    return self._take_outcome()
+            return outcome
+        finally:
+            for each in interrupts:
+                each.remove_done_callback(self._wake)
+
+    def _take_outcome(self) -> Response | RetryableFailure | None:
+        failed = None
+        for task in [each for each in self._tasks if each.done()]:
+            self._tasks.remove(task)
+            outcome = classify_outcome(task.result())
+            if isinstance(outcome, Response):
+                return outcome
+            self._state.may_have_acted |= outcome.failure is FailureKind.UNKNOWN
+            if task is self._latest:
+                failed = outcome
+            elif outcome.failure is not FailureKind.UNKNOWN:
+                self._state.cause = outcome.message
+        return failed
+
+    def _wake(self, _: object) -> None:
+        if self._wakeup is not None and not self._wakeup.done():
+            self._wakeup.set_result(None)
+
+
+def _discard(task: asyncio.Task[Any]) -> None:
+    """Cancel an attempt, or retrieve the error of one that has ended, which the request no longer needs."""
+    if not task.cancel() and not task.cancelled():
+        task.exception()

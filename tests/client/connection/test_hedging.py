@@ -1,0 +1,206 @@
+"""Hedging and endpoint choice in virtual time, against nodes that are slow or silent."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import Counter
+
+import pytest
+
+import holdfast
+from holdfast.connection.endpoints import Endpoints
+from holdfast.connection.requester import Requester
+from holdfast.connection.transport import NoResponse, NotSent, Response
+from holdfast.protocol import bodies
+from holdfast.protocol.requests import RenewBody
+from holdfast.testing.clock import VirtualClock, VirtualTime
+
+RENEWAL = RenewBody("a-session-of-the-test")
+SILENT = math.inf
+
+
+class Network:
+    """A hedging transport whose endpoints respond after a latency, and a requester that uses it."""
+
+    def __init__(self, **latencies):
+        self.time = VirtualTime()
+        self.clock = VirtualClock(self.time)
+        self.began = self.clock.now()
+        self.latencies = latencies
+        self.codes = {}
+        self.unconnectable = set()
+        self.lock_is_free_at = 0.0
+        self.sent, self.probed, self.distrusted = [], [], []
+        self.open_attempts = 0
+        self.endpoints = Endpoints(tuple(latencies), lambda: 0.0)
+        self.requester = Requester(self, self.endpoints, self.clock, lambda: 0.5, is_hedging=True)
+
+    @property
+    def elapsed(self):
+        return self.clock.now() - self.began
+
+    async def send_once(self, endpoint, request, *, seconds):
+        sent_at = self.clock.now()
+        self.sent.append(endpoint)
+        self.open_attempts += 1
+        try:
+            async with self.clock.timeout(seconds):
+                await self.clock.sleep_until(self.began + self.lock_is_free_at)
+                await self.clock.sleep_until(self.clock.now() + self.latencies[endpoint])
+        except TimeoutError:
+            raise (NotSent if endpoint in self.unconnectable else NoResponse)(endpoint) from None
+        finally:
+            self.open_attempts -= 1
+        return Response({}, sent_at, endpoint, self.codes.get(endpoint))
+
+    async def probe(self, endpoint, *, seconds):
+        self.probed.append(endpoint)
+        latency = self.latencies[endpoint]
+        await self.clock.sleep_until(self.clock.now() + min(latency, seconds))
+        return latency < seconds
+
+    def distrust_connection(self, endpoint, since):
+        self.distrusted.append(endpoint)
+
+    def renew(self, timeout=15.0):
+        return self.requester.send_and_retry(RENEWAL, give_up_at=self.clock.now() + timeout)
+
+    def wait_for_lock(self):
+        return self.requester.send_waiting_acquire(
+            lambda wait_ms: bodies.AcquireBody(key="k", request_id=1, wait_ms=wait_ms),
+            wait_until=self.clock.now() + 60,
+            request_timeout=15.0,
+            ended=asyncio.get_running_loop().create_future(),
+        )
+
+    async def run(self, *requests, changes=()):
+        """Advance the time until the requests end, applying each `(time, endpoint, latency)` of `changes`."""
+        everything, changes = asyncio.gather(*requests), list(changes)
+        for _ in range(5_000):
+            for _ in range(12):
+                await asyncio.sleep(0)
+            if everything.done():
+                return everything.result()
+            self.time.move_to(
+                self.time.next_due(self.began + changes[0][0] if changes else math.inf)
+                or self.began + changes[0][0]
+            )
+            while changes and self.clock.now() >= self.began + changes[0][0]:
+                _, endpoint, self.latencies[endpoint] = changes.pop(0)
+        raise AssertionError("the requests did not end")
+
+
+async def test_a_fast_node_gets_each_request_once():
+    network = Network(a=0.01, b=0.01)
+    (final,) = await network.run(network.renew())
+    assert (network.sent, network.distrusted, final.may_have_acted) == (["a"], [], False)
+
+
+@pytest.mark.parametrize("silent", [1, 2, 3])
+async def test_silent_nodes_are_passed_within_the_promised_time(silent):
+    network = Network(**{name: SILENT if n < silent else 0.01 for n, name in enumerate("abcde")})
+    (final,) = await network.run(network.renew())
+    assert network.elapsed < 0.4 * silent
+    assert final.response.endpoint == network.endpoints.current == "abcde"[silent]
+    assert final.may_have_acted
+    assert network.distrusted == list("abcde"[:silent])
+    assert network.open_attempts == 0
+
+
+async def test_one_endpoint_is_asked_again_because_it_may_be_a_proxy():
+    network = Network(proxy=SILENT)
+    await network.run(network.renew(), changes=[(0.1, "proxy", 0.01)])
+    assert network.elapsed < 0.4
+    assert network.distrusted == ["proxy"]
+
+
+@pytest.mark.parametrize("latency", [0.5, 1.0, 2.5, 4.0])
+async def test_a_slow_cluster_is_waited_for_and_then_gets_few_duplicates(latency):
+    network = Network(a=latency, b=latency, c=latency)
+    (final,) = await network.run(network.renew())
+    assert network.elapsed == pytest.approx(latency)
+    assert final.response.endpoint == network.endpoints.current == "a"
+    network.sent.clear()
+    for _ in range(5):
+        await network.run(network.renew())
+    assert len(network.sent) == (5 if latency < 3 else 10)
+
+
+async def test_the_hedge_delay_recovers_after_the_cluster_was_slow():
+    network = Network(a=1.0, b=1.0)
+    await network.run(network.renew())
+    network.latencies.update(a=SILENT, b=0.01)
+    network.time.move_to(network.clock.now() + 6)
+    network.began = network.clock.now()
+    await network.run(network.renew())
+    assert network.elapsed < 0.4
+
+
+async def test_a_stalled_cluster_gets_each_request_about_twice():
+    network = Network(a=5.0, b=5.0, c=5.0)
+    await network.run(*(network.renew() for _ in range(100)))
+    assert 200 <= len(network.sent) <= 215
+
+
+async def test_all_requests_follow_the_one_that_found_a_working_node():
+    network = Network(a=SILENT, b=SILENT, c=0.01)
+    await network.run(*(network.renew() for _ in range(100)))
+    assert network.elapsed < 1.0
+
+
+async def test_a_rate_limit_on_the_hedge_does_not_hide_the_first_response():
+    network = Network(a=0.5, b=0.01)
+    network.codes["b"] = "limit_reached"
+    (final,) = await network.run(network.renew())
+    assert (final.response.endpoint, final.response.code) == ("a", None)
+
+
+@pytest.mark.parametrize(
+    ("unconnectable", "error"),
+    [("ab", holdfast.Unreachable), ("a", holdfast.UnknownOutcome), ("b", holdfast.UnknownOutcome)],
+)
+async def test_the_outcome_is_unknown_if_any_attempt_was_sent(unconnectable, error):
+    network = Network(a=SILENT, b=SILENT)
+    network.unconnectable.update(unconnectable)
+    with pytest.raises(error):
+        await network.run(network.renew(timeout=2.0))
+    assert network.elapsed == pytest.approx(2.0)
+
+
+async def test_waiting_acquires_share_one_probe_and_are_not_resent_to_a_live_node():
+    network = Network(a=0.01, b=0.01)
+    network.lock_is_free_at = 8.0
+    await network.run(*(network.wait_for_lock() for _ in range(20)))
+    assert Counter(network.sent) == {"a": 20}
+    assert 10 <= len(network.probed) <= 14
+
+
+@pytest.mark.parametrize("silent_at", [0.0, 0.5, 3.0, 3.3])
+async def test_waiting_acquires_leave_a_node_that_falls_silent(silent_at):
+    network = Network(a=0.01, b=0.01)
+    network.lock_is_free_at = silent_at + 0.1
+    waits = [network.wait_for_lock() for _ in range(20)]
+    finals = await network.run(*waits, changes=[(silent_at, "a", SILENT)])
+    assert {final.response.endpoint for final in finals} == {"b"}
+    assert network.elapsed - silent_at < 1.0
+
+
+async def test_current_members_are_tried_before_configured_addresses_that_have_left():
+    network = Network(**dict.fromkeys(["x://1", "x://2", "x://3"], SILENT))
+    network.latencies.update({"x://4": 0.01, "x://5": 0.01, "x://6": SILENT})
+    network.endpoints.update_members("x://1", ["x://1", "x://4", "x://5", "x://6"])
+    network.endpoints.update_members("x://6", ["x://4", "x://5", "x://6"])
+    network.endpoints.switch_to("x://6")
+    await network.run(network.renew())
+    assert network.sent == ["x://6", "x://4"]
+
+
+async def test_a_former_member_is_tried_when_all_members_are_silent():
+    network = Network(**{"x://1": 0.01})
+    network.latencies.update({"x://2": SILENT, "x://3": SILENT})
+    network.endpoints.update_members("x://1", ["x://1", "x://2"])
+    network.endpoints.update_members("x://2", ["x://2", "x://3"])
+    network.endpoints.switch_to("x://2")
+    await network.run(network.renew())
+    assert network.sent == ["x://2", "x://3", "x://1"]
