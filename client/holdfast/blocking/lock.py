@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from typing import TYPE_CHECKING, Generic, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
 
 from holdfast.grant import NOT_PICKLABLE_MESSAGE, Grant
 
@@ -84,7 +84,8 @@ class BlockingLock(Generic[G]):
             self._in_use.release()
             raise
         self._entered = (thread, grant)
-        return cast("G", grant)  # the mode of the lock decides which class it has
+        # No call may follow the grant, not even `cast`: a signal handler that raises in it would strand the lock.
+        return grant  # type: ignore[return-value]  # the mode of the lock decides which class it has
 
     def __exit__(self, exc_type: object, exc: BaseException | None, tb: object) -> None:
         if self._entered is None:
