@@ -28,6 +28,8 @@ _REMEDIES: Final = {
     ),
 }
 _CHECK_NAMES: Final = {StallCause.DISK: "disk", StallCause.LOG: "log", StallCause.OTHER: "stalls"}
+_CHECKS_OF_ALL_NODES: Final = frozenset({"majority", "lag", "disk"})
+"""The checks whose good result would contradict a stall, because a stalled node sends no report."""
 
 
 def find_stalls(poll: ClusterPoll) -> dict[str, Stall]:
@@ -46,11 +48,9 @@ def explain_stalls(findings: Sequence[Finding], poll: ClusterPoll) -> list[Findi
     for finding in findings:
         if finding.check == "answers" and set(finding.nodes) <= by_url.keys():
             continue
-        if finding.check != "majority":
-            explained.append(finding)
-        elif finding.severity == "ok":
-            continue  # its peers have not noticed the stall yet
-        elif set(finding.nodes) <= by_node.keys():
+        if finding.severity == "ok" and finding.check in _CHECKS_OF_ALL_NODES:
+            continue
+        if finding.check == "majority" and set(finding.nodes) <= by_node.keys():
             advice = "end the stall before making any other change to the cluster"
             explained.append(replace(finding, advice=advice))
         else:

@@ -10,7 +10,8 @@ from holdfast.protocol.stalls import StallCause
 
 _OWN_PACKAGE: Final = "holdfast_coordinator."
 _DISK_MODULES: Final = tuple(
-    _OWN_PACKAGE + name for name in ("raft.storage", "raft.snapshot", "store", "node.vitals")
+    _OWN_PACKAGE + name
+    for name in ("raft.storage", "raft.snapshot", "store", "node.node_store", "node.vitals")
 )
 """Name prefixes of the modules that access the data directory."""
 

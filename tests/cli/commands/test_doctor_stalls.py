@@ -60,6 +60,13 @@ def test_each_cause_is_read_back_and_has_a_remedy(cause):
     assert [(each.check, "start" in each.advice) for each in others] == [("majority", False)]
 
 
+def test_no_good_finding_contradicts_a_stall_that_the_peers_have_not_noticed():
+    poll = ClusterPoll((report("n1", 0.0), report("n2", 0.0)), {"http://n3": stalled("n3")})
+    findings = explain_stalls(diagnose(poll, poll, now_ms=NOW_MS), poll)
+    named = [each for each in findings if each.check in ("disk", "lag", "majority")]
+    assert [each.severity for each in named] == ["bad"]
+
+
 def test_a_cluster_whose_disks_all_hang_is_not_called_stopped():
     errors = {f"http://{name}": stalled(name) for name in ("n1", "n2", "n3")}
     assert [each.check for each in find_problems(ClusterPoll((), errors))] == ["disk"] * 3

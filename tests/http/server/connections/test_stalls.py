@@ -178,7 +178,7 @@ async def test_a_hung_log_does_not_hang_the_watchdog(caller, monkeypatch):
                 responses.extend(acquire(caller.port) for _ in range(2))
             return super().write(text)
 
-    logger = logging.Logger("hung")  # noqa: LOG001 - unknown to other tests
+    logger = logging.Logger("hung")
     logger.addHandler(logging.StreamHandler(HungStream()))
     same_log = SimpleNamespace(error=lambda event, **_: logger.error(event), warning=Mock())
     monkeypatch.setattr(watchdog, "log", same_log)
