@@ -14,12 +14,12 @@ import pytest
 import holdfast
 from holdfast_coordinator.local_cluster import LocalCluster
 from holdfast_jepsen.live.disk import SmallDisk
+from servers.waiting import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
 
 DISK_BYTES = 6 << 20
 """Room for one reservation of the journal (4 MiB) and a little more, but not for the next."""
-POLL_SECONDS = 0.05
 KEYS, KEY_CHARS = 64, 500
 """About 32 kB an acquire, so that it takes some hundred of them."""
 
@@ -104,9 +104,12 @@ async def test_a_disk_that_fills_up_under_the_store_loses_no_done_record(tmp_pat
             """Pay enough for a snapshot, then slowly: the snapshot process has the lowest priority."""
             for _ in range(25):
                 await pay(len(charges))
-            async with asyncio.timeout(120):
-                while not condition():
-                    await asyncio.gather(pay(len(charges)), asyncio.sleep(POLL_SECONDS))
+
+            async def pay_and_check() -> object:
+                await pay(len(charges))
+                return condition()
+
+            await until(pay_and_check, 120)
 
         await pay_until(stores)
         disk.fill()

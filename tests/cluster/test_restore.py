@@ -14,10 +14,12 @@ import aiohttp
 import pytest
 
 from holdfast.fencing import Stale
+from holdfast_coordinator.bootstrap_check import is_awaiting_admission
 from holdfast_coordinator.local_cluster import LocalCluster
 from holdfast_ledger import Duplicate, Ledger
 from servers.command import holdfast_command
 from servers.readiness import readiness
+from servers.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -65,12 +67,6 @@ async def acquire(http: aiohttp.ClientSession, url: str, key: str) -> dict[str, 
                 answer: dict[str, Any] = await response.json()
                 if response.status == 200:
                     return answer
-
-
-async def until_logged(cluster: LocalCluster, name: str, words: str) -> None:
-    async with asyncio.timeout(WITHIN_SECONDS):
-        while words not in cluster.log(name):  # noqa: ASYNC110 - another process writes it
-            await asyncio.sleep(0.05)
 
 
 @contextlib.asynccontextmanager
@@ -144,15 +140,37 @@ async def test_a_restored_cluster_serves_and_only_what_is_new_is_accepted(tmp_pa
             assert status == 0, said
             assert json.loads(said)["incarnation"] == 1
 
+            await replace_emptied_node(cluster, http)
+
             await cluster.kill("n3")
             config = cluster.config_path.read_text()
             cluster.config_path.write_text(config.replace("incarnation: 1\n", ""))
             shutil.rmtree(cluster.data_dir("n3"))
             shutil.copytree(tmp_path / "old" / "n3", cluster.data_dir("n3"))
             await cluster.start_without_waiting("n3")
-            await until_logged(cluster, "n3", "another cluster")
+            await until(lambda: "another cluster" in cluster.log("n3"))
             assert await readiness(http, cluster.url("n3")) == 503
             await worker.collect(6_000)
+
+
+async def replace_emptied_node(cluster: LocalCluster, http: aiohttp.ClientSession) -> None:
+    """A node of the restored cluster that starts empty with `--bootstrap` waits until it is admitted."""
+    await cluster.kill("n3")
+    shutil.rmtree(cluster.data_dir("n3"))
+    await cluster.start_without_waiting("n3", "--bootstrap")
+    await until(lambda: is_awaiting_admission(cluster.data_dir("n3")))
+    assert "bootstrap_has_no_effect" in cluster.log("n3")
+    await readiness(http, cluster.url("n3"))
+
+    async def try_to_admit() -> bool:
+        status, _ = await holdfast_command("replace-node", "n3", "--endpoints", cluster.url("n1"))
+        return status == 0
+
+    async def is_ready() -> bool:
+        return await readiness(http, cluster.url("n3")) == 200
+
+    await until(try_to_admit)
+    await until(is_ready)
 
 
 async def acquire_for_long(http: aiohttp.ClientSession, url: str, key: str) -> dict[str, Any]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
 import itertools
 import json
@@ -16,10 +15,10 @@ from redis import asyncio as redis
 import holdfast
 from holdfast_coordinator.config import load as load_config
 from holdfast_coordinator.local_cluster import LocalCluster
-from servers.load import WITHIN_SECONDS, load, more_than
+from servers.load import load, more_than
+from servers.waiting import until
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
     from pathlib import Path
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
@@ -42,12 +41,6 @@ def edit(cluster: LocalCluster, old: str, new: str) -> None:
     text = cluster.config_path.read_text()
     assert old in text
     cluster.config_path.write_text(text.replace(old, new))
-
-
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(WITHIN_SECONDS):
-        while not condition():  # noqa: ASYNC110 - other processes decide
-            await asyncio.sleep(0.02)
 
 
 async def send_sighup(cluster: LocalCluster, event: str = "config_reloaded") -> None:
@@ -114,9 +107,11 @@ async def test_settings_change_without_a_lost_lock_or_an_election(tmp_path: Path
         assert (await call(cluster, "n1", "/v1/cluster"))["term"] == term
         n4 = load_config(cluster.config_path, {}).node("n4")
         member = {"node": "n4", "raft": str(n4.raft), "http": cluster.url("n4")}
-        async with asyncio.timeout(WITHIN_SECONDS):
-            while "code" in await call(cluster, "n1", "/v1/cluster/members/add", member):  # noqa: ASYNC110 - until n4 is seen
-                await asyncio.sleep(0.1)
+
+        async def try_to_add() -> bool:
+            return "code" not in await call(cluster, "n1", "/v1/cluster/members/add", member)
+
+        await until(try_to_add)
         await until(lambda: "limits_differ_from_file" in cluster.log("n4"))
         assert "initial_limits_adopted" in cluster.log("n4")
         for key, token in (("held", held.token), ("bob", None)):

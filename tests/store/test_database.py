@@ -12,18 +12,18 @@ ITEMS = {b"key%05d" % number: random.Random(number).randbytes(40) for number in 
 
 @pytest.fixture
 def path(tmp_path):
-    writer = Database.open_writer(tmp_path / "records", "records")
+    writer = Database(tmp_path / "records", "records", writable=True)
     writer.write(ITEMS.items())
     writer.close()
     return writer.path
 
 
 def test_a_reader_sees_writes_and_deletions_in_order(path):
-    writer = Database.open_writer(path, "records")
+    writer = Database(path, "records", writable=True)
     writer.write([(b"key00001", None), (b"a", b"")])
     writer.delete_range(b"key00003", b"key01999")
     writer.close()
-    reader = Database.open_reader(path, "records")
+    reader = Database(path, "records", writable=False)
     assert [key for key, _ in reader.scan(b"", 9)] == [b"a", b"key00000", b"key00002", b"key01999"]
     assert reader.scan(b"key00001", 1) == [(b"key00002", ITEMS[b"key00002"])]
     assert (reader.get(b"a"), reader.get(b"key00001")) == (b"", None)
@@ -46,7 +46,7 @@ def test_a_flipped_bit_in_a_table_file_is_reported_or_harmless(path, tmp_path):
             lambda reader: dict(reader.scan(b"", len(ITEMS) + 1)),
         ):
             try:
-                assert read(Database.open_reader(copy, "records")) == ITEMS
+                assert read(Database(copy, "records", writable=False)) == ITEMS
             except StoreDamaged:
                 reports += 1
     assert reports >= 20
@@ -57,19 +57,19 @@ def test_a_missing_file_is_damage(path, pattern):
     for file in path.glob(pattern):
         file.unlink()
     with pytest.raises(StoreDamaged, match="records"):
-        Database.open_reader(path, "records")
+        Database(path, "records", writable=False)
 
 
 def test_a_reader_creates_no_database(tmp_path):
     with pytest.raises(StoreDamaged, match="is missing"):
-        Database.open_reader(tmp_path / "absent", "records")
+        Database(tmp_path / "absent", "records", writable=False)
     assert not list(tmp_path.iterdir())
 
 
 def test_absent_keys_need_no_read_in_the_files_of_any_generation(path):
-    writer = Database.open_writer(path, "records")
+    writer = Database(path, "records", writable=True)
     writer.write((key + b"/second", value) for key, value in ITEMS.items())
     writer.close()
-    reader = Database.open_reader(path, "records")
+    reader = Database(path, "records", writable=False)
     assert sum(reader.may_contain(key + b"/absent") for key in ITEMS) < len(ITEMS) / 10
     reader.close()

@@ -56,10 +56,10 @@ class Node:
     def snapshot(self, **settings: int) -> HistoryArchive:
         """Archive the blocks, and close the previous archive's database, as a node does."""
         self.close()
-        writer = Database.open_writer(self.path, "history")
+        writer = Database(self.path, "history", writable=True)
         archive_events(writer, self.machine, {"history": settings} if settings else {})
         writer.close()
-        self.database = Database.open_reader(self.path, "history")
+        self.database = Database(self.path, "history", writable=False)
         archive = HistoryArchive(self.database)
         self.log.attach_archive(archive)
         return archive
@@ -287,7 +287,7 @@ def test_an_export_survives_a_snapshot_and_stops_if_pruning_overtakes_it(node):
 def test_a_missing_block_is_damage_and_not_an_empty_history(node):
     node.write(5 * BLOCK, "k")
     node.snapshot()
-    writer = Database.open_writer(node.path, "history")
+    writer = Database(node.path, "history", writable=True)
     segment = history_layout.read_catalog(writer).segments[0]
     writer.write([(history_layout.build_block_key(segment, 0), None)])
     writer.close()

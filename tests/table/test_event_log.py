@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 
-import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -266,17 +265,3 @@ def test_the_invariants_notice_a_broken_chain(field: str) -> None:
     machine.event_log.blocks[1] = block._replace(**{field: changed})
     with pytest.raises(InvariantViolation):
         check_invariants(machine)
-
-
-def test_explanations_count_what_the_trail_has() -> None:
-    """The median is the lower one, and `since` is the oldest revision that was counted."""
-    machine = Machine()
-    operations: list[Operation] = [OpenSession("s", 60_000)]
-    for n in range(4):
-        operations += [Acquire(("k",), "s"), Release("s", n + 1)]
-    for n, operation in enumerate(operations, 1):
-        machine.apply(Entry(1, 10 * n, ((Origin("n1", 1, n), operation),)))
-    explained = machine.explain("k")
-    assert msgspec.structs.astuple(explained.waited) == (4, 0, 0)
-    assert msgspec.structs.astuple(explained.held) == (4, 50, 90)
-    assert explained.since == 1

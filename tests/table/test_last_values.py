@@ -126,8 +126,8 @@ def test_a_heap_gives_the_smallest_of_both_parts() -> None:
     assert found == list(range(4 * SWEEP_BATCH_SIZE))
 
 
-def test_records_of_a_key_are_found_in_as_many_blocks_as_are_asked_for() -> None:
-    """Blocks without the key do not count, and a key may be a part of another one."""
+def test_records_of_a_key_are_found_in_all_blocks() -> None:
+    """One block lacks the key, and a key may be a part of another one."""
     event_log = EventLog(100, 2**20)
     for block in range(4):
         for number in range(EVENT_BLOCK_RECORDS):
@@ -141,17 +141,6 @@ def test_records_of_a_key_are_found_in_as_many_blocks_as_are_asked_for() -> None
     assert [each.revision for each in event_log.events_of_key("k", 2)] == revisions[1:]
     assert [each.revision for each in event_log.events_of_key("k", 4 * size + 1)] == []
 
-    def some(after: int, blocks: int) -> tuple[list[int], int]:
-        found, up_to = event_log.search_key_events("k", after, blocks)
-        return [each.revision for each in found], up_to
-
-    assert some(0, 1) == ([2], 2 * size)
-    assert some(0, 2) == (revisions[:2], 3 * size)
-    assert some(0, 3) == (revisions, 4 * size + 1)
-    assert some(2, 1) == ([], 2 * size)
-    assert some(2 * size, 1) == (revisions[1:2], 3 * size)
-    assert some(4 * size + 1, 9) == ([], 4 * size + 1)
-
 
 def test_the_last_record_of_a_block_is_found_from_the_one_before_it() -> None:
     """By whoever reads on, and by whoever looks for a key."""
@@ -161,8 +150,5 @@ def test_the_last_record_of_a_block_is_found_from_the_one_before_it() -> None:
         event_log.append(("granted", 0, 0, 1, (key,)), 1)
     before = EVENT_BLOCK_RECORDS - 1
     assert [each.revision for each in event_log.events_of_key("k", before)] == [before + 1]
-    assert [each.revision for each in event_log.search_key_events("k", before, 1)[0]] == [
-        before + 1
-    ]
     assert [each.revision for each in event_log.read(before, 2)] == [before + 1, before + 2]
     assert list(event_log.events_of_key("k", before + 1)) == []

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from holdfast.protocol.history_details import ExplanationSearch
+from holdfast.protocol.history_views import DurationsView, GrantStatistics, explanation_view
 from holdfast.table import (
     Acquire,
     Complete,
@@ -16,7 +18,7 @@ from holdfast.table import (
     Release,
     Terms,
 )
-from holdfast.table.outcomes import Blocker, Durations, Refused
+from holdfast.table.outcomes import Blocker, Refused
 
 ALICE, BOB, CAROL = "a" * 32, "b" * 32, "c" * 32
 
@@ -92,20 +94,27 @@ def test_an_explanation_names_what_stands_in_the_way(table: Table) -> None:
 
 def test_how_long_grants_took_and_lasted(table: Table) -> None:
     """The lower median, and the longest. What another key went through does not count."""
-    assert table.machine.explain("k").held == Durations(0, 0, 0)
+
+    def statistics() -> GrantStatistics:
+        log = table.machine.event_log
+        view = explanation_view(table.machine.explain("k"), str, 10)
+        search = ExplanationSearch(view, log.last_revision)
+        assert search.scan_blocks(log)
+        return search.view.grants
+
+    assert statistics().held_ms is None
     for number, held_ms in enumerate((40, 10, 30, 20), 1):
         table.do(Acquire(("k",), ALICE))
         table.do(Release(ALICE, number), after_ms=held_ms)
     table.do(Acquire(("other",), ALICE))
     table.do(Release(ALICE, 5), after_ms=500)
-    told = table.machine.explain("k")
-    assert told.held == Durations(4, 20, 40)
-    assert told.waited == Durations(4, 0, 0)
-    assert told.since == 1
+    told = statistics()
+    assert (told.count, told.since_revision) == (4, 1)
+    assert (told.waited_ms, told.held_ms) == (DurationsView(0, 0), DurationsView(20, 40))
     table.do(Acquire(("k",), ALICE))
     table.do(Acquire(("k",), BOB, wait_ms=9_000))
     table.do(Release(ALICE, 6), after_ms=70)
-    assert table.machine.explain("k").waited == Durations(6, 0, 70)
+    assert (statistics().count, statistics().waited_ms) == (6, DurationsView(0, 70))
 
 
 def test_a_closed_key_says_by_what_and_until_when(table: Table) -> None:

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
     from holdfast.table.event_log import EventLog, EventRecord
-    from holdfast.table.outcomes import Blocker, Durations, Explanation
+    from holdfast.table.outcomes import Blocker, Explanation
 
 
 class LockEventView(msgspec.Struct, omit_defaults=True, frozen=True):
@@ -158,16 +158,13 @@ def build_history_page(
 def explanation_view(
     explanation: Explanation, session_ref: Callable[[str], str], waiters_shown_max: int
 ) -> ExplanationView:
-    """Convert the lock table's explanation of a key to a response that hides session ids."""
+    """Convert the lock table's explanation of a key to a response that hides session ids.
+
+    The grant statistics are empty; `history_details.ExplanationSearch` adds them.
+    """
     lock = views.build_lock_state_view(explanation.lock, session_ref, waiters_shown_max)
     # The machine explains the head of the queue; its bound may be smaller than ours.
     explained = zip(lock.waiters, explanation.blockers, strict=False)
-    figures = GrantStatistics(
-        explanation.waited.count,
-        _build_durations_view(explanation.waited),
-        _build_durations_view(explanation.held),
-        explanation.since,
-    )
     return ExplanationView(
         lock.key,
         lock.holders,
@@ -176,7 +173,7 @@ def explanation_view(
         lock.closed,
         lock.checkpoint,
         lock.previous,
-        figures,
+        GrantStatistics(0, None, None, 0),
         holder_count=lock.holder_count,
     )
 
@@ -189,9 +186,3 @@ def _explain_waiter(
         for each in blockers
     ]
     return ExplainedWaiter(**msgspec.structs.asdict(waiter), waits_for=waits_for)
-
-
-def _build_durations_view(durations: Durations) -> DurationsView | None:
-    if durations.count == 0:
-        return None
-    return DurationsView(durations.median_ms, durations.longest_ms)

@@ -308,25 +308,15 @@ class EventLog:
 
     def events_of_key(self, key: str, after: int) -> list[EventRecord]:
         """Return all retained events of `key` after revision `after`."""
-        return self.search_key_events(key, after, len(self.blocks))[0]
-
-    def search_key_events(
-        self, key: str, after: int, blocks_max: int
-    ) -> tuple[list[EventRecord], int]:
-        """Return the events of `key` from at most `blocks_max` matching blocks, and the last revision searched."""
         needle = pack(key)
         found: list[EventRecord] = []
         for block in self.blocks[self.block_index_of_revision(after + 1) :]:
-            if needle not in block.packed:
-                continue
-            if blocks_max == 0:
-                return found, max(after, block.first - 1)
-            blocks_max -= 1
-            found += [each for each in decode_key_events(block, key) if each.revision > after]
+            if needle in block.packed:
+                found += [each for each in decode_key_events(block, key) if each.revision > after]
         for revision, raw in enumerate(self.open, self.open_first):
             if revision > after and key in raw[4]:
                 found.append(_build_record(revision, raw))
-        return found, max(after, self.last_revision)
+        return found
 
     def block_index_of_revision(self, revision: int) -> int:
         """Return the index of the block that contains `revision`, or the number of sealed blocks if it is in the open block."""

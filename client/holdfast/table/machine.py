@@ -298,9 +298,9 @@ class Machine:
         return build_closed_key_view(self.state, closure)
 
     def explain(self, key: str, shown_max: int | None = None) -> Explanation:
-        """Return the state of a key, the holds that block each waiter, and recent wait and hold times.
+        """Return the state of a key and the holds that block each waiter.
 
-        This reads part of the event log and is meant for diagnosis. `shown_max` limits the holders and waiters listed.
+        `shown_max` limits the holders and waiters listed.
         """
         return views.explain_key(self.state, key, shown_max)
 

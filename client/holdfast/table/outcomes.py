@@ -121,25 +121,14 @@ class Blocker(ImmutableRecord, frozen=True, gc=False):
     context: str | None
 
 
-class Durations(ImmutableRecord, frozen=True, gc=False):
-    """The count, lower median and maximum of a key's recent wait or hold times, in milliseconds."""
-
-    count: int
-    median_ms: int
-    longest_ms: int
-
-
 class Explanation(ImmutableRecord, frozen=True, gc=False):
-    """A diagnosis of one key: its state, the holds that block each waiter, and recent wait and hold times.
+    """A diagnosis of one key: its state and the holds that block each waiter.
 
-    `blockers` is parallel to `lock.waiters`. The times cover the event log from revision `since`.
+    `blockers` is parallel to `lock.waiters`.
     """
 
     lock: LockView
     blockers: tuple[tuple[Blocker, ...], ...]
-    waited: Durations
-    held: Durations
-    since: int
 
 
 class SessionOpened(ImmutableRecord, frozen=True, gc=False):

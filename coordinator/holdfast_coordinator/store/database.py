@@ -81,16 +81,6 @@ class Database:
                 raise OSError(f"{path} cannot be opened: {error}") from error
             raise self._translate(error) from error
 
-    @classmethod
-    def open_reader(cls, path: Path, kind: DatabaseKind) -> Database:
-        """Open an existing database for reading."""
-        return cls(path, kind, writable=False)
-
-    @classmethod
-    def open_writer(cls, path: Path, kind: DatabaseKind) -> Database:
-        """Open a database for reading and writing, creating it if `path` does not exist."""
-        return cls(path, kind, writable=True)
-
     def get(self, key: bytes) -> bytes | None:
         """Return the value of a key, or None."""
         try:

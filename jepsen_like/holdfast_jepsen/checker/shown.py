@@ -7,7 +7,6 @@ function returns a sentence, or nothing if all is well.
 from __future__ import annotations
 
 from itertools import chain
-from statistics import median_low
 from typing import TYPE_CHECKING
 
 from holdfast.table.redis_keys import describe_as_hold
@@ -77,20 +76,8 @@ def _differs(
 
 
 def wrong_explanation(state: State, key: str) -> Iterator[str]:
-    """Who stands in whose way on a key, and how long grants took."""
+    """Who stands in whose way on a key."""
     told = explain_key(state, key, None)
-    records = list(state.event_log.events_of_key(key, told.since - 1))
-    for what, shown, times in (
-        (
-            "waited",
-            told.waited,
-            [each.waited_ms or 0 for each in records if each.kind == "granted"],
-        ),
-        ("were held", told.held, [each.held_ms or 0 for each in records if each.kind == "ended"]),
-    ):
-        expected = (len(times), median_low(times), max(times)) if times else (0, 0, 0)
-        if (shown.count, shown.median_ms, shown.longest_ms) != expected:
-            yield f"grants of {key} {what} {expected}, and {shown} is shown"
     for waiter, blockers in zip(state.queues.get(key, {}).values(), told.blockers, strict=False):
         ways = {(key, hold.token) for key in waiter.keys for hold in _in_the_way(state, key)}
         shown_ways = {(each.key, each.token) for each in blockers}

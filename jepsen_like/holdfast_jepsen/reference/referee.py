@@ -120,12 +120,7 @@ class Referee:
         key = keys[number // LOOK_EVERY % len(keys)]
         yield f"lock {key}", table.lock(key), views.lock(model, key)
         if number % EXPLAIN_EVERY == 0:
-            first = table.event_log.first_revision
-            yield (
-                f"what is explained of {key}",
-                table.explain(key),
-                views.explanation(model, key, first),
-            )
+            yield f"what is explained of {key}", table.explain(key), views.explanation(model, key)
 
 
 def _of(counts: LockTableStatistics, names: Iterable[str]) -> dict[str, int]:

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections import Counter
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import msgspec
 
 from holdfast.table import (
     Blocker,
     ClosedView,
-    Durations,
     Explanation,
     LockView,
     Origin,
@@ -106,13 +105,10 @@ def lock(model: Model, key: str) -> LockView:
     return LockView(key, holders, waiters, view, model.notes.get(key), model.last.get(key))
 
 
-def explanation(model: Model, key: str, first: int) -> Explanation:
-    """`first`: the revision from which on the table knows what happened."""
-    named = [each for each in model.event_log[first - 1 :] if key in each.keys]
-    waited = [each.waited_ms for each in named if each.kind == "granted"]
-    held = [each.held_ms for each in named if each.kind == "ended"]
+def explanation(model: Model, key: str) -> Explanation:
+    """Return the state of a key and the holds that block each waiter."""
     in_the_way = tuple(blockers(model, waiter) for waiter in model.queue(key))
-    return Explanation(lock(model, key), in_the_way, durations(waited), durations(held), first)
+    return Explanation(lock(model, key), in_the_way)
 
 
 def blockers(model: Model, waiter: ModelRequest) -> tuple[Blocker, ...]:
@@ -128,10 +124,3 @@ def blockers(model: Model, waiter: ModelRequest) -> tuple[Blocker, ...]:
             if alone or r.terms.mode == "exclusive" or r.terms.limit == 1
         ]
     return tuple(found)
-
-
-def durations(values: list[Any]) -> Durations:
-    ordered = sorted(values)
-    if not ordered:
-        return Durations(0, 0, 0)
-    return Durations(len(ordered), ordered[(len(ordered) - 1) // 2], ordered[-1])

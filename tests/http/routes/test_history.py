@@ -147,7 +147,7 @@ def archive(node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr("holdfast.table.event_log.EVENT_BLOCK_RECORDS", 2)
     node.machine.event_log.blocks_max = 1
     node.machine.event_log.keep_unarchived()
-    database = Database.open_writer(tmp_path / "history", "history")
+    database = Database(tmp_path / "history", "history", writable=True)
 
     def move() -> None:
         archive_events(database, node.machine, {})

@@ -1,8 +1,9 @@
 """Nodes that start with `--bootstrap` beside a running cluster stay new nodes until it admits them."""
 
 import pytest
+from handshakes import handshake
 
-from holdfast_coordinator.raft.membership.peers import ACCEPTED, FOUNDER, MEMBER, PeerRegistry
+from holdfast_coordinator.raft.membership.peers import FOUNDER, MEMBER, PeerRegistry
 from holdfast_coordinator.raft.storage.disk import OsDisk
 
 NAMES = ["n1", "n2", "n3", "n4", "n5"]
@@ -25,16 +26,6 @@ def start(tmp_path):
     yield start
     for files in opened:
         files.close()
-
-
-def handshake(one, other):
-    identities = one.build_introduction(), other.build_introduction()
-    verdicts = other.check_peer(one.node, identities[0]), one.check_peer(other.node, identities[1])
-    if any(verdict.code != ACCEPTED for verdict in verdicts):
-        return False
-    one.on_peer_accepted(other.node, identities[1], verdicts[0])
-    other.on_peer_accepted(one.node, identities[0], verdicts[1])
-    return True
 
 
 @pytest.mark.parametrize("restarts", [False, True])

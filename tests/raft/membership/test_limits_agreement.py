@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import shutil
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
@@ -18,6 +17,7 @@ from holdfast_coordinator.raft import Engine, EngineConfig
 from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.membership.limits_agreement import DIGEST_FILE, LIMITS_FILE
 from holdfast_coordinator.raft.transport import peer_network
+from servers.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
@@ -93,12 +93,6 @@ class Cluster:
         )
         await self.engines["n1"].replace_node("n3")
         return host
-
-
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(50):
-        while not condition():  # noqa: ASYNC110 - sockets decide
-            await asyncio.sleep(0.005)
 
 
 @pytest.fixture

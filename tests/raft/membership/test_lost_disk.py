@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from gated_cluster import NAMES, WHERE, Gated, Place, directory_id
+from handshakes import handshake
 from raft_schedules import kernel, say
 from recording_host import RecordingHost
 from stock_pysyncobj import StockNode
@@ -313,15 +314,6 @@ class TestThePeerBook:
             for place, name in enumerate(NAMES, 1)
         }
 
-    def meet(self, one: PeerRegistry, other: PeerRegistry) -> bool:
-        told = one.build_introduction(), other.build_introduction()
-        verdicts = one.check_peer(other.node, told[1]), other.check_peer(one.node, told[0])
-        if any(verdict.code != ACCEPTED for verdict in verdicts):
-            return False
-        one.on_peer_accepted(other.node, told[1], verdicts[1])
-        other.on_peer_accepted(one.node, told[0], verdicts[0])
-        return True
-
     def test_the_boots_of_an_admitted_directory_come_after_all_earlier_ones(self) -> None:
         """Callers are told of outcomes by (node, boot, sequence): a new directory must not name one again."""
         place = Place(1)
@@ -337,14 +329,14 @@ class TestThePeerBook:
     def test_a_founder_votes_when_it_has_met_all(self) -> None:
         """Not before: whoever votes must know which directories to refuse."""
         books = self.founders()
-        assert self.meet(books["n1"], books["n2"])
+        assert handshake(books["n1"], books["n2"])
         assert not books["n1"].may_vote(1)
-        assert self.meet(books["n1"], books["n3"])
+        assert handshake(books["n1"], books["n3"])
         assert books["n1"].may_vote(1)
         assert not books["n2"].may_vote(1)
         assert books["n1"].build_introduction().state == MEMBER
         assert books["n2"].build_introduction().state == FOUNDER
-        assert self.meet(books["n2"], books["n3"])
+        assert handshake(books["n2"], books["n3"])
         assert books["n2"].may_vote(1)
 
     def test_a_newcomer_is_refused_by_founders_and_members_and_newcomers(self) -> None:

@@ -191,7 +191,7 @@ class Pair:
             machine.event_log.read(first - 1, len(model.event_log)) == model.event_log[first - 1 :]
         )
         for key in KEYS:
-            assert machine.explain(key) == explanation(model, key, first)
+            assert machine.explain(key) == explanation(model, key)
             named = [each for each in model.event_log[first - 1 :] if key in each.keys]
             assert list(machine.event_log.events_of_key(key, first - 1)) == named
         used = {key for r in [*model.held(), *model.waiting()] for key in r.keys}
