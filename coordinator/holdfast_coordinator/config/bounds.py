@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 from holdfast import wire
 from holdfast.table import Limits
 from holdfast.table.levels import HIGHEST_LEVEL, LOWEST_LEVEL
+from holdfast.table.limits import KEYS_PER_ACQUIRE_CEILING
 from holdfast_coordinator.config import values
 from holdfast_coordinator.config.types import (
     ConfigError,
@@ -27,9 +28,6 @@ if TYPE_CHECKING:
 
 ELECTION_PER_HEARTBEAT_MIN: Final = 3
 """The election timeout must exceed this many heartbeats, so one lost and one late heartbeat cause no election."""
-
-KEYS_PER_ACQUIRE_CEILING: Final = 256
-"""Highest allowed `keys_per_acquire_max`: this many keys of 512 bytes still fit into one log entry."""
 
 WAIT_MS_MAX_FLOOR: Final = wire.WAIT_MS_MAX
 """Lowest allowed `wait_ms_max`: clients request waits of this length, which a lower limit would reject."""

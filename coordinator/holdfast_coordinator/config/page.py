@@ -22,6 +22,7 @@ import msgspec
 from holdfast import wire
 from holdfast.table import INCARNATION_MAX, Limits
 from holdfast.table.levels import HIGHEST_LEVEL, LOWEST_LEVEL
+from holdfast.table.limits import KEYS_PER_ACQUIRE_CEILING
 from holdfast_coordinator import config
 from holdfast_coordinator.config import bounds, setting_paths
 from holdfast_coordinator.config.exposure import INSECURE
@@ -249,7 +250,7 @@ SETTINGS: Final[dict[str, SettingDoc]] = {
 """The documentation of each setting, keyed by its path in cluster.yml."""
 
 LIMIT_RANGES: Final[dict[str, ValueRange]] = {
-    "keys_per_acquire_max": ValueRange(1, bounds.KEYS_PER_ACQUIRE_CEILING),
+    "keys_per_acquire_max": ValueRange(1, KEYS_PER_ACQUIRE_CEILING),
     "wait_ms_max": ValueRange(bounds.WAIT_MS_MAX_FLOOR, wire.INTEGER_MAX),
 }
 """The ranges of the limits that do not accept every positive integer."""
