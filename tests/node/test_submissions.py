@@ -135,7 +135,7 @@ class TestACallerThatHasGone:
         books.record_outcome(1, Queued(0))
         assert books.mark_caller_disconnected(waiting) == OrphanedAcquire(waiting)
         assert books.mark_caller_disconnected(late) is None
-        assert books.record_outcome(2, Queued(0)) == OrphanedAcquire(late)
+        assert books.record_outcome(2, Queued(0)) == OrphanedAcquire(late, may_be_repeated=True)
 
     async def test_after_the_outcome_which_it_has_not_taken(self) -> None:
         """The grant came in the same turn of the loop."""
@@ -187,7 +187,7 @@ class TestTime:
         end = (UNKNOWN_AFTER_MS + 700) * MS
         assert books.time_out_overdue(end - 1) == []
         assert not waiting.future.done()
-        assert books.time_out_overdue(end) == [OrphanedAcquire(waiting)]
+        assert books.time_out_overdue(end) == [OrphanedAcquire(waiting, may_be_repeated=True)]
         assert isinstance(waiting.future.result(), Unknown)
         assert books.time_out_overdue(end) == []
         assert books.record_outcome(1, granted()) == OrphanedAcquire(waiting, granted())
@@ -204,6 +204,6 @@ async def test_a_state_that_is_taken_over_has_no_outcomes() -> None:
     skipped, orphans = books.reconcile_with_snapshot(4, lambda sequence: sequence in (2, 3, 5))
     assert sorted(each.sequence for each in skipped) == [1, 4, 6]
     assert {decided, left_before, dequeued} == set(skipped)
-    assert orphans == [OrphanedAcquire(left)]
+    assert orphans == [OrphanedAcquire(left, may_be_repeated=True)]
     assert books.waiting == {2: patient, 3: left, 5: queued}
     assert books.outstanding == {7: later}

@@ -7,7 +7,7 @@ table, and everything runs on one event loop.
 
 The parts are `admission` (load limits), `submissions` (pending requests), `forwarding` (to the leader), `batcher` and
 `batch_delay` (log entries), `applied_table` (applying them), `orphans` (cleanup after disconnected callers), `lag`,
-`members`, `peer_levels` and `node_store` (records on disk). None depends on HTTP or pysyncobj.
+`leader_loss`, `members`, `peer_levels` and `node_store` (records on disk). None depends on HTTP or pysyncobj.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from holdfast.table import FormatLevelRange, Limits, Machine, decode_entry, peek
 from holdfast.table.codec import EMPTY_ENTRY
 from holdfast.table.levels import MEMBERSHIP_CHANGES_LEVEL, SUPPORTED_LEVELS, required_level
 from holdfast.table.operations import Acquire, Barrier, Operation, Origin, RenewSession
-from holdfast.table.outcomes import Outcome, Passed, Queued, Refused
+from holdfast.table.outcomes import Detached, Outcome, Passed, Queued, Refused
 from holdfast.table.steps import Steps
 from holdfast_coordinator.node import peer_levels
 from holdfast_coordinator.node.admission import AdmissionController
@@ -34,11 +34,12 @@ from holdfast_coordinator.node.applied_table import STEPS_PER_TURN, LockTableRep
 from holdfast_coordinator.node.batcher import TICK_INTERVAL_MS, LogEntryBatcher, zero_wall_clock
 from holdfast_coordinator.node.forwarding import OperationForwarder, UnreadableMessage
 from holdfast_coordinator.node.lag import LAG_MS_MAX, ReplicationLag
+from holdfast_coordinator.node.leader_loss import LeaderLoss
 from holdfast_coordinator.node.members import MembershipView
 from holdfast_coordinator.node.node_store import CHANGES_BEFORE_SNAPSHOT, NodeStore
 from holdfast_coordinator.node.orphans import OrphanCleaner
 from holdfast_coordinator.node.report import NodeReport, ProcessHealth
-from holdfast_coordinator.node.submissions import FutureSubmission, SubmissionTracker
+from holdfast_coordinator.node.submissions import NO_LEADER, FutureSubmission, SubmissionTracker
 from holdfast_coordinator.node.types import (
     AdminRefused,
     ClusterStatus,
@@ -65,7 +66,8 @@ HOUSEKEEPING_LATE_SECONDS_MAX: Final = 5.0
 After a pause the event loop runs an overdue timer immediately, so one that stays overdue was ended by an error.
 """
 
-END_OF_TIME_NS: Final = 2**62
+TIMER_SLACK_SECONDS: Final = 0.002
+"""The delay added to a timer, which can fire a millisecond early."""
 
 RESPONSES_BEFORE_YIELD: Final = 128
 """The number of an entry's outcomes delivered without yielding; more than a typical entry has."""
@@ -151,7 +153,12 @@ class Node:
         self._forwarding = OperationForwarder(
             name, engine, self._submissions, self._batcher, clock_ns
         )
-        self._orphans = OrphanCleaner(name, engine, self._table, self._forwarding)
+        self._orphans = OrphanCleaner(
+            name, engine, self._table, self._forwarding, self._submissions, clock_ns
+        )
+        self._leader_loss = LeaderLoss(name, engine)
+        self._leader_loss_timer: asyncio.TimerHandle | None = None
+        self._is_cut_off = False
 
     # -- lifecycle -------------------------------------------------------------------------------------
 
@@ -166,6 +173,8 @@ class Node:
             self._housekeeping.cancel()
         self._forwarding.stop()
         await self.engine.stop()
+        if self._leader_loss_timer is not None:
+            self._leader_loss_timer.cancel()
         self._store.close()
         submissions = self._submissions
         for submission in (
@@ -435,7 +444,10 @@ class Node:
             if origin.boot == boot:
                 submission = pending.outstanding.get(origin.sequence)
                 if submission is None or submission.is_answered or type(outcome) is Queued:
-                    orphan = pending.record_outcome(origin.sequence, outcome)
+                    is_takeover = type(outcomes[number - 1][1]) is Detached
+                    orphan = pending.record_outcome(
+                        origin.sequence, outcome, is_takeover=is_takeover
+                    )
                     if orphan is not None:
                         self._orphans.release_or_withdraw(orphan)
                 else:  # the usual case of `record_outcome`, inlined: the caller awaits its first outcome
@@ -534,7 +546,20 @@ class Node:
         if leader == self.name:
             forwarding.reset_batcher_if_new_leader(term)
         forwarding.resend_outstanding()
-        if leader is None:
+        self._orphans.restart_grace_periods()
+        self._watch_for_leader(leader, term)
+
+    def _watch_for_leader(self, leader: str | None, term: int) -> None:
+        """Schedule the responses to all callers for the time at which this node would count as cut off."""
+        now_ns, loss = self._clock_ns(), self._leader_loss
+        loss.on_leader_change(leader, term, now_ns)
+        self._is_cut_off = False
+        if self._leader_loss_timer is not None:
+            self._leader_loss_timer.cancel()
+        if loss.deadline_ns is not None:
+            seconds = (loss.deadline_ns - now_ns) / 1e9 + TIMER_SLACK_SECONDS
+            loop = asyncio.get_running_loop()
+            self._leader_loss_timer = loop.call_later(seconds, self._time_out_requests)
             self._time_out_requests()
 
     # -- internals -------------------------------------------------------------------------------------
@@ -543,6 +568,8 @@ class Node:
         """Admit an operation and return None, or return the refusal that keeps it out of the log."""
         if not self._members.includes_this_node:
             return removed_node_refusal(self.name)
+        if self._is_cut_off:
+            return NO_LEADER
         if required_level(operation) > self._table.level:
             return self._refuse_until_upgraded(operation)
         pending, admission = self._submissions, self._admission
@@ -599,6 +626,7 @@ class Node:
             now_ns, applied=pending.applied_count, oldest_ns=pending.oldest_admitted_ns
         )
         self._time_out_requests()
+        self._orphans.withdraw_unclaimed_waiters(now_ns)
         self._forwarding.resend_if_stalled(now_ns)
         if engine.is_leader:
             self._orphans.withdraw_waiters_of_lost_peers(self._members.names_ever_seen, now_ns)
@@ -607,10 +635,15 @@ class Node:
             self._orphans.reset_disconnect_times()
 
     def _time_out_requests(self) -> None:
-        """Time out overdue requests, or all requests if this node was removed and so applies no more entries."""
+        """Time out overdue requests, or all requests if this node is cut off or was removed, and so applies no entries."""
         self._members.refresh(self.engine)
-        now_ns = self._clock_ns() if self._members.includes_this_node else END_OF_TIME_NS
-        for orphan in self._submissions.time_out_overdue(now_ns):
+        now_ns, pending = self._clock_ns(), self._submissions
+        self._is_cut_off = self._leader_loss.is_overdue(now_ns)
+        if self._is_cut_off or not self._members.includes_this_node:
+            orphans = pending.give_up_all()
+        else:  # requests get as much more time as the timeouts have backed off
+            orphans = pending.time_out_overdue(now_ns - self.engine.timing.backoff_ms * 1_000_000)
+        for orphan in orphans:
             self._orphans.release_or_withdraw(orphan)
 
     def _on_timer(self) -> None:

@@ -7,6 +7,14 @@ is withdrawn immediately:
     time 1   n2 is killed
     time 2   the lock is released; unless withdrawn, the unreachable worker would hold it until its lease ends
 
+A caller may have one request id open at two nodes. Its waiter belongs to the attempt that was applied last, and a
+withdrawal names that attempt. So a waiter that the caller may still want is kept for a grace period:
+
+    time 0   a worker sends an acquire to n1, which is frozen
+    time 1   it repeats the acquire at n2, is queued there, and closes its connection to n1
+    time 2   n1 wakes up; its attempt takes the waiter, and n2 tells the worker to retry
+    time 3   the retry takes the waiter back; had n1 withdrawn it at time 2, the worker would have lost its place
+
 Cleanup goes through the log like any other operation. Only the leader withdraws the waiters of other nodes.
 """
 
@@ -19,12 +27,12 @@ from holdfast.table.operations import Acquire, Release, ReleaseWithOutcome, With
 
 if TYPE_CHECKING:
     import asyncio
-    from collections.abc import Collection, Iterable
+    from collections.abc import Callable, Collection, Iterable
 
     from holdfast.table.outcomes import Outcome
     from holdfast_coordinator.node.applied_table import LockTableReplica
     from holdfast_coordinator.node.forwarding import OperationForwarder
-    from holdfast_coordinator.node.submissions import OrphanedAcquire
+    from holdfast_coordinator.node.submissions import OrphanedAcquire, SubmissionTracker
     from holdfast_coordinator.node.types import Submission, Unknown
     from holdfast_coordinator.raft.ports import EnginePort
 
@@ -34,6 +42,9 @@ PEER_DISCONNECTED_MS: Final = 500
 Longer than a reconnect, but short, because until then a lock can be granted to an unreachable caller.
 """
 
+REPEAT_GRACE_MS: Final = 3_000
+"""The time, counted while a leader is known, for which a waiter is kept so that its caller can repeat the acquire."""
+
 WITHDRAWALS_PER_ROUND_MAX: Final = 1_000
 """The maximum number of a dead node's waiters withdrawn at once, so that other callers are still served."""
 
@@ -42,8 +53,18 @@ class OrphanCleaner:
     """The component that releases the grants and withdraws the waiters of disconnected callers."""
 
     def __init__(
-        self, name: str, engine: EnginePort, table: LockTableReplica, forwarding: OperationForwarder
+        self,
+        name: str,
+        engine: EnginePort,
+        table: LockTableReplica,
+        forwarding: OperationForwarder,
+        submissions: SubmissionTracker,
+        clock_ns: Callable[[], int],
     ) -> None:
+        self._submissions = submissions
+        self._clock_ns = clock_ns
+        self._kept_since_ns: dict[int, int] = {}
+        """The start of the grace period of each abandoned waiter, by sequence number."""
         self._name = name
         self._engine = engine
         self._table = table
@@ -57,11 +78,33 @@ class OrphanCleaner:
             return
         if orphan.grant is not None:
             self._release_unused(orphan.grant.session, orphan.grant.token)
+        elif orphan.submission.is_acquire_without_request_id or not (
+            orphan.may_be_repeated or self._forwarding.leader is None
+        ):
+            self._withdraw(orphan.submission.sequence)
         else:
-            sequence = orphan.submission.sequence
-            self._forwarding.submit_internal_operation(
-                Withdraw(self._name, self._engine.boot_number, sequence)
-            )
+            self._kept_since_ns.setdefault(orphan.submission.sequence, self._clock_ns())
+
+    def withdraw_unclaimed_waiters(self, now_ns: int) -> None:
+        """Withdraw the kept waiters that no repeated acquire has taken over within the grace period."""
+        if not self._kept_since_ns:
+            return
+        grace_ns = (REPEAT_GRACE_MS + self._engine.timing.backoff_ms) * 1_000_000
+        for sequence, since_ns in list(self._kept_since_ns.items()):
+            if sequence not in self._submissions.waiting:
+                del self._kept_since_ns[sequence]
+            elif self._forwarding.leader is not None and now_ns - since_ns >= grace_ns:
+                del self._kept_since_ns[sequence]
+                self._withdraw(sequence)
+
+    def restart_grace_periods(self) -> None:
+        """Restart the grace period of the kept waiters, because their callers had no leader until now."""
+        self._kept_since_ns = dict.fromkeys(self._kept_since_ns, self._clock_ns())
+
+    def _withdraw(self, sequence: int) -> None:
+        self._forwarding.submit_internal_operation(
+            Withdraw(self._name, self._engine.boot_number, sequence)
+        )
 
     def release_undelivered_grant(self, submission: Submission) -> None:
         """Release any lock granted to an acquire without a request id whose outcome was skipped by a snapshot."""

@@ -20,15 +20,17 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
 
-from holdfast.table.operations import Acquire, Operation
-from holdfast.table.outcomes import Granted, Outcome, Queued, Refused
+from holdfast.table.operations import Acquire, Barrier, Operation
+from holdfast.table.outcomes import Granted, Outcome, Passed, Queued, Refused
 from holdfast_coordinator.node.types import Submission, Unknown
 
 NO_LEADER_AFTER_MS: Final = 2_000
-"""How long an operation waits for a leader before it is refused; long enough to outlast an election."""
+"""How long an operation waits for a leader at most, while elections are in progress (see `leader_loss`)."""
 
 UNKNOWN_AFTER_MS: Final = 5_000
 """How long a caller waits for its operation to be applied before it gets `unknown_outcome`."""
+
+NO_LEADER: Final = Refused("no_leader", "the cluster has no leader that this node can reach")
 
 
 class FutureSubmission(Submission):
@@ -63,6 +65,8 @@ class OrphanedAcquire:
 
     submission: Submission
     grant: Granted | None = None
+    may_be_repeated: bool = False
+    """Whether the caller may be repeating the acquire at another node, provided that it has a request id."""
 
 
 @dataclass(slots=True)
@@ -72,6 +76,8 @@ class SubmissionTracker:
     admitted: deque[Submission] = field(default_factory=deque)
     outstanding: dict[int, Submission] = field(default_factory=dict)
     waiting: dict[int, Submission] = field(default_factory=dict)
+    taken_over: set[int] = field(default_factory=set)
+    """The sequence numbers of the acquires in `waiting` that took the waiter of another attempt."""
     last_sequence: int = 0
     forwarded: int = 0
 
@@ -124,7 +130,12 @@ class SubmissionTracker:
             operations = []
             try:
                 for sequence in range(first, min(self.last_sequence, first + count_max - 1) + 1):
-                    operations.append(outstanding[sequence].operation)
+                    submission = outstanding[sequence]
+                    operations.append(
+                        _operation_to_send(submission)
+                        if submission.abandoned
+                        else submission.operation
+                    )
             except KeyError:
                 # A long entry's outcomes are being delivered, renewals first, which leaves gaps. Every operation before
                 # a gap is applied too.
@@ -132,21 +143,31 @@ class SubmissionTracker:
             else:
                 return first, operations
 
-    def record_outcome(self, sequence: int, outcome: Outcome) -> OrphanedAcquire | None:
+    def record_outcome(
+        self, sequence: int, outcome: Outcome, *, is_takeover: bool = False
+    ) -> OrphanedAcquire | None:
         """Record the outcome of operation `sequence`, and deliver it to the caller if it is final.
 
-        Return the grant or waiter to undo if the caller has disconnected.
+        Return the grant or waiter to undo if the caller has disconnected. `is_takeover` marks a queued acquire that
+        took the waiter of another attempt with the same request id.
         """
         submission = self.outstanding.pop(sequence, None)
         if isinstance(outcome, Queued):
             if submission is None:
                 return None
             self.waiting[sequence] = submission
-            return OrphanedAcquire(submission) if submission.abandoned else None
+            if is_takeover:
+                self.taken_over.add(sequence)
+            return (
+                OrphanedAcquire(submission, may_be_repeated=True) if submission.abandoned else None
+            )
         if submission is None:
             submission = self.waiting.pop(sequence, None)
+            self.taken_over.discard(sequence)
         if submission is None:
             return None
+        if type(outcome) is Passed and type(submission.operation) is Acquire:
+            return None  # an abandoned acquire that was sent as a no-op
         if not submission.is_answered:
             submission.respond(outcome)
             return None
@@ -168,11 +189,12 @@ class SubmissionTracker:
         for submission in contained:
             self.waiting[submission.sequence] = self.outstanding.pop(submission.sequence)
         orphans = [
-            OrphanedAcquire(submission)
+            OrphanedAcquire(submission, may_be_repeated=True)
             for submission in contained
             if submission.abandoned and is_waiting(submission.sequence)
         ]
         ended = [sequence for sequence in self.waiting if not is_waiting(sequence)]
+        self.taken_over.difference_update(ended)
         return [self.waiting.pop(sequence) for sequence in ended], orphans
 
     def mark_caller_disconnected(self, submission: Submission) -> OrphanedAcquire | None:
@@ -183,23 +205,19 @@ class SubmissionTracker:
             if isinstance(outcome, Granted) and submission.is_acquire_without_request_id:
                 return OrphanedAcquire(submission, outcome)
             return None
-        return OrphanedAcquire(submission) if submission.sequence in self.waiting else None
+        if submission.sequence not in self.waiting:
+            return None
+        return OrphanedAcquire(submission, may_be_repeated=submission.sequence in self.taken_over)
 
     def time_out_overdue(self, now_ns: int) -> list[OrphanedAcquire]:
         """Time out overdue submissions and return the waiters that the node must withdraw."""
         refused_ns = now_ns - NO_LEADER_AFTER_MS * 1_000_000
         while self.admitted and self.admitted[0].admitted_ns <= refused_ns:
-            refusal = Refused("no_leader", "the cluster has no leader that this node can reach")
-            self.admitted.popleft().respond_if_pending(refusal)
+            self.admitted.popleft().respond_if_pending(NO_LEADER)
         unknown_ns = now_ns - UNKNOWN_AFTER_MS * 1_000_000
         for submission in self.outstanding.values():
             if submission.admitted_ns <= unknown_ns:
-                submission.respond_if_pending(
-                    Unknown(
-                        "timed out waiting for the operation to commit; retry with the same request id"
-                    )
-                )
-                submission.abandoned = True
+                _give_up(submission, "timed out waiting for the operation to commit")
         orphans = []
         for submission in self.waiting.values():
             operation = submission.operation
@@ -207,11 +225,33 @@ class SubmissionTracker:
             overdue = submission.admitted_ns <= unknown_ns - wait_ms * 1_000_000
             if overdue and not submission.abandoned:
                 # Keep it in `waiting`: a grant may precede the withdrawal in the log, and must then be released.
-                submission.respond_if_pending(
-                    Unknown(
-                        "timed out waiting for the result of a queued acquire; retry with the same request id"
-                    )
-                )
-                submission.abandoned = True
-                orphans.append(OrphanedAcquire(submission))
+                _give_up(submission, "timed out waiting for the result of a queued acquire")
+                orphans.append(OrphanedAcquire(submission, may_be_repeated=True))
         return orphans
+
+    def give_up_all(self) -> list[OrphanedAcquire]:
+        """Respond to every caller, because this node is cut off, and return the waiters that it must withdraw."""
+        while self.admitted:
+            self.admitted.popleft().respond_if_pending(NO_LEADER)
+        waiters = [each for each in self.waiting.values() if not each.abandoned]
+        for submission in (*self.outstanding.values(), *waiters):
+            _give_up(submission, "this node has lost contact with the leader or the quorum")
+        return [OrphanedAcquire(each, may_be_repeated=True) for each in waiters]
+
+
+def _give_up(submission: Submission, reason: str) -> None:
+    if not submission.is_answered:
+        submission.respond(Unknown(f"{reason}; retry with the same request id"))
+    submission.abandoned = True
+
+
+def _operation_to_send(submission: Submission) -> Operation:
+    """Return an abandoned submission's operation, or a no-op in place of an acquire with a request id.
+
+    The caller may have repeated the acquire at another node. Sent late, it would take the waiter away from that
+    attempt, or acquire a lock that is no longer wanted. The no-op uses up the sequence number.
+    """
+    operation = submission.operation
+    if type(operation) is Acquire and operation.request_id is not None:
+        return Barrier()
+    return operation

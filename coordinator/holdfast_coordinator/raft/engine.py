@@ -187,6 +187,7 @@ class Engine:
             snapshot_index=0 if newest is None else newest.index,
             snapshot_bytes=0 if newest is None else newest.length - store.attached_bytes,
             store_bytes=store.attached_bytes,
+            refused_directories=resources.refused_directories,
             snapshots=self.stats.snapshots.counts_by_outcome(),
             snapshots_sent=kernel.stats.snapshots_sent,
             snapshots_installed=kernel.stats.snapshots_installed,

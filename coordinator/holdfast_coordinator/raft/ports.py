@@ -31,6 +31,7 @@ class StorageStatus:
         snapshots_sent: Snapshots sent to followers since the start.
         snapshots_installed: Snapshots received from a leader since the start.
         store_bytes: Size of the newest snapshot's attachments: done records, unclean ends and history.
+        refused_directories: The members whose data directory is refused, each with the handshake verdict.
     """
 
     journal_bytes: int = 0
@@ -42,6 +43,7 @@ class StorageStatus:
     snapshots_sent: int = 0
     snapshots_installed: int = 0
     store_bytes: int = 0
+    refused_directories: Mapping[str, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)

@@ -43,7 +43,7 @@ PERIODS: tuple[tuple[ModuleType, tuple[str, ...]], ...] = (
     (node, ("TICK_INTERVAL_MS", "LAG_MS_MAX")),
     (submissions, ("NO_LEADER_AFTER_MS", "UNKNOWN_AFTER_MS")),
     (forwarding, ("FORWARD_AGAIN_MS", "RENEWAL_BATCH_DELAY_MS")),
-    (orphans, ("PEER_DISCONNECTED_MS",)),
+    (orphans, ("PEER_DISCONNECTED_MS", "REPEAT_GRACE_MS")),
     (leadership_transfer, ("TRANSFER_TIMEOUT_SECONDS", "TRANSFER_RETRY_SECONDS")),
     (
         sync_history,

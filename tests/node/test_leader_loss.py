@@ -1,0 +1,174 @@
+"""A node that is cut off responds promptly, and its cleanup spares an acquire that was repeated at another node."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+from test_node import SESSION, Cluster, anonymous, ask, done
+
+from holdfast.table.operations import Acquire, OpenSession, Release
+from holdfast.table.outcomes import Detached, Granted
+from holdfast_coordinator.node.orphans import REPEAT_GRACE_MS
+from holdfast_coordinator.node.submissions import UNKNOWN_AFTER_MS
+from holdfast_coordinator.node.types import Unknown
+from holdfast_coordinator.raft.ports import TimingStatus
+
+HOLDER, RIVAL = "a" * 32, "r" * 32
+WAIT = Acquire(("k",), SESSION, wait_ms=60_000, request_id=1)
+
+
+@pytest.fixture
+async def cluster() -> Cluster:
+    """Return a cluster led by n1, in which `HOLDER` holds "k" with token 1."""
+    cluster = Cluster()
+    cluster.log.elect("n1")
+    await done(cluster, "n1", OpenSession(SESSION, 60_000))
+    await done(cluster, "n1", anonymous(session=HOLDER))
+    return cluster
+
+
+async def pass_time(cluster: Cluster, elapsed_ms: int) -> None:
+    cluster.advance_ms(elapsed_ms)
+    cluster.run_housekeeping()
+    await cluster.settle()
+
+
+async def enqueue(cluster: Cluster, node: str, operation: Acquire) -> asyncio.Task[Any]:
+    task = ask(cluster, node, operation)
+    await cluster.settle()
+    assert not task.done()
+    return task
+
+
+def cut_off(cluster: Cluster, node: str) -> None:
+    cluster.log.frozen.add(node)
+    cluster.nodes[node].on_leader_change(None, cluster.log.term)
+
+
+def reconnect(cluster: Cluster, node: str) -> None:
+    cluster.log.frozen.discard(node)
+    cluster.nodes[node].on_leader_change(cluster.log.leader, cluster.log.term)
+
+
+def count_waiters(cluster: Cluster) -> int:
+    return len(cluster.nodes["n3"].machine.lock("k").waiters)
+
+
+async def assert_first_in_queue(cluster: Cluster, attempt: asyncio.Task[Any]) -> None:
+    """Assert that `attempt` gets the lock next, even after every grace period has ended."""
+    await pass_time(cluster, REPEAT_GRACE_MS)
+    await done(cluster, "n3", Release(HOLDER, 1))
+    assert attempt.done()
+    assert isinstance(attempt.result(), Granted)
+
+
+@pytest.mark.parametrize(("node", "patience_ms"), [("n1", 100), ("n2", 400)])
+async def test_a_node_that_is_cut_off_responds_to_every_caller(
+    cluster: Cluster, node: str, patience_ms: int
+) -> None:
+    waiter = await enqueue(cluster, node, WAIT)
+    cluster.log.frozen.add(node)
+    forwarded = await enqueue(cluster, node, anonymous("forwarded", session="f" * 32))
+    cluster.nodes[node].next_entry_payload(cluster.log.term)
+    cut_off(cluster, node)
+    unsent = await enqueue(cluster, node, anonymous("unsent", session="u" * 32))
+    await pass_time(cluster, patience_ms - 1)
+    assert not any(task.done() for task in (waiter, forwarded, unsent))
+    await pass_time(cluster, 1)
+    assert isinstance(waiter.result(), Unknown)
+    assert isinstance(forwarded.result(), Unknown)
+    assert unsent.result().code == "no_leader"
+    assert (await done(cluster, node, anonymous("later"))).code == "no_leader"
+    reconnect(cluster, node)
+    assert isinstance(await done(cluster, node, anonymous("unsent", session="v" * 32)), Granted)
+
+
+async def test_callers_wait_through_an_election_with_a_split_vote(cluster: Cluster) -> None:
+    waiter = await enqueue(cluster, "n2", WAIT)
+    for _ in range(2):
+        cluster.log.elect(None)
+        await pass_time(cluster, 900)
+    cluster.log.elect("n3")
+    await assert_first_in_queue(cluster, waiter)
+
+
+async def test_requests_get_more_time_while_the_timeouts_are_backed_off(cluster: Cluster) -> None:
+    cluster.log.engines["n2"].timing = TimingStatus(backoff_ms=3_000)
+    cluster.log.frozen.add("n2")
+    slow = await enqueue(cluster, "n2", anonymous("other", session=RIVAL))
+    await pass_time(cluster, UNKNOWN_AFTER_MS + 2_999)
+    assert not slow.done()
+    await pass_time(cluster, 1)
+    assert isinstance(slow.result(), Unknown)
+
+
+async def test_a_waiter_keeps_its_place_through_a_long_time_without_a_leader(
+    cluster: Cluster,
+) -> None:
+    first = await enqueue(cluster, "n2", WAIT)
+    await enqueue(
+        cluster, "n3", rival := Acquire(("k",), RIVAL, ttl_ms=9_000, wait_ms=60_000, request_id=1)
+    )
+    cluster.log.elect(None)
+    await pass_time(cluster, 10 * REPEAT_GRACE_MS)
+    assert isinstance(first.result(), Unknown)
+    cluster.log.elect("n1")
+    await pass_time(cluster, REPEAT_GRACE_MS - 1)
+    await enqueue(cluster, "n3", rival)
+    await assert_first_in_queue(cluster, await enqueue(cluster, "n1", WAIT))
+
+
+async def test_a_waiter_that_is_not_repeated_is_withdrawn(cluster: Cluster) -> None:
+    await enqueue(cluster, "n2", WAIT)
+    cut_off(cluster, "n2")
+    await pass_time(cluster, 400)
+    reconnect(cluster, "n2")
+    await pass_time(cluster, REPEAT_GRACE_MS - 1)
+    assert count_waiters(cluster) == 1
+    await pass_time(cluster, 1)
+    assert count_waiters(cluster) == 0
+
+
+async def test_a_disconnect_withdraws_a_sole_attempt_at_once(cluster: Cluster) -> None:
+    (await enqueue(cluster, "n2", WAIT)).cancel()
+    await cluster.settle()
+    assert count_waiters(cluster) == 0
+
+
+async def test_a_late_attempt_that_takes_the_waiter_does_not_cost_the_place(
+    cluster: Cluster,
+) -> None:
+    """A frozen node reads the first attempt long after the second was queued, and only then the disconnect."""
+    second = await enqueue(cluster, "n3", WAIT)
+    await enqueue(cluster, "n1", anonymous(session=RIVAL, wait_ms=60_000))
+    (await enqueue(cluster, "n2", WAIT)).cancel()
+    await cluster.settle()
+    assert isinstance(second.result(), Detached)
+    await assert_first_in_queue(cluster, await enqueue(cluster, "n3", WAIT))
+
+
+async def test_an_abandoned_attempt_is_not_sent_again(cluster: Cluster) -> None:
+    first = ask(cluster, "n2", WAIT)
+    for _ in range(3):
+        await asyncio.sleep(0)
+    assert cluster.log.messages
+    cluster.log.messages.clear()
+    cut_off(cluster, "n2")
+    first.cancel()
+    second = await enqueue(cluster, "n3", WAIT)
+    reconnect(cluster, "n2")
+    await cluster.settle()
+    await assert_first_in_queue(cluster, second)
+
+
+async def test_a_late_cleanup_leaves_the_grant_of_another_attempt(cluster: Cluster) -> None:
+    first = await enqueue(cluster, "n2", WAIT)
+    cluster.log.frozen.add("n2")
+    await assert_first_in_queue(cluster, await enqueue(cluster, "n3", WAIT))
+    first.cancel()
+    await cluster.settle()
+    reconnect(cluster, "n2")
+    await pass_time(cluster, REPEAT_GRACE_MS)
+    assert len(cluster.nodes["n2"].machine.lock("k").holders) == 1
