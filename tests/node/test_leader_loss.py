@@ -6,7 +6,6 @@ import asyncio
 from typing import Any
 
 import pytest
-from test_node import SESSION, Cluster, anonymous, ask, done
 
 from holdfast.table.operations import Acquire, OpenSession, Release
 from holdfast.table.outcomes import Detached, Granted
@@ -15,8 +14,10 @@ from holdfast_coordinator.node.submissions import UNKNOWN_AFTER_MS
 from holdfast_coordinator.node.types import Unknown
 from holdfast_coordinator.raft.ports import TimingStatus
 
+from .test_node import SESSION, Cluster, anonymous, ask, done
+
 HOLDER, RIVAL = "a" * 32, "r" * 32
-WAIT = Acquire(("k",), SESSION, wait_ms=60_000, request_id=1)
+WAIT = Acquire(("k",), SESSION, wait_ms=30_000, request_id=1)
 
 
 @pytest.fixture
@@ -81,7 +82,8 @@ async def test_a_node_that_is_cut_off_responds_to_every_caller(
     assert isinstance(forwarded.result(), Unknown)
     assert unsent.result().code == "no_leader"
     assert (await done(cluster, node, anonymous("later"))).code == "no_leader"
-    reconnect(cluster, node)
+    cluster.log.frozen.clear()
+    cluster.log.elect("n3")
     assert isinstance(await done(cluster, node, anonymous("unsent", session="v" * 32)), Granted)
 
 
@@ -109,7 +111,7 @@ async def test_a_waiter_keeps_its_place_through_a_long_time_without_a_leader(
 ) -> None:
     first = await enqueue(cluster, "n2", WAIT)
     await enqueue(
-        cluster, "n3", rival := Acquire(("k",), RIVAL, ttl_ms=9_000, wait_ms=60_000, request_id=1)
+        cluster, "n3", rival := Acquire(("k",), RIVAL, ttl_ms=9_000, wait_ms=30_000, request_id=1)
     )
     cluster.log.elect(None)
     await pass_time(cluster, 10 * REPEAT_GRACE_MS)
@@ -142,7 +144,7 @@ async def test_a_late_attempt_that_takes_the_waiter_does_not_cost_the_place(
 ) -> None:
     """A frozen node reads the first attempt long after the second was queued, and only then the disconnect."""
     second = await enqueue(cluster, "n3", WAIT)
-    await enqueue(cluster, "n1", anonymous(session=RIVAL, wait_ms=60_000))
+    await enqueue(cluster, "n1", anonymous(session=RIVAL, wait_ms=30_000))
     (await enqueue(cluster, "n2", WAIT)).cancel()
     await cluster.settle()
     assert isinstance(second.result(), Detached)

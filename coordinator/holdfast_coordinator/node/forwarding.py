@@ -84,7 +84,7 @@ class OperationForwarder:
         On the leader, they go into its next entry.
         """
         if self.leader == self._name:
-            self._engine.request_round()
+            self._request_round_unless_collecting()
         elif not self._is_scheduled:
             self._is_scheduled = True
             asyncio.get_running_loop().call_soon(self.forward_unsent)
@@ -184,4 +184,9 @@ class OperationForwarder:
         self._batcher.enqueue(
             peer, boot, first_sequence, [replace_undecodable_operation(each) for each in operations]
         )
-        self._engine.request_round()
+        self._request_round_unless_collecting()
+
+    def _request_round_unless_collecting(self) -> None:
+        """Request a round, unless the batch delay would leave it empty; the delay's timer then requests one."""
+        if not self._batcher.is_collecting(len(self._submissions.admitted)):
+            self._engine.request_round()
