@@ -32,6 +32,7 @@ from holdfast_coordinator.raft.transport import frames
 from holdfast_jepsen.scoreboard import store_mutants
 from holdfast_jepsen.scoreboard.member_mutants import RULES
 from holdfast_jepsen.scoreboard.once_mutants import CHANGES
+from holdfast_jepsen.scoreboard.outage_mutants import REVERSIONS
 from holdfast_jepsen.sim.client import SimClient, SimTransport
 from holdfast_jepsen.sim.run import Variant
 from holdfast_jepsen.workloads.once import ONCE
@@ -362,6 +363,7 @@ MUTANTS: tuple[Mutant, ...] = (
              _patch(each.owner, each.attribute, each.value, workload=ONCE, refereed=0.0)) for each in CHANGES],
     *[Mutant(each.name, "limits", each.story, _patch(each.owner, each.attribute, each.value, kinds=store_mutants.KINDS))
       for each in store_mutants.SIMULATED],
+    *[Mutant(each.name, "outages", each.story, each.variant) for each in REVERSIONS],
 )  # fmt: skip
 
 

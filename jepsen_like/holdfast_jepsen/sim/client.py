@@ -29,7 +29,7 @@ from holdfast_jepsen.sim.gateway import NOBODY_LISTENS
 from holdfast_jepsen.sim.http_stack import ClientProcess
 from holdfast_jepsen.sim.world import SECOND, Actor
 from holdfast_jepsen.workloads.client import Client
-from holdfast_jepsen.workloads.recorded_transport import RecordedTransport
+from holdfast_jepsen.workloads.recorded_transport import record_transport
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Mapping
@@ -46,6 +46,8 @@ if TYPE_CHECKING:
 
 STREAMING = 0.75
 """The share of the processes on sockets that use the stream. The others use plain HTTP."""
+PROBE = b""
+"""A request that a node refuses at once, without a log entry."""
 ASKED_MS = ("ttl_ms", "wait_ms", "retain_ms", "delay_ms")
 TOLD_MS = ("ttl_ms", "remaining_ms", "retry_after_ms")
 
@@ -104,6 +106,17 @@ class SimTransport:
             translated = self._translated(decoded.body)
             return Response(translated, self.sent(sent_at), endpoint, decoded.code)
         return response_from_http(status, self._translated(answer), self.sent(sent_at), endpoint)
+
+    async def probe(self, endpoint: str, *, seconds: float) -> bool:
+        """Return whether the node answers an empty request in time."""
+        try:
+            await self.ask(endpoint, PROBE, seconds, is_frame=False)
+        except (NotSent, NoResponse):
+            return False
+        return True
+
+    def distrust_connection(self, endpoint: str, since: float) -> None:
+        """Do nothing, because each request has its own connection."""
 
     def sent(self, sent_at: float) -> float:
         """What the library takes for the instant before the request left."""
@@ -197,10 +210,10 @@ class SimClient(Client):
 
     def _transport_for_library(self) -> Transport:
         if self._tcp is None:
-            return self._recorder
+            return super()._transport_for_library()
         settings = Settings(endpoints=self.endpoints, owner=self.name, stream=self.uses_stream)
         ports = Ports(clock=self._clock, draw=self._library_rng.random)
-        return RecordedTransport(_create_transport(settings, ports), self._recorder)
+        return record_transport(_create_transport(settings, ports), self._recorder, is_shared=False)
 
     def clock_ns(self) -> int:
         """Its own clock."""

@@ -27,6 +27,7 @@ from holdfast_jepsen.sim.rng import Rng
 from holdfast_jepsen.sim.world import MILLISECOND, SECOND
 from holdfast_jepsen.workloads import recorder
 from holdfast_jepsen.workloads.promises import Promises, enter_again
+from holdfast_jepsen.workloads.recorded_transport import record_transport
 from holdfast_jepsen.workloads.recorder import Recorder
 
 if TYPE_CHECKING:
@@ -93,6 +94,7 @@ class Client:
         self._history = history
         self.endpoints = endpoints
         self._clock = clock
+        self._shared_transport = transport
         self._now = now
         self._ref = ref
         self._notes = 0
@@ -154,7 +156,7 @@ class Client:
 
     def _transport_for_library(self) -> Transport:
         """Return the transport of a new library client. By default all share that of the process."""
-        return self._recorder
+        return record_transport(self._shared_transport, self._recorder, is_shared=True)
 
     def _new_session_id(self) -> str:
         return f"{self.name}-{self._library_rng.bits():016x}"

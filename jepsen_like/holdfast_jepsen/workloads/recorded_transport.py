@@ -1,10 +1,15 @@
-"""A wrapper that records the requests of one library client's own transport, including those on the fast path."""
+"""A wrapper that records the requests of a library client, including those on the fast path."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
-from holdfast.connection.transport import FailedAttempt, LeaderAwareTransport, PushTransport
+from holdfast.connection.transport import (
+    FailedAttempt,
+    HedgingTransport,
+    LeaderAwareTransport,
+    PushTransport,
+)
 from holdfast.protocol import bodies, stream_wire
 
 if TYPE_CHECKING:
@@ -34,12 +39,10 @@ FAST_PATH_CALLS: Final = {
 class RecordedTransport:
     """A transport that records each attempt, and otherwise behaves as the transport that it wraps."""
 
-    def __init__(self, inner: Transport, recorder: Recorder) -> None:
+    def __init__(self, inner: Transport, recorder: Recorder, *, is_shared: bool) -> None:
         self._inner = inner
         self._recorder = recorder
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._inner, name)
+        self._is_shared = is_shared
 
     @property
     def connections(self) -> dict[str, _RecordedStream]:
@@ -69,8 +72,27 @@ class RecordedTransport:
             self._inner.track_leader(endpoints)
 
     async def aclose(self) -> None:
-        """Close the transport's connections."""
-        await self._inner.aclose()
+        """Close the transport's connections, unless other clients share them."""
+        if not self._is_shared:
+            await self._inner.aclose()
+
+
+class _RecordedHedgingTransport(RecordedTransport):
+    """A recorded transport on which the library hedges. Probes are not part of the history."""
+
+    async def probe(self, endpoint: str, *, seconds: float) -> bool:
+        return await cast("HedgingTransport", self._inner).probe(endpoint, seconds=seconds)
+
+    def distrust_connection(self, endpoint: str, since: float) -> None:
+        cast("HedgingTransport", self._inner).distrust_connection(endpoint, since)
+
+
+def record_transport(inner: Transport, recorder: Recorder, *, is_shared: bool) -> RecordedTransport:
+    """Wrap a transport in a recorder that offers the same optional interfaces."""
+    hedges = isinstance(inner, HedgingTransport)
+    return (_RecordedHedgingTransport if hedges else RecordedTransport)(
+        inner, recorder, is_shared=is_shared
+    )
 
 
 class _RecordedStream:
@@ -93,6 +115,9 @@ class _RecordedStream:
 
         def record(future: asyncio.Future[Any]) -> None:
             result = None if future.cancelled() else future.result()
+            if future is not call.future:  # the call is slow, and stays open under a new future
+                call.future.add_done_callback(record)
+                return
             if isinstance(result, list):
                 result = call.decode_outcome(result, request)
             finish(result.error if isinstance(result, FailedAttempt) else result)

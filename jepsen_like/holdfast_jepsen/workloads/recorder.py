@@ -16,11 +16,10 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from holdfast import wire
-from holdfast.connection.endpoints import Endpoints
 from holdfast.connection.error_responses import http_status_of_error
 from holdfast.connection.failures import BUSY_CODES
 from holdfast.connection.requester import SESSION_GONE_CODES
-from holdfast.connection.transport import LeaderAwareTransport, NotSent, PushTransport, Response
+from holdfast.connection.transport import NotSent, Response
 from holdfast.protocol import bodies
 from holdfast.protocol.requests import CloseSessionBody, RenewBody, Request, request_fields
 from holdfast.table.redis_keys import SESSION_PREFIX
@@ -64,9 +63,11 @@ def session_refs(cluster_key: bytes) -> Callable[[str], str]:
 
 
 class Recorder:
-    """A `Transport`. `now`: true time in nanoseconds; `ref`: what others see of a session; `millisecond_ns`: how long one of the
-    library's milliseconds is; `before_sending` is called with the history as it has to be if nothing more is ever heard of
-    this process."""
+    """The recorder of one process, whose own transport is `inner`.
+
+    `now` is true time in nanoseconds, `ref` what others see of a session, and `millisecond_ns` the length of one of the
+    library's milliseconds. `before_sending` is called when the history is as it must be if the process then dies.
+    """
 
     def __init__(
         self,
@@ -101,7 +102,7 @@ class Recorder:
         """The tokens of attempts, which complete only their first key."""
 
     async def send_once(self, endpoint: str, request: Request, *, seconds: float) -> Response:
-        """See `Transport`."""
+        """Send one attempt through the transport of the process, and record it."""
         return await self.send_through(self._inner, endpoint, request, seconds)
 
     async def send_through(
@@ -138,26 +139,6 @@ class Recorder:
             self.observer(type(request), "response")
 
         return finish
-
-    def subscribe_session(
-        self, session: str, told: Callable[[tuple[int, ...] | None], None]
-    ) -> None:
-        """See `PushTransport`."""
-        if isinstance(self._inner, PushTransport):
-            self._inner.subscribe_session(session, told)
-
-    def unsubscribe_session(self, session: str) -> None:
-        """See `PushTransport`."""
-        if isinstance(self._inner, PushTransport):
-            self._inner.unsubscribe_session(session)
-
-    def track_leader(self, endpoints: Endpoints) -> None:
-        """See `LeaderAwareTransport`."""
-        if isinstance(self._inner, LeaderAwareTransport):
-            self._inner.track_leader(endpoints)
-
-    async def aclose(self) -> None:
-        """The connections are those of the process, not of one client of it."""
 
     # What is asked.
 
