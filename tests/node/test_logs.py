@@ -17,6 +17,7 @@ from holdfast_coordinator.config import ConfigError, load
 from holdfast_coordinator.logs import LogSettings, configure_logging, resolve_log_format
 from holdfast_coordinator.node import Node
 from holdfast_coordinator.node.readiness import ReadinessLog, format_status_line, why_not_ready
+from holdfast_coordinator.raft.ports import StorageStatus
 from holdfast_coordinator.raft.testing.scripted import ScriptedLog
 
 if TYPE_CHECKING:
@@ -208,6 +209,13 @@ async def test_readiness_is_told_when_it_changes_with_why() -> None:
     ]
     assert mine[0]["reason"] == "no leader is known; not connected: n2, n3"
     assert mine[2]["reason"] == "behind the leader's commit index for 3000 ms"
+
+
+async def test_a_node_with_a_refused_directory_names_the_remedy(monkeypatch) -> None:
+    scene = Scene()
+    storage = StorageStatus(refused_directories={"n1": "rolled back"})
+    monkeypatch.setattr(type(scene.log.engines["n1"]), "storage_status", storage)
+    assert "holdfast replace-node n1" in (why_not_ready(scene.node) or "")
 
 
 async def test_a_node_that_has_just_started_says_that_it_catches_up() -> None:

@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
+from holdfast_coordinator.raft.membership.peers import explain_refusal
+
 if TYPE_CHECKING:
     from holdfast_coordinator.node.types import NodePort
 
@@ -21,6 +23,8 @@ def why_not_ready(node: NodePort) -> str | None:
     if node.is_ready:
         return None
     status = node.status()
+    if (verdict := status.storage.refused_directories.get(status.node)) is not None:
+        return explain_refusal(status.node, verdict)
     if status.leader is None:
         unreachable = [each.name for each in status.nodes if each.state == "unreachable"]
         suffix = f"; not connected: {', '.join(sorted(unreachable))}" if unreachable else ""
