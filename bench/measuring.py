@@ -1,8 +1,6 @@
-"""What every measurement needs: percentiles, the CPU and the memory of processes, and the facts about the machine.
+"""Shared by all measurements: percentiles, the CPU time and memory of processes, and the facts about the machine.
 
-Rule: a duration is measured with `time.perf_counter`, CPU time is the kernel's, of processes and all their children. A figure that
-a busy machine has spoilt is not hidden: each window says how much CPU strangers used meanwhile (`cpu_other`), and the report names
-those in which it was more than DISTURBED_CORES.
+Durations come from `time.perf_counter`, and CPU times from the kernel.
 """
 
 from __future__ import annotations
@@ -11,7 +9,6 @@ import argparse
 import asyncio
 import itertools
 import json
-import logging
 import math
 import multiprocessing
 import os
@@ -27,7 +24,6 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, Final
 
-import structlog
 import uvloop
 
 TICKS_PER_SECOND: Final = os.sysconf("SC_CLK_TCK")
@@ -93,35 +89,6 @@ def busy_seconds() -> float:
     with Path("/proc/stat").open() as file:
         user, nice, system, _, _, irq, soft_irq, *_ = map(int, file.readline().split()[1:])
     return (user + nice + system + irq + soft_irq) / TICKS_PER_SECOND
-
-
-class Usage:
-    """Cores used by a client (this process by default), by servers, and by everybody else, from its making to `end`."""
-
-    def __init__(self, servers: Iterable[int], clients: Iterable[int] | None = None) -> None:
-        self._servers = family(servers)
-        self._clients = family([os.getpid()] if clients is None else clients) - self._servers
-        self._began = self._read()
-
-    def end(self) -> dict[str, float]:
-        """`seconds`, and in cores `cpu_client`, `cpu_server`, `cpu_other`."""
-        seconds, busy, client, server = (
-            after - before for after, before in zip(self._read(), self._began, strict=True)
-        )
-        return {
-            "seconds": round(seconds, 3),
-            "cpu_client": round(client / seconds, 3),
-            "cpu_server": round(server / seconds, 3),
-            "cpu_other": round(max(0.0, busy - client - server) / seconds, 3),
-        }
-
-    def _read(self) -> tuple[float, float, float, float]:
-        return (
-            time.perf_counter(),
-            busy_seconds(),
-            cpu_seconds(self._clients),
-            cpu_seconds(self._servers),
-        )
 
 
 # -- cycles ----------------------------------------------------------------------------------------
@@ -274,12 +241,14 @@ def _file_system(directory: Path) -> str:
 
 
 def _commit() -> str:
-    command = ["git", "-C", str(FOLDER), "describe", "--always", "--dirty", "--abbrev=12"]
+    """Return the checked-out commit, marked as dirty if code has changed. Published figures do not count as a change."""
+    git = ["git", "-C", str(FOLDER.parent)]
     try:
-        found = subprocess.run(command, capture_output=True, text=True, check=True)  # noqa: S603 - a fixed command
+        commit = subprocess.check_output([*git, "rev-parse", "--short=12", "HEAD"], text=True)  # noqa: S603 - a fixed command
+        changes = subprocess.check_output([*git, "status", "--porcelain", "--", "*.py"])  # noqa: S603 - a fixed command
     except (OSError, subprocess.CalledProcessError):
         return "unknown"
-    return found.stdout.strip()
+    return commit.strip() + ("-dirty" if changes else "")
 
 
 def parser(doc: str | None) -> argparse.ArgumentParser:
@@ -297,14 +266,6 @@ def parser(doc: str | None) -> argparse.ArgumentParser:
         help="where the data goes: on the disk that is meant (default: bench/scratch)",
     )
     return made
-
-
-def log_to_stderr() -> None:
-    """For programs that run a node themselves: standard output is for the answer."""
-    structlog.configure(
-        wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING),
-        logger_factory=structlog.PrintLoggerFactory(sys.stderr),
-    )
 
 
 def say(text: str) -> None:

@@ -1,4 +1,4 @@
-"""Client processes that make payments in one-second windows, for `once.py` and `capacity.py`.
+"""Client processes that make payments in one-second windows, for `capacity.py`.
 
 A call is `once`, `lock` (plus `complete`) or `cycle` (a plain lock and release), always under a new random key.
 """

@@ -144,6 +144,10 @@ def render_failover(part: Part) -> str:
     for row in part["rows"]:
         labels.setdefault(row["kind"], row.get("label") or f"leader {row['kind']}")
         cells[row["kind"], row["contender"]] = f"{row['p50_ms']:,.0f} ({row['max_ms']:,.0f})"
+        if "locks_lost" in row:
+            cells[row["kind"], row["contender"]] += (
+                f", {row['locks_lost']} of {row['locks_held']} locks lost"
+            )
     rows = [
         [label, *(cells.get((kind, name), "") for name in ("holdfast", "etcd"))]
         for kind, label in labels.items()
