@@ -10,7 +10,9 @@ from pathlib import Path
 import kept
 import msgpack
 import pytest
+from click.testing import CliRunner
 
+from holdfast.cli.app import command
 from holdfast.table import (
     Entry,
     Limits,
@@ -163,6 +165,19 @@ def test_a_data_directory_is_read_offline(level: int, node: str, tmp_path: Path)
         assert machine.level == level
         check_kept_state(machine, level, ("stored", "journal"))
         machine.apply(Entry(0, 0, level=HIGHEST_LEVEL))
+        check_kept_state(machine, level, ("stored", "journal"))
+
+
+def test_a_data_directory_is_restored_with_its_journal(level: int, tmp_path: Path) -> None:
+    kept.unpack_directories(level, tmp_path)
+    source, path = tmp_path / "data" / "n2", tmp_path / "cluster.yml"
+    path.write_text(RESTORED_CLUSTER)
+    arguments = ["restore", str(source), "--holds", "keep", "--config", str(path)]
+    result = CliRunner().invoke(command, arguments)
+    assert result.exit_code == 0, result.output
+    with opened_snapshot(tmp_path / "restored" / "n1") as (index, machine):
+        assert index == verification.read_verified_journal(source).last_index
+        assert (machine.level, incarnation_of(machine)) == (level, 1)
         check_kept_state(machine, level, ("stored", "journal"))
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import Any
 
 from holdfast.errors import HoldfastError
 from holdfast.results.reports import NodeReport
@@ -22,14 +23,43 @@ class ClusterPoll:
         return {report.node: report for report in self.reports}
 
 
-def find_members(poll: ClusterPoll) -> set[str]:
-    """Return the names of the cluster's members.
+def find_best_informed(poll: ClusterPoll) -> NodeReport | None:
+    """Return the report with the most current membership, or None if no node has ever had a leader."""
+    return max(
+        (report for report in poll.reports if report.raw["term"] > 0),
+        key=lambda report: (
+            report.leader is not None,
+            report.raw["term"],
+            report.leader == report.node,
+            report.raw["applied_index"],
+        ),
+        default=None,
+    )
 
-    Nodes that know a leader have the current membership. If none does, every reported name counts.
-    """
-    informed = [report for report in poll.reports if report.leader is not None] or poll.reports
+
+def find_members(poll: ClusterPoll) -> set[str]:
+    """Return the names of the cluster's voters and learners; before the first election, every reported name."""
+    best = find_best_informed(poll)
+    informed = poll.reports if best is None else (best,)
     peers: set[str] = {peer["name"] for report in informed for peer in report.raw["peers"]}
     return peers | {report.node for report in informed}
+
+
+def find_member_details(poll: ClusterPoll) -> dict[str, Mapping[str, Any]]:
+    """Return each member's `http` and `raft` addresses and whether it `votes`, as far as they are reported."""
+    best = find_best_informed(poll)
+    return {} if best is None else {each["name"]: each for each in best.raw.get("members", ())}
+
+
+def find_learners(poll: ClusterPoll) -> set[str]:
+    """Return the members that are being added, and count in no quorum yet."""
+    details = find_member_details(poll)
+    return {name for name, member in details.items() if not member.get("votes", True)}
+
+
+def find_voters(poll: ClusterPoll) -> set[str]:
+    """Return the members that count towards a quorum."""
+    return find_members(poll) - find_learners(poll)
 
 
 def find_non_members(poll: ClusterPoll) -> set[str]:
@@ -37,16 +67,50 @@ def find_non_members(poll: ClusterPoll) -> set[str]:
     return poll.by_node.keys() - find_members(poll)
 
 
-def find_unadmitted_nodes(poll: ClusterPoll) -> set[str]:
-    """Return the nodes whose new data directory the cluster has not admitted yet.
-
-    Their term is 0, whereas a bootstrapped or admitted node has heard from a leader.
-    """
-    if all(report.leader is None for report in poll.reports):
-        return set()  # perhaps all of them are new
+def find_connected_nodes(poll: ClusterPoll) -> set[str]:
+    """Return the nodes to which a responding node has a Raft connection."""
     return {
-        report.node for report in poll.reports if report.leader is None and report.raw["term"] == 0
+        peer["name"] for report in poll.reports for peer in report.raw["peers"] if peer["connected"]
     }
+
+
+def find_rolled_back_nodes(poll: ClusterPoll) -> set[str]:
+    """Return the voters that are refused because their data directory is an older copy of itself."""
+    return (_find_refused(poll, "rolled back") & find_voters(poll)) - find_unadmitted_nodes(poll)
+
+
+def find_unadmitted_nodes(poll: ClusterPoll) -> set[str]:
+    """Return the responding voters whose data directory is not the one that the cluster knows.
+
+    Their peers say so. An older version does not, but an empty directory has term 0, whereas its peers have had a leader.
+    """
+    best = find_best_informed(poll)
+    if best is None:
+        return set()  # perhaps all of them are new
+    reported = _find_refused(poll, "another data directory")
+    accepted = {peer["name"] for peer in best.raw["peers"] if peer["connected"]}
+    is_older_version = "refused_directories" not in best.raw
+    return {
+        report.node
+        for report in poll.reports
+        if report.leader is None
+        and report.node not in report.raw.get("refused_directories", ())
+        and (report.node in reported or (report.raw["term"] == 0 and is_older_version))
+    } & (find_voters(poll) - accepted)
+
+
+def _find_refused(poll: ClusterPoll, verdict: str) -> set[str]:
+    return {
+        name
+        for report in poll.reports
+        for name, reported in report.raw.get("refused_directories", {}).items()
+        if reported == verdict
+    }
+
+
+def find_refused_nodes(poll: ClusterPoll) -> set[str]:
+    """Return the voters that cannot take part until their data directory is replaced."""
+    return find_unadmitted_nodes(poll) | find_rolled_back_nodes(poll)
 
 
 def has_never_had_leader(poll: ClusterPoll) -> bool:
@@ -57,16 +121,19 @@ def has_never_had_leader(poll: ClusterPoll) -> bool:
 
 
 def find_live_members(poll: ClusterPoll) -> set[str]:
-    """Return the admitted members that respond or are connected to a responding node."""
-    up = {report.node for report in poll.reports}
-    for report in poll.reports:
-        up |= {peer["name"] for peer in report.raw["peers"] if peer["connected"]}
-    return (up & find_members(poll)) - find_unadmitted_nodes(poll)
+    """Return the accepted members that respond or are connected to a responding node."""
+    up = poll.by_node.keys() | find_connected_nodes(poll)
+    return (up & find_members(poll)) - find_refused_nodes(poll)
+
+
+def find_live_voters(poll: ClusterPoll) -> set[str]:
+    """Return the live members that count towards a quorum."""
+    return find_live_members(poll) - find_learners(poll)
 
 
 def has_quorum(poll: ClusterPoll) -> bool:
-    """Return whether a majority of the members is up, so that locks can be granted."""
-    return 2 * len(find_live_members(poll)) > len(find_members(poll))
+    """Return whether a majority of the voters is up, so that locks can be granted."""
+    return 2 * len(find_live_voters(poll)) > len(find_voters(poll))
 
 
 def collect_reports(responses: Mapping[str, NodeReport | HoldfastError]) -> ClusterPoll:

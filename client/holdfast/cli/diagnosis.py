@@ -11,14 +11,15 @@ from dataclasses import asdict, replace
 from itertools import combinations
 from typing import Any, Final
 
+from holdfast.cli.availability import check_availability
 from holdfast.cli.capacity import DAY_MS, check_disk_space, check_history_budget, check_limits
 from holdfast.cli.cluster_poll import (
     ClusterPoll,
-    find_live_members,
+    find_connected_nodes,
+    find_learners,
     find_members,
     find_non_members,
-    find_unadmitted_nodes,
-    has_never_had_leader,
+    find_refused_nodes,
 )
 from holdfast.cli.finding import Finding, Severity
 from holdfast.errors import HoldfastError, NotAllowed, Refused
@@ -35,7 +36,6 @@ CLOCK_DRIFT_WARNING: Final = 0.002
 """Relative clock drift that triggers a warning; healthy hardware drifts by 0.0001 at most."""
 CLOCK_DRIFT_BAD: Final = 0.01
 """Relative clock drift that exceeds the client's safety margin, so that a client may outlive its lease."""
-LAG_MS_BAD: Final = 1_000
 _RELOADED_SETTINGS: Final = frozenset({"access", "rates"})
 """The compared settings that a node applies without a restart."""
 
@@ -50,11 +50,18 @@ def diagnose(first: ClusterPoll, second: ClusterPoll, *, now_ms: int) -> list[Fi
     findings += _warn_of_non_members(non_members)
     first, second = _exclude_nodes(first, non_members), _exclude_nodes(second, non_members)
     if second.reports:
+        findings += _check_cluster_id(second)
+        findings += check_availability(first, second)
         for check in _CHECKS:
             findings += check(second)
         findings += _check_clock_drift(first, second)
         findings += _check_certificates(second, now_ms)
         findings += _check_leader_changes_and_stalls(first, second)
+    return sort_by_severity(findings)
+
+
+def sort_by_severity(findings: Sequence[Finding]) -> list[Finding]:
+    """Return the findings with the most severe first, and otherwise in their order."""
     order = {"bad": 0, "warning": 1, "ok": 2}
     return sorted(findings, key=lambda finding: order[finding.severity])
 
@@ -108,136 +115,6 @@ def _check_cluster_id(poll: ClusterPoll) -> list[Finding]:
     return [Finding("cluster", "bad", _node_names(poll), seen, "give the addresses of one cluster")]
 
 
-def _check_wiped_data_directories(poll: ClusterPoll) -> list[Finding]:
-    """Report nodes that their peers reject because they restarted with an empty data directory."""
-    seen = "the node lost its data directory, so its peers reject it"
-    return [
-        Finding(
-            "data directory",
-            "bad",
-            (node,),
-            seen,
-            f"restore the old data directory; if it is lost, run: holdfast replace-node {node}",
-        )
-        for node in sorted(find_unadmitted_nodes(poll))
-    ]
-
-
-def _check_leader(poll: ClusterPoll) -> list[Finding]:
-    leaders = sorted({report.leader for report in poll.reports if report.leader is not None})
-    unadmitted = find_unadmitted_nodes(poll)
-    lost = tuple(
-        report.node
-        for report in poll.reports
-        if report.leader is None and report.node not in unadmitted
-    )
-    if has_never_had_leader(poll):
-        seen = "the cluster has never had a leader"
-        advice = (
-            "the first start of all nodes needs --bootstrap. If a node was started without it, and this cluster never ran: stop "
-            "all nodes, remove their data directories, and start them with it. Otherwise see the other findings"
-        )
-        return [Finding("leader", "bad", lost, seen, advice)]
-    if not leaders:
-        advice = "a majority of the nodes must be running and connected; see the other findings"
-        return [
-            Finding(
-                "leader", "bad", lost, "no node knows a leader: locks cannot be granted", advice
-            )
-        ]
-    if lost:
-        advice = "the node is cut off from the leader: check the raft addresses and the network"
-        return [
-            Finding(
-                "leader", "bad", lost, "the node knows no leader, although other nodes do", advice
-            )
-        ]
-    if len(leaders) > 1:
-        seen = f"nodes report different leaders: {', '.join(leaders)}"
-        advice = "a leader election is in progress; retry, and check the network if this persists"
-        return [Finding("leader", "warning", _node_names(poll), seen, advice)]
-    return [Finding("leader", "ok", (leaders[0],), f"{leaders[0]} is the leader")]
-
-
-def _check_quorum(poll: ClusterPoll) -> list[Finding]:
-    """Check that a quorum of nodes is up and can survive another failure."""
-    members, up = find_members(poll), find_live_members(poll)
-    down = tuple(sorted(members - up))
-    needed = len(members) // 2 + 1
-    spare = len(up) - needed
-    if len(members) == 1:
-        seen = "the cluster has one node and cannot tolerate any failure"
-        return [
-            Finding("majority", "warning", _node_names(poll), seen, "run three nodes in production")
-        ]
-    if spare < 0:
-        seen = f"{len(up)} of {len(members)} nodes are up, and a quorum needs {needed}: locks cannot be granted"
-        return [Finding("majority", "bad", down, seen, "start these nodes")]
-    if spare == 0:
-        seen = f"{len(up)} of {len(members)} nodes are up: the loss of one more stops the cluster"
-        advice = "restart the failed nodes before making any other change to the cluster"
-        return [Finding("majority", "bad", down, seen, advice)]
-    if down:
-        return [
-            Finding(
-                "majority",
-                "bad",
-                down,
-                "the node is down; the cluster still has a quorum",
-                "start the node",
-            )
-        ]
-    seen = (
-        "the cluster tolerates one node failure"
-        if spare == 1
-        else f"the cluster tolerates {spare} node failures"
-    )
-    return _build_ok_finding(poll, "majority", seen)
-
-
-def _check_peer_connections(poll: ClusterPoll) -> list[Finding]:
-    """Report pairs of running nodes that have no Raft connection to each other."""
-    cut = []
-    by_node = poll.by_node
-    for one, other in combinations(sorted(by_node.keys() - find_unadmitted_nodes(poll)), 2):
-        links = {peer["name"]: peer["connected"] for peer in by_node[one].raw["peers"]}
-        if not links.get(other, True):
-            cut.append(f"{one} and {other}")
-    if not cut:
-        return []
-    advice = (
-        "check the raft addresses, the firewall, the cluster secret and the certificates; "
-        "holdfast_raft_frames_rejected_total and the nodes' logs say why one refuses the other"
-    )
-    seen = f"no Raft connection between {'; '.join(cut)}"
-    return [Finding("connections", "bad", tuple(cut), seen, advice)]
-
-
-def _check_lag(poll: ClusterPoll) -> list[Finding]:
-    if has_never_had_leader(poll):
-        return []  # the leader check reports the cause
-    behind = []
-    unadmitted = find_unadmitted_nodes(poll)
-    for report in poll.reports:
-        lag_ms = report.raw["lag_ms"]
-        if report.node in unadmitted:
-            continue
-        if not report.ready or lag_ms is None or lag_ms > LAG_MS_BAD:
-            detail = "has not caught up since it was started" if lag_ms is None else f"{lag_ms} ms"
-            behind.append(
-                Finding(
-                    "lag",
-                    "bad",
-                    (report.node,),
-                    f"the node lags behind the leader: {detail}",
-                    "wait if the node has just started; otherwise check its disk, CPU and network",
-                )
-            )
-    if behind or unadmitted:
-        return behind
-    return _build_ok_finding(poll, "lag", "every node is up to date")
-
-
 def _check_versions(poll: ClusterPoll) -> list[Finding]:
     versions = sorted({report.version for report in poll.reports})
     if len(versions) > 1:
@@ -249,21 +126,27 @@ def _check_versions(poll: ClusterPoll) -> list[Finding]:
 
 def _check_format_levels(poll: ClusterPoll) -> list[Finding]:
     current = max(int(report.raw["format_levels"]["current"]) for report in poll.reports)
-    known = {report.node: int(report.raw["format_levels"]["max"]) for report in poll.reports}
+    known = {
+        peer["name"]: int(peer["format_level_max"])
+        for report in poll.reports
+        for peer in report.raw["peers"]
+        if peer["connected"] and peer["format_level_max"] and peer["name"] not in poll.by_node
+    }
+    known |= {report.node: int(report.raw["format_levels"]["max"]) for report in poll.reports}
     common, highest = min(known.values()), max(known.values())
     if highest == current:
         return _build_ok_finding(poll, "format level", f"the log uses format level {current}")
-    if common == current:
-        blockers = tuple(name for name, level in known.items() if level == common)
+    if common <= current:
+        blockers = tuple(sorted(name for name, level in known.items() if level <= current))
         seen = f"the log uses format level {current}; these nodes support no higher level"
         advice = (
             "once you no longer need to roll back, upgrade these nodes or remove format_level_max from their "
             "configuration"
         )
     else:
-        blockers = tuple(sorted(find_members(poll) - known.keys()))
+        blockers = tuple(sorted(find_members(poll) - find_connected_nodes(poll)))
         seen = f"the log uses format level {current}, but the polled nodes support level {common}"
-        advice = "the format level rises only while every node is connected to the leader: start the nodes that are down"
+        advice = "the format level rises by itself once every member is connected to the leader"
     return [Finding("format level", "warning", blockers, seen, advice)]
 
 
@@ -272,6 +155,8 @@ def _check_disks(poll: ClusterPoll) -> list[Finding]:
     for report in poll.reports:
         syncs = report.raw["syncs"]
         slow = syncs["p99_us"]
+        if syncs["count"] == 0 and report.node in find_refused_nodes(poll) | find_learners(poll):
+            continue  # it receives nothing to write
         if syncs["count"] == 0:
             seen = "no fsync has been measured yet"
             advice = "retry after the node has written to its journal"
@@ -342,8 +227,23 @@ def _check_settings_match(poll: ClusterPoll) -> list[Finding]:
         elif name in _RELOADED_SETTINGS and all("config" in each.raw for each in poll.reports):
             advice = "give all nodes the same cluster.yml, then run: holdfast reload"
         severity: Severity = "bad" if name == "limits" else "warning"
+        if _differs_only_between_versions(poll, name):
+            severity = "warning"
+            advice = (
+                "the versions may have different defaults; finish the upgrade, then compare again"
+            )
         findings.append(Finding("settings", severity, _node_names(poll), seen, advice))
     return findings or _build_ok_finding(poll, "settings", "all nodes have the same settings")
+
+
+def _differs_only_between_versions(poll: ClusterPoll, setting: str) -> bool:
+    """Return whether all nodes of the same version agree on a setting."""
+    pairs = {
+        (report.version, str(report.raw["settings"][setting]))
+        for report in poll.reports
+        if setting in report.raw["settings"]
+    }
+    return len(pairs) == len({version for version, _ in pairs})
 
 
 def _check_config_files(poll: ClusterPoll) -> list[Finding]:
@@ -481,12 +381,6 @@ def _node_names(poll: ClusterPoll) -> tuple[str, ...]:
 
 
 _CHECKS: Final[Sequence[Callable[[ClusterPoll], list[Finding]]]] = (
-    _check_cluster_id,
-    _check_wiped_data_directories,
-    _check_leader,
-    _check_quorum,
-    _check_peer_connections,
-    _check_lag,
     _check_versions,
     _check_format_levels,
     _check_disks,

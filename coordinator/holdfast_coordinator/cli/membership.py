@@ -14,6 +14,7 @@ from holdfast import wire
 from holdfast.cli import admin_api, exit_codes
 from holdfast.cli.connection import REQUEST_TIMEOUT_SECONDS
 from holdfast.wire import Code
+from holdfast_coordinator.cli.joining import find_wrong_address
 from holdfast_coordinator.cli.replacement import NodeAddresses, PollTimer
 
 if TYPE_CHECKING:
@@ -31,10 +32,11 @@ class MembershipChangeError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """A cluster member's addresses and whether it is a voter or still a learner."""
+    """A cluster member's addresses, whether it is a voter or still a learner, and whether the leader reaches it."""
 
     addresses: NodeAddresses
     votes: bool
+    is_connected: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,6 +115,8 @@ async def _try_next_membership_change(
     """
     for name, each in present.items():
         if not each.votes and name not in surplus:
+            if not each.is_connected:
+                return f"waiting for {name} to connect at its Raft address {each.addresses.raft}"
             return f"{name} has joined the cluster and is catching up"
     for name, addresses in wanted.items():
         if name not in present:
@@ -165,13 +169,22 @@ class HttpMembershipApi(PollTimer):
         if view is None:
             return None
         members = {
-            each["name"]: Member(NodeAddresses(each["http"], each["raft"]), each.get("votes", True))
+            each["name"]: Member(
+                NodeAddresses(each["http"], each["raft"]),
+                each.get("votes", True),
+                each["state"] != "unreachable",
+            )
             for each in view["nodes"]
         }
         return Membership(view["cluster"], members)
 
     async def add_member(self, node: str, addresses: NodeAddresses) -> str | None:
         """Add a node to the cluster; return a retryable error's message, or None on success."""
+        view = await fetch_leader_view(self._http, self._urls)
+        if view is not None and (
+            fault := await find_wrong_address(self._http, view, node, addresses)
+        ):
+            return fault
         return await self._post_change(
             "add", {"node": node, "raft": addresses.raft, "http": addresses.http}
         )

@@ -22,6 +22,7 @@ from holdfast.cli.admin_api import open_http_session
 from holdfast.cli.connection import REQUEST_TIMEOUT_SECONDS
 from holdfast.protocol.advice import LOST_QUORUM_ADVICE
 from holdfast_coordinator.cli.config_loading import exit_on_import_or_config_error
+from holdfast_coordinator.cli.joining import is_listening
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -340,14 +341,7 @@ class HttpReplacementApi(PollTimer):
 
     async def is_listening(self, address: str) -> bool:
         """Return whether `address` accepts TCP connections."""
-        host, _, port = address.rpartition(":")
-        try:
-            async with asyncio.timeout(REQUEST_TIMEOUT_SECONDS):
-                _, writer = await asyncio.open_connection(host.strip("[]"), int(port))
-        except OSError:
-            return False
-        writer.close()
-        return True
+        return await is_listening(address)
 
     async def _request(
         self, method: str, node: str, path: str, body: dict[str, Any] | None = None

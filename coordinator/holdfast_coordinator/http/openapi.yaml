@@ -2234,6 +2234,8 @@ components:
         - usage
         - history
         - config
+        - members
+        - refused_directories
       properties:
         cluster: {type: string}
         node: {type: string, description: The name of the responding node.}
@@ -2260,6 +2262,11 @@ components:
           description: The machine's CLOCK_BOOTTIME in microseconds. Only differences are meaningful.
         boot: {$ref: "#/components/schemas/Count", description: How often the data directory has been opened.}
         stalls: {$ref: "#/components/schemas/Count", description: How often the event loop stalled for half an election timeout.}
+        members: {$ref: "#/components/schemas/Cluster/properties/nodes"}
+        refused_directories:
+          description: The members whose data directory this node refuses, by name; the node itself if it was rolled back.
+          type: object
+          additionalProperties: {type: string, enum: [rolled back, another data directory]}
         peers:
           type: array
           items:

@@ -109,6 +109,12 @@ def wrong(first: ClusterPoll, second: ClusterPoll | None = None) -> list[Finding
     return [each for each in found if each.severity != "ok"]
 
 
+def cut_off(node: str, *others: str) -> dict[str, Any]:
+    """Return the peers in the report of `node` while `others` have no connections."""
+    peers = raw(node)["peers"]
+    return {"peers": [p | {"connected": not {node, p["name"]} & set(others)} for p in peers]}
+
+
 def test_nothing_is_wrong_with_a_cluster_that_is_well() -> None:
     """And each check says so."""
     found = diagnose(look(0.0), look(3.0), now_ms=NOW_MS)
@@ -202,6 +208,68 @@ def test_a_lost_data_directory_is_found_and_nothing_else_is_blamed() -> None:
     assert found[0].advice.endswith("run: holdfast replace-node n3")
 
 
+NOT_READY = {"leader": None, "ready": False, "lag_ms": None}
+
+
+@pytest.mark.parametrize("reporter", ["n1", "n3"])
+def test_a_rolled_back_node_is_named_and_counts_in_no_quorum(reporter: str) -> None:
+    reports = {name: cut_off(name, "n3") for name in NAMES}
+    reports["n3"] |= NOT_READY
+    reports[reporter]["refused_directories"] = {"n3": "rolled back"}
+    directory, majority = wrong(look(**reports))
+    assert (directory.check, directory.nodes) == ("data directory", ("n3",))
+    assert "rolled back" in directory.seen
+    assert directory.advice.endswith(
+        "start it with an empty one, and run: holdfast replace-node n3"
+    )
+    assert majority.seen.startswith("2 of 3 nodes are up")
+    assert "start" not in majority.advice
+
+
+@pytest.mark.parametrize("is_older_version", [False, True])
+def test_a_lone_survivor_is_pointed_to_the_offline_backup(is_older_version: bool) -> None:
+    reports = {name: cut_off(name, *NAMES) | NOT_READY | {"term": 0} for name in NAMES}
+    reports["n1"]["term"] = 3
+    if not is_older_version:
+        reports["n1"]["refused_directories"] = dict.fromkeys(NAMES[1:], "another data directory")
+    found = wrong(look(**reports))
+    assert [each.check for each in found] == [*["data directory"] * 2, "leader", "majority"]
+    assert "holdfast backup --data-dir" in found[-1].advice
+
+
+@pytest.mark.parametrize("is_connected", [False, True])
+def test_a_learner_counts_in_no_quorum_and_gets_one_finding(is_connected: bool) -> None:
+    learner = {"name": "n4", "connected": is_connected, "version": None, "format_level_max": None}
+    members = [{"name": n, "raft": f"{n}:7701", "votes": n != "n4"} for n in (*NAMES, "n4")]
+    voters = look(**{n: {"peers": [*raw(n)["peers"], learner], "members": members} for n in NAMES})
+    own_peers = [peer | {"connected": is_connected} for peer in raw("n4")["peers"]]
+    joining = report("n4", 10.0, term=0, peers=own_peers, syncs__count=0, **NOT_READY)
+    poll = ClusterPoll((*voters.reports, joining))
+    (found,) = wrong(poll)
+    assert (found.check, found.nodes) == ("members", ("n4",))
+    assert ("n4:7701" in found.seen, found.severity == "bad") == (not is_connected,) * 2
+    seen = [each.seen for each in diagnose(poll, poll, now_ms=NOW_MS) if each.check == "majority"]
+    assert seen == ["the cluster tolerates one node failure"]
+
+
+def test_an_upgrade_blames_neither_the_network_nor_the_file() -> None:
+    """n3 restarts during the check, as a version with another default."""
+    reports = {name: cut_off(name, "n3") for name in NAMES}
+    reports["n3"] |= NOT_READY | {"boot": 2, "version": "0.2.0", "settings__limits": "bb"}
+    found = {each.check: each for each in wrong(look(0.0), look(3.0, **reports))}
+    assert {name: each.severity for name, each in found.items()} == dict.fromkeys(
+        ("lag", "versions", "settings"), "warning"
+    )
+    assert "started during the check" in found["lag"].seen
+    assert "finish the upgrade" in found["settings"].advice
+
+
+def test_an_unpolled_node_that_holds_the_level_back_is_not_called_down() -> None:
+    newer = {"format_levels": {"current": 2, "min": 1, "max": 3}}
+    (found,) = wrong(ClusterPoll(look(n1=newer, n2=newer).reports[:2]))
+    assert (found.nodes, "upgrade these nodes" in found.advice) == (("n3",), True)
+
+
 def test_a_node_that_was_removed_is_named_and_nothing_else_is_blamed() -> None:
     """n3 was removed, and still runs: it knows no leader, and nobody is connected with it."""
 
@@ -238,7 +306,8 @@ def test_a_level_that_could_rise_says_who_holds_it() -> None:
     held = {"format_levels": {"current": 1, "min": 1, "max": 1}}
     (found,) = wrong(look(n1=low, n2=held, n3=low))
     assert (found.check, found.severity, found.nodes) == ("format level", "warning", ("n2",))
-    away = {each.check: each for each in wrong(look(without=("n3",), n1=low, n2=low))}
+    n1, n2 = (low | cut_off(name, "n3") for name in ("n1", "n2"))
+    away = {each.check: each for each in wrong(look(without=("n3",), n1=n1, n2=n2))}
     assert away["format level"].nodes == ("n3",)
     assert "support level 2" in away["format level"].seen
 
@@ -330,6 +399,9 @@ class FakeClient:
             **{f"http://{each.node}": each for each in now.reports},
             **now.errors_by_url,
         }
+
+    async def statuses(self) -> dict[str, holdfast.ClusterInfo | holdfast.HoldfastError]:
+        return {}
 
 
 def invoke(monkeypatch: pytest.MonkeyPatch, rounds: list[ClusterPoll], *words: str) -> Any:

@@ -207,6 +207,17 @@ class TestSilence:
         pair.one.connection.connection_lost(None)
         assert pair.one.ears.events == [("connected", "n2"), ("disconnected", "n2")]
 
+    @pytest.mark.parametrize(("piece", "is_closed"), [(100, True), (20_000, False)])
+    async def test_an_incomplete_frame_must_keep_growing(
+        self, pair: Pair, time: Time, piece: int, is_closed: bool
+    ) -> None:
+        """After a corrupted length, heartbeats arrive and nothing is delivered. A slow link is no such case."""
+        pair.one.connection.data_received((1_000_000).to_bytes(4, "little"))
+        for _ in range(20):
+            pair.one.connection.data_received(bytes(piece))
+            time.pass_by(PING_SECONDS)
+        assert pair.one.rejected == ({"incomplete frame": 1} if is_closed else {})
+
     async def test_a_process_that_stood_still_reads_first(self, pair: Pair, time: Time) -> None:
         """What the peer said meanwhile is still in the socket; a peer that is gone is noticed a little later."""
         time.now += 10 * IDLE_TIMEOUT_SECONDS

@@ -5,20 +5,31 @@ from __future__ import annotations
 import asyncio
 import os
 import tempfile
+from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
 import click
 
+from holdfast import AsyncClient, ClusterInfo
 from holdfast.cli import diagnosis, exit_codes
+from holdfast.cli.address_probe import find_http_faults
 from holdfast.cli.arguments import EXISTING_DIRECTORY, SecondsRange
-from holdfast.cli.cluster_poll import collect_reports
-from holdfast.cli.connection import connect_cluster, endpoints_option
+from holdfast.cli.cluster_poll import (
+    ClusterPoll,
+    find_best_informed,
+    find_connected_nodes,
+    find_member_details,
+)
+from holdfast.cli.connection import connect_cluster, endpoints_option, load_credentials
 from holdfast.cli.errors import run_coroutine_or_exit
 from holdfast.cli.finding import Finding, Severity
 from holdfast.cli.options import json_option
 from holdfast.cli.output import print_json, print_line
+from holdfast.cli.proxied_poll import poll_all_members
+from holdfast.cli.stalled_nodes import explain_stalls
+from holdfast.protocol.advice import advise_on_wrong_http_address
 from holdfast.runtime.clock import BootClock
 
 POLL_INTERVAL_SECONDS_DEFAULT: Final = 3.0
@@ -49,8 +60,9 @@ SEVERITY_LABELS: Final = {"ok": "ok", "warning": "warning", "bad": "BAD"}
 def doctor(seconds: float, data_dir: Path | None, endpoints: str, as_json: bool) -> None:
     """Check the health of every node in --endpoints and suggest a remedy for each problem.
 
-    The checks cover reachability, leadership, replication lag, quorum, disk latency and space, clock drift, versions
-    and format levels, certificate expiry, differing settings, and every limit that is 80 % used.
+    The checks cover reachability, members and their addresses, refused data directories, leadership,
+    replication lag, quorum, disk latency and space, clock drift, versions and format levels, certificate expiry,
+    differing settings, and every limit that is 80 % used.
 
     \b
     Exit codes:
@@ -81,11 +93,52 @@ def _print_finding(finding: Finding) -> None:
 
 async def _poll_and_diagnose(endpoints: str, seconds: float) -> list[Finding]:
     async with connect_cluster(endpoints) as client:
-        first = collect_reports(await client.reports())
+        first = await _poll(client)
         await asyncio.sleep(seconds)
-        second = collect_reports(await client.reports())
+        second = await _poll(client)
     now = datetime.now(UTC)  # certificate expiry is in wall-clock time
-    return diagnosis.diagnose(first, second, now_ms=int(now.timestamp() * 1000))
+    findings = diagnosis.diagnose(first, second, now_ms=int(now.timestamp() * 1000))
+    findings = explain_stalls(findings, second)
+    return diagnosis.sort_by_severity([*findings, *await _check_http_addresses(second)])
+
+
+async def _poll(client: AsyncClient) -> ClusterPoll:
+    """Poll every node, and add the member list to the reports of versions that leave it out."""
+    poll = await poll_all_members(client, load_credentials().tls)
+    if all("members" in report.raw for report in poll.reports):
+        return poll
+    statuses = [
+        each for each in (await client.statuses()).values() if isinstance(each, ClusterInfo)
+    ]
+    members = {status.node: status.raw["nodes"] for status in statuses}
+    reports = (
+        replace(report, raw={"members": members.get(report.node, ()), **report.raw})
+        for report in poll.reports
+    )
+    return replace(poll, reports=tuple(reports))
+
+
+async def _check_http_addresses(poll: ClusterPoll) -> list[Finding]:
+    """Report running members that do not answer at the HTTP address that the cluster gives to clients."""
+    best = find_best_informed(poll)
+    if best is None:
+        return []
+    running = poll.by_node.keys() | find_connected_nodes(poll)
+    urls = {
+        name: member["http"]
+        for name, member in find_member_details(poll).items()
+        if name in running and member["http"] and member["http"] not in poll.errors_by_url
+    }
+    return [
+        Finding(
+            "members",
+            "warning",
+            (node,),
+            f"the node is running, but its HTTP address {urls[node]} {fault}",
+            advise_on_wrong_http_address(node),
+        )
+        for node, fault in (await find_http_faults(best.raw["cluster"], urls)).items()
+    ]
 
 
 def measure_fsync_latency(directory: Path) -> Finding:

@@ -1,11 +1,12 @@
 """The `holdfast members` commands, which list, add and remove nodes of a running cluster.
 
-The leader rejects unsafe changes; these commands only print its reason.
+The leader rejects unsafe changes; these commands print its reason.
 """
 
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -24,9 +25,15 @@ from holdfast.cli.output import (
     print_line,
     print_notice,
 )
-from holdfast_coordinator.cli import membership
+from holdfast.protocol.advice import advise_on_wrong_http_address
+from holdfast_coordinator.cli import joining, membership
 from holdfast_coordinator.cli.config_loading import config_option, load_config, resolve_config_path
-from holdfast_coordinator.cli.replacement import PollTimer, addresses_by_node, plan_replacement
+from holdfast_coordinator.cli.replacement import (
+    NodeAddresses,
+    PollTimer,
+    addresses_by_node,
+    plan_replacement,
+)
 
 
 @click.group(invoke_without_command=True, short_help="List, add or remove cluster members.")
@@ -62,7 +69,9 @@ def members(context: click.Context, endpoints: str, as_json: bool) -> None:
 @click.option("--raft", metavar="HOST:PORT", help="The node's address for Raft traffic.")
 @click.option("--http", metavar="URL", help="The node's URL for clients.")
 @config_option("Read omitted addresses from this file (default: cluster.yml).")
-@wait_option(600.0, "Time to wait for NODE to become a voter; 0 returns immediately.")
+@wait_option(
+    600.0, "Time to wait for NODE to become a voter; 0 returns immediately and checks no address."
+)
 @endpoints_option
 @json_option
 def add(
@@ -77,12 +86,13 @@ def add(
     """Add NODE to the running cluster.
 
     Start NODE first, with an empty data directory and a cluster.yml that lists it and the current members. It joins as
-    a learner, copies the state from the leader, and becomes a voter once it has caught up.
+    a learner, copies the state from the leader, and becomes a voter once it has caught up. An address that does
+    not answer is named after about ten seconds at most.
 
     \b
     Exit codes:
       0   NODE is a voter (with --wait 0, a learner)
-      1   the request was rejected, or NODE is still catching up after --wait
+      1   the request was rejected, an address does not answer, or NODE is still catching up after --wait
       2   invalid arguments
       69  no node responded, or there is no leader
     """
@@ -90,24 +100,23 @@ def add(
         config = load_config(resolve_config_path(config_path))
         addresses = plan_replacement(config, node, frozenset()).addresses[node]
         raft, http = raft or addresses.raft, http or addresses.http
+    if wait_seconds:
+        asyncio.run(_refuse_wrong_address(endpoints, node, NodeAddresses(http, raft)))
     asyncio.run(
         admin_api.post_or_exit(endpoints, "members/add", {"node": node, "raft": raft, "http": http})
     )
-    votes = False
+    votes, problem = False, None
     if wait_seconds:
-        print_notice(f"{node} has joined the cluster and is catching up")
-        votes = asyncio.run(_wait_until_voter(endpoints, node, wait_seconds))
+        print_notice(f"{node} is added as a learner; waiting for its promotion")
+        votes, problem = asyncio.run(_wait_until_voter(endpoints, node, http, wait_seconds))
     if as_json:
         print_json({"added": node, "votes": votes})
     else:
         click.echo(
             f"{node} is now a voter" if votes else f"{node} has joined the cluster as a learner"
         )
-    if wait_seconds and not votes:
-        fail(
-            f"{node} is not a voter yet and is still catching up; check its progress with: holdfast members",
-            exit_codes.FAILED,
-        )
+    if problem is not None:
+        fail(problem, exit_codes.FAILED)
 
 
 @members.command("remove", short_help="Remove a node, whether it is running or not.")
@@ -180,14 +189,33 @@ def apply(
         )
 
 
-async def _wait_until_voter(endpoints: str, node: str, seconds: float) -> bool:
+async def _refuse_wrong_address(endpoints: str, node: str, addresses: NodeAddresses) -> None:
+    view = await _fetch_cluster_status_or_exit(endpoints)
+    if view is None or any(member["name"] == node for member in view["nodes"]):
+        return  # the cluster's response says what is wrong, if anything
+    async with admin_api.open_http_session(REQUEST_TIMEOUT_SECONDS) as http:
+        fault = await joining.find_wrong_address(http, view, node, addresses)
+    if fault is not None:
+        fail(
+            f"{node} was not added: {fault}. Correct the address, or pass --wait 0 to skip this check",
+            exit_codes.FAILED,
+        )
+
+
+async def _wait_until_voter(
+    endpoints: str, node: str, http: str, seconds: float
+) -> tuple[bool, str | None]:
+    """Return whether `node` became a voter, and what is wrong with it, if anything."""
+    fetch_view = partial(_fetch_cluster_status_or_exit, endpoints)
     timer = PollTimer(seconds)
-    while True:
-        view = await _fetch_cluster_status_or_exit(endpoints)
-        if view is not None and any(m["name"] == node and m.get("votes") for m in view["nodes"]):
-            return True
-        if not await timer.wait_for_next_poll():
-            return False
+    problem = await joining.wait_for_promotion(
+        node, fetch_view, timer.wait_for_next_poll, print_notice
+    )
+    view = await fetch_view()
+    fault = view and await joining.find_http_fault(view, node, http)
+    if problem is not None:
+        return False, f"{problem}. Also, {fault}" if fault else problem
+    return True, f"{fault}; {advise_on_wrong_http_address(node)}" if fault else None
 
 
 async def _fetch_cluster_status_or_exit(endpoints: str) -> dict[str, Any] | None:

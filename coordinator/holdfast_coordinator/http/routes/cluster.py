@@ -27,6 +27,7 @@ from holdfast_coordinator.http.routes.report_views import (
     build_node_report_view,
 )
 from holdfast_coordinator.http.server.problem_responses import translate_admin_refusal
+from holdfast_coordinator.raft.membership.peers import explain_refusal
 
 if TYPE_CHECKING:
     from holdfast.table import Machine
@@ -119,7 +120,10 @@ class ClusterHandlers:
         """Respond to the readiness probe, which fails if the node has no leader or lags behind the log."""
         if self._context.node.is_ready:
             return build_response(request, views.ReadinessView(ready=True))
-        if self._context.node.status().leader is None:
+        status = self._context.node.status()
+        if (verdict := status.storage.refused_directories.get(status.node)) is not None:
+            raise Problem(Code.NO_LEADER, f"not ready: {explain_refusal(status.node, verdict)}")
+        if status.leader is None:
             raise Problem(Code.NO_LEADER, "not ready: this node knows no leader; try another node")
         raise Problem(
             Code.OVERLOADED,

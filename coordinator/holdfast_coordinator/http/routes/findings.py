@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 SINGLE_NODE_CHECKS: Final = frozenset(
     {
-        *("majority", "data directory", "lag", "disk", "certificates", "cluster.yml"),
+        *("majority", "data directory", "members", "lag", "disk", "certificates", "cluster.yml"),
         *("disk space", "limits", "done records", "redis keys", "history"),
     }
 )

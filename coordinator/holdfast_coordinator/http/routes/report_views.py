@@ -115,6 +115,8 @@ class NodeReportView(msgspec.Struct, frozen=True):
     usage: list[LimitUsage]
     history: HistoryUsage
     config: ConfigView
+    members: list[MemberView]
+    refused_directories: dict[str, str]
 
 
 def build_node_report_view(context: HandlerContext, machine: Machine) -> NodeReportView:
@@ -165,20 +167,25 @@ def build_node_report_view(context: HandlerContext, machine: Machine) -> NodeRep
         usage=metrics.measure_limit_usage(machine),
         history=usage.measure_history(machine, vitals.history),
         config=ConfigView(outdated, vitals.was_reload_refused, vitals.has_secondary_secret),
+        members=_build_member_views(status),
+        refused_directories=dict(storage.refused_directories),
     )
+
+
+def _build_member_views(status: ClusterStatus) -> list[MemberView]:
+    return [
+        MemberView(n.name, n.http, n.raft, n.state, n.match_index, n.votes) for n in status.nodes
+    ]
 
 
 def build_cluster_view(status: ClusterStatus, state_hash: bytes | None = None) -> ClusterView:
     """Build the response of `GET /v1/cluster` from the node's view of the cluster."""
-    members = [
-        MemberView(n.name, n.http, n.raft, n.state, n.match_index, n.votes) for n in status.nodes
-    ]
     return ClusterView(
         status.cluster,
         status.node,
         status.leader,
         status.term,
-        members,
+        _build_member_views(status),
         status.commit_index,
         status.applied_index,
         status.cluster_time_ms,

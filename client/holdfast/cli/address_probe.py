@@ -1,0 +1,57 @@
+"""Checks whether a node answers at the HTTP address that the cluster gives to its clients.
+
+The address may be mistyped and belong to another server, so no bearer token is sent to it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Final
+
+from holdfast import wire
+from holdfast.cli.connection import load_credentials
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+PROBE_TIMEOUT_SECONDS: Final = 3.0
+NO_ANSWER: Final = "does not answer"
+
+
+async def find_http_faults(cluster: str, urls: Mapping[str, str]) -> dict[str, str]:
+    """Probe the URL of each node, and return what is wrong with it, by node name.
+
+    The result is empty if no URL answers at all: this machine is then outside the nodes' network, as behind a proxy.
+    """
+    faults = await asyncio.gather(*(probe_http(cluster, node, url) for node, url in urls.items()))
+    if all(faults):
+        return {}
+    return {node: fault for node, fault in zip(urls, faults, strict=True) if fault}
+
+
+async def probe_http(cluster: str, node: str, url: str) -> str | None:
+    """Return why `url` is not the address of `node`, as a predicate such as "does not answer", or None.
+
+    A node that requires credentials does not say its name, and is taken for the expected one.
+    """
+    import aiohttp
+
+    connector = aiohttp.TCPConnector(ssl=load_credentials().tls or True)
+    timeout = aiohttp.ClientTimeout(PROBE_TIMEOUT_SECONDS)
+    target = f"{url.rstrip('/')}{wire.API_PREFIX}/cluster"
+    try:
+        async with (
+            aiohttp.ClientSession(connector=connector, timeout=timeout) as http,
+            http.get(target, allow_redirects=False) as response,
+        ):
+            view = await response.json(content_type=None)
+        if response.status != HTTPStatus.OK:
+            is_wrong_port = response.status in (HTTPStatus.BAD_REQUEST, HTTPStatus.NOT_FOUND)
+            return "is not a node's HTTP port" if is_wrong_port or "code" not in view else None
+        found = view["node"], view["cluster"]
+    except (aiohttp.ClientError, TimeoutError):
+        return NO_ANSWER
+    except (ValueError, KeyError, TypeError):
+        return "is not a node's HTTP port"
+    return None if found == (node, cluster) else f"belongs to node {found[0]} of cluster {found[1]}"

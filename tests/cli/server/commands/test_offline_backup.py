@@ -1,0 +1,134 @@
+"""`holdfast backup --data-dir` and `holdfast restore DIR`, on the data directory of a stopped node."""
+
+from __future__ import annotations
+
+import json
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+from click.testing import CliRunner, Result
+
+from holdfast.cli.app import command
+from holdfast.table import Acquire, Entry, Limits, OpenSession, Origin, encode_entry
+from holdfast.table.levels import HIGHEST_LEVEL
+from holdfast.table.limits import hash_limits
+from holdfast.table.operations import Complete
+from holdfast_coordinator.cli.progress import INTERVAL_SECONDS, begin_step
+from holdfast_coordinator.local_cluster import find_free_ports
+from holdfast_coordinator.node.initial_limits import encode_limits
+from holdfast_coordinator.raft.core.messages import ENTRY_APPLICATION, ENTRY_NO_OP
+from holdfast_coordinator.raft.membership.evidence import Evidence, EvidenceFile
+from holdfast_coordinator.raft.storage.datadir import DataDirectory
+from holdfast_coordinator.raft.storage.journal import Journal
+
+SESSION = "s" * 32
+LIMITS = Limits(sessions_max=1)
+
+
+def run(*arguments: object) -> Result:
+    return CliRunner().invoke(command, [str(each) for each in arguments])
+
+
+def done(*arguments: object) -> dict[str, Any]:
+    result = run(*arguments, "--json")
+    assert result.exit_code == 0, result.stderr
+    answer: dict[str, Any] = json.loads(result.stdout)
+    return answer
+
+
+def write_directory(path: Path, *, is_empty: bool = False) -> Path:
+    """Write a node without a snapshot, whose last entry completes a payment and is not known to be committed."""
+    operations = (
+        OpenSession(SESSION, 10_000),
+        OpenSession("refused by the limits".ljust(32, "s"), 10_000),
+        Acquire(("pay/1",), SESSION),
+        Complete(SESSION, 1, "captured", 3_600_000),
+    )
+    with closing(DataDirectory.open(path, cluster="test", node="n1")) as directory:
+        journal = Journal(directory)
+        journal.add(ENTRY_NO_OP, 1, 0)
+        for number, operation in enumerate(() if is_empty else operations, 1):
+            addressed = ((Origin("n1", 1, number), operation),)
+            entry = Entry(1, 5, addressed, wall_ms=1_800_000_000_000, level=HIGHEST_LEVEL)
+            journal.add(ENTRY_APPLICATION + encode_entry(entry), number + 1, 1)
+        journal.setRaftCommitIndex(4)
+        journal._destroy()
+        evidence = EvidenceFile(directory.files)
+        evidence.by_peer["n2"] = Evidence("id", committed=12)
+        evidence.save(sync=False)
+    (path / "initial-limits").write_bytes(encode_limits(LIMITS))
+    (path / "limits").write_text(hash_limits(LIMITS).hex() + "\n")
+    return path
+
+
+@pytest.fixture
+def source(tmp_path: Path) -> Path:
+    return write_directory(tmp_path / "old" / "n1")
+
+
+def fingerprint(directory: Path) -> dict[Path, tuple[int, int]]:
+    """Return the times of the last change of everything in a directory; a new hard link changes them too."""
+    stats = {path: path.stat() for path in (directory, *directory.rglob("*"))}
+    return {path: (stat.st_mtime_ns, stat.st_ctime_ns) for path, stat in stats.items()}
+
+
+def test_an_uncommitted_completion_is_kept_and_the_source_is_unchanged(
+    source: Path,
+    tmp_path: Path,
+) -> None:
+    before, file = fingerprint(source), tmp_path / "file"
+    found = done("backup", "--data-dir", source, file)
+    assert (found["index"], found["done"], found["holds"], found["sessions"]) == (5, 1, 0, 1)
+    summary = found["source"]
+    assert (summary["unconfirmed_entries"], summary["known_missing_entries"]) == (1, 7)
+    assert summary["last_entry_at"] == "2027-01-15T08:00:00+00:00"
+    assert file.stat().st_mode & 0o777 == 0o600
+
+    config, ports = tmp_path / "cluster.yml", find_free_ports(6)
+    rows = (
+        f"  - {{name: n{number}, http: '127.0.0.1:{ports.pop()}', raft: '127.0.0.1:{ports.pop()}'}}\n"
+        for number in (1, 2, 3)
+    )
+    config.write_text(f"cluster: test\ndata_dir: ./data\nincarnation: 1\nnodes:\n{''.join(rows)}")
+    options = "--holds", "drop", "--config", config
+    from_file = done("restore", file, *options, "--node", "n1")
+    result = run("restore", source, *options, "--node", "n2")
+    assert from_file["sha256"] in result.stdout, "the two nodes form one cluster"
+    for words in ("replaying 5 log entries", "can be granted again", "They are included"):
+        assert words in result.stderr
+    assert fingerprint(source) == before
+    assert not list(tmp_path.rglob(".holdfast-*"))
+
+
+def test_an_unusable_directory_is_refused_and_nothing_is_left(source: Path, tmp_path: Path) -> None:
+    def refusal(directory: Path, file: Path = tmp_path / "file") -> str:
+        result = run("backup", "--data-dir", directory, file)
+        assert (result.exit_code, file.exists()) == (1, False)
+        return result.stderr
+
+    with closing(DataDirectory.open(source, cluster="test", node="n1")):
+        assert "in use by a running node" in refusal(source)
+    assert "must stay unchanged" in refusal(source, source / "file")
+    assert "is not the data directory of a node" in refusal(source.parent)
+    empty = write_directory(tmp_path / "old" / "n2", is_empty=True)
+    assert "has never received a log entry" in refusal(empty)
+    (source / "initial-limits").unlink()
+    assert "with --config" in refusal(source)
+    (source / "vote").write_bytes(b"")
+    assert "both slots are unreadable" in refusal(source)
+    assert [each.name for each in tmp_path.iterdir()] == ["old"]
+
+
+def test_a_backup_without_a_cluster_points_to_the_offline_one(tmp_path: Path) -> None:
+    (port,) = find_free_ports(1)
+    result = run("backup", tmp_path / "file", "--endpoints", f"http://127.0.0.1:{port}")
+    assert (result.exit_code, "holdfast backup --data-dir" in result.stderr) == (69, True)
+
+
+def test_a_long_step_shows_its_percentage(capsys: pytest.CaptureFixture[str]) -> None:
+    on_progress = begin_step("copying", iter((0.0, 1.0, INTERVAL_SECONDS)).__next__)
+    on_progress(1, 4)
+    on_progress(3, 4)
+    assert capsys.readouterr().err.splitlines() == ["holdfast: copying", "holdfast: copying: 75 %"]

@@ -1,0 +1,88 @@
+"""`holdfast members add` names the address that does not answer."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from typing import Any
+
+import aiohttp
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import TestServer
+
+from holdfast.cli import address_probe
+from holdfast.connection.credentials import Credentials
+from holdfast_coordinator.cli import joining
+from holdfast_coordinator.cli.replacement import NodeAddresses
+from holdfast_coordinator.local_cluster import find_free_ports
+
+
+@pytest.fixture
+async def addresses(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[dict[str, str]]:
+    """Serve the status of a member and of a new node; `raft` accepts connections and `closed` does not."""
+    monkeypatch.setattr(address_probe, "load_credentials", Credentials)
+    monkeypatch.setattr(joining, "STARTUP_SECONDS", 0)
+
+    async def get_status(request: web.Request) -> web.Response:
+        name = request.match_info["name"]
+        nodes = [{"name": name, "raft": request.host}]
+        return web.json_response({"cluster": "c", "node": name, "nodes": nodes})
+
+    app = web.Application()
+    app.router.add_get("/{name}/v1/cluster", get_status)
+    async with TestServer(app) as server:
+        raft, closed = f"127.0.0.1:{server.port}", f"127.0.0.1:{find_free_ports(1)[0]}"
+        yield {"raft": raft, "closed": closed}
+
+
+@pytest.mark.parametrize(
+    ("member", "http", "raft", "expected"),
+    [
+        ("{raft}/n1", "{raft}/n4", "{raft}", None),
+        ("{raft}/n1", "{raft}/n4", "{closed}", "{closed} of n4 does not answer; n4 listens at {raft}"),
+        ("{raft}/n1", "{closed}", "{raft}", "http://{closed} of n4 does not answer"),
+        ("{raft}/n1", "{raft}/n5", "{raft}", "belongs to node n5 of cluster c"),
+        ("{raft}/n1", "{raft}", "{raft}", "is not a node's HTTP port"),
+        ("{raft}/n1", "{closed}", "{closed}", None),  # n4 may not have started
+        ("{closed}", "{closed}", "{raft}", None),  # no node's HTTP address answers from here
+    ],
+)  # fmt: skip
+async def test_only_an_evidently_wrong_address_is_refused(
+    addresses: dict[str, str], member: str, http: str, raft: str, expected: str | None
+) -> None:
+    nodes = [{"name": "n1", "http": f"http://{member}".format(**addresses)}]
+    given = NodeAddresses(f"http://{http}".format(**addresses), raft.format(**addresses))
+    async with aiohttp.ClientSession() as session:
+        view = {"cluster": "c", "node": "n1", "nodes": nodes}
+        fault = await joining.find_wrong_address(session, view, "n4", given)
+    assert fault is None if expected is None else str(fault).endswith(expected.format(**addresses))
+
+
+@pytest.mark.parametrize(
+    ("states", "polls", "expected"),
+    [
+        (["unreachable"], joining.UNREACHABLE_POLLS_MAX, "not connected at its Raft address host:22199"),
+        (["unreachable", "follower"], 100, "still catching up"),
+        (["follower", *["unreachable"] * 30, "voter"], 32, None),  # a restart while it catches up
+    ],
+)  # fmt: skip
+async def test_a_learner_that_never_connects_is_not_waited_for(
+    states: list[str], polls: int, expected: str | None
+) -> None:
+    seen: list[str] = []
+
+    async def fetch_view() -> dict[str, Any]:
+        seen.append(state := states[min(len(seen), len(states) - 1)])
+        return {
+            "nodes": [
+                {"name": "n4", "raft": "host:22199", "state": state, "votes": state == "voter"}
+            ]
+        }
+
+    async def wait_for_next_poll() -> bool:
+        return len(seen) < 100
+
+    progress: list[str] = []
+    reason = await joining.wait_for_promotion("n4", fetch_view, wait_for_next_poll, progress.append)
+    assert reason is None if expected is None else expected in str(reason)
+    assert (len(seen), len(progress)) == (polls, "follower" in states)

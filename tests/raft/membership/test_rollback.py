@@ -1,0 +1,259 @@
+"""A data directory that was replaced by an older copy is refused, and nothing else is taken for one."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import shutil
+from collections.abc import AsyncIterator
+from itertools import combinations
+from pathlib import Path
+
+import pytest
+from gated_cluster import Gated
+from recording_host import RecordingHost
+from test_directory_gate import NAMES, Engines
+
+from holdfast_coordinator.raft import Engine, EngineConfig
+from holdfast_coordinator.raft.errors import AdminRefused
+from holdfast_coordinator.raft.membership.evidence import Evidence, EvidenceFile, read_evidence
+from holdfast_coordinator.raft.membership.peers import DIRECTORY_MISMATCH, ROLLED_BACK
+from holdfast_coordinator.raft.storage import run_history
+from holdfast_coordinator.raft.storage.run_history import Position, Run, RunHistory, record_run
+from holdfast_coordinator.raft.testing.memory_disk import MemoryDisk
+from holdfast_coordinator.raft.transport import peer_network, run_frames
+from holdfast_coordinator.raft.transport.frames import ConnectionRejected
+
+DATA = Path("/data")
+
+
+class Copies(Engines):
+    """Engines with short timeouts, whose directories can be copied and put back."""
+
+    async def start(self, name: str, *, bootstrap: bool = False, is_older: bool = False) -> Engine:
+        config = EngineConfig(
+            node=name,
+            cluster="c",
+            secret=b"secret",
+            members=self.members,
+            data_dir=self.path / name,
+            bootstrap=bootstrap,
+            heartbeat_ms=20,
+            election_ms=(100, 200),
+        )
+        self.hosts[name] = RecordingHost()
+        engine = self.engines[name] = Engine(config, self.hosts[name], rng=random.Random(name))  # noqa: S311 - a seeded run
+        await engine.start()
+        if is_older:  # an older version has the same handshake, without the run frames
+            assert engine._resources.network is not None
+            engine._resources.network.guard = None
+            engine._resources.network.disconnect_all()
+        return engine
+
+    def copy(self, name: str) -> None:
+        shutil.copytree(self.path / name, self.path / "copy")
+
+    async def roll_back(self, name: str) -> None:
+        await self.stop(name)
+        shutil.rmtree(self.path / name)
+        shutil.copytree(self.path / "copy", self.path / name)
+
+    async def commit(self, payload: bytes) -> None:
+        """Wait until every running engine has applied `payload`, proposing it to each new leader."""
+
+        def is_applied() -> bool:
+            if all(payload in self.hosts[name].payloads for name in self.engines):
+                return True
+            if (leader := self.leader()) is not None and leader.term not in terms:
+                terms.add(leader.term)
+                self.hosts[leader.node].queue.append(payload)
+                leader.request_round()
+            return False
+
+        terms: set[int] = set()
+        await self.until(is_applied)
+
+    async def replace(self, name: str) -> str:
+        """Ask n1 to replace a node, through elections, and return its refusal or an empty string."""
+        async with asyncio.timeout(50):
+            while True:
+                await self.until(lambda: self.engines["n1"].leader is not None)
+                try:
+                    await self.engines["n1"].replace_node(name)
+                except AdminRefused as refused:
+                    if refused.code == "conflict":
+                        return str(refused)
+                    await asyncio.sleep(0)
+                else:
+                    return ""
+
+    def refused(self, by: str) -> dict[str, str]:
+        return dict(self.engines[by].storage_status.refused_directories)
+
+
+@pytest.fixture
+async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Copies]:
+    for name in ("REDIAL_SECONDS", "REFUSED_REDIAL_SECONDS"):
+        monkeypatch.setattr(peer_network, name, (0.01, 0.03))
+    engines = Copies(tmp_path)
+    for name in NAMES:
+        await engines.start(name, bootstrap=True)
+    await engines.commit(b"first")
+    yield engines
+    for name in list(engines.engines):
+        await engines.stop(name)
+
+
+async def test_a_copy_without_a_run_elects_nobody_and_is_replaced(
+    cluster: Copies, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Only n1 and n3 have the entry, and n2 has merely seen n3 start. No restart hides that."""
+    await cluster.stop("n3")
+    cluster.copy("n3")
+    await cluster.start("n3")
+    await cluster.until(lambda: "n3" in cluster.engines["n2"].connected_peers)
+    await cluster.stop("n2")
+    await cluster.commit(b"grant")
+    await cluster.stop("n1")
+    await cluster.roll_back("n3")
+    for _ in range(3):
+        await cluster.start("n3")
+        await cluster.stop("n3")
+    stale = await cluster.start("n3")
+    await cluster.start("n2")
+    await cluster.until(
+        lambda: cluster.refused("n2") == cluster.refused("n3") == {"n3": ROLLED_BACK}
+    )
+    assert (stale.connected_peers, cluster.leader()) == (frozenset(), None)
+    assert "n2 has seen a run that the directory does not record" in caplog.text
+    assert "n2 refuses n3: the data directory of n3 was rolled back" in caplog.text
+
+    await cluster.stop("n3")
+    await cluster.start("n3")
+    assert cluster.refused("n3") == {"n3": ROLLED_BACK}, "it knows before any handshake"
+    await cluster.start("n1")
+    await cluster.until(lambda: cluster.leader() is not None and bool(cluster.refused("n1")))
+    assert "move the directory away" in await cluster.replace("n3")
+
+    await cluster.stop("n3")
+    shutil.rmtree(cluster.path / "n3")
+    await cluster.start("n3")
+    await cluster.until(
+        lambda: cluster.refused("n1") == cluster.refused("n2") == {"n3": DIRECTORY_MISMATCH}
+    )
+    await cluster.replace("n3")
+    await cluster.commit(b"last")
+    assert b"grant" in cluster.hosts["n3"].payloads
+    assert [cluster.refused(name) for name in NAMES] == [{}, {}, {}]
+
+
+async def test_a_copy_of_a_running_node_is_refused_after_all_have_restarted(
+    cluster: Copies, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The copy has the run that its peers know, but not the entries. Only it and one peer return."""
+    await cluster.stop("n2")
+    cluster.copy("n3")
+    await cluster.commit(b"grant")
+    await cluster.roll_back("n3")
+    await cluster.stop("n1")
+    await cluster.start("n1")
+    await cluster.start("n3")
+    await cluster.until(lambda: cluster.refused("n1") == {"n3": ROLLED_BACK})
+    assert "n1 has seen" in caplog.text
+    assert "has seen a run" not in caplog.text
+
+    await cluster.stop("n3")
+    older = await cluster.start("n3", is_older=True)
+    rejected = older.stats.frames_rejected
+    await cluster.until(lambda: rejected[f"refused by peer: {DIRECTORY_MISMATCH}"] > 0)
+
+
+async def test_a_downgrade_and_an_upgrade_are_no_rollback(cluster: Copies) -> None:
+    for is_older in (True, False):
+        await cluster.stop("n2")
+        await cluster.start("n2", is_older=is_older)
+        await cluster.commit(b"%d" % is_older)
+    assert [cluster.refused(name) for name in NAMES] == [{}, {}, {}]
+
+
+def test_a_leader_refuses_an_older_version_that_lacks_what_it_acknowledged() -> None:
+    """No handshake shows this rollback. The refusal survives the leader's restart."""
+    cluster = Gated()
+    leader = cluster.elect()
+    follower = next(name for name in NAMES if name != leader)
+    copy = cluster.places[follower].journal.copy_after_crash()
+    cluster.propose(leader, b"grant")
+    cluster.run_for(0.5)
+    cluster.crash(follower)
+    cluster.places[follower].journal = copy
+    cluster.start(follower)
+    cluster.run_for(0.5)
+    assert cluster.kernel(leader).match_index[follower] == 0
+    registry = cluster.places[leader].open_book(leader, bootstrap=False)
+    theirs = cluster.books[follower].build_introduction()
+    assert registry.check_peer(follower, theirs).code == DIRECTORY_MISMATCH
+
+
+SEEN = Evidence("id", 1, b"first", term=5, has_voted=True, acknowledged=20, committed=10)
+FIRST_RUN = Run(1, b"first", Position(0, has_voted=False, last_index=1))
+
+
+@pytest.mark.parametrize(
+    ("position", "loss"),
+    [
+        ((5, True, 20), None),
+        ((6, False, 10), None),  # the leader of term 6 has truncated uncommitted entries
+        ((4, True, 30), "term 5"),
+        ((5, False, 20), "a vote in term 5"),
+        ((5, True, 19), "log entry 20"),
+        ((6, True, 9), "log entry 10"),
+    ],
+)
+def test_only_what_raft_never_takes_back_is_evidence(
+    position: tuple[int, bool, int], loss: str | None
+) -> None:
+    """The same holds for a node that started at that position, and has since caught up elsewhere."""
+    then, caught_up = Position(*position), Position(9, has_voted=True, last_index=99)
+    for found in (
+        SEEN.find_loss(RunHistory(1, [FIRST_RUN]), then),
+        SEEN.find_loss(RunHistory(1, [FIRST_RUN, Run(2, b"second", then)]), caught_up),
+    ):
+        assert found is None if loss is None else str(found).startswith(loss)
+
+
+def test_a_damaged_or_trimmed_history_is_no_rollback(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(run_history, "RUNS_MAX", 2)
+    disk = MemoryDisk()
+    files = disk.open_directory(DATA)
+    for boot in (1, 2, 3):
+        history = record_run(files, Run(boot, b"%d" % boot, FIRST_RUN.start))
+    assert [history.lacks(boot, b"2") for boot in (1, 2, 3, 4)] == [False, False, True, True]
+    disk.corrupt_file(DATA, "runs", disk.file_contents(DATA, "runs")[:-5])
+    history = record_run(files, Run(4, b"4", FIRST_RUN.start))
+    assert [history.lacks(boot, b"other") for boot in (3, 4)] == [False, True]
+
+
+def test_a_power_cut_keeps_the_synced_evidence_and_a_kill_keeps_all() -> None:
+    disk = MemoryDisk()
+    file = EvidenceFile(disk.open_directory(DATA))
+    for term, sync in enumerate((True, False, True, False, False), 1):
+        file.by_peer["n2"] = Evidence("id", term=term)
+        file.save(sync=sync)
+    assert EvidenceFile(disk.copy_after_process_kill().open_directory(DATA)).by_peer["n2"].term == 5
+    torn = [each._replace(data=each.data[:12]) for each in disk.unsynced]
+    terms = {
+        read_evidence(disk.copy_after_power_cut(survivors).open_directory(DATA))["n2"].term
+        for count in range(3)
+        for survivors in combinations([*disk.unsynced, *torn], count)
+    }
+    assert terms == {3, 4, 5}
+
+
+@pytest.mark.parametrize(
+    "body", [b"", b"\x91\xff", b"\x91\xc3", b"\x91" * 900, b"\x92\x01\x01\x01"]
+)
+def test_a_malformed_run_frame_closes_the_connection(body: bytes) -> None:
+    with pytest.raises(ConnectionRejected):
+        run_frames.decode_introduction(body)
+    with pytest.raises(ConnectionRejected):
+        run_frames.decode_progress(run_frames.PROGRESS_PREFIX + body)
