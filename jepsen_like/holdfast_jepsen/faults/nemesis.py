@@ -16,6 +16,7 @@ from holdfast_jepsen.faults.machines import Machines
 from holdfast_jepsen.faults.members import Members
 from holdfast_jepsen.faults.outages import Outages
 from holdfast_jepsen.faults.plan import SUSPENSION
+from holdfast_jepsen.faults.steering import Steering
 from holdfast_jepsen.sim import disks
 from holdfast_jepsen.sim.network import links
 from holdfast_jepsen.sim.rng import Rng
@@ -81,6 +82,7 @@ class Nemesis(Course):
         }
         self._actions |= Machines(self).actions | Members(self).actions | LimitChanges(self).actions
         self._actions |= Outages(self).actions
+        self._actions |= Steering(self).actions
         for fault in plan:
             cluster.world.at(fault.at, self._act, fault)
 

@@ -51,6 +51,8 @@ MOVE = "move-members"
 PROXY_KINDS = ("nginx", "haproxy")
 OUTAGE_KINDS = (*OUTAGES, MOVE, *PROXY_KINDS)
 """Drawn by `faults.outages`. Each of them makes a run an outage run."""
+STEERED = ("divergent-logs", "figure-8", "truncated-members")
+"""The scripts of `faults.steering`."""
 
 GROUPS = {
     "partition": ("isolate", "isolate-leader", "halves", "bridge", "one-way", "ring", "swizzle"),
@@ -59,6 +61,7 @@ GROUPS = {
     "kill": ("kill", "kill-leader", "kill-minority", "kill-majority", "kill-all"),
     "power": ("power", "power-all"),
     "members": CHANGES,
+    "steered": STEERED,
     "outages": OUTAGES,
 }
 """What `--nemesis` takes, beside the kinds themselves."""
@@ -85,7 +88,9 @@ def kinds_of(names: str) -> tuple[str, ...] | None:
     ValueError that names an unknown one."""
     if names == "none":
         return None
-    return resolve(names.split(",") if names else (), GROUPS, (*KINDS, *OUTAGE_KINDS), also="none")
+    return resolve(
+        names.split(",") if names else (), GROUPS, (*KINDS, *OUTAGE_KINDS, *STEERED), also="none"
+    )
 
 
 def resolve(

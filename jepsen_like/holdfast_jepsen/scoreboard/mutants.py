@@ -33,6 +33,7 @@ from holdfast_jepsen.scoreboard import store_mutants
 from holdfast_jepsen.scoreboard.member_mutants import RULES
 from holdfast_jepsen.scoreboard.once_mutants import CHANGES
 from holdfast_jepsen.scoreboard.outage_mutants import REVERSIONS
+from holdfast_jepsen.scoreboard.steered_mutants import STEERED_MUTANTS
 from holdfast_jepsen.sim.client import SimClient, SimTransport
 from holdfast_jepsen.sim.run import Variant
 from holdfast_jepsen.workloads.once import ONCE
@@ -359,6 +360,8 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant("hopeful-renewals", "G3", "a client trusts a renewal nobody answered",
            _patch(LeaseKeeper, "_record_renewal_failure", _renewed_in_hope, kinds=STALLS)),
     *[Mutant(each.name, "members", each.story, _patch(each.owner, each.attribute, each.value, kinds=each.kinds)) for each in RULES],
+    *[Mutant(each.name, "Raft", each.story, _patch(each.owner, each.attribute, each.value, kinds=(each.kind,)))
+      for each in STEERED_MUTANTS],
     *[Mutant(each.name, "once", each.story,
              _patch(each.owner, each.attribute, each.value, workload=ONCE, refereed=0.0)) for each in CHANGES],
     *[Mutant(each.name, "limits", each.story, _patch(each.owner, each.attribute, each.value, kinds=store_mutants.KINDS))

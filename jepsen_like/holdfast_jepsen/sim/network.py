@@ -83,6 +83,8 @@ class Network:
         """Part of the pieces of snapshots that never arrive."""
         self.votes_late_by = 0
         """What belongs to an election may be late by so much, with all behind it: it comes when the next one is under way."""
+        self.rewrite: Callable[[str, Sequence[Any]], list[Any]] | None = None
+        """Given a sender and its Raft messages, returns those that arrive."""
         self.hits: Callable[[str], None] = lambda kind: None
         """Told of each message that one of these has hit."""
         self._silence = SILENCE * world.pace
@@ -127,7 +129,7 @@ class Network:
             self.unblock(sender, receiver)
         self._delays.clear()
         self.duplicates = self.losses = self.corruption = self.lost_chunks = 0.0
-        self.votes_late_by = 0
+        self.votes_late_by, self.rewrite = 0, None
 
     def _disturb(self, pair: tuple[str, str], until: int = 0) -> None:
         self._disturbed[pair] = max(self._disturbed.get(pair, 0), self.world.now, until)
@@ -215,6 +217,9 @@ class Network:
                 return True
         if self.lost_chunks and kind == "raft":
             content = self._without_chunks(content)
+        if self.rewrite is not None and kind == "raft":
+            self._disturb(pair)
+            content = self.rewrite(sender, content)
         if kind == "raft" and self._carry is not None:
             content = [self._carry(message) for message in content]
         if (sender, receiver) in self._blocked:

@@ -23,7 +23,7 @@ import structlog
 from holdfast.table import check_invariants
 from holdfast.table.levels import HIGHEST_LEVEL
 from holdfast_jepsen.checker import closures, ledger, linearizability, orders, story, transactions
-from holdfast_jepsen.faults import limits, members, outages
+from holdfast_jepsen.faults import limits, members, outages, steering
 from holdfast_jepsen.faults import plan as plans
 from holdfast_jepsen.faults.nemesis import Nemesis
 from holdfast_jepsen.history import History
@@ -63,8 +63,12 @@ NEEDS_SNAPSHOTS = ("lost-chunks",)
 """Faults that hit only what a node gets that lags behind a snapshot: nodes take some, and keep nothing of what is before them."""
 NEEDS_OLD_VERSIONS = ("upgrade",)
 """Faults that need a node which runs an older version."""
-NEEDS_MESSAGES = ("lost-chunks", "duplicates")
+NEEDS_MESSAGES = ("lost-chunks", "duplicates", *plans.STEERED)
 """Faults that hit single messages, of which a stream of bytes knows nothing."""
+NEEDS_CHANGES = (*plans.CHANGES, plans.MOVE, "truncated-members")
+"""Faults that need a cluster whose members can change."""
+STEERING = 0.1
+"""Share of the seeds whose faults are the scripts of `faults.steering`."""
 WIRED = 0.5
 """Part of the other runs in which nodes have the product's own driver and transport, on streams."""
 AWAY = 0.4
@@ -120,6 +124,8 @@ class Variant:
     """Part of the runs, of those with faults as the seed draws them, in which members change."""
     limiting: float = LIMITING
     """Likewise the share in which the limits change."""
+    steering: float = STEERING
+    """Likewise the share that is steered."""
     around: Callable[[], contextlib.AbstractContextManager[Any]] = contextlib.nullcontext
     refereed: float = REFEREED
     """Share of the runs that are compared with the reference model."""
@@ -271,7 +277,7 @@ def _build_cluster(
         settings = Settings(engine_class=WiredEngine)
         mix = replace(mix, clients=OUTAGE_CLIENTS, crowd=0)
     varied = variant.settings(settings)
-    cluster_class = ChangingCluster if planned & {*plans.CHANGES, plans.MOVE} else Cluster
+    cluster_class = ChangingCluster if planned & set(NEEDS_CHANGES) else Cluster
     cluster = cluster_class(
         world,
         seed,
@@ -378,6 +384,8 @@ def _plan(seed: int, variant: Variant, *, begin: int, end: int, pace: int) -> li
     plan = plans.draw(Rng(seed, "faults"), begin=begin, end=end, kinds=variant.kinds, pace=pace)
     if not variant.kinds and Rng(seed, "changing").chance(variant.changing):
         plan += members.draw(Rng(seed, "changes"), begin=begin, end=end, pace=pace)
+    if not variant.kinds and Rng(seed, "steering").chance(variant.steering):
+        plan = steering.draw(Rng(seed, "scripts"), begin=begin, end=end, pace=pace)
     if not variant.kinds and Rng(seed, "limiting").chance(variant.limiting):
         plan += limits.draw(Rng(seed, "limits"), begin=begin, end=end, pace=pace)
     if variant.is_outage_run(seed):

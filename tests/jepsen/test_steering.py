@@ -1,0 +1,39 @@
+"""Steered seeds reach Raft's rare situations, and expose the mistakes that matter only there."""
+
+from __future__ import annotations
+
+import pytest
+
+from holdfast_jepsen.faults.plan import STEERED
+from holdfast_jepsen.scoreboard.mutants import BY_NAME
+from holdfast_jepsen.scoreboard.steered_mutants import STEERED_MUTANTS, SteeredMutant
+from holdfast_jepsen.scoreboard.table import hunt
+from holdfast_jepsen.sim.run import Variant, run
+
+pytestmark = pytest.mark.slow
+SYMPTOMS = {
+    "divergent-logs": ("without committed entry", "which was committed"),
+    "figure-8": ("without committed entry", "which was committed"),
+    "truncated-members": ("but its log names",),
+}
+
+
+@pytest.mark.parametrize("size", [3, 5])
+def test_steered_seeds_reach_every_situation(size: int) -> None:
+    """A script counts only when the nodes' logs show its situation. One seed is usually enough."""
+    variant = Variant(steering=1.0, size=size, pace=20, workload="hot-key", refereed=0.0)
+    reached: set[str] = set()
+    for seed in range(3):
+        outcome = run(seed, variant=variant, fault_seconds=12.0)
+        assert (outcome.verdict, outcome.reasons) == ("valid", [])
+        reached |= outcome.fired.keys()
+        if reached.issuperset(STEERED):
+            break
+    assert reached.issuperset(STEERED)
+
+
+@pytest.mark.parametrize("mutant", STEERED_MUTANTS, ids=lambda each: each.name)
+def test_a_matching_mistake_is_found_within_a_few_seeds(mutant: SteeredMutant) -> None:
+    seed, why = hunt(BY_NAME[mutant.name], 5, fault_seconds=5.0)
+    assert seed is not None, f"{mutant.name} survived"
+    assert any(symptom in why for symptom in SYMPTOMS[mutant.kind]), why
