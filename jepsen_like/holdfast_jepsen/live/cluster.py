@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     import aiohttp
 
     from holdfast_jepsen.live.network import Network
+    from holdfast_jepsen.live.slow_disk import SlowDisk
 
 CLUSTER = "jepsen-live"
 SECRET = "of a test cluster, and no secret"  # noqa: S105 - the addresses end with the run
@@ -43,6 +44,8 @@ class LiveCluster(LocalCluster):
         super().__init__(directory, nodes=nodes)
         self.network = network
         self.around = dict.fromkeys(self.names, around or Around())
+        self.slow_disks: dict[str, SlowDisk] = {}
+        """The controls of the nodes that start on a disk that can be slowed."""
         self._http = {name: network.http(name) for name in self.names}
 
     def _config_for(self, reader: str) -> str:
@@ -74,6 +77,7 @@ class LiveCluster(LocalCluster):
             self._processes[name] = await asyncio.create_subprocess_exec(
                 *ends_with_us(),
                 *self.network.inside(name),
+                *(self.slow_disks[name].launcher if name in self.slow_disks else ()),
                 *command,
                 stdin=asyncio.subprocess.DEVNULL,
                 stdout=output,

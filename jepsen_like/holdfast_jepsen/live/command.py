@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from holdfast_jepsen.live.run import LiveOutcome
 
 EXIT_CODES: Final = {"valid": 0, "invalid": 1, "unknown": 2}
-NEMESIS: Final = "partition,kill,pause"
+NEMESIS: Final = "outages,partition,kill,pause"
 REASONS_MAX: Final = 20
 """Sentences that are printed: a store without any lock gives hundreds."""
 CANNOT: Final = 2
@@ -42,7 +42,12 @@ def add_to(commands: Any) -> None:
         help=f"kinds of faults, or groups of them: {', '.join(GROUPS)}, all; {NEMESIS} if not given, and all that there are for "
         "a store",
     )
-    live.add_argument("--time", type=float, default=60.0, help="seconds with faults")
+    live.add_argument(
+        "--time",
+        type=float,
+        default=60.0,
+        help="seconds with faults; each outage comes before them and lasts as long, up to 12 s",
+    )
     live.add_argument("--nodes", type=int, default=3, choices=(3, 5))
     live.add_argument(
         "--workload",

@@ -9,13 +9,18 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from holdfast_jepsen.faults.plan import Fault, resolve
-from holdfast_jepsen.sim.world import MILLISECOND
+from holdfast_jepsen.sim.world import MILLISECOND, SECOND
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
     from holdfast_jepsen.sim.rng import Rng
 
+DISK_OUTAGES: Final = ("slow-leader-disk", "slow-disks", "hung-leader-disk", "hung-follower-disk")
+OUTAGES: Final = (*DISK_OUTAGES, "silent-leader", "silent-address")
+"""The faults of `live.outages`, which come before all others."""
+OUTAGE_SECONDS_MAX: Final = 12.0
+"""Longer than the default lease."""
 GROUPS: Final = {
     "kill": ("kill", "kill-leader", "kill-minority", "kill-majority", "kill-all"),
     "restart": ("rolling-restart",),
@@ -29,6 +34,7 @@ GROUPS: Final = {
     "power": ("power", "power-all"),
     "wipe": ("wipe",),
     "hand-over": ("hand-over",),
+    "outages": OUTAGES,
 }
 """What `--nemesis` takes, beside the kinds themselves."""
 KINDS: Final = tuple(kind for kinds in GROUPS.values() for kind in kinds)
@@ -68,3 +74,13 @@ def draw(rng: Rng, *, begin: int, end: int, kinds: tuple[str, ...]) -> list[Faul
         after = 0.4 * duration if rng.chance(OVERLAP) else duration
         at += int(after) + rng.between(*GAP_MS) * MILLISECOND
     return plan
+
+
+def draw_outages(rng: Rng, *, seconds: float, kinds: tuple[str, ...]) -> list[Fault]:
+    """Return each outage among `kinds` once, in a random order, lasting `seconds` up to `OUTAGE_SECONDS_MAX`."""
+    chosen = [kind for kind in kinds if kind in OUTAGES]
+    duration = int(min(seconds, OUTAGE_SECONDS_MAX) * SECOND)
+    return [
+        Fault(number * duration, kind, duration, rng.bits())
+        for number, kind in enumerate(rng.sample(chosen, len(chosen)))
+    ]

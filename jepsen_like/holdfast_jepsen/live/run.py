@@ -2,6 +2,7 @@
 
     start      nodes elect, every client is answered once
     quiet      so that there is a throughput to compare with
+    outages    one after the other, each with holders that must lose no lock
     faults     the plan
     healed     everything is mended; the clients go on
     last word  a new client gets every key and gives it back; the nodes must agree, to the hash of their states
@@ -17,7 +18,7 @@ import contextlib
 import shutil
 import time
 from collections import Counter
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 import aiohttp
@@ -26,7 +27,17 @@ from holdfast.stores.capabilities import SupportedOperations
 from holdfast_jepsen.checker import ledger as checker
 from holdfast_jepsen.checker.payments import Audit
 from holdfast_jepsen.history import History
-from holdfast_jepsen.live import disk, judge, ledger, mutant, namespaces, payments, plan, stores
+from holdfast_jepsen.live import (
+    disk,
+    judge,
+    ledger,
+    mutant,
+    namespaces,
+    outages,
+    payments,
+    plan,
+    stores,
+)
 from holdfast_jepsen.live.client import KeptHistory, LiveClient, RealWorld, read_histories
 from holdfast_jepsen.live.client_nemesis import ClientNemesis
 from holdfast_jepsen.live.clients import Clients
@@ -34,10 +45,10 @@ from holdfast_jepsen.live.cluster import LiveCluster
 from holdfast_jepsen.live.disk import SmallDisk
 from holdfast_jepsen.live.judge import Afterwards
 from holdfast_jepsen.live.namespaces import Namespaces
-from holdfast_jepsen.live.nemesis import Nemesis
 from holdfast_jepsen.live.network import Network, Unavailable
 from holdfast_jepsen.live.node import Around
 from holdfast_jepsen.live.proxies import Proxies
+from holdfast_jepsen.live.slow_disk import SlowDisk
 from holdfast_jepsen.live.worker import mix_of
 from holdfast_jepsen.sim.rng import Rng
 from holdfast_jepsen.sim.world import SECOND
@@ -244,8 +255,12 @@ async def _on_cluster(stage: _Stage) -> LiveOutcome:
     async with contextlib.AsyncExitStack() as stack:
         limit = aiohttp.ClientTimeout(total=HTTP_SECONDS)
         await stack.enter_async_context(network)  # type: ignore[arg-type]
-        kinds = possible(options.nemesis, network.cannot() | disk.cannot(), say)
+        kinds = possible(options.nemesis, network.cannot() | disk.cannot() | outages.cannot(), say)
         cluster = LiveCluster(directory, network, nodes=options.nodes, around=around)
+        if any(kind in plan.DISK_OUTAGES for kind in kinds):
+            cluster.slow_disks = {
+                name: SlowDisk(directory / f"{name}.disk") for name in cluster.names
+            }
         disks: dict[str, SmallDisk] = {}
         if "disk-full" in kinds:
             for name in cluster.names:
@@ -259,7 +274,9 @@ async def _on_cluster(stage: _Stage) -> LiveOutcome:
         )  # fmt: skip
         clients = stage.clients(subject.urls, skewed="clock" in kinds)
         stack.push_async_callback(clients.end)
-        nemesis = Nemesis(cluster, clients, http, disks, say, lambda: int(stage.world.now))
+        nemesis = outages.OutageNemesis(
+            cluster, clients, http, disks, say, lambda: int(stage.world.now)
+        )
         return await _play(stage, subject, clients, nemesis, kinds)
 
 
@@ -277,10 +294,19 @@ async def _play(
     around = min(max(options.seconds / 5, AROUND_SECONDS[0]), AROUND_SECONDS[1])
     await asyncio.sleep(around)
     begin = world.now
-    end = begin + int(options.seconds * SECOND)
-    faults = plan.draw(Rng(options.seed, "live faults"), begin=0, end=end - begin, kinds=kinds)
+    faults = []
+    for drawn in plan.draw_outages(
+        Rng(options.seed, "outages"), seconds=options.seconds, kinds=kinds
+    ):
+        faults.append(replace(drawn, at=world.now - begin))
+        await nemesis.act(faults[-1])
+    offset = world.now - begin if faults else 0
+    kinds = tuple(kind for kind in kinds if kind not in plan.OUTAGES)
+    length = offset + (int(options.seconds * SECOND) if kinds or not faults else 0)
+    others = plan.draw(Rng(options.seed, "live faults"), begin=offset, end=length, kinds=kinds)
+    faults += others
     stage.set_worker_fault_rate(payments.FAULT_RATE)
-    await _faults(faults, begin, end, stage, nemesis, clients)
+    await _faults(others, begin, begin + length, stage, nemesis, clients)
     stage.set_worker_fault_rate(0.0)
     healing = world.now
     say("healing")
@@ -350,7 +376,7 @@ async def _faults(
         await clients.restart_exited()
         seconds = (world.now - begin) / SECOND
         say(
-            f"\r{seconds:5.0f} s of {(end - begin) / SECOND:.0f}  {sum(nemesis.fired.values())} faults of {len(faults)}"
+            f"\r{seconds:5.0f} s of {(end - begin) / SECOND:.0f}  {len(acting)} faults of {len(faults)}"
         )
         await asyncio.sleep(LOOK_SECONDS)
     for task in acting:
