@@ -22,6 +22,7 @@ from holdfast.cli.cluster_poll import (
     find_refused_nodes,
 )
 from holdfast.cli.finding import Finding, Severity
+from holdfast.cli.slow_disks import explain_slow_disks
 from holdfast.errors import HoldfastError, NotAllowed, Refused
 from holdfast.results.reports import NodeReport
 from holdfast.wire import Code
@@ -57,6 +58,7 @@ def diagnose(first: ClusterPoll, second: ClusterPoll, *, now_ms: int) -> list[Fi
         findings += _check_clock_drift(first, second)
         findings += _check_certificates(second, now_ms)
         findings += _check_leader_changes_and_stalls(first, second)
+        findings = explain_slow_disks(findings, second)
     return sort_by_severity(findings)
 
 

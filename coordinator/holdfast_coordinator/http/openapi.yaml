@@ -2286,6 +2286,18 @@ components:
             median_us: {$ref: "#/components/schemas/Count"}
             p99_us: {$ref: "#/components/schemas/Count"}
             longest_us: {$ref: "#/components/schemas/Count"}
+        timing:
+          description: The timeouts in force, which back off while disks or the network are slow.
+          type: object
+          required: [election_ms_min, election_ms_max, quorum_check_ms, backoff_ms, slow_sync_ms, elections_without_leader, slow_disk_transfers]
+          properties:
+            election_ms_min: {$ref: "#/components/schemas/Count"}
+            election_ms_max: {$ref: "#/components/schemas/Count"}
+            quorum_check_ms: {$ref: "#/components/schemas/Count", description: The time without responses from a quorum after which a leader steps down.}
+            backoff_ms: {$ref: "#/components/schemas/Count", description: The amount by which `quorum_check_ms` exceeds its configured value.}
+            slow_sync_ms: {$ref: "#/components/schemas/Count", description: "The usual duration of a sync if the disk is persistently slow, or 0."}
+            elections_without_leader: {$ref: "#/components/schemas/Count", description: Terms that the node has entered since it last knew a leader.}
+            slow_disk_transfers: {$ref: "#/components/schemas/Count", description: Leadership transfers that the node has started because its disk was slow.}
         storage:
           type: object
           required: [journal_bytes, log_entries, snapshot_index, free_bytes, used_bytes, store_bytes]

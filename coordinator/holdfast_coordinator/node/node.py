@@ -375,6 +375,7 @@ class Node:
             boot=engine.boot_number,
             peers=tuple(self._members.peer_reports(engine.connected_peers)),
             vitals=self.vitals(),
+            timing=engine.timing,
         )
 
     # -- the engine's host -----------------------------------------------------------------------------

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal
 
 from holdfast_coordinator.config import HistorySettings
+from holdfast_coordinator.raft.ports import TimingStatus
 
 if TYPE_CHECKING:
     from holdfast.table import Machine
@@ -118,3 +119,4 @@ class NodeReport:
     """The number of times this node's data directory has been opened."""
     peers: tuple[PeerReport, ...] = ()
     vitals: ProcessHealth = ProcessHealth()
+    timing: TimingStatus = field(default_factory=TimingStatus)

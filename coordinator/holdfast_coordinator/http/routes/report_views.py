@@ -16,6 +16,7 @@ from holdfast_coordinator.node.report import (
     LimitUsage,
     PeerReport,
 )
+from holdfast_coordinator.raft.ports import TimingStatus
 
 if TYPE_CHECKING:
     from holdfast.table.machine import Machine
@@ -106,6 +107,7 @@ class NodeReportView(msgspec.Struct, frozen=True):
     stalls: int
     peers: list[PeerReport]
     syncs: DiskSyncTimes
+    timing: TimingStatus
     storage: StorageView
     certificates: list[CertificateReport]
     settings: dict[str, str]
@@ -143,6 +145,7 @@ def build_node_report_view(context: HandlerContext, machine: Machine) -> NodeRep
         stalls=vitals.stalls,
         peers=list(report.peers),
         syncs=vitals.syncs,
+        timing=report.timing,
         storage=StorageView(
             storage.journal_bytes,
             storage.log_entries,

@@ -1,0 +1,68 @@
+"""`holdfast doctor` names slow disks and backed-off timeouts, each with its remedy."""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+from typing import Any
+
+import pytest
+
+from holdfast.cli.diagnosis import diagnose
+from holdfast.cli.finding import Finding
+from holdfast.cli.slow_disks import explain_slow_disks
+from holdfast_coordinator.raft.ports import TimingStatus
+
+from .test_doctor import NAMES, NOW_MS, look
+
+BACKED_OFF = {"election_ms_max": 4000, "quorum_check_ms": 4000, "backoff_ms": 3200}
+
+
+def timing(**fields: int) -> dict[str, Any]:
+    return {"timing": asdict(TimingStatus(**fields))}
+
+
+def find_problems(**changed: dict[str, Any]) -> list[Finding]:
+    first, second = look(0.0), look(10.0, **changed)
+    return [each for each in diagnose(first, second, now_ms=NOW_MS) if each.severity != "ok"]
+
+
+def test_healthy_nodes_add_no_finding() -> None:
+    assert explain_slow_disks([], look(**dict.fromkeys(NAMES, timing()))) == []
+
+
+@pytest.mark.parametrize("leader", [timing(slow_sync_ms=60), {"syncs__median_us": 60_000}])
+def test_a_slow_leader_is_named_in_any_version(leader: dict[str, Any]) -> None:
+    (finding,) = find_problems(n1=leader | {"syncs__p99_us": 70_000})
+    assert (finding.nodes, finding.severity) == (("n1",), "bad")
+    assert "leader's disk is slow: fsync takes 60 ms" in finding.seen
+    assert "holdfast step-down" in finding.advice
+
+
+def test_a_former_leader_gets_no_advice_about_its_cpu() -> None:
+    (finding,) = find_problems(n2=timing(slow_sync_ms=90, slow_disk_transfers=1) | {"stalls": 9})
+    assert "transferred its leadership" in finding.seen
+    assert "faster, dedicated disk" in finding.advice
+
+
+def test_all_disks_slow_is_one_finding_that_explains_the_backoff() -> None:
+    disks, timeouts = find_problems(**dict.fromkeys(NAMES, timing(slow_sync_ms=500, **BACKED_OFF)))
+    assert (disks.nodes, timeouts.nodes) == (NAMES, NAMES)
+    assert disks.seen.startswith("all disks are slow")
+    assert "step-down" not in disks.advice
+    assert "4.0 s because disks are slow" in timeouts.seen
+
+
+@pytest.mark.parametrize(
+    ("node", "cause", "remedy"),
+    [
+        (timing(quorum_check_ms=3000, backoff_ms=2200), "quorum responds slowly", "packet loss"),
+        (timing(elections_without_leader=4, **BACKED_OFF) | {"leader": None}, "no winner", "delay"),
+        (timing(**BACKED_OFF), "a recent fsync", "I/O quota"),
+    ],
+)
+def test_a_backoff_without_slow_disks_names_its_cause(
+    node: dict[str, Any], cause: str, remedy: str
+) -> None:
+    (finding,) = [each for each in find_problems(n1=node) if each.check == "timeouts"]
+    assert cause in finding.seen
+    assert remedy in finding.advice
