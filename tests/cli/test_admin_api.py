@@ -183,3 +183,14 @@ async def test_a_change_of_members_that_is_forbidden_is_not_tried_again(node: No
         node.refuses(403, "forbidden")
         with pytest.raises(admin_api.AdminRequestError, match="because of forbidden"):
             await world.remove_member("n4")
+
+
+def test_a_conflict_is_not_hidden_by_a_later_node_without_a_leader(node: Node) -> None:
+    """The node to be replaced knows no leader, and may be the last endpoint."""
+    node.on_call = lambda: node.refuses(
+        *((409, "conflict") if len(node.paths) % 2 else (503, "no_leader"))
+    )
+    port = node.server.server_port
+    endpoints = f"127.0.0.1:{port},localhost:{port}"
+    result = CliRunner().invoke(command, ["replace-node", "n3", "--endpoints", endpoints])
+    assert (result.exit_code, "because of conflict" in result.stderr) == (1, True)

@@ -140,7 +140,7 @@ async def _send_with_failover(
     from holdfast.connection.connect_errors import CONNECT_ERRORS
 
     message, exit_code = "no node of the cluster responded", exit_codes.UNREACHABLE
-    code, may_have_acted = None, False
+    code, may_have_acted, has_conflict = None, False, False
     for url in urls:
         target = f"{url}{wire.API_PREFIX}/cluster/{action}"
         try:
@@ -159,8 +159,11 @@ async def _send_with_failover(
             continue  # an older node lacks the route; the earlier node's reason is more useful
         code = payload.get("code")
         may_have_acted |= response.status >= 500 and code not in (Code.NO_LEADER, Code.OVERLOADED)
-        message = str(payload.get("detail", f"{url} returned HTTP {response.status}"))
-        exit_code = exit_code_for_error(code)
+        # A node that is cut off or refused knows less than one that has stated a conflict.
+        if not (has_conflict and code == Code.NO_LEADER):
+            message = str(payload.get("detail", f"{url} returned HTTP {response.status}"))
+            exit_code = exit_code_for_error(code)
+        has_conflict |= code == Code.CONFLICT
         if code not in failover_codes:
             break
     failure = AdminRequestError(message, exit_code, code)

@@ -93,12 +93,10 @@ class AdminCommands:
 
     async def replace_node(self, name: str) -> None:
         """Admit the new data directory of node `name`, and wait until the admission is committed."""
-        if self._leader is None:
-            raise AdminRefused(
-                "no_leader",
-                f"cannot replace {name}: there is no leader; retry later. {LOST_QUORUM_ADVICE}",
-            )
-        kernel, leader = self._require_leader(f"replace {name}")
+        is_rolled_back = self._resources.refused_directories.get(name) == ROLLED_BACK
+        if is_rolled_back and (name == self._node or self._leader is not None):
+            raise AdminRefused("conflict", explain_refusal(name, ROLLED_BACK))
+        kernel, leader = self._require_leader(f"replace {name}", f". {LOST_QUORUM_ADVICE}")
         registry, network = self._resources.book, self._resources.network
         assert registry is not None  # noqa: S101
         if name == self._node or (network is not None and name in network.connected_peers):
@@ -107,8 +105,6 @@ class AdminCommands:
                 f"{name} is running with its registered data directory; there is nothing to replace",
             )
         directory = registry.refused.get(name)
-        if directory is None and self._resources.refused_directories.get(name) == ROLLED_BACK:
-            raise AdminRefused("conflict", explain_refusal(name, ROLLED_BACK))
         if directory is None:
             raise AdminRefused(
                 "conflict",
@@ -221,10 +217,12 @@ class AdminCommands:
         kernel = self._scheduler.running_kernel
         return None if kernel is None else kernel.leader
 
-    def _require_leader(self, action: str) -> tuple[Kernel, str]:
+    def _require_leader(self, action: str, advice: str = "") -> tuple[Kernel, str]:
         kernel = self._scheduler.running_kernel
         if kernel is None or kernel.leader is None:
-            raise AdminRefused("no_leader", f"cannot {action}: there is no leader; retry later")
+            raise AdminRefused(
+                "no_leader", f"cannot {action}: there is no leader; retry later{advice}"
+            )
         return kernel, kernel.leader
 
     def _send_to_leader(self, leader: str, message: Message) -> None:
