@@ -45,9 +45,18 @@ def encode_redis_refusal(message: str) -> bytes:
 
 
 class StallResponder:
-    """The acceptor that refuses the new connections of one port, on the watchdog's event loop."""
+    """The acceptor that refuses the new connections of one port, on the watchdog's event loop.
 
-    def __init__(self, listener: ConnectionListener, encode: Callable[[str], bytes]) -> None:
+    `is_blocked` returns whether the node's event loop is still blocked, so that refusals end before the next sample.
+    """
+
+    def __init__(
+        self,
+        listener: ConnectionListener,
+        encode: Callable[[str], bytes],
+        is_blocked: Callable[[], bool],
+    ) -> None:
+        self._is_blocked = is_blocked
         self.listener = listener
         self._encode = encode
         self._response = b""
@@ -65,7 +74,7 @@ class StallResponder:
             asyncio.get_running_loop().remove_reader(listening)
 
     def _accept_connection(self, listening: socket.socket) -> None:
-        if len(self._tasks) >= CONNECTIONS_MAX:
+        if len(self._tasks) >= CONNECTIONS_MAX or not self._is_blocked():
             self.stop_accepting()  # until the next sample
             return
         try:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import structlog
@@ -37,9 +36,9 @@ class StallWatchdog:
         self, node: str, http: ConnectionListener, redis: ConnectionListener | None = None
     ) -> None:
         self._node = node
-        self._responders = [StallResponder(http, encode_http_refusal)]
+        self._responders = [StallResponder(http, encode_http_refusal, self._is_blocked)]
         if redis is not None:
-            self._responders.append(StallResponder(redis, encode_redis_refusal))
+            self._responders.append(StallResponder(redis, encode_redis_refusal, self._is_blocked))
         self._watched_loop = asyncio.get_running_loop()
         self._watched_thread = threading.get_ident()
         self._detector = StallDetector()
@@ -85,7 +84,7 @@ class StallWatchdog:
         elif was_stalled:
             self._stop_accepting()
             self._watched_loop.call_soon_threadsafe(
-                partial(log.warning, "node_resumed", stalled_seconds=round(seconds, 1))
+                lambda: log.warning("node_resumed", stalled_seconds=round(seconds, 1))
             )
 
     def _ping_watched_loop(self) -> BlockingCall | None:
@@ -95,6 +94,9 @@ class StallWatchdog:
         self._is_ping_pending = True
         self._watched_loop.call_soon_threadsafe(self._answer_ping)
         return None
+
+    def _is_blocked(self) -> bool:
+        return self._is_ping_pending
 
     def _answer_ping(self) -> None:
         self._is_ping_pending = False
@@ -106,7 +108,13 @@ class StallWatchdog:
     def _log_stall(self, call: BlockingCall) -> None:
         """Log a stall from another thread, because the log may be on the disk that hangs."""
         if self._log_thread is None or not self._log_thread.is_alive():
-            fields = {"cause": call.cause.value, "call": call.function}
-            write = partial(log.error, "node_stalled", reason=_REASONS[call.cause], **fields)
-            self._log_thread = threading.Thread(target=write, name="stall log", daemon=True)
+            self._log_thread = threading.Thread(
+                target=_write_stall_event, args=(call,), name="stall log", daemon=True
+            )
             self._log_thread.start()
+
+
+def _write_stall_event(call: BlockingCall) -> None:
+    log.error(
+        "node_stalled", cause=call.cause.value, call=call.function, reason=_REASONS[call.cause]
+    )

@@ -87,7 +87,7 @@ def acquire(port: int, tls: ssl.SSLContext | None = None):
 
 
 async def acquire_after_stall(port: int) -> int:
-    """Return the first status other than 503; the watchdog refuses until its next sample."""
+    """Return the first status other than 503; the watchdog refuses until the loop has answered its ping."""
     for _ in range(10_000):
         status, _ = await asyncio.to_thread(acquire, port)
         if status != 503:
