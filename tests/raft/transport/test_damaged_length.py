@@ -1,0 +1,37 @@
+"""A frame whose length prefix was damaged must not stall its connection."""
+
+from __future__ import annotations
+
+from holdfast_coordinator.raft.transport.frames import LENGTH_BYTES, LENGTH_PREFIX
+from holdfast_coordinator.raft.transport.peer_connection import (
+    IDLE_TIMEOUT_SECONDS,
+    PARTIAL_FRAME_BYTES_MIN,
+    PING_SECONDS,
+)
+
+from .test_peer_connection import Pair, Time, pair, time
+
+__all__ = ["pair", "time"]
+
+PINGS_PER_TIMEOUT = round(IDLE_TIMEOUT_SECONDS / PING_SECONDS)
+
+
+async def test_a_length_that_is_too_large_closes_the_connection(pair: Pair, time: Time) -> None:
+    """Later frames keep arriving, so the peer is not silent, but they only fill the announced length."""
+    pair.one.network.send_application_messages("n2", [b"x"])
+    frame = pair.one.wire.written.pop()
+    pair.one.wire.written.append(LENGTH_PREFIX.pack(2**20) + frame[LENGTH_BYTES:])
+    for _ in range(PINGS_PER_TIMEOUT + 2):
+        pair.carry()
+        time.pass_by(PING_SECONDS)
+    assert pair.two.rejected == {"incomplete frame": 1}
+
+
+async def test_a_large_frame_may_take_longer_than_the_idle_timeout(pair: Pair, time: Time) -> None:
+    pair.one.network.send_application_messages("n2", [bytes(4 * PARTIAL_FRAME_BYTES_MIN)])
+    frame, events = pair.one.wire.written.pop(), len(pair.two.ears.events)
+    piece = PARTIAL_FRAME_BYTES_MIN // 4
+    for offset in range(0, len(frame), piece):
+        pair.two.connection.data_received(frame[offset : offset + piece])
+        time.pass_by(PING_SECONDS)
+    assert (pair.two.rejected, len(pair.two.ears.events)) == ({}, events + 1)
