@@ -6,7 +6,7 @@ as healthy. Clocks are compared only by rate, as precisely as the round-trip tim
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import asdict, replace
 from itertools import combinations
 from typing import Any, Final
@@ -15,6 +15,7 @@ from holdfast.cli.availability import check_availability
 from holdfast.cli.capacity import DAY_MS, check_disk_space, check_history_budget, check_limits
 from holdfast.cli.cluster_poll import (
     ClusterPoll,
+    find_best_informed,
     find_connected_nodes,
     find_learners,
     find_members,
@@ -218,7 +219,7 @@ def _check_settings_match(poll: ClusterPoll) -> list[Finding]:
         for report in poll.reports:
             if name in report.raw["settings"]:
                 values.setdefault(str(report.raw["settings"][name]), []).append(report.node)
-        if len(values) == 1:
+        if len(values) == 1 or (name == "nodes" and _differ_only_in_members(poll, values)):
             continue
         seen = f"{name} differs: " + "; ".join(
             f"{', '.join(nodes)}: {value}" for value, nodes in sorted(values.items())
@@ -236,6 +237,13 @@ def _check_settings_match(poll: ClusterPoll) -> list[Finding]:
             )
         findings.append(Finding("settings", severity, _node_names(poll), seen, advice))
     return findings or _build_ok_finding(poll, "settings", "all nodes have the same settings")
+
+
+def _differ_only_in_members(poll: ClusterPoll, node_lists: Iterable[str]) -> bool:
+    """Return whether the files agree on every node that they share, in a cluster whose log already defines the members."""
+    nodes = {node for node_list in node_lists for node in node_list.split("; ")}
+    names = {node.partition(" ")[0] for node in nodes}
+    return len(names) == len(nodes) and find_best_informed(poll) is not None
 
 
 def _differs_only_between_versions(poll: ClusterPoll, setting: str) -> bool:

@@ -252,6 +252,16 @@ def test_a_learner_counts_in_no_quorum_and_gets_one_finding(is_connected: bool) 
     assert seen == ["the cluster tolerates one node failure"]
 
 
+@pytest.mark.parametrize(
+    ("nodes", "expected"), [("n1 raft a; n4 raft d", []), ("n1 raft b", ["settings"])]
+)
+def test_a_file_may_list_more_nodes_but_not_other_addresses(
+    nodes: str, expected: list[str]
+) -> None:
+    poll = look(n1={"settings__nodes": "n1 raft a"}, n2={"settings__nodes": nodes})
+    assert [each.check for each in wrong(poll)] == expected
+
+
 def test_an_upgrade_blames_neither_the_network_nor_the_file() -> None:
     """n3 restarts during the check, as a version with another default."""
     reports = {name: cut_off(name, "n3") for name in NAMES}
