@@ -34,6 +34,7 @@ from holdfast.options import (
 )
 from holdfast.runtime import forks
 from holdfast.runtime.contexts import ThreadHolderIdentity
+from holdfast.runtime.threads import new_caller_local
 from holdfast.sessions import holds
 from holdfast.sessions.caller_requests import record_acquire
 from holdfast.settings import TIMEOUT_SECONDS, TTL_SECONDS, Ports, Settings, settings_of
@@ -428,6 +429,8 @@ class Client(BlockingClusterCalls):
                 weakref.finalize(self, thread.begin_stop).atexit = False
                 # A signal handler may have started a thread or closed the client in the meantime.
                 if self._loop_thread_if_running() is None and not self._is_closed:
+                    # Only now: gunicorn patches with gevent after the client was created.
+                    self._local = new_caller_local()
                     self._thread = thread
                 else:
                     thread.begin_stop()

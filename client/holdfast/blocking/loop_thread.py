@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import atexit
+import functools
 import logging
 import os
 import threading
@@ -26,14 +27,19 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from holdfast.blocking.grant import make_grant_factory
 from holdfast.client import AsyncClient
 from holdfast.errors import ClientClosed
+from holdfast.runtime import forks
 from holdfast.runtime.clock import BootClock
-from holdfast.runtime.threads import CALLBACK_EXECUTOR, DNS_EXECUTOR
+from holdfast.runtime.threads import CALLBACK_EXECUTOR, DNS_EXECUTOR, is_patched_by_gevent
 from holdfast.sessions.holds import describe_grants, describe_holder
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
+    from holdfast.blocking.gevent_thread import HubResult, NativeThread
     from holdfast.settings import Ports, Settings
+
+    Outcome = tuple[Any, BaseException | None]
+    OutcomeQueue = SimpleQueue[Outcome] | HubResult[Outcome]
 
 log: logging.Logger = logging.getLogger("holdfast")
 
@@ -42,6 +48,11 @@ T = TypeVar("T")
 SHUTDOWN_SECONDS: Final = 10.0
 """How long closing waits for the event loop thread to end before leaving it to die with the process."""
 
+CLOSED_MESSAGE: Final = "the client was closed"
+FORKED_MESSAGE: Final = (
+    "this object belongs to the parent of this forked process; create a new one here"
+)
+
 
 class LoopThread:
     """A background thread with an event loop and an asynchronous client, usable only in the process that created it."""
@@ -49,15 +60,48 @@ class LoopThread:
     def __init__(self, settings: Settings, ports: Ports) -> None:
         self._pid = os.getpid()
         self.is_stopped: bool = False
-        self._loop = _new_loop()
-        self.client: AsyncClient = AsyncClient(settings, ports, make_grant=make_grant_factory(self))
-        # A daemon: a process that ends without `close` must not hang on it; its session ends by the TTL.
-        self._thread = threading.Thread(target=self._run_loop, name="holdfast", daemon=True)
         self._calls: set[CrossThreadCall] = set()
         self._has_ended = False
-        self._thread.start()
-        CALLBACK_EXECUTOR.prestart_thread()
+        self._end_reason = CLOSED_MESSAGE
+        self._runs_on: threading.Thread | None = None
+        self._thread: threading.Thread | NativeThread
+        self._new_queue: Callable[[], OutcomeQueue] = SimpleQueue
+        prepare = functools.partial(self._create_client, settings, ports)
+        if is_patched_by_gevent():
+            self._start_under_gevent(prepare)
+        else:
+            self._start(prepare)
         _threads.add(self)
+
+    def _create_client(
+        self, settings: Settings, ports: Ports, loop: asyncio.AbstractEventLoop
+    ) -> None:
+        self._loop = loop
+        self.client: AsyncClient = AsyncClient(settings, ports, make_grant=make_grant_factory(self))
+
+    def _start(self, prepare: Callable[[asyncio.AbstractEventLoop], None]) -> None:
+        CALLBACK_EXECUTOR.prestart_thread()
+        prepare(_new_loop())
+        # A daemon: a process that ends without `close` must not hang on it; its session ends by the TTL.
+        self._thread = threading.Thread(target=self._run_loop, name="holdfast", daemon=True)
+        try:
+            self._thread.start()
+        except RuntimeError:
+            self._loop.close()
+            raise
+
+    def _start_under_gevent(self, prepare: Callable[[asyncio.AbstractEventLoop], None]) -> None:
+        from holdfast.blocking import gevent_thread
+
+        self._new_queue = gevent_thread.HubResult
+        self._thread = gevent_thread.NativeThread()
+        self._thread.start(prepare, self._run_loop)
+        forks.register_for_fork_reset(self)
+
+    def _reset_after_fork(self) -> None:
+        """Fail the calls of waiting greenlets in a forked child. Unlike threads, they survive the fork."""
+        for call in list(self._calls):
+            call.done.put((None, ClientClosed(FORKED_MESSAGE)))
 
     def run_coroutine(
         self,
@@ -71,16 +115,14 @@ class LoopThread:
         """
         if not self.is_in_this_process:
             work.close()
-            raise ClientClosed(
-                "this object belongs to the parent of this forked process; create a new one here"
-            )
-        if threading.current_thread() is self._thread:
+            raise ClientClosed(FORKED_MESSAGE)
+        if threading.current_thread() is self._runs_on:
             work.close()
             raise RuntimeError("the blocking client cannot be used on its own event loop")
         if self.is_stopped:
             work.close()
-            raise ClientClosed("the client was closed")
-        call = CrossThreadCall(work, undo_result, self._calls)
+            raise ClientClosed(CLOSED_MESSAGE)
+        call = CrossThreadCall(work, undo_result, self._calls, self._new_queue)
         try:
             self._submit_call(call)
             outcome, error = call.done.get()
@@ -103,7 +145,7 @@ class LoopThread:
         self._calls.add(call)
         self.call_soon(CrossThreadCall.start, call)
         if self._has_ended:
-            call.fail_as_closed()
+            call.fail_as_closed(self._end_reason)
 
     @property
     def is_in_this_process(self) -> bool:
@@ -119,7 +161,7 @@ class LoopThread:
 
     def stop(self, seconds: float = SHUTDOWN_SECONDS) -> None:
         """Close the client and wait up to `seconds` for the thread to end. This is safe to repeat, or to call after a fork."""
-        if self.begin_stop() and threading.current_thread() is not self._thread:
+        if self.begin_stop() and threading.current_thread() is not self._runs_on:
             self._thread.join(seconds)
 
     def begin_stop(self) -> bool:
@@ -154,18 +196,22 @@ class LoopThread:
         self._ending.add_done_callback(lambda _: self._loop.stop())
 
     def _run_loop(self) -> None:
-        asyncio.set_event_loop(self._loop)
         try:
+            self._runs_on = threading.current_thread()
+            asyncio.set_event_loop(self._loop)
             self._loop.run_forever()
             rest = asyncio.all_tasks(self._loop)
             for task in rest:
                 task.cancel()
             self._loop.run_until_complete(asyncio.gather(*rest, return_exceptions=True))
             self._loop.run_until_complete(self._loop.shutdown_asyncgens())
+        except BaseException as error:
+            self._end_reason = f"the client's event loop failed with {error!r}; create a new client"
+            log.exception("the client's event loop failed, so its locks are no longer renewed")
         finally:
             self._has_ended = True
             for call in list(self._calls):  # submitted after the loop's last iteration
-                call.fail_as_closed()
+                call.fail_as_closed(self._end_reason)
             self._loop.close()
 
 
@@ -193,10 +239,11 @@ class CrossThreadCall:
         work: Coroutine[Any, Any, Any],
         undo_result: Callable[[Any], Coroutine[Any, Any, object] | None],
         calls: set[CrossThreadCall],
+        new_queue: Callable[[], OutcomeQueue] = SimpleQueue,
     ) -> None:
         """Prepare a call that removes itself from the set of pending `calls` when it ends."""
         # Result and error. A queue, because waiting for it holds no lock that the loop would need to put something in.
-        self.done: SimpleQueue[tuple[Any, BaseException | None]] = SimpleQueue()
+        self.done: OutcomeQueue = new_queue()
         self._work = work
         self._undo_result = undo_result
         self._calls = calls
@@ -218,17 +265,17 @@ class CrossThreadCall:
             if work is not None:
                 self._undo_task = asyncio.get_running_loop().create_task(work)
 
-    def fail_as_closed(self) -> None:
+    def fail_as_closed(self, reason: str = CLOSED_MESSAGE) -> None:
         """Fail the call with `ClientClosed` because the loop has ended. This is safe to repeat."""
         self._calls.discard(self)
         if self._task is None:
             self._work.close()
-        self.done.put((None, ClientClosed("the client was closed")))
+        self.done.put((None, ClientClosed(reason)))
 
     def _deliver_result(self, task: asyncio.Task[Any]) -> None:
         self._calls.discard(self)
         if task.cancelled():
-            self.done.put((None, ClientClosed("the client was closed")))
+            self.done.put((None, ClientClosed(CLOSED_MESSAGE)))
         elif (error := task.exception()) is not None:
             self.done.put((None, error))
         else:

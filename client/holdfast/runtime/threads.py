@@ -10,11 +10,12 @@ Invariants:
 
 from __future__ import annotations
 
+import sys
 import threading
 from collections import deque
 from concurrent.futures import Executor, Future
 from queue import SimpleQueue
-from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, cast
 
 from holdfast.runtime import forks
 
@@ -26,6 +27,23 @@ T = TypeVar("T")
 
 QUEUED_CALLS_MAX: Final = 10_000
 """The maximum number of calls queued for a thread pool, sized for a client that loses all its locks at once."""
+
+
+def is_patched_by_gevent() -> bool:
+    """Return whether gevent has patched the modules that an event loop thread needs. This does not import gevent."""
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey is not None and any(
+        monkey.is_module_patched(name) for name in ("threading", "socket", "selectors")
+    )
+
+
+def new_caller_local() -> threading.local:
+    """Create storage that is local to each thread, or to each greenlet if gevent has patched the program by now."""
+    if not is_patched_by_gevent():
+        return threading.local()
+    from gevent.local import local
+
+    return cast("threading.local", local())
 
 
 class DaemonThreadPool(Executor):
@@ -47,8 +65,8 @@ class DaemonThreadPool(Executor):
     def prestart_thread(self) -> None:
         """Start one worker thread in advance, because Python cannot start threads during shutdown."""
         if not self._threads:
-            self._idle.append(None)
             self._start_thread_if_below_max()
+            self._idle.append(None)
 
     def submit(self, work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Queue `work` and return its future. Raise `RuntimeError` if the queue is full or no thread can be started."""

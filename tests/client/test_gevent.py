@@ -1,0 +1,48 @@
+"""The blocking client under gevent, in subprocesses because patching cannot be undone."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import holdfast
+
+PROGRAM = Path(__file__).with_name("gevent_program.py")
+BASICS = ("several_clients", "greenlets_are_separate_holders", "callbacks_run_on_the_main_hub")
+
+pytestmark = pytest.mark.slow
+
+
+def run_python(*arguments: str | Path) -> str:
+    """Run Python and return its output, asserting that it succeeded without a traceback."""
+    ran = subprocess.run(  # noqa: S603 - our own program
+        [sys.executable, *arguments], capture_output=True, text=True, timeout=120, check=False
+    )
+    assert (ran.returncode, "Traceback" in ran.stderr) == (0, False), ran.stderr
+    return ran.stdout
+
+
+@pytest.mark.cluster
+@pytest.mark.parametrize("when", ["first", "after-import", "after-fork"])
+def test_the_client_works_whenever_gevent_patches(when: str, cluster_endpoints: str) -> None:
+    scenarios = () if when == "first" else (*BASICS, "exit_releases_locks")
+    assert run_python(PROGRAM, when, cluster_endpoints, *scenarios) == "done\n"
+    with holdfast.connect_sync(cluster_endpoints) as hf:
+        assert hf.acquire_lock(f"gevent/{when}/exit")
+
+
+def test_a_store_with_worker_threads_works(tmp_path: Path) -> None:
+    address = f"sqlite:///{tmp_path}/locks.db"
+    assert run_python(PROGRAM, "first", address, "several_clients") == "done\n"
+
+
+def test_other_programs_do_not_import_gevent() -> None:
+    program = (
+        "import sys, holdfast\n"
+        "with holdfast.connect_sync('memory://') as hf, hf.lock('k'):\n"
+        "    print([name for name in sys.modules if 'gevent' in name])"
+    )
+    assert run_python("-c", program) == "[]\n"
