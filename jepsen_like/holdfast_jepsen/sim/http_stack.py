@@ -151,8 +151,9 @@ def _hashing_in_order_of_use() -> Iterator[None]:
         for name, module in list(sys.modules.items())
         if name.startswith(MODULES_WITH_SETS)
         for each in vars(module).values()
-        if type(each) is type and each.__module__ == name and each.__hash__ is object.__hash__
+        if type(each) is type and each.__module__ == name
     ]
+    classes = [each for each in classes if each.__hash__ is object.__hash__]
     for each in classes:
         each.__hash__ = get_serial
     try:

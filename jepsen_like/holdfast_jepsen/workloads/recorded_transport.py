@@ -114,7 +114,7 @@ class _RecordedStream:
         finish = self._recorder.begin_attempt(request)
 
         def record(future: asyncio.Future[Any]) -> None:
-            result = None if future.cancelled() else future.result()
+            result: Any = None if future.cancelled() else future.result()
             if future is not call.future:  # the call is slow, and stays open under a new future
                 call.future.add_done_callback(record)
                 return
