@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 STALLS = ("pause-client", "slow-client")
 SECONDS = 5.0
-SEEDS_MAX = 20
+SEEDS_MAX = 60
 """For the control: it shows what it must within the first few."""
 
 

@@ -82,6 +82,8 @@ class _Node:
     acknowledged: tuple[int, int] = (0, 0)
     """(index, term of that entry): said to be on disk in the newest acknowledgement."""
     was_leader_in: int = -1
+    counts_in: int = -1
+    """The term of `matches`."""
     led_since: int = 0
     replaced: set[str] = field(default_factory=set)
     """Peers whose disk was lost since it began to lead: it learns of that in its own time (D37)."""
@@ -333,8 +335,8 @@ class RaftInvariants:
             known.was_leader_in = term
             known.led_since = server.world.now
             self._on_leader(server.name, term)
-            known.matches, known.counted = {}, {}
-            known.replaced = set()
+            if known.counts_in != term:  # else it resumes after a failed quorum check, with the same counts
+                known.counts_in, known.matches, known.counted, known.replaced = term, {}, {}, set()
             self._leader_was_elected(server, term)
             self._leader_is_complete(server)
             self.on_elected(server)
