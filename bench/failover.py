@@ -1,278 +1,263 @@
-"""How long nobody gets a lock when the leader dies, freezes, or hands over.
+"""Measure the time without grants, and the locks lost, that a client sees when the leader is killed, silent or slow.
 
-    .venv/bin/python bench/failover.py                       20 rounds of each, about four minutes with etcd
-    .venv/bin/python bench/failover.py --rounds 50 --json
-    .venv/bin/python bench/failover.py --peers ''            Holdfast alone
+    .venv/bin/python bench/failover.py                          Holdfast and etcd, at most four minutes
+    .venv/bin/python bench/failover.py --quick --only killed    one short round
+    .venv/bin/python bench/failover.py --peers ''               Holdfast alone
 
-Rule: what is measured is what a caller sees: three real node processes with fsync on and the default timing, plain HTTP, no client
-library. From the signal on, one caller at each surviving node asks for a lock that nobody else wants, again and again; the time to
-the first grant of a request that was sent after the signal is the unavailability. For the hand-over, callers at all nodes, the old
-leader included, go on all the time, and the longest time between two grants counts; not one of them may be refused. etcd, with its
-default timing, is asked in the same way (peers/etcd_failover.py).
+Each service runs three nodes with its default timing, and its clients know all endpoints. Holdfast's is the shipped Python
+client with its defaults; peers/etcd_failover.py describes etcd's. One client acquires and releases new keys in turn, and a
+round's figure is the longest time between two of its grants. The first round of each kind outlasts a lease, while other
+clients hold one lock each.
 
-    killed   SIGKILL of the leader: its sockets close, so the others need not wait for their election time
-    frozen   SIGSTOP of the leader: nothing closes, only the heartbeats stay away
-    handed   POST /v1/cluster/step-down at a node that does not lead
+    killed   SIGKILL: the leader's sockets close
+    silent   SIGSTOP: its sockets stay open, and nothing answers
+    slow     each sync of its disk takes 200 ms longer
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import contextlib
 import itertools
-import signal
 import sys
 import tempfile
-import time
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AsyncExitStack
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AbstractAsyncContextManager
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Any, Protocol
+from signal import SIGCONT, SIGKILL, SIGSTOP, Signals
+from typing import Any, Final, Protocol
 
-import aiohttp
-from field import names_of
 from measuring import answer, parser, percentile, say
-from peers import contender
-from peers.holdfast_cluster import Server
+from peers import etcd
+from peers.holdfast_failover import run_holdfast
 
-from holdfast_coordinator.local_cluster import LocalCluster
+import holdfast
+from holdfast_jepsen.live import slow_disk
 
-ROUNDS, QUICK_ROUNDS = 20, 2
-GRANT_SECONDS_MAX = 10.0
-HAND_OVER_LOAD_SECONDS = 0.4
-"""Of load before and after a hand-over: the gap is found in between."""
-TARGETS_MS = {"killed": (400, 1000), "frozen": (1000, None), "handed": (200, 200)}
-"""p50 and p99 that the project promises itself."""
+LABELS: Final = {
+    "killed": "leader killed",
+    "silent": "leader silent",
+    "slow": "leader's disk takes 200 ms",
+}
+SLOW_SYNC_SECONDS: Final = 0.2
+LONG_FAULT_SECONDS: Final = 11.0
+"""Longer than the lease of 10 s that both services' clients use."""
+SHORT_FAULT_SECONDS: Final = 2.0
+WARM_UP_SECONDS: Final = 1.0
+"""Time for a client to open its connections and find the leader."""
+GAP_SECONDS_MAX: Final = 15.0
+"""How long a fault is extended while the client still has no grant."""
+SECONDS_PER_KIND: Final = 28.0
+"""No round of a kind starts after this time, so that a whole run ends within four minutes."""
+HOLDERS: Final = 8
+PAUSE_SECONDS: Final = 0.005
+
+
+class User(Protocol):
+    """A client with one lease, which it renews."""
+
+    async def acquire(self, key: str) -> bool:
+        """Return whether a key that no other client uses was granted."""
+
+    async def release(self, key: str) -> None:
+        """Release a key."""
+
+    async def still_holds(self, key: str) -> bool:
+        """Ask the service whether the client has kept a key, which it then no longer needs."""
+
+
+class Service(Protocol):
+    """Three running nodes."""
+
+    disks: dict[str, slow_disk.SlowDisk]
+
+    def connect(self) -> AbstractAsyncContextManager[User]:
+        """Return a new client that knows every node."""
+
+    async def find_leader(self) -> str:
+        """Wait until every node names the same leader, and return it."""
+
+    def signal(self, node: str, number: Signals) -> None:
+        """Send a signal to a node's process."""
+
+    async def restart(self, node: str) -> None:
+        """Start a node that was killed."""
+
+
+@dataclass(frozen=True, slots=True)
+class Round:
+    """What the clients saw during one fault."""
+
+    gap_seconds: float
+    grants_per_second: float
+    locks_lost: int
 
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One kind of failover. Milliseconds without a grant."""
+    """The rounds of one service under one kind of fault. The rate and the locks are those of the first round."""
 
     contender: str
     kind: str
+    label: str
     rounds: int
     p50_ms: float
-    p99_ms: float
     max_ms: float
-    refused: int
+    grants_per_second: float
+    locks_lost: int
+    locks_held: int
 
 
-class Service(Protocol):
-    """Three nodes that can be asked one by one, and lose their leader."""
-
-    nodes: Sequence[str]
-
-    async def grant(self, node: str) -> bool:
-        """Take a lock of our own at this node and give it back. False: refused, or nobody was there."""
-
-    async def leader(self) -> str:
-        """The leader that every node names, once each of them is ready."""
-
-    def signal(self, node: str, number: signal.Signals) -> None: ...
-
-    async def start_again(self, node: str) -> None:
-        """After SIGKILL."""
+def longest_gap(grants: Sequence[float], began: float, ended: float) -> float:
+    """Return the longest time without a grant between two instants, including the times at both ends."""
+    instants = [began, *(at for at in grants if began < at < ended), ended]
+    return max(after - before for before, after in itertools.pairwise(instants))
 
 
-class Holdfast:
-    """The callers, and the cluster that they ask."""
-
-    def __init__(self, cluster: LocalCluster, http: aiohttp.ClientSession) -> None:
-        self.nodes = cluster.names
-        self._cluster = cluster
-        self._http = http
-        self._number = 0
-
-    async def grant(self, node: str) -> bool:
-        self._number += 1
-        body = {"key": f"failover/{self._number}", "ttl_ms": 60_000}
-        url = self._cluster.url(node)
-        try:
-            async with self._http.post(f"{url}/v1/locks/acquire", json=body) as response:
-                grant = await response.json(content_type=None)
-                if response.status != 200:
-                    return False
-            release = {"token": grant["token"], "session": grant["session"]}
-            async with self._http.post(f"{url}/v1/locks/release", json=release) as response:
-                await response.read()
-        except aiohttp.ClientError:
-            return False
-        return True
-
-    async def leader(self) -> str:
-        async with asyncio.timeout(GRANT_SECONDS_MAX):
-            while True:
-                named = {await self._leader_at(name) for name in self.nodes}
-                if len(named) == 1 and None not in named:
-                    return str(named.pop())
-                await asyncio.sleep(0.02)
-
-    async def _leader_at(self, node: str) -> str | None:
-        try:
-            async with self._http.get(f"{self._cluster.url(node)}/v1/cluster") as response:
-                leader: str | None = (await response.json(content_type=None))["leader"]
-                return leader
-        except aiohttp.ClientError:
-            return None
-
-    def signal(self, node: str, number: signal.Signals) -> None:
-        self._cluster.signal(node, number)
-
-    async def start_again(self, node: str) -> None:
-        await self._cluster.wait_for_exit(node)
-        await self._cluster.start(node)
-
-    async def step_down(self, leader: str) -> None:
-        """Ask another node that this one shall lead no more."""
-        other = next(name for name in self.nodes if name != leader)
-        url = f"{self._cluster.url(other)}/v1/cluster/step-down"
-        async with self._http.post(url) as response:
-            told: dict[str, Any] = await response.json(content_type=None)
-            if response.status != 200 or told["leader"] == leader:
-                raise SystemExit(f"the leader did not hand over: {told}")
-
-
-# -- one round of each kind: seconds without a grant, and how many were refused --------------------
-
-
-async def first_grant(service: Service, node: str) -> None:
-    while not await service.grant(node):  # noqa: ASYNC110 - other processes decide
-        await asyncio.sleep(0.005)
-
-
-async def without(service: Service, leader: str, number: signal.Signals) -> float:
-    """Send the signal; seconds until somebody gets a lock at another node."""
-    others = [name for name in service.nodes if name != leader]
-    for name in others:
-        await first_grant(service, name)  # the connections are there
-    began = time.perf_counter()
-    service.signal(leader, number)
-    asking = [asyncio.ensure_future(first_grant(service, name)) for name in others]
+@contextlib.asynccontextmanager
+async def disturb(service: Service, kind: str, node: str) -> AsyncIterator[None]:
+    """Keep a node under a fault for the duration of the block."""
+    if kind == "slow":
+        service.disks[node].set_delay(SLOW_SYNC_SECONDS)
+    else:
+        service.signal(node, SIGKILL if kind == "killed" else SIGSTOP)
     try:
-        async with asyncio.timeout(GRANT_SECONDS_MAX):
-            await asyncio.wait(asking, return_when=asyncio.FIRST_COMPLETED)
-        return time.perf_counter() - began
+        yield
     finally:
-        for each in asking:
-            each.cancel()
-        await asyncio.gather(*asking, return_exceptions=True)
+        service.disks[node].set_delay(0.0)
+        if kind == "silent":
+            service.signal(node, SIGCONT)
+    if kind == "killed":
+        await service.restart(node)
 
 
-async def killed(service: Service) -> tuple[float, int]:
-    leader = await service.leader()
-    gap = await without(service, leader, signal.SIGKILL)
-    await service.start_again(leader)
-    return gap, 0
+async def take_locks(user: User, prefix: str, grants: list[float]) -> None:
+    """Acquire and release new keys until cancelled, and record the time of each grant."""
+    for number in itertools.count():
+        if await user.acquire(f"{prefix}/{number}"):
+            grants.append(asyncio.get_running_loop().time())
+            await user.release(f"{prefix}/{number}")
+        await asyncio.sleep(PAUSE_SECONDS)
 
 
-async def frozen(service: Service) -> tuple[float, int]:
-    leader = await service.leader()
-    try:
-        return await without(service, leader, signal.SIGSTOP), 0
-    finally:
-        service.signal(leader, signal.SIGCONT)
-
-
-async def handed(service: Holdfast) -> tuple[float, int]:
-    """The longest time between two grants, while all nodes are asked all the time."""
-    leader = await service.leader()
+async def run_round(
+    service: Service, kind: str, prefix: str, seconds: float, holders: int
+) -> Round:
+    """Disturb the leader for `seconds`, and further until grants have resumed."""
+    now = asyncio.get_running_loop().time
     grants: list[float] = []
-    refused = 0
-    stop = asyncio.Event()
+    await service.find_leader()
+    async with contextlib.AsyncExitStack() as stack:
+        taker = await stack.enter_async_context(service.connect())
+        taking = asyncio.ensure_future(take_locks(taker, f"{prefix}/taken", grants))
+        stack.push_async_callback(asyncio.wait, [taking])
+        stack.callback(taking.cancel)
+        held = {}
+        for key in (f"{prefix}/held/{number}" for number in range(holders)):
+            held[key] = await stack.enter_async_context(service.connect())
+            if not await held[key].acquire(key):
+                raise SystemExit(f"the healthy cluster did not grant {key}; run again")
+            await asyncio.sleep(WARM_UP_SECONDS / holders)  # spreads their renewals
+        await asyncio.sleep(0.0 if holders else WARM_UP_SECONDS)
+        leader = await service.find_leader()
+        began = now()
+        async with disturb(service, kind, leader):
+            await asyncio.sleep(seconds)
+            count = len(grants)
+            while len(grants) == count and now() < began + GAP_SECONDS_MAX:  # noqa: ASYNC110 - other processes decide
+                await asyncio.sleep(PAUSE_SECONDS)
+            ended = now()
+            if taking.done():
+                taking.result()
+            if kind == "slow" and not service.disks[leader].delayed_syncs:
+                raise SystemExit(
+                    f"no sync of the leader {leader} was delayed; the figure would be false"
+                )
+            kept = await asyncio.gather(*(user.still_holds(key) for key, user in held.items()))
+    rate = sum(began < at < ended for at in grants) / (ended - began)
+    return Round(longest_gap(grants, began, ended), rate, kept.count(False))
 
-    async def keep_asking(node: str) -> None:
-        nonlocal refused
-        while not stop.is_set():
-            if await service.grant(node):
-                grants.append(time.perf_counter())
-            else:
-                refused += 1
 
-    asking = [asyncio.ensure_future(keep_asking(name)) for name in service.nodes]
-    await asyncio.sleep(HAND_OVER_LOAD_SECONDS)
-    await service.step_down(leader)
-    await asyncio.sleep(HAND_OVER_LOAD_SECONDS)
-    stop.set()
-    await asyncio.gather(*asking)
-    return max(after - before for before, after in itertools.pairwise(grants)), refused
-
-
-async def measure(
-    name: str, kind: str, rounds: int, one: Callable[[], Awaitable[tuple[float, int]]]
-) -> Row:
-    """So many rounds of one kind."""
-    seen = [await one() for _ in range(rounds)]
-    gaps = sorted(1000 * gap for gap, _ in seen)
-    p50, p99, longest = (round(percentile(gaps, share), 1) for share in (0.5, 0.99, 1))
-    say(f"{name:10} leader {kind}: p50 {p50:,.0f} ms, longest {longest:,.0f} ms")
-    return Row(name, kind, rounds, p50, p99, longest, sum(refused for _, refused in seen))
-
-
-# -- the program -----------------------------------------------------------------------------------
+async def measure(name: str, service: Service, kind: str, arguments: argparse.Namespace) -> Row:
+    """Run the rounds of one kind: a long one with holders, then short ones."""
+    now = asyncio.get_running_loop().time
+    last_start = now() + SECONDS_PER_KIND
+    seconds = SHORT_FAULT_SECONDS if arguments.quick else LONG_FAULT_SECONDS
+    rounds = [await run_round(service, kind, f"{kind}/0", seconds, HOLDERS)]
+    wanted = arguments.rounds or (1 if arguments.quick else 0)
+    while len(rounds) < wanted if wanted else now() < last_start:
+        rounds.append(
+            await run_round(service, kind, f"{kind}/{len(rounds)}", SHORT_FAULT_SECONDS, 0)
+        )
+    gaps = sorted(round(1000 * each.gap_seconds, 1) for each in rounds)
+    say(f"{name}, {LABELS[kind]}: {gaps} ms without grants")
+    return Row(
+        name, kind, LABELS[kind], len(rounds), percentile(gaps, 0.5), gaps[-1],
+        round(rounds[0].grants_per_second, 1), rounds[0].locks_lost, HOLDERS,
+    )  # fmt: skip
 
 
 async def run(arguments: argparse.Namespace, directory: Path) -> dict[str, Any]:
-    """Everything, one service after the other."""
-    rounds = arguments.rounds or (QUICK_ROUNDS if arguments.quick else ROUNDS)
-    kinds = arguments.only or list(TARGETS_MS)
-    facts: dict[str, Any] = {"versions": {"Holdfast": Server().version()}, "missing": {}}
-    timeout = aiohttp.ClientTimeout(total=GRANT_SECONDS_MAX)
-    rows = []
-    async with (
-        LocalCluster(directory / "holdfast") as cluster,
-        aiohttp.ClientSession(timeout=timeout) as http,
-    ):
-        ours = Holdfast(cluster, http)
-        for kind, way in {"killed": killed, "frozen": frozen, "handed": handed}.items():
-            if kind in kinds:
-                rows.append(await measure("holdfast", kind, rounds, lambda way=way: way(ours)))
-    if "etcd" in names_of(arguments.peers):
-        from peers import etcd
+    """Measure one service after the other."""
+    services: dict[str, AbstractAsyncContextManager[Service]] = {
+        "holdfast": run_holdfast(directory / "holdfast")
+    }
+    versions, missing = {"Holdfast": holdfast.__version__}, {}
+    if "etcd" in arguments.peers.split(","):
+        if (reason := etcd.Server().missing()) is None:
+            from peers.etcd_failover import run_etcd
 
-        server = etcd.Server()
-        why = server.missing()
-        if why is None:
-            from peers.etcd_failover import Etcd
-
-            async with AsyncExitStack() as stack:
-                theirs = await stack.enter_async_context(Etcd(server, directory / "etcd"))
-                for kind, way in {"killed": killed, "frozen": frozen}.items():
-                    if kind in kinds:
-                        rows.append(
-                            await measure("etcd", kind, rounds, lambda way=way: way(theirs))
-                        )
-            facts["versions"]["etcd"] = server.version()
+            services["etcd"] = run_etcd(directory / "etcd")
+            versions["etcd"] = etcd.Server().version()
         else:
-            facts["missing"]["etcd"] = why
-    return {"what": "failover", "rounds": rounds, **facts, "rows": [asdict(row) for row in rows]}
+            missing["etcd"] = reason
+    rows: list[Row] = []
+    for name, running in services.items():
+        async with running as service:
+            rows += [
+                await measure(name, service, kind, arguments) for kind in arguments.only or LABELS
+            ]
+    return {
+        "what": "failover",
+        "rounds": min(row.rounds for row in rows),
+        "versions": versions,
+        "missing": missing,
+        "rows": [asdict(row) for row in rows],
+        "markdown": format_rows(rows),
+    }
 
 
-def table(result: dict[str, Any]) -> str:
-    """For a person."""
+def format_rows(rows: Sequence[Row]) -> str:
+    """Return the figures as a Markdown table."""
     lines = [
-        f"{'':10}{'leader':<8}{'rounds':>7}{'p50 ms':>9}{'p99 ms':>9}{'max ms':>9}{'refused':>9}"
+        "| fault | service | ms without grants: median (longest) | rounds | grants a second during the fault | locks lost |",
+        "| --- | --- | ---: | ---: | ---: | ---: |",
     ]
-    for row in result["rows"]:
-        figures = f"{row['p50_ms']:>9.1f}{row['p99_ms']:>9.1f}{row['max_ms']:>9.1f}"
-        title = contender(row["contender"]).service
-        lines.append(f"{title:10}{row['kind']:<8}{row['rounds']:>7}{figures}{row['refused']:>9}")
-    lines += [f"not found: {why}" for why in result["missing"].values()]
+    for row in sorted(rows, key=lambda row: list(LABELS).index(row.kind)):
+        service = "Holdfast" if row.contender == "holdfast" else row.contender
+        lines.append(
+            f"| {row.label} | {service} | {row.p50_ms:,.0f} ({row.max_ms:,.0f}) | {row.rounds} "
+            f"| {row.grants_per_second:,.0f} | {row.locks_lost} of {row.locks_held} |"
+        )
     return "\n".join(lines)
 
 
 def main() -> int:
-    """The command. Exit code 0 whatever the figures are: they depend on the machine."""
+    """Run the command. The exit code is 0 whatever the figures are, because they depend on the machine."""
     options = parser(__doc__)
-    options.add_argument("--rounds", type=int)
-    options.add_argument("--only", choices=sorted(TARGETS_MS), action="append")
-    options.add_argument("--peers", help="etcd; '' for none")
+    options.add_argument("--rounds", type=int, help="of each kind (default: as many as fit)")
+    options.add_argument("--only", choices=list(LABELS), action="append")
+    options.add_argument("--peers", default="etcd", help="etcd, or '' for none")
     arguments = options.parse_args()
+    if (reason := slow_disk.why_not()) is not None:
+        options.error(reason)
     arguments.directory.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="run-", dir=arguments.directory) as directory:
         result = asyncio.run(run(arguments, Path(directory)))
-    answer(result, as_json=arguments.json, table=table(result))
+    notes = [f"not found: {reason}" for reason in result["missing"].values()]
+    answer(result, as_json=arguments.json, table="\n".join([result["markdown"], *notes]))
     return 0
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import resource
-import signal
 from pathlib import Path
 
 import pytest
@@ -15,16 +14,6 @@ BENCH = Path(__file__).parents[2] / "bench"
 def beside(monkeypatch: pytest.MonkeyPatch) -> None:
     """The programs find their neighbours beside them."""
     monkeypatch.syspath_prepend(str(BENCH))
-
-
-class Clock:
-    """Seconds, moved by whoever takes time."""
-
-    def __init__(self) -> None:
-        self.now = 0.0
-
-    def perf_counter(self) -> float:
-        return self.now
 
 
 def test_a_round_trip_goes_to_another_process() -> None:
@@ -40,29 +29,14 @@ def test_a_round_trip_goes_to_another_process() -> None:
     assert of_children() > before
 
 
-async def test_the_clock_of_a_failover_begins_with_the_signal(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """Time 0: the signal is on its way. Time 1: the leader is gone. Time 1.5: somebody has a lock."""
+@pytest.mark.parametrize(
+    ("grants", "gap"), [([9, 13, 14], 3), ([11, 14], 3), ([11, 12, 16], 3), ([9, 16], 5)]
+)
+def test_the_gap_of_a_failover_covers_the_whole_fault(grants: list[float], gap: float) -> None:
+    """The fault lasts from 10 to 15: the times before its first grant and after its last count too."""
     import failover
 
-    clock = Clock()
-    monkeypatch.setattr(failover, "time", clock)
-
-    class Service:
-        nodes = ("n1", "n2", "n3")
-        is_led = True
-
-        async def grant(self, node: str) -> bool:
-            if not self.is_led:
-                clock.now += 0.5
-            return True
-
-        def signal(self, node: str, number: signal.Signals) -> None:
-            clock.now += 1.0
-            self.is_led = False
-
-    assert await failover.without(Service(), "n1", signal.SIGKILL) >= 1.5
+    assert failover.longest_gap(grants, 10, 15) == gap
 
 
 def test_a_run_of_the_simulator_without_invariants_is_a_whole_one() -> None:

@@ -1,0 +1,117 @@
+"""The parts of the live outages: a disk that can be hung, a round-robin proxy, and the verdict on lost locks."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from contextlib import AsyncExitStack
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any
+
+import aiohttp
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
+
+import holdfast
+from holdfast_jepsen.faults.plan import Fault
+from holdfast_jepsen.live import holders, outages, plan, slow_disk
+from holdfast_jepsen.live.round_robin import round_robin_proxy
+from holdfast_jepsen.sim.rng import Rng
+from holdfast_jepsen.sim.world import SECOND
+from interruption.local_nodes import local_nodes
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+BOUND_SECONDS = 60.0
+
+
+def test_each_outage_is_planned_once_and_outlasts_the_default_lease() -> None:
+    faults = plan.draw_outages(Rng(1), seconds=60.0, kinds=plan.kinds_of(["outages", "kill"]))
+    assert sorted(fault.kind for fault in faults) == sorted(plan.OUTAGES)
+    assert all(fault.duration > holdfast.client.TTL_SECONDS * SECOND for fault in faults)
+
+
+async def test_a_hung_disk_holds_a_sync_until_it_recovers(tmp_path: Path) -> None:
+    """Where the kernel cannot do it, the outages that need it are left out with the reason."""
+    if (reason := slow_disk.why_not()) is not None:
+        assert outages.cannot() == dict.fromkeys(plan.DISK_OUTAGES, reason)
+        return
+    disk = slow_disk.SlowDisk(tmp_path / "control")
+    disk.set_delay(slow_disk.HUNG)
+    program = (
+        f"import os; os.fdatasync(os.open({str(tmp_path / 'file')!r}, os.O_CREAT | os.O_RDWR))"
+    )
+    process = await asyncio.create_subprocess_exec(*disk.launcher, sys.executable, "-c", program)
+    try:
+        async with asyncio.timeout(BOUND_SECONDS):
+            while not disk.delayed_syncs:  # noqa: ASYNC110 - another process decides
+                await asyncio.sleep(0.01)
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(process.wait(), 0.1)
+    finally:
+        disk.set_delay(0.0)
+        assert await asyncio.wait_for(process.wait(), BOUND_SECONDS) == 0
+
+
+async def test_the_proxy_takes_nodes_in_turn_and_skips_one_that_refuses() -> None:
+    async def tell_port(request: web.BaseRequest) -> web.Response:
+        return web.Response(text=str(request.url.port))
+
+    async with AsyncExitStack() as stack:
+        nodes = [await stack.enter_async_context(RawTestServer(tell_port)) for _ in range(2)]
+        first, second = (str(node.port) for node in nodes)
+        urls = [f"http://127.0.0.1:{port}" for port in (first, second)]
+        proxy = await stack.enter_async_context(round_robin_proxy(urls))
+        http = await stack.enter_async_context(aiohttp.ClientSession())
+
+        async def ask(times: int) -> list[str]:
+            return [await (await http.get(proxy)).text() for _ in range(times)]
+
+        assert await ask(4) == [first, second, first, second]
+        await nodes[0].close()
+        assert await ask(2) == [second, second]
+
+
+@pytest.mark.parametrize("loses", [False, True])
+async def test_a_lost_lock_makes_the_run_invalid(
+    monkeypatch: pytest.MonkeyPatch, loses: bool
+) -> None:
+    """The stand-in for an outage takes one lock away by force, or does nothing."""
+    monkeypatch.setattr(holders, "STAGGER_SECONDS", 0.0)
+    monkeypatch.setattr(outages, "RECOVERY_SECONDS", 0.0)
+    groups: list[holders.Holders] = []
+    create = holders.Holders
+    monkeypatch.setattr(holders, "Holders", lambda: groups.append(create()) or groups[-1])
+    async with local_nodes() as nodes, aiohttp.ClientSession() as http:
+
+        async def outage(*_: object) -> bool:
+            grant = groups[0].grants[0]
+            if loses:
+                body = {
+                    "key": grant.key,
+                    "token": grant.token,
+                    "operator": "test",
+                    "reason": "test",
+                }
+                async with http.post(f"{nodes.urls[0]}/v1/locks/force-release", json=body) as done:
+                    assert done.status == 200, await done.text()
+                async with asyncio.timeout(BOUND_SECONDS):
+                    while not grant.is_lost:  # noqa: ASYNC110 - the client learns of it in its own time
+                        await asyncio.sleep(0.01)
+            return True
+
+        async def leader(_: object) -> str:
+            return "n1"
+
+        cluster: Any = SimpleNamespace(
+            names=tuple(nodes.relays),
+            url=lambda name: nodes.relays[name].url,
+            leader=leader,
+            is_running=lambda name: True,
+        )
+        nemesis = outages.OutageNemesis(cluster, None, http, {}, lambda line: None, lambda: 0)
+        assert await nemesis._with_holders(outage, Fault(0, "silent-leader", 1, 1), Rng(1))
+    expected = ["healthy direct holders lost 1 of 6 locks in silent-leader"]
+    assert nemesis.failures == (expected if loses else [])
