@@ -49,7 +49,7 @@ WARM_UP_SECONDS: Final = 1.0
 """Time for a client to open its connections and find the leader."""
 GAP_SECONDS_MAX: Final = 15.0
 """How long a fault is extended while the client still has no grant."""
-SECONDS_PER_KIND: Final = 28.0
+SECONDS_PER_KIND: Final = 26.0
 """No round of a kind starts after this time, so that a whole run ends within four minutes."""
 HOLDERS: Final = 8
 PAUSE_SECONDS: Final = 0.005

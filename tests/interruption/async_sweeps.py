@@ -213,7 +213,7 @@ async def sweep_plain_caller(*, node: str, waits: bool, version: str) -> set[str
                 loop.disarm()
             if response:
                 break
-        assert b" 200 " in response.splitlines()[0]
+        assert b" 200 " in response.splitlines()[0], response
         assert step >= 2
         await asyncio.sleep(1.0)
         await nodes.vacate()

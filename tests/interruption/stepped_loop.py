@@ -87,6 +87,11 @@ def running_loop() -> SteppedLoop:
 
 
 def run_stepped(main: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine on a new stepped loop."""
+    """Run a coroutine on a new stepped loop, and fail if a callback or a background task raised."""
+    unhandled: list[dict[str, Any]] = []
     with asyncio.Runner(loop_factory=SteppedLoop) as runner:
-        return runner.run(main)
+        runner.get_loop().set_exception_handler(lambda _, context: unhandled.append(context))
+        try:
+            return runner.run(main)
+        finally:
+            assert not unhandled, unhandled[0]

@@ -57,7 +57,9 @@ def test_a_call_between_grant_and_blocking_caller_is_found(monkeypatch: pytest.M
 def test_a_grant_for_a_caller_that_has_gone_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     record = SubmissionTracker.record_outcome
     monkeypatch.setattr(
-        SubmissionTracker, "record_outcome", lambda *args: do_nothing(record(*args))
+        SubmissionTracker,
+        "record_outcome",
+        lambda *args, **named: do_nothing(record(*args, **named)),
     )
     assert run_stepped(async_sweeps.sweep_plain_caller(node=FOLLOWER, waits=False, version="1.1"))
 
