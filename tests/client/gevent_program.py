@@ -21,6 +21,7 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from unittest import mock
+from urllib.parse import urlsplit
 
 import gevent
 from gevent.event import AsyncResult, Event
@@ -161,10 +162,18 @@ def close_ends_calls_and_frees_descriptors(hf: Client) -> None:
     def count_descriptors() -> int:
         return len(list(Path("/dev/fd").iterdir()))
 
+    async def leave_a_connection_open() -> asyncio.BaseTransport:
+        """Imitate a TLS shutdown that outlasts the client."""
+        node = urlsplit(ADDRESS.partition(",")[0])
+        loop = asyncio.get_running_loop()
+        return (await loop.create_connection(asyncio.Protocol, "127.0.0.1", node.port or 0))[0]
+
     with hf.lock(key("close")):
         before = count_descriptors()
         with holdfast.connect_sync(ADDRESS) as other:
             waiter = spawn_waiter(other, "close")
+            transport = other._ensure_loop_thread().run_coroutine(leave_a_connection_open())
+        assert transport.get_extra_info("socket").fileno() == -1
         assert isinstance(waiter.get(), holdfast.HoldfastError)
         wait_until(lambda: count_descriptors() <= before)
 

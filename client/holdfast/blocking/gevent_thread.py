@@ -15,6 +15,7 @@ import asyncio
 import contextlib
 import functools
 import os
+import weakref
 from _queue import Empty, SimpleQueue  # the native queue: gevent replaces the one in `queue`
 from collections import deque
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
@@ -28,6 +29,7 @@ from holdfast.runtime import forks
 from holdfast.runtime.threads import CALLBACK_EXECUTOR, QUEUED_CALLS_MAX
 
 if TYPE_CHECKING:
+    import socket
     from collections.abc import Callable
 
 T = TypeVar("T")
@@ -112,9 +114,25 @@ class HubEventLoop(asyncio.SelectorEventLoop):
 
     def __init__(self, callbacks: HubInbox | None) -> None:
         """Create the loop. User callbacks run through `callbacks`, or on the loop's own hub if that is None."""
+        self._sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
         super().__init__(GeventSelector())
         self._spawn_callback = gevent.spawn if callbacks is None else callbacks.spawn
         self._unfinished = 0
+
+    async def sock_connect(self, sock: socket.socket, address: Any) -> None:
+        """Connect a socket and remember it for `close`."""
+        self._sockets.add(sock)
+        await super().sock_connect(sock, address)
+
+    def close(self) -> None:
+        """Close the loop and the sockets that are still open, such as those in a TLS shutdown.
+
+        The garbage collector could not close them later, because a gevent socket needs its hub for that.
+        """
+        super().close()
+        for sock in list(self._sockets):
+            sock.close()
+        self._sockets.clear()
 
     def run_in_executor(
         self, executor: object, work: Callable[..., T], *arguments: object
