@@ -11,7 +11,7 @@ from holdfast.table.operations import Acquire, OpenSession, Release
 from holdfast.table.outcomes import Detached, Granted
 from holdfast_coordinator.node.orphans import REPEAT_GRACE_MS
 from holdfast_coordinator.node.submissions import UNKNOWN_AFTER_MS
-from holdfast_coordinator.node.types import Unknown
+from holdfast_coordinator.node.types import Submission, Unknown
 from holdfast_coordinator.raft.ports import TimingStatus
 
 from .test_node import SESSION, Cluster, anonymous, ask, done
@@ -163,6 +163,27 @@ async def test_an_abandoned_attempt_is_not_sent_again(cluster: Cluster) -> None:
     reconnect(cluster, "n2")
     await cluster.settle()
     await assert_first_in_queue(cluster, second)
+
+
+async def test_the_caller_of_an_abandoned_attempt_never_gets_the_no_op(cluster: Cluster) -> None:
+    """A stream request is abandoned without being marked as answered, and cannot encode a barrier's outcome."""
+    responses: list[object] = []
+
+    class StreamRequest(Submission):
+        is_answered = False
+
+        def respond(self, outcome: object) -> None:
+            responses.append(outcome)
+
+    node, request = cluster.nodes["n2"], StreamRequest(WAIT)
+    node.submit_all([request])
+    await asyncio.sleep(0)
+    cluster.log.messages.clear()
+    node.abandon(request)
+    cluster.log.elect("n3")
+    await cluster.settle()
+    assert node.machine.last_sequence("n2", 1) == request.sequence > 0
+    assert responses == []
 
 
 async def test_a_late_cleanup_leaves_the_grant_of_another_attempt(cluster: Cluster) -> None:

@@ -444,7 +444,12 @@ class Node:
             boot = boot or self.engine.boot_number
             if origin.boot == boot:
                 submission = pending.outstanding.get(origin.sequence)
-                if submission is None or submission.is_answered or type(outcome) is Queued:
+                if (
+                    submission is None
+                    or submission.is_answered
+                    or submission.abandoned
+                    or type(outcome) is Queued
+                ):
                     is_takeover = type(outcomes[number - 1][1]) is Detached
                     orphan = pending.record_outcome(
                         origin.sequence, outcome, is_takeover=is_takeover
