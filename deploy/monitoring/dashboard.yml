@@ -142,6 +142,17 @@ rows:
         text: 'A grant waits for the disks of a majority.'
         queries:
           - {legend: '{{instance}}', expr: 'histogram_quantile(0.99, sum by (instance, le) (rate(holdfast_journal_fsync_duration_seconds_bucket{$C}$I)))'}
+      - title: Slow disks and election timeouts
+        unit: s
+        text: 'Election timeouts back off while disks are slow.'
+        queries:
+          - {legend: 'slow sync {{instance}}', expr: 'holdfast_journal_slow_sync_seconds{$C}'}
+          - {legend: 'election timeout {{instance}}', expr: 'holdfast_raft_election_timeout_seconds{$C}'}
+      - title: Transfers from a slow disk
+        unit: none
+        text: 'How often a leader handed over to a node with a faster disk.'
+        queries:
+          - {legend: '{{instance}}', expr: 'increase(holdfast_raft_slow_disk_transfers_total{$C}[15m])'}
       - title: Applying an entry, 99 %
         unit: s
         text: 'The machine alone.'

@@ -214,6 +214,7 @@ class _NodeMetricsCollector(Collector):
         status = self._node.status()
         storage = status.storage
         report = self._node.diagnostic_report()
+        timing = report.timing
         counts = self._node.machine.counts()
         event_log = self._node.machine.event_log
         history = usage.measure_history(self._node.machine, report.vitals.history)
@@ -223,6 +224,16 @@ class _NodeMetricsCollector(Collector):
             ("raft_leader", "1 on the leader, else 0.", int(status.leader == status.node)),
             ("raft_leader_known", "1 while a leader is reachable.", _has_leader(status, report)),
             ("raft_term", "The present Raft term.", status.term),
+            (
+                "raft_election_timeout_seconds",
+                "Minimum election timeout in force, including backoff.",
+                timing.election_ms_min / 1000,
+            ),
+            (
+                "journal_slow_sync_seconds",
+                "Median sync time while the disk is persistently slow, else 0.",
+                timing.slow_sync_ms / 1000,
+            ),
             (
                 "raft_commit_lag_entries",
                 "Entries that are committed and not yet applied here.",
@@ -275,6 +286,11 @@ class _NodeMetricsCollector(Collector):
         yield _build_labelled(GaugeMetricFamily, "closed_keys", text, "by", closed_by.items())
         counters = (
             ("raft_leader_changes", "Leader changes observed by this node.", status.leader_changes),
+            (
+                "raft_slow_disk_transfers",
+                "Leadership transfers started because this node's disk was slow.",
+                timing.slow_disk_transfers,
+            ),
             ("grants", "Locks granted by the cluster.", counts.grants_total),
             ("lease_expired", "Holds that ended by expiry.", counts.expired_total),
             ("releases", "Locks released by their holders.", counts.releases_total),
