@@ -16,7 +16,7 @@ from holdfast_coordinator.raft.testing.memory_cluster import MemoryJournal
 
 
 class SlowJournal(MemoryJournal):
-    """A journal that calls `spend` for each fdatasync of the real one: two for a vote, and one for entries."""
+    """A journal that calls `spend` for each fdatasync of the real one: two for a vote, and one for entries or the seal."""
 
     def __init__(self, spend: Callable[[], None]) -> None:
         super().__init__()
@@ -26,7 +26,7 @@ class SlowJournal(MemoryJournal):
     def sync(self) -> None:
         vote, last = self._stored
         self._stored = self._vote, self[-1]
-        for _ in range(2 * (vote != self._vote) + (last != self[-1])):
+        for _ in range(3 if vote != self._vote else last != self[-1]):
             self._spend()
         super().sync()
 

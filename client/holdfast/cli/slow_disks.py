@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from holdfast.cli.cluster_poll import find_members
-from holdfast.cli.finding import Finding
+from holdfast.cli.finding import Finding, Severity
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -15,6 +15,9 @@ if TYPE_CHECKING:
 
 SLOW_MEDIAN_MS: Final = 25
 """The median sync duration from which the disk of a node that reports no `timing` counts as slow."""
+
+BAD_SYNC_MS: Final = 100
+"""The sync duration above which a slow disk is critical, because it reaches the heartbeat interval."""
 
 _MOVE_ADVICE: Final = "look for other writers and an exhausted I/O quota, or move data_dir to a faster, dedicated disk"
 _SYMPTOM_CHECKS: Final = frozenset({"disk", "stalls", "lag"})
@@ -55,7 +58,11 @@ def _check_slow_disks(poll: ClusterPoll, slow: Mapping[str, int]) -> list[Findin
         f"check the storage that these nodes share: {_MOVE_ADVICE}. A change of leader does not help. "
         f"Until then, use TTLs above {max(10, max(slow.values()) * 5 // 1000)} s"
     )
-    return [Finding("disk", "bad", tuple(sorted(slow)), seen, advice)]
+    return [Finding("disk", _rate(max(slow.values())), tuple(sorted(slow)), seen, advice)]
+
+
+def _rate(sync_ms: int) -> Severity:
+    return "bad" if sync_ms > BAD_SYNC_MS else "warning"
 
 
 def _describe_slow_disk(report: NodeReport, sync_ms: int) -> Finding:
@@ -64,7 +71,7 @@ def _describe_slow_disk(report: NodeReport, sync_ms: int) -> Finding:
         seen = f"the disk is slow: fsync takes {sync_ms} ms, which delays requests at this node"
         if timing is not None and timing["slow_disk_transfers"]:
             seen += "; it has transferred its leadership to a faster node"
-        return Finding("disk", "bad", (report.node,), seen, _MOVE_ADVICE)
+        return Finding("disk", _rate(sync_ms), (report.node,), seen, _MOVE_ADVICE)
     seen = f"the leader's disk is slow: fsync takes {sync_ms} ms, and every grant waits for it"
     if timing is None:
         advice = f"run: holdfast step-down. Then {_MOVE_ADVICE}"
@@ -73,7 +80,7 @@ def _describe_slow_disk(report: NodeReport, sync_ms: int) -> Finding:
             f"{_MOVE_ADVICE}. The node transfers its leadership once a voter is up to date and three times as fast; "
             "to transfer it now, run: holdfast step-down"
         )
-    return Finding("disk", "bad", (report.node,), seen, advice)
+    return Finding("disk", _rate(sync_ms), (report.node,), seen, advice)
 
 
 def _check_timeouts(poll: ClusterPoll, slow: Mapping[str, int]) -> list[Finding]:

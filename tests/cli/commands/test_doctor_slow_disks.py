@@ -33,7 +33,7 @@ def test_healthy_nodes_add_no_finding() -> None:
 @pytest.mark.parametrize("leader", [timing(slow_sync_ms=60), {"syncs__median_us": 60_000}])
 def test_a_slow_leader_is_named_in_any_version(leader: dict[str, Any]) -> None:
     (finding,) = find_problems(n1=leader | {"syncs__p99_us": 70_000})
-    assert (finding.nodes, finding.severity) == (("n1",), "bad")
+    assert (finding.nodes, finding.severity) == (("n1",), "warning")
     assert "leader's disk is slow: fsync takes 60 ms" in finding.seen
     assert "holdfast step-down" in finding.advice
 
@@ -47,7 +47,7 @@ def test_a_former_leader_gets_no_advice_about_its_cpu() -> None:
 def test_all_disks_slow_is_one_finding_that_explains_the_backoff() -> None:
     disks, timeouts = find_problems(**dict.fromkeys(NAMES, timing(slow_sync_ms=500, **BACKED_OFF)))
     assert (disks.nodes, timeouts.nodes) == (NAMES, NAMES)
-    assert disks.seen.startswith("all disks are slow")
+    assert (disks.severity, disks.seen.startswith("all disks are slow")) == ("bad", True)
     assert "step-down" not in disks.advice
     assert "4.0 s because disks are slow" in timeouts.seen
 

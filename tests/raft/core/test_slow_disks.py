@@ -69,6 +69,13 @@ class TestSlowLeader:
         cluster.run_for(15)
         assert cluster.term == term
 
+    def test_it_stays_if_the_election_would_wait_for_a_very_slow_voter(self) -> None:
+        cluster = SlowCluster()
+        term = cluster.term
+        cluster.set_disks(2.0, *cluster.roles()[:2])
+        assert cluster.longest_gap(30) < 5
+        assert cluster.term == term
+
     def test_it_stays_if_all_disks_are_slow_at_random(self) -> None:
         cluster = SlowCluster()
         term = cluster.term
@@ -107,13 +114,36 @@ class TestBackoff:
         assert cluster.longest_latency(8 * seconds) < 2.5 * seconds
         assert cluster.term == term
 
+    @pytest.mark.parametrize("seed", range(4))
+    def test_a_follower_that_misses_the_first_slow_sync_does_not_depose_the_leader(
+        self, seed: int
+    ) -> None:
+        """Its timeout has not backed off yet, but the other two nodes know why the leader was silent."""
+        cluster = SlowCluster(seed=seed)
+        (old, slow, late), term = cluster.roles(), cluster.term
+        cluster.run_for(0.1)
+        cluster.set_disks(0.9, old, slow)
+        cluster.run_for(0.5)
+        cluster.set_disks(0.9, late)
+        cluster.run_for(8)
+        assert cluster.term == term
+
+    def test_a_leader_deposed_by_an_older_log_stands_again_soon(self) -> None:
+        cluster = SlowCluster()
+        cluster.set_disks(0.5)
+        cluster.run_for(3)
+        old, stale, _ = cluster.roles()
+        old.inbox.append((stale.name, VoteRequest(cluster.term + 1, 1, 0, is_transfer=True)))
+        assert cluster.longest_gap(10) < 7.5
+        assert cluster.leader is old
+
     @pytest.mark.parametrize("seconds", [0.5, 2.0])
     def test_slow_disks_can_elect_a_leader(self, seconds: float) -> None:
         cluster = SlowCluster()
         cluster.set_disks(seconds)
         cluster.run_for(3 * seconds)
         cluster.roles()[0].is_running = False
-        assert cluster.longest_gap(20 * seconds) < 15 * seconds
+        assert cluster.longest_gap(22 * seconds) < 19 * seconds
 
     @pytest.mark.parametrize("seconds", [0.5, 2.0])
     def test_a_fast_leader_keeps_its_term_with_slow_followers(self, seconds: float) -> None:
@@ -140,7 +170,7 @@ class TestBackoff:
         cluster.run_for(5)
         for node in cluster.nodes.values():
             timing = node.kernel.timing
-            assert (timing.election_ms_min, timing.slow_sync_ms) == (2000, 500)
+            assert (timing.election_ms_min, timing.slow_sync_ms) == (2500, 500)
         cluster.set_disks(FAST)
         cluster.run_for(8)
         assert {node.kernel.timing for node in cluster.nodes.values()} == {TimingStatus()}

@@ -43,6 +43,12 @@ EARLY_RETRY_TIMEOUT_FRACTIONS = (0.2, 0.6)
 The range applies until the leader has been disconnected for one minimum election timeout.
 """
 
+STAND_AGAIN_SYNCS = 2
+"""Number of syncs after which a leader with a slow disk stands again if a candidate with an older log deposed it.
+
+That candidate probably loses. If it wins, its first entry takes one sync.
+"""
+
 YIELD_DELAYS = 6
 """Number of message delays for which a candidate yields after a split vote: enough for a pre-vote and a vote request."""
 
@@ -76,6 +82,8 @@ class Election:
         self._votes_requested_at = 0.0
         self._led_term = -1
         """The last term that this process has led, or -1."""
+        self._deposed_by_stale_log_in = -1
+        """The last term that followed this node's own, and whose candidate lacked some of its entries; or -1."""
         self._transfer_term = -1
         """The term for which the leader handed its leadership to this node, or -1."""
         self.may_start = False
@@ -112,6 +120,18 @@ class Election:
         raft.election_deadline = max(
             raft.election_deadline, self._replica.clock() + self.random_timeout()
         )
+
+    def on_long_sync(self, blocked_seconds: float, sync_seconds: float) -> None:
+        """Keep a sync that blocked this node from causing or prolonging an election.
+
+        The blocked time does not count as silence of the leader, whose disk may have been just as slow.
+        """
+        raft, now = self._replica.raft, self._replica.clock()
+        self._leader_heard_at = min(self._leader_heard_at + blocked_seconds, now)
+        if self._deposed_by_stale_log_in == raft.term and raft.leader_node is None:
+            raft.election_deadline = now + STAND_AGAIN_SYNCS * sync_seconds
+        elif not raft.is_leader:
+            self.postpone_election()
 
     def on_leader_connected(self) -> None:
         """Cancel an early election, because the leader has reconnected."""
@@ -170,7 +190,9 @@ class Election:
         A follower must have heard from the leader, and a leader from a quorum (D19).
         """
         replica, raft = self._replica, self._replica.raft
-        shortest = replica.config.election_s[0] * self._timeouts.leader_lease_factor
+        timeouts = self._timeouts
+        factor = timeouts.election_factor if raft.is_leader else timeouts.leader_lease_factor
+        shortest = replica.config.election_s[0] * factor
         recently = replica.clock() - shortest * LEADER_LEASE_FRACTION
         if not raft.is_leader:
             return bool(self._leader_heard_at > recently and candidate != raft.leader)
@@ -340,5 +362,9 @@ class Election:
         if request.term == replica.raft.term and replica.journal.getVotedForNodeId() == peer:
             return replica.send(peer, messages.Vote(request.term))  # pysyncobj responds only once
         self._yield_to_rival_if_slow(peer, request)
+        if self._led_term == request.term - 1 and not message_filter.is_candidate_up_to_date(
+            replica.journal, request.last_index, request.last_term
+        ):
+            self._deposed_by_stale_log_in = request.term
         last = {"last_log_index": request.last_index, "last_log_term": request.last_term}
         return replica.port.deliver(peer, {"type": "request_vote", "term": request.term, **last})

@@ -547,19 +547,19 @@ class Kernel:
         if not self._raft.is_leader:
             self._election.resume_leading_if_quorum_responds(peer, ack)
 
-    def _adapt_to_sync(self, seconds: float) -> None:
-        raft = self._raft
+    def _adapt_to_sync(self, blocked_seconds: float) -> None:
+        raft, seconds = self._raft, blocked_seconds
         if raft.leader_node is None:
-            seconds /= 2  # without a leader, a node writes only its vote, which takes two syncs
+            # Without a leader a node writes only its vote, which takes two syncs, or three with the journal's seal.
+            seconds = min(seconds / 2, max(seconds / 3, self._syncs.recurring_seconds))
         self._syncs.record(seconds)
         self._slow_leader.on_synced(seconds)
-        if seconds <= self.config.heartbeat_s:
+        if blocked_seconds <= self.config.heartbeat_s:
             return
         self._quorum_check_update_at = 0.0
+        self._election.on_long_sync(blocked_seconds, seconds)
         if raft.is_leader:
             self._pause.begin(self._clock(), seconds)
-        else:
-            self._election.postpone_election()
 
     def _set_clock_and_mark_tick_due(self) -> None:
         pysyncobj_adapter.set_clock(self._clock)

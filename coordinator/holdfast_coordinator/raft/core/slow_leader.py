@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from holdfast_coordinator.raft.core import message_filter
+from holdfast_coordinator.raft.membership.configuration import is_majority
 
 if TYPE_CHECKING:
     from holdfast_coordinator.raft.core.leadership_transfer import LeadershipTransfer
@@ -99,6 +100,10 @@ class SlowLeaderTransfer:
             self._next_probe_at[peer] = now + max(PROBE_PAUSE_SECONDS, 5 * seconds)
         if not self._syncs.latest_seconds:
             return  # the leader was fast too
+        replica = self._replica
+        is_quorum_fast = is_majority(probe.response_seconds, replica.voter_set.voters)
+        if not is_quorum_fast and seconds > replica.config.election_s[1]:
+            return  # the election would wait for a slow voter, and take so long that holders lose their locks
         # If only some syncs are slow, a voter with the same kind of disk wins many probes by chance.
         points = max(self._syncs.slow_fraction, POINTS_MIN)
         by_speed = sorted(probe.response_seconds.items(), key=lambda item: (item[1], item[0]))

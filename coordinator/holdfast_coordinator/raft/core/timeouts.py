@@ -20,17 +20,18 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("holdfast_coordinator.raft.engine")
 
-SYNCS_PER_ELECTION_TIMEOUT = 4
+SYNCS_PER_ELECTION_TIMEOUT = 5
 """The minimum election timeout as a multiple of the sync duration.
 
-A voter may have to finish a sync and then store its vote, which takes two more.
+A voter may have to finish a sync and then store its vote, which takes up to three more. A leader that completes a
+snapshot is silent for as long.
 """
 
 ROUND_TRIPS_PER_QUORUM_CHECK = 3
 """The timeout of the quorum check as a multiple of the time that a quorum needs to respond."""
 
 BACKOFF_FACTOR_MAX = 40
-"""The most by which a timeout is multiplied: 16 to 32 s by default, enough for syncs of 4 s."""
+"""The most by which a timeout is multiplied: 16 to 32 s by default, enough for syncs of 3 s."""
 
 ELECTIONS_WITHOUT_BACKOFF = 2
 """Consecutive elections that use the normal timeout, because healthy nodes also split a vote now and then."""
