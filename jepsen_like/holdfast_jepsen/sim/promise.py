@@ -9,6 +9,7 @@ The same quorum must meet these conditions throughout a rule's period, and for `
 
 * Working quorum: the client loses no lock, and gets a grant within `SLOW_GRANT_WITHIN`.
 * Healthy quorum: it gets a grant within `GRANT_WITHIN`, plus one election timeout for each of up to two split votes.
+* Healthy quorum, and no other fault than hung disks, for `REFUSES_WITHIN`: no acquire waits for a hung node.
 * Healthy quorum for `TRANSFER_WITHIN`: no slow node leads.
 * Healthy quorum for `FAST_WITHIN`: a client with a direct stream gets fast grants again.
 
@@ -41,6 +42,9 @@ SLOW_SYNC_MAX: Final = 500 * MILLISECOND
 GRANT_WITHIN: Final = 1_500 * MILLISECOND
 SLOW_GRANT_WITHIN: Final = 10 * SECOND
 SPLIT_VOTES_MAX: Final = 2
+REFUSES_WITHIN: Final = 4 * SECOND
+WAITED_FOR_NODE: Final = 300 * MILLISECOND
+"""The duration from which an acquire must have waited for a node. It is below the client's hedge delay."""
 TRANSFER_WITHIN: Final = 10 * SECOND
 FAST_WITHIN: Final = 15 * SECOND
 FAST_GRANT: Final = 50 * MILLISECOND
@@ -53,6 +57,10 @@ HOLDERS: Final = 4
 PROBE_PAUSE_SECONDS: Final = 0.1
 PROBE_WAITS_MS: Final = (0, 5_000)
 NEVER: Final = 1 << 62
+
+
+class BrokenPromise(Exception):
+    """A violation of the promise, which ends the run."""
 
 
 @dataclass(slots=True)
@@ -70,7 +78,7 @@ class Probe:
 
 
 class Promise:
-    """The checker of one outage run. It reports only the first violation."""
+    """The checker of one outage run."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -80,6 +88,8 @@ class Promise:
         self._failed_at: dict[tuple[str, ...], int] = {}
         """When a node, or the link between two nodes, was last seen not working."""
         self._slow_at: dict[str, int] = {}
+        self._other_fault_at = 0
+        """When a member or a link last had a fault other than a hung disk."""
         self._is_over = False
 
     def start(self) -> None:
@@ -136,6 +146,8 @@ class Promise:
             now = self._world.now
             probe.granted_at, probe.term = now, self._highest_term()
             probe.slow_grants = probe.slow_grants + 1 if now - asked_at > FAST_GRANT else 0
+            if now - asked_at > WAITED_FOR_NODE:
+                self._check_hung_nodes_refuse(probe, asked_at)
 
         while True:
             body = partial(record_grant, self._world.now)
@@ -170,6 +182,13 @@ class Promise:
                 what = f"{probe} got no grant for {(now - probe.granted_at) / SECOND:.1f} s"
                 self._report(what, "healthy" if healthy else "working", since)
 
+    def _check_hung_nodes_refuse(self, probe: Probe, asked_at: int) -> None:
+        now, since = self._world.now, self._reaches_quorum_since(probe, healthy=True)
+        hung = [each.name for each in self._cluster.servers if each.disk_hung_until > now]
+        if hung and asked_at - max(since, self._fault_at, self._other_fault_at) > REFUSES_WITHIN:
+            what = f"{probe} waited {(now - asked_at) // MILLISECOND} ms for a grant while the disk of {hung[0]} hung"
+            self._report(what, "healthy", since)
+
     def _check_speed(self, probe: Probe) -> None:
         now, leader = self._world.now, self._cluster.leader
         if now - self._fault_at <= TRANSFER_WITHIN:
@@ -185,11 +204,14 @@ class Promise:
             self._report(what, "healthy", since)
 
     def _report(self, what: str, quorum: str, since: int) -> None:
-        if not self._is_over:
-            self._is_over = True
-            self._cluster.watch.violated(
+        """End the run with a violation."""
+        self._world.after(
+            0,
+            _raise,
+            BrokenPromise(
                 f"{what} at {self._world.now / SECOND:.1f} s, with a {quorum} quorum in reach since {since / SECOND:.1f} s"
-            )
+            ),
+        )
 
     # The conditions.
 
@@ -202,13 +224,19 @@ class Promise:
                 self._slow_at[name] = now
         for one, other in combinations(sorted(cluster.names), 2):
             if cluster.network.is_blocked(one, other) or cluster.network.is_blocked(other, one):
-                self._failed_at[one, other] = now
+                self._failed_at[one, other] = self._other_fault_at = now
+        for server in cluster.servers:
+            if server.sync_delay or not self._runs(server) or not self._is_reachable(server.name):
+                self._other_fault_at = now
+
+    def _runs(self, server: Server) -> bool:
+        return server.is_founded and server.paused_until <= self._world.now
 
     def _is_working(self, server: Server) -> bool:
         return (
-            server.is_founded
+            self._runs(server)
             and server.sync_delay <= SLOW_SYNC_MAX
-            and max(server.paused_until, server.disk_hung_until) <= self._world.now
+            and server.disk_hung_until <= self._world.now
         )
 
     def _is_slow(self, server: Server) -> bool:
@@ -234,3 +262,7 @@ class Promise:
 
     def _highest_term(self) -> int:
         return max((each.engine.term for each in self._cluster.servers if each.engine), default=0)
+
+
+def _raise(error: BrokenPromise) -> None:
+    raise error

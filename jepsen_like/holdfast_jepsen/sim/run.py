@@ -36,7 +36,7 @@ from holdfast_jepsen.sim.engine import SimEngine
 from holdfast_jepsen.sim.members import ChangingCluster
 from holdfast_jepsen.sim.operator import Operator, told_by_fences
 from holdfast_jepsen.sim.people import People
-from holdfast_jepsen.sim.promise import Promise
+from holdfast_jepsen.sim.promise import BrokenPromise, Promise
 from holdfast_jepsen.sim.proxy import PROXIES
 from holdfast_jepsen.sim.rng import Rng
 from holdfast_jepsen.sim.server import Settings
@@ -343,6 +343,8 @@ def _run_at(seed: int, variant: Variant, world: World, faults: int) -> Outcome:
             ask_operator_calls(cluster, ending)
         if last.is_spoken and backup is not None:
             _restore(cluster, backup, seed, ending, settings)
+    except BrokenPromise as broken:
+        cluster.watch.violated(str(broken))
     except Exception as error:  # noqa: BLE001 - whatever the product raises is a finding
         where = traceback.extract_tb(error.__traceback__)[-1]
         cluster.watch.violated(f"{error!r} at {where.filename.rsplit('/', 1)[-1]}:{where.lineno}")

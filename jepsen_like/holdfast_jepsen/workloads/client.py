@@ -301,8 +301,12 @@ class Client:
         may_be_reader = self.mix.shared or self.mix.limit
         is_own = found is not None and found.token == last.token and int(found.value) >= stored
         # An unused grant keeps the checkpoint, and counts as the last hold once the history has dropped the real one.
-        is_stale = found is not None and (found.token == last.token or found.token > grant.previous_horizon)
-        if (is_clean and is_stale and not may_be_reader) or (not is_clean and stored and not is_own):
+        is_stale = found is not None and (
+            found.token == last.token or found.token > grant.previous_horizon
+        )
+        if (is_clean and is_stale and not may_be_reader) or (
+            not is_clean and stored and not is_own
+        ):
             self._history.wrong.append(
                 f"token {grant.token} was granted with {found}; {last} had stored checkpoint {stored}"
             )
