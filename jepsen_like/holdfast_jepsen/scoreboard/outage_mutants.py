@@ -9,6 +9,7 @@ from unittest import mock
 
 from holdfast.connection.endpoints import Endpoints
 from holdfast.connection.hedging import HedgePolicy
+from holdfast_coordinator.node.leader_loss import LeaderLoss
 from holdfast_coordinator.raft.core.kernel import Kernel
 from holdfast_coordinator.raft.core.slow_leader import SlowLeaderTransfer
 from holdfast_coordinator.raft.core.timeouts import AdaptiveTimeouts
@@ -28,10 +29,11 @@ class Reversion:
     story: str
     kinds: tuple[str, ...]
     patches: tuple[tuple[type, str, Any], ...]
+    size: int = 0
 
     def variant(self) -> Variant:
         """Return runs under these faults without the defence."""
-        return Variant(kinds=self.kinds, around=self._applied)
+        return Variant(kinds=self.kinds, size=self.size, around=self._applied)
 
     @contextlib.contextmanager
     def _applied(self) -> Iterator[None]:
@@ -51,12 +53,15 @@ def _configured_quorum_check(timeouts: AdaptiveTimeouts) -> float:
 
 
 _NO_HEDGING: Final = (HedgePolicy, "try_hedge", lambda *_: False)
+_RING: Final = (Endpoints, "next_after", _next_in_ring)
 
 REVERSIONS: Final = (
-    Reversion("no-hedging", "a client waits for the timeout of a silent node",
-              ("power-leader", "isolate-leader"), (_NO_HEDGING,)),
+    Reversion("waits-for-timeouts", "clients and nodes wait for their timeouts when the leader is silent",
+              ("power-leader", "isolate-leader"), (_NO_HEDGING, (LeaderLoss, "is_overdue", lambda *_: False))),
+    Reversion("old-addresses-stall", "a client tries former members in turn, and waits for the timeout of each",
+              (MOVE, "power-leader"), (_RING, _NO_HEDGING)),
     Reversion("old-addresses-first", "a client tries former members before current ones",
-              (MOVE, "power-leader"), ((Endpoints, "next_after", _next_in_ring),)),
+              (MOVE, "power-leader"), (_RING,), size=5),
     Reversion("hung-node-accepts", "a node with a hung disk leaves a proxy's requests unanswered",
               ("nginx", "hung-follower-disk"), ((StallDetector, "record_sample", lambda *_: None),)),
     Reversion("slow-leader-stays", "a leader with a slow disk keeps leading",

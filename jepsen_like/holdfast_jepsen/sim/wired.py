@@ -31,7 +31,7 @@ from holdfast_jepsen.sim.streams import Half, Process, StreamNetwork
 from holdfast_jepsen.sim.watched_journal import WatchedJournal
 
 if TYPE_CHECKING:
-    from collections.abc import Coroutine, Iterator, Sequence
+    from collections.abc import Awaitable, Callable, Iterator, Sequence
 
     from holdfast_coordinator.raft.core.messages import Message
     from holdfast_coordinator.raft.membership.configuration import Member
@@ -176,7 +176,7 @@ class WiredEngine(Engine):
 
     def begin_snapshot(self) -> None:
         """See `SimEngine`."""
-        self._ask(self.take_snapshot())
+        self._ask(self.take_snapshot)
 
     def half_to(self, peer: str) -> Half | None:
         """This end of the stream that connects it with a peer."""
@@ -199,12 +199,12 @@ class WiredEngine(Engine):
 
     def hand_over(self) -> None:
         """The leadership is to be given away."""
-        self._ask(self.step_down())
+        self._ask(self.step_down)
 
     def admit(self, name: str, directory: str) -> None:
         """See `SimEngine`."""
         del directory  # it knows which one that is
-        self._ask(self.replace_node(name))
+        self._ask(partial(self.replace_node, name))
 
     def change(self, member: Member, *, adds: bool) -> asyncio.Task[None]:
         """It is to belong, or no more. Whoever asks is told the truth."""
@@ -222,12 +222,12 @@ class WiredEngine(Engine):
                     f"{server.name} says that {member.name} {what}, and it is not so"
                 )
 
-        return self._ask(asking())
+        return self._ask(asking)
 
-    def _ask(self, call: Coroutine[Any, Any, Any]) -> asyncio.Task[None]:
+    def _ask(self, call: Callable[[], Awaitable[object]]) -> asyncio.Task[None]:
         async def asking() -> None:
             with contextlib.suppress(AdminRefused):
-                await call
+                await call()
 
         assert self.server.actor is not None
         return self.server.actor.create_task(asking())

@@ -1,0 +1,94 @@
+"""Outage runs: the product keeps its availability promise, and the checker notices when a defence is reverted."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+from typing import NamedTuple
+
+import pytest
+
+from holdfast_jepsen.faults import outages, plan
+from holdfast_jepsen.faults.plan import Fault
+from holdfast_jepsen.scoreboard.mutants import BY_NAME
+from holdfast_jepsen.sim.rng import Rng
+from holdfast_jepsen.sim.run import OUTAGE_STRETCH, QUIET, Outcome, Variant, run
+from holdfast_jepsen.sim.world import SECOND
+
+pytestmark = pytest.mark.timeout(300)
+
+
+def fault(kind: str, at: float, seconds: float, draw: int = 0) -> Fault:
+    return Fault(int(at * SECOND), kind, int(seconds * SECOND), draw)
+
+
+def slow(kind: str, choices_ms: tuple[int, ...], sync_ms: int, seconds: float) -> Fault:
+    """Return a fault whose draw selects this sync duration."""
+    draw = next(each for each in range(100) if Rng(each).choice(choices_ms) == sync_ms)
+    return fault(kind, 2.5, seconds, draw)
+
+
+class Scenario(NamedTuple):
+    faults: tuple[Fault, ...]
+    violation: str
+    """What the checker reports under the mutant."""
+
+
+SCENARIOS = {
+    "waits-for-timeouts": Scenario((fault("power-leader", 2.5, 3.5),), "got no grant for 1"),
+    "old-addresses-stall": Scenario(
+        (fault("move-members", 2, 0), fault("power-leader", 10.5, 3)), "got no grant for 1"
+    ),
+    "hung-node-accepts": Scenario(
+        (fault("nginx", 2, 0), fault("hung-follower-disk", 2.5, 6.5)), "with a healthy quorum"
+    ),
+    "slow-leader-stays": Scenario(
+        (slow("slow-leader-disk", outages.ONE_SLOW_DISK_MS, 100, 10.5),), "leads with syncs of 100"
+    ),
+    "fixed-timeouts": Scenario(
+        (slow("slow-disks", outages.ALL_SLOW_DISKS_MS, 500, 14),), "with a working quorum"
+    ),
+}
+
+
+def run_faults(faults: tuple[Fault, ...], variant: Variant | None = None) -> Outcome:
+    variant = replace(
+        variant or Variant(), kinds=(), plan=faults, size=3, workload="hot-key", steering=0.0
+    )
+    end = max(each.at + each.duration for each in faults)
+    return run(1, variant=variant, fault_seconds=(end - QUIET) / SECOND / OUTAGE_STRETCH)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mutant", SCENARIOS)
+def test_the_promise_holds_and_breaks_without_its_defence(mutant: str) -> None:
+    faults, violation = SCENARIOS[mutant]
+    shipped = run_faults(faults)
+    assert shipped.verdict == "valid", shipped.reasons
+    assert set(shipped.fired) == {each.kind for each in faults}
+    reverted = run_faults(faults, BY_NAME[mutant].variant())
+    assert reverted.verdict == "invalid"
+    assert re.search(violation, reverted.reasons[0]), reverted.reasons
+
+
+@pytest.mark.slow
+def test_nothing_is_promised_without_a_quorum_and_a_run_on_sockets_is_repeatable() -> None:
+    """The clients get no grant for 3 s. The second run has its objects at other addresses."""
+    faults = (
+        fault("haproxy", 2, 0),
+        fault("hung-follower-disk", 2.2, 3),
+        fault("cut-leader-clients", 2.2, 3),
+        fault("hung-leader-disk", 2.3, 3),
+    )
+    first, second = run_faults(faults), run_faults(faults)
+    assert first.verdict == "valid", first.reasons
+    granted = [each.returned or 0 for each in first.history.operations if each.result == "ok"]
+    assert not [at for at in granted if 2.4 * SECOND < at < 5.2 * SECOND]
+    assert first.trace_hash == second.trace_hash
+
+
+def test_every_outage_is_drawn_but_never_a_proxy_with_a_move() -> None:
+    plans = [outages.draw(Rng(seed), begin=0, end=40 * SECOND) for seed in range(100)]
+    drawn = [{each.kind for each in faults} for faults in plans]
+    assert set().union(*drawn) == {*plan.OUTAGE_KINDS, *outages.ALSO_DRAWN}
+    assert all(len(kinds & {plan.MOVE, *plan.PROXY_KINDS}) <= 1 for kinds in drawn)
