@@ -218,6 +218,13 @@ class TestSilence:
             time.pass_by(PING_SECONDS)
         assert pair.one.rejected == ({"incomplete frame": 1} if is_closed else {})
 
+    async def test_slow_disks_lengthen_the_idle_timeout(self, pair: Pair, time: Time) -> None:
+        pair.one.network.idle_allowance_seconds = 5.0
+        time.pass_by(IDLE_TIMEOUT_SECONDS + 5.0)
+        assert not pair.one.wire.is_aborted
+        time.pass_by(PING_SECONDS)
+        assert pair.one.rejected == {"silent peer": 1}
+
     async def test_a_process_that_stood_still_reads_first(self, pair: Pair, time: Time) -> None:
         """What the peer said meanwhile is still in the socket; a peer that is gone is noticed a little later."""
         time.now += 10 * IDLE_TIMEOUT_SECONDS

@@ -187,6 +187,7 @@ class ConnectionOwner(Protocol):
     guard: RollbackGuard | None
     receiver: NetworkListener
     stats: TransportStats
+    idle_allowance_seconds: float
 
     def register_connection(self, connection: PeerConnection) -> bool:
         """Register a new unauthenticated connection, returning False if it was closed instead."""
@@ -627,13 +628,14 @@ class PeerConnection(asyncio.Protocol):
             # This process was paused, so the peer's data may still be unread.
             self._last_received_at = now
         self._checked_at = now
-        if now - self._last_received_at > IDLE_TIMEOUT_SECONDS:
+        timeout = IDLE_TIMEOUT_SECONDS + self._network.idle_allowance_seconds
+        if now - self._last_received_at > timeout:
             return self.reject("silent peer")
         frames, buffered, advanced_at = self._frame_progress
         has_grown = len(self._buffer) >= buffered + PARTIAL_FRAME_BYTES_MIN
         if was_paused or not self._buffer or self._sequences[1] > frames or has_grown:
             self._frame_progress = self._sequences[1], len(self._buffer), now
-        elif now - advanced_at > IDLE_TIMEOUT_SECONDS:
+        elif now - advanced_at > timeout:
             return self.reject("incomplete frame")
         self._timer = loop.call_later(PING_SECONDS, self._ping_or_time_out)
         if self._guard and (index := self._guard.stored_commit_index) != self._reported_index:

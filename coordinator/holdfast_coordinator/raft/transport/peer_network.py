@@ -99,6 +99,8 @@ class PeerNetwork:
         self.guard = guard
         self._is_gated = gate is not None
         self.receiver = receiver
+        self.idle_allowance_seconds = 0.0
+        """The time added to the idle timeout while slow disks keep healthy peers silent."""
         self._rejections = RejectionLog(config.node)
         self.stats = TransportStats(rejected=self._rejections.counts)
         self._rng = rng
