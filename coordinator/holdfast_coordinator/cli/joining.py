@@ -23,8 +23,6 @@ if TYPE_CHECKING:
 
     import aiohttp
 
-    from holdfast_coordinator.cli.replacement import NodeAddresses
-
 UNREACHABLE_POLLS_MAX: Final = 20
 """The polls, ten seconds' worth, after which a learner without a connection is reported; a running one needs about two seconds."""
 STARTUP_SECONDS: Final = 2.0
@@ -51,24 +49,22 @@ async def find_http_fault(view: Mapping[str, Any], node: str, url: str) -> str |
 
 
 async def find_wrong_address(
-    http: aiohttp.ClientSession, view: Mapping[str, Any], node: str, addresses: NodeAddresses
+    http: aiohttp.ClientSession, view: Mapping[str, Any], node: str, url: str, raft: str
 ) -> str | None:
     """Return which address of a node that is about to be added is evidently wrong, or None."""
-    fault = await find_http_fault(view, node, addresses.http)
+    fault = await find_http_fault(view, node, url)
     if fault is not None and fault.endswith(NO_ANSWER):
-        if not await is_listening(addresses.raft):
+        if not await is_listening(raft):
             return None
         await asyncio.sleep(STARTUP_SECONDS)
-        fault = await find_http_fault(view, node, addresses.http)
-    if fault is not None or await is_listening(addresses.raft):
+        fault = await find_http_fault(view, node, url)
+    if fault is not None or await is_listening(raft):
         return fault
-    if await probe_http(view["cluster"], node, addresses.http) is not None:
+    if await probe_http(view["cluster"], node, url) is not None:
         return None  # credentials go only to an address that has answered as a node
-    own = await _fetch_own_raft_address(http, node, addresses.http)
+    own = await _fetch_own_raft_address(http, node, url)
     if own is not None and await is_listening(own):
-        return (
-            f"the Raft address {addresses.raft} of {node} does not answer; {node} listens at {own}"
-        )
+        return f"the Raft address {raft} of {node} does not answer; {node} listens at {own}"
     return None
 
 

@@ -182,7 +182,9 @@ class HttpMembershipApi(PollTimer):
         """Add a node to the cluster; return a retryable error's message, or None on success."""
         view = await fetch_leader_view(self._http, self._urls)
         if view is not None and (
-            fault := await find_wrong_address(self._http, view, node, addresses)
+            fault := await find_wrong_address(
+                self._http, view, node, addresses.http, addresses.raft
+            )
         ):
             return fault
         return await self._post_change(

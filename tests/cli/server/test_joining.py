@@ -13,7 +13,6 @@ from aiohttp.test_utils import TestServer
 from holdfast.cli import address_probe
 from holdfast.connection.credentials import Credentials
 from holdfast_coordinator.cli import joining
-from holdfast_coordinator.cli.replacement import NodeAddresses
 from holdfast_coordinator.local_cluster import find_free_ports
 
 
@@ -51,10 +50,10 @@ async def test_only_an_evidently_wrong_address_is_refused(
     addresses: dict[str, str], member: str, http: str, raft: str, expected: str | None
 ) -> None:
     nodes = [{"name": "n1", "http": f"http://{member}".format(**addresses)}]
-    given = NodeAddresses(f"http://{http}".format(**addresses), raft.format(**addresses))
+    given = f"http://{http}".format(**addresses), raft.format(**addresses)
     async with aiohttp.ClientSession() as session:
         view = {"cluster": "c", "node": "n1", "nodes": nodes}
-        fault = await joining.find_wrong_address(session, view, "n4", given)
+        fault = await joining.find_wrong_address(session, view, "n4", *given)
     assert fault is None if expected is None else str(fault).endswith(expected.format(**addresses))
 
 

@@ -12,7 +12,7 @@ from typing import Final
 
 import click
 
-from holdfast import AsyncClient, ClusterInfo
+import holdfast
 from holdfast.cli import diagnosis, exit_codes
 from holdfast.cli.address_probe import find_http_faults
 from holdfast.cli.arguments import EXISTING_DIRECTORY, SecondsRange
@@ -102,13 +102,15 @@ async def _poll_and_diagnose(endpoints: str, seconds: float) -> list[Finding]:
     return diagnosis.sort_by_severity([*findings, *await _check_http_addresses(second)])
 
 
-async def _poll(client: AsyncClient) -> ClusterPoll:
+async def _poll(client: holdfast.AsyncClient) -> ClusterPoll:
     """Poll every node, and add the member list to the reports of versions that leave it out."""
     poll = await poll_all_members(client, load_credentials().tls)
     if all("members" in report.raw for report in poll.reports):
         return poll
     statuses = [
-        each for each in (await client.statuses()).values() if isinstance(each, ClusterInfo)
+        each
+        for each in (await client.statuses()).values()
+        if isinstance(each, holdfast.ClusterInfo)
     ]
     members = {status.node: status.raw["nodes"] for status in statuses}
     reports = (

@@ -194,7 +194,7 @@ async def _refuse_wrong_address(endpoints: str, node: str, addresses: NodeAddres
     if view is None or any(member["name"] == node for member in view["nodes"]):
         return  # the cluster's response says what is wrong, if anything
     async with admin_api.open_http_session(REQUEST_TIMEOUT_SECONDS) as http:
-        fault = await joining.find_wrong_address(http, view, node, addresses)
+        fault = await joining.find_wrong_address(http, view, node, addresses.http, addresses.raft)
     if fault is not None:
         fail(
             f"{node} was not added: {fault}. Correct the address, or pass --wait 0 to skip this check",
