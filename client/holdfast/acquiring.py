@@ -9,7 +9,7 @@
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from holdfast import tracing, wire
 from holdfast.async_grant import SharedGrant
@@ -26,7 +26,7 @@ from holdfast.sessions.lease import HoldTimeLimit
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from holdfast.connection.requester import Requester
+    from holdfast.connection.requester import FirstAttempt, Requester
     from holdfast.grant import Grant
     from holdfast.options import LockOptions
     from holdfast.sessions.holds import HoldRegistry
@@ -40,6 +40,16 @@ REPLACEMENT_PAUSE_SECONDS: Final = 0.1
 """The base backoff before opening a replacement session; it doubles up to one second."""
 STARTUP_RETRY_SECONDS: Final = 0.5
 """The delay between attempts to reach a cluster that may still be starting."""
+
+
+class BegunAcquire(NamedTuple):
+    """An acquire that the blocking driver began on the calling thread, for the event loop to continue."""
+
+    session: Session
+    request_id: int
+    context: str
+    started_at: float
+    first: Granted | FirstAttempt | None
 
 
 class Acquirer:
@@ -67,26 +77,39 @@ class Acquirer:
             raise ClientClosed("the client was closed")
         self._requester.bind_loop()
 
+    def check_request(self, keys: tuple[str, ...], options: LockOptions, holder: object) -> str:
+        """Refuse invalid keys and a holder that would wait for itself, and return its context name. Safe from any thread."""
+        for key in keys:
+            if (reason := invalid_key_reason(key)) is not None:
+                raise BadRequest(f"the key {key!r} {reason}", detail=reason, field="key")
+        is_holding = holder in self._holds.by_holder
+        if is_holding:
+            self._holds.raise_if_self_deadlock(keys, options, holder, self._settings.owner)
+        return self._contexts.context_name_of(holder, options.context, is_holding)
+
     async def acquire(
-        self, keys: tuple[str, ...], options: LockOptions, holder: object, *, in_span: bool = False
+        self,
+        keys: tuple[str, ...],
+        options: LockOptions,
+        holder: object,
+        *,
+        in_span: bool = False,
+        begun: BegunAcquire | None = None,
     ) -> Grant:
         """Acquire the keys for a task or thread, and return a grant that is currently valid."""
         if (recorder := tracing.recorder) is not None and not in_span:
             return await recorder.trace_acquire(
-                self.acquire(keys, options, holder, in_span=True), keys
+                self.acquire(keys, options, holder, in_span=True, begun=begun), keys
             )
-        for key in keys:
-            if (reason := invalid_key_reason(key)) is not None:
-                raise BadRequest(f"the key {key!r} {reason}", detail=reason, field="key")
-        holds = self._holds
-        is_holding = holder in holds.counts
-        if is_holding:
-            if options.reentrant and (held := holds.try_reenter(keys, options, holder)) is not None:
-                held._is_unclean_on_error |= options.unclean_on_error
-                return held
-            holds.raise_if_self_deadlock(keys, options, holder, self._settings.owner)
-        context = self._contexts.context_name_of(holder, options.context, is_holding)
-        now = started_at = wait_until = self._clock.now()
+        if options.reentrant and (held := self._holds.try_reenter(keys, options, holder)):
+            held._is_unclean_on_error |= options.unclean_on_error
+            return held
+        session, request_id, first = None, 0, None
+        if begun is None:
+            context, now = self.check_request(keys, options, holder), self._clock.now()
+        else:
+            session, request_id, context, now, first = begun
+        started_at = wait_until = now
         own_ttl = None
         if options is not DEFAULTS:
             own_ttl = options.session_ttl(self._settings.ttl)
@@ -94,7 +117,8 @@ class Acquirer:
         replaced = 0
         while True:
             try:
-                session = self._sessions.shared_session_if_usable(now) if own_ttl is None else None
+                if session is None and own_ttl is None:
+                    session = self._sessions.shared_session_if_usable(now)
                 if session is None:
                     self._check_open()
                     session = await self._sessions.get_or_open_session(own_ttl)
@@ -115,7 +139,7 @@ class Acquirer:
                     f"{describe_keys(keys)} was not requested, because no session could be opened: {error}"
                 ) from error
             try:
-                request = session.acquire(keys, wait_until, context, options)
+                request = session.acquire(keys, wait_until, context, options, request_id, first)
                 if recorder is not None and wait_until > now:
                     request = recorder.trace_wait(request, keys)
                 response = await request
@@ -126,7 +150,7 @@ class Acquirer:
             finally:
                 if own_ttl is not None:
                     session.stop_accepting_acquires()  # a dedicated session ends with its only hold
-            now = self._clock.now()
+            session, request_id, first, now = None, 0, None, self._clock.now()
             if isinstance(response, Response) and _is_final_refusal(response):
                 if not (response.code == wire.Code.WAIT_TIMEOUT and now < wait_until):
                     raise error_from_response(response, keys)
@@ -157,17 +181,27 @@ class Acquirer:
         self, session: Session, granted: Granted, options: LockOptions, holder: object
     ) -> Grant | None:
         """Create and register a grant; if it arrived after the session ended, release it and return None."""
-        lease, hooks = session.lease, self._settings.hooks
-        lease.extend_deadline(granted.sent_at, granted.remaining)
-        now = self._clock.now()
-        if now >= lease.deadline or (not session.is_open and session.ended.done()):
+        grant = self.create_grant(session, granted, options, holder)
+        if self._clock.now() >= session.lease.deadline or (
+            not session.is_open and session.ended.done()
+        ):
             session.release_late_grant(granted.token)
             return None
+        session.register_hold(grant)
+        session.start_monitoring(grant)
+        return grant
+
+    def create_grant(
+        self, session: Session, granted: Granted, options: LockOptions, holder: object
+    ) -> Grant:
+        """Create a grant from the cluster's response, without registering it. Safe from any thread."""
+        lease, hooks = session.lease, self._settings.hooks
+        lease.extend_deadline(granted.sent_at, granted.remaining)
         bound = None
         make = self._make_grant
         if options is not DEFAULTS:
             hooks = options.hooks.merged_with(hooks)
-            bound = _build_time_limit(options, now) if options.is_bounded else None
+            bound = _build_time_limit(options, self._clock.now()) if options.is_bounded else None
             if options.mode != "exclusive":
                 make = _new_shared_grant
         grant = make()
@@ -175,8 +209,6 @@ class Acquirer:
         grant._session = session
         grant._is_attempt = type(options) is AttemptOptions
         grant._is_unclean_on_error = options.unclean_on_error
-        session.register_hold(grant)
-        self._holds.add(grant)
         return grant
 
 

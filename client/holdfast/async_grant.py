@@ -23,6 +23,7 @@ from holdfast.protocol import bodies
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from holdfast.connection.requester import FirstAttempt
     from holdfast.connection.transport import Response
     from holdfast.sessions.session import Session
 
@@ -33,7 +34,7 @@ async def store_checkpoint(grant: Grant, value: str) -> None:
     """Store a checkpoint for a grant of either the asynchronous or the blocking API."""
     require_string("a checkpoint", value)
     grant._checkpoint_number += 1
-    session = _require_held_session(grant)
+    session = require_held_session(grant)
     response = await session.request(
         bodies.CheckpointBody(session.id, grant.token, value, grant._checkpoint_number)
     )
@@ -41,25 +42,29 @@ async def store_checkpoint(grant: Grant, value: str) -> None:
         await _raise_refusal(session, grant, response)
 
 
-async def complete_with_result(
-    grant: Grant, result: str, retain: float, key: str | Sequence[str] | None = None
-) -> None:
-    """Validate and store a result and end the hold, for a grant of either the asynchronous or the blocking API."""
+def prepare_completion(
+    grant: Grant, result: str, retain: float, key: str | Sequence[str] | None
+) -> tuple[int, list[str] | None]:
+    """Check the arguments of `complete`, and return the retention in milliseconds and the keys, or None for all."""
     if grant._is_attempt:
         raise RuntimeError(
             "a `once` function completes by returning its result; do not call complete()"
         )
     grant._is_unclean_on_error = True
     require_string("a result", result)
-    await send_completion(grant, result, retention_to_ms(retain), _keys_to_complete(grant, key))
+    return retention_to_ms(retain), _keys_to_complete(grant, key)
 
 
 async def send_completion(
-    grant: Grant, result: str, retain_ms: int, keys: list[str] | None = None
+    grant: Grant,
+    result: str,
+    retain_ms: int,
+    keys: list[str] | None = None,
+    first: FirstAttempt | None = None,
 ) -> None:
-    """Complete the hold with a checked result."""
-    session = _require_held_session(grant)
-    if (refused := await session.complete(grant, result, retain_ms, keys)) is not None:
+    """Complete the hold with a checked result. `first` is an attempt that the blocking driver made."""
+    session = require_held_session(grant)
+    if (refused := await session.complete(grant, result, retain_ms, keys, first)) is not None:
         await _raise_refusal(session, grant, refused)
     session.mark_completed(grant)
 
@@ -81,7 +86,8 @@ def _keys_to_complete(grant: Grant, key: str | Sequence[str] | None) -> list[str
     return keys if len(keys) < len(grant.keys) else None
 
 
-def _require_held_session(grant: Grant) -> Session:
+def require_held_session(grant: Grant) -> Session:
+    """Return the session of a grant, or raise if its hold has ended."""
     grant._raise_if_lost()
     if grant._state != "held":
         raise RuntimeError("cannot use this grant: its lock was already released or completed")
@@ -163,7 +169,7 @@ class AsyncGrant(Grant):
             Unreachable: No node took the request.
             Unsuitable: The store is Redis.
         """
-        await complete_with_result(self, result, retain, key)
+        await send_completion(self, result, *prepare_completion(self, result, retain, key))
 
 
 def require_string(what: str, text: str) -> None:

@@ -43,10 +43,10 @@ from holdfast.options import (
     DEFAULTS,
     HoldKeywords,
     LockKeywords,
-    LockOptions,
     build_hooks,
     document_lock_options,
     lock_options,
+    manual_lock_options,
 )
 from holdfast.runtime import forks
 from holdfast.runtime.contexts import ThreadHolderIdentity
@@ -502,7 +502,7 @@ class AsyncClient(ClusterCalls):
 
     def _release(self, grant: Grant) -> Coroutine[Any, Any, bool]:
         session: Session = grant._session
-        return session.release(grant, self._holds)
+        return session.release(grant)
 
     def _release_undelivered_grant(self, grant: Grant) -> Coroutine[Any, Any, bool]:
         """Release a grant that never reached its caller."""
@@ -518,9 +518,7 @@ class AsyncClient(ClusterCalls):
         holder: object,
         record: AcquireRecord,
     ) -> bool:
-        options = DEFAULTS
-        if wait != 0.0 or max_hold is not None:
-            options = LockOptions(wait=wait, max_hold=max_hold)
+        options = manual_lock_options(wait, max_hold)
         self._loop.bind_running_loop()
         try:
             grant = await self._acquire(to_key_tuple(key), options, holder)
@@ -530,10 +528,6 @@ class AsyncClient(ClusterCalls):
         self._holds.mark_manually_acquired(grant)
         record.token = grant.token
         return True
-
-    async def _undo_manual_acquire(self, key: str, holder: object) -> bool:
-        grant = self._holds.find_manual_grant(key, holder)
-        return grant is not None and await self._release_undelivered_grant(grant)
 
     async def _release_grant_or_log_reason(self, key: str | Grant, found: Grant | str) -> bool:
         if isinstance(found, str):

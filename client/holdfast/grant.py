@@ -63,6 +63,7 @@ class Grant:
         "_holder",
         "_hooks",
         "_is_attempt",
+        "_is_manual",
         "_is_unclean_on_error",
         "_lease",
         "_lost",
@@ -157,6 +158,7 @@ class Grant:
         self._checkpoint_number = 0  # the sequence number of the last checkpoint
         self._outcome: ReleaseOutcome | None = None  # reported with the release
         self._is_attempt = self._is_unclean_on_error = False
+        self._is_manual = False  # whether it comes from `acquire_lock` instead of a block
         self._on_end: Callable[[Grant], None] | None = None  # ends the span of a traced hold
 
     @property
@@ -353,13 +355,6 @@ class Grant:
         error = self._build_error_if_lost()
         if error is not None:
             raise error
-
-    def _mark_released(self) -> bool:
-        """Mark a held grant as released; return False if it had already ended."""
-        if self._state != "held":
-            return False
-        self._state = "released"
-        return True
 
     def _mark_lost(self, code: LossCode, reason: str) -> bool:
         """Mark a held grant as lost; return False if it had already ended."""

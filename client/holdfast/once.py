@@ -158,7 +158,7 @@ class OnceFunction:
                             raise
                 grant._raise_if_lost()  # a forked child has no event loop that could raise it
                 text = self._encode_result(codec, grant, result)
-                grant._runner.run_coroutine(send_completion(grant, text, self._retain_ms))
+                grant._runner.driver.complete(grant, text, self._retain_ms, None)
                 return result
         except (AlreadyDone, BadRequest) as refusal:
             if grant is not None:  # raised by the body

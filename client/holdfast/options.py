@@ -206,6 +206,13 @@ def lock_options(
         ) from None
 
 
+def manual_lock_options(wait: float | None, max_hold: float | None) -> LockOptions:
+    """Build validated lock options from the arguments of `acquire_lock`."""
+    if wait == 0.0 and max_hold is None:
+        return DEFAULTS
+    return LockOptions(wait=wait, max_hold=max_hold)
+
+
 @functools.lru_cache(maxsize=WAIT_OPTIONS_CACHE_SIZE)
 def _wait_only_options(wait: float) -> LockOptions:
     return LockOptions(wait=wait)

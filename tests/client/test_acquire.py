@@ -324,7 +324,7 @@ async def test_a_cancelled_waiter_leaves_the_queue(kit: Any, eventually: Any) ->
     with pytest.raises(asyncio.CancelledError):
         await asking
     await eventually(lambda: not kit.cluster.waiters)
-    await eventually(lambda: client._sessions._shared.ids.retained_outcome_count == 0)
+    await eventually(lambda: not client._sessions._shared.ids.unsettled)
 
 
 async def test_a_cancelled_acquire_strands_no_lock(kit: Any, step: Any, eventually: Any) -> None:
@@ -375,9 +375,9 @@ async def test_a_withdrawal_that_is_refused_for_a_reason_that_may_pass_is_insist
         await asking
     await eventually(lambda: kit.cluster.calls("locks/cancel"))
     session = client._sessions._shared
-    await kit.drive(lambda: "k" not in kit.cluster.holds or session.ids.retained_outcome_count == 0)
+    await kit.drive(lambda: "k" not in kit.cluster.holds or not session.ids.unsettled)
     assert "k" not in kit.cluster.holds
-    await kit.drive(lambda: session.ids.retained_outcome_count == 0)
+    await kit.drive(lambda: not session.ids.unsettled)
 
 
 @pytest.mark.parametrize("ttl", [None, 5.0], ids=["shared session", "its own"])

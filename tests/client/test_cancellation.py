@@ -41,12 +41,12 @@ async def contended(
     """Somebody holds it, and releases it on the way."""
     await warm(cluster, hf, other)
     assert await other.acquire_lock("k")
-    holder = asyncio.current_task()
+    grant = other.grant_of("k")
 
     async def release_soon() -> None:
         for _ in range(25):
             await asyncio.sleep(0)
-        await other._undo_manual_acquire("k", holder)
+        await other._release_undelivered_grant(grant)
 
     cluster.releasing = asyncio.create_task(release_soon())  # type: ignore[attr-defined]
 
@@ -132,7 +132,7 @@ async def left_nothing(
     assert len(hf._holds) == 0
     shared = hf._sessions._shared
     assert shared is not None
-    assert shared.ids.retained_outcome_count == 0, f"a request stayed unsettled after turn {turn}"
+    assert not shared.ids.unsettled, f"a request stayed unsettled after turn {turn}"
     assert len(hf._sessions) == 1, f"a session stayed behind after turn {turn}"
 
 

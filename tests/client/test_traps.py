@@ -497,8 +497,8 @@ class TestCost:
                 pass
         session = hf._sessions._shared
         assert session is not None
-        assert (len(hf._holds), len(hf._holds._manual_tokens), len(session._holds)) == (0, 0, 0)
-        assert session.ids.retained_outcome_count == 0
+        assert (len(hf._holds), len(hf._holds._grants), len(session._holds)) == (0, 0, 0)
+        assert not session.ids.unsettled
         assert len(session.ids._done) == 0
         assert not any(each.done() for each in session._background._tasks)
         assert len(session._background._tasks) == 2  # the renewer and the watcher

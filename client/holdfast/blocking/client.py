@@ -20,17 +20,27 @@ from holdfast.blocking.cluster_calls import BlockingClusterCalls
 from holdfast.blocking.election import BlockingElection
 from holdfast.blocking.lock import BlockingLock
 from holdfast.blocking.loop_thread import LoopThread
-from holdfast.decorator import OnHeld, P, R, function_name, on_held_timeout, wrap_function_in_lock
-from holdfast.errors import ClientClosed, HoldfastError
+from holdfast.decorator import (
+    OnHeld,
+    P,
+    R,
+    function_name,
+    on_held_timeout,
+    warn_if_in_doubt,
+    wrap_function_in_lock,
+)
+from holdfast.errors import ClientClosed, HoldfastError, NotAcquired
 from holdfast.exits import is_work_failure
 from holdfast.keys import to_key_tuple
 from holdfast.once import OnceFunction, OnceKeywords, check_store_and_key
 from holdfast.options import (
+    DEFAULTS,
     HoldKeywords,
     LockKeywords,
     build_hooks,
     document_lock_options,
     lock_options,
+    manual_lock_options,
 )
 from holdfast.runtime import forks
 from holdfast.runtime.contexts import ThreadHolderIdentity
@@ -163,6 +173,8 @@ class Client(BlockingClusterCalls):
         Raises:
             ValueError: A key or an option is invalid.
         """
+        if type(keys) is str and not keywords:
+            return BlockingLock(self, (keys,), DEFAULTS)
         return self._create_lock(keys, keywords)
 
     def _create_lock(self, keys: str | Sequence[str], keywords: LockKeywords) -> BlockingLock[Any]:
@@ -314,12 +326,20 @@ class Client(BlockingClusterCalls):
         thread = self._ensure_loop_thread()
         holder = self._thread_holder()
         record = record_acquire(thread.client._holds.client, key)
-        return thread.run_coroutine(
-            thread.client._acquire_without_block(key, wait, max_hold, holder, record),
-            undo_result=lambda got: (
-                thread.client._undo_manual_acquire(key, holder) if got else None
-            ),
-        )
+        options = manual_lock_options(wait, max_hold)
+        grant = None
+        try:
+            grant = thread.driver.acquire(to_key_tuple(key), options, holder)
+            thread.client._holds.mark_manually_acquired(grant)
+            record.token = grant.token
+        except NotAcquired as error:
+            warn_if_in_doubt(error)
+            return False
+        except BaseException:
+            if grant is not None:
+                thread.driver.give_back(grant)
+            raise
+        return True
 
     def release_lock(self, key: str | Grant, *, failed: bool = False) -> bool:
         """Release a lock that was acquired with `acquire_lock`. Any thread or signal handler may call this.
@@ -344,7 +364,7 @@ class Client(BlockingClusterCalls):
         if failed:
             found.mark_failed()
         try:
-            return thread.run_coroutine(thread.client._release(found))
+            return thread.driver.release(found)
         except HoldfastError as error:
             log.warning("release: %s", error)
             return False

@@ -4,17 +4,20 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Protocol
 
-from holdfast.async_grant import complete_with_result, store_checkpoint
+from holdfast.async_grant import prepare_completion, store_checkpoint
 from holdfast.grant import Grant
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Sequence
 
+    from holdfast.blocking.driver import BlockingDriver
     from holdfast.sessions.session import Session
 
 
 class CoroutineRunner(Protocol):
     """An interface for running coroutines on the client's event loop from another thread."""
+
+    driver: BlockingDriver
 
     def run_coroutine(self, work: Coroutine[Any, Any, None]) -> None:
         """Run a coroutine on the client's event loop and wait for it to finish."""
@@ -69,7 +72,7 @@ class BlockingGrant(Grant):
             Unsuitable: The store is Redis.
         """
         self._raise_if_lost()
-        self._runner.run_coroutine(complete_with_result(self, result, retain, key))
+        self._runner.driver.complete(self, result, *prepare_completion(self, result, retain, key))
 
 
 def make_grant_factory(runner: CoroutineRunner) -> Callable[[], Grant]:

@@ -76,10 +76,7 @@ class BlockingLock(Generic[G]):
             raise RuntimeError("this lock object is in use; make one for each block")
         try:
             thread = self._client._ensure_loop_thread()
-            grant = thread.run_coroutine(
-                thread.client._acquire(self._keys, self._options, self._client._thread_holder()),
-                undo_result=thread.client._release_undelivered_grant,
-            )
+            grant = thread.driver.acquire(self._keys, self._options, self._client._thread_holder())
         except BaseException:
             self._in_use.release()
             raise
@@ -97,7 +94,7 @@ class BlockingLock(Generic[G]):
             grant._record_block_error(exc)
         lost = grant._build_error_if_lost()
         if grant._state != "released" and thread.is_in_this_process and not thread.is_stopped:
-            thread.run_coroutine(thread.client._release(grant))
+            thread.driver.release(grant)
         if lost is None:
             return
         if exc is not None:

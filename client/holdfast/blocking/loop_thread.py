@@ -24,6 +24,7 @@ import weakref
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from holdfast.blocking.driver import BlockingDriver
 from holdfast.blocking.grant import make_grant_factory
 from holdfast.client import AsyncClient
 from holdfast.errors import ClientClosed
@@ -78,6 +79,7 @@ class LoopThread:
     ) -> None:
         self._loop = loop
         self.client: AsyncClient = AsyncClient(settings, ports, make_grant=make_grant_factory(self))
+        self.driver: BlockingDriver = BlockingDriver(self)
 
     def _start(self, prepare: Callable[[asyncio.AbstractEventLoop], None]) -> None:
         CALLBACK_EXECUTOR.prestart_thread()
@@ -170,6 +172,7 @@ class LoopThread:
             return False
         if not self.is_stopped:
             self.is_stopped = True
+            self.driver.close()
             self.call_soon(self._start_shutdown, threading.current_thread())
         return True
 

@@ -9,13 +9,10 @@ from typing import TYPE_CHECKING, Protocol, TypeAlias
 
 import msgspec
 
-from holdfast.connection.stream_frames import decode_response
+from holdfast.connection.stream_frames import decode_acquire_outcome, decode_outcome
 from holdfast.connection.transport import FailedAttempt, NoResponse, Response
-from holdfast.protocol import stream_wire
 from holdfast.protocol.requests import Request
-from holdfast.results.closed import Checkpoint
 from holdfast.results.granted import Granted
-from holdfast.results.locks import MS_PER_SECOND, Previous
 
 if TYPE_CHECKING:
     import asyncio
@@ -79,46 +76,18 @@ class PendingCall(msgspec.Struct, eq=False):
     def _decode_final_result(
         self, result: Entry | NotSent | NoResponse, request: Request | None
     ) -> Response | FailedAttempt:
-        endpoint = self.endpoint
-        if not isinstance(result, list):
-            self.abandon()
-            return FailedAttempt(endpoint, result)
-        try:
-            return decode_response(result, request, self.sent_at, endpoint)
-        except (AttributeError, ValueError, LookupError, TypeError) as error:
-            return self._unreadable_response_failure(error)
+        if isinstance(result, list):
+            return decode_outcome(result, request, self.sent_at, self.endpoint)
+        self.abandon()
+        return FailedAttempt(self.endpoint, result)
 
     def decode_grant(
-        self, result: CallResult, key: str
+        self, result: CallResult, keys: tuple[str, ...], session: str
     ) -> Granted | Response | FailedAttempt | PendingCall:
-        """Decode the result of an exclusive single-key acquire on the fast path, without building a response body."""
-        if not isinstance(result, list) or result[0] != stream_wire.ACQUIRE:
+        """Decode the result of an exclusive acquire on the fast path."""
+        if not isinstance(result, list):
             return self.decode_outcome(result)
-        try:
-            # Fields that a newer node adds at the end are ignored.
-            token, remaining_ms, fence, horizon, (previous,) = result[2:7]
-            checkpoint = result[7][0] if len(result) > 7 and result[7] else None
-            parts = (
-                self.sent_at,
-                remaining_ms / MS_PER_SECOND,
-                int(token),
-                {key: int(fence)},
-                (key,),
-                "exclusive",
-                {key: None if previous is None else Previous(*previous[:5])},
-                horizon,
-                {key: None if checkpoint is None else Checkpoint(*checkpoint[:2])},
-                None,
-                result[8] if len(result) > 8 else None,
-            )
-            return tuple.__new__(Granted, parts)  # skips the Python-level constructor
-        except (ValueError, LookupError, TypeError) as error:
-            return self._unreadable_response_failure(error)
-
-    def _unreadable_response_failure(self, error: Exception) -> FailedAttempt:
-        unreadable = NoResponse(f"{self.endpoint} sent a response that cannot be read")
-        unreadable.__cause__ = error
-        return FailedAttempt(self.endpoint, unreadable)
+        return decode_acquire_outcome(result, keys, session, self.sent_at, self.connection.endpoint)
 
     def fail_with_no_response(self, reason: str) -> None:
         """Wake the waiting caller with `NoResponse`."""

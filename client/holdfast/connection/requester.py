@@ -26,6 +26,7 @@ from holdfast.connection.transport import (
     NotSent,
     Response,
     Transport,
+    UnansweredAttempt,
 )
 from holdfast.protocol.requests import Request
 from holdfast.results.refusals import CLOSED_CODES, HELD_CODES
@@ -62,8 +63,8 @@ NODE_LOCAL_CODES: Final = frozenset(
 )
 """The refusals that one node may give to a hedge while another node has accepted the earlier attempt."""
 
-FirstAttempt: TypeAlias = Response | FailedAttempt | PendingCall
-"""An attempt made on the fast path: its outcome, or the call itself if it is still unanswered."""
+FirstAttempt: TypeAlias = Response | FailedAttempt | PendingCall | UnansweredAttempt
+"""An attempt made on a fast path: its outcome, or the call itself if it is still open."""
 
 
 @hashable_dataclass
@@ -135,6 +136,12 @@ class Requester:
         """
         state = RetryState()
         attempts = OpenAttempts(self.clock, state)
+        if isinstance(first, UnansweredAttempt):
+            state.attempts, state.may_have_acted = 1, True
+            if self.clock.now() >= first.sent_at + self.hedging.delay(first.sent_at):
+                attempts.endpoint, attempts.sent_at = first.endpoint, first.sent_at
+                self._try_hedge(attempts, state, first.sent_at)
+            first = None
         try:
             while True:
                 state.attempts += 1
@@ -183,6 +190,8 @@ class Requester:
         state = RetryState()
         attempts = OpenAttempts(self.clock, state)
         endpoint = self.endpoints.current
+        if isinstance(first, UnansweredAttempt):
+            state.attempts, state.may_have_acted, first = 1, True, None
         try:
             while True:
                 state.attempts += 1
@@ -285,8 +294,8 @@ class Requester:
     ) -> Response | RetryableFailure | None:
         """Return the outcome of a waiting acquire, or None after `seconds`, at the session's end or when it is to be hedged."""
         clock, resend_at = self.clock, attempts.sent_at + seconds
-        # After a hedge the probe starts at once, because the next node may be silent too.
-        probe_at = attempts.sent_at + (0.0 if state.hedges else HEDGE_DELAY_SECONDS)
+        # Most waits are short and need no probe. After a resend it starts at once, because this node may be silent too.
+        probe_at = attempts.sent_at + (0.0 if state.attempts > 1 else HEDGE_DELAY_SECONDS)
         while self.is_hedging and probe_at < resend_at:
             if (outcome := await attempts.wait(probe_at, ended)) is not None or ended.done():
                 return outcome

@@ -105,6 +105,12 @@ class StreamConnection:
         """The future that the next received frame resolves, while a probe waits for one."""
         self._tasks: list[asyncio.Task[None]] = []
 
+    @property
+    def peer_address(self) -> tuple[str, int]:
+        """The IP address and port of the other end; raises `TypeError` if the connection has closed."""
+        host, port, *_ = self._socket.get_extra_info("peername")
+        return host, port
+
     async def start(self) -> None:
         """Read the node's hello message and start the connection's tasks; may raise `NoResponse` or `ValueError`."""
         socket = self._socket

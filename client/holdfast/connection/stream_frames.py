@@ -13,9 +13,12 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec.structs import fields
 
 from holdfast.connection.http import response_from_http
-from holdfast.connection.transport import Response
+from holdfast.connection.transport import FailedAttempt, NoResponse, Response
 from holdfast.protocol import bodies, stream_wire
 from holdfast.protocol.requests import CloseSessionBody, RenewBody, Request
+from holdfast.results.closed import Checkpoint
+from holdfast.results.granted import Granted, parse_grant_body
+from holdfast.results.locks import MS_PER_SECOND, Previous
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -94,6 +97,54 @@ def decode_response(
     if entry[0] == stream_wire.REFUSED:
         return response_from_http(int(entry[2]), dict(entry[3]), sent_at, endpoint)
     return Response(_RESPONSE_DECODERS[entry[0]](entry, request), sent_at, endpoint)
+
+
+def decode_outcome(
+    entry: Entry, request: Request | None, sent_at: float, endpoint: str
+) -> Response | FailedAttempt:
+    """Convert a stream entry to a response, or to a failed attempt if it is malformed."""
+    try:
+        return decode_response(entry, request, sent_at, endpoint)
+    except (AttributeError, ValueError, LookupError, TypeError) as error:
+        return _unreadable_response_failure(endpoint, error)
+
+
+def decode_acquire_outcome(
+    entry: Entry, keys: tuple[str, ...], session: str, sent_at: float, endpoint: str
+) -> Granted | Response | FailedAttempt:
+    """Convert the response to an exclusive acquire. The grant of a single key needs no response body in between."""
+    if entry[0] != stream_wire.ACQUIRE:
+        return decode_outcome(entry, None, sent_at, endpoint)
+    try:
+        if len(keys) > 1:
+            request = bodies.AcquireBody(keys=list(keys), session=session)
+            return parse_grant_body(sent_at, _decode_grant(entry, request))
+        (key,) = keys
+        # Fields that a newer node adds at the end are ignored.
+        token, remaining_ms, fence, horizon, (previous,) = entry[2:7]
+        checkpoint = entry[7][0] if len(entry) > 7 and entry[7] else None
+        parts = (
+            sent_at,
+            remaining_ms / MS_PER_SECOND,
+            int(token),
+            {key: int(fence)},
+            keys,
+            "exclusive",
+            {key: None if previous is None else Previous(*previous[:5])},
+            horizon,
+            {key: None if checkpoint is None else Checkpoint(*checkpoint[:2])},
+            None,
+            entry[8] if len(entry) > 8 else None,
+        )
+        return tuple.__new__(Granted, parts)  # skips the Python-level constructor
+    except (AttributeError, ValueError, LookupError, TypeError) as error:
+        return _unreadable_response_failure(endpoint, error)
+
+
+def _unreadable_response_failure(endpoint: str, error: Exception) -> FailedAttempt:
+    unreadable = NoResponse(f"{endpoint} sent a response that cannot be read")
+    unreadable.__cause__ = error
+    return FailedAttempt(endpoint, unreadable)
 
 
 def _decode_grant(entry: Entry, request: bodies.AcquireBody) -> Mapping[str, Any]:

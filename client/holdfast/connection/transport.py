@@ -70,6 +70,14 @@ class FailedAttempt:
     error: NotSent | NoResponse
 
 
+@hashable_dataclass
+class UnansweredAttempt:
+    """An attempt that was sent on a connection which is closed now, so its response will never arrive."""
+
+    endpoint: str
+    sent_at: float
+
+
 class Transport(Protocol):
     """The interface for sending one typed request to one endpoint."""
 

@@ -2,6 +2,9 @@
 
 A holder is a task or an object that stands for a thread, compared by identity. A manual hold comes from `acquire_lock`
 instead of a `with` block. This module sends no requests; the grant decides whether a hold is still valid.
+
+Blocking callers add and remove holds while the event loop reads them, without a mutex (`blocking/driver.py`). So every change
+can be repeated, and every loop runs over a copy.
 """
 
 from __future__ import annotations
@@ -11,7 +14,7 @@ import itertools
 import logging
 import threading
 import weakref
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from holdfast.errors import NotAcquired
 from holdfast.grant import Grant
@@ -19,11 +22,13 @@ from holdfast.results.locks import Holder
 from holdfast.sessions.caller_requests import find_acquire_record
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Sequence
+    from collections.abc import Sequence
 
     from holdfast.options import LockOptions
 
 log: logging.Logger = logging.getLogger("holdfast")
+
+K = TypeVar("K")
 
 LOST_REMEMBERED_MAX: Final = 100
 """The maximum number of loss reasons kept for later `release_lock` calls."""
@@ -51,11 +56,11 @@ class HoldRegistry:
     def __init__(self) -> None:
         self.client: Final = next(_client_ids)
         """The number that identifies this client in acquire records."""
+        self._grants: dict[Grant, bool] = {}
         # Several tasks can have shared holds of one key: by key, then by token.
         self._by_key: dict[str, dict[int, Grant]] = {}
-        self.counts: Final[dict[object, int]] = {}
-        """The number of holds of each task or thread that has any."""
-        self._manual_tokens: set[int] = set()  # tokens of grants from `acquire_lock`
+        self.by_holder: Final[dict[object, dict[int, Grant]]] = {}
+        """The holds of each task or thread that has any, by token."""
         self._tasks: weakref.WeakSet[asyncio.Task[object]] = weakref.WeakSet()
         self._lost: dict[str, str] = {}  # loss reasons by key
 
@@ -65,17 +70,14 @@ class HoldRegistry:
 
     def add(self, grant: Grant) -> None:
         """Register a newly granted hold."""
-        holder, token, counts, by_key = grant._holder, grant.token, self.counts, self._by_key
-        counts[holder] = counts.get(holder, 0) + 1
+        self._grants[grant] = True
+        _add_to_index(self.by_holder, grant._holder, grant)
         for key in grant.keys:
-            if key in by_key:
-                by_key[key][token] = grant
-            else:
-                by_key[key] = {token: grant}
+            _add_to_index(self._by_key, key, grant)
 
     def mark_manually_acquired(self, grant: Grant) -> None:
         """Mark a grant as acquired by `acquire_lock`, so that it can be released by key."""
-        self._manual_tokens.add(grant.token)
+        grant._is_manual = True
         if self._lost:
             self._lost.pop(grant.key, None)
         holder = grant._holder
@@ -86,29 +88,21 @@ class HoldRegistry:
 
     def manual_grants(self) -> list[Grant]:
         """Return the valid grants that were acquired by `acquire_lock`."""
-        manual = [each for each in self._all_grants() if each.token in self._manual_tokens]
-        return [each for each in manual if each.remaining() > 0.0]
+        return [each for each in list(self._grants) if each._is_manual and each.remaining() > 0.0]
 
     def held_by_running_threads(self, closing: threading.Thread) -> list[Grant]:
         """Return the grants of all running threads except `closing`."""
         # Not `is_alive`: after Ctrl-C in `thread.join()` it is False in Python 3.11, although the thread runs.
         running = {each for each in threading.enumerate() if each is not closing}
-        held = {grant.token: grant for grant in self._all_grants()}
-        return [each for each in held.values() if getattr(each._holder, "thread", None) in running]
+        return [
+            each for each in list(self._grants) if getattr(each._holder, "thread", None) in running
+        ]
 
     def mark_open_holds_failed(self, *, include_plain: bool) -> None:
         """Mark the holds of open blocks as failed, and with `include_plain` also those of `acquire_lock`."""
-        for grant in self._all_grants():
-            if grant._outcome is None and (include_plain or grant.token not in self._manual_tokens):
+        for grant in list(self._grants):
+            if grant._outcome is None and (include_plain or not grant._is_manual):
                 grant.mark_failed()
-
-    def _all_grants(self) -> list[Grant]:
-        """Return each grant once for each of its keys."""
-        return [grant for on_key in self._by_key.values() for grant in on_key.values()]
-
-    def are_manually_acquired(self, tokens: Collection[int]) -> bool:
-        """Return whether all these tokens were acquired by `acquire_lock` and not by a `with` block."""
-        return self._manual_tokens.issuperset(tokens)
 
     def warn_if_still_holding(self, holder: object) -> None:
         """Schedule a warning if a finished task or thread still holds locks. Call it on the client's event loop.
@@ -131,7 +125,7 @@ class HoldRegistry:
         if found is None:
             return None
         for grant in list(found.values()):
-            if grant._holder is holder and grant.token in self._manual_tokens:
+            if grant._holder is holder and grant._is_manual:
                 return grant
         record = find_acquire_record(self.client, key)
         if record is None:
@@ -145,7 +139,7 @@ class HoldRegistry:
         if not isinstance(key, Grant):
             own = self.find_manual_grant(key, holder)
             return self._find_other_callers_grant(key) if own is None else own
-        return key if self._is_registered(key) else key.lost_reason or NOT_HELD_MESSAGE
+        return key if key in self._grants else key.lost_reason or NOT_HELD_MESSAGE
 
     def _find_other_callers_grant(self, key: str) -> Grant | str:
         held = self._manual_grants_on(key)
@@ -164,43 +158,28 @@ class HoldRegistry:
         lost = self._lost.pop(key, None)
         return NOT_HELD_MESSAGE if lost is None else f"it was lost: {lost}"
 
-    def _is_registered(self, grant: Grant) -> bool:
-        return self._by_key.get(grant.key, {}).get(grant.token) is grant
-
     def _manual_grants_on(self, key: str) -> list[Grant]:
         found = self._by_key.get(key)
         if found is None:
             return []
-        return [each for each in list(found.values()) if each.token in self._manual_tokens]
+        return [each for each in list(found.values()) if each._is_manual]
 
     def unregister(self, grant: Grant) -> bool:
         """Unregister a grant and return whether it was registered."""
-        token, by_key = grant.token, self._by_key
-        if token in self._manual_tokens:
-            self._manual_tokens.discard(token)
-            if grant._lost is not None:
-                self._remember_loss(grant.key, grant._lost[1])
-        was_registered = False
         for key in grant.keys:
-            on_key = by_key.get(key)
-            if on_key is not None and token in on_key:
-                was_registered = True
-                if len(on_key) == 1:
-                    del by_key[key]
-                else:
-                    del on_key[token]
-        if was_registered:
-            if grant._on_end is not None:
-                grant._on_end(grant)
-            holder, counts = grant._holder, self.counts
-            left = counts.pop(holder) - 1
-            if left:
-                counts[holder] = left
-        return was_registered
+            _remove_from_index(self._by_key, key, grant)
+        _remove_from_index(self.by_holder, grant._holder, grant)
+        if not self._grants.pop(grant, False):
+            return False
+        if grant._is_manual and grant._lost is not None:
+            self._remember_loss(grant.key, grant._lost[1])
+        if grant._on_end is not None:
+            grant._on_end(grant)
+        return True
 
     def _remember_loss(self, key: str, reason: str) -> None:
-        while len(self._lost) >= LOST_REMEMBERED_MAX:
-            del self._lost[next(iter(self._lost))]
+        for oldest in list(self._lost)[: 1 - LOST_REMEMBERED_MAX]:
+            self._lost.pop(oldest, None)
         self._lost[key] = reason
 
     def try_reenter(
@@ -231,8 +210,24 @@ class HoldRegistry:
                 )
 
     def _unexpired_grants_of_holder(self, key: str, holder: object) -> list[Grant]:
-        found = self._by_key.get(key, {}).values()
+        found = list(self._by_key.get(key, {}).values())
         return [each for each in found if each._holder is holder and each.remaining() > 0.0]
+
+
+def _add_to_index(index: dict[K, dict[int, Grant]], name: K, grant: Grant) -> None:
+    while True:
+        group = index.setdefault(name, {})
+        group[grant.token] = grant
+        if index.get(name) is group:  # otherwise another thread has just removed the empty group
+            return
+
+
+def _remove_from_index(index: dict[K, dict[int, Grant]], name: K, grant: Grant) -> None:
+    group = index.get(name)
+    if group is not None:
+        group.pop(grant.token, None)
+        if not group:
+            index.pop(name, None)
 
 
 def _warn_of_unreleased_locks(loop: asyncio.AbstractEventLoop) -> None:

@@ -1,4 +1,4 @@
-"""Lease deadlines, hold time limits and request ids of a session.
+"""Lease deadlines and hold time limits.
 
 Pure: no clock, no I/O; every instant is passed in.
 
@@ -15,7 +15,6 @@ The margin covers two clocks that run at slightly different rates.
 from __future__ import annotations
 
 import math
-from collections import deque
 from dataclasses import dataclass, field
 from enum import Enum
 from typing import Final
@@ -120,47 +119,3 @@ class HoldTimeLimit:
     def has_exceeded_max_hold(self, now: float) -> bool:
         """Return whether the hold has exceeded `max_hold`."""
         return now >= self.granted_at + self.max_hold
-
-
-@dataclass(slots=True)
-class RequestIdAllocator:
-    """Allocates the acquire request ids of a session, and tracks which are settled.
-
-    An id is settled once the client will never resend it: its outcome is known or its cancellation was acknowledged. The
-    cluster forgets settled outcomes and never executes a settled id, however late a packet arrives.
-    """
-
-    last: int = 0
-    open: deque[int] = field(default_factory=deque)
-    """The allocated request ids, starting at the oldest unsettled one."""
-    _done: set[int] = field(default_factory=set)
-
-    def allocate(self) -> int:
-        """Allocate the next request id."""
-        self.last = request_id = self.last + 1
-        self.open.append(request_id)
-        return request_id
-
-    def mark_settled(self, request_id: int) -> None:
-        """Record that a request id will never be sent again."""
-        unsettled, done = self.open, self._done
-        if not unsettled or unsettled[0] != request_id:
-            done.add(request_id)
-            return
-        unsettled.popleft()
-        while done and unsettled and unsettled[0] in done:
-            done.remove(unsettled.popleft())
-
-    def unsettled_ids(self) -> list[int]:
-        """Return the request ids that may still be retried or cancelled."""
-        return [each for each in self.open if each not in self._done]
-
-    @property
-    def settled_up_to(self) -> int:
-        """The highest request id up to which all ids are settled."""
-        return self.open[0] - 1 if self.open else self.last
-
-    @property
-    def retained_outcome_count(self) -> int:
-        """The number of outcomes that the cluster must retain, counted from the oldest unsettled request id."""
-        return self.last - self.settled_up_to

@@ -125,7 +125,8 @@ class LeaseKeeper:
         if not is_due:
             await self._sleep_until_renewal()
         while True:
-            if any(exceeded_time_limit(each._bound, clock.now()) for each in self._holds.values()):
+            holds = list(self._holds.values())
+            if any(exceeded_time_limit(each._bound, clock.now()) for each in holds):
                 return  # the loop stalled past a time limit, and its monitor has not run yet
             try:
                 final = await self._requester.send_and_retry(

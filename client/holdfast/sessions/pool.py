@@ -113,7 +113,7 @@ class SessionPool:
             lease=Lease.for_new_session(ttl, response.sent_at, remaining_lease_seconds(response)),
             request_timeout=self._settings.timeout,
             callbacks=self._background,
-            forget=self._holds.unregister,
+            registry=self._holds,
             on_renewed=self._settings.on_renewed,
         )
         if self.is_closed:
@@ -132,9 +132,7 @@ class SessionPool:
         self._background = BackgroundTasks()
         self._opening = None
         for session in list(self._open):
-            session.resume_on_new_loop(
-                self._background, is_held=self._holds.are_manually_acquired(session.held_tokens())
-            )
+            session.resume_on_new_loop(self._background)
             self._track_open_session(session)
 
     def _on_session_ended(self, session: Session) -> None:

@@ -6,6 +6,7 @@
 * An acquire with an unknown outcome is cancelled by its request id. Cancels and releases are retried until acknowledged.
 * Acquire, release and complete first try the fast path (`Requester.send_on_fast_path`). `test_fast_path.py` holds it equal to the
   general path.
+* The steps marked as safe from any thread do no I/O. The blocking driver calls them too; `blocking/driver.py` has the rules.
 """
 
 from __future__ import annotations
@@ -35,9 +36,11 @@ from holdfast.protocol.requests import CloseSessionBody, Request
 from holdfast.protocol.stream_wire import ACQUIRE, COMPLETE, RELEASE
 from holdfast.results.granted import Granted, parse_grant_body
 from holdfast.runtime.background import BackgroundTasks
+from holdfast.runtime.forks import fork_counter
 from holdfast.sessions import session_requests
-from holdfast.sessions.lease import Lease, RequestIdAllocator
+from holdfast.sessions.lease import Lease
 from holdfast.sessions.lease_keeper import LeaseKeeper
+from holdfast.sessions.request_ids import RequestIdAllocator
 from holdfast.sessions.unacknowledged import HOLD_ENDED_CODES, CleanupRetrier
 
 if TYPE_CHECKING:
@@ -75,23 +78,23 @@ class Session:
         lease: Lease,
         request_timeout: float,
         callbacks: BackgroundTasks,
-        forget: Callable[[Grant], object],
+        registry: HoldRegistry,
         on_renewed: Callable[[float], object] | None = None,
     ) -> None:
         """Wrap a session that the cluster has opened, and start renewing it.
 
-        `request_timeout` limits the retries of one call, in seconds. `callbacks` outlives the session. `forget` unregisters
-        an ended grant from the client. `on_renewed` gets the seconds that remained at each renewal.
+        `request_timeout` limits the retries of one call, in seconds. `callbacks` outlives the session. `registry` has the
+        holds of all sessions of the client. `on_renewed` gets the seconds that remained at each renewal.
         """
         self.id: Final = session_id
         self.lease: Final = lease
         self.ids: Final = RequestIdAllocator()
         self.ended: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         self._requester = requester
-        self._clock = requester.clock
+        self._now = requester.clock.now
         self._request_timeout = request_timeout
         self._callbacks = callbacks
-        self._forget_hold = forget
+        self._registry = registry
         self._background = BackgroundTasks()
         self._holds: dict[int, Grant] = {}
         self._keeper = LeaseKeeper(self, requester, lease, self._holds, on_renewed)
@@ -111,14 +114,14 @@ class Session:
         self._keeper.start_tasks(self._background, self._callbacks)
         self._unacknowledged.start_retries(self._background)
 
-    def resume_on_new_loop(self, callbacks: BackgroundTasks, *, is_held: bool) -> None:
+    def resume_on_new_loop(self, callbacks: BackgroundTasks) -> None:
         """Restart renewals and unfinished releases on a new event loop.
 
-        `is_held` is False if the old loop closed inside a `with` block. The holds are then lost, and left to expire.
+        If the old loop closed inside a `with` block, the holds are lost, and left to expire.
         """
         self.ended = asyncio.get_running_loop().create_future()
         self._callbacks, self._background = callbacks, BackgroundTasks()
-        if not is_held:
+        if not all(each._is_manual for each in self._holds.values()):
             self.end("the event loop was closed while the lock was held", close=False)
             return
         self._start_tasks()
@@ -132,12 +135,42 @@ class Session:
         """Whether the session can take a new acquire. Reading this ends a session whose lease has just expired."""
         if self.ended.done():
             return False
-        if self._clock.now() >= self.lease.deadline:
+        if self._now() >= self.lease.deadline:
             self.expire_locally()
             return False
         return self.is_open
 
+    def is_healthy(self) -> bool:
+        """Return whether the session is open, certainly alive and not at risk. Safe from any thread."""
+        return self.is_open and not self._keeper.is_at_risk and self._now() < self.lease.deadline
+
     # -- acquire and release
+
+    def build_acquire_entry(
+        self,
+        request_id: int,
+        keys: tuple[str, ...],
+        wait: float,
+        context: str | None,
+        options: LockOptions,
+    ) -> Entry | None:
+        """Build the stream entry for the first attempt of an acquire, or return None if it needs the general path.
+
+        Safe from any thread.
+        """
+        settled = self.ids.settled_before(request_id)
+        if request_id - settled >= RETAINED_OUTCOMES_MAX:
+            return None
+        names = keys[0] if len(keys) == 1 else keys
+        entry = [ACQUIRE, 0, self.id, request_id, names, 0, settled or None, None, context]
+        if options is DEFAULTS:
+            return entry
+        terms = options.body()
+        if (attempt := terms.pop("attempt", None)) is not None:
+            entry += (*LOCK_OPTION_DEFAULTS, attempt)
+        if wait > 0.0:
+            entry[5] = capped_wait_ms(wait)
+        return None if terms else entry  # the entry does not encode any other request field
 
     async def acquire(
         self,
@@ -145,46 +178,37 @@ class Session:
         wait_until: float,
         context: str | None,
         options: LockOptions = DEFAULTS,
+        request_id: int = 0,
+        first: Granted | FirstAttempt | None = None,
     ) -> Granted | Response | None:
         """Request a lock and return the grant or the refusal, or None if the session ended first.
 
-        May raise `Unreachable` or `UnknownOutcome`. An unknown outcome or a cancellation withdraws the request.
+        `request_id` and `first` continue an acquire that the blocking driver began. May raise `Unreachable` or
+        `UnknownOutcome`. An unknown outcome or a cancellation withdraws the request.
         """
-        ids = self.ids
-        request_id = ids.allocate()
-        settled = ids.open[0] - 1
-        if request_id - settled >= RETAINED_OUTCOMES_MAX:
-            self.stop_accepting_acquires()
-        first: Granted | FirstAttempt | None = None
+        request_id = request_id or self.ids.allocate()
         sent = None
         try:
-            # Fast path, unless the options set a request field that this entry does not encode.
-            terms = None if options is DEFAULTS else options.body()
-            attempt = terms.pop("attempt", None) if terms else None
-            if not terms:
-                names = keys[0] if len(keys) == 1 else keys
-                entry = [ACQUIRE, 0, self.id, request_id, names, 0, settled or None, None, context]
-                if attempt is not None:
-                    entry += (*LOCK_OPTION_DEFAULTS, attempt)
-                if options is DEFAULTS or (left := wait_until - self._clock.now()) <= 0.0:
-                    sent = self._requester.send_on_fast_path(entry, self._attempt_seconds)
-                else:
-                    sent = self._send_waiting_acquire(entry, left)
-                if sent is not None and len(keys) == 1:
-                    first = sent.decode_grant(await sent.future, keys[0])
-                elif sent is not None:
-                    request = bodies.AcquireBody(keys=list(keys), session=self.id)
-                    first = sent.decode_outcome(await sent.future, request)
+            if first is None:
+                wait = 0.0 if options is DEFAULTS else wait_until - self._now()
+                entry = self.build_acquire_entry(request_id, keys, wait, context, options)
+                if entry is not None:
+                    seconds = wait + self._request_timeout if entry[5] else self._attempt_seconds
+                    sent = self._requester.send_on_fast_path(entry, seconds)
+                    if sent is not None:
+                        if entry[5]:
+                            self._waits.add(sent)
+                        first = sent.decode_grant(await sent.future, keys, self.id)
         except BaseException:
             if sent is not None:
                 sent.abandon()
             self._unacknowledged.retry_cancel_acquire(request_id)
             raise
         finally:
-            if sent is not None:
+            if self._waits and sent is not None:
                 self._waits.discard(sent)
         if isinstance(first, Granted):
-            ids.mark_settled(request_id)
+            self.ids.mark_settled(request_id)
             return first
         return await self._acquire_with_retries(
             keys, request_id, wait_until, context, options, first
@@ -200,6 +224,8 @@ class Session:
         first: FirstAttempt | None,
     ) -> Granted | Response | None:
         """Retry an acquire on the general path until its outcome is known. `first` is the fast path's outcome, if any."""
+        if request_id - self.ids.settled_before(request_id) >= RETAINED_OUTCOMES_MAX:
+            self.stop_accepting_acquires()
         is_known = is_granted = False
         try:
             final = await self._send_acquire(keys, request_id, wait_until, context, options, first)
@@ -243,25 +269,66 @@ class Session:
             raise UnknownOutcome(f"the grant cannot be read: {error!r}") from error
 
     def register_hold(self, grant: Grant) -> None:
-        """Register a grant with this session and start monitoring its time limit."""
+        """Register a grant with this session and its client. Safe from any thread."""
         self._holds[grant.token] = grant
+        self._registry.add(grant)
+
+    def start_monitoring(self, grant: Grant) -> None:
+        """Watch the time limit of a new grant, and warn its holder if the lease is already at risk."""
         keeper = self._keeper
         if grant._bound is not None:
             keeper.monitor_time_limit(grant)
         if keeper.is_at_risk:
             keeper.notify_at_risk(grant)
 
-    async def release(self, grant: Grant, holds: HoldRegistry) -> bool:
+    async def report_missed_changes(self, grant: Grant) -> None:
+        """Apply a loss or a warning to a grant that another thread registered at that very moment."""
+        if self.ended.done():
+            self.mark_lost(grant, LossCode.SESSION_ENDED, self.ended.result())
+        else:
+            self.start_monitoring(grant)
+
+    def undo_acquire(self, request_id: int, grant: Grant | None) -> None:
+        """Withdraw an acquire whose thread was interrupted, however far it had come."""
+        if grant is not None:
+            self.ids.mark_settled(request_id)
+            self.release_unused(grant)
+        elif request_id in self.ids.unsettled:
+            self._unacknowledged.retry_cancel_acquire(request_id)
+
+    def release_unused(self, grant: Grant) -> None:
+        """Leave, in the background, a grant that never reached its caller."""
+        grant._outcome = "unused"
+        self.release_in_background(grant)
+
+    def release_in_background(self, grant: Grant) -> None:
+        """Release a grant whose thread was interrupted, however far its own release had come."""
+        self.begin_release(grant)
+        if grant._state == "released":
+            request = bodies.ReleaseBody(grant.token, self.id, grant._outcome)
+            if grant._outcome is not None:
+                self._unacknowledged.outcomes[grant.token] = request
+            self._unacknowledged.retry_release(request)
+
+    def begin_release(self, grant: Grant) -> bool:
+        """End a hold locally, and return whether it was registered. Safe from any thread, and to repeat."""
+        if grant._state == "held":
+            grant._state = "released"
+        self._holds.pop(grant.token, None)
+        return self._registry.unregister(grant)
+
+    async def release(self, grant: Grant) -> bool:
         """Leave one level of a grant, and release the lock at the outermost level.
 
         Returns True if the cluster acknowledged the release or an outer block still holds the lock. An unacknowledged or
-        cancelled release is retried in the background. A grant missing from `holds` has ended, or belongs to the parent
-        process.
+        cancelled release is retried in the background.
         """
+        if grant._forks != fork_counter.forks:
+            return False  # the hold belongs to the parent process
         grant._entries -= 1
         if grant._entries > 0 and not grant.is_lost:
             return True
-        now = self._clock.now()
+        now = self._now()
         if now >= self.lease.deadline:  # the process stalled, and the monitor has not run yet
             self.expire_locally()
         elif (
@@ -269,28 +336,25 @@ class Session:
             and (loss := exceeded_time_limit(grant._bound, now)) is not None
         ):
             self.end(loss[1], code=loss[0], close=False)
-        if not holds.unregister(grant):
-            return False
-        grant._state = "released"
-        token = grant.token
-        self._holds.pop(token, None)
-        first, sent, outcome = None, None, grant._outcome
-        if outcome is None:
-            sent = self._requester.send_on_fast_path(
-                [RELEASE, 0, self.id, token], self._attempt_seconds
-            )
-        if sent is not None:
-            try:
-                result = await sent.future
-            except BaseException:
-                sent.abandon()
-                self._unacknowledged.retry_release(bodies.ReleaseBody(token, self.id))
-                raise
-            if isinstance(result, list) and result[0] == RELEASE:
-                if not self.is_open:
-                    self.end_if_retired_and_idle()
-                return True
-            first = sent.decode_outcome(result)
+        return self.begin_release(grant) and await self.send_release(grant)
+
+    async def send_release(self, grant: Grant, first: FirstAttempt | None = None) -> bool:
+        """Send the release of a hold that has ended locally. `first` is an attempt that the blocking driver made."""
+        if first is None and grant._outcome is None:
+            entry = [RELEASE, 0, self.id, grant.token]
+            sent = self._requester.send_on_fast_path(entry, self._attempt_seconds)
+            if sent is not None:
+                try:
+                    result = await sent.future
+                except BaseException:
+                    sent.abandon()
+                    self._unacknowledged.retry_release(bodies.ReleaseBody(grant.token, self.id))
+                    raise
+                if isinstance(result, list) and result[0] == RELEASE:
+                    if not self.is_open:
+                        self.end_if_retired_and_idle()
+                    return True
+                first = sent.decode_outcome(result)
         return await self._release_with_retries(grant, first)
 
     async def _release_with_retries(self, grant: Grant, first: FirstAttempt | None) -> bool:
@@ -298,7 +362,7 @@ class Session:
         request = bodies.ReleaseBody(grant.token, self.id, grant._outcome)
         if grant._outcome is not None:
             self._unacknowledged.outcomes[grant.token] = request
-        give_up_at = self._clock.now() + self._request_timeout
+        give_up_at = self._now() + self._request_timeout
         try:
             response = await session_requests.send_with_fallback(
                 self._requester, request, give_up_at, self.ended, first
@@ -329,13 +393,19 @@ class Session:
         return is_released
 
     async def complete(
-        self, grant: Grant, result: str, retain_ms: int, keys: list[str] | None
+        self,
+        grant: Grant,
+        result: str,
+        retain_ms: int,
+        keys: list[str] | None,
+        first: FirstAttempt | None = None,
     ) -> Response | None:
         """Complete a hold and return None, or the refusal; may raise `Unreachable` or `UnknownOutcome`."""
         self._requester.bind_loop()
         entry = [COMPLETE, 0, self.id, grant.token, result, retain_ms]
-        first = None
-        sent = None if keys else self._requester.send_on_fast_path(entry, self._attempt_seconds)
+        sent = None
+        if first is None and not keys:
+            sent = self._requester.send_on_fast_path(entry, self._attempt_seconds)
         if sent is not None:
             try:
                 reply = await sent.future
@@ -353,7 +423,7 @@ class Session:
     async def request(self, request: Request, first: FirstAttempt | None = None) -> Response:
         """Send an idempotent request about one of the session's holds; may raise `Unreachable` or `UnknownOutcome`."""
         self._requester.bind_loop()
-        give_up_at = self._clock.now() + self._request_timeout
+        give_up_at = self._now() + self._request_timeout
         response = (
             await self._requester.send_and_retry(request, give_up_at=give_up_at, first=first)
         ).response
@@ -362,9 +432,7 @@ class Session:
 
     def mark_completed(self, grant: Grant) -> None:
         """Unregister a hold whose completion the cluster has acknowledged."""
-        self._forget_hold(grant)
-        grant._mark_released()
-        self._holds.pop(grant.token, None)
+        self.begin_release(grant)
         self.end_if_retired_and_idle()
 
     def handle_forced_release(self, token: int) -> None:
@@ -379,10 +447,12 @@ class Session:
 
         So an unknown token is not acknowledged while a request is open: the next renewal reports it again.
         """
+        # In this order, because a blocking caller registers its grant before it settles the request.
+        has_open_request = bool(self.ids.unsettled)
         grant = self._holds.get(token)
         if grant is not None:
             self.mark_lost(grant, LossCode.FORCED, ENDED_BY_OPERATOR)
-        elif self.ids.retained_outcome_count > 0:
+        elif has_open_request:
             return
         self._unacknowledged.acknowledge_forced_release(token)
 
@@ -393,14 +463,6 @@ class Session:
         self.expire_locally()
         self._callbacks.spawn(self._send_best_effort(request, self.lease.ttl), "give back")
 
-    def _send_waiting_acquire(self, entry: Entry, left: float) -> PendingCall | None:
-        """Send an acquire on the fast path that waits at the cluster for `left` seconds."""
-        entry[5] = capped_wait_ms(left)
-        sent = self._requester.send_on_fast_path(entry, left + self._request_timeout)
-        if sent is not None:
-            self._waits.add(sent)
-        return sent
-
     def _send_acquire(
         self,
         keys: tuple[str, ...],
@@ -410,7 +472,7 @@ class Session:
         options: LockOptions,
         first: FirstAttempt | None,
     ) -> Coroutine[Any, Any, FinalResponse | None]:
-        now = self._clock.now()
+        now = self._now()
         request_for = partial(
             session_requests.build_acquire, self.id, self.ids, request_id, keys, context, options
         )
@@ -451,7 +513,7 @@ class Session:
         """
         self._holds.pop(grant.token, None)
         is_newly_lost = grant._mark_lost(code, reason)
-        self._forget_hold(grant)
+        self._registry.unregister(grant)
         if is_newly_lost:
             for cancel in list(grant._cancel_bodies):
                 cancel()
@@ -463,9 +525,10 @@ class Session:
 
         The holds of threads that are still running are left to expire; the others are then released individually.
         """
-        is_at_work = not self._holds.keys().isdisjoint(held_by_running_threads)
+        holds = self._holds.copy()
+        is_at_work = not holds.keys().isdisjoint(held_by_running_threads)
         releases: list[Request] = []
-        for token, grant in self._holds.items():
+        for token, grant in holds.items():
             if token not in held_by_running_threads and grant._outcome is not None:
                 request = bodies.ReleaseBody(token, self.id, grant._outcome)
                 self._unacknowledged.outcomes[token] = request
@@ -483,7 +546,7 @@ class Session:
 
     def end_if_retired_and_idle(self) -> None:
         """End a retired session that has no holds or open requests."""
-        if not self.is_open and not self._holds and self.ids.retained_outcome_count == 0:
+        if not self.is_open and not self.ids.unsettled and not self._holds:
             self.end("the session was replaced")
 
     def _on_push(self, forced: tuple[int, ...] | None) -> None:
@@ -508,26 +571,24 @@ class Session:
 
     async def _close(self, seconds: float) -> bool:
         """Close the session at the cluster, or leave it to expire if unfinished holds cannot be reported first."""
-        give_up_at = self._clock.now() + seconds
+        give_up_at = self._now() + seconds
         if not await self._try_send_all(self._unacknowledged.requests_due_before_close(), seconds):
             return False
-        return await self._send_best_effort(
-            CloseSessionBody(self.id), give_up_at - self._clock.now()
-        )
+        return await self._send_best_effort(CloseSessionBody(self.id), give_up_at - self._now())
 
     async def _try_send_all(self, requests: list[Request], seconds: float) -> bool:
         """Send requests concurrently, the first one alone, so that an unreachable cluster is tried and reported once."""
-        give_up_at = self._clock.now() + seconds
+        give_up_at = self._now() + seconds
         if requests and not await self._send_best_effort(requests[0], seconds):
             return False
-        seconds = give_up_at - self._clock.now()
+        seconds = give_up_at - self._now()
         return all(
             await asyncio.gather(*(self._send_best_effort(each, seconds) for each in requests[1:]))
         )
 
     async def _send_best_effort(self, request: Request, seconds: float) -> bool:
         """Send a cleanup request and return whether it succeeded. If it fails, the session's expiry frees the locks."""
-        give_up_at = self._clock.now() + seconds
+        give_up_at = self._now() + seconds
         try:
             response = await session_requests.send_with_fallback(
                 self._requester, request, give_up_at

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from holdfast.connection.requester import FirstAttempt, Requester
     from holdfast.connection.transport import Response
     from holdfast.options import LockOptions
-    from holdfast.sessions.lease import RequestIdAllocator
+    from holdfast.sessions.request_ids import RequestIdAllocator
 
 log: logging.Logger = logging.getLogger("holdfast")
 
@@ -36,7 +36,7 @@ def build_acquire(
         session=session,
         request_id=request_id,
         wait_ms=wait_ms,
-        settled=ids.settled_up_to or None,
+        settled=ids.settled_before(request_id) or None,
         context=context,
         **options.body(),
     )

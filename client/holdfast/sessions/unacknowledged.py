@@ -20,8 +20,9 @@ if TYPE_CHECKING:
     from holdfast.connection.requester import Requester
     from holdfast.protocol.requests import Request
     from holdfast.runtime.background import BackgroundTasks
-    from holdfast.sessions.lease import Lease, RequestIdAllocator
+    from holdfast.sessions.lease import Lease
     from holdfast.sessions.lease_keeper import SessionProtocol
+    from holdfast.sessions.request_ids import RequestIdAllocator
 
 log: logging.Logger = logging.getLogger("holdfast")
 
@@ -46,7 +47,7 @@ class CleanupRetrier:
     def start_retries(self, background: BackgroundTasks) -> None:
         """Start on the running event loop, resuming the retries that an earlier loop left unfinished."""
         self._background = background
-        for request_id in self._ids.unsettled_ids():
+        for request_id in list(self._ids.unsettled):
             self.retry_cancel_acquire(request_id)
         releases, self._releases = self._releases, []
         for request in releases:
@@ -59,7 +60,7 @@ class CleanupRetrier:
 
     def requests_due_before_close(self) -> list[Request]:
         """Return the requests that must precede a close, because the close would record their holds as finished work."""
-        cancels = [bodies.CancelBody(self._session.id, each) for each in self._ids.unsettled_ids()]
+        cancels = [bodies.CancelBody(self._session.id, each) for each in list(self._ids.unsettled)]
         return [*self.outcomes.values(), *cancels]
 
     def retry_release(self, request: bodies.ReleaseBody) -> None:

@@ -56,29 +56,29 @@ class Books(HoldRegistry):
             self.mark_manually_acquired(made)
         return made
 
+    def counts(self) -> dict[object, int]:
+        return {holder: len(held) for holder, held in self.by_holder.items()}
+
 
 def test_a_holder_has_what_it_acquired_until_all_of_it_is_forgotten() -> None:
     """Several keys of one grant count once."""
     books = Books()
-    assert books.counts == {}
+    assert books.counts() == {}
     one, two = books.grant("a", "b"), books.grant("c")
-    assert (len(books), books.counts) == (3, {ME: 2})
+    assert (len(books), books.counts()) == (3, {ME: 2})
     assert books.unregister(one)
-    assert (len(books), books.counts) == (1, {ME: 1})
+    assert (len(books), books.counts()) == (1, {ME: 1})
     assert not books.unregister(one)
-    assert (len(books), books.counts) == (1, {ME: 1})
+    assert (len(books), books.counts()) == (1, {ME: 1})
     assert books.unregister(two)
-    assert (len(books), books.counts) == (0, {})
+    assert (len(books), books.counts()) == (0, {})
 
 
 def test_only_plain_grants_that_are_valid_are_listed() -> None:
     """Those of blocks are given back by their blocks."""
     books = Books()
-    plain, block = books.grant("a"), books.grant("b", plain=False)
+    plain, _ = books.grant("a"), books.grant("b", plain=False)
     assert books.manual_grants() == [plain]
-    assert books.are_manually_acquired([plain.token])
-    assert not books.are_manually_acquired([plain.token, block.token])
-    assert books.are_manually_acquired([])
     books.clock.time = 10.0
     assert books.manual_grants() == []
 

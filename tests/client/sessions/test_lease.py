@@ -11,7 +11,6 @@ from holdfast.sessions.lease import (
     HoldTimeLimit,
     Lease,
     LeasePhase,
-    RequestIdAllocator,
     safe_lease_deadline,
 )
 
@@ -55,35 +54,6 @@ def test_a_late_answer_never_shortens_a_lease() -> None:
     lease.record_renewal(3.0, 10.0)
     lease.extend_deadline(1.0, 2.0)
     assert (lease.deadline, lease.renewed_at) == (deadline, 5.0)
-
-
-def test_ids_count_up_and_settle_in_order() -> None:
-    """The mark stands below the oldest id that is still open, however many later ones are done."""
-    ids = RequestIdAllocator()
-    assert [ids.allocate() for _ in range(4)] == [1, 2, 3, 4]
-    assert ids.settled_up_to == 0
-    ids.mark_settled(2)
-    ids.mark_settled(4)
-    assert (ids.settled_up_to, ids.retained_outcome_count) == (0, 4)
-    ids.mark_settled(1)
-    assert ids.settled_up_to == 2
-    ids.mark_settled(3)
-    assert (ids.settled_up_to, ids.retained_outcome_count) == (4, 0)
-
-
-@given(st.lists(st.integers(0, 9)))
-def test_the_mark_is_the_definition(order: list[int]) -> None:
-    """Every id at or below the mark is settled, and the next one is not."""
-    ids = RequestIdAllocator()
-    done: set[int] = set()
-    for number in order:
-        if number >= ids.last:
-            ids.allocate()
-        elif number + 1 not in done:
-            ids.mark_settled(number + 1)
-            done.add(number + 1)
-        assert all(each in done for each in range(1, ids.settled_up_to + 1))
-        assert ids.settled_up_to == ids.last or ids.settled_up_to + 1 not in done
 
 
 def ask(failure: FailureKind, attempts: int, **changes: float) -> float | None:
@@ -156,14 +126,3 @@ def test_a_bound_ends_with_whatever_comes_first() -> None:
     )
     assert [bound.has_exceeded_max_hold(at) for at in (159.9, 160.0)] == [False, True]
     assert HoldTimeLimit(100.0).ends_at() == float("inf")
-
-
-def test_an_id_is_open_until_it_is_settled() -> None:
-    """Also behind one that is: those are withdrawn when a loop has ended."""
-    ids = RequestIdAllocator()
-    for _ in range(4):
-        ids.allocate()
-    ids.mark_settled(2)
-    assert ids.unsettled_ids() == [1, 3, 4]
-    ids.mark_settled(1)
-    assert ids.unsettled_ids() == [3, 4]

@@ -1,0 +1,147 @@
+"""A stream connection on a blocking socket, on which the calling thread sends one request and reads its response.
+
+It saves two thread switches for each call. It never reconnects or retries: after any trouble it is closed, and the event loop
+takes the request over. The `websockets` library makes and parses the handshake and the frames.
+"""
+
+from __future__ import annotations
+
+import functools
+import logging
+import socket
+import ssl
+import weakref
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+from websockets.client import ClientProtocol
+from websockets.exceptions import WebSocketException
+from websockets.frames import Frame, Opcode
+from websockets.protocol import State
+from websockets.uri import parse_uri
+
+from holdfast.protocol import stream_wire
+
+if TYPE_CHECKING:
+    from holdfast.connection.stream_connection import StreamConnection
+    from holdfast.connection.stream_frames import Entry
+    from holdfast.runtime.clock import Clock
+    from holdfast.settings import Settings
+
+log: logging.Logger = logging.getLogger("holdfast")
+
+RECEIVE_BYTES: Final = 16 * 1024
+"""The size of one read, which is the largest TLS record."""
+RESPONSE_BYTES_MAX: Final = 1024 * 1024
+"""The largest frame that is accepted: twice a grant of 64 keys that all have a checkpoint."""
+
+STREAM_ERRORS: Final = (OSError, WebSocketException, ValueError, LookupError, TypeError)
+"""The errors of a broken connection or a malformed frame."""
+
+_SILENT_LOGGER: Final = logging.Logger("holdfast.websocket", logging.CRITICAL)
+"""The logger for the library, whose debug messages would show the credential."""
+
+_pack: Final = msgspec.msgpack.encode
+_unpack: Final = msgspec.msgpack.Decoder().decode
+
+
+class DirectStream:
+    """A second connection to the node that `parent` is connected to. One thread uses it at a time.
+
+    Raises one of `STREAM_ERRORS` if it cannot be opened; each step may take `seconds`.
+    """
+
+    def __init__(
+        self, parent: StreamConnection, settings: Settings, clock: Clock, seconds: float
+    ) -> None:
+        self.parent: Final = parent
+        """The event loop's connection. The stream is valid only while the client uses that."""
+        self.sent_at: float = clock.now()
+        """The time at which the last request was sent."""
+        self._now = clock.now
+        self._seconds = seconds
+        self._number = 0
+        uri = parse_uri("ws" + parent.endpoint.removeprefix("http") + stream_wire.STREAM_PATH)
+        self._protocol = ClientProtocol(uri, max_size=RESPONSE_BYTES_MAX, logger=_SILENT_LOGGER)
+        tls = (settings.tls or _default_tls_context()) if uri.secure else None
+        self._socket = _connect(parent.peer_address, tls, uri.host, seconds)
+        self.close: Final = weakref.finalize(self, self._socket.close)
+        """A function that closes the socket. It also runs when the stream is dropped, as at the end of its thread."""
+        self.close.atexit = False
+        try:
+            self._upgrade(settings.token)
+        except BaseException:
+            self.close()
+            raise
+
+    def exchange(self, entry: Entry) -> Entry | None:
+        """Send a request and return its response, or None if none arrives in time. The stream is unusable after None."""
+        entry[1] = self._number = number = self._number + 1
+        frame = Frame(Opcode.BINARY, _pack([entry])).serialize(mask=True)
+        self.sent_at = self._now()
+        protocol = self._protocol
+        try:
+            self._socket.sendall(frame)
+            while True:
+                self._receive()
+                response = None
+                for event in protocol.events_received():
+                    if isinstance(event, Frame) and event.opcode is Opcode.BINARY:
+                        # The event loop's connection gets the same notifications, so they are skipped here.
+                        for each in _unpack(event.data):
+                            if each[1] == number:
+                                response = each
+                    else:
+                        self._send_pending()  # the reply to a ping
+                if isinstance(response, list):
+                    return response
+                self._raise_if_closed_or_overdue()
+        except STREAM_ERRORS as error:
+            log.debug("no response on the calling thread's stream: %r", error)
+            return None
+
+    def _upgrade(self, token: str | None) -> None:
+        protocol = self._protocol
+        request = protocol.connect()
+        if token is not None:
+            request.headers["Authorization"] = f"Bearer {token}"
+        protocol.send_request(request)
+        self._send_pending()
+        while protocol.state is not State.OPEN:
+            self._raise_if_closed_or_overdue()
+            self._receive()
+            if protocol.handshake_exc is not None:
+                raise protocol.handshake_exc
+
+    def _receive(self) -> None:
+        data = self._socket.recv(RECEIVE_BYTES)
+        if not data:
+            raise ConnectionError("the node closed the connection")
+        self._protocol.receive_data(data)
+
+    def _send_pending(self) -> None:
+        self._socket.sendall(b"".join(self._protocol.data_to_send()))
+
+    def _raise_if_closed_or_overdue(self) -> None:
+        if self._protocol.close_expected():
+            raise ConnectionError("the node closed the stream")
+        if self._now() >= self.sent_at + self._seconds:
+            raise TimeoutError("timed out")
+
+
+def _connect(
+    address: tuple[str, int], tls: ssl.SSLContext | None, host: str, seconds: float
+) -> socket.socket:
+    """Connect to a numeric address, which needs no name lookup, and verify `host` if there is a TLS context."""
+    connection = socket.create_connection(address, timeout=seconds)
+    try:
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        return connection if tls is None else tls.wrap_socket(connection, server_hostname=host)
+    except BaseException:
+        connection.close()
+        raise
+
+
+@functools.cache
+def _default_tls_context() -> ssl.SSLContext:
+    return ssl.create_default_context()

@@ -1,0 +1,105 @@
+"""The direct streams of a blocking client: which thread gets one, and how long it stays valid.
+
+* A thread gets a stream only while it makes calls frequently, so an idle worker costs a node one connection.
+* A stream is valid while the event loop keeps its own connection. It therefore follows each failover and change of leader.
+* A stream in use is out of its slot, so a signal handler that interrupts the call cannot use it too.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import sysconfig
+import threading
+import weakref
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from holdfast.connection.hedging import HEDGE_DELAY_SECONDS
+from holdfast.connection.stream_transport import StreamTransport
+
+if TYPE_CHECKING:
+    from holdfast.blocking.direct_stream import DirectStream
+    from holdfast.connection.requester import Requester
+    from holdfast.connection.stream_connection import StreamConnection
+    from holdfast.settings import Settings
+
+log: logging.Logger = logging.getLogger("holdfast")
+
+CALLS_BEFORE_OPENING: Final = 8
+"""The number of calls, each within `IDLE_SECONDS_MAX` of the last, after which a thread opens a stream."""
+IDLE_SECONDS_MAX: Final = 20.0
+"""The idle time after which a stream is not used again. A node pings after 30 s, and no thread would be there to reply."""
+STREAMS_MAX: Final = 32
+"""The maximum number of streams of one client. Further threads share the event loop's connection."""
+RETRY_AFTER_FAILURE_SECONDS: Final = 30.0
+"""How long no stream is opened after an attempt has failed."""
+
+HAS_ATOMIC_CALLS: Final = not sysconfig.get_config_var("Py_GIL_DISABLED")
+"""Whether a call into C is atomic. The state that callers share with the event loop relies on that."""
+
+
+@dataclass(slots=True)
+class StreamSlot:
+    """One thread's stream while it is not in use, and the calls that the thread made without one."""
+
+    stream: DirectStream | None = None
+    calls: int = 0
+    last_call_at: float = -math.inf
+
+
+class ThreadStreams:
+    """Lends each calling thread its direct stream."""
+
+    def __init__(self, requester: Requester, settings: Settings) -> None:
+        self._requester = requester
+        self._settings = settings
+        transport = requester.transport
+        self._parents: dict[str, StreamConnection] = {}
+        if HAS_ATOMIC_CALLS and isinstance(transport, StreamTransport):
+            self._parents = transport.connections
+        self._local = threading.local()
+        self._open: weakref.WeakSet[DirectStream] = weakref.WeakSet()
+        self._retry_at = -math.inf
+
+    def borrow(self, now: float) -> tuple[StreamSlot, DirectStream] | None:
+        """Take the calling thread's stream out of its slot, or return None. Put it back only after a response."""
+        slot: StreamSlot | None = getattr(self._local, "slot", None)
+        if slot is None:
+            slot = self._local.slot = StreamSlot()
+        stream, slot.stream = slot.stream, None
+        parent = self._parents.get(self._requester.endpoints.current)
+        if stream is not None:
+            if stream.parent is parent and now < stream.sent_at + IDLE_SECONDS_MAX:
+                return slot, stream
+            stream.close()
+        slot.calls = slot.calls + 1 if now < slot.last_call_at + IDLE_SECONDS_MAX else 1
+        slot.last_call_at = now
+        if parent is None or slot.calls <= CALLS_BEFORE_OPENING or not self._may_open(now):
+            return None
+        slot.calls = 0
+        stream = self._open_stream(parent, now)
+        return None if stream is None else (slot, stream)
+
+    def close(self) -> None:
+        """Drop all streams, which closes each as soon as no call uses it, and open no more."""
+        self._retry_at = math.inf
+        self._local = threading.local()
+
+    def _may_open(self, now: float) -> bool:
+        # On a slow cluster a stream would time out and duplicate the request.
+        is_fast = self._requester.hedging.delay(now) <= HEDGE_DELAY_SECONDS
+        return is_fast and now >= self._retry_at and len(self._open) < STREAMS_MAX
+
+    def _open_stream(self, parent: StreamConnection, now: float) -> DirectStream | None:
+        from holdfast.blocking.direct_stream import STREAM_ERRORS, DirectStream
+
+        seconds = min(HEDGE_DELAY_SECONDS, self._settings.timeout)
+        try:
+            stream = DirectStream(parent, self._settings, self._requester.clock, seconds)
+        except STREAM_ERRORS as error:
+            log.info("cannot open a further stream to %s (%r); sharing one", parent.endpoint, error)
+            self._retry_at = max(self._retry_at, now + RETRY_AFTER_FAILURE_SECONDS)
+            return None
+        self._open.add(stream)
+        return stream

@@ -1,0 +1,59 @@
+"""Request ids are consecutive and unique, and the settled mark never passes an open one."""
+
+from __future__ import annotations
+
+import sys
+from concurrent.futures import ThreadPoolExecutor
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from holdfast.sessions.request_ids import RequestIdAllocator
+
+
+def test_the_mark_stays_below_the_oldest_unsettled_id():
+    ids, more = RequestIdAllocator(), []
+    assert [ids.allocate() for _ in range(4)] == [1, 2, 3, 4]
+    ids.allocate_into(more)
+    assert more == [5]
+    ids.mark_settled(2)
+    ids.mark_settled(4)
+    assert (ids.settled_before(5), list(ids.unsettled)) == (0, [1, 3, 5])
+    ids.mark_settled(1)
+    assert ids.settled_before(5) == 2
+    ids.mark_settled(3)
+    ids.mark_settled(3)
+    assert (ids.settled_before(5), list(ids.unsettled)) == (4, [5])
+
+
+@given(st.lists(st.integers(1, 9)))
+def test_the_mark_equals_its_definition(order):
+    ids = RequestIdAllocator()
+    unsettled = {ids.allocate() for _ in range(10)}
+    for request_id in order:
+        ids.mark_settled(request_id)
+        unsettled.discard(request_id)
+        assert {ids.settled_before(each) for each in unsettled} == {min(unsettled) - 1}
+
+
+def test_threads_get_different_ids_and_never_settle_each_other():
+    ids = RequestIdAllocator()
+
+    def work(_):
+        seen = []
+        for _ in range(3_000):
+            request_id = ids.allocate()
+            mark = ids.settled_before(request_id)
+            assert min(ids.unsettled) > mark
+            ids.mark_settled(request_id)
+            seen.append(request_id)
+        return seen
+
+    interval = sys.getswitchinterval()
+    sys.setswitchinterval(1e-6)
+    try:
+        with ThreadPoolExecutor(4) as pool:
+            allocated = [each for seen in pool.map(work, range(4)) for each in seen]
+    finally:
+        sys.setswitchinterval(interval)
+    assert sorted(allocated) == list(range(1, 12_001))
