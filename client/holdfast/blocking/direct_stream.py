@@ -1,13 +1,17 @@
 """A stream connection on a blocking socket, on which the calling thread sends one request and reads its response.
 
 It saves two thread switches for each call. It never reconnects or retries: after any trouble it is closed, and the event loop
-takes the request over. The `websockets` library makes and parses the handshake and the frames.
+takes the request over.
+
+The `websockets` library makes and parses the handshake and the frames. One fast path bypasses it for the two or four header
+bytes of a short binary frame, because the library would take almost a third of a lock cycle's CPU time.
 """
 
 from __future__ import annotations
 
 import functools
 import logging
+import os
 import socket
 import ssl
 import weakref
@@ -22,6 +26,11 @@ from websockets.uri import parse_uri
 
 from holdfast.protocol import stream_wire
 
+try:
+    from websockets.speedups import apply_mask
+except ImportError:  # installed without its C extension
+    from websockets.utils import apply_mask
+
 if TYPE_CHECKING:
     from holdfast.connection.stream_connection import StreamConnection
     from holdfast.connection.stream_frames import Entry
@@ -34,6 +43,11 @@ RECEIVE_BYTES: Final = 16 * 1024
 """The size of one read, which is the largest TLS record."""
 RESPONSE_BYTES_MAX: Final = 1024 * 1024
 """The largest frame that is accepted: twice a grant of 64 keys that all have a checkpoint."""
+
+FINAL_BINARY_FRAME: Final = 0x82
+"""The first byte of an unfragmented binary frame (RFC 6455, 5.2)."""
+SHORT_PAYLOAD_BYTES_MAX: Final = 125
+"""The longest payload whose length fits the second byte of a frame."""
 
 STREAM_ERRORS: Final = (OSError, WebSocketException, ValueError, LookupError, TypeError)
 """The errors of a broken connection or a malformed frame."""
@@ -61,6 +75,8 @@ class DirectStream:
         self._now = clock.now
         self._seconds = seconds
         self._number = 0
+        self._is_between_frames = False
+        """Whether the library has parsed all bytes so far, so that the next read begins with a frame."""
         uri = parse_uri("ws" + parent.endpoint.removeprefix("http") + stream_wire.STREAM_PATH)
         self._protocol = ClientProtocol(uri, max_size=RESPONSE_BYTES_MAX, logger=_SILENT_LOGGER)
         tls = (settings.tls or _default_tls_context()) if uri.secure else None
@@ -77,28 +93,44 @@ class DirectStream:
     def exchange(self, entry: Entry) -> Entry | None:
         """Send a request and return its response, or None if none arrives in time. The stream is unusable after None."""
         entry[1] = self._number = number = self._number + 1
-        frame = Frame(Opcode.BINARY, _pack([entry])).serialize(mask=True)
+        frame = encode_frame(_pack([entry]))
         self.sent_at = self._now()
-        protocol = self._protocol
         try:
             self._socket.sendall(frame)
             while True:
-                self._receive()
-                response = None
-                for event in protocol.events_received():
-                    if isinstance(event, Frame) and event.opcode is Opcode.BINARY:
-                        # The event loop's connection gets the same notifications, so they are skipped here.
-                        for each in _unpack(event.data):
-                            if each[1] == number:
-                                response = each
-                    else:
-                        self._send_pending()  # the reply to a ping
-                if isinstance(response, list):
-                    return response
+                data = self._socket.recv(RECEIVE_BYTES)
+                size = len(data) - 2
+                if (
+                    0 < size <= SHORT_PAYLOAD_BYTES_MAX
+                    and data[1] == size
+                    and data[0] == FINAL_BINARY_FRAME
+                    and self._is_between_frames
+                ):
+                    entries: list[Entry] = _unpack(data[2:])
+                else:
+                    entries = self._parse_frames(data)
+                # The event loop's connection gets the same notifications, so they are skipped here.
+                for each in entries:
+                    if each[1] == number:
+                        return each
                 self._raise_if_closed_or_overdue()
         except STREAM_ERRORS as error:
             log.debug("no response on the calling thread's stream: %r", error)
             return None
+
+    def _parse_frames(self, data: bytes) -> list[Entry]:
+        """Give received bytes to the library, reply to any ping, and return the entries of all complete frames."""
+        self._feed(data)
+        entries: list[Entry] = []
+        self._is_between_frames = False
+        for event in self._protocol.events_received():
+            if isinstance(event, Frame) and event.opcode is Opcode.BINARY:
+                entries += _unpack(event.data)
+                # A response is unique by its call number, so nothing can follow it if it ends the bytes.
+                is_response = bool(entries) and entries[-1][1] == self._number
+                self._is_between_frames = is_response and data.endswith(event.data)
+        self._send_pending()
+        return entries
 
     def _upgrade(self, token: str | None) -> None:
         protocol = self._protocol
@@ -109,24 +141,35 @@ class DirectStream:
         self._send_pending()
         while protocol.state is not State.OPEN:
             self._raise_if_closed_or_overdue()
-            self._receive()
+            self._feed(self._socket.recv(RECEIVE_BYTES))
             if protocol.handshake_exc is not None:
                 raise protocol.handshake_exc
 
-    def _receive(self) -> None:
-        data = self._socket.recv(RECEIVE_BYTES)
+    def _feed(self, data: bytes) -> None:
         if not data:
             raise ConnectionError("the node closed the connection")
         self._protocol.receive_data(data)
 
     def _send_pending(self) -> None:
-        self._socket.sendall(b"".join(self._protocol.data_to_send()))
+        if data := b"".join(self._protocol.data_to_send()):
+            self._socket.sendall(data)
 
     def _raise_if_closed_or_overdue(self) -> None:
         if self._protocol.close_expected():
             raise ConnectionError("the node closed the stream")
         if self._now() >= self.sent_at + self._seconds:
             raise TimeoutError("timed out")
+
+
+def encode_frame(payload: bytes) -> bytes:
+    """Encode a client's binary frame, with a new random mask."""
+    size = len(payload)
+    if size >= 1 << 16:
+        return Frame(Opcode.BINARY, payload).serialize(mask=True)
+    mask = os.urandom(4)
+    if size <= SHORT_PAYLOAD_BYTES_MAX:
+        return b"\x82%c%b%b" % (0x80 | size, mask, apply_mask(payload, mask))
+    return b"\x82\xfe%b%b%b" % (size.to_bytes(2), mask, apply_mask(payload, mask))
 
 
 def _connect(

@@ -16,7 +16,7 @@ the renewals. Three rules take its place:
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from holdfast import tracing
 from holdfast.acquiring import BegunAcquire
@@ -30,17 +30,39 @@ from holdfast.results.granted import Granted
 from holdfast.sessions.session import Session
 
 if TYPE_CHECKING:
-    from holdfast.blocking.loop_thread import LoopThread
+    from collections.abc import Callable, Coroutine
+
+    from holdfast.client import AsyncClient
     from holdfast.connection.requester import FirstAttempt
     from holdfast.connection.stream_frames import Entry
     from holdfast.grant import Grant
     from holdfast.options import LockOptions
 
 
+T = TypeVar("T")
+
+
+class EventLoopThread(Protocol):
+    """The part of `LoopThread` that the driver uses."""
+
+    client: AsyncClient
+    is_stopped: bool
+
+    def run_coroutine(
+        self,
+        work: Coroutine[Any, Any, T],
+        undo_result: Callable[[T], Coroutine[Any, Any, object] | None] = ...,
+    ) -> T:
+        """Run a coroutine on the event loop and block until it returns."""
+
+    def call_soon(self, what: Callable[[T], object], value: T) -> None:
+        """Schedule `what(value)` on the event loop without waiting."""
+
+
 class BlockingDriver:
     """Makes the lock calls of one blocking client in one process."""
 
-    def __init__(self, thread: LoopThread) -> None:
+    def __init__(self, thread: EventLoopThread) -> None:
         client = thread.client
         self._thread = thread
         self._client = client

@@ -39,7 +39,7 @@ HAS_ATOMIC_CALLS: Final = not sysconfig.get_config_var("Py_GIL_DISABLED")
 """Whether a call into C is atomic. The state that callers share with the event loop relies on that."""
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, weakref_slot=True, eq=False)
 class StreamSlot:
     """One thread's stream while it is not in use, and the calls that the thread made without one."""
 
@@ -59,7 +59,8 @@ class ThreadStreams:
         if HAS_ATOMIC_CALLS and isinstance(transport, StreamTransport):
             self._parents = transport.connections
         self._local = threading.local()
-        self._open: weakref.WeakSet[DirectStream] = weakref.WeakSet()
+        self._entitled: weakref.WeakSet[StreamSlot] = weakref.WeakSet()
+        """The slots of the living threads that may have a stream."""
         self._retry_at = -math.inf
 
     def borrow(self, now: float) -> tuple[StreamSlot, DirectStream] | None:
@@ -75,7 +76,7 @@ class ThreadStreams:
             stream.close()
         slot.calls = slot.calls + 1 if now < slot.last_call_at + IDLE_SECONDS_MAX else 1
         slot.last_call_at = now
-        if parent is None or slot.calls <= CALLS_BEFORE_OPENING or not self._may_open(now):
+        if parent is None or slot.calls <= CALLS_BEFORE_OPENING or not self._may_open(slot, now):
             return None
         slot.calls = 0
         stream = self._open_stream(parent, now)
@@ -86,20 +87,22 @@ class ThreadStreams:
         self._retry_at = math.inf
         self._local = threading.local()
 
-    def _may_open(self, now: float) -> bool:
-        # On a slow cluster a stream would time out and duplicate the request.
-        is_fast = self._requester.hedging.delay(now) <= HEDGE_DELAY_SECONDS
-        return is_fast and now >= self._retry_at and len(self._open) < STREAMS_MAX
+    def _may_open(self, slot: StreamSlot, now: float) -> bool:
+        if now < self._retry_at or self._requester.hedging.delay(now) > HEDGE_DELAY_SECONDS:
+            return False  # on a slow cluster a stream would time out and duplicate the request
+        if slot not in self._entitled:
+            self._entitled.add(slot)
+            if len(self._entitled) > STREAMS_MAX:
+                self._entitled.discard(slot)
+        return slot in self._entitled
 
     def _open_stream(self, parent: StreamConnection, now: float) -> DirectStream | None:
         from holdfast.blocking.direct_stream import STREAM_ERRORS, DirectStream
 
         seconds = min(HEDGE_DELAY_SECONDS, self._settings.timeout)
         try:
-            stream = DirectStream(parent, self._settings, self._requester.clock, seconds)
+            return DirectStream(parent, self._settings, self._requester.clock, seconds)
         except STREAM_ERRORS as error:
             log.info("cannot open a further stream to %s (%r); sharing one", parent.endpoint, error)
             self._retry_at = max(self._retry_at, now + RETRY_AFTER_FAILURE_SECONDS)
             return None
-        self._open.add(stream)
-        return stream

@@ -1,0 +1,278 @@
+"""Blocking calls on the calling thread's own stream, disturbed at every step by a signal or by the event loop."""
+
+from __future__ import annotations
+
+import gc
+import itertools
+import os
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
+import pytest
+
+import holdfast
+from holdfast.blocking import thread_streams
+from holdfast.blocking.direct_stream import DirectStream
+from holdfast.blocking.loop_thread import LoopThread
+from holdfast.client import Ports, Settings
+from holdfast.table.operations import CloseSession
+from interruption.blocking_sweeps import nodes_on_a_thread
+from interruption.local_nodes import LEADER, TTL_SECONDS
+
+# An interrupt may come after a coroutine was created and before it was handed over.
+pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited:RuntimeWarning")
+
+PATIENCE_SECONDS = 20.0
+DRIVER_CALLS = ("BlockingDriver.acquire", "BlockingDriver.release", "BlockingDriver.complete")
+
+
+@pytest.fixture
+def cluster(monkeypatch):
+    """Nodes whose blocking clients open a stream at a thread's first call, and never find it slow."""
+    monkeypatch.setattr(thread_streams, "CALLS_BEFORE_OPENING", 0)
+    monkeypatch.setattr(thread_streams, "HEDGE_DELAY_SECONDS", PATIENCE_SECONDS)
+    monkeypatch.setattr("holdfast.connection.requester.Requester._try_hedge", lambda *_: False)
+    with nodes_on_a_thread() as (nodes, run):
+        nodes.run = run
+        yield nodes
+
+
+def connect(cluster):
+    settings = Settings(tuple(cluster.urls), ttl=TTL_SECONDS)
+    return holdfast.Client(settings, lambda: Ports(draw=lambda: 0.0))
+
+
+@pytest.fixture
+def hf(cluster):
+    with connect(cluster) as client:
+        cycle(client, "warm")
+        yield client
+
+
+@pytest.fixture
+def other(cluster):
+    with holdfast.connect_sync(cluster.urls, ttl=TTL_SECONDS, stream=False) as client:
+        yield client
+
+
+@pytest.fixture
+def loop_calls(monkeypatch):
+    """The names of the coroutines that callers have handed to the event loop."""
+    names, run = [], LoopThread.run_coroutine
+
+    def record(thread, work, **options):
+        names.append(work.__name__)
+        return run(thread, work, **options)
+
+    monkeypatch.setattr(LoopThread, "run_coroutine", record)
+    return names
+
+
+def cycle(hf, key):
+    with hf.lock(key):
+        pass
+
+
+def manual_cycle(hf, key):
+    assert hf.acquire_lock(key)
+    try:
+        assert hf.release_lock(key)
+    finally:
+        hf.release_lock(key)
+
+
+def completing_cycle(hf, key):
+    with hf.lock([key, key + "/too"], wait=5) as grant:
+        grant.complete("done", retain=60, key=[key, key + "/too"])
+
+
+def at_every_step(call, disturb):
+    """Run `call(step)` for each step inside the driver at which a signal handler can run, and yield after each run."""
+    for step in itertools.count():
+        steps_left, depth = step, 0
+
+        def on_event(frame, event, _):
+            nonlocal steps_left, depth
+            is_boundary = frame.f_code.co_qualname in DRIVER_CALLS and event in ("call", "return")
+            if is_boundary:
+                depth += 1 if event == "call" else -1
+            elif depth and event in ("call", "c_return"):
+                steps_left -= 1
+                if steps_left == -1:
+                    disturb(step)  # noqa: B023 - called within this iteration
+
+        gc.disable()  # a finalizer would swallow an interrupt
+        sys.setprofile(on_event)
+        try:
+            with suppress(KeyboardInterrupt):
+                call(step)
+        finally:
+            sys.setprofile(None)
+            gc.enable()
+        if steps_left >= 0:
+            assert step > 30
+            return
+        yield step
+
+
+def assert_is_free_or_done(other, key):
+    with suppress(holdfast.AlreadyDone), other.lock(key, wait=PATIENCE_SECONDS):
+        pass
+
+
+def on_loop(hf, function):
+    """Run a function on the client's event loop, and wait until it has run."""
+    done = threading.Event()
+    hf._thread.call_soon(lambda _: (function(), done.set()), None)
+    assert done.wait(PATIENCE_SECONDS)
+
+
+def test_a_healthy_cycle_never_crosses_to_the_event_loop(hf, loop_calls):
+    @hf.once("once/{number}", lock="customer")
+    def pay(number: int) -> int:
+        return number
+
+    cycle(hf, "a")
+    manual_cycle(hf, "b")
+    completing_cycle(hf, "c")
+    assert pay(7) == 7
+    assert loop_calls == []
+    assert pay(7) == 7
+    assert loop_calls == ["acquire"]
+
+
+def test_both_drivers_give_the_same_results(cluster, hf, other):
+    def run(client, key):
+        seen = []
+        with suppress(ZeroDivisionError), client.lock(key, context="note") as grant:
+            grant.checkpoint("half")
+            with pytest.raises(holdfast.NotAcquired, match="caller itself"):
+                cycle(client, key)
+            with ThreadPoolExecutor(1) as pool:
+                seen.append(pool.submit(client.acquire_lock, key).result())
+            raise ZeroDivisionError
+        with client.lock([key, key + "2"], wait=1) as grant:
+            seen += [grant.previous.failed, grant.previous_checkpoint.value, grant.mode]
+            seen += [grant.fences == dict.fromkeys(grant.keys, grant.token), grant.remaining() > 0]
+            grant.complete("paid", retain=60, key=key)
+        with pytest.raises(holdfast.AlreadyDone) as done:
+            cycle(client, key)
+        with client.lock(key + "2", mode="shared") as shared:
+            seen += [done.value.result, type(shared), grant.remaining(), grant.is_lost]
+        with pytest.raises(holdfast.BadRequest):
+            cycle(client, " padded")
+        return seen
+
+    assert run(hf, "direct") == run(other, "plain")
+
+
+@pytest.mark.parametrize("call", [cycle, manual_cycle, completing_cycle])
+def test_an_interrupt_at_any_step_strands_nothing(hf, other, call):
+    def interrupt(_):
+        raise KeyboardInterrupt
+
+    for step in at_every_step(lambda step: call(hf, f"k{step}"), interrupt):
+        assert_is_free_or_done(other, f"k{step}")
+        cycle(hf, "warm")
+    on_loop(hf, lambda: None)
+    assert (hf._thread.client._holds._grants, hf._thread.client._holds.by_holder) == ({}, {})
+    assert hf._thread.client._sessions._shared.held_tokens() == []
+
+
+def test_a_signal_handler_can_lock_at_any_step(cluster, hf):
+    for _ in at_every_step(lambda step: cycle(hf, f"k{step}"), lambda _: cycle(hf, "handler")):
+        assert cluster.keys_in_use() == set()
+    assert not hf._thread.client._sessions._shared.ids.unsettled
+
+
+@pytest.mark.parametrize("change", ["end", "retire"])
+def test_a_session_that_changes_at_any_step_leaves_no_false_hold(cluster, hf, change):
+    sessions = hf._thread.client._sessions
+
+    def disturb(_):
+        session = sessions._shared
+        if change == "retire":
+            on_loop(hf, session.stop_accepting_acquires)
+        else:
+            cluster.run(cluster.nodes[LEADER].submit(CloseSession(session.id)))
+            on_loop(hf, lambda: session.end("the test ended it", close=False))
+
+    def call(step):
+        with suppress(holdfast.LockLost), hf.lock(f"k{step}") as grant:
+            assert grant.is_lost or f"k{step}" in cluster.keys_in_use()
+            assert not grant.is_lost or change == "end"
+
+    for _ in at_every_step(call, disturb):
+        cycle(hf, "warm")
+        cycle(hf, "warm")
+        assert cluster.keys_in_use() == set()
+    on_loop(hf, lambda: None)
+    assert len(sessions) == 1
+
+
+@pytest.mark.parametrize("call", [cycle, completing_cycle])
+@pytest.mark.parametrize("lost_exchange", [1, 2])
+def test_a_lost_response_is_asked_for_again(hf, other, monkeypatch, call, lost_exchange):
+    exchange, numbers = DirectStream.exchange, itertools.count(1)
+
+    def lose_one(stream, entry):
+        response = exchange(stream, entry)
+        return None if next(numbers) == lost_exchange else response
+
+    monkeypatch.setattr(DirectStream, "exchange", lose_one)
+    call(hf, "k")
+    assert_is_free_or_done(other, "k")
+    assert [each.kind for each in other.history("k")].count("granted") == 1 + (call is cycle)
+
+
+def test_a_silent_stream_is_given_up_and_its_waiter_is_served(cluster, monkeypatch, loop_calls):
+    monkeypatch.setattr(thread_streams, "HEDGE_DELAY_SECONDS", 0.05)
+    with connect(cluster) as hf, ThreadPoolExecutor(1) as pool:
+        cycle(hf, "warm")
+        cluster.run(cluster.occupy("k", yields=False))
+        loop_calls.clear()
+        waiting = pool.submit(hf.acquire_lock, "k", PATIENCE_SECONDS)
+        while not loop_calls and not waiting.done():
+            cycle(hf, "warm")
+        cluster.run(cluster.vacate())
+        assert waiting.result()
+
+
+def test_threads_have_a_bounded_number_of_streams_that_end_with_them(hf, monkeypatch):
+    monkeypatch.setattr(thread_streams, "STREAMS_MAX", 3)
+    closers, together, exchange = {}, threading.Barrier(6), DirectStream.exchange
+
+    def record(stream, entry):
+        closers[threading.current_thread().name] = stream.close
+        return exchange(stream, entry)
+
+    def work(number):
+        cycle(hf, f"k{number}")
+        together.wait(PATIENCE_SECONDS)
+
+    monkeypatch.setattr(DirectStream, "exchange", record)
+    cycle(hf, "main")
+    with ThreadPoolExecutor(6) as pool:
+        list(pool.map(work, range(6)))
+    assert [each.alive for each in closers.values()] == [True, False, False]
+    hf.close()
+    assert not any(each.alive for each in closers.values())
+
+
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+def test_a_forked_child_never_uses_the_stream_of_its_parent(hf, loop_calls):
+    with hf.lock("parent") as grant:
+        child = os.fork()
+        if child == 0:
+            status = 1
+            try:
+                for _ in range(3):
+                    cycle(hf, "child")
+                status = int(hf.acquire_lock("parent") or not grant.is_lost)
+            finally:
+                os._exit(status)
+        assert os.waitpid(child, 0)[1] == 0
+    cycle(hf, "child")
+    assert loop_calls == []
