@@ -3,6 +3,7 @@
 * A thread gets a stream only while it makes calls frequently, so an idle worker costs a node one connection.
 * A stream is valid while the event loop keeps its own connection. It therefore follows each failover and change of leader.
 * A stream in use is out of its slot, so a signal handler that interrupts the call cannot use it too.
+* Greenlets get none. There may be thousands of them, and a signal handler in gevent's hub cannot wait for a socket.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from typing import TYPE_CHECKING, Final
 
 from holdfast.connection.hedging import HEDGE_DELAY_SECONDS
 from holdfast.connection.stream_transport import StreamTransport
+from holdfast.runtime.threads import is_patched_by_gevent
 
 if TYPE_CHECKING:
     from holdfast.blocking.direct_stream import DirectStream
@@ -56,7 +58,11 @@ class ThreadStreams:
         self._settings = settings
         transport = requester.transport
         self._parents: dict[str, StreamConnection] = {}
-        if HAS_ATOMIC_CALLS and isinstance(transport, StreamTransport):
+        if (
+            HAS_ATOMIC_CALLS
+            and isinstance(transport, StreamTransport)
+            and not is_patched_by_gevent()
+        ):
             self._parents = transport.connections
         self._local = threading.local()
         self._entitled: weakref.WeakSet[StreamSlot] = weakref.WeakSet()

@@ -29,6 +29,8 @@ class Endpoints:
         self.draw: Final = draw
         self.current: str = self.all[int(draw() * len(self.all)) % len(self.all)]
         """The endpoint that gets the next request."""
+        self.leader: str = ""
+        """The leader's address as a node last reported it on a stream, or an empty string."""
         self.on_overloaded: Callable[[], None] = lambda: None
         """A callback that runs after the client switches away from an overloaded endpoint."""
 

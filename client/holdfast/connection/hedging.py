@@ -24,6 +24,10 @@ LATENCY_FACTOR: Final = 2.0
 """The hedge delay as a multiple of the latency of a slow response."""
 LATENCY_MEMORY_SECONDS: Final = 5.0
 """How long a slow response lengthens the delay. It exceeds the default renewal interval, so an idle client remembers too."""
+SLOW_RESPONSES_MAX: Final = 2
+"""The number of slow responses in a row after which the client tries another node, in case only this one is slow."""
+LEAVE_INTERVAL_SECONDS: Final = 10.0
+"""The minimum time between two such switches, which do not help if the whole cluster is slow."""
 REPEAT_SECONDS: Final = 1.0
 """The shortest delay between hedges after a request has tried every endpoint."""
 FIRST_ROUND_MIN: Final = 3
@@ -38,15 +42,33 @@ class HedgePolicy:
 
     _slow_delay: float = 0.0
     _slow_until: float = -math.inf
+    _slow_responses: int = 0
+    _left_at: float = -math.inf
     _responded_at: float = -math.inf
     _hedged_at: float = -math.inf
 
-    def record_response(self, now: float, latency: float = 0.0) -> None:
-        """Record that a node responded, and how long that took if the request was not waiting for a lock."""
+    def record_response(self, now: float) -> None:
+        """Record that a node responded."""
         self._responded_at = now
+
+    def record_latency(self, now: float, latency: float, *, is_renewal: bool) -> None:
+        """Record how long a request took that did not wait for a lock. An overloaded node still serves renewals fast."""
         if (delay := latency * LATENCY_FACTOR) > HEDGE_DELAY_SECONDS:
             self._slow_delay = min(delay, HEDGE_DELAY_SECONDS_MAX)
             self._slow_until = now + LATENCY_MEMORY_SECONDS
+            self._slow_responses += 1
+        elif not is_renewal:
+            self._slow_until, self._slow_responses = -math.inf, 0
+
+    def try_leave_slow_node(self, now: float) -> bool:
+        """Return whether to try another node because responses stay slow; if so, record the switch."""
+        if (
+            self._slow_responses < SLOW_RESPONSES_MAX
+            or now < self._left_at + LEAVE_INTERVAL_SECONDS
+        ):
+            return False
+        self._slow_responses, self._left_at = 0, now
+        return True
 
     def delay(self, now: float) -> float:
         """Return the seconds without a response after which a node counts as silent."""
@@ -56,6 +78,10 @@ class HedgePolicy:
         """Return the delay before the next hedge of a request that was hedged `hedges` times."""
         is_first_round = hedges + 1 < max(endpoints, FIRST_ROUND_MIN)
         return self.delay(now) if is_first_round else max(self.delay(now), REPEAT_SECONDS)
+
+    def blind_resend_delay(self, attempts: int, now: float) -> float:
+        """Return the delay before resending a waiting acquire whose node cannot be probed. It doubles after the second."""
+        return self.delay(now) * 2.0 ** min(max(attempts - 2, 0), 8)
 
     def try_hedge(self, hedges: int, sent_at: float, now: float) -> bool:
         """Return whether an overdue request, last sent at `sent_at`, may be hedged now; if so, record the hedge."""

@@ -162,12 +162,12 @@ class HttpTransport:
             raise _classify_http_error(endpoint, error, seconds) from error
 
     async def probe(self, endpoint: str, *, seconds: float) -> bool:
-        """Return whether the endpoint responds to a health check within `seconds`."""
+        """Return whether the endpoint passes a health check within `seconds`."""
+        session = self._session_for_pool(PoolKind.CONTROL)
         try:
-            await self.require_reachable(endpoint, seconds)
+            return await self._check_health(session, endpoint, seconds) < 500
         except NotSent:
             return False
-        return True
 
     async def require_reachable(self, endpoint: str, seconds: float) -> None:
         """Raise `NotSent` unless the endpoint responds to a health check within `seconds`."""
@@ -178,13 +178,15 @@ class HttpTransport:
 
     async def _check_health(
         self, session: aiohttp.ClientSession, endpoint: str, seconds: float
-    ) -> None:
+    ) -> int:
+        """Return the HTTP status of the endpoint's health check, or raise `NotSent`."""
         try:
             async with (
                 self._clock.timeout(seconds),
                 session.get(endpoint + wire.HEALTH_PATH, allow_redirects=False) as response,
             ):
                 await _read_body(response, RESPONSE_BYTES_MAX)
+                return response.status
         except connect_errors.CONNECT_ERRORS as error:
             raise connect_errors.classify_connect_error(endpoint, error) from error
         except TimeoutError as error:

@@ -56,6 +56,8 @@ class LeaderTracker:
     def set_leader(self, leader: str) -> None:
         """Record the leader's address as reported by a node."""
         self._leader = leader
+        if self._endpoints is not None:
+            self._endpoints.leader = leader
         self._switch_if_needed()
 
     def update_members(self, endpoint: str, addresses: list[str]) -> None:

@@ -14,7 +14,12 @@ from typing import TYPE_CHECKING, Final, TypeAlias, cast
 from holdfast import wire
 from holdfast.connection import retry
 from holdfast.connection.failures import RetryableFailure, RetryState, classify_outcome
-from holdfast.connection.hedging import HEDGE_DELAY_SECONDS, HEDGED_ATTEMPT_SECONDS, HedgePolicy
+from holdfast.connection.hedging import (
+    FIRST_ROUND_MIN,
+    HEDGE_DELAY_SECONDS,
+    HEDGED_ATTEMPT_SECONDS,
+    HedgePolicy,
+)
 from holdfast.connection.liveness import LivenessMonitor
 from holdfast.connection.open_attempts import OpenAttempts
 from holdfast.connection.pending_call import PendingCall
@@ -28,7 +33,7 @@ from holdfast.connection.transport import (
     Transport,
     UnansweredAttempt,
 )
-from holdfast.protocol.requests import Request
+from holdfast.protocol.requests import RenewBody, Request
 from holdfast.results.refusals import CLOSED_CODES, HELD_CODES
 from holdfast.runtime.values import hashable_dataclass
 
@@ -165,9 +170,10 @@ class Requester:
                     on_failure(state.last_error if outcome is None else outcome.message)
                     outcome = await self._prepare_retry(attempts, state, outcome, give_up_at)
                 if outcome is not None:
-                    now = self.clock.now()
-                    self.hedging.record_response(now, now - outcome.sent_at)
-                    return await self._conclude(attempts, state, outcome)
+                    final = await self._conclude(attempts, state, outcome)
+                    if self.is_hedging:
+                        self._record_latency(request, outcome)
+                    return final
         finally:
             attempts.cancel_all()
 
@@ -206,7 +212,9 @@ class Requester:
                         attempts, first or endpoint, request, left + request_timeout
                     )
                     if left > 0.0 or not self.is_hedging:
-                        seconds = RESEND_INTERVAL_SECONDS if left else ATTEMPT_SECONDS
+                        seconds = (
+                            self._resend_interval(attempts, state) if left else ATTEMPT_SECONDS
+                        )
                         outcome = await self._wait_in_queue(attempts, state, seconds, ended)
                     else:
                         outcome = await self._wait_until_hedge(
@@ -265,6 +273,26 @@ class Requester:
         return FinalResponse(response, state.may_have_acted or len(attempts) > 0)
 
     # -- hedging
+
+    def _record_latency(self, request: Request, response: Response) -> None:
+        """Adapt the hedge delay, and leave a node that stays slow. A slow leader is the cluster's to replace."""
+        now, endpoint, hedging = self.clock.now(), response.endpoint, self.hedging
+        hedging.record_response(now)
+        hedging.record_latency(now, now - response.sent_at, is_renewal=type(request) is RenewBody)
+        if endpoint != self.endpoints.leader and hedging.try_leave_slow_node(now):
+            self.endpoints.fail_over_from(endpoint)
+            cast("HedgingTransport", self.transport).distrust_connection(endpoint, now)
+
+    def _resend_interval(self, attempts: OpenAttempts, state: RetryState) -> float:
+        """Return the time after which a waiting acquire is resent even though its endpoint responds to probes.
+
+        Without a stream, a proxy gives the probe to any node, which says nothing about the one that has the acquire.
+        """
+        has_stream = attempts.endpoint in (getattr(self.transport, "connections", None) or ())
+        if has_stream or not self.is_hedging or len(self.endpoints) >= FIRST_ROUND_MIN:
+            return RESEND_INTERVAL_SECONDS
+        delay = self.hedging.blind_resend_delay(state.attempts, self.clock.now())
+        return min(delay, RESEND_INTERVAL_SECONDS)
 
     async def _wait_until_hedge(
         self,

@@ -137,6 +137,36 @@ async def test_the_hedge_delay_recovers_after_the_cluster_was_slow():
     assert network.elapsed < 0.4
 
 
+async def test_one_slow_node_is_left_unless_it_is_the_leader():
+    for leader, endpoints in (("", "aabb"), ("a", "aaaa")):
+        network = Network(a=0.3, b=0.01)
+        network.endpoints.leader = leader
+        for _ in endpoints:
+            await network.run(network.renew())
+        assert network.sent == list(endpoints)
+
+
+async def test_a_fast_response_ends_the_patience_with_slow_ones():
+    network = Network(proxy=1.0)
+    release = bodies.ReleaseBody(1, "session")
+    await network.run(network.renew())
+    network.latencies["proxy"] = 0.01
+    await network.run(network.renew())
+    assert network.requester.hedging.delay(network.clock.now()) == 2.0
+    await network.run(network.requester.send_and_retry(release, give_up_at=math.inf))
+    assert network.requester.hedging.delay(network.clock.now()) < 0.4
+
+
+async def test_a_waiting_acquire_behind_a_proxy_is_resent_although_probes_succeed():
+    network = Network(proxy=SILENT)
+    await network.run(network.wait_for_lock(), changes=[(0.1, "proxy", 0.01)])
+    assert network.elapsed < 0.4
+    network.sent.clear()
+    network.lock_is_free_at = 30.0
+    await network.run(network.wait_for_lock())
+    assert len(network.sent) == 8
+
+
 async def test_a_stalled_cluster_gets_each_request_about_twice():
     network = Network(a=5.0, b=5.0, c=5.0)
     await network.run(*(network.renew() for _ in range(100)))
@@ -169,7 +199,7 @@ async def test_the_outcome_is_unknown_if_any_attempt_was_sent(unconnectable, err
 
 
 async def test_waiting_acquires_share_one_probe_and_are_not_resent_to_a_live_node():
-    network = Network(a=0.01, b=0.01)
+    network = Network(a=0.01, b=0.01, c=0.01)
     network.lock_is_free_at = 8.0
     await network.run(*(network.wait_for_lock() for _ in range(20)))
     assert Counter(network.sent) == {"a": 20}
@@ -178,7 +208,7 @@ async def test_waiting_acquires_share_one_probe_and_are_not_resent_to_a_live_nod
 
 @pytest.mark.parametrize("silent_at", [0.0, 0.5, 3.0, 3.3])
 async def test_waiting_acquires_leave_a_node_that_falls_silent(silent_at):
-    network = Network(a=0.01, b=0.01)
+    network = Network(a=0.01, b=0.01, c=0.01)
     network.lock_is_free_at = silent_at + 0.1
     waits = [network.wait_for_lock() for _ in range(20)]
     finals = await network.run(*waits, changes=[(silent_at, "a", SILENT)])
