@@ -155,7 +155,7 @@ async def measure_once(run: Run) -> None:
         "cycle": connect("holdfast", await run.start_holdfast(backup=backup), shape),
         "once": connect("holdfast-once", await run.start_holdfast(backup=backup), shape),
     }
-    await run.compare(shape.title, contenders, 11, 2)
+    await run.compare(shape.title, contenders, 9, 4)
 
 
 async def measure_latency(run: Run) -> None:

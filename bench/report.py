@@ -11,6 +11,7 @@ from __future__ import annotations
 import json
 import textwrap
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from operator import itemgetter
 from pathlib import Path
 from typing import Any, Final
 
@@ -136,31 +137,12 @@ def render_latency(part: Part) -> str:
     )
 
 
-def render_failover(part: Part) -> str:
-    if "markdown" in part:
-        return str(part["markdown"])
-    labels: dict[str, str] = {}
-    cells = {}
-    for row in part["rows"]:
-        labels.setdefault(row["kind"], row.get("label") or f"leader {row['kind']}")
-        cells[row["kind"], row["contender"]] = f"{row['p50_ms']:,.0f} ({row['max_ms']:,.0f})"
-        if "locks_lost" in row:
-            cells[row["kind"], row["contender"]] += (
-                f", {row['locks_lost']} of {row['locks_held']} locks lost"
-            )
-    rows = [
-        [label, *(cells.get((kind, name), "") for name in ("holdfast", "etcd"))]
-        for kind, label in labels.items()
-    ]
-    return format_table(["ms without grants: median (longest)", "Holdfast", "etcd"], rows)
-
-
 RENDERERS: Final[dict[str, Callable[[Part], str]]] = {
     "shapes": render_shapes,
     "production": render_production,
     "once": render_once,
     "latency": render_latency,
-    "failover": render_failover,
+    "failover": itemgetter("markdown"),
     "fast-paths": render_fast_paths,
     "baseline": render_baseline,
 }

@@ -157,16 +157,20 @@ async def compare(
 
 
 def summarize(windows: Sequence[Window]) -> dict[str, Any]:
-    """Return the medians of one contender's windows, its rate in each round, and the percentiles of all its latencies."""
+    """Return the medians of one contender's windows, its rate in each round, and the percentiles of all its latencies.
+
+    CPU times are means, so that they include rare work such as snapshots.
+    """
 
     def median(figure: Callable[[Window], float]) -> float:
         return round(statistics.median(map(figure, windows)), 2)
 
+    cycles = max(1, sum(each.cycles for each in windows))
     summary = {
         "rates": [round(each.per_second) for each in windows],
         "per_second": median(lambda each: each.per_second),
-        "client_us": median(lambda each: each.client_cpu / max(1, each.cycles) * 1e6),
-        "server_us": median(lambda each: each.server_cpu / max(1, each.cycles) * 1e6),
+        "client_us": round(sum(each.client_cpu for each in windows) / cycles * 1e6, 1),
+        "server_us": round(sum(each.server_cpu for each in windows) / cycles * 1e6, 1),
         "client_mib": median(lambda each: each.client_mib),
         "other_cores": median(lambda each: each.other_cpu / each.seconds),
     }
