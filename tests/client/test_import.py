@@ -30,7 +30,7 @@ def loaded(statement: str) -> set[str]:
 
 
 def test_making_clients_loads_no_server() -> None:
-    """The base install is aiohttp, msgpack and msgspec; neither API needs more."""
+    """The base install is aiohttp, msgpack, msgspec and websockets; neither API needs more."""
     modules = loaded(
         "import holdfast\nfrom holdfast import connect, connect_sync\n"
         "connect('127.0.0.1:7601'); connect('memory://'); connect_sync('127.0.0.1:7601').close()"
