@@ -1,7 +1,7 @@
 """The availability promise, checked in outage runs by clients with the library's default settings.
 
 A node is *working* if its process runs, and its disk is not hung and syncs within `SLOW_SYNC_MAX`. It is *healthy* if
-its disk is not slow either. A client *reaches a quorum* if a majority of the voters are working and linked to each
+its disk has not been slow for `RECOVERY` either. A client *reaches a quorum* if a majority of the voters are working and linked to each
 other, and no packet between the client and any of them is dropped. Behind a proxy, they must all be in its rotation. A
 client without the stream learns no addresses, so one of them must be among its configured endpoints.
 
@@ -38,6 +38,8 @@ if TYPE_CHECKING:
 LOOK_EVERY: Final = 50 * MILLISECOND
 WARM_UP: Final = 2 * SECOND
 """The time for nodes to connect again after a restart or a partition."""
+RECOVERY: Final = 6 * SECOND
+"""The time for election timeouts and hedge delays to shrink again after a slow disk."""
 SLOW_SYNC_MAX: Final = 500 * MILLISECOND
 GRANT_WITHIN: Final = 1_500 * MILLISECOND
 SLOW_GRANT_WITHIN: Final = 10 * SECOND
@@ -256,8 +258,10 @@ class Promise:
             if learns_addresses or any(url_of(name) in client.endpoints for name in quorum):
                 parts = [*combinations(quorum, 1), *combinations(quorum, 2)]
                 times = [self._failed_at.get(part, 0) for part in parts]
-                times += [self._slow_at.get(name, 0) for name in quorum if healthy]
-                earliest = min(earliest, max(times) + WARM_UP)
+                slow = [self._slow_at[name] for name in quorum if healthy and name in self._slow_at]
+                earliest = min(
+                    earliest, max([max(times) + WARM_UP, *(at + RECOVERY for at in slow)])
+                )
         return earliest
 
     def _highest_term(self) -> int:
