@@ -149,8 +149,8 @@ def _require(succeeded: object) -> None:
 
 
 CLIENTS: Final[dict[str, tuple[str, Callable[[Any], Any]]]] = {
-    "holdfast": ("holdfast", connect_holdfast),
-    "holdfast-once": ("holdfast", connect_holdfast_once),
+    "holdfast": ("holdfast.blocking.client", connect_holdfast),
+    "holdfast-once": ("holdfast.blocking.client", connect_holdfast_once),
     "holdfast-async": ("holdfast", connect_holdfast_async),
     "redis-port": ("redis", connect_redis_port),
     "redis": ("redis", connect_redis),

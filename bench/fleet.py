@@ -44,11 +44,18 @@ ARRIVALS_PER_SECOND: Final = 400
 RECORDS, QUICK_RECORDS = 1_000_000, 20_000
 QUICK_ROUNDS, QUICK_SECONDS = 2, 0.4
 FAST_PATHS: Final = {
-    "client": ("holdfast.connection.requester.Requester.send_on_fast_path", "lambda *_: None"),
-    "http": ("holdfast_coordinator.http.server.connections.can_use_fast_path", "lambda: False"),
-    "redis-release": ("holdfast_coordinator.redis.scripts._RELEASE_TOKENS", "[]"),
+    "client": {"holdfast.connection.requester.Requester.send_on_fast_path": "lambda *_: None"},
+    "direct-stream": {"holdfast.blocking.thread_streams.STREAMS_MAX": "0"},
+    "short-frames": {
+        "holdfast.blocking.direct_stream.SHORT_PAYLOAD_BYTES_MAX": "0",
+        "holdfast.blocking.direct_stream.encode_frame": (
+            "lambda data, ws=import_module('websockets.frames'): ws.Frame(ws.BINARY, data).serialize(mask=True)"
+        ),
+    },
+    "http": {"holdfast_coordinator.http.server.connections.can_use_fast_path": "lambda: False"},
+    "redis-release": {"holdfast_coordinator.redis.scripts._RELEASE_TOKENS": "[]"},
 }
-"""Each fast path's entry point, and the source of a replacement that switches it off."""
+"""For each fast path, the names to replace to switch it off, and the source of each replacement."""
 
 
 class Run:
@@ -172,34 +179,41 @@ async def measure_latency(run: Run) -> None:
             await server.stop()
 
 
+def switch_off(fast_path: str, directory: Path) -> dict[str, str]:
+    """Return the environment in which a Python process runs without a fast path."""
+    folder = directory / fast_path
+    folder.mkdir()
+    patches = "; ".join(
+        f"patch({name!r}, {source}).start()" for name, source in FAST_PATHS[fast_path].items()
+    )
+    # Python only warns about an error in sitecustomize, which would leave the path switched on.
+    (folder / "sitecustomize.py").write_text(
+        "import os, traceback\nfrom importlib import import_module\nfrom unittest.mock import patch\n"
+        f"try: {patches}\nexcept Exception: traceback.print_exc(); os._exit(1)\n"
+    )
+    return {"PYTHONPATH": str(folder)}
+
+
 async def measure_fast_paths(run: Run) -> None:
     require_program("wrk")
     fast = await run.start_holdfast()
-    for name, (target, replacement) in FAST_PATHS.items():
-        folder = run.directory / name
-        folder.mkdir()
-        # Python only warns about an error in sitecustomize, which would leave the path switched on.
-        (folder / "sitecustomize.py").write_text(
-            "import os, traceback, unittest.mock\n"
-            f"try: unittest.mock.patch({target!r}, {replacement}).start()\n"
-            "except Exception: traceback.print_exc(); os._exit(1)\n"
-        )
-        off = {"PYTHONPATH": str(folder)}
-        if name == "client":
-            contenders = {
-                "on": connect("holdfast", fast, SHAPES["tasks"]),
-                "off": connect("holdfast", fast, SHAPES["tasks"], environment=off),
-            }
-            await run.compare(name, contenders, 11, 1)
-            continue
-        general = await run.start_holdfast(environment=off)
+    for name, shape in (
+        ("client", "tasks"),
+        ("direct-stream", "processes"),
+        ("short-frames", "processes"),
+    ):
+        off = switch_off(name, run.directory)
         contenders = {
-            side: connect_wrk(server)
-            if name == "http"
-            else connect("redis-port", server, SHAPES["processes"])
-            for side, server in (("on", fast), ("off", general))
+            "on": connect("holdfast", fast, SHAPES[shape]),
+            "off": connect("holdfast", fast, SHAPES[shape], environment=off),
         }
-        await run.compare(name, contenders, 11, 1)
+        await run.compare(name, contenders, 9, 1)
+    for name, connect_load in (
+        ("http", connect_wrk),
+        ("redis-release", lambda server: connect("redis-port", server, SHAPES["processes"])),
+    ):
+        general = await run.start_holdfast(environment=switch_off(name, run.directory))
+        await run.compare(name, {"on": connect_load(fast), "off": connect_load(general)}, 9, 1)
         await general.stop()
 
 

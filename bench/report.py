@@ -28,6 +28,8 @@ CONDITIONS: Final = {"local": "this machine", "delayed": "1 ms between nodes, 2 
 SETTINGS: Final = {"restricted": "prefix rights and a quota", "tls": "the same with TLS"}
 FAST_PATH_LOADS: Final = {
     "client": "256 tasks",
+    "direct-stream": "32 processes",
+    "short-frames": "32 processes",
     "http": "wrk, 64 connections",
     "redis-release": "redis-py, 32 processes",
 }

@@ -24,6 +24,9 @@ from typing import Any
 
 from clients import CLIENTS, AsyncCycle, Cycle
 
+WARM_UP_CYCLES = 20
+"""Blocking cycles before the first window, in which a client opens its connections and imports what it needs."""
+
 
 def new_payment() -> str:
     return os.urandom(16).hex()
@@ -91,6 +94,9 @@ class Worker:
         self._cycle = CLIENTS[client][1](address)
         start = start_tasks if inspect.iscoroutine(self._cycle) else start_threads
         self._run_until = start(self._cycle, concurrency)
+        if start is start_threads:
+            for _ in range(WARM_UP_CYCLES):
+                self._cycle(new_payment())
 
     def run_window(self, start: float, end: float, rate: float | None) -> dict[str, Any]:
         time.sleep(max(0.0, start - time.perf_counter()))
