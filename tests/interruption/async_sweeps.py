@@ -109,6 +109,8 @@ async def sweep_client(
             if not is_interrupted:
                 break
         assert STEPS_MIN <= step < STEPS_MAX - 1, f"the call took {step} steps"
+        if setting == "mute node":
+            assert nodes.relays[FOLLOWER].ends, "no client turned to the other node"
         await asyncio.sleep(CLEANUP_SECONDS)
         await nodes.vacate()
         assert bystander is not None

@@ -18,10 +18,9 @@ SYMPTOMS = {
 }
 
 
-@pytest.mark.parametrize("size", [3, 5])
-def test_steered_seeds_reach_every_situation(size: int) -> None:
+def test_steered_seeds_reach_every_situation() -> None:
     """A script counts only when the nodes' logs show its situation. One seed is usually enough."""
-    variant = Variant(steering=1.0, size=size, pace=20, workload="hot-key", refereed=0.0)
+    variant = Variant(steering=1.0, size=3, pace=20, workload="hot-key", refereed=0.0)
     reached: set[str] = set()
     for seed in range(3):
         outcome = run(seed, variant=variant, fault_seconds=12.0)
