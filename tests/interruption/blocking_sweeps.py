@@ -1,7 +1,10 @@
 """A sweep that raises `KeyboardInterrupt` in a blocking caller at every step from its request to its grant.
 
 CPython runs a signal handler when a Python function starts, when a C function returns, and inside a C function that waits. A
-profile function in the caller's thread raises at each of these steps in turn. The client is used through its public API only.
+profile function in the caller's thread raises at each of these places once, and treats a library's function like one in C.
+
+Places are identified by their call stack, not counted, because an interrupt can send later calls down another path, such as
+the event loop instead of the thread's own socket. The client is used through its public API only.
 """
 
 from __future__ import annotations
@@ -10,10 +13,13 @@ import asyncio
 import functools
 import gc
 import sys
+import sysconfig
 import threading
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
+
+import pytest
 
 import holdfast
 from interruption.local_nodes import TTL_SECONDS, LocalNodes, local_nodes
@@ -25,8 +31,16 @@ if TYPE_CHECKING:
     Call = Callable[[holdfast.Client, str, float, Callable[[], object]], Callable[[], None]]
     """Takes a client, a key, the seconds to wait and a function to call under the lock; returns the call to interrupt."""
 
-STEPS_MIN, STEPS_MAX = 10, 3000
+PLACES_MIN, CALLS_MAX = 10, 5000
+QUIET_CALLS = 20
+"""The consecutive calls without a new place that end a sweep: enough for a thread to get its own socket back."""
+LIBRARY_PATHS = (sysconfig.get_path("stdlib"), sysconfig.get_path("purelib"), "<")
 WAIT_SECONDS = 60.0
+IGNORE_ABANDONED_OBJECTS = pytest.mark.filterwarnings(
+    "ignore:coroutine .* was never awaited:RuntimeWarning",
+    "ignore:unclosed <socket:ResourceWarning",
+)
+"""An interrupt may come after a coroutine or a socket was created, and before it was stored."""
 
 
 def lock(
@@ -73,10 +87,10 @@ def _decorated_once(hf: holdfast.Client, wait: float) -> Callable[..., None]:
 
 
 class Interrupter:
-    """Raises `KeyboardInterrupt` at one step of the current thread, unless `on_grant` is called first."""
+    """Raises `KeyboardInterrupt` at the first place that is not in `visited`, unless `on_grant` is called first."""
 
-    def __init__(self, step: int) -> None:
-        self._steps_left = step
+    def __init__(self, visited: set[object]) -> None:
+        self._visited = visited
         self.place = ""
         """Where the interrupt was raised; empty if it was not."""
 
@@ -101,13 +115,31 @@ class Interrupter:
         code = frame.f_code
         if code is Interrupter.on_grant.__code__:
             sys.setprofile(None)
-        elif "weakref" in code.co_filename and code.co_name.endswith("remove"):
-            return  # CPython discards an exception in the callback of a weak reference
-        elif event in ("call", "c_call", "c_return") and code.co_filename != __file__:
-            self._steps_left -= 1
-            if self._steps_left < 0:
+        elif _can_be_interrupted(frame, event):
+            stack = _stack_of(frame)
+            if (event, stack) not in self._visited:
+                self._visited.add((event, stack))
                 self.place = f"{event} in {code.co_qualname}, line {frame.f_lineno}"
                 raise KeyboardInterrupt
+
+
+def _stack_of(frame: FrameType | None) -> tuple[object, ...]:
+    """Return the position of each frame between this module's call and `frame`."""
+    stack: list[object] = []
+    while frame is not None and frame.f_code.co_filename != __file__:
+        stack += frame.f_code.co_qualname, frame.f_lasti
+        frame = frame.f_back
+    return tuple(stack)
+
+
+def _can_be_interrupted(frame: FrameType, event: str) -> bool:
+    filename = frame.f_code.co_filename
+    if not filename.startswith(LIBRARY_PATHS):
+        return event in ("call", "c_call", "c_return") and filename != __file__
+    if "weakref" in filename or frame.f_code.co_name == "__del__" or frame.f_back is None:
+        return False  # CPython discards an exception in a finalizer
+    is_outermost = not frame.f_back.f_code.co_filename.startswith(LIBRARY_PATHS)
+    return is_outermost and event in ("call", "return")
 
 
 @contextmanager
@@ -170,8 +202,10 @@ def sweep_blocking(
             call(hf, key, patience, lambda: None)()
             return False
 
-        for step in range(STEPS_MAX):
-            interrupter = Interrupter(step)
+        visited: set[object] = set()
+        quiet_calls = 0
+        for step in range(CALLS_MAX):
+            interrupter = Interrupter(visited)
             if new_threads:
                 with ThreadPoolExecutor(1) as pool:
                     is_stranded = pool.submit(is_stranded_by, interrupter, f"step/{step}").result()
@@ -179,9 +213,11 @@ def sweep_blocking(
                 is_stranded = is_stranded_by(interrupter, f"step/{step}")
             if is_stranded:
                 return [interrupter.place]
-            if not interrupter.place:
+            quiet_calls = 0 if interrupter.place else quiet_calls + 1
+            if quiet_calls == QUIET_CALLS:
                 break
-        assert STEPS_MIN <= step < STEPS_MAX - 1, f"the call took {step} steps"
+        assert quiet_calls == QUIET_CALLS, f"{CALLS_MAX} calls did not reach every place"
+        assert len(visited) >= PLACES_MIN
         assert bystander is not None
         assert not bystander.is_lost, "an interrupt cost the client another lock"
         return []

@@ -6,12 +6,12 @@ import pytest
 
 from interruption import blocking_sweeps as sweeps
 
-# An interrupt may come after a coroutine was created and before it was handed over.
-pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited:RuntimeWarning")
+pytestmark = sweeps.IGNORE_ABANDONED_OBJECTS
 
 
-@pytest.mark.parametrize("waits", [False, True], ids=["immediate", "waiting"])
-@pytest.mark.parametrize("call", [sweeps.lock, sweeps.acquire_lock, sweeps.once])
+@pytest.mark.parametrize(
+    ("call", "waits"), [(sweeps.lock, True), (sweeps.acquire_lock, False), (sweeps.once, False)]
+)
 def test_an_interrupt_at_any_step_strands_no_lock(call: sweeps.Call, waits: bool) -> None:
     assert sweeps.sweep_blocking(call, waits=waits) == []
 

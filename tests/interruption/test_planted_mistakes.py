@@ -41,7 +41,7 @@ def test_a_request_that_is_not_withdrawn_is_found(monkeypatch: pytest.MonkeyPatc
     )
 
 
-@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited:RuntimeWarning")
+@blocking_sweeps.IGNORE_ABANDONED_OBJECTS
 def test_a_call_between_grant_and_blocking_caller_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     enter = BlockingLock.__enter__
 

@@ -23,6 +23,7 @@ from holdfast_jepsen.sim.world import MILLISECOND, SECOND
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterable, Sequence
 
+    from holdfast_coordinator.raft.core.kernel import Kernel
     from holdfast_jepsen.faults.course import Course
     from holdfast_jepsen.sim.rng import Rng
     from holdfast_jepsen.sim.server import Server
@@ -80,7 +81,7 @@ class Steering:
         self._limit_appends(_first_index_of_term)
         new = yield lambda: self._leader_after(old)
         index = _first_index_of_term(new)
-        yield lambda: new.engine and new.engine.commit_index >= index
+        yield lambda: _commit_index(new) >= index
         voters = [old, *self._witnesses(rng, old, new)]
         term = _term(new)
         self._connect_only(voters)
@@ -102,12 +103,7 @@ class Steering:
         old_term = _term_at(first, index)
         if old_term is None or old_term >= second_term:
             return
-        yield (
-            lambda: (
-                first.engine
-                and all(first.engine.match_index.get(each.name, 0) >= index for each in witnesses)
-            )
-        )
+        yield lambda: all(_match_index(first, each) >= index for each in witnesses)
         self._limit_appends(None)
         self._connect_only([second, *witnesses])
         yield lambda: all(_term_at(each, index) == second_term for each in witnesses)
@@ -128,7 +124,7 @@ class Steering:
             index = yield lambda: _members_index(old) > last and _members_index(old)
         finally:
             cluster.give_up()
-        term = _term_at(old, index)
+        term = _term(old)
         self._isolate(old, rng)
         self._limit_appends(None)
         new = yield lambda: self._leader_after(old)
@@ -164,9 +160,8 @@ class Steering:
     def _settled_leader(self) -> Server | None:
         """Return the leader if it has committed an entry of its term."""
         leader = self._cluster.leader
-        if leader is None or leader.engine is None:
-            return None
-        return leader if leader.engine.commit_index >= _first_index_of_term(leader) else None
+        is_settled = leader is not None and _commit_index(leader) >= _first_index_of_term(leader)
+        return leader if is_settled else None
 
     def _leader_after(self, old: Server) -> Server | None:
         leader = self._cluster.leader
@@ -260,12 +255,24 @@ def _term(server: Server) -> int:
     return 0 if server.engine is None else server.engine.term
 
 
+def _kernel(server: Server) -> Kernel | None:
+    return None if server.engine is None else server.engine.kernel
+
+
 def _last_index(server: Server) -> int:
-    return 0 if server.engine is None else server.engine.last_index
+    return kernel.last_index if (kernel := _kernel(server)) else 0
+
+
+def _commit_index(server: Server) -> int:
+    return kernel.commit_index if (kernel := _kernel(server)) else 0
+
+
+def _match_index(leader: Server, follower: Server) -> int:
+    return kernel.match_index.get(follower.name, 0) if (kernel := _kernel(leader)) else 0
 
 
 def _members_index(server: Server) -> int:
-    return 0 if server.engine is None else server.engine.members_index
+    return kernel.latest_membership.index if (kernel := _kernel(server)) else 0
 
 
 def _log(server: Server) -> Any:

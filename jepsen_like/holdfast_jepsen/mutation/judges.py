@@ -40,6 +40,7 @@ TESTS: Final = (
     "client",
     "testing",
     "upgrade",
+    "interruption",
 )
 OPTIONS: Final = (
     "-q", "-p", "no:cacheprovider", "-p", "no:xdist", "--capture=sys", "--timeout=0", "--tb=no",

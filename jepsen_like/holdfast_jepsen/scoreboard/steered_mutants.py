@@ -35,7 +35,8 @@ def _receive_ignoring_last_term(kernel: Kernel, peer: str, message: Message) -> 
 
 def _commit_by_counting(replication: Replication, peer: str, ack: Ack) -> None:
     _on_ack(replication, peer, ack)
-    raft, journal = replication._replica.raft, replication._replica.journal
+    raft = replication._replica.raft
+    journal: Any = replication._replica.journal
     if not raft.is_leader:
         return
     copies = sorted([journal.durable_index, *(raft.match_index[each] for each in raft.voters)])
