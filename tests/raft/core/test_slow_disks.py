@@ -34,11 +34,20 @@ class TestSlowLeader:
         assert cluster.leader not in (slow, None)
         assert cluster.longest_latency(2) < 0.02
         assert cluster.term == term + 1
-        assert [each.message for each in caplog.records if "disk" in each.message] == [
+        assert sorted(each for each in caplog.messages if "disk" in each) == [
             "disk_slow",
             "leader_disk_slow",
         ]
         assert slow.kernel.timing.slow_disk_transfers == 1
+
+    @pytest.mark.parametrize(("count", "transfers"), [(2, 0), (3, 1)])
+    def test_three_long_syncs_in_a_row_suffice(self, count: int, transfers: int) -> None:
+        cluster = SlowCluster()
+        node = cluster.roles()[0]
+        durations = iter(([0.3] * count + [FAST] * 20) * 3)
+        node.sync_seconds = lambda: next(durations, FAST)
+        cluster.run_for(15)
+        assert node.kernel.timing.slow_disk_transfers == transfers
 
     def test_it_transfers_if_few_syncs_are_slow_but_block_it_most_of_the_time(self) -> None:
         cluster = SlowCluster(interval=0.02)

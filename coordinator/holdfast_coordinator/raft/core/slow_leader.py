@@ -7,8 +7,9 @@ with followers of any version.
 
 The kernel does not tick during a probe, because pysyncobj would count the leader's unsynced copy towards a quorum (D5).
 
-Three rules prevent flapping. The disk must be slow for a while (`sync_history`). The target must win several probes,
-and a lost probe outweighs them. After a transfer, this node starts no other for a hold-down time that doubles.
+Three rules prevent flapping. The disk must be slow for a while (`sync_history`), or very slow for three syncs in a row.
+The target must win several probes, and a lost probe outweighs them. After a transfer, this node starts no other for a
+hold-down time that doubles.
 """
 
 from __future__ import annotations
@@ -31,10 +32,13 @@ SPEEDUP_MIN = 3
 """How many times faster than the leader's sync a follower must acknowledge an entry."""
 
 SCORE_FOR_TRANSFER = 3
-"""The score at which a voter becomes the target. A won probe adds up to one point, and a lost one removes this many."""
+"""The score at which a voter becomes the target. A won probe usually adds one point, and a lost one removes this many."""
 
 SCORE_MIN = -6
 POINTS_MIN = 0.25
+
+LONG_SYNC_SECONDS = 0.275
+"""The duration above which three consecutive syncs suffice, because a lock cycle then takes well over a second."""
 
 PROBE_PAUSE_SECONDS = 1.0
 """The least time for which a voter is not probed after a lost probe; each lost probe delays one entry."""
@@ -51,6 +55,7 @@ class _Probe:
     sent_at: float
     until: float
     awaited: set[str]
+    follows_long_sync: bool
     response_seconds: dict[str, float] = field(default_factory=dict)
 
 
@@ -92,6 +97,7 @@ class SlowLeaderTransfer:
     def on_synced(self, seconds: float) -> None:
         """Compare the leader's sync of the probed entry with the responses, and transfer leadership to a clear winner."""
         probe, self._probe, self.probe_deadline = self._probe, None, None
+        self._forget_outdated_scores()
         if probe is None:
             return
         scores, now = self._scores, self._replica.clock()
@@ -106,6 +112,8 @@ class SlowLeaderTransfer:
             return  # the election would wait for a slow voter, and take so long that holders lose their locks
         # If only some syncs are slow, a voter with the same kind of disk wins many probes by chance.
         points = max(self._syncs.slow_fraction, POINTS_MIN)
+        if probe.follows_long_sync and seconds > LONG_SYNC_SECONDS:
+            points = SCORE_FOR_TRANSFER / 2
         by_speed = sorted(probe.response_seconds.items(), key=lambda item: (item[1], item[0]))
         for peer, response_seconds in by_speed:
             if response_seconds * SPEEDUP_MIN <= seconds:
@@ -120,8 +128,18 @@ class SlowLeaderTransfer:
         self._scores.clear()
         self._next_probe_at.clear()
 
+    def _forget_outdated_scores(self) -> None:
+        """Discard the wins after a fast sync unless the disk still counts as slow, and the losses once it has recovered."""
+        syncs = self._syncs
+        if not syncs.has_slow_syncs:
+            self._scores.clear()
+        elif not (syncs.latest_seconds or syncs.slow_disk_seconds):
+            self._scores = {peer: min(score, 0) for peer, score in self._scores.items()}
+
     def _start_probe_if_due(self) -> None:
-        replica, sync_seconds = self._replica, self._syncs.slow_disk_seconds
+        replica, latest = self._replica, self._syncs.latest_seconds
+        follows_long_sync = latest > LONG_SYNC_SECONDS
+        sync_seconds = self._syncs.slow_disk_seconds or (latest if follows_long_sync else 0.0)
         if not sync_seconds or not replica.raft.is_leader or self._transfer.is_in_progress:
             return
         now, index = replica.clock(), message_filter.last_index(replica.journal)
@@ -130,7 +148,7 @@ class SlowLeaderTransfer:
         voters = replica.connected & replica.voter_set.other_voters
         if awaited := {peer for peer in voters if self._next_probe_at.get(peer, now) <= now}:
             self.probe_deadline = now + min(sync_seconds / SPEEDUP_MIN, replica.config.heartbeat_s)
-            self._probe = _Probe(index, now, self.probe_deadline, awaited)
+            self._probe = _Probe(index, now, self.probe_deadline, awaited, follows_long_sync)
 
     def _on_transfer_started(self, target: str, response_seconds: float) -> None:
         now, (first, longest) = self._replica.clock(), HOLD_DOWN_SECONDS
@@ -144,7 +162,7 @@ class SlowLeaderTransfer:
         log.warning(
             "leader_disk_slow",
             extra={
-                "sync_ms": round(self._syncs.slow_disk_seconds * 1000),
+                "sync_ms": round(self._syncs.latest_seconds * 1000),
                 "action": f"transferring leadership to {target}",
                 "target": target,
                 "target_response_ms": round(response_seconds * 1000, 1),
