@@ -49,6 +49,21 @@ class TestSlowLeader:
         cluster.run_for(15)
         assert node.kernel.timing.slow_disk_transfers == transfers
 
+    def test_it_serves_its_clients_through_the_new_leader_before_it_stores_the_term(self) -> None:
+        cluster = SlowCluster()
+        old, term = cluster.roles()[0], cluster.term
+        cluster.set_disks(0.3, old)
+        for _ in range(300):
+            cluster.run_for(0.01)
+            if old.kernel.leader not in (old.name, None):
+                break
+        cluster.roles()[0].host.queue.append(b"0")
+        cluster.run_for(0.06)
+        assert b"0" in old.host.payloads
+        assert old.journal.copy_after_crash().getCurrentTerm() == term
+        cluster.run_for(0.1)
+        assert old.journal.copy_after_crash().getCurrentTerm() == term + 1
+
     def test_it_transfers_if_few_syncs_are_slow_but_block_it_most_of_the_time(self) -> None:
         cluster = SlowCluster(interval=0.02)
         slow = cluster.roles()[0]

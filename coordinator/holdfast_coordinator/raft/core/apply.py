@@ -33,11 +33,11 @@ class EntryApplier:
     _membership: Membership
     _replication: Replication
 
-    def apply_committed(self) -> None:
-        """Apply up to `APPLY_PER_TICK_MAX` committed log entries."""
+    def apply_committed(self, *, before_acks: bool = False) -> None:
+        """Apply up to `APPLY_PER_TICK_MAX` committed entries; a follower first sends its acknowledgements by default."""
         replica, raft = self._replica, self._replica.raft
         is_leader = raft.state == LEADER
-        if replica.outbox and not is_leader:
+        if replica.outbox and not (is_leader or before_acks):
             return  # send the acknowledgements first; the kernel applies right afterwards
         applied = raft.last_applied
         end = min(raft.commit_index, applied + APPLY_PER_TICK_MAX)

@@ -396,6 +396,8 @@ class Kernel:
         _deliver_by_peer(self._replication.drain_queued_appends(), deliver)
         self._replication.resume_paused_peers()
         if self._syncs.has_slow_syncs and self._slow_leader.should_defer_sync():
+            if not self._raft.is_leader:
+                self._applier.apply_committed(before_acks=True)
             return
         self._write_and_measure(self._journal.sync)
         replica = self._replica
@@ -423,6 +425,8 @@ class Kernel:
             deadline = min(self._replication.commit_notice_deadline, raft.heartbeat_at)
             paused_until = self._pause.until
             return deadline if paused_until is None else min(deadline, paused_until)
+        if self._slow_leader.handover_deadline is not None:
+            return self._slow_leader.handover_deadline
         if self._replica.connected or raft.leader_node or not self._replica.voter_set.other_voters:
             return raft.election_deadline
         return None
@@ -572,7 +576,7 @@ class Kernel:
             return
         previous_leader, self._announced_leader = self._announced_leader[0], (name, term)
         self._replication.cancel_snapshot_transfers()
-        self._slow_leader.reset()
+        self._slow_leader.on_leader_change()
         self._timeouts.on_leader_change(name, term)
         if name not in (None, previous_leader):
             self.stats.leader_changes += 1

@@ -74,8 +74,20 @@ class SlowLeaderTransfer:
         self.probe_deadline: float | None = None
         """The time until which the leader defers its sync and its ticks, or None if it does not."""
 
+        self._has_started_transfer = False
+        self.handover_deadline: float | None = None
+        """The time until which the former leader defers storing the new term, or None.
+
+        That write takes up to three slow syncs. Before it, the node forwards its clients' requests to the new leader,
+        responds to them, and tells them who leads. It sends no vote or acknowledgement meanwhile.
+        """
+
     def should_defer_sync(self) -> bool:
-        """Return whether the journal sync must wait for a probe, starting one if it is due."""
+        """Return whether the journal sync must wait for a handover or a probe, starting a probe if one is due."""
+        if self.handover_deadline is not None:
+            if self._replica.clock() < self.handover_deadline:
+                return True
+            self.handover_deadline = None
         if self._probe is None:
             self._start_probe_if_due()
         if self.probe_deadline is not None and self._replica.clock() >= self.probe_deadline:
@@ -96,7 +108,8 @@ class SlowLeaderTransfer:
 
     def on_synced(self, seconds: float) -> None:
         """Compare the leader's sync of the probed entry with the responses, and transfer leadership to a clear winner."""
-        probe, self._probe, self.probe_deadline = self._probe, None, None
+        probe, self._probe = self._probe, None
+        self.probe_deadline = self.handover_deadline = None
         self._forget_outdated_scores()
         if probe is None:
             return
@@ -122,8 +135,17 @@ class SlowLeaderTransfer:
                     self._on_transfer_started(peer, response_seconds)
                     return
 
-    def reset(self) -> None:
-        """Discard the probe and the scores, which are valid for only one leader and term."""
+    def on_leader_change(self) -> None:
+        """Discard the probe and the scores of the previous term, and begin the handover after a transfer."""
+        replica = self._replica
+        self._reset()
+        if replica.raft.is_leader:
+            self.handover_deadline = None
+        elif self._has_started_transfer and self._syncs.has_slow_syncs:
+            self.handover_deadline = replica.clock() + replica.config.heartbeat_s
+        self._has_started_transfer = False
+
+    def _reset(self) -> None:
         self._probe = self.probe_deadline = None
         self._scores.clear()
         self._next_probe_at.clear()
@@ -158,7 +180,8 @@ class SlowLeaderTransfer:
         )
         self._held_down_until = now + self._hold_down_seconds
         self._replica.stats.slow_disk_transfers += 1
-        self.reset()
+        self._reset()
+        self._has_started_transfer = True
         log.warning(
             "leader_disk_slow",
             extra={
