@@ -40,11 +40,15 @@ class TestSlowLeader:
         ]
         assert slow.kernel.timing.slow_disk_transfers == 1
 
-    @pytest.mark.parametrize(("count", "transfers"), [(2, 0), (3, 1)])
-    def test_three_long_syncs_in_a_row_suffice(self, count: int, transfers: int) -> None:
+    @pytest.mark.parametrize(
+        ("seconds", "count", "transfers"), [(0.3, 2, 0), (0.3, 3, 1), (0.401, 1, 0), (0.401, 2, 1)]
+    )
+    def test_a_few_long_syncs_in_a_row_suffice(
+        self, seconds: float, count: int, transfers: int
+    ) -> None:
         cluster = SlowCluster()
         node = cluster.roles()[0]
-        durations = iter(([0.3] * count + [FAST] * 20) * 3)
+        durations = iter(([seconds] * count + [FAST] * 20) * 3)
         node.sync_seconds = lambda: next(durations, FAST)
         cluster.run_for(15)
         assert node.kernel.timing.slow_disk_transfers == transfers

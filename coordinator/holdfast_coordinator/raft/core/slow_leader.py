@@ -7,7 +7,7 @@ with followers of any version.
 
 The kernel does not tick during a probe, because pysyncobj would count the leader's unsynced copy towards a quorum (D5).
 
-Three rules prevent flapping. The disk must be slow for a while (`sync_history`), or very slow for three syncs in a row.
+Three rules prevent flapping. The disk must be slow for a while (`sync_history`), or very slow for several syncs in a row.
 The target must win several probes, and a lost probe outweighs them. After a transfer, this node starts no other for a
 hold-down time that doubles.
 """
@@ -55,7 +55,7 @@ class _Probe:
     sent_at: float
     until: float
     awaited: set[str]
-    follows_long_sync: bool
+    previous_sync_seconds: float
     response_seconds: dict[str, float] = field(default_factory=dict)
 
 
@@ -125,8 +125,9 @@ class SlowLeaderTransfer:
             return  # the election would wait for a slow voter, and take so long that holders lose their locks
         # If only some syncs are slow, a voter with the same kind of disk wins many probes by chance.
         points = max(self._syncs.slow_fraction, POINTS_MIN)
-        if probe.follows_long_sync and seconds > LONG_SYNC_SECONDS:
-            points = SCORE_FOR_TRANSFER / 2
+        if (shorter := min(probe.previous_sync_seconds, seconds)) > LONG_SYNC_SECONDS:
+            # Syncs that reach the election timeout would soon cause an election anyway.
+            points = SCORE_FOR_TRANSFER / (1 if shorter > replica.config.election_s[0] else 2)
         by_speed = sorted(probe.response_seconds.items(), key=lambda item: (item[1], item[0]))
         for peer, response_seconds in by_speed:
             if response_seconds * SPEEDUP_MIN <= seconds:
@@ -160,8 +161,9 @@ class SlowLeaderTransfer:
 
     def _start_probe_if_due(self) -> None:
         replica, latest = self._replica, self._syncs.latest_seconds
-        follows_long_sync = latest > LONG_SYNC_SECONDS
-        sync_seconds = self._syncs.slow_disk_seconds or (latest if follows_long_sync else 0.0)
+        sync_seconds = self._syncs.slow_disk_seconds or (
+            latest if latest > LONG_SYNC_SECONDS else 0.0
+        )
         if not sync_seconds or not replica.raft.is_leader or self._transfer.is_in_progress:
             return
         now, index = replica.clock(), message_filter.last_index(replica.journal)
@@ -170,7 +172,7 @@ class SlowLeaderTransfer:
         voters = replica.connected & replica.voter_set.other_voters
         if awaited := {peer for peer in voters if self._next_probe_at.get(peer, now) <= now}:
             self.probe_deadline = now + min(sync_seconds / SPEEDUP_MIN, replica.config.heartbeat_s)
-            self._probe = _Probe(index, now, self.probe_deadline, awaited, follows_long_sync)
+            self._probe = _Probe(index, now, self.probe_deadline, awaited, latest)
 
     def _on_transfer_started(self, target: str, response_seconds: float) -> None:
         now, (first, longest) = self._replica.clock(), HOLD_DOWN_SECONDS
