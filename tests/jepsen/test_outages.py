@@ -40,7 +40,7 @@ SCENARIOS = {
         (fault("move-members", 2, 0), fault("power-leader", 10.5, 3)), "got no grant for 1"
     ),
     "hung-node-accepts": Scenario(
-        (fault("nginx", 2, 0), fault("hung-follower-disk", 2.5, 6.5)), "with a healthy quorum"
+        (fault("nginx", 2, 0), fault("hung-follower-disk", 2.5, 6.5)), "while the disk of n. hung"
     ),
     "slow-leader-stays": Scenario(
         (slow("slow-leader-disk", outages.ONE_SLOW_DISK_MS, 100, 10.5),), "leads with syncs of 100"

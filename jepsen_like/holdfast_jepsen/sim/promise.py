@@ -9,7 +9,8 @@ The same quorum must meet these conditions throughout a rule's period, and for `
 
 * Working quorum: the client loses no lock, and gets a grant within `SLOW_GRANT_WITHIN`.
 * Healthy quorum: it gets a grant within `GRANT_WITHIN`, plus one election timeout for each of up to two split votes.
-* Healthy quorum, and no other fault than hung disks, for `REFUSES_WITHIN`: no acquire waits for a hung node.
+  A proxy may choose the faulty node any number of times in a row, so each such choice after the second adds a second.
+* Healthy quorum, and no other fault than hung disks, for `REFUSES_WITHIN`: no request waits for a hung node.
 * Healthy quorum for `TRANSFER_WITHIN`: no slow node leads.
 * Healthy quorum for `FAST_WITHIN`: a client with a direct stream gets fast grants again.
 
@@ -44,9 +45,11 @@ SLOW_SYNC_MAX: Final = 500 * MILLISECOND
 GRANT_WITHIN: Final = 1_500 * MILLISECOND
 SLOW_GRANT_WITHIN: Final = 10 * SECOND
 SPLIT_VOTES_MAX: Final = 2
+MISROUTED_FREE: Final = 2
+MISROUTED_DELAY: Final = SECOND
 REFUSES_WITHIN: Final = 4 * SECOND
 WAITED_FOR_NODE: Final = 300 * MILLISECOND
-"""The duration from which an acquire must have waited for a node. It is below the client's hedge delay."""
+"""The duration from which an acquire and its release must have waited for a node. It is below the client's hedge delay."""
 TRANSFER_WITHIN: Final = 10 * SECOND
 FAST_WITHIN: Final = 15 * SECOND
 FAST_GRANT: Final = 50 * MILLISECOND
@@ -148,14 +151,15 @@ class Promise:
             now = self._world.now
             probe.granted_at, probe.term = now, self._highest_term()
             probe.slow_grants = probe.slow_grants + 1 if now - asked_at > FAST_GRANT else 0
-            if now - asked_at > WAITED_FOR_NODE:
-                self._check_hung_nodes_refuse(probe, asked_at)
 
         while True:
-            body = partial(record_grant, self._world.now)
+            asked_at = self._world.now
+            body = partial(record_grant, asked_at)
             # A new key each time, so that an earlier acquire with an unknown outcome is not in the way.
-            key = f"{client.name}-probe-{self._world.now // MILLISECOND}"
+            key = f"{client.name}-probe-{asked_at // MILLISECOND}"
             await client.hold(library, (key,), body, wait_ms=client.rng.choice(PROBE_WAITS_MS))
+            if self._world.now - asked_at > WAITED_FOR_NODE:
+                self._check_hung_nodes_refuse(probe, asked_at)
             await asyncio.sleep(PROBE_PAUSE_SECONDS)
 
     # The rules.
@@ -175,8 +179,9 @@ class Promise:
             return
         split_votes = min(max(self._highest_term() - probe.term - 1, 0), SPLIT_VOTES_MAX)
         election = int(self._cluster.servers[0].settings.election_s[1] * SECOND)
+        misrouted = max(self._count_misrouted(probe, began) - MISROUTED_FREE, 0)
         for healthy, limit in (
-            (True, GRANT_WITHIN + split_votes * election),
+            (True, GRANT_WITHIN + split_votes * election + misrouted * MISROUTED_DELAY),
             (False, SLOW_GRANT_WITHIN),
         ):
             since = self._reaches_quorum_since(probe, healthy=healthy)
@@ -188,7 +193,7 @@ class Promise:
         now, since = self._world.now, self._reaches_quorum_since(probe, healthy=True)
         hung = [each.name for each in self._cluster.servers if each.disk_hung_until > now]
         if hung and asked_at - max(since, self._fault_at, self._other_fault_at) > REFUSES_WITHIN:
-            what = f"{probe} waited {(now - asked_at) // MILLISECOND} ms for a grant while the disk of {hung[0]} hung"
+            what = f"{probe} needed {(now - asked_at) // MILLISECOND} ms to take and release a lock while the disk of {hung[0]} hung"
             self._report(what, "healthy", since)
 
     def _check_speed(self, probe: Probe) -> None:
@@ -251,18 +256,34 @@ class Promise:
 
     def _reaches_quorum_since(self, probe: Probe, *, healthy: bool) -> int:
         """Return since when the client has reached one and the same quorum, warm-up included."""
+        return min(self._find_quorums(probe, healthy=healthy).values(), default=NEVER)
+
+    def _find_quorums(self, probe: Probe, *, healthy: bool) -> dict[tuple[str, ...], int]:
+        """Return the majorities that the client can find, each with the time from which it meets the conditions."""
         voters = sorted(self._cluster.watch.configurations.voters)
-        client, earliest = probe.client, NEVER
+        client, found = probe.client, {}
         learns_addresses = client.uses_stream or self._cluster.proxy is not None
         for quorum in combinations(voters, len(voters) // 2 + 1):
             if learns_addresses or any(url_of(name) in client.endpoints for name in quorum):
                 parts = [*combinations(quorum, 1), *combinations(quorum, 2)]
-                times = [self._failed_at.get(part, 0) for part in parts]
-                slow = [self._slow_at[name] for name in quorum if healthy and name in self._slow_at]
-                earliest = min(
-                    earliest, max([max(times) + WARM_UP, *(at + RECOVERY for at in slow)])
-                )
-        return earliest
+                times = [self._failed_at.get(part, 0) + WARM_UP for part in parts]
+                if healthy:
+                    times += [self._slow_at.get(name, -RECOVERY) + RECOVERY for name in quorum]
+                found[quorum] = max(times)
+        return found
+
+    def _count_misrouted(self, probe: Probe, since: int) -> int:
+        """Return how many of the client's requests the proxy has sent to a node outside every healthy quorum."""
+        if (proxy := self._cluster.proxy) is None:
+            return 0
+        quorums = self._find_quorums(probe, healthy=True)
+        healthy = {
+            name for quorum, at in quorums.items() if at <= self._world.now for name in quorum
+        }
+        return sum(
+            at >= since and client == probe.client.name and node not in healthy
+            for at, client, node in proxy.routes
+        )
 
     def _highest_term(self) -> int:
         return max((each.engine.term for each in self._cluster.servers if each.engine), default=0)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections import Counter
+from collections import Counter, deque
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, cast
 
@@ -27,6 +27,7 @@ CONTENT_LENGTH: Final = re.compile(rb"\r\ncontent-length: *(\d+)", re.IGNORECASE
 BAD_GATEWAY: Final = (
     b"HTTP/1.1 502 Bad Gateway\r\nContent-Type: text/html\r\nContent-Length: 11\r\n\r\nBad Gateway"
 )
+ROUTES_KEPT: Final = 2_000
 CHECK_SECONDS: Final = 2.0
 CHECKS_TO_FALL, CHECKS_TO_RISE = 3, 2
 """HAProxy's TCP health check: its interval and timeout, and the results in a row that change a node's state."""
@@ -58,6 +59,8 @@ class Proxy:
         self.settings = settings
         self.responses = 0
         """The number of responses passed on to clients."""
+        self.routes: deque[tuple[int, str, str]] = deque(maxlen=ROUTES_KEPT)
+        """The time, the client and the node of the latest requests."""
         self._tcp = tcp
         self._upstreams = upstreams
         self._turn = 0
@@ -78,13 +81,14 @@ class Proxy:
         """Ban a node that failed a request, if this proxy does so."""
         self._banned_until[node] = self.process.time() + self.settings.ban_seconds
 
-    async def connect_to_next_node(self) -> Socket | None:
+    async def connect_to_next_node(self, client: str) -> Socket | None:
         """Return a connection to the next node that accepts one, or None."""
         nodes = self._upstreams()
         for _ in nodes:
             self._turn += 1
             node = nodes[self._turn % len(nodes)]
             if self.is_in_rotation(node):
+                self.routes.append((self._tcp.world.now, client, node))
                 if socket := await self._connect(node, self.settings.connect_seconds):
                     return socket
                 self.record_failure(node)
@@ -145,7 +149,7 @@ class _ClientConnection(asyncio.Protocol):
     async def _forward(self, head: bytes, body: bytes) -> None:
         if not self.proxy.settings.passes_websocket:
             head = UPGRADE_HEADER.sub(b"", CONNECTION_HEADER.sub(b"", head))
-        self.upstream = await self.proxy.connect_to_next_node()
+        self.upstream = await self.proxy.connect_to_next_node(self.socket.peer)
         if self.upstream is None:
             self.socket.write(BAD_GATEWAY)
             return
