@@ -38,6 +38,16 @@ def test_a_mutant_is_found(name: str) -> None:
     assert why
 
 
+def test_every_simulated_mutant_replaces_something_that_exists() -> None:
+    """A rename in the product must not leave the scoreboard broken until its next full run."""
+    for mutant in MUTANTS:
+        try:
+            with mutant.variant().around():
+                pass
+        except (AttributeError, KeyError) as error:
+            pytest.fail(f"{mutant.name} no longer fits the product: {error!r}")
+
+
 def test_every_deviation_and_guarantee_has_a_mutant() -> None:
     """Of the audit all but D18, which is about strangers and not about faults; and G1 to G11."""
     weakened = ",".join(each.weakens for each in (*MUTANTS, *BY_TEST))

@@ -9,11 +9,11 @@ from __future__ import annotations
 import contextlib
 import heapq
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from holdfast.connection import requester as library_requests
+from holdfast.connection.failures import RetryState
 from holdfast.errors import Unreachable
 from holdfast.sessions.lease_keeper import LeaseKeeper
 from holdfast.table import holder_rules, origins, rules, table
@@ -275,9 +275,9 @@ def _renewed_in_hope(keeper: LeaseKeeper, told: str) -> None:
 _record_renewal_failure = LeaseKeeper._record_renewal_failure
 
 
-def _never_acted(tries: Any) -> NoReturn:
+def _never_acted(tries: RetryState) -> Unreachable:
     """What got no answer took no effect, it says."""
-    raise Unreachable(tries.last_error)
+    return Unreachable(tries.last_error)
 
 
 class ClockStopsInSuspend(SimClient):
@@ -345,7 +345,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant("nobody-stands", "G8", "after three terms nobody stands for election",
            _patch(Election, "random_timeout", _elects_nobody_later, kinds=("kill-leader", "isolate-leader"))),
     Mutant("unknown-is-refused", "G9", "a client takes an answer that did not come for a refusal",
-           _patch(library_requests, "_raise_retries_exhausted", _never_acted,
+           _patch(RetryState, "build_error", _never_acted,
                   kinds=("isolate-leader", "cut-client", "slow-client", "kill-leader"))),
     Mutant("fast-time", "G4", "the cluster's time runs a quarter too fast", _patch(Machine, "_advance_time", _fast_time)),
     Mutant("forgets-requests", "G6", "a repeat of what was granted is taken for a new request",

@@ -141,7 +141,7 @@ def show(
         return EXIT_CODES["unknown"]
     chosen = [each for each in mutants if not names or each.name in names]
     print(
-        f"{'mutant':20}{'weakens':9}{'found':7}{'by':8}{'seeds':>6}{'seconds':>9}{'slowest':>9}  {'stock':7}why, or the test"
+        f"{'mutant':24}{'weakens':9}{'found':7}{'by':8}{'seeds':>6}{'seconds':>9}{'slowest':>9}  {'stock':7}why, or the test"
     )
     rows = []
     # All at once: most of the time of one test is the start of its process.
@@ -160,7 +160,7 @@ def show(
             row = replace(row, stock=_stock(row.weakens, all_fail=stock_fails))
         rows.append(row)
         print(
-            f"{row.name:20}{row.weakens:9}{'yes' if row.found else 'NO':7}{row.by:8}{row.seeds:6.0f}"
+            f"{row.name:24}{row.weakens:9}{'yes' if row.found else 'NO':7}{row.by:8}{row.seeds:6.0f}"
             f"{row.seconds:9.1f}{row.slowest:9.1f}  {row.stock:7}{row.why[:100]}",
             flush=True,
         )

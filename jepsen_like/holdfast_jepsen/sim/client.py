@@ -130,7 +130,7 @@ class SimTransport:
         actor, gateway = self._actor, self._gateway
         future: asyncio.Future[Any] = actor.create_future()
         call = gateway.ask(actor, endpoint, request, future, is_frame=is_frame)
-        timer = actor.call_later(seconds * self._pace, _raise_retries_exhausted, future)
+        timer = actor.call_later(seconds * self._pace, _time_out, future)
         try:
             told = await future
         except BaseException:
@@ -287,6 +287,6 @@ class _Silence:
 _SILENCE = _Silence()
 
 
-def _raise_retries_exhausted(future: asyncio.Future[Any]) -> None:
+def _time_out(future: asyncio.Future[Any]) -> None:
     if not future.done():
         future.set_result(_SILENCE)
