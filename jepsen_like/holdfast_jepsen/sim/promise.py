@@ -1,9 +1,9 @@
 """The availability promise, checked in outage runs by clients with the library's default settings.
 
 A node is *working* if its process runs, and its disk is not hung and syncs within `SLOW_SYNC_MAX`. It is *healthy* if
-its disk has not been slow for `RECOVERY` either. A client *reaches a quorum* if a majority of the voters are working and linked to each
-other, and no packet between the client and any of them is dropped. Behind a proxy, they must all be in its rotation. A
-client without the stream learns no addresses, so one of them must be among its configured endpoints.
+its disk has not been slow for `RECOVERY` either. A client *reaches a quorum* if a majority of the voters are working and
+linked to each other, and no packet between the client and any of them is dropped. Behind a proxy, they must all be in
+its rotation. A client without the stream learns no addresses, so one of them must be among its configured endpoints.
 
 The same quorum must meet these conditions throughout a rule's period, and for `WARM_UP` before it:
 
@@ -193,7 +193,8 @@ class Promise:
         now, since = self._world.now, self._reaches_quorum_since(probe, healthy=True)
         hung = [each.name for each in self._cluster.servers if each.disk_hung_until > now]
         if hung and asked_at - max(since, self._fault_at, self._other_fault_at) > REFUSES_WITHIN:
-            what = f"{probe} needed {(now - asked_at) // MILLISECOND} ms to take and release a lock while the disk of {hung[0]} hung"
+            took_ms = (now - asked_at) // MILLISECOND
+            what = f"{probe} needed {took_ms} ms to take and release a lock while the disk of {hung[0]} hung"
             self._report(what, "healthy", since)
 
     def _check_speed(self, probe: Probe) -> None:

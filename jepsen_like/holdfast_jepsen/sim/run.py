@@ -85,7 +85,7 @@ CHANGING = 0.2
 """Part of the runs in which the members change."""
 LIMITING = 0.25
 """Share of the runs in which the limits and quotas change. The reference model judges these too."""
-OUTAGE_RUNS = 0.0
+OUTAGE_RUNS = 0.125
 """Share of the seeds that are outage runs (`faults.outages`)."""
 OUTAGE_STRETCH = 2
 """The factor by which the fault phase of an outage run is longer."""
