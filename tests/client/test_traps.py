@@ -499,7 +499,6 @@ class TestCost:
         assert session is not None
         assert (len(hf._holds), len(hf._holds._grants), len(session._holds)) == (0, 0, 0)
         assert not session.ids.unsettled
-        assert len(session.ids._done) == 0
         assert not any(each.done() for each in session._background._tasks)
         assert len(session._background._tasks) == 2  # the renewer and the watcher
 

@@ -17,6 +17,7 @@ from holdfast.blocking import thread_streams
 from holdfast.blocking.direct_stream import DirectStream
 from holdfast.blocking.loop_thread import LoopThread
 from holdfast.client import Ports, Settings
+from holdfast.options import DEFAULTS
 from holdfast.table.operations import CloseSession
 from interruption.blocking_sweeps import nodes_on_a_thread
 from interruption.local_nodes import LEADER, TTL_SECONDS
@@ -179,6 +180,23 @@ def test_an_interrupt_at_any_step_strands_nothing(hf, other, call):
     on_loop(hf, lambda: None)
     assert (hf._thread.client._holds._grants, hf._thread.client._holds.by_holder) == ({}, {})
     assert hf._thread.client._sessions._shared.held_tokens() == []
+
+
+def test_a_thread_can_ask_again_before_its_interrupted_acquire_is_undone(
+    hf, loop_calls, monkeypatch
+):
+    held_back, thread = [], hf._thread
+    call_soon = thread.call_soon
+
+    def submit_after_undo(what, value):
+        held_back.append((what, value))
+        while loop_calls and held_back:
+            call_soon(*held_back.pop(0))
+
+    grant = thread.driver.acquire(("k",), DEFAULTS, hf._thread_holder())
+    monkeypatch.setattr(thread, "call_soon", submit_after_undo)
+    thread.driver.give_back(grant)
+    assert hf.acquire_lock("k", wait=PATIENCE_SECONDS)
 
 
 def test_a_signal_handler_can_lock_at_any_step(cluster, hf):

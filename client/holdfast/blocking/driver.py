@@ -24,6 +24,7 @@ from holdfast.async_grant import require_held_session, send_completion
 from holdfast.blocking.thread_streams import ThreadStreams
 from holdfast.connection.stream_frames import decode_acquire_outcome, decode_outcome
 from holdfast.connection.transport import UnansweredAttempt
+from holdfast.errors import NotAcquired
 from holdfast.options import DEFAULTS
 from holdfast.protocol.stream_wire import COMPLETE, RELEASE
 from holdfast.results.granted import Granted
@@ -76,7 +77,12 @@ class BlockingDriver:
         session = self._client._sessions.shared_session_if_usable(now)
         if session is None or not (options is DEFAULTS or _is_direct(options)) or tracing.recorder:
             return self._acquire_on_loop(keys, options, holder)
-        context = self._acquirer.check_request(keys, options, holder)
+        try:
+            context = self._acquirer.check_request(keys, options, holder)
+        except NotAcquired:
+            context = ""
+        if not context:  # the thread's own hold may be one that the event loop is about to undo
+            return self._acquire_on_loop(keys, options, holder)
         request_ids: list[int] = []
         grant = None
         try:

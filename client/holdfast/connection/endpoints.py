@@ -31,6 +31,8 @@ class Endpoints:
         """The endpoint that gets the next request."""
         self.leader: str = ""
         """The leader's address as a node last reported it on a stream, or an empty string."""
+        self.on_new_leader: Callable[[], None] = lambda: None
+        """A callback that runs when a node reports another leader than before."""
         self.on_overloaded: Callable[[], None] = lambda: None
         """A callback that runs after the client switches away from an overloaded endpoint."""
 
@@ -75,6 +77,12 @@ class Endpoints:
             new = [each for each in addresses if each.partition("://")[0] == scheme]
             self._members = tuple(new[:DISCOVERED_ENDPOINTS_MAX])
             self.all = tuple(dict.fromkeys([*self._configured, *self._members]))
+
+    def set_leader(self, leader: str) -> None:
+        """Record the leader's address as reported by a node."""
+        if leader != self.leader:
+            self.leader = leader
+            self.on_new_leader()
 
     def switch_to(self, endpoint: str) -> None:
         """Send requests to `endpoint` until it fails."""

@@ -37,7 +37,7 @@ class RetryState:
     may_have_acted: bool = False
     last_error: str = "nothing was tried"
     cause: str = ""
-    """The last `no_leader` or `overloaded` message, or the failure of a hedged attempt: it explains a later timeout."""
+    """The last `no_leader` or `overloaded` message, or an earlier connection error: it explains a later timeout."""
     lasting_failures: int = 0
     """The number of consecutive failures that an immediate retry would not fix."""
     unsent: NotSent | None = None
@@ -48,7 +48,7 @@ class RetryState:
     def record_failure(self, failed: RetryableFailure) -> None:
         """Record the failure of the latest attempt."""
         self.last_error = failed.message
-        if failed.failure is FailureKind.REFUSED:
+        if failed.failure is FailureKind.REFUSED or (failed.unsent and not self.cause):
             self.cause = failed.message
         self.may_have_acted |= failed.failure is FailureKind.UNKNOWN
         self.lasting_failures = self.lasting_failures + 1 if failed.is_lasting else 0

@@ -58,7 +58,11 @@ class HedgePolicy:
             self._slow_until = now + LATENCY_MEMORY_SECONDS
             self._slow_responses += 1
         elif not is_renewal:
-            self._slow_until, self._slow_responses = -math.inf, 0
+            self.forget_slow_responses()
+
+    def forget_slow_responses(self) -> None:
+        """Return to the delay of a fast cluster."""
+        self._slow_until, self._slow_responses = -math.inf, 0
 
     def try_leave_slow_node(self, now: float) -> bool:
         """Return whether to try another node because responses stay slow; if so, record the switch."""

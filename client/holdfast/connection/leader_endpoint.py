@@ -24,6 +24,8 @@ log: logging.Logger = logging.getLogger("holdfast")
 
 SWITCH_INTERVAL_SECONDS: Final = 10.0
 """The minimum time between attempts to switch to the leader, also after leaving an overloaded one."""
+EARLY_SWITCH_INTERVAL_SECONDS: Final = 60.0
+"""How often a switch may come sooner because the leader has changed again. The former one may have a slow disk."""
 SWITCH_JITTER_SECONDS: Final = 0.5
 """The maximum random delay before connecting to a new leader."""
 
@@ -46,6 +48,9 @@ class LeaderTracker:
         self._endpoints: Endpoints | None = None
         self._leader = ""
         self._not_before = 0.0
+        self._last_target = ""
+        self._early_switch_at = 0.0
+        """The time from which one switch to a new leader need not wait for `_not_before`."""
         self._switch_task: asyncio.Task[None] | None = None
 
     def track_leader(self, endpoints: Endpoints) -> None:
@@ -57,7 +62,7 @@ class LeaderTracker:
         """Record the leader's address as reported by a node."""
         self._leader = leader
         if self._endpoints is not None:
-            self._endpoints.leader = leader
+            self._endpoints.set_leader(leader)
         self._switch_if_needed()
 
     def update_members(self, endpoint: str, addresses: list[str]) -> None:
@@ -89,16 +94,23 @@ class LeaderTracker:
     def _is_leader_elsewhere(self, endpoints: Endpoints) -> bool:
         return self._leader != endpoints.current and self._leader in endpoints.all
 
+    def _may_switch_early(self, leader: str, at: float) -> bool:
+        return leader != self._last_target and at >= self._early_switch_at
+
     async def _switch_to_leader(self, endpoints: Endpoints) -> None:
         """Retry switching until the client uses the leader's endpoint or that endpoint is unknown."""
         while self._is_leader_elsewhere(endpoints):
             leader = self._leader
             at = self._clock.now() + endpoints.draw() * SWITCH_JITTER_SECONDS
-            await self._clock.sleep_until(max(at, self._not_before))
+            is_early = at < self._not_before and self._may_switch_early(leader, at)
+            await self._clock.sleep_until(at if is_early else max(at, self._not_before))
             before = endpoints.current
             if leader != self._leader or leader == before:
                 continue  # the report is outdated
             self._not_before = self._clock.now() + SWITCH_INTERVAL_SECONDS
+            self._last_target = leader
+            if is_early:
+                self._early_switch_at = self._clock.now() + EARLY_SWITCH_INTERVAL_SECONDS
             try:
                 is_open = await self._ensure_stream(leader)
             except NotSent as error:

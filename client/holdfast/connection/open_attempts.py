@@ -97,7 +97,7 @@ class OpenAttempts:
             self._state.may_have_acted |= outcome.failure is FailureKind.UNKNOWN
             if task is self._latest:
                 failed = outcome
-            elif outcome.failure is not FailureKind.UNKNOWN:
+            elif outcome.failure is not FailureKind.UNKNOWN and not self._state.cause:
                 self._state.cause = outcome.message
         return failed
 

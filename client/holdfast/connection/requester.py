@@ -102,6 +102,7 @@ class Requester:
 
     def __post_init__(self) -> None:
         self._liveness = LivenessMonitor(self.clock, self.hedging)
+        self.endpoints.on_new_leader = self.hedging.forget_slow_responses
 
     def send_on_fast_path(self, entry: Entry, seconds: float) -> PendingCall | None:
         """Send a first attempt on the fast path: directly on an open stream, without a coroutine.

@@ -157,6 +157,16 @@ async def test_a_fast_response_ends_the_patience_with_slow_ones():
     assert network.requester.hedging.delay(network.clock.now()) < 0.4
 
 
+async def test_a_new_leader_ends_the_patience_with_slow_responses():
+    network = Network(a=1.0, b=1.0)
+    network.endpoints.set_leader("a")
+    await network.run(network.renew())
+    network.endpoints.set_leader("a")
+    assert network.requester.hedging.delay(network.clock.now()) == 2.0
+    network.endpoints.set_leader("b")
+    assert network.requester.hedging.delay(network.clock.now()) < 0.4
+
+
 async def test_a_waiting_acquire_behind_a_proxy_is_resent_although_probes_succeed():
     network = Network(proxy=SILENT)
     await network.run(network.wait_for_lock(), changes=[(0.1, "proxy", 0.01)])
