@@ -207,11 +207,10 @@ class Requester:
                 if isinstance(first, Response | FailedAttempt):
                     outcome = classify_outcome(first)
                 else:
-                    left = max(wait_until - self.clock.now(), 0.0)
+                    now = self.clock.now()
+                    left, seconds = max(wait_until - now, 0.0), max(give_up_at - now, 0.0)
                     request = request_for(capped_wait_ms(left))
-                    self._start_attempt(
-                        attempts, first or endpoint, request, left + request_timeout
-                    )
+                    self._start_attempt(attempts, first or endpoint, request, seconds)
                     if left > 0.0 or not self.is_hedging:
                         seconds = (
                             self._resend_interval(attempts, state) if left else ATTEMPT_SECONDS

@@ -208,6 +208,14 @@ async def test_the_outcome_is_unknown_if_any_attempt_was_sent(unconnectable, err
     assert network.elapsed == pytest.approx(2.0)
 
 
+async def test_a_wait_at_silent_nodes_ends_one_timeout_after_the_wait():
+    network = Network(a=SILENT, b=SILENT, c=SILENT)
+    with pytest.raises(holdfast.UnknownOutcome):
+        await network.run(network.wait_for_lock())
+    assert network.elapsed == pytest.approx(75.0)
+    assert len(network.sent) < 80
+
+
 async def test_waiting_acquires_share_one_probe_and_are_not_resent_to_a_live_node():
     network = Network(a=0.01, b=0.01, c=0.01)
     network.lock_is_free_at = 8.0
