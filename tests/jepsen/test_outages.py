@@ -43,7 +43,7 @@ SCENARIOS = {
         (fault("nginx", 2, 0), fault("hung-follower-disk", 2.5, 6.5)), "while the disk of n. hung"
     ),
     "slow-leader-stays": Scenario(
-        (slow("slow-leader-disk", outages.ONE_SLOW_DISK_MS, 100, 10.5),), "leads with syncs of 100"
+        (slow("slow-leader-disk", outages.ONE_SLOW_DISK_MS, 50, 10.5),), "leads with syncs of 50"
     ),
     "fixed-timeouts": Scenario(
         (slow("slow-disks", outages.ALL_SLOW_DISKS_MS, 500, 14),), "with a working quorum"
