@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import json
 from pathlib import Path
@@ -50,6 +51,18 @@ async def answer(environ: dict[str, str], *arguments: str) -> str:
     return said
 
 
+def gets_a_stream_of_its_own(endpoints: str, tls: object) -> bool:
+    """Lock until the calling thread has had a response on its own TLS connection."""
+    with holdfast.connect_sync(endpoints, tls=tls, ttl=60, timeout=40) as worker:
+        for _ in range(200):
+            with worker.lock("payments/blocking"):
+                streams = worker._thread.driver._streams
+            if streams._local.slot.stream is not None:
+                return True
+            streams._retry_at = 0.0  # a loaded machine may have delayed the handshake
+    return False
+
+
 async def test_workers_and_operators_over_https_through_a_failover_and_new_certificates(
     tmp_path: Path,
 ) -> None:
@@ -76,6 +89,7 @@ async def test_workers_and_operators_over_https_through_a_failover_and_new_certi
     async with LocalCluster(tmp_path, settings=SETTINGS, tls=probe) as cluster:
         assert cluster.endpoints.startswith("https://")
         environ["HOLDFAST_ENDPOINTS"] = cluster.endpoints
+        assert await asyncio.to_thread(gets_a_stream_of_its_own, cluster.endpoints, shown)
         async with holdfast.connect(cluster.endpoints, tls=shown, ttl=60, timeout=40) as worker:
             async with worker.lock("payments/1") as grant:
                 said = await answer(environ, "status", "--json")

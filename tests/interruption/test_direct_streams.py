@@ -34,7 +34,7 @@ def cluster(monkeypatch):
     """Nodes whose blocking clients open a stream at a thread's first call, and never find it slow."""
     monkeypatch.setattr(thread_streams, "CALLS_BEFORE_OPENING", 0)
     monkeypatch.setattr(thread_streams, "HEDGE_DELAY_SECONDS", PATIENCE_SECONDS)
-    monkeypatch.setattr("holdfast.connection.requester.Requester._try_hedge", lambda *_: False)
+    monkeypatch.setattr("holdfast.connection.hedger.Hedger.try_hedge", lambda *_: False)
     with nodes_on_a_thread() as (nodes, run):
         nodes.run = run
         yield nodes

@@ -94,7 +94,7 @@ class ThreadStreams:
         self._local = threading.local()
 
     def _may_open(self, slot: StreamSlot, now: float) -> bool:
-        if now < self._retry_at or self._requester.hedging.delay(now) > HEDGE_DELAY_SECONDS:
+        if now < self._retry_at or self._requester.hedger.policy.delay(now) > HEDGE_DELAY_SECONDS:
             return False  # on a slow cluster a stream would time out and duplicate the request
         if slot not in self._entitled:
             self._entitled.add(slot)

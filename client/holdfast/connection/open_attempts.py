@@ -21,7 +21,7 @@ class OpenAttempts:
 
     def __init__(self, clock: Clock, state: RetryState) -> None:
         self._clock = clock
-        self._state = state
+        self.state: RetryState = state
         self._tasks: list[asyncio.Task[Response | FailedAttempt]] = []
         self._latest: asyncio.Task[Response | FailedAttempt] | None = None
         self._wakeup: asyncio.Future[None] | None = None
@@ -44,7 +44,7 @@ class OpenAttempts:
 
     def cancel_oldest(self) -> None:
         """Abandon the oldest attempt, whose outcome stays unknown."""
-        self._state.may_have_acted = True
+        self.state.may_have_acted = True
         _discard(self._tasks.pop(0))
 
     def cancel_all(self) -> None:
@@ -94,11 +94,11 @@ class OpenAttempts:
             outcome = classify_outcome(task.result())
             if isinstance(outcome, Response):
                 return outcome
-            self._state.may_have_acted |= outcome.failure is FailureKind.UNKNOWN
+            self.state.may_have_acted |= outcome.failure is FailureKind.UNKNOWN
             if task is self._latest:
                 failed = outcome
-            elif outcome.failure is not FailureKind.UNKNOWN and not self._state.cause:
-                self._state.cause = outcome.message
+            elif outcome.failure is not FailureKind.UNKNOWN and not self.state.cause:
+                self.state.cause = outcome.message
         return failed
 
     def _wake(self, _: object) -> None:

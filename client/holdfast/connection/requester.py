@@ -14,13 +14,8 @@ from typing import TYPE_CHECKING, Final, TypeAlias, cast
 from holdfast import wire
 from holdfast.connection import retry
 from holdfast.connection.failures import RetryableFailure, RetryState, classify_outcome
-from holdfast.connection.hedging import (
-    FIRST_ROUND_MIN,
-    HEDGE_DELAY_SECONDS,
-    HEDGED_ATTEMPT_SECONDS,
-    HedgePolicy,
-)
-from holdfast.connection.liveness import LivenessMonitor
+from holdfast.connection.hedger import RECHECK_SECONDS, Hedger
+from holdfast.connection.hedging import HEDGE_DELAY_SECONDS, HEDGED_ATTEMPT_SECONDS
 from holdfast.connection.open_attempts import OpenAttempts
 from holdfast.connection.pending_call import PendingCall
 from holdfast.connection.retry import FailureKind
@@ -33,7 +28,7 @@ from holdfast.connection.transport import (
     Transport,
     UnansweredAttempt,
 )
-from holdfast.protocol.requests import RenewBody, Request
+from holdfast.protocol.requests import Request
 from holdfast.results.refusals import CLOSED_CODES, HELD_CODES
 from holdfast.runtime.values import hashable_dataclass
 
@@ -56,8 +51,6 @@ call) early enough to keep the place in the queue.
 """
 OPEN_ATTEMPTS_MAX: Final = 8
 """The maximum number of concurrent attempts of one request."""
-HEDGE_RECHECK_SECONDS: Final = HEDGE_DELAY_SECONDS / 2
-"""The interval at which an overdue request asks again whether it may be hedged."""
 
 SESSION_GONE_CODES: Final = frozenset({wire.Code.SESSION_EXPIRED, wire.Code.NO_SUCH_SESSION})
 NOT_ACQUIRED_CODES: Final = (
@@ -97,12 +90,12 @@ class Requester:
     bind_loop: Callable[[], None] = lambda: None
     """A hook that binds the client to the running event loop before a user's request."""
 
-    hedging: HedgePolicy = field(default_factory=HedgePolicy, init=False)
-    _liveness: LivenessMonitor = field(init=False)
+    hedger: Hedger = field(init=False)
 
     def __post_init__(self) -> None:
-        self._liveness = LivenessMonitor(self.clock, self.hedging)
-        self.endpoints.on_new_leader = self.hedging.forget_slow_responses
+        self.hedger = Hedger(
+            self.clock, self.endpoints, lambda: cast("HedgingTransport", self.transport)
+        )
 
     def send_on_fast_path(self, entry: Entry, seconds: float) -> PendingCall | None:
         """Send a first attempt on the fast path: directly on an open stream, without a coroutine.
@@ -144,9 +137,9 @@ class Requester:
         attempts = OpenAttempts(self.clock, state)
         if isinstance(first, UnansweredAttempt):
             state.attempts, state.may_have_acted = 1, True
-            if self.clock.now() >= first.sent_at + self.hedging.delay(first.sent_at):
+            if self.clock.now() >= first.sent_at + self.hedger.policy.delay(first.sent_at):
                 attempts.endpoint, attempts.sent_at = first.endpoint, first.sent_at
-                self._try_hedge(attempts, state, first.sent_at)
+                self.hedger.try_hedge(attempts, first.sent_at)
             first = None
         try:
             while True:
@@ -158,8 +151,8 @@ class Requester:
                 elif self.is_hedging:
                     seconds = min(HEDGED_ATTEMPT_SECONDS, left)
                     self._start_attempt(attempts, first or endpoint, request, seconds)
-                    outcome = await self._wait_until_hedge(
-                        attempts, state, attempt_seconds, give_up_at
+                    outcome = await self.hedger.wait_for_response(
+                        attempts, request, attempt_seconds, give_up_at
                     )
                 else:
                     seconds = min(attempt_seconds, left)
@@ -169,11 +162,11 @@ class Requester:
                     if ended is not None and ended.done():
                         give_up_at = -math.inf
                     on_failure(state.last_error if outcome is None else outcome.message)
-                    outcome = await self._prepare_retry(attempts, state, outcome, give_up_at)
+                    outcome = await self._prepare_retry(attempts, outcome, give_up_at)
                 if outcome is not None:
-                    final = await self._conclude(attempts, state, outcome)
+                    final = await self._conclude(attempts, outcome)
                     if self.is_hedging:
-                        self._record_latency(request, outcome)
+                        self.hedger.record_response(request, outcome)
                     return final
         finally:
             attempts.cancel_all()
@@ -211,25 +204,24 @@ class Requester:
                     left, seconds = max(wait_until - now, 0.0), max(give_up_at - now, 0.0)
                     request = request_for(capped_wait_ms(left))
                     self._start_attempt(attempts, first or endpoint, request, seconds)
-                    if left > 0.0 or not self.is_hedging:
-                        seconds = (
-                            self._resend_interval(attempts, state) if left else ATTEMPT_SECONDS
-                        )
-                        outcome = await self._wait_in_queue(attempts, state, seconds, ended)
+                    state.last_error = f"{attempts.endpoint} did not respond"
+                    seconds = RESEND_INTERVAL_SECONDS if left else ATTEMPT_SECONDS
+                    if not self.is_hedging:
+                        outcome = await attempts.wait(attempts.sent_at + seconds, ended)
+                    elif left:
+                        outcome = await self.hedger.wait_in_queue(attempts, seconds, ended)
                     else:
-                        outcome = await self._wait_until_hedge(
-                            attempts, state, ATTEMPT_SECONDS, give_up_at, ended
+                        outcome = await self.hedger.wait_for_response(
+                            attempts, request, seconds, give_up_at, ended
                         )
                 first = None
                 is_resend = outcome is None and hedges == state.hedges
                 if not (isinstance(outcome, Response) or ended.done()):
-                    outcome = await self._prepare_retry(
-                        attempts, state, outcome, give_up_at, wait_until
-                    )
+                    outcome = await self._prepare_retry(attempts, outcome, give_up_at, wait_until)
                 if ended.done():
                     return None
                 if isinstance(outcome, Response):
-                    return await self._conclude(attempts, state, outcome)
+                    return await self._conclude(attempts, outcome)
                 endpoints = self.endpoints
                 endpoint = (
                     endpoints.next_after(attempts.endpoint) if is_resend else endpoints.current
@@ -260,11 +252,10 @@ class Requester:
         self.has_responded = True
         return response
 
-    async def _conclude(
-        self, attempts: OpenAttempts, state: RetryState, response: Response
-    ) -> FinalResponse:
+    async def _conclude(self, attempts: OpenAttempts, response: Response) -> FinalResponse:
         """Return the final response, and keep using the endpoint that gave it if the request was hedged."""
-        if response.code in NODE_LOCAL_CODES and state.hedges and attempts:
+        state = attempts.state
+        if response.code in NODE_LOCAL_CODES and attempts:
             earlier = await attempts.drain(self.clock.now() + ATTEMPT_SECONDS)
             response = earlier or response
         if state.hedges:
@@ -272,95 +263,11 @@ class Requester:
         self.endpoints.record_success()
         return FinalResponse(response, state.may_have_acted or len(attempts) > 0)
 
-    # -- hedging
-
-    def _record_latency(self, request: Request, response: Response) -> None:
-        """Adapt the hedge delay, and leave a node that stays slow. A slow leader is the cluster's to replace."""
-        now, endpoint, hedging = self.clock.now(), response.endpoint, self.hedging
-        hedging.record_response(now)
-        hedging.record_latency(now, now - response.sent_at, is_renewal=type(request) is RenewBody)
-        if endpoint != self.endpoints.leader and hedging.try_leave_slow_node(now):
-            self.endpoints.fail_over_from(endpoint)
-            cast("HedgingTransport", self.transport).distrust_connection(endpoint, now)
-
-    def _resend_interval(self, attempts: OpenAttempts, state: RetryState) -> float:
-        """Return the time after which a waiting acquire is resent even though its endpoint responds to probes.
-
-        Without a stream, a proxy gives the probe to any node, which says nothing about the one that has the acquire.
-        """
-        has_stream = attempts.endpoint in (getattr(self.transport, "connections", None) or ())
-        if has_stream or not self.is_hedging or len(self.endpoints) >= FIRST_ROUND_MIN:
-            return RESEND_INTERVAL_SECONDS
-        delay = self.hedging.blind_resend_delay(state.attempts, self.clock.now())
-        return min(delay, RESEND_INTERVAL_SECONDS)
-
-    async def _wait_until_hedge(
-        self,
-        attempts: OpenAttempts,
-        state: RetryState,
-        delay_max: float,
-        give_up_at: float,
-        *interrupts: asyncio.Future[str],
-    ) -> Response | RetryableFailure | None:
-        """Return the outcome of the open attempts, or None when the request is to be hedged or is interrupted."""
-        delay = self.hedging.delay_after(state.hedges, len(self.endpoints), self.clock.now())
-        due_at = attempts.sent_at + min(delay, delay_max)
-        while (outcome := await attempts.wait(due_at, *interrupts)) is None:
-            now = self.clock.now()
-            if any(each.done() for each in interrupts):
-                break
-            if now + retry.LAST_ATTEMPT_SECONDS_MIN >= give_up_at:
-                due_at = math.inf  # the attempts time out by themselves
-            elif self._try_hedge(attempts, state, attempts.sent_at):
-                break
-            else:
-                due_at = now + HEDGE_RECHECK_SECONDS
-        return outcome
-
-    async def _wait_in_queue(
-        self, attempts: OpenAttempts, state: RetryState, seconds: float, ended: asyncio.Future[str]
-    ) -> Response | RetryableFailure | None:
-        """Return the outcome of a waiting acquire, or None after `seconds`, at the session's end or when it is to be hedged."""
-        clock, resend_at = self.clock, attempts.sent_at + seconds
-        # Most waits are short and need no probe. After a resend it starts at once, because this node may be silent too.
-        probe_at = attempts.sent_at + (0.0 if state.attempts > 1 else HEDGE_DELAY_SECONDS)
-        while self.is_hedging and probe_at < resend_at:
-            if (outcome := await attempts.wait(probe_at, ended)) is not None or ended.done():
-                return outcome
-            transport = cast("HedgingTransport", self.transport)
-            with self._liveness.watch(transport, attempts.endpoint) as silence:
-                outcome = await attempts.wait(resend_at, ended, silence)
-            if outcome is not None or ended.done():
-                return outcome
-            if not silence.done():
-                break
-            silence.result()
-            now = clock.now()
-            delay = self.hedging.delay_after(state.hedges, len(self.endpoints), now)
-            since = max(attempts.sent_at, now - self.hedging.delay(now))
-            if now >= attempts.sent_at + delay and self._try_hedge(attempts, state, since):
-                return None
-            probe_at = now + HEDGE_RECHECK_SECONDS
-        state.last_error = f"{attempts.endpoint} did not respond"
-        return await attempts.wait(resend_at, ended)
-
-    def _try_hedge(self, attempts: OpenAttempts, state: RetryState, silent_since: float) -> bool:
-        """Fail over from the silent endpoint of the latest attempt, and return True, if the policy allows a hedge now."""
-        endpoint, now = attempts.endpoint, self.clock.now()
-        if not self.hedging.try_hedge(state.hedges, attempts.sent_at, now):
-            return False
-        state.hedges += 1
-        state.last_error = f"{endpoint} did not respond within {now - silent_since:.3g} s"
-        self.endpoints.fail_over_from(endpoint)
-        cast("HedgingTransport", self.transport).distrust_connection(endpoint, silent_since)
-        return True
-
     # -- retrying
 
     async def _prepare_retry(
         self,
         attempts: OpenAttempts,
-        state: RetryState,
         failed: RetryableFailure | None,
         give_up_at: float,
         wait_until: float = math.inf,
@@ -370,13 +277,13 @@ class Requester:
         Returns the response of an earlier attempt if one arrives meanwhile. A node's `retry_after` never extends the
         caller's own wait, which ends at `wait_until`.
         """
-        now = self.clock.now()
+        state, now = attempts.state, self.clock.now()
         delay = 0.0 if now < give_up_at else None
         if failed is not None:
             delay = self._fail_over(state, failed, give_up_at)
         if delay is None:
             # The attempts end at `give_up_at` by themselves, and then say whether they were sent at all.
-            until = min(give_up_at + HEDGE_RECHECK_SECONDS, now + HEDGED_ATTEMPT_SECONDS)
+            until = min(give_up_at + RECHECK_SECONDS, now + HEDGED_ATTEMPT_SECONDS)
             if (response := await attempts.drain(until)) is not None:
                 return response
             state.may_have_acted |= len(attempts) > 0
@@ -402,8 +309,7 @@ class Requester:
             endpoints.fail_over_from(failed.endpoint)
             if self.is_hedging and state.attempts >= len(endpoints):
                 # The endpoint may be a proxy, which gives a new connection to another node.
-                transport = cast("HedgingTransport", self.transport)
-                transport.distrust_connection(failed.endpoint, now - HEDGE_DELAY_SECONDS)
+                self.hedger.distrust_connection(failed.endpoint, now - HEDGE_DELAY_SECONDS)
         if give_up_at < math.inf and self._should_fail_fast(state, failed):
             state.others = len(endpoints) - 1
             return None

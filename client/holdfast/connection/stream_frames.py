@@ -51,6 +51,11 @@ The last field is sent only when it is set, because older nodes reject the longe
 """
 
 
+def is_session_request(request: Request) -> bool:
+    """Return whether a request concerns a session or its holds, unlike a read or an operator's command."""
+    return type(request) in _LAYOUTS
+
+
 def encode_request(request: Request) -> Entry | None:
     """Return the stream entry `[kind, 0, ...]` for a request, or None if the request needs plain HTTP.
 

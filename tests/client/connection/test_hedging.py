@@ -13,7 +13,7 @@ from holdfast.connection.endpoints import Endpoints
 from holdfast.connection.requester import Requester
 from holdfast.connection.transport import NoResponse, NotSent, Response
 from holdfast.protocol import bodies
-from holdfast.protocol.requests import RenewBody
+from holdfast.protocol.requests import RenewBody, StatusBody
 from holdfast.testing.clock import VirtualClock, VirtualTime
 
 RENEWAL = RenewBody("a-session-of-the-test")
@@ -152,9 +152,9 @@ async def test_a_fast_response_ends_the_patience_with_slow_ones():
     await network.run(network.renew())
     network.latencies["proxy"] = 0.01
     await network.run(network.renew())
-    assert network.requester.hedging.delay(network.clock.now()) == 2.0
+    assert network.requester.hedger.policy.delay(network.clock.now()) == 2.0
     await network.run(network.requester.send_and_retry(release, give_up_at=math.inf))
-    assert network.requester.hedging.delay(network.clock.now()) < 0.4
+    assert network.requester.hedger.policy.delay(network.clock.now()) < 0.4
 
 
 async def test_a_new_leader_ends_the_patience_with_slow_responses():
@@ -162,9 +162,9 @@ async def test_a_new_leader_ends_the_patience_with_slow_responses():
     network.endpoints.set_leader("a")
     await network.run(network.renew())
     network.endpoints.set_leader("a")
-    assert network.requester.hedging.delay(network.clock.now()) == 2.0
+    assert network.requester.hedger.policy.delay(network.clock.now()) == 2.0
     network.endpoints.set_leader("b")
-    assert network.requester.hedging.delay(network.clock.now()) < 0.4
+    assert network.requester.hedger.policy.delay(network.clock.now()) < 0.4
 
 
 async def test_a_waiting_acquire_behind_a_proxy_is_resent_although_probes_succeed():
@@ -175,6 +175,13 @@ async def test_a_waiting_acquire_behind_a_proxy_is_resent_although_probes_succee
     network.lock_is_free_at = 30.0
     await network.run(network.wait_for_lock())
     assert len(network.sent) == 8
+
+
+async def test_a_slow_listing_is_neither_hedged_nor_taken_for_a_slow_cluster():
+    network = Network(a=2.0, b=2.0)
+    await network.run(network.requester.send_and_retry(StatusBody(), give_up_at=math.inf))
+    assert network.sent == ["a"]
+    assert network.requester.hedger.policy.delay(network.clock.now()) < 0.4
 
 
 async def test_a_stalled_cluster_gets_each_request_about_twice():

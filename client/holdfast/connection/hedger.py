@@ -1,0 +1,130 @@
+"""Waiting for the open attempts of a request until it is time to hedge, and leaving the node that stayed silent.
+
+`hedging.py` has the policy. A request that is to be hedged returns None here, and the requester sends its next attempt.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, Final
+
+from holdfast.connection.hedging import (
+    FIRST_ROUND_MIN,
+    HEDGE_DELAY_SECONDS,
+    HEDGE_DELAY_SECONDS_MAX,
+    HedgePolicy,
+)
+from holdfast.connection.liveness import LivenessMonitor
+from holdfast.connection.retry import LAST_ATTEMPT_SECONDS_MIN
+from holdfast.connection.stream_frames import is_session_request
+from holdfast.protocol.requests import RenewBody
+
+if TYPE_CHECKING:
+    import asyncio
+    from collections.abc import Callable
+
+    from holdfast.connection.endpoints import Endpoints
+    from holdfast.connection.failures import RetryableFailure
+    from holdfast.connection.open_attempts import OpenAttempts
+    from holdfast.connection.transport import HedgingTransport, Response
+    from holdfast.protocol.requests import Request
+    from holdfast.runtime.clock import Clock
+
+RECHECK_SECONDS: Final = HEDGE_DELAY_SECONDS / 2
+"""The interval at which an overdue request asks again whether it may be hedged."""
+
+
+class Hedger:
+    """Hedges the requests of one client. `get_transport` returns its transport, which changes with the event loop."""
+
+    def __init__(
+        self, clock: Clock, endpoints: Endpoints, get_transport: Callable[[], HedgingTransport]
+    ) -> None:
+        self.policy: Final = HedgePolicy()
+        self._clock = clock
+        self._endpoints = endpoints
+        self._get_transport = get_transport
+        self._liveness = LivenessMonitor(clock, self.policy)
+        endpoints.on_new_leader = self.policy.forget_slow_responses
+
+    async def wait_for_response(
+        self,
+        attempts: OpenAttempts,
+        request: Request,
+        delay_max: float,
+        give_up_at: float,
+        *interrupts: asyncio.Future[str],
+    ) -> Response | RetryableFailure | None:
+        """Return the outcome of the open attempts, or None when the request is to be hedged or is interrupted."""
+        # A listing or a search of the history may take long on a healthy node.
+        delay = self._delay(attempts) if is_session_request(request) else HEDGE_DELAY_SECONDS_MAX
+        due_at = attempts.sent_at + min(delay, delay_max)
+        while (outcome := await attempts.wait(due_at, *interrupts)) is None:
+            now = self._clock.now()
+            if any(each.done() for each in interrupts):
+                break
+            if now + LAST_ATTEMPT_SECONDS_MIN >= give_up_at:
+                due_at = math.inf  # the attempts time out by themselves
+            elif self.try_hedge(attempts, attempts.sent_at):
+                break
+            else:
+                due_at = now + RECHECK_SECONDS
+        return outcome
+
+    async def wait_in_queue(
+        self, attempts: OpenAttempts, resend_seconds: float, ended: asyncio.Future[str]
+    ) -> Response | RetryableFailure | None:
+        """Return the outcome of a waiting acquire, or None when it is to be hedged or resent, or its session has `ended`."""
+        transport, number = self._get_transport(), attempts.state.attempts
+        has_stream = attempts.endpoint in (getattr(transport, "connections", None) or ())
+        if not has_stream and len(self._endpoints) < FIRST_ROUND_MIN:
+            # A proxy gives the probe to any node, which says nothing about the one that has the acquire.
+            delay = self.policy.blind_resend_delay(number, self._clock.now())
+            resend_seconds = min(delay, resend_seconds)
+        resend_at = attempts.sent_at + resend_seconds
+        # Most waits are short and need no probe. After a resend it starts at once, because this node may be silent too.
+        probe_at = attempts.sent_at + (0.0 if number > 1 else HEDGE_DELAY_SECONDS)
+        while probe_at < resend_at:
+            if (outcome := await attempts.wait(probe_at, ended)) is not None or ended.done():
+                return outcome
+            with self._liveness.watch(transport, attempts.endpoint) as silence:
+                outcome = await attempts.wait(resend_at, ended, silence)
+            if outcome is not None or ended.done() or not silence.done():
+                return outcome
+            silence.result()
+            now = self._clock.now()
+            since = max(attempts.sent_at, now - self.policy.delay(now))
+            if now >= attempts.sent_at + self._delay(attempts) and self.try_hedge(attempts, since):
+                return None
+            probe_at = now + RECHECK_SECONDS
+        return await attempts.wait(resend_at, ended)
+
+    def try_hedge(self, attempts: OpenAttempts, silent_since: float) -> bool:
+        """Fail over from the silent endpoint of the latest attempt, and return True, if the policy allows a hedge now."""
+        state, endpoint, now = attempts.state, attempts.endpoint, self._clock.now()
+        if not self.policy.try_hedge(state.hedges, attempts.sent_at, now):
+            return False
+        state.hedges += 1
+        state.last_error = f"{endpoint} did not respond within {now - silent_since:.3g} s"
+        self._endpoints.fail_over_from(endpoint)
+        self.distrust_connection(endpoint, silent_since)
+        return True
+
+    def distrust_connection(self, endpoint: str, since: float) -> None:
+        """Use a new connection for further requests to the endpoint, unless one has succeeded there after `since`."""
+        self._get_transport().distrust_connection(endpoint, since)
+
+    def record_response(self, request: Request, response: Response) -> None:
+        """Adapt the hedge delay, and leave a node that stays slow. A slow leader is the cluster's to replace."""
+        now, endpoint, policy = self._clock.now(), response.endpoint, self.policy
+        policy.record_response(now)
+        if not is_session_request(request):
+            return
+        policy.record_latency(now, now - response.sent_at, is_renewal=type(request) is RenewBody)
+        if endpoint != self._endpoints.leader and policy.try_leave_slow_node(now):
+            self._endpoints.fail_over_from(endpoint)
+            self.distrust_connection(endpoint, now)
+
+    def _delay(self, attempts: OpenAttempts) -> float:
+        hedges = attempts.state.hedges
+        return self.policy.delay_after(hedges, len(self._endpoints), self._clock.now())
