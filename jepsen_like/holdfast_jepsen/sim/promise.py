@@ -3,7 +3,7 @@
 A node is *working* if its process runs, and its disk is not hung and syncs within `SLOW_SYNC_MAX`. It is *healthy* if
 its disk has not been slow for `RECOVERY` either. A client *reaches a quorum* if a majority of the voters are working and
 linked to each other, and no packet between the client and any of them is dropped. Behind a proxy, they must all be in
-its rotation. A client without the stream learns no addresses, so one of them must be among its configured endpoints.
+its rotation. A client without the stream learns no addresses, so they must all be among its configured endpoints.
 
 The same quorum must meet these conditions throughout a rule's period, and for `WARM_UP` before it:
 
@@ -265,7 +265,7 @@ class Promise:
         client, found = probe.client, {}
         learns_addresses = client.uses_stream or self._cluster.proxy is not None
         for quorum in combinations(voters, len(voters) // 2 + 1):
-            if learns_addresses or any(url_of(name) in client.endpoints for name in quorum):
+            if learns_addresses or all(url_of(name) in client.endpoints for name in quorum):
                 parts = [*combinations(quorum, 1), *combinations(quorum, 2)]
                 times = [self._failed_at.get(part, 0) + WARM_UP for part in parts]
                 if healthy:
