@@ -53,6 +53,21 @@ class TestSlowLeader:
         cluster.run_for(15)
         assert node.kernel.timing.slow_disk_transfers == transfers
 
+    def test_it_proposes_at_once_when_it_leads_again_after_a_hung_sync(self) -> None:
+        cluster = SlowCluster(interval=0.05)
+        hung = cluster.roles()[0]
+        durations = iter([20.0])
+        hung.sync_seconds = lambda: next(durations, FAST)
+        cluster.run_for(22)
+        leader, *followers = cluster.roles()
+        assert leader is not hung
+        cluster.held = {each.name for each in followers if each is not hung}
+        cluster.run_for(0.2)  # only the former leader is up to date, and can take over
+        leader.kernel.transfer_leadership()
+        cluster.run_for(0.2)
+        assert cluster.leader is hung
+        assert cluster.longest_gap(2) < 0.2
+
     def test_it_serves_its_clients_through_the_new_leader_before_it_stores_the_term(self) -> None:
         cluster = SlowCluster()
         old, term = cluster.roles()[0], cluster.term

@@ -512,6 +512,7 @@ class Kernel:
         """Sync the new leader's first entry and its vote to disk before a later tick counts them."""
         self._replication.on_became_leader()
         self._election.on_became_leader()
+        self._pause.until = None  # a pause after a hung sync in an earlier term may not have ended
         self._quorum_check_update_at = 0.0
         self._write_and_measure(self._journal.sync)
 
