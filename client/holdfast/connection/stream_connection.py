@@ -8,11 +8,13 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import logging
 import math
 import weakref
 from collections import deque
+from socket import SHUT_RDWR
 from typing import TYPE_CHECKING, Final, Protocol
 
 import aiohttp
@@ -73,6 +75,9 @@ class StreamConnection:
         self.on_closed: Callable[[], None] = lambda: None
         self.is_closed: bool = False
         self._socket = socket
+        self._tls_socket = (
+            socket.get_extra_info("socket") if endpoint.startswith("https:") else None
+        )
         self.endpoint: Final = endpoint
         self._clock = clock
         self._on_session_push = on_session_push
@@ -205,6 +210,10 @@ class StreamConnection:
         """Close the connection and wait for its tasks to finish."""
         self._close_and_fail_pending("the client was closed")
         await asyncio.gather(*self._tasks, return_exceptions=True)
+        if self._tls_socket is not None:
+            # Do not wait for the node's end of the TLS shutdown: the event loop may close first, and leak the socket.
+            with contextlib.suppress(OSError, TypeError):  # closed already, or one of uvloop
+                self._tls_socket.shutdown(SHUT_RDWR)
 
     # -- liveness
 
