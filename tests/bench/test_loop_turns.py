@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import runpy
 from pathlib import Path
 
@@ -11,6 +12,11 @@ HEARTBEAT_MS = 100
 
 async def test_the_largest_requests_leave_the_loop_to_the_heartbeats() -> None:
     """In CPU time of the loop: what else the machine does counts for nothing. The end of the session in one go takes longer."""
-    for name, (status, turn_ms) in (await MEASURE(30_000)).items():
+    gc.freeze()  # a full collection would also visit the objects of all earlier tests
+    try:
+        turns = await MEASURE(30_000)
+    finally:
+        gc.unfreeze()
+    for name, (status, turn_ms) in turns.items():
         assert status in (200, 409), name
         assert turn_ms < HEARTBEAT_MS, name

@@ -120,7 +120,7 @@ class Hedger:
         policy.record_response(now)
         if not is_session_request(request):
             return
-        policy.record_latency(now, now - response.sent_at, is_renewal=type(request) is RenewBody)
+        policy.record_latency(response.sent_at, now, is_renewal=type(request) is RenewBody)
         if endpoint != self._endpoints.leader and policy.try_leave_slow_node(now):
             self._endpoints.fail_over_from(endpoint)
             self.distrust_connection(endpoint, now)

@@ -24,8 +24,8 @@ LATENCY_FACTOR: Final = 2.0
 """The hedge delay as a multiple of the latency of a slow response."""
 LATENCY_MEMORY_SECONDS: Final = 5.0
 """How long a slow response lengthens the delay. It exceeds the default renewal interval, so an idle client remembers too."""
-SLOW_RESPONSES_MAX: Final = 2
-"""The number of slow responses in a row after which the client tries another node, in case only this one is slow."""
+SLOW_RESPONSES_MIN: Final = 2
+"""The slow responses in a row that lengthen the delay, and make the client try another node in case only this one is slow."""
 LEAVE_INTERVAL_SECONDS: Final = 10.0
 """The minimum time between two such switches, which do not help if the whole cluster is slow."""
 REPEAT_SECONDS: Final = 1.0
@@ -43,6 +43,7 @@ class HedgePolicy:
     _slow_delay: float = 0.0
     _slow_until: float = -math.inf
     _slow_responses: int = 0
+    _slow_at: float = -math.inf
     _left_at: float = -math.inf
     _responded_at: float = -math.inf
     _hedged_at: float = -math.inf
@@ -51,14 +52,20 @@ class HedgePolicy:
         """Record that a node responded."""
         self._responded_at = now
 
-    def record_latency(self, now: float, latency: float, *, is_renewal: bool) -> None:
+    def record_latency(self, sent_at: float, now: float, *, is_renewal: bool) -> None:
         """Record how long a request took that did not wait for a lock. An overloaded node still serves renewals fast."""
-        if (delay := latency * LATENCY_FACTOR) > HEDGE_DELAY_SECONDS:
+        if (delay := (now - sent_at) * LATENCY_FACTOR) <= HEDGE_DELAY_SECONDS:
+            if not is_renewal:
+                self.forget_slow_responses()
+            return
+        if sent_at > self._slow_at + LATENCY_MEMORY_SECONDS:
+            self._slow_responses = 0
+        # Requests that overlap count once, because one election delays them all.
+        if sent_at >= self._slow_at or not self._slow_responses:
+            self._slow_responses, self._slow_at = self._slow_responses + 1, now
+        if self._slow_responses >= SLOW_RESPONSES_MIN:
             self._slow_delay = min(delay, HEDGE_DELAY_SECONDS_MAX)
             self._slow_until = now + LATENCY_MEMORY_SECONDS
-            self._slow_responses += 1
-        elif not is_renewal:
-            self.forget_slow_responses()
 
     def forget_slow_responses(self) -> None:
         """Return to the delay of a fast cluster."""
@@ -67,11 +74,11 @@ class HedgePolicy:
     def try_leave_slow_node(self, now: float) -> bool:
         """Return whether to try another node because responses stay slow; if so, record the switch."""
         if (
-            self._slow_responses < SLOW_RESPONSES_MAX
+            self._slow_responses < SLOW_RESPONSES_MIN
             or now < self._left_at + LEAVE_INTERVAL_SECONDS
         ):
             return False
-        self._slow_responses, self._left_at = 0, now
+        self._left_at = now
         return True
 
     def delay(self, now: float) -> float:

@@ -127,9 +127,8 @@ def _count_matching_keys(quota: Quota, keys: tuple[str, ...], owner: str | None)
     if prefix is None:
         return len(keys) if quota.owner == owner else 0
     count = 0
-    for key in (
-        keys
-    ):  # a third of the time of `sum` over a generator, and this runs three times for each hold
+    # A loop takes a third of the time of `sum` over a generator, and this runs three times for each hold.
+    for key in keys:
         if key.startswith(prefix):
             count += 1
     return count

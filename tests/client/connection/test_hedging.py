@@ -121,6 +121,7 @@ async def test_a_slow_cluster_is_waited_for_and_then_gets_few_duplicates(latency
     (final,) = await network.run(network.renew())
     assert network.elapsed == pytest.approx(latency)
     assert final.response.endpoint == network.endpoints.current == "a"
+    await network.run(network.renew())
     network.sent.clear()
     for _ in range(5):
         await network.run(network.renew())
@@ -129,6 +130,7 @@ async def test_a_slow_cluster_is_waited_for_and_then_gets_few_duplicates(latency
 
 async def test_the_hedge_delay_recovers_after_the_cluster_was_slow():
     network = Network(a=1.0, b=1.0)
+    await network.run(network.renew())
     await network.run(network.renew())
     network.latencies.update(a=SILENT, b=0.01)
     network.time.move_to(network.clock.now() + 6)
@@ -150,6 +152,7 @@ async def test_a_fast_response_ends_the_patience_with_slow_ones():
     network = Network(proxy=1.0)
     release = bodies.ReleaseBody(1, "session")
     await network.run(network.renew())
+    await network.run(network.renew())
     network.latencies["proxy"] = 0.01
     await network.run(network.renew())
     assert network.requester.hedger.policy.delay(network.clock.now()) == 2.0
@@ -160,6 +163,7 @@ async def test_a_fast_response_ends_the_patience_with_slow_ones():
 async def test_a_new_leader_ends_the_patience_with_slow_responses():
     network = Network(a=1.0, b=1.0)
     network.endpoints.set_leader("a")
+    await network.run(network.renew())
     await network.run(network.renew())
     network.endpoints.set_leader("a")
     assert network.requester.hedger.policy.delay(network.clock.now()) == 2.0
@@ -175,6 +179,12 @@ async def test_a_waiting_acquire_behind_a_proxy_is_resent_although_probes_succee
     network.lock_is_free_at = 30.0
     await network.run(network.wait_for_lock())
     assert len(network.sent) == 8
+
+
+async def test_one_election_does_not_lengthen_the_hedge_delay():
+    network = Network(a=0.6, b=0.6)
+    await network.run(*(network.renew() for _ in range(10)))
+    assert network.requester.hedger.policy.delay(network.clock.now()) < 0.4
 
 
 async def test_a_slow_listing_is_neither_hedged_nor_taken_for_a_slow_cluster():

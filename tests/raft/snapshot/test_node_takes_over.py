@@ -10,6 +10,7 @@ from holdfast.table import Machine
 from holdfast.table.operations import Acquire, OpenSession, Operation, Release
 from holdfast.table.outcomes import Granted, Outcome, Released, SessionOpened
 from holdfast_coordinator.node import Node
+from holdfast_coordinator.node.orphans import REPEAT_GRACE_MS
 from holdfast_coordinator.node.types import Unknown
 from holdfast_coordinator.raft.testing.scripted import ScriptedLog
 from scripted_nodes import scripted_node
@@ -142,6 +143,8 @@ async def test_a_wait_that_began_while_the_node_was_behind_is_its_callers(cluste
     assert len(cluster.nodes["n1"].machine.lock("k").waiters) == 2
     await cluster.install()
     assert not waiting.done()
+    cluster.now_ns += REPEAT_GRACE_MS * 1_000_000  # its caller has not asked again at another node
+    cluster.nodes["n2"].run_housekeeping()
     await cluster.settle()
     assert len(cluster.nodes["n1"].machine.lock("k").waiters) == 1, "nobody waits for the other"
     await cluster.asked("n1", Release(SESSION, grant.token))
