@@ -1,0 +1,98 @@
+"""The benchmark's arithmetic, and the publishing of its results."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+BENCH = Path(__file__).parents[2] / "bench"
+
+
+@pytest.fixture
+def report(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Any:
+    """Return bench/report.py, writing to copies of the pages."""
+    monkeypatch.syspath_prepend(str(BENCH))
+    import report
+
+    for name in ("PAGE", "README", "PUBLISHED"):
+        (tmp_path / name).write_text(getattr(report, name).read_text())
+        monkeypatch.setattr(report, name, tmp_path / name)
+    return report
+
+
+def summary(*rates: int, other_cores: float = 0.0) -> dict[str, Any]:
+    costs = {"client_us": 100, "server_us": 200, "client_mib": 30, "other_cores": other_cores}
+    return {"rates": list(rates), "per_second": sorted(rates)[len(rates) // 2], **costs}
+
+
+def shapes(**changed: Any) -> dict[str, Any]:
+    row = {"holdfast": summary(900, 900), "etcd": summary(200, 200), "redis": summary(1000, 1000)}
+    return {"comparisons": {"32 processes": {**row, "redis-port": summary(500, 500), **changed}}}
+
+
+def test_the_pages_show_the_published_results(report: Any) -> None:
+    before = report.PAGE.read_text(), report.README.read_text()
+    report.publish(json.loads(report.PUBLISHED.read_text()))
+    assert (report.PAGE.read_text(), report.README.read_text()) == before
+
+
+def test_a_ratio_pairs_the_windows_of_each_round(report: Any) -> None:
+    assert report.compute_ratio(summary(10, 400, 90), summary(5, 200, 300))[1] == 2
+
+
+def test_the_readme_shows_the_rows_in_which_holdfast_is_slower(report: Any) -> None:
+    text = report.render_readme({"shapes": shapes()})
+    assert "4.5 times the lock cycles of etcd, and 0.9 times" in text
+    assert "redis-py on the Redis port | 500 | 200 | 1,000 |" in text
+
+
+def test_the_terminal_names_missed_targets_and_disturbed_runs(report: Any) -> None:
+    text = report.render_terminal({"shapes": shapes(etcd=summary(200, 200, other_cores=0.4))})
+    assert "| 32 processes: holdfast to redis | 0.90 | at least 1.0 | NO |" in text
+    assert "| 32 processes: holdfast to etcd | 4.50 | at least 3.3 | yes |" in text
+    assert "Other programs used up to 0.40 cores during `shapes`." in text
+
+
+def test_a_repeated_part_keeps_the_others_even_if_one_fails(
+    report: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    import run
+
+    def measure_part(name: str, _: object) -> dict[str, Any]:
+        if name == "latency":
+            raise RuntimeError("no port")
+        row = {"cycle": summary(1000, 1000), "once": summary(777, 777)}
+        return {"records": 5, "versions": {}, "comparisons": {"32 processes": row}}
+
+    before = json.loads(report.PUBLISHED.read_text())
+    monkeypatch.setattr(run, "measure_part", measure_part)
+    monkeypatch.setattr(run, "machine_facts", lambda _: {"commit": "new"})
+    options = {"directory": tmp_path, "quick": False, "publish": True, "json": False}
+    assert run.run(SimpleNamespace(only=["latency", "once"], **options)) == 1
+    after = json.loads(report.PUBLISHED.read_text())
+    assert {name for name in after if after[name] != before[name]} == {"once"}
+    page = " ".join(report.PAGE.read_text().split())
+    assert "| 777 (100 + 200) | 0.78 (0.78 to 0.78) |" in page
+    assert "at commit `new`" in page
+
+
+def test_a_stall_counts_against_every_arrival_behind_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.syspath_prepend(str(BENCH))
+    import worker
+
+    now, durations = 0.0, iter([3.5, 0, 0, 0, 0])
+
+    def sleep(seconds: float) -> None:
+        nonlocal now
+        now += seconds
+
+    def cycle(_payment: str) -> float:
+        sleep(next(durations))
+        return now
+
+    monkeypatch.setattr(worker, "time", SimpleNamespace(sleep=sleep, perf_counter=lambda: now))
+    assert worker.run_arrivals(cycle, first=0, interval=1, end=5) == [3.5, 2.5, 1.5, 0.5, 0]
