@@ -59,7 +59,6 @@ def gets_a_stream_of_its_own(endpoints: str, tls: object) -> bool:
                 streams = worker._thread.driver._streams
             if streams._local.slot.stream is not None:
                 return True
-            streams._retry_at = 0.0  # a loaded machine may have delayed the handshake
     return False
 
 

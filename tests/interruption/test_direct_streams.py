@@ -13,7 +13,7 @@ from contextlib import suppress
 import pytest
 
 import holdfast
-from holdfast.blocking import thread_streams
+from holdfast.blocking import direct_stream, thread_streams
 from holdfast.blocking.direct_stream import DirectStream
 from holdfast.blocking.loop_thread import LoopThread
 from holdfast.client import Ports, Settings
@@ -256,6 +256,20 @@ def test_a_silent_stream_is_given_up_and_its_waiter_is_served(cluster, monkeypat
             cycle(hf, "warm")
         cluster.run(cluster.vacate())
         assert waiting.result()
+
+
+def test_a_stream_that_cannot_be_opened_is_tried_again_with_backoff(hf, monkeypatch):
+    streams, tried = hf._thread.driver._streams, []
+
+    def refuse(*_):
+        tried.append(now)
+        raise ConnectionRefusedError
+
+    monkeypatch.setattr(direct_stream, "_connect", refuse)
+    for now in range(10**9, 10**9 + 100):
+        assert streams.borrow(now) is None
+    assert [later - at for at, later in itertools.pairwise(tried)] == [1, 1, 1, 2, 4, 8, 16, 30, 30]
+    cycle(hf, "k")
 
 
 def test_threads_have_a_bounded_number_of_streams_that_end_with_them(hf, monkeypatch):

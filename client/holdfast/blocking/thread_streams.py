@@ -34,8 +34,9 @@ IDLE_SECONDS_MAX: Final = 20.0
 """The idle time after which a stream is not used again. A node pings after 30 s, and no thread would be there to reply."""
 STREAMS_MAX: Final = 32
 """The maximum number of streams of one client. Further threads share the event loop's connection."""
-RETRY_AFTER_FAILURE_SECONDS: Final = 30.0
-"""How long no stream is opened after an attempt has failed."""
+RETRY_SECONDS_MIN: Final = 0.25
+"""How long no stream is opened after an attempt has failed. It doubles with each further failure."""
+RETRY_SECONDS_MAX: Final = 30.0
 
 HAS_ATOMIC_CALLS: Final = not sysconfig.get_config_var("Py_GIL_DISABLED")
 """Whether a call into C is atomic. The state that callers share with the event loop relies on that."""
@@ -68,6 +69,7 @@ class ThreadStreams:
         self._entitled: weakref.WeakSet[StreamSlot] = weakref.WeakSet()
         """The slots of the living threads that may have a stream."""
         self._retry_at = -math.inf
+        self._retry_seconds = RETRY_SECONDS_MIN
 
     def borrow(self, now: float) -> tuple[StreamSlot, DirectStream] | None:
         """Take the calling thread's stream out of its slot, or return None. Put it back only after a response."""
@@ -107,8 +109,11 @@ class ThreadStreams:
 
         seconds = min(HEDGE_DELAY_SECONDS, self._settings.timeout)
         try:
-            return DirectStream(parent, self._settings, self._requester.clock, seconds)
+            stream = DirectStream(parent, self._settings, self._requester.clock, seconds)
         except STREAM_ERRORS as error:
             log.info("cannot open a further stream to %s (%r); sharing one", parent.endpoint, error)
-            self._retry_at = max(self._retry_at, now + RETRY_AFTER_FAILURE_SECONDS)
+            self._retry_at = max(self._retry_at, now + self._retry_seconds)
+            self._retry_seconds = min(2 * self._retry_seconds, RETRY_SECONDS_MAX)
             return None
+        self._retry_seconds = RETRY_SECONDS_MIN
+        return stream

@@ -112,9 +112,10 @@ class StreamConnection:
 
     @property
     def peer_address(self) -> tuple[str, int]:
-        """The IP address and port of the other end; raises `TypeError` if the connection has closed."""
-        host, port, *_ = self._socket.get_extra_info("peername")
-        return host, port
+        """The IP address and port of the other end; raises `ConnectionError` if the connection has closed."""
+        if (address := self._socket.get_extra_info("peername")) is None:
+            raise ConnectionError(f"the stream to {self.endpoint} was closed")
+        return address[0], address[1]
 
     async def start(self) -> None:
         """Read the node's hello message and start the connection's tasks; may raise `NoResponse` or `ValueError`."""
