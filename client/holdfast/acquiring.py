@@ -38,6 +38,8 @@ SESSION_REPLACEMENTS_MAX: Final = 3
 """The number of sessions that an acquire may replace before it raises `SessionLost`, once its wait is over."""
 REPLACEMENT_PAUSE_SECONDS: Final = 0.1
 """The base backoff before opening a replacement session; it doubles up to one second."""
+OWN_RELEASE_SECONDS: Final = 0.05
+"""The pause before a waiting acquire is repeated that has overtaken its caller's own release."""
 STARTUP_RETRY_SECONDS: Final = 0.5
 """The delay between attempts to reach a cluster that may still be starting."""
 
@@ -152,7 +154,9 @@ class Acquirer:
                     session.stop_accepting_acquires()  # a dedicated session ends with its only hold
             session, request_id, first, now = None, 0, None, self._clock.now()
             if isinstance(response, Response) and _is_final_refusal(response):
-                if not (response.code == wire.Code.WAIT_TIMEOUT and now < wait_until):
+                if _is_behind_own_release(response, options) and now < wait_until:
+                    await self._clock.sleep_until(min(now + OWN_RELEASE_SECONDS, wait_until))
+                elif not (response.code == wire.Code.WAIT_TIMEOUT and now < wait_until):
                     raise error_from_response(response, keys)
                 self._check_open()
             else:
@@ -222,6 +226,15 @@ def _build_time_limit(options: LockOptions, now: float) -> HoldTimeLimit:
         math.inf if options.max_hold is None else options.max_hold,
         math.inf if options.progress_within is None else options.progress_within,
     )
+
+
+def _is_behind_own_release(response: Response, options: LockOptions) -> bool:
+    """Return whether the cluster sees the caller waiting for itself.
+
+    `check_request` has ruled that out, except between shared holds. So the hold is one that is being released in the background.
+    """
+    is_deadlock = response.code == wire.Code.DEADLOCK and options.mode == "exclusive"
+    return is_deadlock and len(response.body.get("cycle") or ()) == 1
 
 
 def _is_final_refusal(response: Response) -> bool:

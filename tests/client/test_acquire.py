@@ -380,6 +380,22 @@ async def test_a_withdrawal_that_is_refused_for_a_reason_that_may_pass_is_insist
     await kit.drive(lambda: not session.ids.unsettled)
 
 
+async def test_a_wait_that_overtakes_its_own_release_is_no_deadlock(kit: Any, step: Any) -> None:
+    client = kit.client()
+    kit.cluster.script("locks/release", step(refuse="limit_reached"), step(refuse="limit_reached"))
+
+    async def lock_twice() -> bool:
+        async with client.lock("k"):
+            pass
+        return await client.acquire_lock("k", wait=1000) and await client.release_lock("k")
+
+    working = asyncio.create_task(lock_twice())
+    await kit.drive(lambda: working.done() or len(kit.cluster.calls(ACQUIRE)) > 2, by=0.001)
+    await kit.drive(working.done)
+    assert await working
+    assert len(kit.cluster.calls(ACQUIRE)) > 2
+
+
 @pytest.mark.parametrize("ttl", [None, 5.0], ids=["shared session", "its own"])
 @pytest.mark.parametrize("code", PASSING)
 async def test_a_release_that_is_refused_for_a_reason_that_may_pass_is_insisted_on(

@@ -12,6 +12,7 @@ from __future__ import annotations
 import functools
 import logging
 import os
+import random
 import socket
 import ssl
 import weakref
@@ -55,6 +56,7 @@ STREAM_ERRORS: Final = (OSError, WebSocketException, ValueError, LookupError, Ty
 _SILENT_LOGGER: Final = logging.Logger("holdfast.websocket", logging.CRITICAL)
 """The logger for the library, whose debug messages would show the credential."""
 
+_random_bits: Final = random.Random().getrandbits  # noqa: S311 - for frame masks, as in aiohttp
 _pack: Final = msgspec.msgpack.encode
 _unpack: Final = msgspec.msgpack.Decoder().decode
 
@@ -81,6 +83,7 @@ class DirectStream:
         self._protocol = ClientProtocol(uri, max_size=RESPONSE_BYTES_MAX, logger=_SILENT_LOGGER)
         tls = (settings.tls or _default_tls_context()) if uri.secure else None
         self._socket = _connect(parent.peer_address, tls, uri.host, seconds)
+        self._descriptor = self._socket.fileno() if tls is None else None
         self.close: Final = weakref.finalize(self, self._socket.close)
         """A function that closes the socket. It also runs when the stream is dropped, as at the end of its thread."""
         self.close.atexit = False
@@ -96,7 +99,10 @@ class DirectStream:
         frame = encode_frame(_pack([entry]))
         self.sent_at = self._now()
         try:
-            self._socket.sendall(frame)
+            # A socket with a timeout would poll first, although its buffer is empty after the last response.
+            written = 0 if self._descriptor is None else os.write(self._descriptor, frame)
+            if written < len(frame):
+                self._socket.sendall(frame[written:])
             while True:
                 data = self._socket.recv(RECEIVE_BYTES)
                 size = len(data) - 2
@@ -166,7 +172,7 @@ def encode_frame(payload: bytes) -> bytes:
     size = len(payload)
     if size >= 1 << 16:
         return Frame(Opcode.BINARY, payload).serialize(mask=True)
-    mask = os.urandom(4)
+    mask = _random_bits(32).to_bytes(4)
     if size <= SHORT_PAYLOAD_BYTES_MAX:
         return b"\x82%c%b%b" % (0x80 | size, mask, apply_mask(payload, mask))
     return b"\x82\xfe%b%b%b" % (size.to_bytes(2), mask, apply_mask(payload, mask))

@@ -42,6 +42,9 @@ class ScriptedSocket:
             raise TimeoutError
         return self.reads.pop(0)
 
+    def fileno(self):
+        return None  # makes the stream write through `sendall`, as with TLS
+
     def close(self):
         self.reads = None
 
