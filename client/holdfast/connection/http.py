@@ -5,7 +5,6 @@ This module maps typed requests to methods and paths, and status codes to respon
 
 from __future__ import annotations
 
-import json
 import ssl
 from enum import Enum
 from typing import TYPE_CHECKING, Any, Final, Literal
@@ -13,6 +12,7 @@ from urllib.parse import quote
 
 import aiohttp
 import msgpack
+import msgspec
 
 from holdfast import wire
 from holdfast.connection import connect_errors
@@ -123,9 +123,9 @@ class HttpTransport:
         media = wire.MEDIA_JSON if encoding == "json" else wire.MEDIA_MSGPACK
         self.headers: dict[str, str] = {"Accept": media}
         """The headers sent with every request, including the credential."""
-        self._content_type = {"Content-Type": media}
         if token is not None:
             self.headers["Authorization"] = f"Bearer {token}"
+        self._write_headers = self.headers | {"Content-Type": media}
 
     async def send_once(self, endpoint: str, request: Request, *, seconds: float) -> Response:
         """Send one HTTP request and return its response, or raise `NotSent` or `NoResponse`."""
@@ -140,7 +140,7 @@ class HttpTransport:
         data: bytes | None = None
         if request.__struct_fields__:
             data = encode_body(self._encoding, request_fields(request))
-            headers = headers | self._content_type
+            headers = self._write_headers
         sent_at = self._clock.now()
         try:
             async with (
@@ -314,13 +314,13 @@ def encode_body(encoding: Encoding, body: Mapping[str, Any]) -> bytes:
     if encoding == "msgpack":
         packed: bytes = msgpack.packb(dict(body))
         return packed
-    return json.dumps(body, separators=(",", ":"), ensure_ascii=False).encode()
+    return msgspec.json.encode(body)
 
 
 def decode_body(content_type: str, raw: bytes) -> Mapping[str, Any]:
     """Parse a response body; raise `ValueError` if it cannot be from a node, such as a proxy's error page."""
     if content_type in (wire.MEDIA_JSON, wire.MEDIA_PROBLEM):
-        body = json.loads(raw)
+        body = msgspec.json.decode(raw)
     elif content_type == wire.MEDIA_MSGPACK or content_type.endswith("+msgpack"):
         body = msgpack.unpackb(raw)
     else:
@@ -333,9 +333,10 @@ def decode_body(content_type: str, raw: bytes) -> Mapping[str, Any]:
 
 
 async def _read_body(response: aiohttp.ClientResponse, bytes_max: int) -> bytes:
-    raw = bytearray()
-    async for chunk in response.content.iter_any():
-        raw += chunk
-        if len(raw) > bytes_max:
-            raise ValueError(f"the response exceeds the limit of {bytes_max} bytes")
+    content = response.content
+    raw = bytearray(content.read_nowait())
+    while len(raw) <= bytes_max and not content.at_eof():
+        raw += await content.readany()
+    if len(raw) > bytes_max:
+        raise ValueError(f"the response exceeds the limit of {bytes_max} bytes")
     return bytes(raw)

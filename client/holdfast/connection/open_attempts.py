@@ -74,7 +74,7 @@ class OpenAttempts:
         try:
             while (outcome := self._take_outcome()) is None:
                 left = until - clock.now()
-                if left <= 0.0 or any(each.done() for each in interrupts):
+                if left <= 0.0 or (interrupts and any(each.done() for each in interrupts)):
                     return None
                 self._wakeup = asyncio.get_running_loop().create_future()
                 try:
@@ -89,7 +89,9 @@ class OpenAttempts:
 
     def _take_outcome(self) -> Response | RetryableFailure | None:
         failed = None
-        for task in [each for each in self._tasks if each.done()]:
+        for task in self._tasks.copy():
+            if not task.done():
+                continue
             self._tasks.remove(task)
             outcome = classify_outcome(task.result())
             if isinstance(outcome, Response):

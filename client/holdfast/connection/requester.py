@@ -146,7 +146,7 @@ class Requester:
                 state.attempts += 1
                 endpoint, left = self.endpoints.current, max(give_up_at - self.clock.now(), 0.0)
                 outcome: Response | RetryableFailure | None
-                if isinstance(first, Response | FailedAttempt):
+                if first is not None and isinstance(first, Response | FailedAttempt):
                     outcome = classify_outcome(first)
                 elif self.is_hedging:
                     seconds = min(HEDGED_ATTEMPT_SECONDS, left)
@@ -197,7 +197,7 @@ class Requester:
                 state.attempts += 1
                 hedges = state.hedges
                 outcome: Response | RetryableFailure | None
-                if isinstance(first, Response | FailedAttempt):
+                if first is not None and isinstance(first, Response | FailedAttempt):
                     outcome = classify_outcome(first)
                 else:
                     now = self.clock.now()
