@@ -5,6 +5,8 @@ from __future__ import annotations
 import gc
 import itertools
 import os
+import signal
+import socket
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -199,6 +201,30 @@ def test_a_thread_can_ask_again_before_its_interrupted_acquire_is_undone(
     assert hf.acquire_lock("k", wait=PATIENCE_SECONDS)
 
 
+@pytest.mark.parametrize("error", [TimeoutError, ValueError, ConnectionError])
+def test_the_error_of_a_signal_handler_is_not_taken_for_one_of_the_socket(
+    cluster, hf, other, error
+):
+    def give_up(*_):
+        raise error("from the handler")
+
+    def signal_once_queued():
+        if "k" in cluster.nodes[LEADER].machine.state.queues and not sent:
+            sent.append(signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1))
+
+    sent = []
+    cluster.run(cluster.occupy("k", yields=False))
+    cluster.nodes[LEADER].on_applied(signal_once_queued)
+    before = signal.signal(signal.SIGUSR1, give_up)
+    try:
+        with pytest.raises(error, match="from the handler"):
+            hf.acquire_lock("k", wait=5)
+    finally:
+        signal.signal(signal.SIGUSR1, before)
+    cluster.run(cluster.vacate())
+    assert_is_free_or_done(other, "k")
+
+
 def test_a_signal_handler_can_lock_at_any_step(cluster, hf):
     for _ in at_every_step(lambda step: cycle(hf, f"k{step}"), lambda _: cycle(hf, "handler")):
         assert cluster.keys_in_use() == set()
@@ -263,11 +289,14 @@ def test_a_stream_that_cannot_be_opened_is_tried_again_with_backoff(hf, monkeypa
 
     def refuse(*_):
         tried.append(now)
-        raise ConnectionRefusedError
+        return socket.create_connection(closed.getsockname())
 
+    closed = socket.socket()
+    closed.bind(("127.0.0.1", 0))
     monkeypatch.setattr(direct_stream, "_connect", refuse)
     for now in range(10**9, 10**9 + 100):
         assert streams.borrow(now) is None
+    closed.close()
     assert [later - at for at, later in itertools.pairwise(tried)] == [1, 1, 1, 2, 4, 8, 16, 30, 30]
     cycle(hf, "k")
 

@@ -26,6 +26,7 @@ from websockets.protocol import State
 from websockets.uri import parse_uri
 
 from holdfast.protocol import stream_wire
+from holdfast.runtime.signals import is_from_signal_handler
 
 try:
     from websockets.speedups import apply_mask
@@ -121,6 +122,8 @@ class DirectStream:
                         return each
                 self._raise_if_closed_or_overdue()
         except STREAM_ERRORS as error:
+            if is_from_signal_handler(error):
+                raise
             log.debug("no response on the calling thread's stream: %r", error)
             return None
 

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final
 
 from holdfast.connection.hedging import HEDGE_DELAY_SECONDS
 from holdfast.connection.stream_transport import StreamTransport
+from holdfast.runtime.signals import is_from_signal_handler
 from holdfast.runtime.threads import is_patched_by_gevent
 
 if TYPE_CHECKING:
@@ -111,6 +112,8 @@ class ThreadStreams:
         try:
             stream = DirectStream(parent, self._settings, self._requester.clock, seconds)
         except STREAM_ERRORS as error:
+            if is_from_signal_handler(error):
+                raise
             log.info("cannot open a further stream to %s (%r); sharing one", parent.endpoint, error)
             self._retry_at = max(self._retry_at, now + self._retry_seconds)
             self._retry_seconds = min(2 * self._retry_seconds, RETRY_SECONDS_MAX)

@@ -1,12 +1,28 @@
-"""Selection of the signals that a long-running command handles."""
+"""Selection of the signals that a long-running command handles, and recognition of errors from signal handlers."""
 
 from __future__ import annotations
 
 import signal
-from typing import TYPE_CHECKING
+import sys
+import threading
+import traceback
+from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
+
+_IO_PACKAGES: Final = sys.stdlib_module_names | {"holdfast", "websockets"}
+
+
+def is_from_signal_handler(error: BaseException) -> bool:
+    """Return whether an error that interrupted the client's I/O was raised by the program's own code.
+
+    A handler of SIGALRM usually raises `TimeoutError`, exactly as a socket does. The error must then reach the program.
+    """
+    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+    if not frames or threading.current_thread() is not threading.main_thread():
+        return False
+    return str(frames[-1].f_globals.get("__name__")).partition(".")[0] not in _IO_PACKAGES
 
 
 def signals_to_handle(signals: Iterable[signal.Signals]) -> tuple[signal.Signals, ...]:

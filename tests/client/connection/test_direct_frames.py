@@ -38,9 +38,7 @@ class ScriptedSocket:
                 self.reads += self.server.data_to_send()
 
     def recv(self, _):
-        if not self.reads:
-            raise TimeoutError
-        return self.reads.pop(0)
+        return self.reads.pop(0) if self.reads else b""
 
     def fileno(self):
         return None  # makes the stream write through `sendall`, as with TLS
