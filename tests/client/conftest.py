@@ -337,6 +337,8 @@ class Kit:
             new_session_id=lambda: f"session-number-{number}-{next(ids)}",
         )
         client = AsyncClient(Settings(endpoints, **settings), ports)
+        # Virtual time outruns real sockets, so hedges would come by chance. connection/test_hedging.py tests them.
+        client._requester.is_hedging = False
         self.clients.append(client)
         return client
 

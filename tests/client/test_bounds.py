@@ -22,8 +22,6 @@ class CutOff:
     async def send_once(self, endpoint: str, request: object, *, seconds: float) -> Response:
         raise NotSent(f"{endpoint} cannot be reached")
 
-    def distrust_connection(self, endpoint: str, since: float) -> None: ...
-
     async def aclose(self) -> None: ...
 
 

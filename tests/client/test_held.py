@@ -190,7 +190,7 @@ async def test_a_grant_that_was_forced_while_it_was_on_its_way_is_lost(
     client = kit.client(ttl=3.0)
     async with client.lock("warm"):
         gate = kit.cluster.gate()
-        kit.cluster.script("locks/acquire", step(gate=gate), step(gate=gate))  # and its hedge
+        kit.cluster.script("locks/acquire", step(gate=gate))
         asking = asyncio.create_task(client.acquire_lock("k"))
         await eventually(lambda: "k" in kit.cluster.holds)
         token = kit.cluster.give("k")

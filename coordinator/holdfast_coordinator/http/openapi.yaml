@@ -2137,20 +2137,7 @@ components:
         node: {type: string, description: The name of the responding node.}
         leader: {type: [string, "null"]}
         term: {$ref: "#/components/schemas/Count"}
-        nodes:
-          type: array
-          items:
-            type: object
-            required: [name, http, raft, state, match_index, votes]
-            properties:
-              name: {type: string}
-              http: {type: string}
-              raft: {type: string}
-              state: {type: string, enum: [leader, follower, candidate, unreachable, unknown]}
-              match_index:
-                description: The last log index known to be on that member's disk, or null if unknown.
-                oneOf: [{$ref: "#/components/schemas/Count"}, {type: "null"}]
-              votes: {type: boolean, description: False for a learner that is still catching up.}
+        nodes: {$ref: "#/components/schemas/MemberList"}
         commit_index: {$ref: "#/components/schemas/Count"}
         applied_index: {$ref: "#/components/schemas/Count"}
         cluster_time_ms: {$ref: "#/components/schemas/Milliseconds", description: The replicated lease clock. It is unrelated to wall time.}
@@ -2158,6 +2145,20 @@ components:
         state_hash:
           type: string
           description: The hexadecimal hash of the state at `applied_index`. Only if requested.
+    MemberList:
+      type: array
+      items:
+        type: object
+        required: [name, http, raft, state, match_index, votes]
+        properties:
+          name: {type: string}
+          http: {type: string}
+          raft: {type: string}
+          state: {type: string, enum: [leader, follower, candidate, unreachable, unknown]}
+          match_index:
+            description: The last log index known to be on that member's disk, or null if unknown.
+            oneOf: [{$ref: "#/components/schemas/Count"}, {type: "null"}]
+          votes: {type: boolean, description: False for a learner that is still catching up.}
     Limits:
       type: object
       required: [cluster, revision, changeable, limits]
@@ -2262,7 +2263,7 @@ components:
           description: The machine's CLOCK_BOOTTIME in microseconds. Only differences are meaningful.
         boot: {$ref: "#/components/schemas/Count", description: How often the data directory has been opened.}
         stalls: {$ref: "#/components/schemas/Count", description: How often the event loop stalled for half an election timeout.}
-        members: {$ref: "#/components/schemas/Cluster/properties/nodes"}
+        members: {$ref: "#/components/schemas/MemberList"}
         refused_directories:
           description: The members whose data directory this node refuses, by name; the node itself if it was rolled back.
           type: object

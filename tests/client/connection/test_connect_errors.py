@@ -146,9 +146,7 @@ async def test_a_silent_name_server_is_not_a_silent_node(
     url = kit.cluster.urls[0].replace("127.0.0.1", "n1.internal")
     client = kit.client(urls=[url], timeout=2.0)
     asking = asyncio.create_task(client.acquire_lock("k"))
-    while not asking.done():  # virtual time passes only between the attempts, which take real time
-        await asyncio.wait({asking}, timeout=0.03)
-        kit.clock.advance(0.2)
+    await kit.drive(asking.done)
     with pytest.raises(holdfast.Unreachable, match="no name server has answered"):
         await asking
     answered.set()
