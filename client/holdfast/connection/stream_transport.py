@@ -170,7 +170,9 @@ class StreamTransport:
             opening.add_done_callback(lambda task: self._on_stream_open(endpoint, task))
         elif self._clock.now() >= self._opening_since[endpoint] + HEDGE_DELAY_SECONDS:
             # A hedge must not wait for the same handshake, because a proxy may choose another node. The check keeps the
-            # outcome definite if the address is silent.
+            # outcome definite if the address is silent. One request at a time goes this way, or a crowd of resent waiters
+            # would each open a connection and starve the handshake.
+            self._opening_since[endpoint] = self._clock.now()
             await self._plain.require_reachable(endpoint, seconds)
             return None
         # A caller's cancellation or timeout must not cancel the shared connection attempt.

@@ -931,3 +931,29 @@ async def test_a_distrusted_stream_is_replaced_unless_it_responds_first(serve, t
     await transport.send_once(node.url, renewal(), seconds=50)
     assert len(node.sockets) == (1 if recovers else 2)
     await until(lambda: node.sockets[0].closed is not recovers)
+
+
+async def test_one_request_of_a_crowd_bypasses_a_slow_handshake(transport, monkeypatch):
+    handshake, bypasses = asyncio.Event(), []
+
+    async def connect(endpoint):
+        await handshake.wait()
+
+    async def check(endpoint, seconds):
+        bypasses.append(endpoint)
+        raise NotSent(endpoint)
+
+    monkeypatch.setattr(stream_transport, "HEDGE_DELAY_SECONDS", 50.0)
+    monkeypatch.setattr(transport, "_connect", connect)
+    monkeypatch.setattr(transport._plain, "require_reachable", check)
+    crowd = [asyncio.create_task(transport.send_once("a", renewal(), seconds=50))]
+    await until(lambda: transport._opening)
+    transport._opening_since["a"] -= 50.0
+    crowd += [
+        asyncio.create_task(transport.send_once("a", renewal(), seconds=50)) for _ in range(9)
+    ]
+    await until(lambda: bypasses)
+    for each in crowd:
+        each.cancel()
+    await asyncio.gather(*crowd, return_exceptions=True)
+    assert bypasses == ["a"]
