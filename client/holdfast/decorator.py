@@ -13,16 +13,18 @@ import logging
 import operator
 import re
 import string
-from contextlib import AsyncExitStack, ExitStack
+from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, Any, Final, Literal, ParamSpec, TypeAlias, TypeVar
 
 from holdfast.errors import InDoubt, NotAcquired
 from holdfast.keys import invalid_key_reason
+from holdfast.runtime.context import call_with_value
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Sequence
-    from contextlib import AbstractAsyncContextManager, AbstractContextManager
+    from contextlib import AbstractAsyncContextManager
 
+    from holdfast.blocking.lock import BlockingLock
     from holdfast.grant import Grant
 
 log: logging.Logger = logging.getLogger("holdfast")
@@ -34,11 +36,13 @@ OnHeld: TypeAlias = Literal["raise", "skip", "wait"]
 
 _FIELD: Final = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z]\w*)*")
 
-running_grant: Final[contextvars.ContextVar[Grant]] = contextvars.ContextVar("holdfast grant")
+running_grant: Final[contextvars.ContextVar[Grant | None]] = contextvars.ContextVar(
+    "holdfast grant", default=None
+)
 
 
 class GrantScope:
-    """Makes a grant the result of `current_grant` inside a `with` block.
+    """Makes a grant the result of `current_grant` inside a `with` block of a coroutine.
 
     A class, because `contextlib.contextmanager` assigns to the body's exception, which may be frozen.
     """
@@ -62,12 +66,12 @@ def current_grant() -> Grant:
     Raises:
         LookupError: No such function is running.
     """
-    try:
-        return running_grant.get()
-    except LookupError:
+    grant = running_grant.get()
+    if grant is None:
         raise LookupError(
             "current_grant() must be called inside a function decorated with `locked` or `once`"
-        ) from None
+        )
+    return grant
 
 
 def warn_if_in_doubt(error: NotAcquired) -> None:
@@ -121,7 +125,7 @@ def wrap_coroutine_in_lock(
 def wrap_function_in_lock(
     function: Callable[P, R],
     templates: str | Sequence[str],
-    lock_for: Callable[[list[str]], AbstractContextManager[Grant]],
+    lock_for: Callable[[list[str]], BlockingLock[Any]],
     on_held: OnHeld,
 ) -> Callable[P, R | None]:
     """Wrap a blocking function so that each call runs under a lock."""
@@ -133,16 +137,17 @@ def wrap_function_in_lock(
 
     @functools.wraps(function)
     def run(*args: P.args, **kwargs: P.kwargs) -> R | None:
-        with ExitStack() as stack:
-            try:
-                grant = stack.enter_context(lock_for(keys_for(args, kwargs)))
-            except NotAcquired as error:
-                if on_held == "skip":
-                    warn_if_in_doubt(error)
-                    return None
-                raise
-            with GrantScope(grant):
-                return function(*args, **kwargs)
+        lock = lock_for(keys_for(args, kwargs))
+        grant = None
+        try:
+            with lock as grant:
+                return call_with_value(running_grant, grant, function, *args, **kwargs)
+        except BaseException as error:
+            lock._exit_if_entered(error)
+            if grant is None and on_held == "skip" and isinstance(error, NotAcquired):
+                warn_if_in_doubt(error)
+                return None
+            raise
 
     return run
 

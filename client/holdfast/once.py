@@ -22,6 +22,7 @@ from holdfast.decorator import (
     KeyTemplates,
     function_name,
     is_coroutine_or_generator,
+    running_grant,
 )
 from holdfast.errors import (
     AlreadyDone,
@@ -32,6 +33,7 @@ from holdfast.errors import (
 )
 from holdfast.lock import Lock
 from holdfast.options import AttemptOptions, lock_options
+from holdfast.runtime.context import call_with_value
 from holdfast.serialization.annotations import classes_in_defining_scopes, return_type
 from holdfast.serialization.digest import ArgumentHasher
 from holdfast.serialization.results import CONVERSION_ERRORS, ResultCodec
@@ -141,29 +143,38 @@ class OnceFunction:
     def call(self, client: BlockingLocks, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Make one call of a blocking function."""
         keys, digest, codec = self._prepare_call(args, kwargs)
-        options = self._blocking_options_factory(digest)
+        lock = client._lock_from_options(keys, self._blocking_options_factory(digest))
         grant = None
         try:
-            with _trace_call(keys) as span, client._lock_from_options(keys, options) as grant:
-                with GrantScope(grant):
-                    result = NOT_DONE
-                    if grant._recovering is not None:
-                        result = self._check_recover_result(grant, self._call_recover(args, kwargs))
-                    _set_span_outcome(span, result)
-                    if result is NOT_DONE:
-                        try:
-                            result = self._function(*args, **kwargs)
-                        except self._no_effect_errors:
-                            grant._outcome = "no_effect"
-                            raise
+            with _trace_call(keys) as span, lock as grant:
+                result = call_with_value(
+                    running_grant, grant, self._recover_or_run, grant, span, args, kwargs
+                )
                 grant._raise_if_lost()  # a forked child has no event loop that could raise it
                 text = self._encode_result(codec, grant, result)
                 grant._runner.driver.complete(grant, text, self._retain_ms, None)
                 return result
-        except (AlreadyDone, BadRequest) as refusal:
-            if grant is not None:  # raised by the body
-                raise
-            return self._stored_result_or_raise(codec, keys[0], refusal)
+        except BaseException as error:
+            lock._exit_if_entered(error)
+            if grant is None and isinstance(error, AlreadyDone | BadRequest):  # not from the body
+                return self._stored_result_or_raise(codec, keys[0], error)
+            raise
+
+    def _recover_or_run(
+        self, grant: Grant, span: Any, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> Any:
+        """Return the result of an earlier attempt in doubt if there is one, or else of the blocking body."""
+        result = NOT_DONE
+        if grant._recovering is not None:
+            result = self._check_recover_result(grant, self._call_recover(args, kwargs))
+        _set_span_outcome(span, result)
+        if result is not NOT_DONE:
+            return result
+        try:
+            return self._function(*args, **kwargs)
+        except self._no_effect_errors:
+            grant._outcome = "no_effect"
+            raise
 
     async def call_async(
         self, client: Acquirer, args: tuple[Any, ...], kwargs: dict[str, Any]

@@ -1,4 +1,4 @@
-"""A sweep that raises `KeyboardInterrupt` in a blocking caller at every step from its request to its grant.
+"""A sweep that raises `KeyboardInterrupt` in a blocking caller at every step from its request to its release.
 
 CPython runs a signal handler when a Python function starts, when a C function returns, and inside a C function that waits. A
 profile function in the caller's thread raises at each of these places once, and treats a library's function like one in C.
@@ -20,8 +20,11 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 import pytest
+from celery import Celery
 
 import holdfast
+from holdfast.blocking.lock import BlockingLock
+from holdfast.contrib import celery
 from interruption.local_nodes import TTL_SECONDS, LocalNodes, local_nodes
 
 if TYPE_CHECKING:
@@ -36,6 +39,8 @@ QUIET_CALLS = 20
 """The consecutive calls without a new place that end a sweep: enough for a thread to get its own socket back."""
 LIBRARY_PATHS = (sysconfig.get_path("stdlib"), sysconfig.get_path("purelib"), "<")
 WAIT_SECONDS = 60.0
+NEVER_WAITING = ("ContextVar.set", "lock.release", "lock.__exit__")
+"""C functions that run no signal handler before they take effect."""
 IGNORE_ABANDONED_OBJECTS = pytest.mark.filterwarnings(
     "ignore:coroutine .* was never awaited:RuntimeWarning",
     "ignore:unclosed <socket:ResourceWarning",
@@ -55,11 +60,48 @@ def lock(
     return call
 
 
+def reentered_lock(
+    hf: holdfast.Client, key: str, wait: float, on_grant: Callable[[], object]
+) -> Callable[[], None]:
+    outer, inner = (hf.lock(key, wait=wait, reentrant=True) for _ in range(2))
+
+    def call() -> None:
+        with outer, inner:
+            on_grant()
+
+    return call
+
+
+def locked(
+    hf: holdfast.Client, key: str, wait: float, on_grant: Callable[[], object]
+) -> Callable[[], None]:
+    return hf.locked(key, wait=wait)(lambda: on_grant() and None)
+
+
+def celery_task(base: type, **options: object) -> Call:
+    """Return a call of a task with this base class. In `options`, `{key}` is the key."""
+
+    @functools.lru_cache(maxsize=1)
+    def task_for(hf: holdfast.Client) -> Callable[..., None]:
+        app = Celery("sweep", broker="memory://", set_as_current=False)
+        celery._clients[app] = hf
+
+        @app.task(shared=False, lazy=False, base=base, lock_wait=WAIT_SECONDS, **options)
+        def work(key: str, on_grant: Any) -> None:
+            on_grant()
+
+        work("first", lambda: None)
+        return work.__call__
+
+    return lambda hf, key, _, on_grant: functools.partial(task_for(hf), key, on_grant)
+
+
 def acquire_lock(
     hf: holdfast.Client, key: str, wait: float, on_grant: Callable[[], object]
 ) -> Callable[[], None]:
     def call() -> None:
         assert hf.acquire_lock(key, wait)
+        sys.setprofile(None)  # from here on, an interrupt is the caller's to handle
         on_grant()
         assert hf.release_lock(key)
 
@@ -87,15 +129,12 @@ def _decorated_once(hf: holdfast.Client, wait: float) -> Callable[..., None]:
 
 
 class Interrupter:
-    """Raises `KeyboardInterrupt` at the first place that is not in `visited`, unless `on_grant` is called first."""
+    """Raises `KeyboardInterrupt` at the first place that is not in `visited`."""
 
     def __init__(self, visited: set[object]) -> None:
         self._visited = visited
         self.place = ""
         """Where the interrupt was raised; empty if it was not."""
-
-    def on_grant(self) -> None:
-        """Mark the end of the steps."""
 
     def run(self, call: Callable[[], None]) -> None:
         """Make the call, and check that an interrupt reaches the caller."""
@@ -110,12 +149,15 @@ class Interrupter:
         finally:
             sys.setprofile(None)
             gc.enable()
+        with pytest.raises(LookupError):
+            holdfast.current_grant()
+        assert celery._calls.get() == ()
 
-    def _on_event(self, frame: FrameType, event: str, _: object) -> None:
+    def _on_event(self, frame: FrameType, event: str, function: object) -> None:
         code = frame.f_code
-        if code is Interrupter.on_grant.__code__:
-            sys.setprofile(None)
-        elif _can_be_interrupted(frame, event):
+        if event == "c_call" and getattr(function, "__qualname__", "") in NEVER_WAITING:
+            return
+        if _can_be_interrupted(frame, event) and not _is_start_of_callers_exit(frame, event):
             stack = _stack_of(frame)
             if (event, stack) not in self._visited:
                 self._visited.add((event, stack))
@@ -130,6 +172,12 @@ def _stack_of(frame: FrameType | None) -> tuple[object, ...]:
         stack += frame.f_code.co_qualname, frame.f_lasti
         frame = frame.f_back
     return tuple(stack)
+
+
+def _is_start_of_callers_exit(frame: FrameType, event: str) -> bool:
+    """Return whether the caller's own `with` is about to run `__exit__`, which no context manager in Python can guard."""
+    is_exit = event == "call" and frame.f_code is BlockingLock.__exit__.__code__
+    return is_exit and frame.f_back is not None and frame.f_back.f_code.co_filename == __file__
 
 
 def _can_be_interrupted(frame: FrameType, event: str) -> bool:
@@ -187,7 +235,7 @@ def sweep_blocking(
         def is_stranded_by(interrupter: Interrupter, key: str) -> bool:
             if waits:
                 run_on_nodes(nodes.occupy(key))
-            interrupter.run(call(hf, key, WAIT_SECONDS if waits else 0.0, interrupter.on_grant))
+            interrupter.run(call(hf, key, WAIT_SECONDS if waits else 0.0, lambda: None))
             if not interrupter.place:
                 return False
             if waits:
@@ -195,8 +243,8 @@ def sweep_blocking(
             try:
                 with other.lock(key, wait=patience):
                     pass
-            except holdfast.InDoubt:
-                assert call is once
+            except (holdfast.InDoubt, holdfast.AlreadyDone):
+                pass  # the attempt of `once` has ended
             except holdfast.NotAcquired:
                 return True
             call(hf, key, patience, lambda: None)()

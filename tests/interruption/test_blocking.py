@@ -1,16 +1,36 @@
-"""No `KeyboardInterrupt` between request and grant strands a lock of the blocking client."""
+"""No `KeyboardInterrupt` between request and release strands a lock of the blocking client, or leaves its grant current."""
 
 from __future__ import annotations
 
 import pytest
 
+import holdfast
+from holdfast.contrib.celery import LockedTask, OnceTask
 from interruption import blocking_sweeps as sweeps
 
 pytestmark = sweeps.IGNORE_ABANDONED_OBJECTS
 
 
 @pytest.mark.parametrize(
-    ("call", "waits"), [(sweeps.lock, True), (sweeps.acquire_lock, False), (sweeps.once, False)]
+    ("call", "waits"),
+    [
+        (sweeps.lock, True),
+        (sweeps.reentered_lock, False),
+        (sweeps.acquire_lock, False),
+        (sweeps.locked, False),
+        (sweeps.once, False),
+        pytest.param(sweeps.celery_task(LockedTask, lock="{key}"), False, id="LockedTask"),
+        pytest.param(
+            sweeps.celery_task(
+                OnceTask,
+                once="{key}",
+                once_payload=(),
+                once_recover=lambda key, on_grant: holdfast.NOT_DONE,
+            ),
+            False,
+            id="OnceTask",
+        ),
+    ],
 )
 def test_an_interrupt_at_any_step_strands_no_lock(call: sweeps.Call, waits: bool) -> None:
     assert sweeps.sweep_blocking(call, waits=waits) == []

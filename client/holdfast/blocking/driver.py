@@ -118,10 +118,10 @@ class BlockingDriver:
     def release(self, grant: Grant) -> bool:
         """Leave one level of a grant, and return the result of `Session.release`."""
         session: Session = grant._session
-        if grant._entries > 1:
-            return self._thread.run_coroutine(session.release(grant))
+        level = grant._entries
         try:
-            if grant._outcome or grant._bound or grant._on_end or not session.is_healthy():
+            is_plain = level <= 1 and not (grant._outcome or grant._bound or grant._on_end)
+            if not is_plain or not session.is_healthy():
                 return self._thread.run_coroutine(session.release(grant))
             grant._entries = 0
             if not session.begin_release(grant):
@@ -132,9 +132,13 @@ class BlockingDriver:
             if not session.is_open:
                 self._thread.call_soon(Session.end_if_retired_and_idle, session)
         except BaseException:
-            self._thread.call_soon(session.release_in_background, grant)
+            self.finish_release(grant, level)
             raise
         return True
+
+    def finish_release(self, grant: Grant, level: int) -> None:
+        """Finish, in the background, an interrupted release of the given level of a grant. This is safe to repeat."""
+        self._thread.call_soon(partial(grant._session.release_in_background, level=level), grant)
 
     def complete(self, grant: Grant, result: str, retain_ms: int, keys: list[str] | None) -> None:
         """Store a checked result and end the hold."""

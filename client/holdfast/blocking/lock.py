@@ -89,18 +89,34 @@ class BlockingLock(Generic[G]):
             raise RuntimeError("the lock was not entered")
         thread, grant = self._entered
         self._entered = None
-        self._in_use.release()
-        if exc is not None:
-            grant._record_block_error(exc)
-        lost = grant._build_error_if_lost()
-        if grant._state != "released" and thread.is_in_this_process and not thread.is_stopped:
-            thread.driver.release(grant)
+        level = grant._entries
+        try:
+            self._in_use.release()
+            if exc is not None:
+                grant._record_block_error(exc)
+            lost = grant._build_error_if_lost()
+            if grant._state != "released" and thread.is_in_this_process and not thread.is_stopped:
+                thread.driver.release(grant)
+        except BaseException:
+            if grant._state != "released" and thread.is_in_this_process:
+                if exc is not None and level == 1:
+                    grant._record_block_error(exc)
+                thread.driver.finish_release(grant, level)
+            raise
         if lost is None:
             return
         if exc is not None:
             log.warning("%s; and its body ended with %s", lost, type(exc).__name__)
             return
         raise lost
+
+    def _exit_if_entered(self, error: BaseException | None) -> None:
+        """Leave the block unless it was left already.
+
+        A signal handler can raise before the first statement of `__exit__`. Only the caller of the `with` can repair that.
+        """
+        if self._entered is not None:
+            self.__exit__(None, error, None)
 
     def __reduce__(
         self,

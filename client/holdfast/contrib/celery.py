@@ -22,9 +22,8 @@ import logging
 import re
 import threading
 import weakref
-from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from types import MethodType
 from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn, cast
 
@@ -37,20 +36,22 @@ from holdfast.contrib import process_owner
 from holdfast.contrib._celery_attempt import NoEffect, TaskAttempt
 from holdfast.contrib._intercept import intercept_method
 from holdfast.decorator import (
-    GrantScope,
     KeyTemplates,
     current_grant,
     is_coroutine_or_generator,
+    running_grant,
 )
 from holdfast.exits import is_work_failure
 from holdfast.once import RETAIN_SECONDS, OnceFunction, check_store_and_key
+from holdfast.runtime.context import call_with_value
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Callable, Sequence
 
     from celery import Celery
 
     from holdfast.blocking import BlockingGrant
+    from holdfast.blocking.lock import BlockingLock
 
     _Task = Task[..., Any]  # generic only in the celery-types stubs
     _Args = tuple[Any, ...]
@@ -174,13 +175,8 @@ class _GuardedTask(_Task):
         is_last = getattr(following, "__func__", None) is Task.__call__
         return self.run(*args, **kwargs) if is_last else following(*args, **kwargs)
 
-    @contextmanager
-    def _track_call(self, state: object) -> Iterator[None]:
-        before = _calls.set((*_calls.get(), (self, state)))
-        try:
-            yield
-        finally:
-            _calls.reset(before)
+    def _call_with_state(self, state: object, call: Callable[[], Any]) -> Any:
+        return call_with_value(_calls, (*_calls.get(), (self, state)), call)
 
     def _call_states(self) -> list[Any]:
         """Return the states of this task's calls in this thread. A task that calls itself has several."""
@@ -252,8 +248,13 @@ class _GuardedTask(_Task):
 class _LockedCall:
     """The state of one call of a `LockedTask`."""
 
-    locks: ExitStack = field(default_factory=ExitStack)
+    lock: BlockingLock[BlockingGrant] | None = None
     is_locked: bool = False
+
+    def release(self, error: BaseException | None = None) -> None:
+        """Release the lock if it is held."""
+        if self.lock is not None:
+            self.lock._exit_if_entered(error)
 
 
 class LockedTask(_GuardedTask):
@@ -288,8 +289,13 @@ class LockedTask(_GuardedTask):
 
     def _around_call(self, call: Callable[..., Any], args: _Args, kwargs: _Kwargs) -> Any:
         state = _LockedCall()
-        with self._track_call(state), state.locks:
-            return call(*args, **kwargs)
+        try:
+            result = self._call_with_state(state, lambda: call(*args, **kwargs))
+            state.release()
+        except BaseException as error:
+            state.release(error)
+            raise
+        return result
 
     def _around_run(self, run: Callable[..., Any], args: _Args, kwargs: _Kwargs) -> Any:
         """Acquire the lock if an override of `__call__` has called `run` without `super()`."""
@@ -316,19 +322,18 @@ class LockedTask(_GuardedTask):
         if not states or states[-1].is_locked:  # reached without the hook, as from another thread
             return self._around_call(self._run_locked, (body, args, kwargs), {})
         state: _LockedCall = states[-1]
-        state.locks.close()  # a base class may run the body repeatedly
+        state.release()  # a base class may run the body repeatedly
         keys = self._key_templates(args, kwargs)
-        lock = client_of(self.app).lock(
+        state.lock = client_of(self.app).lock(
             keys, wait=self.lock_wait, ttl=self.lock_ttl, max_hold=self.lock_max_hold
         )
         try:
-            grant = state.locks.enter_context(lock)
+            grant = state.lock.acquire()
         except _TRANSIENT_ERRORS as error:
             return self._handle_refusal(error, keys)
         state.is_locked = True
         try:
-            with GrantScope(grant):
-                return body(*args, **kwargs)
+            return call_with_value(running_grant, grant, body, *args, **kwargs)
         finally:
             state.is_locked = False
 
@@ -449,16 +454,20 @@ class OnceTask(_GuardedTask):
         client = client_of(self.app)
         check_store_and_key(client._settings, self.once)
         attempt = TaskAttempt(lambda: call(*args, **kwargs), self._no_effect_errors)
-        with self._track_call(attempt):
-            try:
-                return self._once_function.call(client, args, kwargs)
-            except NoEffect as wrapper:
-                failure = wrapper.error
-            except _TRANSIENT_ERRORS as error:
-                if error is attempt.task_error or not self._can_requeue(error):
-                    raise
-                # This is safe after the body too: the next delivery finds the key done or in doubt.
-                self._requeue(error)
+        return self._call_with_state(attempt, lambda: self._attempt(client, attempt, args, kwargs))
+
+    def _attempt(
+        self, client: holdfast.Client, attempt: TaskAttempt, args: _Args, kwargs: _Kwargs
+    ) -> Any:
+        try:
+            return self._once_function.call(client, args, kwargs)
+        except NoEffect as wrapper:
+            failure = wrapper.error
+        except _TRANSIENT_ERRORS as error:
+            if error is attempt.task_error or not self._can_requeue(error):
+                raise
+            # This is safe after the body too: the next delivery finds the key done or in doubt.
+            self._requeue(error)
         raise failure
 
     def _around_run(self, run: Callable[..., Any], args: _Args, kwargs: _Kwargs) -> Any:

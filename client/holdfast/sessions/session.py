@@ -301,8 +301,11 @@ class Session:
         grant._outcome = "unused"
         self.release_in_background(grant)
 
-    def release_in_background(self, grant: Grant) -> None:
-        """Release a grant whose thread was interrupted, however far its own release had come."""
+    def release_in_background(self, grant: Grant, level: int = 1) -> None:
+        """Leave a level of a grant whose thread was interrupted, however far its own release had come."""
+        if level > 1:
+            grant._entries = min(grant._entries, level - 1)
+            return
         self.begin_release(grant)
         if grant._state == "released":
             request = bodies.ReleaseBody(grant.token, self.id, grant._outcome)

@@ -1,0 +1,34 @@
+"""Scoped assignment of a context variable that no signal handler can leave behind."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, ParamSpec, TypeVar
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from contextvars import ContextVar
+
+P = ParamSpec("P")
+R = TypeVar("R")
+T = TypeVar("T")
+
+
+def call_with_value(
+    variable: ContextVar[T],
+    value: T,
+    function: Callable[P, R],
+    /,
+    *args: P.args,
+    **kwargs: P.kwargs,
+) -> R:
+    """Call a blocking function while `variable`, which must have a default, holds `value`.
+
+    This is no context manager, because a signal handler can raise inside `__enter__` or at the start of `__exit__`. The thread
+    would then keep the value for its next job.
+    """
+    outer = variable.get()
+    try:
+        variable.set(value)
+        return function(*args, **kwargs)
+    finally:
+        variable.set(outer)
