@@ -14,7 +14,7 @@ import operator
 import re
 import string
 from contextlib import AsyncExitStack
-from typing import TYPE_CHECKING, Any, Final, Literal, ParamSpec, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Literal, ParamSpec, Protocol, TypeAlias, TypeVar
 
 from holdfast.errors import InDoubt, NotAcquired
 from holdfast.keys import invalid_key_reason
@@ -24,13 +24,13 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Sequence
     from contextlib import AbstractAsyncContextManager
 
-    from holdfast.blocking.lock import BlockingLock
     from holdfast.grant import Grant
 
 log: logging.Logger = logging.getLogger("holdfast")
 
 P = ParamSpec("P")
 R = TypeVar("R")
+G_co = TypeVar("G_co", bound="Grant", covariant=True)
 
 OnHeld: TypeAlias = Literal["raise", "skip", "wait"]
 
@@ -39,6 +39,16 @@ _FIELD: Final = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z]\w*)*")
 running_grant: Final[contextvars.ContextVar[Grant | None]] = contextvars.ContextVar(
     "holdfast grant", default=None
 )
+
+
+class RepeatableExit(Protocol[G_co]):
+    """A blocking lock whose block can be left again if an interrupt prevented `__exit__` from running."""
+
+    def __enter__(self) -> G_co: ...
+
+    def __exit__(self, exc_type: object, exc: BaseException | None, tb: object, /) -> None: ...
+
+    def _exit_if_entered(self, error: BaseException | None) -> None: ...
 
 
 class GrantScope:
@@ -125,7 +135,7 @@ def wrap_coroutine_in_lock(
 def wrap_function_in_lock(
     function: Callable[P, R],
     templates: str | Sequence[str],
-    lock_for: Callable[[list[str]], BlockingLock[Any]],
+    lock_for: Callable[[list[str]], RepeatableExit[Grant]],
     on_held: OnHeld,
 ) -> Callable[P, R | None]:
     """Wrap a blocking function so that each call runs under a lock."""

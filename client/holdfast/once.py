@@ -44,6 +44,7 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
 
     from holdfast.blocking.grant import BlockingGrant
+    from holdfast.decorator import RepeatableExit
     from holdfast.grant import Grant
     from holdfast.lock import Acquirer
     from holdfast.options import LockOptions
@@ -91,7 +92,7 @@ class BlockingLocks(Protocol):
 
     def _lock_from_options(
         self, keys: tuple[str, ...], options: LockOptions
-    ) -> AbstractContextManager[BlockingGrant]: ...
+    ) -> RepeatableExit[BlockingGrant]: ...
 
 
 def check_store_and_key(settings: Settings, key: object) -> None:
