@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import json
 import os
 import socket
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import pytest
-from click.testing import CliRunner, Result
 
-from holdfast.cli.app import command
 from holdfast.table import Acquire, Entry, Limits, Machine, OpenSession, Origin
 from holdfast_coordinator.bootstrap_check import (
     explain_ignored_bootstrap,
@@ -28,6 +25,7 @@ from holdfast_coordinator.raft.membership.peers import PeerRegistry
 from holdfast_coordinator.raft.snapshot.snapshots import write_snapshot
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_coordinator.raft.storage.disk import OsDirectory
+from servers.command_line import run, run_for_json
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -74,20 +72,9 @@ def config(tmp_path: Path) -> Callable[..., Path]:
     return make
 
 
-def run(*arguments: object) -> Result:
-    return CliRunner().invoke(command, [str(each) for each in arguments])
-
-
-def done(*arguments: object) -> dict[str, Any]:
-    result = run(*arguments, "--json")
-    assert result.exit_code == 0, result.stderr
-    answer: dict[str, Any] = json.loads(result.stdout)
-    return answer
-
-
 def test_verify_says_what_a_backup_is_of(file: Path) -> None:
     """Not which keys are in it."""
-    found = done("backup", "verify", file)
+    found = run_for_json("backup", "verify", file)
     assert found["ok"] is True
     shown = {name: found[name] for name in ("cluster", "index", "term", "format", "incarnation")}
     assert shown == {"cluster": "test", "index": 42, "term": 7, "format": 1, "incarnation": 0}
@@ -131,12 +118,12 @@ def test_a_restore_machine_by_machine_is_the_same_as_one_of_all(
     """For any number of nodes: the state that each begins with has the same hash."""
     path = config(nodes=nodes)
     options = ("--holds", "keep", "--config", path)
-    together = done("restore", file, *options)
+    together = run_for_json("restore", file, *options)
     assert together["cluster"] == "test#1"
     assert (together["first_token"], together["holds"]) == (2**40 + 1, 2)
     for number in range(1, nodes + 1):
         place = tmp_path / f"machine-{number}"
-        alone = done("restore", file, *options, "--node", f"n{number}", "--data-dir", place)
+        alone = run_for_json("restore", file, *options, "--node", f"n{number}", "--data-dir", place)
         assert alone["directories"] == {f"n{number}": str(place / f"n{number}")}
         assert alone["sha256"] == together["sha256"]
         assert (place / f"n{number}" / "identity.json").exists()
@@ -154,15 +141,17 @@ def test_what_root_restores_belongs_to_the_user_of_the_node(
     given: dict[Path, int] = {}
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     monkeypatch.setattr(os, "chown", lambda path, uid, _: given.update({path: uid}))
-    done("restore", file, "--holds", "keep", "--config", config())
+    run_for_json("restore", file, "--holds", "keep", "--config", config())
     assert given == dict.fromkeys(data.rglob("*"), user)
 
 
 def test_dropping_the_holds_is_another_restore(file: Path, config: Callable[..., Path]) -> None:
     path = config()
-    kept = done("restore", file, "--holds", "keep", "--config", path)
+    kept = run_for_json("restore", file, "--holds", "keep", "--config", path)
     other = path.parent / "other"
-    dropped = done("restore", file, "--holds", "drop", "--config", path, "--data-dir", other)
+    dropped = run_for_json(
+        "restore", file, "--holds", "drop", "--config", path, "--data-dir", other
+    )
     assert (dropped["holds"], dropped["sessions"]) == (0, 0)
     assert dropped["sha256"] != kept["sha256"]
 
@@ -173,7 +162,7 @@ def test_a_cluster_that_lost_everything_begins_above_all_its_tokens(
     """Without a backup: nobody holds anything. The incarnation must have been raised for it."""
     result = run("restore", "--without-backup", "--config", config(0))
     assert (result.exit_code, "set it above every value used before" in result.stderr) == (1, True)
-    begun = done("restore", "--without-backup", "--config", config(2))
+    begun = run_for_json("restore", "--without-backup", "--config", config(2))
     assert (begun["cluster"], begun["first_token"]) == ("test#2", 2 * 2**40 + 1)
     assert (begun["sessions"], begun["holds"]) == (0, 0)
 
@@ -187,7 +176,7 @@ def test_no_cluster_is_founded_in_the_place_of_a_restore(
     assert (result.exit_code, "requires a restore" in result.stderr) == (2, True)
     loaded = load(path, {})
     assert "requires a restore" in (explain_ignored_bootstrap(loaded, "n1") or "")
-    done("restore", file, "--holds", "keep", "--config", path)
+    run_for_json("restore", file, "--holds", "keep", "--config", path)
     assert explain_ignored_bootstrap(loaded, "n1") is None
     assert find_missing_bootstrap_error(loaded) is None
     grown = load(config(1, nodes=3), {})
@@ -323,7 +312,7 @@ def test_a_backup_says_who_belonged_and_a_restore_goes_by_cluster_yml(
     """The members of the cluster had changed before the backup was made."""
     members = Configuration(9, (Member("n1"), Member("n7")))
     file = write(tmp_path, build_snapshot_payload(members, state()))
-    assert done("backup", "verify", file)["holds"] == 2
-    assert done("snapshot", "inspect", file)["holds"] == 2
-    restored = done("restore", file, "--config", config(), "--holds", "keep")
+    assert run_for_json("backup", "verify", file)["holds"] == 2
+    assert run_for_json("snapshot", "inspect", file)["holds"] == 2
+    restored = run_for_json("restore", file, "--config", config(), "--holds", "keep")
     assert sorted(restored["directories"]) == ["n1", "n2", "n3"]

@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-import json
 from contextlib import closing
 from pathlib import Path
-from typing import Any
 
 import pytest
-from click.testing import CliRunner, Result
 
-from holdfast.cli.app import command
 from holdfast.table import Acquire, Entry, Limits, OpenSession, Origin, encode_entry
 from holdfast.table.levels import HIGHEST_LEVEL
 from holdfast.table.limits import hash_limits
@@ -22,20 +18,10 @@ from holdfast_coordinator.raft.core.messages import ENTRY_APPLICATION, ENTRY_NO_
 from holdfast_coordinator.raft.membership.evidence import Evidence, EvidenceFile
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_coordinator.raft.storage.journal import Journal
+from servers.command_line import run, run_for_json
 
 SESSION = "s" * 32
 LIMITS = Limits(sessions_max=1)
-
-
-def run(*arguments: object) -> Result:
-    return CliRunner().invoke(command, [str(each) for each in arguments])
-
-
-def done(*arguments: object) -> dict[str, Any]:
-    result = run(*arguments, "--json")
-    assert result.exit_code == 0, result.stderr
-    answer: dict[str, Any] = json.loads(result.stdout)
-    return answer
 
 
 def write_directory(path: Path, *, is_empty: bool = False) -> Path:
@@ -79,7 +65,7 @@ def test_an_uncommitted_completion_is_kept_and_the_source_is_unchanged(
     tmp_path: Path,
 ) -> None:
     before, file = fingerprint(source), tmp_path / "file"
-    found = done("backup", "--data-dir", source, file)
+    found = run_for_json("backup", "--data-dir", source, file)
     assert (found["index"], found["done"], found["holds"], found["sessions"]) == (5, 1, 0, 1)
     summary = found["source"]
     assert (summary["unconfirmed_entries"], summary["known_missing_entries"]) == (1, 7)
@@ -93,7 +79,7 @@ def test_an_uncommitted_completion_is_kept_and_the_source_is_unchanged(
     )
     config.write_text(f"cluster: test\ndata_dir: ./data\nincarnation: 1\nnodes:\n{''.join(rows)}")
     options = "--holds", "drop", "--config", config
-    from_file = done("restore", file, *options, "--node", "n1")
+    from_file = run_for_json("restore", file, *options, "--node", "n1")
     result = run("restore", source, *options, "--node", "n2")
     assert from_file["sha256"] in result.stdout, "the two nodes form one cluster"
     for words in ("replaying 5 log entries", "can be granted again", "They are included"):
