@@ -1,4 +1,4 @@
-"""The simulator is deterministic, its fixed seeds are valid on the product as it is, and new seeds are tried each time."""
+"""The simulator is deterministic, and its fixed seeds are valid on the product as it is. `make torture` tries new ones."""
 
 from __future__ import annotations
 
@@ -71,14 +71,6 @@ def test_a_kept_seed_is_valid(seed: int) -> None:
     """What was valid once, or was found and mended, stays valid."""
     outcome = run(seed, fault_seconds=SECONDS)
     assert outcome.verdict == "valid", outcome.reasons
-
-
-@pytest.mark.slow
-def test_new_seeds_are_valid() -> None:
-    """A seed that nobody has run before, each time. If it fails: `python -m holdfast_jepsen replay SEED`."""
-    seed = int.from_bytes(os.urandom(4), "little")
-    outcome = run(seed, fault_seconds=SECONDS)
-    assert outcome.verdict in ("valid", "unknown"), f"seed {seed}: {outcome.reasons}"
 
 
 def test_the_generator_is_ours() -> None:

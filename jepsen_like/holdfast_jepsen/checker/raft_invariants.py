@@ -335,9 +335,8 @@ class RaftInvariants:
             known.was_leader_in = term
             known.led_since = server.world.now
             self._on_leader(server.name, term)
-            if (
-                known.counts_in != term
-            ):  # else it resumes after a failed quorum check, with the same counts
+            # A leader that resumes after a failed quorum check keeps its counts.
+            if known.counts_in != term:
                 known.counts_in, known.matches, known.counted, known.replaced = term, {}, {}, set()
             self._leader_was_elected(server, term)
             self._leader_is_complete(server)
