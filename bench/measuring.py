@@ -91,6 +91,12 @@ def busy_seconds() -> float:
     return (user + nice + system + irq + soft_irq) / TICKS_PER_SECOND
 
 
+def stolen_seconds() -> float:
+    """Return the total time for which a hypervisor withheld a core from this machine."""
+    with Path("/proc/stat").open() as file:
+        return int(file.readline().split()[8]) / TICKS_PER_SECOND
+
+
 # -- cycles ----------------------------------------------------------------------------------------
 
 

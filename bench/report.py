@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from measuring import DISTURBED_CORES, FOLDER
-from rounds import compute_ratio
+from rounds import STOLEN_CORES_MAX, compute_ratio
 
 PAGE = FOLDER.parent / "docs" / "internals" / "performance.md"
 README = FOLDER.parent / "README.md"
@@ -156,6 +156,10 @@ def list_caveats(results: dict[str, Part]) -> Iterator[str]:
         yield f"Only a quick, approximate run measured {', '.join(quick)}."
     for name, part in results.items():
         rows = [each for row in part.get("comparisons", {}).values() for each in row.values()]
+        if (
+            cores := max((each.get("stolen_cores", 0) for each in rows), default=0)
+        ) > STOLEN_CORES_MAX:
+            yield f"The hypervisor took up to {cores:.2f} cores during `{name}`."
         # The delaying relay and strace count as other programs.
         rows = [
             each for each in rows if each not in part["comparisons"].get("delayed", {}).values()

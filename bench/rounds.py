@@ -1,7 +1,8 @@
 """Run the contenders of a comparison in interleaved rounds, and summarize their windows.
 
 All servers run throughout, and one contender at a time has load. The order reverses in each round, so that a drift of the machine
-affects all alike. A ratio is the median of the ratios within each round.
+affects all alike. A ratio is the median of the ratios within each round. A round is repeated for all contenders if a hypervisor
+took CPU time from any of them, because that can multiply a latency by a hundred.
 """
 
 from __future__ import annotations
@@ -14,11 +15,19 @@ import signal
 import statistics
 import sys
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
-from measuring import FOLDER, busy_seconds, family, percentile, say, tree_cpu_seconds
+from measuring import (
+    FOLDER,
+    busy_seconds,
+    family,
+    percentile,
+    say,
+    stolen_seconds,
+    tree_cpu_seconds,
+)
 from peers import Server
 
 START_DELAY_SECONDS: Final = 0.03
@@ -26,6 +35,8 @@ START_DELAY_SECONDS: Final = 0.03
 LATE_SECONDS_MAX: Final = 120.0
 """How long after the end of its window a load may respond; the first window includes the start of its processes."""
 RESPONSE_BYTES_MAX: Final = 2**24
+STOLEN_CORES_MAX: Final = 0.15
+"""The CPU time, in cores, that a hypervisor may take during a window."""
 
 
 class Shape(NamedTuple):
@@ -48,6 +59,7 @@ class Window:
     latencies: list[float] = field(default_factory=list)
     server_cpu: float = 0.0
     other_cpu: float = 0.0
+    stolen_cpu: float = 0.0
 
     @property
     def per_second(self) -> float:
@@ -109,11 +121,13 @@ async def start_workers(
 
 
 async def measure_window(contender: Contender, seconds: float) -> Window:
-    """Run one window, and add the CPU time of the servers and of all other programs."""
+    """Run one window, and add the CPU time of the servers, of all other programs and of the hypervisor."""
     pids = contender.server.pids
     _signal_subprocesses(pids, signal.SIGCONT)
     server_before, busy_before = tree_cpu_seconds(pids), busy_seconds()
+    stolen_before = stolen_seconds()
     window = await contender.load(seconds)
+    window.stolen_cpu = stolen_seconds() - stolen_before
     window.server_cpu = tree_cpu_seconds(pids) - server_before
     window.other_cpu = max(
         0.0, busy_seconds() - busy_before - window.server_cpu - window.client_cpu
@@ -129,29 +143,38 @@ def _signal_subprocesses(pids: Sequence[int], number: signal.Signals) -> None:
             os.kill(pid, number)
 
 
-def schedule_rounds(names: Sequence[str], rounds: int) -> Iterator[str]:
-    for number in range(rounds):
-        yield from reversed(names) if number % 2 else names
+async def measure_rounds(
+    contenders: Mapping[str, Contender], rounds: int, seconds: float
+) -> list[dict[str, Window]]:
+    """Measure until enough rounds are undisturbed, at most twice as many, and return the least disturbed ones in order."""
+    measured: list[tuple[float, dict[str, Window]]] = []
+    for number in range(2 * rounds):
+        names = reversed(list(contenders)) if number % 2 else contenders
+        windows = {name: await measure_window(contenders[name], seconds) for name in names}
+        measured.append((max(each.stolen_cpu / each.seconds for each in windows.values()), windows))
+        if sum(stolen <= STOLEN_CORES_MAX for stolen, _ in measured) == rounds:
+            break
+    kept = sorted(range(len(measured)), key=lambda number: measured[number][0])[:rounds]
+    return [measured[number][1] for number in sorted(kept)]
 
 
 async def compare(
     title: str, contenders: Mapping[str, Contender], rounds: int, seconds: float
 ) -> dict[str, Any]:
     """Warm up and measure the contenders, and return a summary of each by name."""
-    windows: dict[str, list[Window]] = {name: [] for name in contenders}
     try:
         for contender in contenders.values():
             await measure_window(contender, min(seconds, 1.0))
-        for name in schedule_rounds(list(contenders), rounds):
-            windows[name].append(await measure_window(contenders[name], seconds))
+        measured = await measure_rounds(contenders, rounds, seconds)
     finally:
         for contender in contenders.values():
             _signal_subprocesses(contender.server.pids, signal.SIGCONT)
-    summaries = {name: summarize(each) for name, each in windows.items()}
+    summaries = {name: summarize([each[name] for each in measured]) for name in contenders}
     for name, each in summaries.items():
         say(
             f"{title:24} {name:12} {each['per_second']:7,.0f} cycles/s, "
-            f"CPU {each['client_us']:5.0f} + {each['server_us']:5.0f} µs, {each['client_mib']:3.0f} MiB"
+            f"CPU {each['client_us']:5.0f} + {each['server_us']:5.0f} µs, {each['client_mib']:3.0f} MiB, "
+            f"{each['stolen_cores']:.2f} cores stolen"
         )
     return summaries
 
@@ -173,6 +196,7 @@ def summarize(windows: Sequence[Window]) -> dict[str, Any]:
         "server_us": round(sum(each.server_cpu for each in windows) / cycles * 1e6, 1),
         "client_mib": median(lambda each: each.client_mib),
         "other_cores": median(lambda each: each.other_cpu / each.seconds),
+        "stolen_cores": round(max(each.stolen_cpu / each.seconds for each in windows), 2),
     }
     if latencies := sorted(latency for each in windows for latency in each.latencies):
         summary["samples"] = len(latencies)

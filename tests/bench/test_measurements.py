@@ -39,6 +39,26 @@ def test_the_gap_of_a_failover_covers_the_whole_fault(grants: list[float], gap: 
     assert failover.longest_gap(grants, 10, 15) == gap
 
 
+@pytest.mark.parametrize(
+    ("stolen", "kept"),
+    [([0, 0, 0], [0, 1]), ([0, 0.9, 0.1, 0], [0, 2]), ([0.9, 0.3, 0.8, 0.2, 0], [1, 3])],
+)
+async def test_a_round_is_repeated_for_all_if_the_hypervisor_disturbed_one(
+    stolen: list[float], kept: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    import rounds
+
+    async def measure_window(contender, seconds):
+        number, cores = next(contender)
+        return rounds.Window(number, seconds, 0.0, stolen_cpu=cores * seconds)
+
+    monkeypatch.setattr(rounds, "measure_window", measure_window)
+    contenders = {"calm": enumerate([0] * 5), "disturbed": enumerate(stolen)}
+    measured = await rounds.measure_rounds(contenders, 2, 3.0)
+    for name in contenders:
+        assert [each[name].cycles for each in measured] == kept
+
+
 def test_a_run_of_the_simulator_without_invariants_is_a_whole_one() -> None:
     """The same events, and the same verdict, as with them."""
     import simulator

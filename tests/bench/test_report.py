@@ -57,6 +57,12 @@ def test_the_terminal_names_missed_targets_and_disturbed_runs(report: Any) -> No
     assert "Other programs used up to 0.40 cores during `shapes`." in text
 
 
+def test_cpu_time_that_the_hypervisor_took_is_named(report: Any) -> None:
+    assert "hypervisor" not in report.render_terminal({"shapes": shapes()})
+    stolen = shapes(redis=summary(200, 200) | {"stolen_cores": 0.9})
+    assert "took up to 0.90 cores during `shapes`." in report.render_terminal({"shapes": stolen})
+
+
 def test_a_repeated_part_keeps_the_others_even_if_one_fails(
     report: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
