@@ -22,9 +22,7 @@ TTL_SECONDS: Final = 10
 RETAIN_SECONDS: Final = 3_600
 ETCD_LEASE_SECONDS: Final = 3_600
 """Longer than a run, so etcd's workers need not renew their leases."""
-REDIS_RELEASE_SCRIPT: Final = (
-    "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) end return 0"
-)
+REDIS_RELEASE_SCRIPT: Final = "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) else return 0 end"
 
 
 def _holdfast_options(address: dict[str, Any]) -> dict[str, Any]:

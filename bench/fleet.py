@@ -210,7 +210,7 @@ async def measure_fast_paths(run: Run) -> None:
         await run.compare(name, contenders, 9, 1)
     for name, connect_load in (
         ("http", connect_wrk),
-        ("redis-release", lambda server: connect("redis-port", server, SHAPES["processes"])),
+        ("redis-release", lambda server: connect("redis-port", server, SHAPES["tasks"])),
     ):
         general = await run.start_holdfast(environment=switch_off(name, run.directory))
         await run.compare(name, {"on": connect_load(fast), "off": connect_load(general)}, 9, 1)

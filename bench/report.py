@@ -31,7 +31,7 @@ FAST_PATH_LOADS: Final = {
     "direct-stream": "32 processes",
     "short-frames": "32 processes",
     "http": "wrk, 64 connections",
-    "redis-release": "redis-py, 32 processes",
+    "redis-release": "valkey-glide, 256 tasks",
 }
 
 Part = dict[str, Any]

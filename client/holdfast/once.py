@@ -165,7 +165,7 @@ class OnceFunction:
         self, grant: Grant, span: Any, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> Any:
         """Return the result of an earlier attempt in doubt if there is one, or else of the blocking body."""
-        result = NOT_DONE
+        result: object = NOT_DONE
         if grant._recovering is not None:
             result = self._check_recover_result(grant, self._call_recover(args, kwargs))
         _set_span_outcome(span, result)
