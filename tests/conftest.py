@@ -6,6 +6,7 @@ draw constants from the source of every module that is loaded: other ones in eac
 
 from __future__ import annotations
 
+import gc
 import sys
 from pathlib import Path
 
@@ -19,3 +20,9 @@ pytest_plugins = ("servers.postgres", "servers.redis", "servers.cluster")
 settings.register_profile("patient", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("patient")
 providers._get_local_constants = lambda: providers._local_constants
+
+
+def pytest_collection_finish() -> None:
+    """Keep the garbage collector from visiting all modules and test items again and again."""
+    gc.collect()
+    gc.freeze()

@@ -13,6 +13,8 @@ if TYPE_CHECKING:
 
 WITHIN_SECONDS = 60
 """For what another process has to do on a busy machine."""
+HOLD_SECONDS = 0.01
+"""The work under each lock. Without it the load would take all CPU time from the tests beside it."""
 
 
 @contextlib.asynccontextmanager
@@ -24,6 +26,7 @@ async def load(client: holdfast.AsyncClient) -> AsyncIterator[list[int]]:
         while True:
             async with client.lock(f"load/{len(tokens) % 7}", wait=WITHIN_SECONDS) as grant:
                 tokens.append(grant.token)
+                await asyncio.sleep(HOLD_SECONDS)
 
     task = asyncio.ensure_future(work())
     try:
