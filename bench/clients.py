@@ -85,11 +85,6 @@ def connect_redis_port(address: dict[str, Any]) -> Cycle:
     return connect_redis(ports[os.getpid() % len(ports)])
 
 
-async def connect_redis_port_async(address: dict[str, Any]) -> AsyncCycle:
-    """Use valkey-glide on one node of Holdfast."""
-    return await connect_redis_async(address["redis_ports"][0])
-
-
 async def connect_redis_async(port: int) -> AsyncCycle:
     """Use valkey-glide, which multiplexes all tasks on one connection."""
     import glide
@@ -156,7 +151,6 @@ CLIENTS: Final[dict[str, tuple[str, Callable[[Any], Any]]]] = {
     "holdfast-once": ("holdfast.blocking.client", connect_holdfast_once),
     "holdfast-async": ("holdfast", connect_holdfast_async),
     "redis-port": ("redis", connect_redis_port),
-    "redis-port-async": ("glide", connect_redis_port_async),
     "redis": ("redis", connect_redis),
     "redis-async": ("glide", connect_redis_async),
     "etcd": ("peers.etcd_client", connect_etcd),

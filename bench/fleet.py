@@ -1,6 +1,6 @@
 """Measure lock cycles as users run them: in processes, threads and tasks, each cycle under a new key.
 
-    python bench/fleet.py                                    all parts, about thirteen minutes
+    python bench/fleet.py                                    all parts, 13 to 26 minutes
     python bench/fleet.py shapes --shapes processes --quick  one comparison, for a first look
     python bench/fleet.py --baseline CHECKOUT                this tree beside another checkout
 
@@ -53,7 +53,6 @@ FAST_PATHS: Final = {
         ),
     },
     "http": {"holdfast_coordinator.http.server.connections.can_use_fast_path": "lambda: False"},
-    "redis-release": {"holdfast_coordinator.redis.scripts._RELEASE_TOKENS": "[]"},
 }
 """For each fast path, the names to replace to switch it off, and the source of each replacement."""
 
@@ -208,13 +207,8 @@ async def measure_fast_paths(run: Run) -> None:
             "off": connect("holdfast", fast, SHAPES[shape], environment=off),
         }
         await run.compare(name, contenders, 9, 1)
-    for name, connect_load in (
-        ("http", connect_wrk),
-        ("redis-release", lambda server: connect("redis-port", server, SHAPES["tasks"])),
-    ):
-        general = await run.start_holdfast(environment=switch_off(name, run.directory))
-        await run.compare(name, {"on": connect_load(fast), "off": connect_load(general)}, 9, 1)
-        await general.stop()
+    general = await run.start_holdfast(environment=switch_off("http", run.directory))
+    await run.compare("http", {"on": connect_wrk(fast), "off": connect_wrk(general)}, 9, 1)
 
 
 async def measure_baseline(run: Run) -> None:

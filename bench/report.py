@@ -31,7 +31,6 @@ FAST_PATH_LOADS: Final = {
     "direct-stream": "32 processes",
     "short-frames": "32 processes",
     "http": "wrk, 64 connections",
-    "redis-release": "valkey-glide, 256 tasks",
 }
 
 Part = dict[str, Any]
@@ -156,9 +155,7 @@ def list_caveats(results: dict[str, Part]) -> Iterator[str]:
         yield f"Only a quick, approximate run measured {', '.join(quick)}."
     for name, part in results.items():
         rows = [each for row in part.get("comparisons", {}).values() for each in row.values()]
-        if (
-            cores := max((each.get("stolen_cores", 0) for each in rows), default=0)
-        ) > STOLEN_CORES_MAX:
+        if (cores := max((each["stolen_cores"] for each in rows), default=0)) > STOLEN_CORES_MAX:
             yield f"The hypervisor took up to {cores:.2f} cores during `{name}`."
         # The delaying relay and strace count as other programs.
         rows = [

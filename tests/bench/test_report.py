@@ -26,6 +26,7 @@ def report(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Any:
 
 def summary(*rates: int, other_cores: float = 0.0) -> dict[str, Any]:
     costs = {"client_us": 100, "server_us": 200, "client_mib": 30, "other_cores": other_cores}
+    costs["stolen_cores"] = 0
     return {"rates": list(rates), "per_second": sorted(rates)[len(rates) // 2], **costs}
 
 

@@ -11,7 +11,6 @@ from holdfast.table import Acquire, redis_keys
 from holdfast.table.operations import LoadRedisScript
 from holdfast.table.redis_rules import hash_script
 from holdfast_coordinator.redis.protocol import OK, ErrorReply, Reply, StatusReply
-from holdfast_coordinator.redis.scripts import RELEASE_SCRIPTS
 from holdfast_coordinator.redis.view import FOREIGN_LOCK_VALUE
 
 from .conftest import OneNode, Port, Speaker, said, set_elsewhere
@@ -201,23 +200,16 @@ async def test_a_script_logs_once_although_it_runs_twice(say: Speaker, node: One
     assert logs == [{"event": "redis_script_log", "text": "taking 1", "log_level": "warning"}]
 
 
-@pytest.mark.parametrize("script", [*RELEASE_SCRIPTS, RELEASE.encode()])
-@pytest.mark.parametrize("key", ["mine", "native", "hash", "free", "lock-signal:k", b"\xff"])
-async def test_the_release_in_python_equals_the_one_in_lua(script: bytes, key: str | bytes) -> None:
-    """A comment sends the same script to Lua."""
-    results = []
-    for source in (script, script + b" -- in Lua"):
-        node = OneNode()
-        port = Port(node)
-        say = port.connect()
-        await say.pipeline(["SET", "mine", "me"], ["HINCRBY", "hash", "me", 1])
-        node.apply(Acquire(("native",), "native", 5_000))
-        values = ("you", FOREIGN_LOCK_VALUE, "me")
-        replies = [await say("EVAL", source, 2, key, "other", value) for value in values]
-        assert port._services.scripts._cache.popitem()[1].is_release == (source == script)
-        replies += [await say("EVAL", source, count, key) for count in (0, 1)]
-        results.append((replies, node.submitted))
-    assert results[0] == results[1]
+async def test_the_release_script_deletes_no_lock_of_another_holder(
+    say: Speaker, node: OneNode
+) -> None:
+    await say("SET", "mine", "me")
+    node.apply(Acquire(("native",), "native", 5_000))
+    for key in ("mine", "native", "free"):
+        assert await say("EVAL", RELEASE, 1, key, "you") == 0
+    refusal = await say("EVAL", RELEASE, 1, "native", FOREIGN_LOCK_VALUE)
+    assert isinstance(refusal, ErrorReply)
+    assert await say("EXISTS", "mine", "native") == 2
 
 
 async def test_a_script_is_one_operation(say: Speaker, node: OneNode) -> None:

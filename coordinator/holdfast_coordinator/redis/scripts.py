@@ -2,16 +2,13 @@
 
 SCRIPT LOAD stores a script in the lock table, so every node knows it. EVAL only caches it on one node: another node answers
 NOSCRIPT, like a restarted Redis, and the client sends the source.
-
-The standard release script makes up half of all requests, so it runs in Python. A test holds that equal to running it in Lua.
 """
 
 from __future__ import annotations
 
-import re
 from collections import OrderedDict
 from functools import cached_property
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final
 
 from holdfast.table.levels import REDIS_KEYS_LEVEL
 from holdfast.table.operations import FlushRedisScripts, LoadRedisScript
@@ -22,7 +19,6 @@ from holdfast_coordinator.redis.commands import execute_command
 from holdfast_coordinator.redis.errors import CommandError, RequestRefused
 from holdfast_coordinator.redis.lua.runtime import LuaSandbox, ScriptUsage
 from holdfast_coordinator.redis.protocol import OK, Reply
-from holdfast_coordinator.redis.values import read_string
 
 if TYPE_CHECKING:
     from holdfast_coordinator.redis.view import KeyspaceView
@@ -33,38 +29,12 @@ CACHED_SCRIPTS_MAX: Final = 256
 COMPILE_WORK_PER_BYTE: Final = 2
 """The work (see `view.WORK_MAX`) that a request is charged for each byte that it compiles."""
 
-RELEASE_SCRIPTS: Final = (
-    b"if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) else return 0 end",
-    b"""local token = redis.call('get', KEYS[1])
-    if not token or token ~= ARGV[1] then return 0 end
-    redis.call('del', KEYS[1])
-    return 1""",
-)
-"""The standard lock release scripts, from the Redis documentation and from redis-py."""
-
-
-def _split_into_tokens(source: bytes) -> list[bytes]:
-    """Return the tokens of a valid script, so that layout and the choice of quotes make no difference."""
-    return re.findall(
-        rb"'[^']*'|\w+|\S", source.replace(b'"get"', b"'get'").replace(b'"del"', b"'del'")
-    )
-
-
-_RELEASE_TOKENS: Final = [_split_into_tokens(each) for each in RELEASE_SCRIPTS]
-
-
-class CompiledScript(NamedTuple):
-    """The bytecode of a script, and whether it is one of the `RELEASE_SCRIPTS`."""
-
-    bytecode: bytes
-    is_release: bool
-
 
 class ScriptRunner:
     """The runner of a node's Lua scripts, with an LRU cache of their bytecode by SHA-1."""
 
     def __init__(self) -> None:
-        self._cache: OrderedDict[str, CompiledScript] = OrderedDict()
+        self._cache: OrderedDict[str, bytes] = OrderedDict()
         self._flushes = 0
 
     @cached_property
@@ -79,15 +49,12 @@ class ScriptRunner:
                 "ERR Number of keys can't be greater than number of args, or negative"
             )
         if request[0].upper() == b"EVAL":
-            script: CompiledScript | None = self._compile(view, request[1])
+            bytecode: bytes | None = self._compile(view, request[1])
         else:
-            script = self._find(view, request[1])
-        if script is None:
+            bytecode = self._find(view, request[1])
+        if bytecode is None:
             view.needs_fresh_table = True
             raise CommandError("NOSCRIPT No matching script. Please use EVAL.")
-        if script.is_release and 0 < key_count < len(arguments):
-            name = arguments[0]
-            return int(read_string(view, name) == arguments[key_count] and view.delete(name))
 
         def run_command(words: list[bytes]) -> Reply:
             if not words:
@@ -98,9 +65,7 @@ class ScriptRunner:
 
         database, view.script_usage = view.database, view.script_usage or ScriptUsage()
         try:
-            return self._sandbox.run(
-                script.bytecode, key_count, arguments, run_command, view.script_usage
-            )
+            return self._sandbox.run(bytecode, key_count, arguments, run_command, view.script_usage)
         finally:
             view.database = database  # SELECT in a script ends with it
 
@@ -125,16 +90,16 @@ class ScriptRunner:
                 return OK
         raise RequestRefused(f"ERR SCRIPT {quote_argument(option)} is not supported in this form")
 
-    def _find(self, view: KeyspaceView, name: bytes) -> CompiledScript | None:
+    def _find(self, view: KeyspaceView, name: bytes) -> bytes | None:
         self._follow_flushes(view)
         digest = _normalize_digest(name)
-        if (script := self._cache.get(digest)) is not None:
+        if (bytecode := self._cache.get(digest)) is not None:
             self._cache.move_to_end(digest)
-            return script
+            return bytecode
         source = view.state.redis.scripts.get(digest)
         return None if source is None else self._compile(view, source)
 
-    def _compile(self, view: KeyspaceView, source: bytes) -> CompiledScript:
+    def _compile(self, view: KeyspaceView, source: bytes) -> bytes:
         if len(source) > SCRIPT_BYTES_MAX:
             raise RequestRefused(
                 f"ERR the script has {len(source)} bytes; at most {SCRIPT_BYTES_MAX} bytes are allowed"
@@ -143,9 +108,7 @@ class ScriptRunner:
         digest = hash_script(source)
         if digest not in self._cache:
             view.charge(COMPILE_WORK_PER_BYTE * len(source))
-            self._cache[digest] = CompiledScript(
-                self._sandbox.compile(source), _split_into_tokens(source) in _RELEASE_TOKENS
-            )
+            self._cache[digest] = self._sandbox.compile(source)
             if len(self._cache) > CACHED_SCRIPTS_MAX:
                 self._cache.popitem(last=False)
         self._cache.move_to_end(digest)
