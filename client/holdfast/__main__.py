@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import atexit
+import gc
 import importlib
 import importlib.util
 import signal
@@ -20,6 +22,8 @@ def main() -> None:
                 f"Install it with: {install_command('cli')} (to run nodes as well: {install_command('server')})"
             )
         )
+    # The interpreter's last collection would visit every imported object, which takes up to a fifth of a second.
+    atexit.register(gc.freeze)
     try:
         from holdfast.cli.app import command
 
