@@ -18,6 +18,7 @@ import pytest
 import holdfast
 from holdfast.stores.address import capabilities_of
 from holdfast_jepsen.raw_calls import RawResponse, raw_call
+from servers.cluster import run_cluster
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
@@ -48,6 +49,12 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     metafunc.parametrize(
         "store", [pytest.param(each, marks=marks.get(each, [])) for each in names], scope="function"
     )
+
+
+@pytest.fixture(scope="package")
+def cluster_endpoints(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    """One cluster for all modules of this folder."""
+    yield from run_cluster(tmp_path_factory)
 
 
 @pytest.fixture

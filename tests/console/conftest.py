@@ -22,7 +22,7 @@ WAIT_MS = 60_000
 """For what a page must show. It asks every two seconds."""
 
 
-@pytest_asyncio.fixture(scope="session", loop_scope="session")
+@pytest_asyncio.fixture(scope="package", loop_scope="session")
 async def browser() -> AsyncIterator[Browser]:
     if program() is None:
         cannot_run("chromium", "there is none on the PATH")
@@ -31,13 +31,13 @@ async def browser() -> AsyncIterator[Browser]:
         yield browser
 
 
-@pytest_asyncio.fixture(scope="session", loop_scope="session")
+@pytest_asyncio.fixture(scope="package", loop_scope="session")
 async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[LocalCluster]:
     async with LocalCluster(tmp_path_factory.mktemp("console")) as cluster:
         yield cluster
 
 
-@pytest_asyncio.fixture(scope="session", loop_scope="session")
+@pytest_asyncio.fixture(scope="package", loop_scope="session")
 async def scene(cluster: LocalCluster) -> AsyncIterator[Scene]:
     async with Scene(cluster.url("n1")) as scene:
         yield scene

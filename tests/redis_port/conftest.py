@@ -273,7 +273,7 @@ async def _have_first_lead(cluster: LocalCluster) -> None:
                 await done.read()
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """Tests share it, so each uses keys of its own."""
     loop = asyncio.new_event_loop()

@@ -41,7 +41,7 @@ def libraries(request: pytest.FixtureRequest) -> Libraries:
     return Libraries(cache.mkdir("lock-clients"))
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def faults(cluster: Cluster, libraries: Libraries) -> Iterator[dict[Story, str]]:
     """Of every client, all at once, at two nodes. When each of them holds a lock, the node that leads is killed."""
     running = {story: libraries.start(story, cluster.following) for story in STORIES}

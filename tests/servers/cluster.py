@@ -1,4 +1,7 @@
-"""A real three-node cluster for a whole test run, on an event loop of its own: `cluster_endpoints` are its addresses."""
+"""A real three-node cluster that several tests share, on an event loop of its own.
+
+It does not last for the whole run, because idle nodes would take CPU time from all later tests.
+"""
 
 from __future__ import annotations
 
@@ -15,9 +18,14 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def cluster_endpoints(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """`http://127.0.0.1:...,...`. Tests share it, so each uses keys of its own and leaves the nodes alone."""
+    yield from run_cluster(tmp_path_factory)
+
+
+def run_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    """Yield the endpoints of a running cluster, for a fixture of any scope."""
     loop = asyncio.new_event_loop()
     thread = threading.Thread(target=loop.run_forever, name="cluster")
     thread.start()
