@@ -96,6 +96,15 @@ def celery_task(base: type, **options: object) -> Call:
     return lambda hf, key, _, on_grant: functools.partial(task_for(hf), key, on_grant)
 
 
+locked_task = celery_task(celery.LockedTask, lock="{key}")
+once_task = celery_task(
+    celery.OnceTask,
+    once="{key}",
+    once_payload=(),
+    once_recover=lambda key, on_grant: holdfast.NOT_DONE,
+)
+
+
 def acquire_lock(
     hf: holdfast.Client, key: str, wait: float, on_grant: Callable[[], object]
 ) -> Callable[[], None]:
@@ -244,7 +253,7 @@ def sweep_blocking(
                 with other.lock(key, wait=patience):
                     pass
             except (holdfast.InDoubt, holdfast.AlreadyDone):
-                pass  # the attempt of `once` has ended
+                assert call in (once, once_task)
             except holdfast.NotAcquired:
                 return True
             call(hf, key, patience, lambda: None)()

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-import holdfast
-from holdfast.contrib.celery import LockedTask, OnceTask
 from interruption import blocking_sweeps as sweeps
 
 pytestmark = sweeps.IGNORE_ABANDONED_OBJECTS
@@ -19,17 +17,8 @@ pytestmark = sweeps.IGNORE_ABANDONED_OBJECTS
         (sweeps.acquire_lock, False),
         (sweeps.locked, False),
         (sweeps.once, False),
-        pytest.param(sweeps.celery_task(LockedTask, lock="{key}"), False, id="LockedTask"),
-        pytest.param(
-            sweeps.celery_task(
-                OnceTask,
-                once="{key}",
-                once_payload=(),
-                once_recover=lambda key, on_grant: holdfast.NOT_DONE,
-            ),
-            False,
-            id="OnceTask",
-        ),
+        pytest.param(sweeps.locked_task, False, id="LockedTask"),
+        pytest.param(sweeps.once_task, False, id="OnceTask"),
     ],
 )
 def test_an_interrupt_at_any_step_strands_no_lock(call: sweeps.Call, waits: bool) -> None:

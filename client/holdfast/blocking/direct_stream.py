@@ -57,6 +57,7 @@ STREAM_ERRORS: Final = (OSError, WebSocketException, ValueError, LookupError, Ty
 _SILENT_LOGGER: Final = logging.Logger("holdfast.websocket", logging.CRITICAL)
 """The logger for the library, whose debug messages would show the credential."""
 
+# A frame mask is sent in the clear and protects no secret; aiohttp also draws it from `random`.
 _random_bits: Final = random.Random().getrandbits  # noqa: S311 - frame masks  # nosec B311
 _pack: Final = msgspec.msgpack.encode
 _unpack: Final = msgspec.msgpack.Decoder().decode

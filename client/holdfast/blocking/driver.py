@@ -137,7 +137,7 @@ class BlockingDriver:
         return True
 
     def finish_release(self, grant: Grant, level: int) -> None:
-        """Finish, in the background, an interrupted release of the given level of a grant. This is safe to repeat."""
+        """Finish, in the background, an interrupted release at reentrancy depth `level`. This is safe to repeat."""
         self._thread.call_soon(partial(grant._session.release_in_background, level=level), grant)
 
     def complete(self, grant: Grant, result: str, retain_ms: int, keys: list[str] | None) -> None:

@@ -302,7 +302,7 @@ class Session:
         self.release_in_background(grant)
 
     def release_in_background(self, grant: Grant, level: int = 1) -> None:
-        """Leave a level of a grant whose thread was interrupted, however far its own release had come."""
+        """Finish an interrupted release at reentrancy depth `level`. Only depth 1 releases the lock."""
         if level > 1:
             grant._entries = min(grant._entries, level - 1)
             return
