@@ -191,6 +191,11 @@ class Acquirer:
         ):
             session.release_late_grant(granted.token)
             return None
+        if (
+            self._sessions.is_closed
+        ):  # the closing client has already listed the holds that it must keep
+            session.release_unused(grant)
+            return None
         session.register_hold(grant)
         session.start_monitoring(grant)
         return grant

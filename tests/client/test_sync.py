@@ -118,7 +118,8 @@ def test_losing_is_told_and_raised(threaded_cluster: Any) -> None:
             assert told.wait(50)
             assert grant.remaining() == 0.0
             assert grant.lost_reason == "for a test"
-        assert hf.acquire_lock("k")
+        assert not hf.acquire_lock("k"), "a lost lock is left to expire"
+        assert hf.acquire_lock("another")
 
 
 class Interrupted(BaseException):

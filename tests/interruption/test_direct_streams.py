@@ -256,6 +256,47 @@ def test_a_session_that_changes_at_any_step_leaves_no_false_hold(cluster, hf, ch
     assert len(sessions) == 1
 
 
+def test_once_runs_one_body_if_the_session_ends_at_any_step(hf, other):
+    bodies = []
+
+    def charging(client):
+        @client.once("{key}", wait=0)
+        def charge(key: str) -> None:
+            bodies.append(key)
+
+        return charge
+
+    def end_session(_):
+        session = hf._thread.client._sessions._shared
+        on_loop(hf, session.expire_locally)
+        cycle(other, "round trip")
+
+    def call(step):
+        with suppress(holdfast.LockLost, holdfast.NotAcquired):
+            charge(f"k{step}")
+
+    charge, redeliver = charging(hf), charging(other)
+    for step in at_every_step(call, end_session):
+        with suppress(holdfast.NotAcquired):
+            redeliver(f"k{step}")
+        assert bodies.count(f"k{step}") <= 1
+        cycle(hf, "warm")
+        cycle(hf, "warm")
+
+
+def test_a_grant_that_arrives_while_the_client_closes_is_not_delivered(cluster, other):
+    def close_and_grant(session, *arguments):
+        hf._sessions.is_closed = True
+        return register(session, *arguments)
+
+    with holdfast.connect_sync(cluster.urls, ttl=TTL_SECONDS, stream=False) as client:
+        hf = client._ensure_loop_thread().client
+        register, hf._acquirer._register_grant = hf._acquirer._register_grant, close_and_grant
+        with pytest.raises(holdfast.ClientClosed):
+            cycle(client, "k")
+    assert_is_free_or_done(other, "k")
+
+
 @pytest.mark.parametrize("call", [cycle, completing_cycle])
 @pytest.mark.parametrize("lost_exchange", [1, 2])
 def test_a_lost_response_is_asked_for_again(hf, other, monkeypatch, call, lost_exchange):

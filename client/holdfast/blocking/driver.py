@@ -103,8 +103,9 @@ class BlockingDriver:
             grant = self._acquirer.create_grant(session, first, options, holder)
             session.register_hold(grant)
             session.ids.mark_settled(request_id)
-            if self._thread.is_stopped or not session.is_healthy():
-                self._thread.run_coroutine(session.report_missed_changes(grant))
+            is_certain = not self._thread.is_stopped and session.is_healthy()
+            if not (is_certain or self._thread.run_coroutine(session.confirm_grant(grant))):
+                return self._acquire_on_loop(keys, options, holder)
         except BaseException:
             if request_ids and (grant is not None or request_ids[0] in session.ids.unsettled):
                 self._thread.call_soon(partial(session.undo_acquire, request_ids[0]), grant)

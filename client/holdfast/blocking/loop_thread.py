@@ -185,6 +185,7 @@ class LoopThread:
         time 1  if the lock were released now, another worker would capture it too, and see a clean end before it
         time 2  the thread finishes its capture
         """
+        self.client._sessions.is_closed = True
         working = self.client._holds.held_by_running_threads(closing)
         if working:
             self.client._sessions.held_by_running_threads = frozenset(

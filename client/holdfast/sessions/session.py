@@ -281,12 +281,14 @@ class Session:
         if keeper.is_at_risk:
             keeper.notify_at_risk(grant)
 
-    async def report_missed_changes(self, grant: Grant) -> None:
-        """Apply a loss or a warning to a grant that another thread registered at that very moment."""
-        if self.ended.done():
-            self.mark_lost(grant, LossCode.SESSION_ENDED, self.ended.result())
-        else:
-            self.start_monitoring(grant)
+    async def confirm_grant(self, grant: Grant) -> bool:
+        """Return whether a grant that another thread has just registered may be used, and release it otherwise."""
+        if self.ended.done() or self._now() >= self.lease.deadline:
+            self.begin_release(grant)
+            self.release_late_grant(grant.token)
+            return False
+        self.start_monitoring(grant)
+        return True
 
     def undo_acquire(self, request_id: int, grant: Grant | None) -> None:
         """Withdraw an acquire whose thread was interrupted, however far it had come."""
@@ -496,7 +498,7 @@ class Session:
     def end(
         self, reason: str, *, code: LossCode = LossCode.SESSION_ENDED, close: bool = True
     ) -> None:
-        """End the session locally, losing all its holds; with `close`, also close it at the cluster."""
+        """End the session locally, losing all its holds; with `close`, also close it at the cluster if it had none."""
         if self.ended.done():
             return
         self.ended.set_result(reason)
@@ -504,9 +506,10 @@ class Session:
         for sent in self._waits:
             sent.fail_with_no_response("the session ended while waiting for the lock")
         self._background.cancel_all()
-        for grant in list(self._holds.values()):
+        holds = list(self._holds.values())
+        for grant in holds:
             self.mark_lost(grant, code, reason)
-        if close:
+        if close and not holds:  # a close would free their keys under running work
             self._callbacks.spawn(self._close(self.lease.ttl), "close")
 
     def mark_lost(self, grant: Grant, code: LossCode, reason: str) -> None:
@@ -607,4 +610,4 @@ class Session:
         message = (
             f" ({failed} attempts failed, last: {self._keeper.last_failure})" if failed else ""
         )
-        self.end(LEASE_EXPIRED_MESSAGE + message, code=LossCode.NOT_RENEWED, close=not self._holds)
+        self.end(LEASE_EXPIRED_MESSAGE + message, code=LossCode.NOT_RENEWED)
