@@ -22,7 +22,7 @@ from typing import Final
 
 from measuring import say
 
-from holdfast.serialization.digest import DIGEST_CHARACTERS
+from holdfast.once.serialization.digest import DIGEST_CHARACTERS
 from holdfast.table import Entry, Machine
 from holdfast.table.levels import HIGHEST_LEVEL
 from holdfast.table.records import Closure

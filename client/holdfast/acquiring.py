@@ -19,7 +19,7 @@ from holdfast.connection.transport import Response
 from holdfast.errors import BadRequest, ClientClosed, SessionLost, UnknownOutcome, Unreachable
 from holdfast.keys import describe_keys, invalid_key_reason
 from holdfast.options import DEFAULTS, AttemptOptions
-from holdfast.results.granted import Granted
+from holdfast.results.granted import GrantResponse
 from holdfast.runtime.contexts import TaskAndThreadNames
 from holdfast.sessions.lease import HoldTimeLimit
 
@@ -51,7 +51,7 @@ class BegunAcquire(NamedTuple):
     request_id: int
     context: str
     started_at: float
-    first: Granted | FirstAttempt | None
+    first: GrantResponse | FirstAttempt | None
 
 
 class Acquirer:
@@ -145,7 +145,7 @@ class Acquirer:
                 if recorder is not None and wait_until > now:
                     request = recorder.trace_wait(request, keys)
                 response = await request
-                if isinstance(response, Granted):
+                if isinstance(response, GrantResponse):
                     grant = self._register_grant(session, response, options, holder)
                     if grant is not None:
                         return grant
@@ -182,7 +182,7 @@ class Acquirer:
         return True
 
     def _register_grant(
-        self, session: Session, granted: Granted, options: LockOptions, holder: object
+        self, session: Session, granted: GrantResponse, options: LockOptions, holder: object
     ) -> Grant | None:
         """Create and register a grant; if it arrived after the session ended, release it and return None."""
         grant = self.create_grant(session, granted, options, holder)
@@ -201,7 +201,7 @@ class Acquirer:
         return grant
 
     def create_grant(
-        self, session: Session, granted: Granted, options: LockOptions, holder: object
+        self, session: Session, granted: GrantResponse, options: LockOptions, holder: object
     ) -> Grant:
         """Create a grant from the cluster's response, without registering it. Safe from any thread."""
         lease, hooks = session.lease, self._settings.hooks

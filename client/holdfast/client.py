@@ -27,7 +27,6 @@ from holdfast.decorator import (
     OnHeld,
     P,
     R,
-    function_name,
     on_held_timeout,
     warn_if_in_doubt,
     wrap_coroutine_in_lock,
@@ -51,6 +50,7 @@ from holdfast.options import (
 from holdfast.runtime import forks
 from holdfast.runtime.contexts import ThreadHolderIdentity
 from holdfast.runtime.event_loop import EventLoopBinding
+from holdfast.runtime.functions import function_name
 from holdfast.sessions.caller_requests import AcquireRecord, record_acquire
 from holdfast.sessions.holds import HoldRegistry, log_nothing_released
 from holdfast.sessions.pool import SessionPool

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn
 from holdfast.errors import LockLost, LossCode, NotEnoughTime
 from holdfast.exits import is_work_failure
 from holdfast.keys import describe_keys
-from holdfast.results.granted import Granted
-from holdfast.runtime.forks import fork_counter
+from holdfast.results.granted import GrantResponse
+from holdfast.runtime.forks import count_forks
 from holdfast.sessions.lease import MARGIN_FRACTION, MARGIN_SECONDS, RENEW_FRACTION
 
 if TYPE_CHECKING:
@@ -119,12 +119,12 @@ class Grant:
         hooks: Hooks,
     ) -> None:
         known = previous_by_key, previous_horizon, checkpoint_by_key, limit
-        granted = Granted(0.0, 0.0, token, fences, keys, mode, *known)
+        granted = GrantResponse(0.0, 0.0, token, fences, keys, mode, *known)
         self._init_from_response(granted, lease, bound, clock, holder, hooks)
 
     def _init_from_response(
         self,
-        granted: Granted,
+        granted: GrantResponse,
         lease: Lease,
         bound: HoldTimeLimit | None,
         clock: Clock,
@@ -154,7 +154,7 @@ class Grant:
         self._lost: tuple[LossCode, str] | None = None
         self._cancel_bodies: list[Callable[[], object]] = []
         self._entries = 1  # the nesting depth of a reentrant lock
-        self._forks = fork_counter.forks
+        self._forks = count_forks()
         self._checkpoint_number = 0  # the sequence number of the last checkpoint
         self._outcome: ReleaseOutcome | None = None  # reported with the release
         self._is_attempt = self._is_unclean_on_error = False
@@ -248,7 +248,7 @@ class Grant:
         Returns:
             A lower bound in seconds. It is 0.0 if the hold is uncertain or over, and in a forked child.
         """
-        if self._state != "held" or fork_counter.forks != self._forks:
+        if self._state != "held" or count_forks() != self._forks:
             return 0.0
         now = self._clock.now()
         left = self._lease.remaining(now)
@@ -331,7 +331,7 @@ class Grant:
     def _loss_code_and_reason(self) -> tuple[LossCode, str] | None:
         if self._state != "held":
             return self._lost
-        if fork_counter.forks != self._forks:
+        if count_forks() != self._forks:
             return LossCode.FORKED, "this process was forked from the one that holds the lock"
         now = self._clock.now()
         if now >= self._lease.deadline:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 import holdfast
-from holdfast.decorator import KeyTemplates
+from holdfast.key_templates import KeyTemplates
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator

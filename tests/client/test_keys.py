@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 import holdfast
-from holdfast.decorator import KeyTemplates
+from holdfast.key_templates import KeyTemplates
 from holdfast.keys import invalid_key_reason
 from holdfast.protocol import bodies
 from holdfast.protocol import operations as requests

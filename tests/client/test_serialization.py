@@ -18,9 +18,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from holdfast.decorator import KeyTemplates
-from holdfast.serialization.digest import ArgumentHasher
-from holdfast.serialization.results import CONVERSION_ERRORS, ResultCodec
+from holdfast.key_templates import KeyTemplates
+from holdfast.once.serialization.digest import ArgumentHasher
+from holdfast.once.serialization.results import CONVERSION_ERRORS, ResultCodec
 
 T = TypeVar("T")
 ChargeId = NewType("ChargeId", str)

@@ -24,7 +24,6 @@ from holdfast.decorator import (
     OnHeld,
     P,
     R,
-    function_name,
     on_held_timeout,
     warn_if_in_doubt,
     wrap_function_in_lock,
@@ -44,6 +43,7 @@ from holdfast.options import (
 )
 from holdfast.runtime import forks
 from holdfast.runtime.contexts import ThreadHolderIdentity
+from holdfast.runtime.functions import function_name
 from holdfast.runtime.threads import new_caller_local
 from holdfast.sessions import holds
 from holdfast.sessions.caller_requests import record_acquire
@@ -400,8 +400,8 @@ class Client(BlockingClusterCalls):
 
     def _loop_thread_if_running(self) -> LoopThread | None:
         """Return the event loop thread if it is running in this process, or None."""
-        thread = None if self._is_closed else self._thread
-        return thread if thread is not None and thread.is_in_this_process else None
+        forks.count_forks()
+        return None if self._is_closed else self._thread
 
     def __reduce__(self) -> tuple[type[Client], tuple[Settings, Callable[[], Ports]]]:
         """Pickle only the settings, so that unpickling creates a separate client without any holds."""
@@ -424,6 +424,7 @@ class Client(BlockingClusterCalls):
 
         Locks of other threads that are still running are left to expire, because those threads cannot be stopped.
         """
+        forks.count_forks()
         self._is_closed = True
         with self._starting:
             thread, self._thread = self._thread, None
@@ -439,8 +440,7 @@ class Client(BlockingClusterCalls):
 
     def _ensure_loop_thread(self) -> LoopThread:
         """Return this process's event loop thread, starting it on first use."""
-        thread = self._thread
-        if thread is not None and thread.is_in_this_process and not self._is_closed:
+        if (thread := self._loop_thread_if_running()) is not None:
             return thread
         with self._starting:
             if self._loop_thread_if_running() is None and not self._is_closed:

@@ -22,12 +22,17 @@ from holdfast import tracing
 from holdfast.acquiring import BegunAcquire
 from holdfast.async_grant import require_held_session, send_completion
 from holdfast.blocking.thread_streams import ThreadStreams
-from holdfast.connection.stream_frames import decode_acquire_outcome, decode_outcome
+from holdfast.connection.stream_frames import (
+    complete_entry,
+    decode_acquire_outcome,
+    decode_outcome,
+    is_acknowledgement,
+    release_entry,
+)
 from holdfast.connection.transport import UnansweredAttempt
 from holdfast.errors import NotAcquired
 from holdfast.options import DEFAULTS
-from holdfast.protocol.stream_wire import COMPLETE, RELEASE
-from holdfast.results.granted import Granted
+from holdfast.results.granted import GrantResponse
 from holdfast.sessions.session import Session
 
 if TYPE_CHECKING:
@@ -94,10 +99,10 @@ class BlockingDriver:
                 return self._acquire_on_loop(keys, options, holder)
             wait = 0.0 if options is DEFAULTS else options.wait_seconds
             entry = session.build_acquire_entry(request_id, keys, wait, context, options)
-            first: Granted | FirstAttempt | None = None
+            first: GrantResponse | FirstAttempt | None = None
             if entry is not None and (sent := self._exchange(entry, now)) is not None:
                 first = _decode_acquire(sent, keys, session.id)
-            if not isinstance(first, Granted) or not session.is_healthy():
+            if not isinstance(first, GrantResponse) or not session.is_healthy():
                 begun = BegunAcquire(session, request_id, context, now, first)
                 return self._acquire_on_loop(keys, options, holder, begun)
             grant = self._acquirer.create_grant(session, first, options, holder)
@@ -127,8 +132,9 @@ class BlockingDriver:
             grant._entries = 0
             if not session.begin_release(grant):
                 return False
-            sent = self._exchange([RELEASE, 0, session.id, grant.token], self._now())
-            if sent is None or sent[0] is None or sent[0][0] != RELEASE:
+            entry = release_entry(session.id, grant.token)
+            sent = self._exchange(entry, self._now())
+            if sent is None or not is_acknowledgement(sent[0], entry):
                 return self._thread.run_coroutine(session.send_release(grant, _decode(sent)))
             if not session.is_open:
                 self._thread.call_soon(Session.end_if_retired_and_idle, session)
@@ -144,11 +150,10 @@ class BlockingDriver:
     def complete(self, grant: Grant, result: str, retain_ms: int, keys: list[str] | None) -> None:
         """Store a checked result and end the hold."""
         session = require_held_session(grant)
-        sent = None
+        entry, sent = complete_entry(session.id, grant.token, result, retain_ms), None
         if keys is None and grant._on_end is None:
-            entry = [COMPLETE, 0, session.id, grant.token, result, retain_ms]
             sent = self._exchange(entry, self._now())
-        if sent is None or sent[0] is None or sent[0][0] != COMPLETE:
+        if sent is None or not is_acknowledgement(sent[0], entry):
             work = send_completion(grant, result, retain_ms, keys, _decode(sent))
             self._thread.run_coroutine(work)
             return
@@ -211,7 +216,9 @@ def _decode(sent: _Sent | None) -> FirstAttempt | None:
     return decode_outcome(response, None, sent_at, endpoint)
 
 
-def _decode_acquire(sent: _Sent, keys: tuple[str, ...], session: str) -> Granted | FirstAttempt:
+def _decode_acquire(
+    sent: _Sent, keys: tuple[str, ...], session: str
+) -> GrantResponse | FirstAttempt:
     response, sent_at, endpoint = sent
     if response is None:
         return UnansweredAttempt(endpoint, sent_at)

@@ -18,7 +18,6 @@ import asyncio
 import atexit
 import functools
 import logging
-import os
 import threading
 import weakref
 from queue import SimpleQueue
@@ -59,7 +58,7 @@ class LoopThread:
     """A background thread with an event loop and an asynchronous client, usable only in the process that created it."""
 
     def __init__(self, settings: Settings, ports: Ports) -> None:
-        self._pid = os.getpid()
+        self._forks = forks.count_forks()
         self.is_stopped: bool = False
         self._calls: set[CrossThreadCall] = set()
         self._has_ended = False
@@ -152,7 +151,7 @@ class LoopThread:
     @property
     def is_in_this_process(self) -> bool:
         """Whether the thread was started by the current process rather than inherited through a fork."""
-        return self._pid == os.getpid()
+        return self._forks == forks.count_forks()
 
     def call_soon(self, what: Callable[[T], object], value: T) -> None:
         """Schedule `what(value)` on the event loop without waiting. Do nothing if the loop has closed."""

@@ -12,7 +12,7 @@ import msgspec
 from holdfast.connection.stream_frames import decode_acquire_outcome, decode_outcome
 from holdfast.connection.transport import FailedAttempt, NoResponse, Response
 from holdfast.protocol.requests import Request
-from holdfast.results.granted import Granted
+from holdfast.results.granted import GrantResponse
 
 if TYPE_CHECKING:
     import asyncio
@@ -83,7 +83,7 @@ class PendingCall(msgspec.Struct, eq=False):
 
     def decode_grant(
         self, result: CallResult, keys: tuple[str, ...], session: str
-    ) -> Granted | Response | FailedAttempt | PendingCall:
+    ) -> GrantResponse | Response | FailedAttempt | PendingCall:
         """Decode the result of an exclusive acquire on the fast path."""
         if not isinstance(result, list):
             return self.decode_outcome(result)

@@ -17,7 +17,7 @@ from holdfast.connection.transport import FailedAttempt, NoResponse, Response
 from holdfast.protocol import bodies, stream_wire
 from holdfast.protocol.requests import CloseSessionBody, RenewBody, Request
 from holdfast.results.closed import Checkpoint
-from holdfast.results.granted import Granted, parse_grant_body
+from holdfast.results.granted import GrantResponse, parse_grant_body
 from holdfast.results.locks import MS_PER_SECOND, Previous
 
 if TYPE_CHECKING:
@@ -82,6 +82,48 @@ def encode_request(request: Request) -> Entry | None:
     return None if entry[2] is None else entry  # every entry needs a session
 
 
+def acquire_entry(
+    session: str,
+    request_id: int,
+    keys: tuple[str, ...],
+    wait_ms: int,
+    settled: int,
+    context: str | None,
+    terms: dict[str, Any] | None,
+) -> Entry | None:
+    """Build the entry of an acquire for the fast path, or return None if `terms`, its further fields, need the general path."""
+    names = keys[0] if len(keys) == 1 else keys
+    entry = [
+        stream_wire.ACQUIRE,
+        0,
+        session,
+        request_id,
+        names,
+        wait_ms,
+        settled or None,
+        None,
+        context,
+    ]
+    if terms and (attempt := terms.pop("attempt", None)) is not None:
+        entry += (*LOCK_OPTION_DEFAULTS, attempt)
+    return None if terms else entry
+
+
+def release_entry(session: str, token: int) -> Entry:
+    """Build the entry of a clean release for the fast path."""
+    return [stream_wire.RELEASE, 0, session, token]
+
+
+def complete_entry(session: str, token: int, result: str, retain_ms: int) -> Entry:
+    """Build the entry that completes all keys of a hold, for the fast path."""
+    return [stream_wire.COMPLETE, 0, session, token, result, retain_ms]
+
+
+def is_acknowledgement(response: object, request: Entry) -> bool:
+    """Return whether the outcome of a call on the fast path reports its success."""
+    return isinstance(response, list) and response[0] == request[0]
+
+
 @functools.cache
 def _unsupported_field_defaults(request_type: type[Request]) -> list[tuple[str, object]]:
     """Return the name and default of each request field that has no position in the stream entry."""
@@ -116,7 +158,7 @@ def decode_outcome(
 
 def decode_acquire_outcome(
     entry: Entry, keys: tuple[str, ...], session: str, sent_at: float, endpoint: str
-) -> Granted | Response | FailedAttempt:
+) -> GrantResponse | Response | FailedAttempt:
     """Convert the response to an exclusive acquire. The grant of a single key needs no response body in between."""
     if entry[0] != stream_wire.ACQUIRE:
         return decode_outcome(entry, None, sent_at, endpoint)
@@ -141,7 +183,7 @@ def decode_acquire_outcome(
             None,
             entry[8] if len(entry) > 8 else None,
         )
-        return tuple.__new__(Granted, parts)  # skips the Python-level constructor
+        return tuple.__new__(GrantResponse, parts)  # skips the Python-level constructor
     except (AttributeError, ValueError, LookupError, TypeError) as error:
         return _unreadable_response_failure(endpoint, error)
 

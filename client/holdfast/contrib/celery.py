@@ -35,15 +35,12 @@ import holdfast
 from holdfast.contrib import process_owner
 from holdfast.contrib._celery_attempt import NoEffect, TaskAttempt
 from holdfast.contrib._intercept import intercept_method
-from holdfast.decorator import (
-    KeyTemplates,
-    current_grant,
-    is_coroutine_or_generator,
-    running_grant,
-)
+from holdfast.decorator import current_grant, running_grant
 from holdfast.exits import is_work_failure
+from holdfast.key_templates import KeyTemplates
 from holdfast.once import RETAIN_SECONDS, OnceFunction, check_store_and_key
 from holdfast.runtime.context import call_with_value
+from holdfast.runtime.functions import is_coroutine_or_generator
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 
-class Granted(NamedTuple):
+class GrantResponse(NamedTuple):
     """The parsed response to a successful acquire, from which a `Grant` is built.
 
     The lease is valid for `remaining` seconds from `sent_at`, the time at which the request was sent.
@@ -33,10 +33,10 @@ class Granted(NamedTuple):
     recovering: int | None = None
 
 
-def parse_grant_body(sent_at: float, body: Mapping[str, Any]) -> Granted:
+def parse_grant_body(sent_at: float, body: Mapping[str, Any]) -> GrantResponse:
     """Parse the body of a successful acquire whose request was sent at `sent_at`."""
     keys = tuple([str(each) for each in body["keys"]])
-    return Granted(
+    return GrantResponse(
         sent_at,
         int(body["remaining_ms"]) / MS_PER_SECOND,
         int(body["token"]),

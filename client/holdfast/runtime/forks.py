@@ -24,17 +24,18 @@ _registered: Final[weakref.WeakSet[Forkable]] = weakref.WeakSet()
 _kept: Final[list[object]] = []
 
 
-class ForkCounter:
-    """A counter of the forks that led to the current process."""
+class _Process:
+    """The id of the current process, and the number of forks that led to it."""
 
-    __slots__ = ("forks",)
-
-    def __init__(self) -> None:
-        self.forks: int = 0
-        """The number of forks since this module was imported. Comparing it detects a fork without the system call of `getpid`."""
+    pid = os.getpid()
+    forks = 0
 
 
-fork_counter: Final = ForkCounter()
+def count_forks() -> int:
+    """Return the number of forks since this module was imported, after resetting the registered objects if there is a new one."""
+    if _Process.pid != os.getpid():
+        _after_fork_in_child()
+    return _Process.forks
 
 
 def register_for_fork_reset(each: Forkable) -> None:
@@ -48,7 +49,8 @@ def prevent_garbage_collection(*inherited: object) -> None:
 
 
 def _after_fork_in_child() -> None:
-    fork_counter.forks += 1
+    _Process.pid = os.getpid()
+    _Process.forks += 1
     for each in list(_registered):
         each._reset_after_fork()
 

@@ -25,7 +25,12 @@ from holdfast.connection.requester import (
     FinalResponse,
     capped_wait_ms,
 )
-from holdfast.connection.stream_frames import LOCK_OPTION_DEFAULTS
+from holdfast.connection.stream_frames import (
+    acquire_entry,
+    complete_entry,
+    is_acknowledgement,
+    release_entry,
+)
 from holdfast.connection.transport import PushTransport, Response
 from holdfast.errors import HoldfastError, LossCode, UnknownOutcome, Unreachable
 from holdfast.grant import LEASE_EXPIRED_MESSAGE, exceeded_time_limit
@@ -33,10 +38,9 @@ from holdfast.keys import describe_keys
 from holdfast.options import DEFAULTS
 from holdfast.protocol import bodies
 from holdfast.protocol.requests import CloseSessionBody, Request
-from holdfast.protocol.stream_wire import ACQUIRE, COMPLETE, RELEASE
-from holdfast.results.granted import Granted, parse_grant_body
+from holdfast.results.granted import GrantResponse, parse_grant_body
 from holdfast.runtime.background import BackgroundTasks
-from holdfast.runtime.forks import fork_counter
+from holdfast.runtime.forks import count_forks
 from holdfast.sessions import session_requests
 from holdfast.sessions.lease import Lease
 from holdfast.sessions.lease_keeper import LeaseKeeper
@@ -161,16 +165,9 @@ class Session:
         settled = self.ids.settled_before(request_id)
         if request_id - settled >= RETAINED_OUTCOMES_MAX:
             return None
-        names = keys[0] if len(keys) == 1 else keys
-        entry = [ACQUIRE, 0, self.id, request_id, names, 0, settled or None, None, context]
-        if options is DEFAULTS:
-            return entry
-        terms = options.body()
-        if (attempt := terms.pop("attempt", None)) is not None:
-            entry += (*LOCK_OPTION_DEFAULTS, attempt)
-        if wait > 0.0:
-            entry[5] = capped_wait_ms(wait)
-        return None if terms else entry  # the entry does not encode any other request field
+        wait_ms = capped_wait_ms(wait) if wait > 0.0 else 0
+        terms = None if options is DEFAULTS else options.body()
+        return acquire_entry(self.id, request_id, keys, wait_ms, settled, context, terms)
 
     async def acquire(
         self,
@@ -179,8 +176,8 @@ class Session:
         context: str | None,
         options: LockOptions = DEFAULTS,
         request_id: int = 0,
-        first: Granted | FirstAttempt | None = None,
-    ) -> Granted | Response | None:
+        first: GrantResponse | FirstAttempt | None = None,
+    ) -> GrantResponse | Response | None:
         """Request a lock and return the grant or the refusal, or None if the session ended first.
 
         `request_id` and `first` continue an acquire that the blocking driver began. May raise `Unreachable` or
@@ -193,10 +190,10 @@ class Session:
                 wait = 0.0 if options is DEFAULTS else wait_until - self._now()
                 entry = self.build_acquire_entry(request_id, keys, wait, context, options)
                 if entry is not None:
-                    seconds = wait + self._request_timeout if entry[5] else self._attempt_seconds
+                    seconds = wait + self._request_timeout if wait > 0.0 else self._attempt_seconds
                     sent = self._requester.send_on_fast_path(entry, seconds)
                     if sent is not None:
-                        if entry[5]:
+                        if wait > 0.0:
                             self._waits.add(sent)
                         first = sent.decode_grant(await sent.future, keys, self.id)
         except BaseException:
@@ -207,7 +204,7 @@ class Session:
         finally:
             if self._waits and sent is not None:
                 self._waits.discard(sent)
-        if isinstance(first, Granted):
+        if isinstance(first, GrantResponse):
             self.ids.mark_settled(request_id)
             return first
         return await self._acquire_with_retries(
@@ -222,7 +219,7 @@ class Session:
         context: str | None,
         options: LockOptions,
         first: FirstAttempt | None,
-    ) -> Granted | Response | None:
+    ) -> GrantResponse | Response | None:
         """Retry an acquire on the general path until its outcome is known. `first` is the fast path's outcome, if any."""
         if request_id - self.ids.settled_before(request_id) >= RETAINED_OUTCOMES_MAX:
             self.stop_accepting_acquires()
@@ -260,7 +257,7 @@ class Session:
             else:
                 self._unacknowledged.retry_cancel_acquire(request_id)
 
-    def _decode_grant(self, response: Response) -> Granted:
+    def _decode_grant(self, response: Response) -> GrantResponse:
         """Decode a grant; if it is malformed, end the session so that the lock does not stay held."""
         try:
             return parse_grant_body(response.sent_at, response.body)
@@ -328,7 +325,7 @@ class Session:
         Returns True if the cluster acknowledged the release or an outer block still holds the lock. An unacknowledged or
         cancelled release is retried in the background.
         """
-        if grant._forks != fork_counter.forks:
+        if grant._forks != count_forks():
             return False  # the hold belongs to the parent process
         grant._entries -= 1
         if grant._entries > 0 and not grant.is_lost:
@@ -346,7 +343,7 @@ class Session:
     async def send_release(self, grant: Grant, first: FirstAttempt | None = None) -> bool:
         """Send the release of a hold that has ended locally. `first` is an attempt that the blocking driver made."""
         if first is None and grant._outcome is None:
-            entry = [RELEASE, 0, self.id, grant.token]
+            entry = release_entry(self.id, grant.token)
             sent = self._requester.send_on_fast_path(entry, self._attempt_seconds)
             if sent is not None:
                 try:
@@ -355,7 +352,7 @@ class Session:
                     sent.abandon()
                     self._unacknowledged.retry_release(bodies.ReleaseBody(grant.token, self.id))
                     raise
-                if isinstance(result, list) and result[0] == RELEASE:
+                if is_acknowledgement(result, entry):
                     if not self.is_open:
                         self.end_if_retired_and_idle()
                     return True
@@ -407,7 +404,7 @@ class Session:
     ) -> Response | None:
         """Complete a hold and return None, or the refusal; may raise `Unreachable` or `UnknownOutcome`."""
         self._requester.bind_loop()
-        entry = [COMPLETE, 0, self.id, grant.token, result, retain_ms]
+        entry = complete_entry(self.id, grant.token, result, retain_ms)
         sent = None
         if first is None and not keys:
             sent = self._requester.send_on_fast_path(entry, self._attempt_seconds)
@@ -417,7 +414,7 @@ class Session:
             except BaseException:
                 sent.abandon()
                 raise
-            if isinstance(reply, list) and reply[0] == COMPLETE:
+            if is_acknowledgement(reply, entry):
                 return None
             first = sent.decode_outcome(reply)
         response = await self.request(

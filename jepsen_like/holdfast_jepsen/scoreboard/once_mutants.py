@@ -6,7 +6,7 @@ from typing import Any, Final, NamedTuple
 
 from holdfast.grant import Grant
 from holdfast.once import NOT_DONE, OnceFunction
-from holdfast.serialization.digest import ArgumentHasher
+from holdfast.once.serialization.digest import ArgumentHasher
 from holdfast.table import rules
 
 

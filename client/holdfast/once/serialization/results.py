@@ -14,8 +14,8 @@ from typing import Any, Final
 import msgspec
 
 from holdfast import wire
-from holdfast.serialization.annotations import collect_result_classes
-from holdfast.serialization.tagged import LITERALS, from_tagged, to_tagged
+from holdfast.once.serialization.annotations import collect_result_classes
+from holdfast.once.serialization.tagged import LITERALS, from_tagged, to_tagged
 
 _TAG: Final = "$holdfast"
 _TAGGED_PREFIX: Final = f'{{"{_TAG}":'

@@ -18,7 +18,7 @@ from pathlib import PurePath
 from typing import Any, Final
 from uuid import UUID
 
-from holdfast.serialization.records import field_values_by_name
+from holdfast.once.serialization.records import field_values_by_name
 
 DIGEST_CHARACTERS: Final = 32
 """The length of an argument digest in hexadecimal characters: 128 bits of SHA-256."""

@@ -14,7 +14,7 @@ from enum import Enum
 from typing import Any, Final
 from uuid import UUID
 
-from holdfast.serialization.records import build_record, field_values_by_name
+from holdfast.once.serialization.records import build_record, field_values_by_name
 
 LITERALS: Final = frozenset({str, int, bool, type(None)})
 

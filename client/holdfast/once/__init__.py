@@ -11,19 +11,11 @@ import functools
 import inspect
 from contextlib import nullcontext
 from dataclasses import fields
-from datetime import UTC, datetime
-from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypedDict, Unpack
 
 from holdfast import tracing
 from holdfast.async_grant import retention_to_ms, send_completion
-from holdfast.decorator import (
-    GrantScope,
-    KeyTemplates,
-    function_name,
-    is_coroutine_or_generator,
-    running_grant,
-)
+from holdfast.decorator import GrantScope, running_grant
 from holdfast.errors import (
     AlreadyDone,
     BadRequest,
@@ -31,12 +23,14 @@ from holdfast.errors import (
     ResultNotStorable,
     Unsuitable,
 )
+from holdfast.key_templates import KeyTemplates, canonical_key_text
 from holdfast.lock import Lock
+from holdfast.once.serialization.annotations import classes_in_defining_scopes, return_type
+from holdfast.once.serialization.digest import ArgumentHasher
+from holdfast.once.serialization.results import CONVERSION_ERRORS, ResultCodec
 from holdfast.options import AttemptOptions, lock_options
 from holdfast.runtime.context import call_with_value
-from holdfast.serialization.annotations import classes_in_defining_scopes, return_type
-from holdfast.serialization.digest import ArgumentHasher
-from holdfast.serialization.results import CONVERSION_ERRORS, ResultCodec
+from holdfast.runtime.functions import function_name, is_coroutine_or_generator, signature_of
 from holdfast.stores.capabilities import SupportedOperations
 
 if TYPE_CHECKING:
@@ -124,7 +118,7 @@ class OnceFunction:
         further = options.pop("lock", None) or ()
         self._function = function
         self._name = function_name(function)
-        self._keys = KeyTemplates(function, key, _canonical_key_text)
+        self._keys = KeyTemplates(function, key, canonical_key_text)
         # Rendered as by `locked`, so that both decorators exclude each other.
         self._lock_keys = KeyTemplates(function, further) if further else None
         self._digest = ArgumentHasher(function, options.pop("payload", None))
@@ -251,7 +245,7 @@ class OnceFunction:
             raise RuntimeError(
                 f"the store granted a key in doubt to {self._name}, which has no recover"
             )
-        bound = inspect.signature(self._function).bind(*args, **kwargs)
+        bound = signature_of(self._function).bind(*args, **kwargs)
         bound.apply_defaults()
         args, kwargs = _build_recover_call_arguments(self._recover, bound)
         return self._recover(*args, **kwargs)
@@ -308,15 +302,6 @@ def _set_span_outcome(span: Any, recovered: object) -> None:
         span.set_attribute("holdfast.outcome", "executed" if recovered is NOT_DONE else "recovered")
 
 
-def _canonical_key_text(value: object) -> str:
-    """Render a value for a key, so that arguments with the same digest also give the same key."""
-    if isinstance(value, enum.Enum):
-        value = value.value
-    if isinstance(value, Decimal):
-        return f"{value:f}".rstrip("0").rstrip(".") if "." in f"{value:f}" else f"{value:f}"
-    return str(value.astimezone(UTC) if isinstance(value, datetime) and value.tzinfo else value)
-
-
 def _parse_no_effect_exceptions(given: Any) -> tuple[type[BaseException], ...]:
     classes = tuple(given) if isinstance(given, tuple | list | set | frozenset) else (given,)
     for each in classes:
@@ -332,20 +317,20 @@ def _validate_recover_callback(function: Callable[..., Any], recover: Callable[.
         raise TypeError(f"recover must be a function, not {recover!r}")
     if is_coroutine_or_generator(recover) and not inspect.iscoroutinefunction(function):
         raise TypeError(f"{name} is a blocking function, so its recover must be one too")
-    signature = inspect.signature(function)
+    signature = signature_of(function)
     bound = signature.bind_partial()
     bound.apply_defaults()
     bound.arguments = {each: bound.arguments.get(each) for each in signature.parameters}
     args, kwargs = _build_recover_call_arguments(recover, bound)
     for own, other, _ in zip(
-        signature.parameters, inspect.signature(recover).parameters, args, strict=False
+        signature.parameters, signature_of(recover).parameters, args, strict=False
     ):
         if own != other and other in signature.parameters:
             raise TypeError(
                 f"recover would get {own!r} as {other!r}; give it the parameters of {name}"
             )
     try:
-        inspect.signature(recover).bind(*args, **kwargs)
+        signature_of(recover).bind(*args, **kwargs)
     except TypeError as error:
         raise TypeError(
             f"recover must accept the arguments of {name}{signature}: {error}"
@@ -356,7 +341,7 @@ def _build_recover_call_arguments(
     recover: Callable[..., Any], bound: inspect.BoundArguments
 ) -> tuple[tuple[Any, ...], dict[str, Any]]:
     """Pass arguments by name where `recover` allows it, so that the order of its parameters cannot swap two of them."""
-    signature = inspect.signature(recover)
+    signature = signature_of(recover)
     parameters = (*bound.signature.parameters.values(), *signature.parameters.values())
     if any(each.kind is each.VAR_POSITIONAL for each in parameters):
         return bound.args, bound.kwargs

@@ -10,8 +10,8 @@ from enum import Enum
 from types import SimpleNamespace, UnionType
 from typing import Any
 
-from holdfast.serialization.records import record_field_names
-from holdfast.serialization.tagged import BUILT_IN, LITERALS
+from holdfast.once.serialization.records import record_field_names
+from holdfast.once.serialization.tagged import BUILT_IN, LITERALS
 
 
 def classes_in_defining_scopes(function: Callable[..., object]) -> dict[str, Any]:
