@@ -23,7 +23,6 @@ if os.name != "posix":
 
 from holdfast import _moved
 from holdfast._version import __version__
-from holdfast.decorator import current_grant
 from holdfast.errors import (
     AlreadyDone,
     BadRequest,
@@ -49,7 +48,7 @@ from holdfast.errors import (
     Unsuitable,
 )
 from holdfast.exits import release_on_sigterm
-from holdfast.grant import Grant
+from holdfast.grant import Grant, current_grant
 
 if TYPE_CHECKING:
     from holdfast.async_grant import AsyncGrant, SharedGrant

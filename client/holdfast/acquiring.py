@@ -1,8 +1,8 @@
 """The acquire loop, which chooses a session and turns the cluster's response into a grant.
 
-* A grant is returned only while its session is certainly alive. One that arrives too late is released.
-* Cancellation never strands a lock. The session withdraws the request until the grant exists, and the caller owns the grant
-  afterwards. There is no `await` in between.
+* A grant is delivered only while its session is certainly alive. One that arrives too late is given back.
+* Cancellation never strands a lock. Until delivery this module gives the hold back, and there is no `await` between the
+  delivery and the caller.
 * If the session ends during an acquire, the request is retried on a new session.
 """
 
@@ -17,10 +17,12 @@ from holdfast.connection.error_responses import error_from_response
 from holdfast.connection.requester import SESSION_GONE_CODES
 from holdfast.connection.transport import Response
 from holdfast.errors import BadRequest, ClientClosed, SessionLost, UnknownOutcome, Unreachable
+from holdfast.grant import wrap_hold
 from holdfast.keys import describe_keys, invalid_key_reason
-from holdfast.options import DEFAULTS, AttemptOptions
+from holdfast.options import DEFAULTS, AttemptOptions, SkippableOptions
 from holdfast.results.granted import GrantResponse
 from holdfast.runtime.contexts import TaskAndThreadNames
+from holdfast.sessions.hold import MANUAL, Hold
 from holdfast.sessions.lease import HoldTimeLimit
 
 if TYPE_CHECKING:
@@ -44,14 +46,14 @@ STARTUP_RETRY_SECONDS: Final = 0.5
 """The delay between attempts to reach a cluster that may still be starting."""
 
 
-class BegunAcquire(NamedTuple):
-    """An acquire that the blocking driver began on the calling thread, for the event loop to continue."""
+class BlockingAcquire(NamedTuple):
+    """An acquire of a blocking caller, which takes delivery on its own thread, and the attempt that it has made there."""
 
-    session: Session
-    request_id: int
-    context: str
     started_at: float
-    first: GrantResponse | FirstAttempt | None
+    context: str | None = None
+    session: Session | None = None
+    hold: Hold | None = None
+    first: GrantResponse | FirstAttempt | None = None
 
 
 class Acquirer:
@@ -94,81 +96,113 @@ class Acquirer:
         keys: tuple[str, ...],
         options: LockOptions,
         holder: object,
+        user: object,
+        stop_body: Callable[[], object] | None = None,
         *,
+        blocking: BlockingAcquire | None = None,
         in_span: bool = False,
-        begun: BegunAcquire | None = None,
-    ) -> Grant:
-        """Acquire the keys for a task or thread, and return a grant that is currently valid."""
+    ) -> Hold:
+        """Acquire the keys for a task or thread, and return a valid hold that `user` has entered.
+
+        With `blocking`, the hold is only granted: the calling thread must enter it, or give it back.
+        """
         if (recorder := tracing.recorder) is not None and not in_span:
-            return await recorder.trace_acquire(
-                self.acquire(keys, options, holder, in_span=True, begun=begun), keys
+            work = self.acquire(
+                keys, options, holder, user, stop_body, blocking=blocking, in_span=True
             )
-        if options.reentrant and (held := self._holds.try_reenter(keys, options, holder)):
-            held._is_unclean_on_error |= options.unclean_on_error
-            return held
-        session, request_id, first = None, 0, None
-        if begun is None:
-            context, now = self.check_request(keys, options, holder), self._clock.now()
-        else:
-            session, request_id, context, now, first = begun
-        started_at = wait_until = now
-        own_ttl = None
+            return await recorder.trace_acquire(work, keys, _may_skip(options, user))
+        if options.reentrant and (held := self._holds.find_reenterable(keys, options, holder)):
+            held.is_unclean_on_error |= options.unclean_on_error
+            if blocking is not None or held.enter(user, stop_body):
+                return held
+            held.give_back(user)
+        now = started_at = self._clock.now()
+        context, session, begun, first = None, None, None, None
+        if blocking is not None:
+            started_at, context, session, begun, first = blocking
+        context = context or self.check_request(keys, options, holder)
+        wait_until, own_ttl = started_at, None
         if options is not DEFAULTS:
             own_ttl = options.session_ttl(self._settings.ttl)
             wait_until += options.wait_seconds
         replaced = 0
         while True:
+            if session is None and own_ttl is None:
+                session = self._sessions.shared_session_if_usable(now)
+            if session is None:
+                session = await self._open_session(keys, options, own_ttl, started_at, replaced > 0)
+            response, is_granted = None, False
+            hold = begun or session.new_hold(holder)
             try:
-                if session is None and own_ttl is None:
-                    session = self._sessions.shared_session_if_usable(now)
-                if session is None:
-                    self._check_open()
-                    session = await self._sessions.get_or_open_session(own_ttl)
+                if hold is begun or session.begin_request(hold):
+                    request = session.acquire(hold, keys, wait_until, context, options, first)
+                    if recorder is not None and wait_until > now:
+                        request = recorder.trace_wait(request, keys)
+                    response = await request
+                if isinstance(response, GrantResponse):
+                    is_granted = self._take_grant(session, hold, response, options) and (
+                        blocking is not None or hold.enter(user, stop_body)
+                    )
+                    if is_granted:
+                        return hold
+            finally:
+                if not is_granted:
+                    hold.give_back(user)
+                    session.clean_up(hold)
+                if own_ttl is not None:
+                    session.stop_accepting_acquires()  # a dedicated session ends with its only hold
+            session, begun, first = None, None, None
+            if isinstance(response, Response) and _is_final_refusal(response):
+                await self._raise_refusal_unless_waiting(response, keys, options, wait_until)
+            else:
+                replaced += 1
+                await self._back_off_before_new_session(replaced, wait_until)
+            now = self._clock.now()
+
+    async def _open_session(
+        self,
+        keys: tuple[str, ...],
+        options: LockOptions,
+        ttl: float | None,
+        started_at: float,
+        is_replacement: bool,
+    ) -> Session:
+        """Return the shared session, or a dedicated one if `ttl` is given. An error says what became of the lock request."""
+        while True:
+            self._check_open()
+            try:
+                return await self._sessions.get_or_open_session(ttl)
             except Unreachable as error:
-                if not replaced:
-                    if await self._back_off_if_cluster_starting(error, options, started_at):
-                        continue
+                if is_replacement:  # the previous session may have been granted the lock
+                    raise UnknownOutcome(
+                        f"the session ended during the acquire, and a new one cannot be opened: {error}"
+                    ) from error
+                if not await self._back_off_if_cluster_starting(error, options, started_at):
                     raise
-                # The previous session may have been granted the lock before it ended.
-                raise UnknownOutcome(
-                    f"the session ended during the acquire, and a new one cannot be opened: {error}"
-                ) from error
             except UnknownOutcome as error:
-                if replaced:
+                if is_replacement:
                     raise
                 # Only the opening of the session is uncertain; the lock was never requested.
                 raise Unreachable(
                     f"{describe_keys(keys)} was not requested, because no session could be opened: {error}"
                 ) from error
-            try:
-                request = session.acquire(keys, wait_until, context, options, request_id, first)
-                if recorder is not None and wait_until > now:
-                    request = recorder.trace_wait(request, keys)
-                response = await request
-                if isinstance(response, GrantResponse):
-                    grant = self._register_grant(session, response, options, holder)
-                    if grant is not None:
-                        return grant
-            finally:
-                if own_ttl is not None:
-                    session.stop_accepting_acquires()  # a dedicated session ends with its only hold
-            session, request_id, first, now = None, 0, None, self._clock.now()
-            if isinstance(response, Response) and _is_final_refusal(response):
-                if _is_behind_own_release(response, options) and now < wait_until:
-                    await self._clock.sleep_until(min(now + OWN_RELEASE_SECONDS, wait_until))
-                elif not (response.code == wire.Code.WAIT_TIMEOUT and now < wait_until):
-                    raise error_from_response(response, keys)
-                self._check_open()
-            else:
-                self._check_open()
-                replaced += 1
-                if replaced > SESSION_REPLACEMENTS_MAX and now >= wait_until:
-                    raise SessionLost(
-                        "the session ended repeatedly during the acquire; retry, or raise ttl"
-                    )
-                pause = min(REPLACEMENT_PAUSE_SECONDS * 2 ** min(replaced - 1, 8), 1.0)
-                await self._clock.sleep_until(now + (pause if replaced > 1 else 0.0))
-                now = self._clock.now()
+
+    async def _raise_refusal_unless_waiting(
+        self, response: Response, keys: tuple[str, ...], options: LockOptions, wait_until: float
+    ) -> None:
+        now = self._clock.now()
+        if _is_behind_own_release(response, options) and now < wait_until:
+            await self._clock.sleep_until(min(now + OWN_RELEASE_SECONDS, wait_until))
+        elif not (response.code == wire.Code.WAIT_TIMEOUT and now < wait_until):
+            raise error_from_response(response, keys)
+        self._check_open()
+
+    async def _back_off_before_new_session(self, replaced: int, wait_until: float) -> None:
+        self._check_open()
+        now = self._clock.now()
+        check_replacements(replaced, now, wait_until)
+        pause = min(REPLACEMENT_PAUSE_SECONDS * 2 ** min(replaced - 1, 8), 1.0)
+        await self._clock.sleep_until(now + (pause if replaced > 1 else 0.0))
 
     async def _back_off_if_cluster_starting(
         self, error: Unreachable, options: LockOptions, started_at: float
@@ -181,44 +215,44 @@ class Acquirer:
         await self._clock.sleep_until(now + STARTUP_RETRY_SECONDS)
         return True
 
-    def _register_grant(
-        self, session: Session, granted: GrantResponse, options: LockOptions, holder: object
-    ) -> Grant | None:
-        """Create and register a grant; if it arrived after the session ended, release it and return None."""
-        grant = self.create_grant(session, granted, options, holder)
-        if self._clock.now() >= session.lease.deadline or (
-            not session.is_open and session.ended.done()
-        ):
-            session.release_late_grant(granted.token)
-            return None
-        if (
-            self._sessions.is_closed
-        ):  # the closing client has already listed the holds that it must keep
-            session.release_unused(grant)
-            return None
-        session.register_hold(grant)
-        session.start_monitoring(grant)
-        return grant
+    def _take_grant(
+        self, session: Session, hold: Hold, response: GrantResponse, options: LockOptions
+    ) -> bool:
+        """Accept a grant on the event loop, and return whether it may still be delivered."""
+        self.create_grant(hold, response, options)
+        if not session.accept_grant(hold) or self._sessions.is_closed:
+            return False
+        if self._clock.now() >= session.lease.deadline:
+            session.expire_locally()
+            return False
+        session.start_monitoring(hold)
+        return True
 
-    def create_grant(
-        self, session: Session, granted: GrantResponse, options: LockOptions, holder: object
-    ) -> Grant:
-        """Create a grant from the cluster's response, without registering it. Safe from any thread."""
-        lease, hooks = session.lease, self._settings.hooks
-        lease.extend_deadline(granted.sent_at, granted.remaining)
-        bound = None
+    def create_grant(self, hold: Hold, response: GrantResponse, options: LockOptions) -> None:
+        """Store the cluster's response in a hold, and wrap it in a grant. Safe from any thread."""
+        hold.lease.extend_deadline(response.sent_at, response.remaining)
+        hold.response, hold.token, hold.hooks = response, response.token, self._settings.hooks
         make = self._make_grant
         if options is not DEFAULTS:
-            hooks = options.hooks.merged_with(hooks)
-            bound = _build_time_limit(options, self._clock.now()) if options.is_bounded else None
+            hold.hooks = options.hooks.merged_with(hold.hooks)
+            hold.is_attempt = type(options) is AttemptOptions
+            hold.is_unclean_on_error = options.unclean_on_error
+            if options.is_bounded:
+                hold.time_limit = _build_time_limit(options, self._clock.now())
             if options.mode != "exclusive":
                 make = _new_shared_grant
-        grant = make()
-        grant._init_from_response(granted, lease, bound, self._clock, holder, hooks)
-        grant._session = session
-        grant._is_attempt = type(options) is AttemptOptions
-        grant._is_unclean_on_error = options.unclean_on_error
-        return grant
+        wrap_hold(make(), hold)
+
+
+def check_replacements(replaced: int, now: float, wait_until: float) -> None:
+    """Raise `SessionLost` if an acquire whose wait is over has outlived too many sessions."""
+    if replaced > SESSION_REPLACEMENTS_MAX and now >= wait_until:
+        raise SessionLost("the session ended repeatedly during the acquire; retry, or raise ttl")
+
+
+def _may_skip(options: LockOptions, user: object) -> bool:
+    """Return whether the caller goes on without the lock if it is held."""
+    return user is MANUAL or type(options) is SkippableOptions
 
 
 def _new_shared_grant() -> Grant:

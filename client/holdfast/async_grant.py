@@ -8,65 +8,33 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from functools import partial
-from typing import TYPE_CHECKING, Final, NoReturn
+from typing import TYPE_CHECKING, Final
 
 from holdfast import wire
-from holdfast.connection.error_responses import error_from_response
-from holdfast.errors import LossCode
-from holdfast.grant import Grant
+from holdfast.grant import Grant, hold_of
 from holdfast.keys import describe_keys, to_key_tuple
-from holdfast.protocol import bodies
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from holdfast.connection.requester import FirstAttempt
-    from holdfast.connection.transport import Response
-    from holdfast.sessions.session import Session
 
 log: logging.Logger = logging.getLogger("holdfast")
-
-
-async def store_checkpoint(grant: Grant, value: str) -> None:
-    """Store a checkpoint for a grant of either the asynchronous or the blocking API."""
-    require_string("a checkpoint", value)
-    grant._checkpoint_number += 1
-    session = require_held_session(grant)
-    response = await session.request(
-        bodies.CheckpointBody(session.id, grant.token, value, grant._checkpoint_number)
-    )
-    if response.code is not None:
-        await _raise_refusal(session, grant, response)
 
 
 def prepare_completion(
     grant: Grant, result: str, retain: float, key: str | Sequence[str] | None
 ) -> tuple[int, list[str] | None]:
     """Check the arguments of `complete`, and return the retention in milliseconds and the keys, or None for all."""
-    if grant._is_attempt:
+    hold = hold_of(grant)
+    if hold.is_attempt:
         raise RuntimeError(
             "a `once` function completes by returning its result; do not call complete()"
         )
-    grant._is_unclean_on_error = True
+    hold.is_unclean_on_error = True
     require_string("a result", result)
     return retention_to_ms(retain), _keys_to_complete(grant, key)
-
-
-async def send_completion(
-    grant: Grant,
-    result: str,
-    retain_ms: int,
-    keys: list[str] | None = None,
-    first: FirstAttempt | None = None,
-) -> None:
-    """Complete the hold with a checked result. `first` is an attempt that the blocking driver made."""
-    session = require_held_session(grant)
-    if (refused := await session.complete(grant, result, retain_ms, keys, first)) is not None:
-        await _raise_refusal(session, grant, refused)
-    session.mark_completed(grant)
 
 
 def _keys_to_complete(grant: Grant, key: str | Sequence[str] | None) -> list[str] | None:
@@ -84,29 +52,6 @@ def _keys_to_complete(grant: Grant, key: str | Sequence[str] | None) -> list[str
             f"cannot complete {describe_keys(unknown)}: this grant holds {describe_keys(grant.keys)}"
         )
     return keys if len(keys) < len(grant.keys) else None
-
-
-def require_held_session(grant: Grant) -> Session:
-    """Return the session of a grant, or raise if its hold has ended."""
-    grant._raise_if_lost()
-    if grant._state != "held":
-        raise RuntimeError("cannot use this grant: its lock was already released or completed")
-    session: Session = grant._session
-    return session
-
-
-async def _raise_refusal(session: Session, grant: Grant, response: Response) -> NoReturn:
-    if response.code == wire.Code.NOT_HELD:
-        ended = str(response.body.get("ended") or "over")
-        if ended == "forced":
-            session.handle_forced_release(grant.token)
-        else:
-            reason = f"the cluster reports the hold as {ended}"
-            session.mark_lost(grant, LossCode.SESSION_ENDED, reason)
-    # This delivers the cancellation of the body, whose block then raises LockLost.
-    await asyncio.sleep(0)
-    grant._raise_if_lost()
-    raise error_from_response(response, grant.keys)
 
 
 class SharedGrant(Grant):
@@ -147,7 +92,8 @@ class AsyncGrant(Grant):
             Unsuitable: The store is SQL or Redis.
             TypeError: `value` is not a string.
         """
-        await store_checkpoint(self, value)
+        require_string("a checkpoint", value)
+        await self._hold.session.checkpoint(self._hold, value)
 
     async def complete(
         self, result: str, *, retain: float, key: str | Sequence[str] | None = None
@@ -169,7 +115,8 @@ class AsyncGrant(Grant):
             Unreachable: No node took the request.
             Unsuitable: The store is Redis.
         """
-        await send_completion(self, result, *prepare_completion(self, result, retain, key))
+        retain_ms, keys = prepare_completion(self, result, retain, key)
+        await self._hold.session.complete(self._hold, result, retain_ms, keys)
 
 
 def require_string(what: str, text: str) -> None:

@@ -12,30 +12,21 @@ from __future__ import annotations
 import asyncio
 import inspect
 import weakref
-from functools import partial, wraps
+from functools import wraps
 from typing import TYPE_CHECKING, Any, Literal, NoReturn, Unpack, cast, overload
 
-from holdfast.acquiring import Acquirer
 from holdfast.async_grant import new_grant
 from holdfast.cluster_calls import ClusterCalls
-from holdfast.connection.endpoints import Endpoints
-from holdfast.connection.http import Encoding, HttpTransport
+from holdfast.connection.http import Encoding
 from holdfast.connection.requester import Requester
-from holdfast.connection.stream_transport import StreamTransport
-from holdfast.connection.transport import HedgingTransport, LazyTransport, LeaderAwareTransport
-from holdfast.decorator import (
-    OnHeld,
-    P,
-    R,
-    on_held_timeout,
-    warn_if_in_doubt,
-    wrap_coroutine_in_lock,
-)
+from holdfast.core import ClientCore
+from holdfast.decorator import OnHeld, P, R, call_locked, locked_options, warn_if_in_doubt
 from holdfast.election import Election
 from holdfast.errors import NotAcquired
 from holdfast.exits import is_work_failure
+from holdfast.flows import Call, run_flow
+from holdfast.key_templates import KeyTemplates
 from holdfast.keys import to_key_tuple
-from holdfast.late_writes import LateWriteReporter
 from holdfast.lock import Lock
 from holdfast.once import OnceFunction, OnceKeywords, check_store_and_key
 from holdfast.options import (
@@ -49,13 +40,11 @@ from holdfast.options import (
 )
 from holdfast.runtime import forks
 from holdfast.runtime.contexts import ThreadHolderIdentity
-from holdfast.runtime.event_loop import EventLoopBinding
 from holdfast.runtime.functions import function_name
 from holdfast.sessions.caller_requests import AcquireRecord, record_acquire
-from holdfast.sessions.holds import HoldRegistry, log_nothing_released
-from holdfast.sessions.pool import SessionPool
+from holdfast.sessions.hold import MANUAL, Hold
+from holdfast.sessions.holds import log_nothing_released
 from holdfast.settings import TIMEOUT_SECONDS, TTL_SECONDS, Ports, Settings, settings_of
-from holdfast.stores.address import create_store_transport
 
 if TYPE_CHECKING:
     import ssl
@@ -65,7 +54,6 @@ if TYPE_CHECKING:
     from holdfast.connection.transport import Transport
     from holdfast.fencing import Stale
     from holdfast.grant import Grant
-    from holdfast.sessions.session import Session
 
 __all__ = [
     "TIMEOUT_SECONDS",
@@ -149,37 +137,26 @@ class AsyncClient(ClusterCalls):
         self._settings = settings
         self._given_ports = ports
         self._ports = ports or Ports()
-        self._clock = self._ports.clock
         self._is_closed = False
         self._make_grant = make_grant
         self._taskless_holder = ThreadHolderIdentity()  # for calls from outside of any task
-        self._init_process_state(self._ports.transport or _create_transport(settings, self._ports))
+        self._start_core(is_lazy=False)
         forks.register_for_fork_reset(self)
 
-    def _init_process_state(self, transport: Transport) -> None:
-        """Create the per-process state: endpoints, sessions and the hold registry."""
-        settings, ports = self._settings, self._ports
-        endpoints = Endpoints(settings.endpoints, ports.draw)
-        is_hedging = settings.store is None and isinstance(transport, HedgingTransport)
-        self._requester = Requester(
-            transport, endpoints, ports.clock, ports.draw, is_hedging=is_hedging
-        )
-        if isinstance(transport, LeaderAwareTransport):
-            transport.track_leader(endpoints)
-        self._holds = HoldRegistry()
-        self._sessions = SessionPool(self._requester, self._holds, settings, ports)
-        make_transport = None if ports.transport else partial(_create_transport, settings, ports)
-        self._loop = EventLoopBinding(self._requester, self._sessions, self._holds, make_transport)
-        self._acquirer = Acquirer(
-            settings, self._requester, self._sessions, self._holds, self._make_grant
-        )
-        # For `Lock` and the blocking client. `holder`: a task, or the object that stands for a thread.
-        self._acquire = self._acquirer.acquire
-        self._task = self._loop.bind_and_get_task
-        self._late_writes = LateWriteReporter(self._requester, self._sessions)
+    def _start_core(self, *, is_lazy: bool) -> None:
+        self._core = ClientCore(self._settings, self._ports, self._make_grant, is_lazy=is_lazy)
         # If the client is dropped without `aclose`, its locks must not be renewed for ever.
-        self._finalizer = weakref.finalize(self, self._sessions.schedule_close_after_gc)
+        self._finalizer = weakref.finalize(self, self._core.sessions.schedule_close_after_gc)
         self._finalizer.atexit = False
+
+    def _current_core(self) -> ClientCore:
+        """Return the core of this process, which is a new one after a fork."""
+        forks.count_forks()
+        return self._core
+
+    @property
+    def _requester(self) -> Requester:  # type: ignore[override]  # the base class only reads it
+        return self._current_core().requester
 
     @property
     def _transport(self) -> Transport:
@@ -191,11 +168,9 @@ class AsyncClient(ClusterCalls):
         if self._is_closed:
             return
         self._finalizer.detach()
-        forks.prevent_garbage_collection(self._sessions, self._loop)
+        forks.prevent_garbage_collection(self._core)
         # Opened at the first use: stores have fork handlers too, which may run after this one.
-        settings, ports = self._settings, self._ports
-        transport = ports.transport or LazyTransport(partial(_create_transport, settings, ports))
-        self._init_process_state(transport)
+        self._start_core(is_lazy=True)
 
     # -- locks
 
@@ -336,15 +311,20 @@ class AsyncClient(ClusterCalls):
             ValueError: A template or an option is invalid.
             TypeError: The function is unsuitable, or an option is unknown.
         """
-        keywords["wait"] = on_held_timeout(on_held, keywords.get("wait", 0.0))
-        self._create_lock("-", keywords)  # raises for an unusable option at decoration
+        options = locked_options(keywords, on_held)
 
         def decorate(
             function: Callable[P, Awaitable[R]],
         ) -> Callable[P, Coroutine[Any, Any, Any]]:
-            return wrap_coroutine_in_lock(
-                function, templates, lambda keys: self._create_lock(keys, keywords), on_held
-            )
+            _require_coroutine_function(function)
+            keys_for = KeyTemplates(function, templates)
+
+            @wraps(function)
+            async def run(*args: P.args, **kwargs: P.kwargs) -> Any:
+                flow = call_locked(keys_for, options, Call(function, args, kwargs))
+                return await run_flow(flow, self)
+
+            return run
 
         return decorate
 
@@ -379,16 +359,14 @@ class AsyncClient(ClusterCalls):
         check_store_and_key(self._settings, key)
 
         def decorate(function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[Any, Any, R]]:
-            if not inspect.iscoroutinefunction(function):
-                raise TypeError(
-                    f"{function_name(function)} is not an `async def`; use a client from holdfast.connect_sync"
-                )
-            call = OnceFunction(function, key, **keywords).call_async
+            _require_coroutine_function(function)
+            once = OnceFunction(function, key, None, **keywords)
 
             @wraps(function)
             async def run(*args: P.args, **kwargs: P.kwargs) -> R:
-                result: R = await call(self, args, kwargs)
-                return result
+                with once.begin_call(args, kwargs) as flow:
+                    result: R = await run_flow(flow, self)
+                    return result
 
             return run
 
@@ -412,7 +390,7 @@ class AsyncClient(ClusterCalls):
             Refused: The request is invalid or not allowed.
             Unreachable: No node responded in time.
         """
-        record = record_acquire(self._holds.client, key)
+        record = record_acquire(self._current_core().holds.client, key)
         return self._acquire_without_block(key, wait, max_hold, self._task_holder(), record)
 
     def release_lock(self, key: str | Grant, *, failed: bool = False) -> Coroutine[Any, Any, bool]:
@@ -429,12 +407,11 @@ class AsyncClient(ClusterCalls):
             True if the cluster acknowledged the release. False if there was nothing to release, which is logged, or if the
             release is still being retried in the background.
         """
-        found = self._holds.find_grant_to_release(key, self._task_holder())
+        core = self._current_core()
+        found = core.holds.find_hold_to_release(key, self._task_holder())
         if failed and not isinstance(found, str):
             found.mark_failed()
-        if isinstance(found, str) or not self._loop.is_on_own_loop():
-            return self._release_grant_or_log_reason(key, found)
-        return self._release(found)  # the usual case, without a further coroutine
+        return self._release_or_log_reason(key, found)
 
     def grant_of(self, key: str) -> AsyncGrant | None:
         """Look up the caller's grant from `acquire_lock`, for example to read its fence.
@@ -447,7 +424,8 @@ class AsyncClient(ClusterCalls):
         Returns:
             The grant, or None if the caller does not hold the lock.
         """
-        return cast("AsyncGrant | None", self._holds.find_manual_grant(key, self._task_holder()))
+        hold = self._current_core().holds.find_manual_hold(key, self._task_holder())
+        return cast("AsyncGrant | None", hold and hold.grant)
 
     def report_late_write(self, stale: Stale) -> None:
         """Report that a resource rejected a stale write, so that the console, `history` and `explain` show it.
@@ -458,7 +436,8 @@ class AsyncClient(ClusterCalls):
         Args:
             stale: The rejection that the guard or ledger raised.
         """
-        self._loop.call_soon(self._late_writes.report, stale)
+        core = self._current_core()
+        core.loop.call_soon(core.late_writes.report, stale)
 
     # -- closing
 
@@ -479,11 +458,11 @@ class AsyncClient(ClusterCalls):
 
     async def __aenter__(self) -> AsyncClient:
         self._check_open()
-        self._loop.entered = asyncio.get_running_loop()
+        self._current_core().loop.entered = asyncio.get_running_loop()
         return self
 
     async def __aexit__(self, exc_type: object, exc: BaseException | None, tb: object) -> None:
-        self._sessions.has_failed = is_work_failure(exc)
+        self._current_core().sessions.has_failed = is_work_failure(exc)
         await self.aclose()
 
     async def aclose(self) -> None:
@@ -492,23 +471,12 @@ class AsyncClient(ClusterCalls):
         It waits at most 3 s for the cluster and 3 s for callbacks. Calling it twice is safe, and cancellation does not stop
         it.
         """
+        core = self._current_core()
         if not self._is_closed:
-            self._loop.bind_running_loop()
+            core.loop.bind_running_loop()
         self._is_closed = True
         self._finalizer.detach()
-        await self._sessions.aclose()
-
-    # -- used by `Lock` and by the blocking client
-
-    def _release(self, grant: Grant) -> Coroutine[Any, Any, bool]:
-        session: Session = grant._session
-        return session.release(grant)
-
-    def _release_undelivered_grant(self, grant: Grant) -> Coroutine[Any, Any, bool]:
-        """Release a grant that never reached its caller."""
-        if grant._entries == 1:
-            grant._outcome = "unused"
-        return self._release(grant)
+        await core.sessions.aclose()
 
     async def _acquire_without_block(
         self,
@@ -519,41 +487,40 @@ class AsyncClient(ClusterCalls):
         record: AcquireRecord,
     ) -> bool:
         options = manual_lock_options(wait, max_hold)
-        self._loop.bind_running_loop()
+        core = self._current_core()
+        core.loop.bind_running_loop()
         try:
-            grant = await self._acquire(to_key_tuple(key), options, holder)
+            hold = await core.acquirer.acquire(to_key_tuple(key), options, holder, MANUAL)
         except NotAcquired as error:
             warn_if_in_doubt(error)
             return False
-        self._holds.mark_manually_acquired(grant)
-        record.token = grant.token
+        core.holds.watch_manual_hold(hold)
+        record.token = hold.token
         return True
 
-    async def _release_grant_or_log_reason(self, key: str | Grant, found: Grant | str) -> bool:
+    async def _release_or_log_reason(self, key: str | Grant, found: Hold | str) -> bool:
         if isinstance(found, str):
             log_nothing_released(key, found)
             return False
-        self._loop.bind_running_loop()
-        return await self._release(found)
+        self._core.loop.bind_running_loop()
+        return await found.release_innermost()
 
     def _task_holder(self) -> object:
         """Return the current task as the lock holder, or one shared holder for calls made outside any task."""
         try:
-            return self._loop.current_task() or self._taskless_holder
+            return self._core.loop.current_task() or self._taskless_holder
         except RuntimeError:  # no event loop runs here
             return self._taskless_holder
 
     def __repr__(self) -> str:
         # Endpoints may carry credentials, and keys personal data: neither is shown.
-        state = "closed" if self._is_closed else f"sessions={len(self._sessions)}"
+        state = "closed" if self._is_closed else f"sessions={len(self._core.sessions)}"
         count = len(self._settings.endpoints)
-        return f"<AsyncClient endpoints={count} {state} held={len(self._holds)}>"
+        return f"<AsyncClient endpoints={count} {state} held={len(self._core.holds)}>"
 
 
-def _create_transport(settings: Settings, ports: Ports) -> Transport:
-    if settings.store is not None:
-        return create_store_transport(settings.store, ports.clock, ports.draw)
-    plain = HttpTransport(
-        clock=ports.clock, encoding=settings.encoding, token=settings.token, tls=settings.tls
-    )
-    return StreamTransport(plain, ports.clock) if settings.stream else plain
+def _require_coroutine_function(function: Callable[..., object]) -> None:
+    if not inspect.iscoroutinefunction(function):
+        raise TypeError(
+            f"{function_name(function)} is not an `async def`; use a client from holdfast.connect_sync"
+        )

@@ -10,13 +10,13 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol, Unpack
 
+from holdfast.grant import hold_of
 from holdfast.results.records import Restarted
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
     from holdfast.async_grant import AsyncGrant
-    from holdfast.grant import Grant
     from holdfast.lock import Lock
     from holdfast.options import HoldKeywords
     from holdfast.results.locks import LockInfo
@@ -48,8 +48,6 @@ class ElectionClient(Protocol):
 
     async def read_lock(self, key: str) -> LockInfo:
         """Read the holders and waiters of a key."""
-
-    async def _release(self, grant: Grant) -> bool: ...
 
 
 class Election:
@@ -169,4 +167,4 @@ class Leadership:
             True if the cluster acknowledged it. False if the leadership had already ended, or the release is still being
             retried in the background.
         """
-        return await self._client._release(self.grant)
+        return await hold_of(self.grant).release_innermost()

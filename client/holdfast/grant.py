@@ -6,72 +6,33 @@ forked child. A grant may be read from any thread, and does no I/O.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn
+import contextvars
+from typing import TYPE_CHECKING, Final, NoReturn
 
-from holdfast.errors import LockLost, LossCode, NotEnoughTime
-from holdfast.exits import is_work_failure
-from holdfast.keys import describe_keys
+from holdfast.errors import LossCode, NotEnoughTime
 from holdfast.results.granted import GrantResponse
-from holdfast.runtime.forks import count_forks
+from holdfast.sessions.hold import Hold, Hooks
 from holdfast.sessions.lease import MARGIN_FRACTION, MARGIN_SECONDS, RENEW_FRACTION
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Mapping
 
     from holdfast.results.closed import Checkpoint
     from holdfast.results.locks import Previous
     from holdfast.runtime.clock import Clock
     from holdfast.sessions.lease import HoldTimeLimit, Lease
-    from holdfast.table.operations import ReleaseOutcome
 
 NOT_PICKLABLE_MESSAGE: Final = (
     "a held lock cannot be pickled and stays in the process that holds it; pass `grant.fence`, and keep the block open while the "
     "other process works"
 )
 
-LEASE_EXPIRED_MESSAGE: Final = "the lease ran out before a renewal was acknowledged"
-
-
-@dataclass(frozen=True, slots=True)
-class Hooks:
-    """The `on_at_risk` and `on_lost` callbacks of a lock. Awaitables that they return run in the background."""
-
-    on_at_risk: tuple[Callable[[Grant, float], object], ...] = ()
-    on_lost: tuple[Callable[[Grant], object], ...] = ()
-
-    def merged_with(self, other: Hooks) -> Hooks:
-        """Return these callbacks followed by another set, such as the client's."""
-        if other is NO_HOOKS:
-            return self
-        return Hooks(self.on_at_risk + other.on_at_risk, self.on_lost + other.on_lost)
-
-
-NO_HOOKS: Final = Hooks()
-
 
 class Grant:
     """A hold on one or more keys. Only the client creates grants."""
 
     __slots__ = (
-        "_bound",
-        "_cancel_bodies",
-        "_checkpoint_number",
-        "_clock",
-        "_entries",
-        "_forks",
-        "_holder",
-        "_hooks",
-        "_is_attempt",
-        "_is_manual",
-        "_is_unclean_on_error",
-        "_lease",
-        "_lost",
-        "_on_end",
-        "_outcome",
-        "_recovering",
-        "_session",
-        "_state",
+        "_hold",
         "checkpoint_by_key",
         "fences",
         "keys",
@@ -82,8 +43,7 @@ class Grant:
         "token",
     )
 
-    _session: Any
-    """The `Session` that holds the lock; untyped to avoid an import cycle."""
+    _hold: Hold
     token: int
     """The number of this grant, greater than that of every earlier grant in the cluster."""
     fences: Mapping[str, int]
@@ -118,48 +78,23 @@ class Grant:
         holder: object,
         hooks: Hooks,
     ) -> None:
-        known = previous_by_key, previous_horizon, checkpoint_by_key, limit
-        granted = GrantResponse(0.0, 0.0, token, fences, keys, mode, *known)
-        self._init_from_response(granted, lease, bound, clock, holder, hooks)
-
-    def _init_from_response(
-        self,
-        granted: GrantResponse,
-        lease: Lease,
-        bound: HoldTimeLimit | None,
-        clock: Clock,
-        holder: object,
-        hooks: Hooks,
-    ) -> None:
-        """Initialize the grant from the cluster's response. The client calls this directly, because keyword arguments are slow."""
-        (
-            _,
-            _,
-            self.token,
-            self.fences,
-            self.keys,
-            self.mode,
-            self.previous_by_key,
-            self.previous_horizon,
-            self.checkpoint_by_key,
-            self.limit,
-            self._recovering,
-        ) = granted
-        self._lease = lease
-        self._bound = bound
-        self._clock = clock
-        self._holder = holder
-        self._hooks = hooks
-        self._state: Literal["held", "released", "lost"] = "held"
-        self._lost: tuple[LossCode, str] | None = None
-        self._cancel_bodies: list[Callable[[], object]] = []
-        self._entries = 1  # the nesting depth of a reentrant lock
-        self._forks = count_forks()
-        self._checkpoint_number = 0  # the sequence number of the last checkpoint
-        self._outcome: ReleaseOutcome | None = None  # reported with the release
-        self._is_attempt = self._is_unclean_on_error = False
-        self._is_manual = False  # whether it comes from `acquire_lock` instead of a block
-        self._on_end: Callable[[Grant], None] | None = None  # ends the span of a traced hold
+        hold = Hold(lease, clock, holder)
+        hold.response = GrantResponse(
+            sent_at=0.0,
+            remaining=0.0,
+            token=token,
+            fences=fences,
+            keys=keys,
+            mode=mode,
+            previous_by_key=previous_by_key,
+            previous_horizon=previous_horizon,
+            checkpoint_by_key=checkpoint_by_key,
+            limit=limit,
+        )
+        hold.token, hold.time_limit, hold.hooks = token, bound, hooks
+        wrap_hold(self, hold)
+        hold.accept()
+        hold.deliver()
 
     @property
     def fence(self) -> int | None:
@@ -190,7 +125,7 @@ class Grant:
         """
         from holdfast.fencing.idempotency import idempotency_uuid
 
-        if not self._is_attempt:
+        if not self._hold.is_attempt:
             raise AttributeError(
                 "only the grant of a `once` function has an idempotency_key; use holdfast.fencing.idempotency"
             )
@@ -198,7 +133,7 @@ class Grant:
 
     def mark_failed(self) -> None:
         """Record the hold as failed when it is released, as if its block had raised an exception."""
-        self._outcome = "unclean" if self._is_unclean_on_error else "failed"
+        self._hold.mark_failed()
 
     def fence_for(self, key: str | None = None) -> int:
         """Return the fencing token of a key, for code that requires one.
@@ -248,16 +183,12 @@ class Grant:
         Returns:
             A lower bound in seconds. It is 0.0 if the hold is uncertain or over, and in a forked child.
         """
-        if self._state != "held" or count_forks() != self._forks:
-            return 0.0
-        now = self._clock.now()
-        left = self._lease.remaining(now)
-        return left if self._bound is None else max(0.0, min(left, self._bound.ends_at() - now))
+        return self._hold.remaining()
 
     @property
     def renewals_failed(self) -> int:
         """The number of failed renewal attempts since the last successful one."""
-        return self._lease.renewals_failed
+        return self._hold.lease.renewals_failed
 
     def safe_for(self, seconds: float) -> bool:
         """Check whether work can finish within the hold even without another renewal.
@@ -294,25 +225,24 @@ class Grant:
         Raises:
             LockLost: The lock is lost, so the work must stop.
         """
-        if self._bound is not None and self.remaining() > 0.0:
-            self._bound.record_progress(self._clock.now())
-        self._raise_if_lost()
+        self._hold.record_progress()
+        self._hold.raise_if_lost()
 
     @property
     def is_lost(self) -> bool:
         """Whether the hold has ended, or may have ended, without a release."""
-        return self._loss_code_and_reason() is not None
+        return self._hold.find_loss() is not None
 
     @property
     def lost_reason(self) -> str | None:
         """A description of why the lock was lost, or None if it is held or was released."""
-        loss = self._loss_code_and_reason()
+        loss = self._hold.find_loss()
         return None if loss is None else loss[1]
 
     @property
     def lost_code(self) -> LossCode | None:
         """The machine-readable cause of the lock's loss, or None if it is held or was released."""
-        loss = self._loss_code_and_reason()
+        loss = self._hold.find_loss()
         return None if loss is None else loss[0]
 
     def __reduce__(self) -> NoReturn:
@@ -320,49 +250,51 @@ class Grant:
 
     def __repr__(self) -> str:
         # Keys may be personal data: they are left out.
-        state = "lost" if self.is_lost else self._state
+        state = "lost" if self.is_lost else "held" if self._hold.is_active else "released"
         return f"<Grant token={self.token} keys={len(self.keys)} {state} remaining={self.remaining():.3f}s>"
 
-    def _record_block_error(self, error: BaseException) -> None:
-        """Record the exception that exits a block. Only the outermost re-entered block counts, since it may handle the error."""
-        if self._entries == 1 and self._outcome != "no_effect" and is_work_failure(error):
-            self.mark_failed()
 
-    def _loss_code_and_reason(self) -> tuple[LossCode, str] | None:
-        if self._state != "held":
-            return self._lost
-        if count_forks() != self._forks:
-            return LossCode.FORKED, "this process was forked from the one that holds the lock"
-        now = self._clock.now()
-        if now >= self._lease.deadline:
-            return LossCode.NOT_RENEWED, LEASE_EXPIRED_MESSAGE
-        return None if self._bound is None else exceeded_time_limit(self._bound, now)
+running_grant: Final[contextvars.ContextVar[Grant | None]] = contextvars.ContextVar(
+    "holdfast grant", default=None
+)
+"""The grant under which the innermost decorated function runs."""
 
-    def _build_error_if_lost(self) -> LockLost | None:
-        loss = self._loss_code_and_reason()
-        if loss is None:
-            return None
-        code, reason = loss
-        return LockLost(
-            f"{describe_keys(self.keys)} was lost while its body ran: {reason}",
-            keys=self.keys,
-            token=self.token,
-            reason=reason,
-            code=code,
+
+def current_grant() -> Grant:
+    """Return the grant of the innermost running `once` or `locked` function.
+
+    Returns:
+        The grant, with its fencing token.
+
+    Raises:
+        LookupError: No such function is running.
+    """
+    grant = running_grant.get()
+    if grant is None:
+        raise LookupError(
+            "current_grant() must be called inside a function decorated with `locked` or `once`"
         )
+    return grant
 
-    def _raise_if_lost(self) -> None:
-        error = self._build_error_if_lost()
-        if error is not None:
-            raise error
 
-    def _mark_lost(self, code: LossCode, reason: str) -> bool:
-        """Mark a held grant as lost; return False if it had already ended."""
-        if self._state != "held":
-            return False
-        self._lost = (code, reason)
-        self._state = "lost"
-        return True
+def wrap_hold(grant: Grant, hold: Hold) -> None:
+    """Initialize a grant from a granted hold. The client calls this directly, because keyword arguments are slow."""
+    response = hold.response
+    hold.grant = grant
+    grant._hold = hold  # noqa: SLF001 - the constructor
+    grant.token = response.token
+    grant.fences = response.fences
+    grant.keys = response.keys
+    grant.mode = response.mode
+    grant.previous_by_key = response.previous_by_key
+    grant.previous_horizon = response.previous_horizon
+    grant.checkpoint_by_key = response.checkpoint_by_key
+    grant.limit = response.limit
+
+
+def hold_of(grant: Grant) -> Hold:
+    """Return the client's internal record of a grant."""
+    return grant._hold  # noqa: SLF001 - the one accessor
 
 
 def common_fence(fences: Mapping[str, int]) -> int | None:
@@ -388,25 +320,25 @@ class Guard:
 
     def __exit__(self, exc_type: object, exc: BaseException | None, tb: object) -> None:
         if exc is None:
-            self._grant._raise_if_lost()
+            hold_of(self._grant).raise_if_lost()
 
     def __repr__(self) -> str:
         return f"<Guard {self._seconds:g}s of {self._grant!r}>"
 
     def _check_remaining_time(self) -> None:
-        grant = self._grant
-        left = grant.remaining()
+        hold = hold_of(self._grant)
+        left = hold.remaining()
         if left > self._seconds:
             return
         message = (
             f"the lock is only guaranteed for {left:.2f} s more, and the call may take "
             f"{self._seconds:g} s: it was not started"
         )
-        if (loss := grant._loss_code_and_reason()) is not None:
+        if (loss := hold.find_loss()) is not None:
             message = f"the lock was lost ({loss[1]}): the call was not started"
-        elif grant._state == "released":
+        elif hold.state == "released":
             message = "the lock was released: the call was not started"
-        elif self._seconds > guaranteed_lease_seconds(grant._lease.ttl):
+        elif self._seconds > guaranteed_lease_seconds(hold.lease.ttl):
             message += (
                 f" (for such calls take the lock with a ttl of {suggest_ttl(self._seconds):.0f} s)"
             )
@@ -421,12 +353,3 @@ def guaranteed_lease_seconds(ttl: float) -> float:
 def suggest_ttl(seconds: float) -> float:
     """Return a whole-second TTL that always leaves `seconds` of lease, even if a renewal is a second late."""
     return -(-(seconds + 1.0 + MARGIN_SECONDS) // (1 - MARGIN_FRACTION - RENEW_FRACTION))
-
-
-def exceeded_time_limit(bound: HoldTimeLimit | None, now: float) -> tuple[LossCode, str] | None:
-    """Return the loss code and reason if a hold has exceeded a time limit at `now`, or None."""
-    if bound is None or now < bound.ends_at():
-        return None
-    if bound.has_exceeded_max_hold(now):
-        return LossCode.MAX_HOLD, f"the hold exceeded max_hold of {bound.max_hold:g} s"
-    return LossCode.NO_PROGRESS, f"no progress was reported for {bound.progress_within:g} s"

@@ -19,11 +19,11 @@ from dataclasses import fields
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, TypedDict, TypeVar
 
 from holdfast import wire
-from holdfast.grant import NO_HOOKS, Hooks
 from holdfast.protocol import bodies
 from holdfast.results.locks import MS_PER_SECOND
 from holdfast.runtime.contexts import check_context_label
 from holdfast.runtime.values import hashable_dataclass
+from holdfast.sessions.hold import NO_HOOKS, Hooks
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 
 Mode: TypeAlias = Literal["exclusive", "shared"]
 OnUnclean: TypeAlias = Literal["grant", "delay", "refuse"]
+CallbackWrapper: TypeAlias = "Callable[[Callable[..., object]], Callable[..., object]]"
+"""A function that adapts the user's callbacks, as the blocking API does to run them on threads."""
 
 C = TypeVar("C", bound="Callable[..., object]")
 
@@ -166,6 +168,11 @@ class AttemptOptions(LockOptions):
         return body
 
 
+@hashable_dataclass
+class SkippableOptions(LockOptions):
+    """The options of work that is skipped if its lock is held, which is therefore no error in a trace."""
+
+
 _OPTION_NAMES: Final = tuple(each.name for each in fields(LockOptions))
 _CALLBACKS: Final = ("on_at_risk", "on_lost")
 _OPTION_HINTS: Final = {
@@ -178,7 +185,7 @@ _OPTION_HINTS: Final = {
 
 def lock_options(
     keywords: LockKeywords,
-    run: Callable[[Callable[..., object]], Callable[..., object]] | None = None,
+    run: CallbackWrapper | None = None,
 ) -> LockOptions:
     """Build validated lock options from keywords, wrapping each callback with `run`.
 
@@ -204,6 +211,11 @@ def lock_options(
         raise TypeError(
             f"a lock has no option {unknown!r}; its options are {', '.join(_OPTION_NAMES)}{hint}"
         ) from None
+
+
+def option_values(options: LockOptions) -> list[Any]:
+    """Return the positional arguments with which a subclass of `LockOptions` gets the same options."""
+    return [getattr(options, name) for name in _OPTION_NAMES]
 
 
 def manual_lock_options(wait: float | None, max_hold: float | None) -> LockOptions:

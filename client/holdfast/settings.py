@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, Any, Final
 from holdfast.connection.credentials import TlsFiles, tls_files_of
 from holdfast.connection.http import Encoding, parse_endpoints
 from holdfast.connection.transport import Transport
-from holdfast.grant import Hooks
 from holdfast.options import check_ttl, is_number
 from holdfast.protocol.bearer import find_bearer_token_error
 from holdfast.runtime.clock import BootClock, Clock
+from holdfast.sessions.hold import Hooks
 from holdfast.stores import capabilities
 from holdfast.stores.address import parse_store_address
 from holdfast.stores.store_address import StoreAddress

@@ -5,23 +5,27 @@ Tracing is off until `instrument` is called. Until then OpenTelemetry is not imp
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
-from typing import TYPE_CHECKING, Any, TypeVar
+import functools
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from holdfast._version import __version__
-from holdfast.errors import AlreadyDone
+from holdfast.errors import AlreadyDone, InDoubt, NotAcquired
 from holdfast.extras import install_command
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Iterator
+    from collections.abc import Awaitable, Callable, Iterator
 
     from opentelemetry.trace import Span, TracerProvider
 
-    from holdfast.grant import Grant
+    from holdfast.sessions.hold import Hold
 
 __all__ = ["instrument", "uninstrument"]
 
 T = TypeVar("T")
+
+_CANCELLATIONS: Final = (asyncio.CancelledError, GeneratorExit, KeyboardInterrupt)
 
 recorder: SpanRecorder | None = None
 """The span recorder of this process, or None while tracing is off."""
@@ -65,46 +69,60 @@ class SpanRecorder:
         self._record_keys = record_keys
 
     @contextlib.contextmanager
-    def record_span(self, name: str, keys: tuple[str, ...] = ()) -> Iterator[Span]:
+    def _record_span(
+        self, name: str, keys: tuple[str, ...], may_skip: bool = False
+    ) -> Iterator[Span]:
         """Run a block in a new current span, and mark the span if the block raises."""
         span = self._start_span(name, keys)
         with self._api.use_span(span, True, record_exception=False, set_status_on_exception=False):
             try:
                 yield span
-            except AlreadyDone:
-                span.set_attribute("holdfast.outcome", "already_done")
-                raise
             except BaseException as error:
-                span.set_attribute("error.type", type(error).__name__)
-                span.set_status(self._api.StatusCode.ERROR)
+                if (outcome := _expected_outcome(type(error), may_skip)) is not None:
+                    span.set_attribute("holdfast.outcome", outcome)
+                else:
+                    span.set_attribute("error.type", type(error).__name__)
+                    span.set_status(self._api.StatusCode.ERROR)
                 raise
+
+    @contextlib.contextmanager
+    def trace_once(
+        self, begin: Callable[[Callable[[str], object]], T], keys: tuple[str, ...]
+    ) -> Iterator[T]:
+        """Run a block in the span of a `once` call. Yield the result of `begin`, which gets the function that sets the outcome."""
+        with self._record_span("holdfast.once", keys) as span:
+            yield begin(functools.partial(span.set_attribute, "holdfast.outcome"))
 
     async def trace_wait(self, request: Awaitable[T], keys: tuple[str, ...]) -> T:
         """Await a request that may queue for its keys, in a wait span."""
-        with self.record_span("holdfast.wait", keys):
+        with self._record_span("holdfast.wait", keys):
             return await request
 
-    async def trace_acquire(self, acquire: Awaitable[Grant], keys: tuple[str, ...]) -> Grant:
-        """Acquire a lock in an acquire span, and start the span of its hold."""
-        with self.record_span("holdfast.acquire", keys) as span:
-            grant = await acquire
+    async def trace_acquire(
+        self, acquire: Awaitable[Hold], keys: tuple[str, ...], may_skip: bool
+    ) -> Hold:
+        """Acquire a lock in an acquire span, and start the span of its hold. With `may_skip`, a held lock is no error."""
+        with self._record_span("holdfast.acquire", keys, may_skip) as span:
+            hold = await acquire
             attributes: dict[str, Any] = {
-                "holdfast.token": grant.token,
-                "holdfast.mode": grant.mode,
+                "holdfast.token": hold.token,
+                "holdfast.mode": hold.response.mode,
             }
             span.set_attributes(attributes | {"holdfast.outcome": "granted"})
-        if grant._on_end is None:  # a re-entered lock continues its span
-            hold = self._start_span("holdfast.hold", keys)
-            hold.set_attributes(attributes)
-            grant._on_end = lambda ended: self._end_hold_span(hold, ended)
-        return grant
+        if hold.on_end is None:  # a re-entered lock continues its span
+            span = self._start_span("holdfast.hold", keys)
+            span.set_attributes(attributes)
+            hold.on_end = functools.partial(self._end_hold_span, span)
+        return hold
 
-    def _end_hold_span(self, span: Span, grant: Grant) -> None:
-        outcome = "failed" if grant._outcome in ("failed", "unclean") else "released"
-        if (code := grant.lost_code) is not None:
+    def _end_hold_span(self, span: Span, hold: Hold) -> None:
+        outcome = "failed" if hold.outcome in ("failed", "unclean") else "released"
+        if hold.state == "lost" and (loss := hold.find_loss()) is not None:
             outcome = "lost"
-            span.set_attribute("error.type", code.value)
-        if outcome != "released":
+            span.set_attribute("error.type", loss[0].value)
+        elif hold.error_type is not None and issubclass(hold.error_type, _CANCELLATIONS):
+            outcome = "cancelled"
+        if outcome in ("failed", "lost"):
             span.set_status(self._api.StatusCode.ERROR)
         span.set_attribute("holdfast.outcome", outcome)
         span.end()
@@ -113,3 +131,13 @@ class SpanRecorder:
         return self._tracer.start_span(
             name, attributes={"holdfast.keys": keys} if self._record_keys else None
         )
+
+
+def _expected_outcome(error: type[BaseException], may_skip: bool) -> str | None:
+    """Return the outcome for an exception that reports no fault, or None."""
+    if issubclass(error, AlreadyDone):
+        return "already_done"
+    if issubclass(error, _CANCELLATIONS):
+        return "cancelled"
+    is_skipped = may_skip and issubclass(error, NotAcquired) and not issubclass(error, InDoubt)
+    return "skipped" if is_skipped else None

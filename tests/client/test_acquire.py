@@ -324,7 +324,7 @@ async def test_a_cancelled_waiter_leaves_the_queue(kit: Any, eventually: Any) ->
     with pytest.raises(asyncio.CancelledError):
         await asking
     await eventually(lambda: not kit.cluster.waiters)
-    await eventually(lambda: not client._sessions._shared.ids.unsettled)
+    await eventually(lambda: not client._core.sessions._shared.ids.unsettled)
 
 
 async def test_a_cancelled_acquire_strands_no_lock(kit: Any, step: Any, eventually: Any) -> None:
@@ -374,7 +374,7 @@ async def test_a_withdrawal_that_is_refused_for_a_reason_that_may_pass_is_insist
     with pytest.raises(asyncio.CancelledError):
         await asking
     await eventually(lambda: kit.cluster.calls("locks/cancel"))
-    session = client._sessions._shared
+    session = client._core.sessions._shared
     await kit.drive(lambda: "k" not in kit.cluster.holds or not session.ids.unsettled)
     assert "k" not in kit.cluster.holds
     await kit.drive(lambda: not session.ids.unsettled)

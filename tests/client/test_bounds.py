@@ -136,7 +136,7 @@ async def test_a_hold_that_begins_at_risk_is_warned_too(kit: Any, step: Any) -> 
     told: list[float] = []
     client = kit.client(ttl=9.0)
     assert await client.acquire_lock("first")
-    session = client._sessions._shared
+    session = client._core.sessions._shared
     kit.cluster.script(RENEW, *[step(refuse="no_leader")] * 1000)
     await kit.drive(lambda: session._keeper.is_at_risk, by=0.05)
     left = session.lease.remaining(kit.clock.now())
@@ -217,7 +217,6 @@ class TestGuard:
             kit.clock._now += 20.0
             with pytest.raises(holdfast.NotEnoughTime):
                 grant.guard(0.0)
-            grant._state = "held"
             kit.clock._now -= 20.0
         with pytest.raises(holdfast.NotEnoughTime, match="released"):
             grant.guard(0.0)

@@ -46,7 +46,7 @@ async def contended(
     async def release_soon() -> None:
         for _ in range(25):
             await asyncio.sleep(0)
-        await other._release_undelivered_grant(grant)
+        await other.release_lock(grant)
 
     cluster.releasing = asyncio.create_task(release_soon())  # type: ignore[attr-defined]
 
@@ -129,11 +129,11 @@ async def left_nothing(
     asking = asyncio.ensure_future(take_turns(hf, other))
     await cluster.advance(10.0)  # messages may still be being lost
     await asking
-    assert len(hf._holds) == 0
-    shared = hf._sessions._shared
+    assert len(hf._core.holds) == 0
+    shared = hf._core.sessions._shared
     assert shared is not None
     assert not shared.ids.unsettled, f"a request stayed unsettled after turn {turn}"
-    assert len(hf._sessions) == 1, f"a session stayed behind after turn {turn}"
+    assert len(hf._core.sessions) == 1, f"a session stayed behind after turn {turn}"
 
 
 async def take_turns(*clients: holdfast.AsyncClient) -> None:

@@ -320,7 +320,7 @@ class TestReentry:
         hf = kit.client(ttl=9.0)
         with pytest.raises(holdfast.LockLost):  # noqa: PT012
             async with hf.lock("a"), hf.lock("a", reentrant=True):
-                hf._sessions._shared.end("for a test")
+                hf._core.sessions._shared.end("for a test")
                 await asyncio.Event().wait()
         task = asyncio.current_task()
         assert task is not None
@@ -331,7 +331,7 @@ class TestReentry:
         """It is asked for anew."""
         hf = kit.client(ttl=9.0)
         assert await hf.acquire_lock("a")
-        hf._sessions._shared.end("for a test")
+        hf._core.sessions._shared.end("for a test")
         kit.cluster.expire()
         async with hf.lock("a", reentrant=True) as grant:
             assert grant.token == 2

@@ -75,7 +75,7 @@ def test_a_client_that_outlives_its_loop_is_dropped_quietly(
 ) -> None:
     """Nothing can be sent without a loop; the TTL does the rest, and nobody is shown a traceback."""
     client = holdfast.connect("http://127.0.0.1:1")
-    loop = client._sessions._loop = asyncio.new_event_loop()
+    loop = client._core.sessions._loop = asyncio.new_event_loop()
     loop.close()
     with caplog.at_level("DEBUG", logger="holdfast"):
         del client
@@ -459,7 +459,7 @@ async def test_sessions_are_closed_in_the_order_in_which_they_were_opened(kit: A
     for number in range(20):
         assert await client.acquire_lock(f"k{number}", max_hold=60.0)
     opened = list(kit.cluster.sessions)
-    for session in client._sessions._open:
+    for session in client._core.sessions._open:
         session.ended.add_done_callback(lambda _, name=session.id: ended.append(name))
     await client.aclose()
     assert ended == opened

@@ -48,7 +48,7 @@ def test_a_lock_may_be_kept_from_loop_to_loop(
 
     async def work() -> bool:
         renewed = len(threaded_cluster.calls("sessions/renew"))
-        grant._lease.renewed_at -= 10.0  # it is due
+        grant._hold.lease.renewed_at -= 10.0  # it is due
         await hf.status()
         while len(threaded_cluster.calls("sessions/renew")) == renewed:  # noqa: ASYNC110 - the turn itself is meant
             await asyncio.sleep(0)
@@ -75,7 +75,7 @@ def test_a_lock_that_was_lost_in_between_is_told(threaded_cluster: Any) -> None:
     assert asyncio.run(hf.acquire_lock("k"))
     grant = hf.grant_of("k")
     assert grant is not None
-    grant._lease.deadline = 0.0
+    grant._hold.lease.deadline = 0.0
     threaded_cluster.expire()
     assert asyncio.run(hf.acquire_lock("k")) is True
     assert lost == ["k"]

@@ -196,7 +196,7 @@ async def test_the_caller_s_own_cancellation_wins(kit: Any, eventually: Any) -> 
 
     working = asyncio.create_task(work())
     await entered.wait()
-    client._sessions._shared.end("lost for a test")
+    client._core.sessions._shared.end("lost for a test")
     working.cancel()
     with pytest.raises(asyncio.CancelledError):
         await working
@@ -248,7 +248,7 @@ async def test_a_lost_session_that_held_nothing_is_closed(kit: Any, step: Any) -
     client = kit.client(ttl=9.0)
     assert await client.acquire_lock("k")
     assert await client.release_lock("k")
-    await fail_renewals(kit, step, lambda: len(client._sessions) == 0)
+    await fail_renewals(kit, step, lambda: len(client._core.sessions) == 0)
     await kit.drive(lambda: kit.cluster.calls("sessions/close"), by=0.05)
 
 
@@ -260,7 +260,7 @@ async def test_a_session_that_the_cluster_ended_is_not_renewed_any_more(
     assert await client.acquire_lock("k")
     kit.cluster.expire()
     kit.clock.advance(3.1)
-    await eventually(lambda: len(client._sessions) == 0)
+    await eventually(lambda: len(client._core.sessions) == 0)
     for _ in range(20):
         kit.clock.advance(3.0)
         await turns()
@@ -297,7 +297,7 @@ async def test_what_was_released_before_is_not_left_to_expire_with_the_rest(
     for count in (1, 2):
         await eventually(lambda count=count: len(kit.cluster.calls(release)) == count)
         releasing.cancel()
-    client._sessions.held_by_running_threads = frozenset({working.token})
+    client._core.sessions._select_holds_to_keep = lambda _: [working._hold]
     await client.aclose()
     assert list(kit.cluster.holds) == ["of the thread"]
 
@@ -313,7 +313,7 @@ async def test_a_callback_that_fails_is_logged_and_harms_nothing(
     client = kit.client()
     with pytest.raises(holdfast.LockLost):  # noqa: PT012
         async with client.lock("k", on_lost=on_lost):
-            client._sessions._shared.end("for a test")
+            client._core.sessions._shared.end("for a test")
             await asyncio.Event().wait()
     await eventually(lambda: "callback failed" in caplog.text)
 

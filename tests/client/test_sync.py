@@ -9,14 +9,17 @@ import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
 import holdfast
 from holdfast import blocking
-from holdfast.blocking import loop_thread
+from holdfast.acquiring import BlockingAcquire
+from holdfast.blocking import driver, loop_thread
 from holdfast.client import Ports
+from holdfast.options import DEFAULTS
 from holdfast.sessions.holds import HoldRegistry
 
 if TYPE_CHECKING:
@@ -80,13 +83,14 @@ def test_a_grant_may_be_looked_up_while_others_come_and_go() -> None:
     here, elsewhere = object(), object()
 
     class Shared:
-        keys = ("k",)
+        response = SimpleNamespace(keys=("k",))
+        is_manual = True
 
         def __init__(self, token: int, holder: object, meanwhile: Any = lambda: None) -> None:
             self.token, self._of, self._meanwhile = token, holder, meanwhile
 
         @property
-        def _holder(self) -> object:
+        def holder(self) -> object:
             self._meanwhile()
             return self._of
 
@@ -97,9 +101,8 @@ def test_a_grant_may_be_looked_up_while_others_come_and_go() -> None:
     first, mine = Shared(1, elsewhere), Shared(2, here)
     for each in (first, mine):
         books.add(each)
-    books.mark_manually_acquired(mine)
     first._meanwhile = another
-    assert books.find_manual_grant("k", here) is mine
+    assert books.find_manual_hold("k", here) is mine
 
 
 def test_losing_is_told_and_raised(threaded_cluster: Any) -> None:
@@ -114,7 +117,9 @@ def test_losing_is_told_and_raised(threaded_cluster: Any) -> None:
     with client as hf:
         core: Any = hf._ensure_loop_thread()
         with pytest.raises(holdfast.LockLost), hf.lock("k") as grant:  # noqa: PT012
-            core._loop.call_soon_threadsafe(lambda: core.client._sessions._shared.end("for a test"))
+            core._loop.call_soon_threadsafe(
+                lambda: core.client._core.sessions._shared.end("for a test")
+            )
             assert told.wait(50)
             assert grant.remaining() == 0.0
             assert grant.lost_reason == "for a test"
@@ -162,11 +167,12 @@ def test_an_interrupted_wait_gives_up_its_place(
 def test_an_interruption_just_after_the_grant_gives_it_back(hf: Any, threaded_cluster: Any) -> None:
     """Nothing falls between finishing and being abandoned."""
     core = hf._ensure_loop_thread()
-    lock = hf.lock("k")
-    work = core.client._acquire(lock._keys, lock._options, hf._thread_holder())
-    call = loop_thread.CrossThreadCall(work, core.client._release, set())
+    work = core.core.acquirer.acquire(
+        ("k",), DEFAULTS, hf._thread_holder(), object(), blocking=BlockingAcquire(0.0)
+    )
+    call = loop_thread.CrossThreadCall(work, driver._undo_acquire, set())
     core._loop.call_soon_threadsafe(call.start)
-    assert call.done.get(timeout=50)[0].key == "k"
+    assert call.done.get(timeout=50)[0].state == "granted"
     core._loop.call_soon_threadsafe(call.cancel_or_undo)
     wait_for(core, lambda: not threaded_cluster.holds)
 

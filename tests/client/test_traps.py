@@ -68,8 +68,8 @@ class TestLosing:
         cluster.resume(hf)
         assert await entering
         assert cluster.now() == sent_at + 3.0
-        assert hf._sessions._shared is not None
-        assert hf._sessions._shared.lease.deadline < sent_at + 10.0
+        assert hf._core.sessions._shared is not None
+        assert hf._core.sessions._shared.lease.deadline < sent_at + 10.0
 
     async def test_every_holder_ends_before_the_next_begins(self, cluster: Cluster) -> None:
         """Both active for 90 s after a partition [consul#9788, #1843; TTL is not exclusive: etcd#11457, curator#727]. Whatever the
@@ -495,9 +495,9 @@ class TestCost:
         for number in range(500):
             async with hf.lock(f"payments/{number}"):
                 pass
-        session = hf._sessions._shared
+        session = hf._core.sessions._shared
         assert session is not None
-        assert (len(hf._holds), len(hf._holds._grants), len(session._holds)) == (0, 0, 0)
+        assert (len(hf._core.holds), len(hf._core.holds._holds), len(session._holds)) == (0, 0, 0)
         assert not session.ids.unsettled
         assert not any(each.done() for each in session._background._tasks)
         assert len(session._background._tasks) == 2  # the renewer and the watcher
@@ -577,4 +577,4 @@ class TestReaching:
             thread.join(20)
         assert len(got) == 1
         assert hf._thread is not None
-        assert len(hf._thread.client._sessions) == 1
+        assert len(hf._thread.client._core.sessions) == 1

@@ -28,7 +28,7 @@ from interruption.local_nodes import LEADER, TTL_SECONDS
 pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited:RuntimeWarning")
 
 PATIENCE_SECONDS = 20.0
-DRIVER_CALLS = ("BlockingDriver.acquire", "BlockingDriver.release", "BlockingDriver.complete")
+DRIVER_CALLS = ("BlockingDriver.acquire", "BlockingDriver._release", "BlockingDriver.complete")
 
 
 @pytest.fixture
@@ -180,8 +180,8 @@ def test_an_interrupt_at_any_step_strands_nothing(hf, other, call):
         assert_is_free_or_done(other, f"k{step}")
         cycle(hf, "warm")
     on_loop(hf, lambda: None)
-    assert (hf._thread.client._holds._grants, hf._thread.client._holds.by_holder) == ({}, {})
-    assert hf._thread.client._sessions._shared.held_tokens() == []
+    assert (hf._thread.core.holds._holds, hf._thread.core.holds.by_holder) == ({}, {})
+    assert hf._thread.core.sessions._shared._holds == {}
 
 
 def test_a_thread_can_ask_again_before_its_interrupted_acquire_is_undone(
@@ -195,9 +195,9 @@ def test_a_thread_can_ask_again_before_its_interrupted_acquire_is_undone(
         while loop_calls and held_back:
             call_soon(*held_back.pop(0))
 
-    grant = thread.driver.acquire(("k",), DEFAULTS, hf._thread_holder())
+    hold = thread.driver.acquire(("k",), DEFAULTS, hf._thread_holder(), "block")
     monkeypatch.setattr(thread, "call_soon", submit_after_undo)
-    thread.driver.give_back(grant)
+    thread.driver.give_back(hold, "block")
     assert hf.acquire_lock("k", wait=PATIENCE_SECONDS)
 
 
@@ -228,12 +228,12 @@ def test_the_error_of_a_signal_handler_is_not_taken_for_one_of_the_socket(
 def test_a_signal_handler_can_lock_at_any_step(cluster, hf):
     for _ in at_every_step(lambda step: cycle(hf, f"k{step}"), lambda _: cycle(hf, "handler")):
         assert cluster.keys_in_use() == set()
-    assert not hf._thread.client._sessions._shared.ids.unsettled
+    assert not hf._thread.core.sessions._shared.ids.unsettled
 
 
 @pytest.mark.parametrize("change", ["end", "retire"])
 def test_a_session_that_changes_at_any_step_leaves_no_false_hold(cluster, hf, change):
-    sessions = hf._thread.client._sessions
+    sessions = hf._thread.core.sessions
 
     def disturb(_):
         session = sessions._shared
@@ -241,7 +241,7 @@ def test_a_session_that_changes_at_any_step_leaves_no_false_hold(cluster, hf, ch
             on_loop(hf, session.stop_accepting_acquires)
         else:
             cluster.run(cluster.nodes[LEADER].submit(CloseSession(session.id)))
-            on_loop(hf, lambda: session.end("the test ended it", close=False))
+            on_loop(hf, lambda: session.end("the test ended it"))
 
     def call(step):
         with suppress(holdfast.LockLost), hf.lock(f"k{step}") as grant:
@@ -267,7 +267,7 @@ def test_once_runs_one_body_if_the_session_ends_at_any_step(hf, other):
         return charge
 
     def end_session(_):
-        session = hf._thread.client._sessions._shared
+        session = hf._thread.core.sessions._shared
         on_loop(hf, session.expire_locally)
         cycle(other, "round trip")
 
@@ -285,13 +285,13 @@ def test_once_runs_one_body_if_the_session_ends_at_any_step(hf, other):
 
 
 def test_a_grant_that_arrives_while_the_client_closes_is_not_delivered(cluster, other):
-    def close_and_grant(session, *arguments):
-        hf._sessions.is_closed = True
-        return register(session, *arguments)
+    def close_and_grant(*arguments):
+        core.sessions.is_closed = True
+        create(*arguments)
 
     with holdfast.connect_sync(cluster.urls, ttl=TTL_SECONDS, stream=False) as client:
-        hf = client._ensure_loop_thread().client
-        register, hf._acquirer._register_grant = hf._acquirer._register_grant, close_and_grant
+        core = client._ensure_loop_thread().core
+        create, core.acquirer.create_grant = core.acquirer.create_grant, close_and_grant
         with pytest.raises(holdfast.ClientClosed):
             cycle(client, "k")
     assert_is_free_or_done(other, "k")

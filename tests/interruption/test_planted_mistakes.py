@@ -9,7 +9,7 @@ import pytest
 
 from holdfast.acquiring import Acquirer
 from holdfast.blocking.lock import BlockingLock
-from holdfast.sessions.unacknowledged import CleanupRetrier
+from holdfast.sessions.session import Session
 from holdfast_coordinator.http.stream.connection import StreamConnection
 from holdfast_coordinator.node.submissions import FutureSubmission, SubmissionTracker
 from interruption import async_sweeps, blocking_sweeps
@@ -35,7 +35,7 @@ def test_a_suspension_between_grant_and_caller_is_found(monkeypatch: pytest.Monk
 
 
 def test_a_request_that_is_not_withdrawn_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(CleanupRetrier, "retry_cancel_acquire", do_nothing)
+    monkeypatch.setattr(Session, "clean_up", do_nothing)
     assert run_stepped(
         async_sweeps.sweep_client(async_sweeps.once, "both", stream=True, waits=True)
     )

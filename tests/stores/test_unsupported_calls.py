@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 import holdfast
+from holdfast.flows import run_flow
 from holdfast.once import OnceFunction
 
 if TYPE_CHECKING:
@@ -83,8 +84,11 @@ async def test_redis_refuses_attempts_and_results(redis_url: str) -> None:
     async with holdfast.connect(redis_url) as hf:
         with pytest.raises(holdfast.Unsuitable, match="redis"):
             hf.once("k")(collect)
-        with pytest.raises(holdfast.Unsuitable, match="redis"):
-            await OnceFunction(collect, "k").call_async(hf, (), {})
+        with (
+            pytest.raises(holdfast.Unsuitable, match="redis"),
+            OnceFunction(collect, "k").begin_call((), {}) as flow,
+        ):
+            await run_flow(flow, hf)
         async with hf.lock("k") as grant:
             assert grant.previous is None
             for call in (

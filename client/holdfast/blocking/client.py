@@ -18,18 +18,14 @@ from typing import TYPE_CHECKING, Any, Literal, Unpack, cast, overload
 from holdfast.blocking.callbacks import ThreadedCallback, wrap_threaded_callback
 from holdfast.blocking.cluster_calls import BlockingClusterCalls
 from holdfast.blocking.election import BlockingElection
+from holdfast.blocking.flows import run_flow
 from holdfast.blocking.lock import BlockingLock
 from holdfast.blocking.loop_thread import LoopThread
-from holdfast.decorator import (
-    OnHeld,
-    P,
-    R,
-    on_held_timeout,
-    warn_if_in_doubt,
-    wrap_function_in_lock,
-)
-from holdfast.errors import ClientClosed, HoldfastError, NotAcquired
+from holdfast.decorator import OnHeld, P, R, call_locked, locked_options, warn_if_in_doubt
+from holdfast.errors import ClientClosed, NotAcquired
 from holdfast.exits import is_work_failure
+from holdfast.flows import Call
+from holdfast.key_templates import KeyTemplates
 from holdfast.keys import to_key_tuple
 from holdfast.once import OnceFunction, OnceKeywords, check_store_and_key
 from holdfast.options import (
@@ -43,10 +39,11 @@ from holdfast.options import (
 )
 from holdfast.runtime import forks
 from holdfast.runtime.contexts import ThreadHolderIdentity
-from holdfast.runtime.functions import function_name
+from holdfast.runtime.functions import function_name, is_coroutine_or_generator
 from holdfast.runtime.threads import new_caller_local
 from holdfast.sessions import holds
 from holdfast.sessions.caller_requests import record_acquire
+from holdfast.sessions.hold import MANUAL, Hold
 from holdfast.settings import TIMEOUT_SECONDS, TTL_SECONDS, Ports, Settings, settings_of
 
 if TYPE_CHECKING:
@@ -58,7 +55,6 @@ if TYPE_CHECKING:
     from holdfast.connection.http import Encoding
     from holdfast.fencing import Stale
     from holdfast.grant import Grant
-    from holdfast.options import LockOptions
 
 log: logging.Logger = logging.getLogger("holdfast")
 
@@ -180,11 +176,6 @@ class Client(BlockingClusterCalls):
     def _create_lock(self, keys: str | Sequence[str], keywords: LockKeywords) -> BlockingLock[Any]:
         return BlockingLock(self, to_key_tuple(keys), lock_options(keywords, run=ThreadedCallback))
 
-    def _lock_from_options(
-        self, keys: tuple[str, ...], options: LockOptions
-    ) -> BlockingLock[BlockingGrant]:
-        return BlockingLock(self, keys, options)
-
     def shared(
         self, keys: str | Sequence[str], **keywords: Unpack[HoldKeywords]
     ) -> BlockingLock[SharedGrant]:
@@ -261,13 +252,20 @@ class Client(BlockingClusterCalls):
             ValueError: A template or an option is invalid.
             TypeError: The function cannot be decorated.
         """
-        keywords["wait"] = on_held_timeout(on_held, keywords.get("wait", 0.0))
-        self._create_lock("-", keywords)  # validate the options at decoration time
+        options = locked_options(keywords, on_held, ThreadedCallback)
 
         def decorate(function: Callable[P, R]) -> Callable[P, Any]:
-            return wrap_function_in_lock(
-                function, templates, lambda keys: self._create_lock(keys, keywords), on_held
-            )
+            if is_coroutine_or_generator(function):
+                raise TypeError(
+                    f"{function_name(function)} is a coroutine or a generator: its body would run after the lock was released"
+                )
+            keys_for = KeyTemplates(function, templates)
+
+            @functools.wraps(function)
+            def run(*args: P.args, **kwargs: P.kwargs) -> Any:
+                return run_flow(call_locked(keys_for, options, Call(function, args, kwargs)), self)
+
+            return run
 
         return decorate
 
@@ -295,12 +293,13 @@ class Client(BlockingClusterCalls):
                 raise TypeError(
                     f"{function_name(function)} is an `async def`; use a client from holdfast.connect"
                 )
-            call = OnceFunction(function, key, **keywords).call
+            once = OnceFunction(function, key, ThreadedCallback, **keywords)
 
             @functools.wraps(function)
             def run(*args: P.args, **kwargs: P.kwargs) -> R:
-                result: R = call(self, args, kwargs)
-                return result
+                with once.begin_call(args, kwargs) as flow:
+                    result: R = run_flow(flow, self)
+                    return result
 
             return run
 
@@ -325,19 +324,19 @@ class Client(BlockingClusterCalls):
         """
         thread = self._ensure_loop_thread()
         holder = self._thread_holder()
-        record = record_acquire(thread.client._holds.client, key)
+        record = record_acquire(thread.core.holds.client, key)
         options = manual_lock_options(wait, max_hold)
-        grant = None
+        hold = None
         try:
-            grant = thread.driver.acquire(to_key_tuple(key), options, holder)
-            thread.client._holds.mark_manually_acquired(grant)
-            record.token = grant.token
+            hold = thread.driver.acquire(to_key_tuple(key), options, holder, MANUAL)
+            thread.core.holds.watch_manual_hold(hold)
+            record.token = hold.token
         except NotAcquired as error:
             warn_if_in_doubt(error)
             return False
         except BaseException:
-            if grant is not None:
-                thread.driver.give_back(grant)
+            if hold is not None:
+                thread.driver.give_back(hold, MANUAL)
             raise
         return True
 
@@ -353,21 +352,17 @@ class Client(BlockingClusterCalls):
         """
         thread = self._loop_thread_if_running()
         if thread is None:
-            found: Grant | str = (
+            found: Hold | str = (
                 holds.NOT_HELD_MESSAGE if not self._is_child else holds.NOT_HELD_AFTER_FORK_MESSAGE
             )
         else:
-            found = thread.client._holds.find_grant_to_release(key, self._thread_holder())
+            found = thread.core.holds.find_hold_to_release(key, self._thread_holder())
         if thread is None or isinstance(found, str):
             holds.log_nothing_released(key, str(found))
             return False
         if failed:
             found.mark_failed()
-        try:
-            return thread.driver.release(found)
-        except HoldfastError as error:
-            log.warning("release: %s", error)
-            return False
+        return thread.driver.release_innermost(found)
 
     def grant_of(self, key: str) -> BlockingGrant | None:
         """Return the calling thread's grant from `acquire_lock`, or None if it does not hold the lock.
@@ -376,12 +371,8 @@ class Client(BlockingClusterCalls):
             key: The locked key.
         """
         thread = self._loop_thread_if_running()
-        if thread is None:
-            return None
-        return cast(
-            "BlockingGrant | None",
-            thread.client._holds.find_manual_grant(key, self._thread_holder()),
-        )
+        hold = thread and thread.core.holds.find_manual_hold(key, self._thread_holder())
+        return cast("BlockingGrant | None", hold and hold.grant)
 
     def report_late_write(self, stale: Stale) -> None:
         """Report to the cluster that a resource rejected a write with a stale fencing token.
@@ -396,7 +387,7 @@ class Client(BlockingClusterCalls):
         except ClientClosed:
             log.debug("a stale write was not reported to the cluster: the client was closed")
             return
-        thread.call_soon(thread.client._late_writes.report, stale)
+        thread.call_soon(thread.core.late_writes.report, stale)
 
     def _loop_thread_if_running(self) -> LoopThread | None:
         """Return the event loop thread if it is running in this process, or None."""
@@ -416,7 +407,7 @@ class Client(BlockingClusterCalls):
 
     def __exit__(self, exc_type: object, exc: BaseException | None, tb: object) -> None:
         if (thread := self._loop_thread_if_running()) is not None:
-            thread.client._sessions.has_failed = is_work_failure(exc)
+            thread.core.sessions.has_failed = is_work_failure(exc)
         self.close()
 
     def close(self) -> None:
@@ -487,6 +478,6 @@ class _ThreadExitSentinel:
 
 def _warn_about_dead_thread(client_ref: weakref.ref[Client], holder: object) -> None:
     client = client_ref()
-    thread = None if client is None else client._thread
-    if thread is not None and thread.is_in_this_process:
-        thread.call_soon(thread.client._holds.warn_if_still_holding, holder)
+    thread = None if client is None else client._loop_thread_if_running()  # noqa: SLF001 - its finalizer
+    if thread is not None:
+        thread.call_soon(thread.core.holds.warn_if_still_holding, holder)

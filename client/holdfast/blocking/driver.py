@@ -1,26 +1,19 @@
 """The blocking driver: acquires, releases and completes on the calling thread, and leaves everything else to the event loop.
 
-The rules are those of the asynchronous client: this module calls the same steps of `Acquirer` and `Session`, which do no I/O.
-It makes the first attempt on the thread's direct stream. A refusal, a slow response or a session that is not healthy goes to
-the event loop, which continues under the same request id. Renewals and hedging happen only there.
+It has no rules of its own: it calls the same steps of `Acquirer`, `Session` and `Hold` as the asynchronous client. It makes the
+first attempt on the thread's direct stream. A refusal, a slow response or a session that is not healthy goes to the event loop,
+which continues under the same request id. Renewals and hedging happen only there.
 
-No mutex guards the state that both threads use, because a signal handler may run while its thread holds one, and would stop
-the renewals. Three rules take its place:
-
-* Each step is atomic and can be repeated.
-* Each side writes before it reads. The caller registers a grant and then checks that the session is open; the event loop
-  closes the session and then reads its grants. So at least one of them sees the other.
-* After any exception, including `KeyboardInterrupt` between two steps, the event loop finishes or undoes the call.
+The calling thread always takes delivery of a grant itself (`sessions/handover.py`). After any exception, including
+`KeyboardInterrupt` between two steps, it ends its use of the hold and lets the event loop clean up.
 """
 
 from __future__ import annotations
 
-from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from holdfast import tracing
-from holdfast.acquiring import BegunAcquire
-from holdfast.async_grant import require_held_session, send_completion
+from holdfast.acquiring import BlockingAcquire, check_replacements
 from holdfast.blocking.thread_streams import ThreadStreams
 from holdfast.connection.stream_frames import (
     complete_entry,
@@ -30,19 +23,19 @@ from holdfast.connection.stream_frames import (
     release_entry,
 )
 from holdfast.connection.transport import UnansweredAttempt
-from holdfast.errors import NotAcquired
+from holdfast.errors import ClientClosed
 from holdfast.options import DEFAULTS
 from holdfast.results.granted import GrantResponse
-from holdfast.sessions.session import Session
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
-    from holdfast.client import AsyncClient
     from holdfast.connection.requester import FirstAttempt
     from holdfast.connection.stream_frames import Entry
-    from holdfast.grant import Grant
+    from holdfast.core import ClientCore
     from holdfast.options import LockOptions
+    from holdfast.sessions.hold import Hold
+    from holdfast.sessions.session import Session
 
 
 T = TypeVar("T")
@@ -51,13 +44,10 @@ T = TypeVar("T")
 class EventLoopThread(Protocol):
     """The part of `LoopThread` that the driver uses."""
 
-    client: AsyncClient
     is_stopped: bool
 
     def run_coroutine(
-        self,
-        work: Coroutine[Any, Any, T],
-        undo_result: Callable[[T], Coroutine[Any, Any, object] | None] = ...,
+        self, work: Coroutine[Any, Any, T], undo_result: Callable[[T], object] = ...
     ) -> T:
         """Run a coroutine on the event loop and block until it returns."""
 
@@ -68,118 +58,145 @@ class EventLoopThread(Protocol):
 class BlockingDriver:
     """Makes the lock calls of one blocking client in one process."""
 
-    def __init__(self, thread: EventLoopThread) -> None:
-        client = thread.client
+    def __init__(self, thread: EventLoopThread, core: ClientCore) -> None:
         self._thread = thread
-        self._client = client
-        self._acquirer = client._acquirer
-        self._now = client._clock.now
-        self._streams = ThreadStreams(client._requester, client._settings)
+        self._sessions = core.sessions
+        self._acquirer = core.acquirer
+        self._now = core.requester.clock.now
+        self._streams = ThreadStreams(core.requester, core.settings)
 
-    def acquire(self, keys: tuple[str, ...], options: LockOptions, holder: object) -> Grant:
-        """Acquire the keys for a thread, and return the grant. The caller must store it before calling any function."""
-        now = self._now()
-        session = self._client._sessions.shared_session_if_usable(now)
-        if session is None or not (options is DEFAULTS or _is_direct(options)) or tracing.recorder:
-            return self._acquire_on_loop(keys, options, holder)
+    def acquire(
+        self, keys: tuple[str, ...], options: LockOptions, holder: object, user: object
+    ) -> Hold:
+        """Acquire the keys for a thread, and return a hold that `user` has entered. Store it before calling any function."""
+        started_at = self._now()
+        session = self._sessions.shared_session_if_usable(started_at)
+        hold = begun = None
         try:
-            context = self._acquirer.check_request(keys, options, holder)
-        except NotAcquired:
-            context = ""
-        if not context:  # the thread's own hold may be one that the event loop is about to undo
-            return self._acquire_on_loop(keys, options, holder)
-        request_ids: list[int] = []
-        grant = None
-        try:
-            session.ids.allocate_into(request_ids)
-            request_id = request_ids[0]
-            if not session.is_open:
-                session.ids.mark_settled(request_id)
-                self._thread.call_soon(Session.end_if_retired_and_idle, session)
-                return self._acquire_on_loop(keys, options, holder)
-            wait = 0.0 if options is DEFAULTS else options.wait_seconds
-            entry = session.build_acquire_entry(request_id, keys, wait, context, options)
-            first: GrantResponse | FirstAttempt | None = None
-            if entry is not None and (sent := self._exchange(entry, now)) is not None:
-                first = _decode_acquire(sent, keys, session.id)
-            if not isinstance(first, GrantResponse) or not session.is_healthy():
-                begun = BegunAcquire(session, request_id, context, now, first)
-                return self._acquire_on_loop(keys, options, holder, begun)
-            grant = self._acquirer.create_grant(session, first, options, holder)
-            session.register_hold(grant)
-            session.ids.mark_settled(request_id)
-            is_certain = not self._thread.is_stopped and session.is_healthy()
-            if not (is_certain or self._thread.run_coroutine(session.confirm_grant(grant))):
-                return self._acquire_on_loop(keys, options, holder)
+            if (
+                session is None
+                or not (options is DEFAULTS or _is_direct(options))
+                or tracing.recorder
+            ):
+                begun = BlockingAcquire(started_at)
+            else:
+                hold = session.new_hold(holder)
+                begun = self._request_directly(session, hold, keys, options, started_at)
+            replaced = 0
+            while True:
+                if begun is not None:
+                    work = self._acquirer.acquire(keys, options, holder, user, blocking=begun)
+                    hold = self._thread.run_coroutine(work, undo_result=_undo_acquire)
+                if hold is not None:
+                    if not self._thread.is_stopped and hold.enter(user):
+                        return hold
+                    self.give_back(hold, user)
+                replaced += 1
+                check_replacements(replaced, self._now(), started_at + options.wait_seconds)
+                begun = BlockingAcquire(started_at)
         except BaseException:
-            if request_ids and (grant is not None or request_ids[0] in session.ids.unsettled):
-                self._thread.call_soon(partial(session.undo_acquire, request_ids[0]), grant)
+            if hold is not None:
+                self.give_back(hold, user)
             raise
-        return grant
 
-    def give_back(self, grant: Grant) -> None:
-        """Release, in the background, a grant that was acquired but never reached its caller."""
-        self._thread.call_soon(grant._session.release_unused, grant)
+    def _request_directly(
+        self, session: Session, hold: Hold, keys: tuple[str, ...], options: LockOptions, now: float
+    ) -> BlockingAcquire | None:
+        """Make the first attempt on the thread's stream. Return None if it was granted, or else what the event loop continues."""
+        context = self._acquirer.check_request(keys, options, hold.holder)
+        if not session.begin_request(hold):
+            hold.refuse()
+            self._thread.call_soon(session.clean_up, hold)
+            return BlockingAcquire(now, context)
+        wait = 0.0 if options is DEFAULTS else options.wait_seconds
+        entry = session.build_acquire_entry(hold.request_id, keys, wait, context, options)
+        first: GrantResponse | FirstAttempt | None = None
+        if entry is not None and (sent := self._exchange(entry, now)) is not None:
+            first = _decode_acquire(sent, keys, session.id)
+        if isinstance(first, GrantResponse):
+            self._acquirer.create_grant(hold, first, options)
+            if session.accept_grant(hold) and session.is_healthy():
+                return None
+        return BlockingAcquire(now, context, session, hold, first)
 
-    def release(self, grant: Grant) -> bool:
-        """Leave one level of a grant, and return the result of `Session.release`."""
-        session: Session = grant._session
-        level = grant._entries
+    def give_back(self, hold: Hold, user: object) -> None:
+        """Undo, in the background, an acquire under which `user` has done nothing. This is safe to repeat."""
+        hold.give_back(user)
+        self._thread.call_soon(hold.session.clean_up, hold)
+
+    def exit_block(self, hold: Hold, user: object, error: BaseException | None) -> None:
+        """End a block, and report the loss of its lock. After any exception, call `finish_release`."""
+        loss = hold.find_loss()
+        self._release(hold, user, error)
+        if loss is not None:
+            hold.report_loss_at_exit(loss, error)
+
+    def release_innermost(self, hold: Hold) -> bool:
+        """End the innermost use of a hold from outside its block, and return the result of `_release`."""
+        user = hold.innermost_user()
         try:
-            is_plain = level <= 1 and not (grant._outcome or grant._bound or grant._on_end)
-            if not is_plain or not session.is_healthy():
-                return self._thread.run_coroutine(session.release(grant))
-            grant._entries = 0
-            if not session.begin_release(grant):
-                return False
-            entry = release_entry(session.id, grant.token)
-            sent = self._exchange(entry, self._now())
-            if sent is None or not is_acknowledgement(sent[0], entry):
-                return self._thread.run_coroutine(session.send_release(grant, _decode(sent)))
-            if not session.is_open:
-                self._thread.call_soon(Session.end_if_retired_and_idle, session)
+            return self._release(hold, user, None)
         except BaseException:
-            self.finish_release(grant, level)
+            self.finish_release(hold, user, None)
             raise
+
+    def _release(self, hold: Hold, user: object, error: BaseException | None) -> bool:
+        """End the use of a hold by `user`, and release the lock after its last user.
+
+        Returns True if the cluster acknowledged the release, or an outer block still holds the lock.
+        """
+        if not hold.leave(user, error):
+            return hold.remaining() > 0.0
+        if hold.state == "released":  # by a completion, or by another caller
+            return False
+        session = hold.session
+        if hold.outcome or hold.time_limit or hold.on_end or not session.is_healthy():
+            return self._release_on_loop(session.release(hold))
+        if not session.begin_release(hold):
+            return False
+        entry = release_entry(session.id, hold.token)
+        sent = self._exchange(entry, self._now())
+        if sent is None or not is_acknowledgement(sent[0], entry):
+            return self._release_on_loop(session.send_release(hold, _decode(sent)))
+        session.forget(hold)
+        if not session.is_open:
+            self._thread.call_soon(session.mark_ended, hold)
         return True
 
-    def finish_release(self, grant: Grant, level: int) -> None:
-        """Finish, in the background, an interrupted release at reentrancy depth `level`. This is safe to repeat."""
-        self._thread.call_soon(partial(grant._session.release_in_background, level=level), grant)
+    def finish_release(self, hold: Hold, user: object, error: BaseException | None) -> None:
+        """Finish an interrupted release in the background. This is safe to repeat."""
+        if hold.leave(user, error):
+            self._thread.call_soon(hold.session.clean_up, hold)
 
-    def complete(self, grant: Grant, result: str, retain_ms: int, keys: list[str] | None) -> None:
+    def complete(self, hold: Hold, result: str, retain_ms: int, keys: list[str] | None) -> None:
         """Store a checked result and end the hold."""
-        session = require_held_session(grant)
-        entry, sent = complete_entry(session.id, grant.token, result, retain_ms), None
-        if keys is None and grant._on_end is None:
+        hold.require_held()
+        session = hold.session
+        entry, sent = complete_entry(session.id, hold.token, result, retain_ms), None
+        if keys is None and hold.on_end is None:
             sent = self._exchange(entry, self._now())
         if sent is None or not is_acknowledgement(sent[0], entry):
-            work = send_completion(grant, result, retain_ms, keys, _decode(sent))
+            work = session.complete(hold, result, retain_ms, keys, _decode(sent))
             self._thread.run_coroutine(work)
             return
         try:
-            session.begin_release(grant)
+            session.begin_release(hold)
+            session.forget(hold)
             if not session.is_open:
-                self._thread.call_soon(Session.end_if_retired_and_idle, session)
+                self._thread.call_soon(session.mark_ended, hold)
         except BaseException:
-            self._thread.call_soon(session.mark_completed, grant)
+            self._thread.call_soon(session.mark_ended, hold)
             raise
 
     def close(self) -> None:
         """Close the direct streams."""
         self._streams.close()
 
-    def _acquire_on_loop(
-        self,
-        keys: tuple[str, ...],
-        options: LockOptions,
-        holder: object,
-        begun: BegunAcquire | None = None,
-    ) -> Grant:
-        return self._thread.run_coroutine(
-            self._acquirer.acquire(keys, options, holder, begun=begun),
-            undo_result=self._client._release_undelivered_grant,
-        )
+    def _release_on_loop(self, release: Coroutine[Any, Any, bool]) -> bool:
+        try:
+            return self._thread.run_coroutine(release)
+        except ClientClosed:  # the closing session sends the release
+            return False
 
     def _exchange(self, entry: Entry, now: float) -> _Sent | None:
         """Send a request on the calling thread's stream; return None, and send nothing, if the thread has none."""
@@ -205,6 +222,12 @@ _Sent = tuple["Entry | None", float, str]
 def _is_direct(options: LockOptions) -> bool:
     """Return whether a lock uses the shared session and a new grant, so that the calling thread can acquire it."""
     return not options.reentrant and options.ttl is None and not options.is_bounded
+
+
+def _undo_acquire(hold: Hold) -> None:
+    """Give back, on the event loop, a hold whose caller was interrupted before it got it."""
+    hold.give_back()
+    hold.session.clean_up(hold)
 
 
 def _decode(sent: _Sent | None) -> FirstAttempt | None:

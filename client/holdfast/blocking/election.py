@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Protocol, Unpack
 
 from holdfast.blocking.iterating import check_timeout, iterate_blocking
 from holdfast.election import Leader
+from holdfast.grant import hold_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -101,4 +102,4 @@ class BlockingLeadership:
         Returns:
             False if the leadership had already ended, or if the release is unacknowledged and being retried in the background.
         """
-        return self._thread.run_coroutine(self._thread.client._release(self.grant))
+        return self._thread.driver.release_innermost(hold_of(self.grant))

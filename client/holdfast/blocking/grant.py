@@ -4,19 +4,20 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Protocol
 
-from holdfast.async_grant import prepare_completion, store_checkpoint
+from holdfast.async_grant import prepare_completion, require_string
 from holdfast.grant import Grant
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Sequence
 
+    from holdfast.sessions.hold import Hold
     from holdfast.sessions.session import Session
 
 
 class Completer(Protocol):
     """The part of the blocking driver that a grant uses."""
 
-    def complete(self, grant: Grant, result: str, retain_ms: int, keys: list[str] | None) -> None:
+    def complete(self, hold: Hold, result: str, retain_ms: int, keys: list[str] | None) -> None:
         """Store a checked result and end the hold."""
 
 
@@ -38,7 +39,7 @@ class BlockingGrant(Grant):
 
     def __init__(self, *, work: Session, runner: CoroutineRunner, **fields: Any) -> None:
         super().__init__(**fields)
-        self._session = work
+        self._hold.session = work
         self._runner = runner
 
     @property
@@ -59,8 +60,9 @@ class BlockingGrant(Grant):
             Unreachable: No node accepted the request.
             Unsuitable: The store is SQL or Redis.
         """
-        self._raise_if_lost()  # first: a forked child has no event loop that could raise it
-        self._runner.run_coroutine(store_checkpoint(self, value))
+        require_string("a checkpoint", value)
+        self._hold.raise_if_lost()  # first: a forked child has no event loop that could raise it
+        self._runner.run_coroutine(self._hold.session.checkpoint(self._hold, value))
 
     def complete(
         self, result: str, *, retain: float, key: str | Sequence[str] | None = None
@@ -79,8 +81,9 @@ class BlockingGrant(Grant):
             Unreachable: No node accepted the request.
             Unsuitable: The store is Redis.
         """
-        self._raise_if_lost()
-        self._runner.driver.complete(self, result, *prepare_completion(self, result, retain, key))
+        self._hold.raise_if_lost()
+        retain_ms, keys = prepare_completion(self, result, retain, key)
+        self._runner.driver.complete(self._hold, result, retain_ms, keys)
 
 
 def make_grant_factory(runner: CoroutineRunner) -> Callable[[], Grant]:
@@ -88,7 +91,7 @@ def make_grant_factory(runner: CoroutineRunner) -> Callable[[], Grant]:
 
     def new_grant() -> Grant:
         grant = BlockingGrant.__new__(BlockingGrant)
-        grant._runner = runner
+        grant._runner = runner  # noqa: SLF001 - the constructor
         return grant
 
     return new_grant

@@ -26,7 +26,7 @@ async def next_with_timeout(
     try:
         if seconds is None:
             return await anext(items)
-        async with thread.client._clock.timeout(seconds):
+        async with thread.core.requester.clock.timeout(seconds):
             return await anext(items)
     except (StopAsyncIteration, TimeoutError):
         return EndOfIteration()

@@ -6,17 +6,16 @@ A thread cannot be cancelled. If the lock is lost, `on_lost` is called, `grant.r
 
 from __future__ import annotations
 
-import logging
 import threading
 from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
 
 from holdfast.grant import NOT_PICKLABLE_MESSAGE, Grant
 
 if TYPE_CHECKING:
+    from holdfast.blocking.driver import BlockingDriver
     from holdfast.blocking.loop_thread import LoopThread
     from holdfast.options import LockOptions
-
-log: logging.Logger = logging.getLogger("holdfast")
+    from holdfast.sessions.hold import Hold
 
 G = TypeVar("G", bound=Grant)
 
@@ -27,6 +26,11 @@ class LockClientProtocol(Protocol):
     def _ensure_loop_thread(self) -> LoopThread: ...
 
     def _thread_holder(self) -> object: ...
+
+
+def driver_and_holder(client: LockClientProtocol) -> tuple[BlockingDriver, object]:
+    """Return a client's driver in this process, and the object that stands for the calling thread."""
+    return client._ensure_loop_thread().driver, client._thread_holder()  # noqa: SLF001 - the client's interface for its locks
 
 
 class BlockingLock(Generic[G]):
@@ -42,7 +46,7 @@ class BlockingLock(Generic[G]):
         self._keys = keys
         self._options = options
         self._in_use = threading.Lock()
-        self._entered: tuple[LoopThread, Grant] | None = None
+        self._entered: tuple[BlockingDriver, Hold] | None = None
 
     def acquire(self) -> G:
         """Acquire the lock without a block.
@@ -75,48 +79,28 @@ class BlockingLock(Generic[G]):
         if not self._in_use.acquire(blocking=False):
             raise RuntimeError("this lock object is in use; make one for each block")
         try:
-            thread = self._client._ensure_loop_thread()
-            grant = thread.driver.acquire(self._keys, self._options, self._client._thread_holder())
+            driver, holder = driver_and_holder(self._client)
+            # The mutex stands for this block: a reference to the lock itself would keep an unused client alive.
+            hold = driver.acquire(self._keys, self._options, holder, self._in_use)
         except BaseException:
             self._in_use.release()
             raise
-        self._entered = (thread, grant)
+        self._entered = (driver, hold)
         # No call may follow the grant, not even `cast`: a signal handler that raises in it would strand the lock.
-        return grant  # type: ignore[return-value]  # the mode of the lock decides which class it has
+        return hold.grant  # type: ignore[return-value]  # the mode of the lock decides which class it has
 
     def __exit__(self, exc_type: object, exc: BaseException | None, tb: object) -> None:
         if self._entered is None:
             raise RuntimeError("the lock was not entered")
-        thread, grant = self._entered
+        driver, hold = self._entered
         self._entered = None
-        level = grant._entries
         try:
-            self._in_use.release()
-            if exc is not None:
-                grant._record_block_error(exc)
-            lost = grant._build_error_if_lost()
-            if grant._state != "released" and thread.is_in_this_process and not thread.is_stopped:
-                thread.driver.release(grant)
+            driver.exit_block(hold, self._in_use, exc)
         except BaseException:
-            if grant._state != "released" and thread.is_in_this_process:
-                if exc is not None and level == 1:
-                    grant._record_block_error(exc)
-                thread.driver.finish_release(grant, level)
+            driver.finish_release(hold, self._in_use, exc)
             raise
-        if lost is None:
-            return
-        if exc is not None:
-            log.warning("%s; and its body ended with %s", lost, type(exc).__name__)
-            return
-        raise lost
-
-    def _exit_if_entered(self, error: BaseException | None) -> None:
-        """Leave the block unless it was left already.
-
-        A signal handler can raise before the first statement of `__exit__`. Only the caller of the `with` can repair that.
-        """
-        if self._entered is not None:
-            self.__exit__(None, error, None)
+        finally:
+            self._in_use.release()
 
     def __reduce__(
         self,
@@ -127,5 +111,5 @@ class BlockingLock(Generic[G]):
 
     def __repr__(self) -> str:
         # Keys may be personal data: they are left out.
-        state = "idle" if self._entered is None else repr(self._entered[1])
+        state = "idle" if self._entered is None else repr(self._entered[1].grant)
         return f"<BlockingLock keys={len(self._keys)} {state}>"

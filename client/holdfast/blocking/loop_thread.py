@@ -30,12 +30,12 @@ from holdfast.errors import ClientClosed
 from holdfast.runtime import forks
 from holdfast.runtime.clock import BootClock
 from holdfast.runtime.threads import CALLBACK_EXECUTOR, DNS_EXECUTOR, is_patched_by_gevent
-from holdfast.sessions.holds import describe_grants, describe_holder
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
     from holdfast.blocking.gevent_thread import HubResult, NativeThread
+    from holdfast.core import ClientCore
     from holdfast.settings import Ports, Settings
 
     Outcome = tuple[Any, BaseException | None]
@@ -78,7 +78,8 @@ class LoopThread:
     ) -> None:
         self._loop = loop
         self.client: AsyncClient = AsyncClient(settings, ports, make_grant=make_grant_factory(self))
-        self.driver: BlockingDriver = BlockingDriver(self)
+        self.core: ClientCore = self.client._current_core()  # noqa: SLF001 - both APIs drive one core
+        self.driver: BlockingDriver = BlockingDriver(self, self.core)
 
     def _start(self, prepare: Callable[[asyncio.AbstractEventLoop], None]) -> None:
         CALLBACK_EXECUTOR.prestart_thread()
@@ -107,7 +108,7 @@ class LoopThread:
     def run_coroutine(
         self,
         work: Coroutine[Any, Any, T],
-        undo_result: Callable[[T], Coroutine[Any, Any, object] | None] = lambda _: None,
+        undo_result: Callable[[T], object] = lambda _: None,
     ) -> T:
         """Run a coroutine on the event loop and block until it returns.
 
@@ -176,25 +177,8 @@ class LoopThread:
         return True
 
     def _start_shutdown(self, closing: threading.Thread) -> None:
-        """Close the client on its loop, leaving the locks of still-running threads to expire.
-
-        Releasing those locks would be unsafe:
-
-        time 0  Ctrl-C ends the main thread's `with client`, while a thread captures a payment
-        time 1  if the lock were released now, another worker would capture it too, and see a clean end before it
-        time 2  the thread finishes its capture
-        """
-        self.client._sessions.is_closed = True
-        working = self.client._holds.held_by_running_threads(closing)
-        if working:
-            self.client._sessions.held_by_running_threads = frozenset(
-                each.token for each in working
-            )
-            log.warning(
-                "the client was closed while %s still runs and holds %s: left to expire, because a thread cannot be stopped",
-                describe_holder(working[0]._holder),
-                describe_grants(working),
-            )
+        """Close the client on its loop, and then stop the loop."""
+        self.core.sessions.closing_thread = closing
         self._ending = self._loop.create_task(self.client.aclose(), name="holdfast: close")
         self._ending.add_done_callback(lambda _: self._loop.stop())
 
@@ -240,7 +224,7 @@ class CrossThreadCall:
     def __init__(
         self,
         work: Coroutine[Any, Any, Any],
-        undo_result: Callable[[Any], Coroutine[Any, Any, object] | None],
+        undo_result: Callable[[Any], object],
         calls: set[CrossThreadCall],
         new_queue: Callable[[], OutcomeQueue] = SimpleQueue,
     ) -> None:
@@ -251,7 +235,6 @@ class CrossThreadCall:
         self._undo_result = undo_result
         self._calls = calls
         self._task: asyncio.Task[Any] | None = None
-        self._undo_task: asyncio.Task[object] | None = None
 
     def start(self) -> None:
         """Start the coroutine as a task on the running loop."""
@@ -264,9 +247,7 @@ class CrossThreadCall:
         if task is None:
             self.fail_as_closed()  # it was interrupted before the loop had started the call
         elif not (task.cancel() or task.cancelled()) and task.exception() is None:
-            work = self._undo_result(task.result())
-            if work is not None:
-                self._undo_task = asyncio.get_running_loop().create_task(work)
+            self._undo_result(task.result())
 
     def fail_as_closed(self, reason: str = CLOSED_MESSAGE) -> None:
         """Fail the call with `ClientClosed` because the loop has ended. This is safe to repeat."""

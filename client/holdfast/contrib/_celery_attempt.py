@@ -10,10 +10,13 @@ from typing import TYPE_CHECKING, Any
 
 from celery.exceptions import Retry
 
+from holdfast.grant import hold_of, running_grant
 from holdfast.once import NOT_DONE
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+
+    from holdfast.errors import LockLost
 
 
 class NoEffect(Exception):
@@ -34,6 +37,7 @@ class TaskAttempt:
         self._no_effect_errors = no_effect
         self._recover: Callable[[], Any] | None = None
         self._has_started = self._is_not_done = False
+        self._refusal: LockLost | None = None
         self.is_running = False
         self.body_error: BaseException | None = None
         """The exception of the body or of `recover`, before any layer saw it."""
@@ -45,7 +49,7 @@ class TaskAttempt:
         try:
             return self._call_task_through_wrappers(None)
         except Exception as error:
-            if self._may_have_had_effect():
+            if error is self._refusal or self._may_have_had_effect():
                 raise
             raise NoEffect(error) from error
 
@@ -60,6 +64,10 @@ class TaskAttempt:
             raise RuntimeError(
                 "a base class called the body of a OnceTask twice in one attempt; use autoretry_for or self.retry instead"
             ) from self.body_error
+        if (grant := running_grant.get()) is not None and (loss := hold_of(grant).find_loss()):
+            # The layers have outlasted the lease.
+            self.body_error = self._refusal = hold_of(grant).build_loss_error(loss)
+            raise self._refusal
         self._has_started = self.is_running = True
         self.body_error = None
         try:
@@ -79,7 +87,7 @@ class TaskAttempt:
             result = self._call_task()
             self._raise_if_body_failed_or_skipped()
         except BaseException as error:
-            self.task_error = error
+            self.task_error = None if error is self._refusal else error
             raise
         return result
 

@@ -23,7 +23,6 @@ import re
 import threading
 import weakref
 from contextvars import ContextVar
-from dataclasses import dataclass
 from types import MethodType
 from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn, cast
 
@@ -32,13 +31,15 @@ from celery.exceptions import Ignore, ImproperlyConfigured, Reject, Retry, SoftT
 from celery.utils.time import get_exponential_backoff_interval
 
 import holdfast
+from holdfast.blocking.flows import LockScope, run_flow
 from holdfast.contrib import process_owner
 from holdfast.contrib._celery_attempt import NoEffect, TaskAttempt
 from holdfast.contrib._intercept import intercept_method
-from holdfast.decorator import current_grant, running_grant
 from holdfast.exits import is_work_failure
+from holdfast.grant import current_grant, running_grant
 from holdfast.key_templates import KeyTemplates
 from holdfast.once import RETAIN_SECONDS, OnceFunction, check_store_and_key
+from holdfast.options import LockOptions, SkippableOptions
 from holdfast.runtime.context import call_with_value
 from holdfast.runtime.functions import is_coroutine_or_generator
 
@@ -48,7 +49,6 @@ if TYPE_CHECKING:
     from celery import Celery
 
     from holdfast.blocking import BlockingGrant
-    from holdfast.blocking.lock import BlockingLock
 
     _Task = Task[..., Any]  # generic only in the celery-types stubs
     _Args = tuple[Any, ...]
@@ -241,17 +241,11 @@ class _GuardedTask(_Task):
         raise Retry(exc=error, when=seconds, sig=signature) from error  # type: ignore[arg-type]  # int is a Real
 
 
-@dataclass
-class _LockedCall:
+class _LockedCall(LockScope):
     """The state of one call of a `LockedTask`."""
 
-    lock: BlockingLock[BlockingGrant] | None = None
-    is_locked: bool = False
-
-    def release(self, error: BaseException | None = None) -> None:
-        """Release the lock if it is held."""
-        if self.lock is not None:
-            self.lock._exit_if_entered(error)
+    keys: tuple[str, ...] = ()
+    is_locked = False
 
 
 class LockedTask(_GuardedTask):
@@ -286,13 +280,7 @@ class LockedTask(_GuardedTask):
 
     def _around_call(self, call: Callable[..., Any], args: _Args, kwargs: _Kwargs) -> Any:
         state = _LockedCall()
-        try:
-            result = self._call_with_state(state, lambda: call(*args, **kwargs))
-            state.release()
-        except BaseException as error:
-            state.release(error)
-            raise
-        return result
+        return state.run(self._call_with_state, state, lambda: call(*args, **kwargs))
 
     def _around_run(self, run: Callable[..., Any], args: _Args, kwargs: _Kwargs) -> Any:
         """Acquire the lock if an override of `__call__` has called `run` without `super()`."""
@@ -303,6 +291,10 @@ class LockedTask(_GuardedTask):
             return self._run_locked(
                 lambda *_, **__: self._around_run(run, args, kwargs), args, kwargs
             )
+        try:
+            states[-1].begin_work()
+        except holdfast.LockLost as error:
+            return self._handle_refusal(error, states[-1].keys)
         try:
             return run(*args, **kwargs)
         except BaseException as error:
@@ -319,22 +311,23 @@ class LockedTask(_GuardedTask):
         if not states or states[-1].is_locked:  # reached without the hook, as from another thread
             return self._around_call(self._run_locked, (body, args, kwargs), {})
         state: _LockedCall = states[-1]
-        state.release()  # a base class may run the body repeatedly
-        keys = self._key_templates(args, kwargs)
-        state.lock = client_of(self.app).lock(
-            keys, wait=self.lock_wait, ttl=self.lock_ttl, max_hold=self.lock_max_hold
+        state.leave(None)  # a base class may run the body repeatedly
+        state.keys = tuple(self._key_templates(args, kwargs))
+        is_skippable = self.lock_when_held == "ignore" and not self._is_direct_call()
+        options = (SkippableOptions if is_skippable else LockOptions)(
+            wait=self.lock_wait, ttl=self.lock_ttl, max_hold=self.lock_max_hold
         )
         try:
-            grant = state.lock.acquire()
+            state.acquire(client_of(self.app), state.keys, options)
         except _TRANSIENT_ERRORS as error:
-            return self._handle_refusal(error, keys)
+            return self._handle_refusal(error, state.keys)
         state.is_locked = True
         try:
-            return call_with_value(running_grant, grant, body, *args, **kwargs)
+            return call_with_value(running_grant, state.grant, body, *args, **kwargs)
         finally:
             state.is_locked = False
 
-    def _handle_refusal(self, error: Exception, keys: list[str]) -> str:
+    def _handle_refusal(self, error: Exception, keys: tuple[str, ...]) -> str:
         """Return the stored result of a done key; otherwise requeue, drop or fail the task."""
         # Among several keys the done one may be shared, such as a customer's, and hold the result of other work.
         if (
@@ -394,7 +387,7 @@ class OnceTask(_GuardedTask):
             ValueError: A template or another option is invalid.
         """
         super().on_bound(app)
-        _ = cls.__new__(cls)._once_function  # Celery passes no instance, and `run` must be bound
+        _ = cls.__new__(cls)._once_function  # noqa: SLF001 - Celery passes no instance, and `run` must be bound
 
     def retry(self, *args: Any, **kwargs: Any) -> Any:
         """Retry as `Task.retry` does. With `throw=False`, keep the body's return value from being stored as the result."""
@@ -449,7 +442,7 @@ class OnceTask(_GuardedTask):
     def _around_call(self, call: Callable[..., Any], args: _Args, kwargs: _Kwargs) -> Any:
         self._install_hooks()  # instrumentation may have replaced `run`, and a recovery must not reach the body
         client = client_of(self.app)
-        check_store_and_key(client._settings, self.once)
+        check_store_and_key(client._settings, self.once)  # noqa: SLF001 - as `Client.once` does
         attempt = TaskAttempt(lambda: call(*args, **kwargs), self._no_effect_errors)
         return self._call_with_state(attempt, lambda: self._attempt(client, attempt, args, kwargs))
 
@@ -457,7 +450,8 @@ class OnceTask(_GuardedTask):
         self, client: holdfast.Client, attempt: TaskAttempt, args: _Args, kwargs: _Kwargs
     ) -> Any:
         try:
-            return self._once_function.call(client, args, kwargs)
+            with self._once_function.begin_call(args, kwargs) as flow:
+                return run_flow(flow, client)
         except NoEffect as wrapper:
             failure = wrapper.error
         except _TRANSIENT_ERRORS as error:

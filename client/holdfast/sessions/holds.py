@@ -1,10 +1,10 @@
 """Bookkeeping of which task or thread holds which lock of a client.
 
 A holder is a task or an object that stands for a thread, compared by identity. A manual hold comes from `acquire_lock`
-instead of a `with` block. This module sends no requests; the grant decides whether a hold is still valid.
+instead of a `with` block. This module sends no requests; a hold decides whether it is still valid.
 
-Blocking callers add and remove holds while the event loop reads them, without a mutex (`blocking/driver.py`). So every change
-can be repeated, and every loop runs over a copy.
+Blocking callers add and remove holds while the event loop reads them, without a mutex. So every change can be repeated, and
+every loop runs over a copy. These are only indexes: `handover.py` decides who owns a hold.
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
-import threading
 import weakref
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from holdfast.errors import NotAcquired
-from holdfast.grant import Grant
+from holdfast.grant import Grant, hold_of
 from holdfast.results.locks import Holder
 from holdfast.sessions.caller_requests import find_acquire_record
+from holdfast.sessions.hold import MANUAL, Hold
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -56,10 +56,10 @@ class HoldRegistry:
     def __init__(self) -> None:
         self.client: Final = next(_client_ids)
         """The number that identifies this client in acquire records."""
-        self._grants: dict[Grant, bool] = {}
+        self._holds: dict[Hold, bool] = {}
         # Several tasks can have shared holds of one key: by key, then by token.
-        self._by_key: dict[str, dict[int, Grant]] = {}
-        self.by_holder: Final[dict[object, dict[int, Grant]]] = {}
+        self._by_key: dict[str, dict[int, Hold]] = {}
+        self.by_holder: Final[dict[object, dict[int, Hold]]] = {}
         """The holds of each task or thread that has any, by token."""
         self._tasks: weakref.WeakSet[asyncio.Task[object]] = weakref.WeakSet()
         self._lost: dict[str, str] = {}  # loss reasons by key
@@ -68,41 +68,26 @@ class HoldRegistry:
         """Return the number of held keys."""
         return len(self._by_key)
 
-    def add(self, grant: Grant) -> None:
+    def add(self, hold: Hold) -> None:
         """Register a newly granted hold."""
-        self._grants[grant] = True
-        _add_to_index(self.by_holder, grant._holder, grant)
-        for key in grant.keys:
-            _add_to_index(self._by_key, key, grant)
+        self._holds[hold] = True
+        _add_to_index(self.by_holder, hold.holder, hold)
+        for key in hold.response.keys:
+            _add_to_index(self._by_key, key, hold)
 
-    def mark_manually_acquired(self, grant: Grant) -> None:
-        """Mark a grant as acquired by `acquire_lock`, so that it can be released by key."""
-        grant._is_manual = True
+    def watch_manual_hold(self, hold: Hold) -> None:
+        """Forget earlier losses of the key of a new `acquire_lock` hold, and warn if its task ends with it."""
         if self._lost:
-            self._lost.pop(grant.key, None)
-        holder = grant._holder
+            self._lost.pop(hold.response.keys[0], None)
+        holder = hold.holder
         if isinstance(holder, asyncio.Task) and holder not in self._tasks:
             # Once for each task: one that lives long may acquire a million times.
             self._tasks.add(holder)
             holder.add_done_callback(self.warn_if_still_holding)
 
-    def manual_grants(self) -> list[Grant]:
-        """Return the valid grants that were acquired by `acquire_lock`."""
-        return [each for each in list(self._grants) if each._is_manual and each.remaining() > 0.0]
-
-    def held_by_running_threads(self, closing: threading.Thread) -> list[Grant]:
-        """Return the grants of all running threads except `closing`."""
-        # Not `is_alive`: after Ctrl-C in `thread.join()` it is False in Python 3.11, although the thread runs.
-        running = {each for each in threading.enumerate() if each is not closing}
-        return [
-            each for each in list(self._grants) if getattr(each._holder, "thread", None) in running
-        ]
-
-    def mark_open_holds_failed(self, *, include_plain: bool) -> None:
-        """Mark the holds of open blocks as failed, and with `include_plain` also those of `acquire_lock`."""
-        for grant in list(self._grants):
-            if grant._outcome is None and (include_plain or not grant._is_manual):
-                grant.mark_failed()
+    def manual_grants(self) -> list[Hold]:
+        """Return the valid holds that were acquired by `acquire_lock`."""
+        return [each for each in list(self._holds) if each.is_manual and each.remaining() > 0.0]
 
     def warn_if_still_holding(self, holder: object) -> None:
         """Schedule a warning if a finished task or thread still holds locks. Call it on the client's event loop.
@@ -116,65 +101,65 @@ class HoldRegistry:
             loop.call_soon(_warn_of_unreleased_locks, loop)
         ended.setdefault(self, set()).add(holder)
 
-    def find_manual_grant(self, key: str, holder: object) -> Grant | None:
-        """Return the `acquire_lock` grant of `holder` or of the current context for a key, or None.
+    def find_manual_hold(self, key: str, holder: object) -> Hold | None:
+        """Return the `acquire_lock` hold of `holder` or of the current context for a key, or None.
 
         Safe from any thread, because it reads an atomic copy of the key's holds.
         """
         found = self._by_key.get(key)
         if found is None:
             return None
-        for grant in list(found.values()):
-            if grant._holder is holder and grant._is_manual:
-                return grant
+        for hold in list(found.values()):
+            if hold.holder is holder and hold.is_manual:
+                return hold
         record = find_acquire_record(self.client, key)
         if record is None:
             return None
         return next(
-            (each for each in self._manual_grants_on(key) if each.token == record.token), None
+            (each for each in self._manual_holds_on(key) if each.token == record.token), None
         )
 
-    def find_grant_to_release(self, key: str | Grant, holder: object) -> Grant | str:
-        """Return the grant that the caller's `release_lock(key)` should release, or the reason why there is none."""
+    def find_hold_to_release(self, key: str | Grant, holder: object) -> Hold | str:
+        """Return the hold that the caller's `release_lock(key)` should release, or the reason why there is none."""
         if not isinstance(key, Grant):
-            own = self.find_manual_grant(key, holder)
-            return self._find_other_callers_grant(key) if own is None else own
-        return key if key in self._grants else key.lost_reason or NOT_HELD_MESSAGE
+            own = self.find_manual_hold(key, holder)
+            return self._find_other_callers_hold(key) if own is None else own
+        return hold_of(key) if hold_of(key) in self._holds else key.lost_reason or NOT_HELD_MESSAGE
 
-    def _find_other_callers_grant(self, key: str) -> Grant | str:
-        held = self._manual_grants_on(key)
+    def _find_other_callers_hold(self, key: str) -> Hold | str:
+        held = self._manual_holds_on(key)
         if len(held) == 1 and find_acquire_record(self.client, key) is None:
             return held[0]
         if held:
             return (
-                f"{describe_holder(held[0]._holder)} holds the lock, and the caller's own acquire does not; to release "
+                f"{describe_holder(held[0].holder)} holds the lock, and the caller's own acquire does not; to release "
                 "another caller's lock, call release_lock with its grant"
             )
-        for grant in list(self._by_key.get(key, {}).values()):
+        for hold in list(self._by_key.get(key, {}).values()):
             return (
-                f"a block of {describe_holder(grant._holder)} holds the lock and releases it on exit; after `lock.acquire()`, "
+                f"a block of {describe_holder(hold.holder)} holds the lock and releases it on exit; after `lock.acquire()`, "
                 "pass the grant to release_lock"
             )
         lost = self._lost.pop(key, None)
         return NOT_HELD_MESSAGE if lost is None else f"it was lost: {lost}"
 
-    def _manual_grants_on(self, key: str) -> list[Grant]:
+    def _manual_holds_on(self, key: str) -> list[Hold]:
         found = self._by_key.get(key)
         if found is None:
             return []
-        return [each for each in list(found.values()) if each._is_manual]
+        return [each for each in list(found.values()) if each.is_manual]
 
-    def unregister(self, grant: Grant) -> bool:
-        """Unregister a grant and return whether it was registered."""
-        for key in grant.keys:
-            _remove_from_index(self._by_key, key, grant)
-        _remove_from_index(self.by_holder, grant._holder, grant)
-        if not self._grants.pop(grant, False):
+    def unregister(self, hold: Hold) -> bool:
+        """Unregister a hold and return whether it was registered."""
+        for key in hold.response.keys:
+            _remove_from_index(self._by_key, key, hold)
+        _remove_from_index(self.by_holder, hold.holder, hold)
+        if not self._holds.pop(hold, False):
             return False
-        if grant._is_manual and grant._lost is not None:
-            self._remember_loss(grant.key, grant._lost[1])
-        if grant._on_end is not None:
-            grant._on_end(grant)
+        if MANUAL in hold.users and hold.state == "lost" and (loss := hold.find_loss()):
+            self._remember_loss(hold.response.keys[0], loss[1])
+        if hold.on_end is not None:
+            hold.on_end(hold)
         return True
 
     def _remember_loss(self, key: str, reason: str) -> None:
@@ -182,15 +167,15 @@ class HoldRegistry:
             self._lost.pop(oldest, None)
         self._lost[key] = reason
 
-    def try_reenter(
+    def find_reenterable(
         self, keys: tuple[str, ...], options: LockOptions, holder: object
-    ) -> Grant | None:
-        """Re-enter and return the holder's valid grant that covers these keys in the same mode, or return None."""
-        for grant in self._unexpired_grants_of_holder(keys[0], holder):
-            is_same_mode = (grant.mode, grant.limit) == (options.mode, options.limit)
-            if is_same_mode and set(keys) <= set(grant.keys):
-                grant._entries += 1
-                return grant
+    ) -> Hold | None:
+        """Return the holder's valid hold that covers these keys in the same mode, or None."""
+        for hold in self._valid_holds_of_holder(keys[0], holder):
+            granted = hold.response
+            is_same_mode = (granted.mode, granted.limit) == (options.mode, options.limit)
+            if is_same_mode and hold.users and set(keys) <= set(granted.keys):
+                return hold
         return None
 
     def raise_if_self_deadlock(
@@ -198,10 +183,10 @@ class HoldRegistry:
     ) -> None:
         """Raise `NotAcquired` if the holder would wait for its own lock. The cluster decides between two shared holds."""
         for key in keys:
-            for grant in self._unexpired_grants_of_holder(key, holder):
-                if grant.mode == options.mode == "shared":
+            for hold in self._valid_holds_of_holder(key, holder):
+                if hold.response.mode == options.mode == "shared":
                     continue
-                itself = Holder(grant.token, None, owner, grant.mode, grant.remaining())
+                itself = Holder(hold.token, None, owner, hold.response.mode, hold.remaining())
                 raise NotAcquired(
                     f"{key!r} is held by the caller itself (a lock with reentrant=True can be entered again)",
                     keys=keys,
@@ -209,45 +194,45 @@ class HoldRegistry:
                     holders=(itself,),
                 )
 
-    def _unexpired_grants_of_holder(self, key: str, holder: object) -> list[Grant]:
+    def _valid_holds_of_holder(self, key: str, holder: object) -> list[Hold]:
         found = list(self._by_key.get(key, {}).values())
-        return [each for each in found if each._holder is holder and each.remaining() > 0.0]
+        return [each for each in found if each.holder is holder and each.remaining() > 0.0]
 
 
-def _add_to_index(index: dict[K, dict[int, Grant]], name: K, grant: Grant) -> None:
+def _add_to_index(index: dict[K, dict[int, Hold]], name: K, hold: Hold) -> None:
     while True:
         group = index.setdefault(name, {})
-        group[grant.token] = grant
+        group[hold.token] = hold
         if index.get(name) is group:  # otherwise another thread has just removed the empty group
             return
 
 
-def _remove_from_index(index: dict[K, dict[int, Grant]], name: K, grant: Grant) -> None:
+def _remove_from_index(index: dict[K, dict[int, Hold]], name: K, hold: Hold) -> None:
     group = index.get(name)
     if group is not None:
-        group.pop(grant.token, None)
+        group.pop(hold.token, None)
         if not group:
             index.pop(name, None)
 
 
 def _warn_of_unreleased_locks(loop: asyncio.AbstractEventLoop) -> None:
     held = [
-        grant
+        hold
         for holds, holders in _finished_holders.pop(loop).items()
-        for grant in holds.manual_grants()
-        if grant._holder in holders
+        for hold in holds.manual_grants()
+        if hold.holder in holders
     ]
     if not held:
         return
     first = held[0]
-    others = len({grant._holder for grant in held}) - 1
+    others = len({hold.holder for hold in held}) - 1
     log.warning(
         "%s%s has ended and still holds %s, renewed until release_lock(%r) is called or the client is closed; "
         "`with client.lock(...)` releases automatically",
-        describe_holder(first._holder),
+        describe_holder(first.holder),
         f", like {others:,} more," if others else "",
         describe_grants(held),
-        first.key,
+        first.response.keys[0],
     )
 
 
@@ -260,10 +245,12 @@ def log_nothing_released(key: str | Grant, reason: str) -> None:
     log.warning("release_lock(%s) has released nothing: %s", argument, reason)
 
 
-def describe_grants(grants: Sequence[Grant]) -> str:
-    """Format the first few grants and a count of the rest for a log message."""
-    named = ", ".join(f"{grant.key!r} (token {grant.token})" for grant in grants[:LOGGED_LOCKS_MAX])
-    more = len(grants) - LOGGED_LOCKS_MAX
+def describe_grants(holds: Sequence[Hold]) -> str:
+    """Format the first few holds and a count of the rest for a log message."""
+    named = ", ".join(
+        f"{hold.response.keys[0]!r} (token {hold.token})" for hold in holds[:LOGGED_LOCKS_MAX]
+    )
+    more = len(holds) - LOGGED_LOCKS_MAX
     return f"{named} and {more:,} more" if more > 0 else named
 
 

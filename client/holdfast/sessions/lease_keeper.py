@@ -12,19 +12,18 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from holdfast.connection.error_responses import error_from_response
 from holdfast.errors import HoldfastError, LossCode
-from holdfast.grant import exceeded_time_limit
 from holdfast.protocol.requests import RenewBody
 from holdfast.results.locks import MS_PER_SECOND
 from holdfast.sessions.lease import LeasePhase
 
 if TYPE_CHECKING:
     import asyncio
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Iterable
 
     from holdfast.connection.requester import Requester
     from holdfast.connection.transport import Response
-    from holdfast.grant import Grant
     from holdfast.runtime.background import BackgroundTasks
+    from holdfast.sessions.hold import Hold
     from holdfast.sessions.lease import HoldTimeLimit, Lease
 
 log: logging.Logger = logging.getLogger("holdfast")
@@ -46,8 +45,11 @@ class SessionProtocol(Protocol):
     def id(self) -> str:
         """The session's id at the cluster."""
 
-    def end(self, reason: str, *, code: LossCode = ..., close: bool = True) -> None:
-        """End the session locally, and with `close` also at the cluster."""
+    def active_holds(self) -> list[Hold]:
+        """Return the holds that are granted and have not ended."""
+
+    def end(self, reason: str, *, code: LossCode = ...) -> None:
+        """End the session, losing all its holds."""
 
     def expire_locally(self) -> None:
         """End the session because its lease has expired on the client's clock."""
@@ -55,17 +57,14 @@ class SessionProtocol(Protocol):
     def end_if_cluster_ended_it(self, response: Response) -> None:
         """End the session locally if the response says that the cluster has ended it."""
 
-    def end_if_retired_and_idle(self) -> None:
-        """End a retired session that has no holds or open requests."""
-
-    def handle_forced_release(self, token: int) -> None:
-        """Handle an operator's forced release of the hold with this token."""
+    def handle_forced_releases(self, tokens: Iterable[int]) -> None:
+        """Handle an operator's forced release of the holds with these tokens."""
 
 
 class LeaseKeeper:
     """Renews one session's lease and warns its holders before an expiry.
 
-    `holds` maps tokens to the session's grants. `on_renewed` gets the seconds that remained at each renewal.
+    `on_renewed` gets the seconds that remained at each renewal.
     """
 
     def __init__(
@@ -73,7 +72,6 @@ class LeaseKeeper:
         session: SessionProtocol,
         requester: Requester,
         lease: Lease,
-        holds: Mapping[int, Grant],
         on_renewed: Callable[[float], object] | None,
     ) -> None:
         self.lease = lease
@@ -84,7 +82,6 @@ class LeaseKeeper:
         self._session = session
         self._requester = requester
         self._clock = requester.clock
-        self._holds = holds
         self._on_renewed = () if on_renewed is None else (on_renewed,)
         self._renewer: asyncio.Task[None] | None = None
         self._is_sleeping = False
@@ -94,24 +91,25 @@ class LeaseKeeper:
         self._background, self._callbacks = background, callbacks
         self._renewer = background.spawn(self._run_renewal_loop(is_due=False), "renew")
         background.spawn(self._monitor_lease(), "watch")
-        for grant in list(self._holds.values()):
-            self.monitor_time_limit(grant)
+        for hold in self._session.active_holds():
+            self.monitor_time_limit(hold)
 
     def renew_now(self) -> None:
         """Renew the lease ahead of schedule if the session holds a lock."""
-        if self._is_sleeping and self._renewer is not None and self._holds:
+        if self._is_sleeping and self._renewer is not None and self._session.active_holds():
             self._is_sleeping = False
             self._renewer.cancel()
             self._renewer = self._background.spawn(self._run_renewal_loop(is_due=True), "renew")
 
-    def monitor_time_limit(self, grant: Grant) -> None:
-        """Start a task that ends the session when the grant exceeds its time limit, if it has one."""
-        if grant._bound is not None:
-            self._background.spawn(self._enforce_time_limit(grant, grant._bound), "bound")
+    def monitor_time_limit(self, hold: Hold) -> None:
+        """Start a task that ends the session when the hold exceeds its time limit, if it has one."""
+        if hold.time_limit is not None:
+            self._background.spawn(self._enforce_time_limit(hold, hold.time_limit), "bound")
 
-    def notify_at_risk(self, grant: Grant) -> None:
-        """Call the grant's `on_at_risk` callbacks."""
-        self._callbacks.spawn_callbacks(grant._hooks.on_at_risk, grant, grant.remaining())
+    def notify_at_risk(self, hold: Hold) -> None:
+        """Call the hold's `on_at_risk` callbacks."""
+        if (grant := hold.grant) is not None:  # otherwise its thread has just released it
+            self._callbacks.spawn_callbacks(hold.hooks.on_at_risk, grant, hold.remaining())
 
     async def _sleep_until_renewal(self) -> None:
         self._is_sleeping = True
@@ -125,8 +123,8 @@ class LeaseKeeper:
         if not is_due:
             await self._sleep_until_renewal()
         while True:
-            holds = list(self._holds.values())
-            if any(exceeded_time_limit(each._bound, clock.now()) for each in holds):
+            holds = self._session.active_holds()
+            if any(each.find_exceeded_limit(clock.now()) for each in holds):
                 return  # the loop stalled past a time limit, and its monitor has not run yet
             try:
                 final = await self._requester.send_and_retry(
@@ -144,8 +142,8 @@ class LeaseKeeper:
                 lease.record_renewal(response.sent_at, remaining_lease_seconds(response))
                 self._callbacks.spawn_callbacks(self._on_renewed, left)
                 self.is_at_risk = False
-                for token in response.body.get("forced") or ():
-                    session.handle_forced_release(int(token))
+                if forced := response.body.get("forced"):
+                    session.handle_forced_releases(map(int, forced))
                 await self._sleep_until_renewal()
                 continue
             session.end_if_cluster_ended_it(response)
@@ -170,18 +168,18 @@ class LeaseKeeper:
                 continue
             if not self.is_at_risk:
                 self.is_at_risk = True
-                for grant in list(self._holds.values()):
-                    self.notify_at_risk(grant)
+                for hold in self._session.active_holds():
+                    self.notify_at_risk(hold)
             await self._clock.sleep_until(self.lease.deadline)
 
-    async def _enforce_time_limit(self, grant: Grant, bound: HoldTimeLimit) -> None:
+    async def _enforce_time_limit(self, hold: Hold, bound: HoldTimeLimit) -> None:
         """Warn the holder and end its dedicated session at the hold's time limit, which progress may postpone."""
         warned_for = -math.inf
         while True:
             now = self._clock.now()
-            loss = exceeded_time_limit(bound, now)
+            loss = hold.find_exceeded_limit(now)
             if loss is not None:
-                self._session.end(loss[1], code=loss[0], close=False)
+                self._session.end(loss[1], code=loss[0])
                 return
             risk_at, ends_at = bound.warning_due_at(self.lease.ttl), bound.ends_at()
             if now < risk_at:
@@ -189,7 +187,7 @@ class LeaseKeeper:
                 continue
             if warned_for != ends_at:
                 warned_for = ends_at
-                self.notify_at_risk(grant)
+                self.notify_at_risk(hold)
             await self._clock.sleep_until(ends_at)
 
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import threading
 from typing import TYPE_CHECKING, Any, Final
 
 from holdfast.connection.error_responses import error_from_response
@@ -17,6 +18,7 @@ from holdfast.errors import ClientClosed
 from holdfast.exits import terminated
 from holdfast.protocol.bodies import OpenSessionBody
 from holdfast.runtime.background import BackgroundTasks
+from holdfast.sessions.holds import describe_grants, describe_holder
 from holdfast.sessions.lease import Lease
 from holdfast.sessions.lease_keeper import remaining_lease_seconds
 from holdfast.sessions.session import Session
@@ -26,6 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine
 
     from holdfast.connection.requester import Requester
+    from holdfast.sessions.hold import Hold
     from holdfast.sessions.holds import HoldRegistry
     from holdfast.settings import Ports, Settings
 
@@ -52,8 +55,8 @@ class SessionPool:
         self.is_closed: bool = False
         self.has_failed: bool = False
         """Whether an exception is closing the client."""
-        self.held_by_running_threads: frozenset[int] = frozenset()
-        """The tokens of holds whose threads keep running after the client closes."""
+        self.closing_thread: threading.Thread | None = None
+        """The thread that closes a blocking client. The other threads keep running."""
         self.on_all_closed: Callable[[], Awaitable[None]] | None = None
         """A callback that is awaited after all sessions and connections have closed."""
         self._ending: asyncio.Task[None] | None = None
@@ -117,7 +120,7 @@ class SessionPool:
             on_renewed=self._settings.on_renewed,
         )
         if self.is_closed:
-            await session.close(CLOSE_SECONDS)
+            await self._close_session(session)
             raise ClientClosed("the client was closed")
         self._track_open_session(session)
         return session
@@ -155,12 +158,7 @@ class SessionPool:
 
     async def _close_all(self) -> None:
         try:
-            self._holds.mark_open_holds_failed(include_plain=self.has_failed or terminated.is_set())
-            still_open = [each for each in self._open if not each.ended.done()]
-            closing = (
-                each.close(CLOSE_SECONDS, self.held_by_running_threads) for each in still_open
-            )
-            await asyncio.gather(*closing)
+            await asyncio.gather(*map(self._close_session, list(self._open)))
             try:
                 async with self._requester.clock.timeout(CLOSE_SECONDS):
                     await self._background.wait_for_all()
@@ -173,6 +171,42 @@ class SessionPool:
             await self._requester.transport.aclose()
             if self.on_all_closed is not None:
                 await self.on_all_closed()
+
+    async def _close_session(self, session: Session) -> None:
+        await session.close(CLOSE_SECONDS, self._select_holds_to_keep)
+
+    def _select_holds_to_keep(self, lost: list[Hold]) -> list[Hold]:
+        """Return the holds that a close must leave to expire, and mark the unfinished work of the others as failed.
+
+        Releasing the lock of a thread that still runs would be unsafe:
+
+        time 0  Ctrl-C ends the main thread's `with client`, while a thread captures a payment
+        time 1  if the lock were released now, another worker would capture it too
+        time 2  the thread finishes its capture
+
+        The closing thread gives up its own locks, except in the body of a `once` function, to which a signal handler returns.
+        """
+        # Not `is_alive`: after Ctrl-C in `thread.join()` it is False in Python 3.11, although the thread runs.
+        running = set(threading.enumerate())
+        has_failed = self.has_failed or terminated.is_set()
+        kept = []
+        for hold in lost:
+            thread = getattr(hold.holder, "thread", None)
+            if self.closing_thread is None or thread not in running:
+                is_at_work = False
+            else:
+                is_at_work = hold.is_attempt or thread is not self.closing_thread
+            if hold.users and is_at_work:
+                kept.append(hold)
+            elif hold.users and hold.outcome is None and (has_failed or not hold.is_manual):
+                hold.mark_failed()
+        if kept:
+            log.warning(
+                "the client was closed while %s still runs and holds %s: left to expire, because a thread cannot be stopped",
+                describe_holder(kept[0].holder),
+                describe_grants(kept),
+            )
+        return kept
 
     def schedule_close_after_gc(self) -> None:
         """Schedule the closing of a garbage-collected client's sessions. It runs on any thread and never blocks."""

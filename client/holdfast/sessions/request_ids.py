@@ -10,28 +10,30 @@ Python code can see it half done.
 from __future__ import annotations
 
 from itertools import count, islice
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
+
+class NumberedRequest(Protocol):
+    """A request that gets an id."""
+
+    request_id: int
 
 
 class RequestIdAllocator:
     """Allocates consecutive request ids, and tracks which are settled."""
 
-    __slots__ = ("_new_ids", "_settled_up_to", "allocate", "unsettled")
+    __slots__ = ("_new_ids", "_settled_up_to", "unsettled")
 
     def __init__(self) -> None:
         self.unsettled: Final[dict[int, int]] = {}
         """The ids that may still be retried or cancelled, in ascending order. Do not change it."""
         self._new_ids = map(self.unsettled.setdefault, count(1), count(1))
-        self.allocate: Final[Callable[[], int]] = self._new_ids.__next__
-        """A function that allocates the next id and records it as unsettled."""
         self._settled_up_to = 0
 
-    def allocate_into(self, ids: list[int]) -> None:
-        """Append a new id to `ids`. Unlike a return value, it cannot get lost to a `KeyboardInterrupt`."""
-        ids.extend(islice(self._new_ids, 1))
+    def allocate_for(self, request: NumberedRequest) -> None:
+        """Store a new id in `request`, and record it as unsettled."""
+        # CPython runs signal handlers after calls, but not inside an unpacking: the id cannot get lost to a `KeyboardInterrupt`.
+        (request.request_id,) = islice(self._new_ids, 1)
 
     def mark_settled(self, request_id: int) -> None:
         """Record that a request id will never be sent again."""

@@ -213,7 +213,7 @@ _leave_block = Lock.__aexit__
 
 async def _leaves_anyway(self: Any, *error: Any) -> None:
     """Whoever had no lock has none to give back; what happened in the block comes out."""
-    if self._grant is not None:
+    if self._hold is not None:
         await _leave_block(self, *error)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final, NamedTuple
 
+from holdfast.flows import Call
 from holdfast.grant import Grant
 from holdfast.once import NOT_DONE, OnceFunction
 from holdfast.once.serialization.digest import ArgumentHasher
@@ -44,7 +45,7 @@ CHANGES: Final = (
     Change("cancel-drops-doubt", "a cancelled recovery deletes the doubt that it took over",
            rules, "close_keys_after_hold", _forget_doubt_after("unused")),
     Change("recover-skipped", "the body runs again without a call of recover",
-           OnceFunction, "_call_recover", lambda *_: NOT_DONE),
+           OnceFunction, "build_recover_call", lambda *_: Call(lambda: NOT_DONE, (), {})),
     Change("digest-ignored", "all arguments have the same digest",
            ArgumentHasher, "__call__", lambda *_: "constant"),
     Change("key-per-attempt", "each attempt has its own idempotency key",

@@ -16,10 +16,11 @@ from typing import TYPE_CHECKING, Any
 import msgpack
 import msgspec
 
-from holdfast.client import Ports, Settings, _create_transport
+from holdfast.client import Ports, Settings
 from holdfast.connection import stream_frames
 from holdfast.connection.http import HttpTransport, response_from_http
 from holdfast.connection.transport import NoResponse, NotSent, Response
+from holdfast.core import create_transport
 from holdfast.protocol.requests import request_fields
 from holdfast.runtime.clock import SLEEP_SLICE_SECONDS
 from holdfast_jepsen.sim import redis_front
@@ -213,7 +214,7 @@ class SimClient(Client):
             return super()._transport_for_library()
         settings = Settings(endpoints=self.endpoints, owner=self.name, stream=self.uses_stream)
         ports = Ports(clock=self._clock, draw=self._library_rng.random)
-        return record_transport(_create_transport(settings, ports), self._recorder, is_shared=False)
+        return record_transport(create_transport(settings, ports), self._recorder, is_shared=False)
 
     def clock_ns(self) -> int:
         """Its own clock."""

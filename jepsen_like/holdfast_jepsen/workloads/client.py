@@ -268,7 +268,7 @@ class Client:
 
         async def checkpoint() -> None:
             exclusive, notes = cast("AsyncGrant", grant), self._history.checkpoints
-            number = grant._checkpoint_number + 1
+            number = grant._hold.checkpoint_number + 1
             await exclusive.checkpoint(str(number))
             notes[grant.token] = max(number, notes.get(grant.token, 0))
 
@@ -321,8 +321,8 @@ class Client:
         [granted] = (each for each in self._recorder.asked[note] if each.token == grant.token)
 
         def ends_at() -> float:
-            bound = grant._bound
-            return min(grant._lease.deadline, math.inf if bound is None else bound.ends_at())
+            bound = grant._hold.time_limit
+            return min(grant._hold.lease.deadline, math.inf if bound is None else bound.ends_at())
 
         self._trust(granted, ends_at)
 
@@ -420,6 +420,7 @@ class Client:
 
 def _is_in_no_book(library: AsyncClient, token: int) -> None:
     """The library has no trace of a lock that is over: it would be renewed, warned of and lost once more."""
-    sessions = [each for each in library._sessions._open if token in each.held_tokens()]
-    if sessions or any(token in held for held in library._holds._by_key.values()):
+    core = library._core
+    active = [hold.token for each in core.sessions._open for hold in each.active_holds()]
+    if token in active or any(token in held for held in core.holds._by_key.values()):
         raise AssertionError(f"the library still has token {token} in its books, which is over")

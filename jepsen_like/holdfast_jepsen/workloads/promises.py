@@ -63,7 +63,7 @@ class Promises:
         elif loss.code is LossCode.NO_PROGRESS:
             self._had(now - self.progressed_at, self.progress_within, "progress_within")
         elif loss.code is LossCode.NOT_RENEWED and not self.is_warned:
-            lease = grant._lease
+            lease = grant._hold.lease
             risk_at = lease.deadline - lease.ttl * AT_RISK
             if self.granted_at < risk_at and self.ran_since(risk_at):
                 self.wrong.append(f"token {grant.token} was lost, and its holder was not warned")

@@ -20,7 +20,9 @@ from holdfast.protocol import bodies
 from holdfast.protocol.requests import Request, request_fields
 from holdfast.protocol.stream_wire import ACQUIRE, CLOSE, COMPLETE, OPEN, REFUSED, RELEASE
 
-GRANT_FIELDS = [*(name for name in holdfast.Grant.__slots__ if name[0] != "_"), "_recovering"]
+GRANT_FIELDS = [
+    *(name for name in holdfast.Grant.__slots__ if name[0] != "_"),
+]
 FIRST_REPLIES = (
     None,
     NotSent("connection refused"),
@@ -81,9 +83,10 @@ class ScriptedNode:
                 try:
                     lock: Lock[Any] = Lock(client, keys, options)
                     async with lock as grant:
+                        seen.append(grant._hold.response.recovering)
                         seen += [grant.remaining(), *(getattr(grant, f) for f in GRANT_FIELDS)]
                         if completes:
-                            seen.append(await grant._session.complete(grant, "r", 1_000, None))
+                            seen.append(await grant.complete("r", retain=1))
                 except holdfast.HoldfastError as error:
                     seen.append((type(error), str(error)))
                 await asyncio.sleep(0)  # one turn for a release that is retried in the background

@@ -8,9 +8,10 @@ import threading
 import pytest
 
 from holdfast.errors import LossCode, NotAcquired
-from holdfast.grant import Grant, Hooks
+from holdfast.grant import Grant, hold_of
 from holdfast.options import DEFAULTS, LockOptions
 from holdfast.sessions.caller_requests import record_acquire
+from holdfast.sessions.hold import MANUAL, Hold, Hooks
 from holdfast.sessions.holds import (
     LOGGED_LOCKS_MAX,
     LOST_REMEMBERED_MAX,
@@ -43,7 +44,7 @@ class Books(HoldRegistry):
 
     def grant(
         self, *keys: str, holder: object = ME, mode: str = "exclusive", plain: bool = True
-    ) -> Grant:
+    ) -> Hold:
         self._last += 1
         lease = Lease(10.0, self.clock.time, self.clock.time + 10.0)
         made = Grant(
@@ -51,10 +52,12 @@ class Books(HoldRegistry):
             previous_horizon=0, checkpoint_by_key={}, limit=None, lease=lease, bound=None, clock=self.clock,  # type: ignore[arg-type]
             holder=holder, hooks=Hooks(),
         )  # fmt: skip
-        self.add(made)
+        hold = hold_of(made)
+        assert hold.enter(MANUAL if plain else object())
+        self.add(hold)
         if plain:
-            self.mark_manually_acquired(made)
-        return made
+            self.watch_manual_hold(hold)
+        return hold
 
     def counts(self) -> dict[object, int]:
         return {holder: len(held) for holder, held in self.by_holder.items()}
@@ -89,19 +92,19 @@ class TestWhatIsReleased:
         books = Books()
         books.grant("k", holder=OTHER, mode="shared")
         mine = books.grant("k", mode="shared")
-        assert books.find_manual_grant("k", ME) is mine
-        assert books.find_grant_to_release("k", ME) is mine
-        assert books.find_manual_grant("other", ME) is None
+        assert books.find_manual_hold("k", ME) is mine
+        assert books.find_hold_to_release("k", ME) is mine
+        assert books.find_manual_hold("other", ME) is None
 
     def test_that_of_another_one_if_it_is_the_only_one(self) -> None:
         """A lock may be acquired in one thread and released in another. With two it would be a guess."""
         books = Books()
         theirs = books.grant("k", holder=OTHER, mode="shared")
-        assert books.find_manual_grant("k", ME) is None
-        assert books.find_grant_to_release("k", ME) is theirs
+        assert books.find_manual_hold("k", ME) is None
+        assert books.find_hold_to_release("k", ME) is theirs
         books.grant("k", holder=OTHER, mode="shared")
         assert "thread 'other' holds the lock, and the caller's" in str(
-            books.find_grant_to_release("k", ME)
+            books.find_hold_to_release("k", ME)
         )
 
     def test_who_asked_itself_releases_nothing_else(self) -> None:
@@ -109,9 +112,9 @@ class TestWhatIsReleased:
         books = Books()
         theirs = books.grant("k", holder=OTHER)
 
-        def release(token: int | None) -> Grant | str:
+        def release(token: int | None) -> Hold | str:
             record_acquire(books.client, "k").token = token
-            return books.find_grant_to_release("k", ME)
+            return books.find_hold_to_release("k", ME)
 
         assert "thread 'other' holds the lock, and the caller's" in str(
             contextvars.copy_context().run(release, None)
@@ -122,30 +125,30 @@ class TestWhatIsReleased:
         books = Books()
         books.grant("k", holder=OTHER, plain=False)
         assert "a block of thread 'other' holds the lock" in str(
-            books.find_grant_to_release("k", ME)
+            books.find_hold_to_release("k", ME)
         )
         books.grant("l", plain=False)
-        assert "a block of thread 'me' holds the lock" in str(books.find_grant_to_release("l", ME))
+        assert "a block of thread 'me' holds the lock" in str(books.find_hold_to_release("l", ME))
 
     def test_a_grant_is_released_as_long_as_it_is_here(self) -> None:
         books = Books()
         grant = books.grant("k")
-        assert books.find_grant_to_release(grant, OTHER) is grant
+        assert books.find_hold_to_release(grant.grant, OTHER) is grant
         books.unregister(grant)
-        assert books.find_grant_to_release(grant, ME) == NOT_HELD_MESSAGE
+        assert books.find_hold_to_release(grant.grant, ME) == NOT_HELD_MESSAGE
 
     def test_a_lost_lock_says_why_once(self) -> None:
         """Unless the key was acquired again. So many are remembered, and the oldest are not."""
         books = Books()
         lost = [books.grant(f"k{number}") for number in range(LOST_REMEMBERED_MAX + 1)]
         for grant in lost:
-            grant._mark_lost(LossCode.FORCED, f"reason {grant.token}")
+            grant.lose(LossCode.FORCED, f"reason {grant.token}")
             books.unregister(grant)
-        assert books.find_grant_to_release("k0", ME) == NOT_HELD_MESSAGE
-        assert books.find_grant_to_release("k1", ME) == "it was lost: reason 2"
-        assert books.find_grant_to_release("k1", ME) == NOT_HELD_MESSAGE
+        assert books.find_hold_to_release("k0", ME) == NOT_HELD_MESSAGE
+        assert books.find_hold_to_release("k1", ME) == "it was lost: reason 2"
+        assert books.find_hold_to_release("k1", ME) == NOT_HELD_MESSAGE
         books.unregister(books.grant("k2"))
-        assert books.find_grant_to_release("k2", ME) == NOT_HELD_MESSAGE
+        assert books.find_hold_to_release("k2", ME) == NOT_HELD_MESSAGE
 
 
 class TestTheSameHolderAgain:
@@ -153,18 +156,16 @@ class TestTheSameHolderAgain:
         """In the same mode, and while that is valid."""
         books = Books()
         grant = books.grant("a", "b")
-        assert books.try_reenter(("a",), DEFAULTS, ME) is grant
-        assert books.try_reenter(("b", "a"), DEFAULTS, ME) is grant
-        assert grant._entries == 3
+        assert books.find_reenterable(("a",), DEFAULTS, ME) is grant
+        assert books.find_reenterable(("b", "a"), DEFAULTS, ME) is grant
         for keys, options, holder in (
             (("a", "c"), DEFAULTS, ME),
             (("a",), SHARED, ME),
             (("a",), DEFAULTS, OTHER),
         ):
-            assert books.try_reenter(keys, options, holder) is None
+            assert books.find_reenterable(keys, options, holder) is None
         books.clock.time = 10.0
-        assert books.try_reenter(("a",), DEFAULTS, ME) is None
-        assert grant._entries == 3
+        assert books.find_reenterable(("a",), DEFAULTS, ME) is None
 
     def test_or_is_refused_because_it_would_wait_for_itself(self) -> None:
         """At once. Another holder may ask, and a reader beside a reader."""

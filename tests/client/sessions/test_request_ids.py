@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -11,11 +12,15 @@ from hypothesis import strategies as st
 from holdfast.sessions.request_ids import RequestIdAllocator
 
 
+def allocate(ids):
+    request = SimpleNamespace()
+    ids.allocate_for(request)
+    return request.request_id
+
+
 def test_the_mark_stays_below_the_oldest_unsettled_id():
-    ids, more = RequestIdAllocator(), []
-    assert [ids.allocate() for _ in range(4)] == [1, 2, 3, 4]
-    ids.allocate_into(more)
-    assert more == [5]
+    ids = RequestIdAllocator()
+    assert [allocate(ids) for _ in range(5)] == [1, 2, 3, 4, 5]
     ids.mark_settled(2)
     ids.mark_settled(4)
     assert (ids.settled_before(5), list(ids.unsettled)) == (0, [1, 3, 5])
@@ -29,7 +34,7 @@ def test_the_mark_stays_below_the_oldest_unsettled_id():
 @given(st.lists(st.integers(1, 9)))
 def test_the_mark_equals_its_definition(order):
     ids = RequestIdAllocator()
-    unsettled = {ids.allocate() for _ in range(10)}
+    unsettled = {allocate(ids) for _ in range(10)}
     for request_id in order:
         ids.mark_settled(request_id)
         unsettled.discard(request_id)
@@ -42,7 +47,7 @@ def test_threads_get_different_ids_and_never_settle_each_other():
     def work(_):
         seen = []
         for _ in range(3_000):
-            request_id = ids.allocate()
+            request_id = allocate(ids)
             mark = ids.settled_before(request_id)
             assert min(ids.unsettled) > mark
             ids.mark_settled(request_id)

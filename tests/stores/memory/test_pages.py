@@ -23,7 +23,7 @@ async def dead_client(
         grant = await client.lock(key, **terms).acquire()
         if checkpoint:
             await grant.checkpoint(checkpoint)
-        session = grant._session
+        session = grant._hold.session
         assert session is not None
         session._background.cancel_all()
         yield

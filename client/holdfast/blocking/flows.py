@@ -1,0 +1,113 @@
+"""The driver that runs flows in the blocking client, and the one exit of `locked`, `once` and the Celery tasks."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, TypeVar, cast
+
+from holdfast.blocking.lock import driver_and_holder
+from holdfast.flows import Acquire, Complete, Finished, resume, resume_after_error
+from holdfast.grant import hold_of, running_grant
+from holdfast.runtime.context import call_with_value
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from holdfast.blocking.driver import BlockingDriver
+    from holdfast.blocking.lock import LockClientProtocol
+    from holdfast.flows import Call, Flow, Step
+    from holdfast.grant import Grant
+    from holdfast.options import LockOptions
+    from holdfast.sessions.hold import Hold
+
+R = TypeVar("R")
+
+
+class LockScope:
+    """A call during which a lock may be acquired, and at whose end it is certainly released.
+
+    A `with` statement cannot promise that, because a signal handler can raise before the first statement of `__exit__`.
+    """
+
+    __slots__ = ("_driver", "_hold", "grant")
+
+    _driver: BlockingDriver
+    grant: Grant
+    """The grant of the last `acquire`."""
+
+    def __init__(self) -> None:
+        self._hold: Hold | None = None
+
+    def run(self, work: Callable[..., R], *args: Any) -> R:
+        """Call `work`, and leave the lock that it has acquired. Raise `LockLost` if that was lost and `work` has returned."""
+        try:
+            result = work(*args)
+            self.leave(None)
+        except BaseException as error:
+            try:
+                self.leave(error)
+            except BaseException:  # an interrupt while the work's own error is being handled
+                self.leave(error)
+                raise
+            raise
+        return result
+
+    def acquire(
+        self, client: LockClientProtocol, keys: tuple[str, ...], options: LockOptions
+    ) -> Hold:
+        """Acquire a lock inside `run`, after leaving any earlier one."""
+        self.leave(None)
+        self._driver, holder = driver_and_holder(client)
+        self._hold = hold = self._driver.acquire(keys, options, holder, self)
+        self.grant = cast("Grant", hold.grant)
+        return hold
+
+    def begin_work(self) -> None:
+        """Raise `LockLost` instead of starting the user's code under a lost lock."""
+        hold_of(self.grant).begin_work(self)
+
+    def complete(self, result: str, retain_ms: int) -> None:
+        """Store a result and end the hold."""
+        self._driver.complete(hold_of(self.grant), result, retain_ms, None)
+
+    def leave(self, error: BaseException | None) -> None:
+        """Leave the lock unless it was left already."""
+        if (hold := self._hold) is not None:
+            try:
+                self._driver.exit_block(hold, self, error)
+            except BaseException:
+                self._driver.finish_release(hold, self, error)
+                raise
+            finally:
+                self._hold = None
+
+
+def run_flow(flow: Flow, client: LockClientProtocol) -> Any:
+    """Run a flow on the calling thread, and return its result."""
+    scope = LockScope()
+    return scope.run(_run_steps, flow, client, scope)
+
+
+def _run_steps(flow: Flow, client: LockClientProtocol, scope: LockScope) -> Any:
+    step = resume(flow, None)
+    while not isinstance(step, Finished):
+        try:
+            result = _run_step(step, client, scope)
+        except Exception as error:  # noqa: BLE001 - the flow handles or raises it
+            step = resume_after_error(flow, error)
+        else:
+            step = resume(flow, result)
+    return step.result
+
+
+def _run_step(step: Step, client: LockClientProtocol, scope: LockScope) -> object:
+    if isinstance(step, Acquire):
+        return scope.acquire(client, step.keys, step.options)
+    if isinstance(step, Complete):
+        scope.complete(step.result, step.retain_ms)
+        return None
+    return call_with_value(running_grant, scope.grant, _call, step, scope)
+
+
+def _call(step: Call, scope: LockScope) -> object:
+    scope.begin_work()
+    return step.function(*step.args, **step.kwargs)

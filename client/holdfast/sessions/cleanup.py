@@ -1,0 +1,103 @@
+"""The requests that undo what an ended hold has left at the cluster, and their retries in the background.
+
+The state of a hold decides its request. A session keeps the hold until that request is acknowledged, so neither a cancelled
+caller nor the end of the session can skip it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from typing import TYPE_CHECKING, Final
+
+from holdfast import wire
+from holdfast.connection.error_responses import error_from_response
+from holdfast.connection.requester import SESSION_GONE_CODES
+from holdfast.errors import UnknownOutcome, Unreachable
+from holdfast.protocol import bodies
+from holdfast.sessions.lease_keeper import fail_over_and_back_off
+
+if TYPE_CHECKING:
+    from holdfast.connection.requester import FirstAttempt, Requester
+    from holdfast.connection.transport import Response
+    from holdfast.protocol.requests import Request
+    from holdfast.sessions.hold import Hold
+
+log: logging.Logger = logging.getLogger("holdfast")
+
+HOLD_ENDED_CODES: Final = SESSION_GONE_CODES | {wire.Code.NOT_HELD}
+"""The error codes that mean nothing is left to release or cancel. All others may be temporary."""
+
+
+def build_cleanup_request(hold: Hold) -> Request | None:
+    """Return the request that an ended hold needs, or None. A lost hold that was used is left to expire."""
+    state, session = hold.state, hold.session.id
+    if state == "withdrawn" and hold.request_id:
+        return bodies.CancelBody(session, hold.request_id)
+    if state == "released":
+        return bodies.ReleaseBody(hold.token, session, hold.outcome)
+    if state == "given back" or (state == "lost" and hold.outcome == "unused"):
+        return bodies.ReleaseBody(hold.token, session, "unused")
+    return None
+
+
+def is_clean_release(request: Request) -> bool:
+    """Return whether closing the session has the same effect as the request."""
+    return isinstance(request, bodies.ReleaseBody) and request.outcome is None
+
+
+async def send_with_fallback(
+    requester: Requester,
+    request: Request,
+    give_up_at: float,
+    ended: asyncio.Future[str] | None = None,
+    first: FirstAttempt | None = None,
+) -> Response:
+    """Send a request; if a cluster below format level 5 rejects a release's `outcome`, release without it."""
+    response = (
+        await requester.send_and_retry(request, give_up_at=give_up_at, ended=ended, first=first)
+    ).response
+    is_rejected = response.code in (wire.Code.BAD_REQUEST, wire.Code.CONFLICT)
+    if not (is_rejected and isinstance(request, bodies.ReleaseBody) and request.outcome):
+        return response
+    log.log(
+        logging.WARNING if request.outcome == "unclean" else logging.INFO,
+        "token %d is released as a clean end, because the cluster cannot record failed holds; upgrade all nodes",
+        request.token,
+    )
+    plain = bodies.ReleaseBody(request.token, request.session)
+    return (await requester.send_and_retry(plain, give_up_at=give_up_at, ended=ended)).response
+
+
+async def send_until_acknowledged(requester: Requester, request: Request, ttl: float) -> Response:
+    """Retry a release or a cancel until nothing is left of its hold. The end of the session cancels this."""
+    while True:
+        response = await send_with_fallback(requester, request, math.inf)
+        if response.code is None:
+            return response
+        log.warning("background release or cancel was refused: %s", error_from_response(response))
+        if response.code in HOLD_ENDED_CODES:
+            return response
+        await fail_over_and_back_off(requester, response, ttl)
+
+
+async def send_best_effort(
+    requester: Requester, requests: list[Request], give_up_at: float
+) -> bool:
+    """Send the last requests of a session, and return whether all succeeded. Otherwise its expiry frees the locks.
+
+    The first one is sent alone, so that an unreachable cluster is tried and reported once.
+    """
+
+    async def send(request: Request) -> bool:
+        try:
+            response = await send_with_fallback(requester, request, give_up_at)
+        except (Unreachable, UnknownOutcome) as error:
+            log.warning("cannot close the session, so it will expire after its TTL: %s", error)
+            return False
+        return response.code is None or response.code in HOLD_ENDED_CODES
+
+    if requests and not await send(requests[0]):
+        return False
+    return len(requests) <= 1 or all(await asyncio.gather(*map(send, requests[1:])))

@@ -1,0 +1,294 @@
+"""The client's record of one acquire and of the hold that may follow. `Grant` wraps it.
+
+It does no I/O and is safe from any thread. `handover.py` has its states. Every change can be repeated, because an interrupted
+caller cannot know how far it has come.
+"""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
+
+from holdfast.errors import LockLost, LossCode
+from holdfast.exits import is_work_failure
+from holdfast.keys import describe_keys
+from holdfast.runtime.forks import count_forks
+from holdfast.sessions.handover import Handover
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from holdfast.connection.requester import FirstAttempt
+    from holdfast.results.granted import GrantResponse
+    from holdfast.runtime.clock import Clock
+    from holdfast.sessions.lease import HoldTimeLimit, Lease
+    from holdfast.table.operations import ReleaseOutcome
+
+log: logging.Logger = logging.getLogger("holdfast")
+
+Loss: TypeAlias = tuple[LossCode, str]
+"""The cause of a lock's loss, and its description."""
+
+LEASE_EXPIRED_MESSAGE: Final = "the lease ran out before a renewal was acknowledged"
+
+MANUAL: Final = object()
+"""The user of a hold that comes from `acquire_lock` instead of a block."""
+
+
+@dataclass(frozen=True, slots=True)
+class Hooks:
+    """The `on_at_risk` and `on_lost` callbacks of a lock. Awaitables that they return run in the background."""
+
+    on_at_risk: tuple[Callable[[Any, float], object], ...] = ()
+    on_lost: tuple[Callable[[Any], object], ...] = ()
+
+    def merged_with(self, other: Hooks) -> Hooks:
+        """Return these callbacks followed by another set, such as the client's."""
+        if other is NO_HOOKS:
+            return self
+        return Hooks(self.on_at_risk + other.on_at_risk, self.on_lost + other.on_lost)
+
+
+NO_HOOKS: Final = Hooks()
+
+
+class HoldSession(Protocol):
+    """The part of `Session` that the users of a hold call. The first five members are safe from any thread."""
+
+    is_open: bool
+
+    @property
+    def id(self) -> str:
+        """The session's id at the cluster."""
+
+    def is_healthy(self) -> bool:
+        """Return whether the session is open, certainly alive and not at risk."""
+
+    def begin_release(self, hold: Hold) -> bool:
+        """End a hold locally, and return whether this call did."""
+
+    def forget(self, hold: Hold) -> None:
+        """Drop a hold of which nothing is left at the cluster."""
+
+    def mark_ended(self, hold: Hold) -> None:
+        """End and drop a hold whose release or completion the cluster has acknowledged."""
+
+    def clean_up(self, hold: Hold) -> None:
+        """End a hold without users, and undo in the background whatever is left of it at the cluster."""
+
+    async def release(self, hold: Hold) -> bool:
+        """Release a hold without users, and return whether the cluster acknowledged it."""
+
+    async def send_release(self, hold: Hold, first: FirstAttempt | None = None) -> bool:
+        """Send the release of a hold that has ended locally."""
+
+    async def checkpoint(self, hold: Hold, value: str) -> None:
+        """Store a checkpoint."""
+
+    async def complete(
+        self,
+        hold: Hold,
+        result: str,
+        retain_ms: int,
+        keys: list[str] | None = None,
+        first: FirstAttempt | None = None,
+    ) -> None:
+        """Store a result and end the hold."""
+
+
+class Hold(Handover):
+    """One acquire of a task or thread, its `holder`.
+
+    A user of the hold is a block that has entered it, or `MANUAL`. A reentrant lock has several, and ends with the last.
+    """
+
+    __slots__ = (
+        "_clock",
+        "_forks",
+        "_has_worked",
+        "_loss",
+        "checkpoint_number",
+        "error_type",
+        "grant",
+        "holder",
+        "hooks",
+        "is_attempt",
+        "is_unclean_on_error",
+        "lease",
+        "on_end",
+        "outcome",
+        "request_id",
+        "response",
+        "session",
+        "time_limit",
+        "token",
+        "users",
+    )
+
+    session: HoldSession
+    response: GrantResponse
+    """The cluster's grant. It is set before the state is `granted`, as are `token`, `grant` and the options."""
+    _loss: Loss
+
+    def __init__(self, lease: Lease, clock: Clock, holder: object) -> None:
+        Handover.__init__(self)
+        self.lease: Final = lease
+        self.holder: Final = holder
+        self.request_id: int = 0
+        self.token: int = 0
+        self.grant: object = None
+        """The `Grant` that wraps this hold, for the caller and its callbacks."""
+        self.users: Final[dict[object, Callable[[], object] | None]] = {}
+        """The users, outermost first, each with the function that stops its body at a loss."""
+        self.hooks: Hooks = NO_HOOKS
+        self.time_limit: HoldTimeLimit | None = None
+        self.is_attempt: bool = False
+        self.is_unclean_on_error: bool = False
+        self.outcome: ReleaseOutcome | None = None
+        """What the release reports; None is a clean end."""
+        self.error_type: type[BaseException] | None = None
+        """The class of the exception that ended the outermost block."""
+        self.checkpoint_number: int = 0
+        self.on_end: Callable[[Hold], None] | None = None
+        """The function that ends the span of a traced hold."""
+        self._has_worked = False
+        self._clock = clock
+        self._forks = count_forks()
+
+    @property
+    def is_manual(self) -> bool:
+        """Whether `acquire_lock` holds the lock, so that it can be released by key."""
+        return MANUAL in self.users
+
+    @property
+    def is_active(self) -> bool:
+        """Whether the lock is granted, and the hold has not ended."""
+        return self.state in ("granted", "delivered")
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether the hold belongs to the process from which this one was forked."""
+        return count_forks() != self._forks
+
+    # -- the caller's side
+
+    def enter(self, user: object, stop_body: Callable[[], object] | None = None) -> bool:
+        """Deliver a granted hold, or re-enter a delivered one. If this returns False, call `give_back`."""
+        self.users[user] = stop_body
+        return self._clock.now() < self.lease.deadline and self.deliver()
+
+    def leave(self, user: object, error: BaseException | None = None) -> bool:
+        """Remove a user, and return whether the hold must now be released.
+
+        Only the error of the outermost block counts, since an outer block may handle that of an inner one.
+        """
+        users = self.users
+        if error is not None and user in users and len(users) == 1:
+            self.error_type = type(error)
+            if self.outcome not in ("no_effect", "unused") and is_work_failure(error):
+                self.mark_failed()
+        users.pop(user, None)
+        return not users and count_forks() == self._forks
+
+    def innermost_user(self) -> object:
+        """Return the user that a release without a block ends."""
+        return MANUAL if self.is_manual else next(reversed(list(self.users)), None)
+
+    async def release_innermost(self) -> bool:
+        """End the innermost use, on the event loop; return True if an outer block remains or the release is acknowledged."""
+        if self.leave(self.innermost_user()):
+            return await self.session.release(self)
+        return self.remaining() > 0.0
+
+    def give_back(self, user: object = None) -> None:
+        """Abandon a hold under which `user` has not worked, unless it has other users. `Session.clean_up` must follow."""
+        self._mark_unused(user)
+        self.users.pop(user, None)
+        if not self.users:
+            self.abandon()
+
+    def begin_work(self, user: object) -> None:
+        """Raise `LockLost` if the hold is lost. The user's code must be the very next call."""
+        is_first, self._has_worked = not self._has_worked, True
+        if (loss := self.find_loss()) is not None:
+            if is_first:
+                self._mark_unused(user)
+            raise self.build_loss_error(loss)
+
+    def _mark_unused(self, user: object) -> None:
+        """Record that no work has begun, unless the hold has other users. Its keys are then freed even after a loss."""
+        if self.state != "released" and list(self.users) in ([], [user]):
+            self.outcome = "unused"
+
+    def mark_failed(self) -> None:
+        """Record that the work has failed."""
+        self.outcome = "unclean" if self.is_unclean_on_error else "failed"
+
+    # -- validity
+
+    def lose(self, code: LossCode, reason: str) -> bool:
+        """Revoke the hold on the event loop, and return whether a caller has lost its lock by this call."""
+        if self.state == "lost":
+            return False
+        self._loss = code, reason
+        return self.revoke()
+
+    def remaining(self) -> float:
+        """Return the seconds for which the lock is certainly still held, or 0.0."""
+        if not self.is_active or count_forks() != self._forks:
+            return 0.0
+        now, limit = self._clock.now(), self.time_limit
+        left = self.lease.remaining(now)
+        return left if limit is None else max(0.0, min(left, limit.ends_at() - now))
+
+    def record_progress(self) -> None:
+        """Restart the `progress_within` timer of a valid hold."""
+        if self.time_limit is not None and self.remaining() > 0.0:
+            self.time_limit.record_progress(self._clock.now())
+
+    def find_loss(self) -> Loss | None:
+        """Return why the hold has ended, or may have ended, without a release. The event loop may not have noticed yet."""
+        loss: Loss | None = None
+        if count_forks() != self._forks:
+            loss = LossCode.FORKED, "this process was forked from the one that holds the lock"
+        elif (now := self._clock.now()) >= self.lease.deadline:
+            loss = LossCode.NOT_RENEWED, LEASE_EXPIRED_MESSAGE
+        elif self.time_limit is not None:
+            loss = self.find_exceeded_limit(now)
+        state = self.state  # read last, so that a caller acts on the newest state
+        return self._loss if state == "lost" else None if state == "released" else loss
+
+    def find_exceeded_limit(self, now: float) -> Loss | None:
+        """Return the loss if the hold has exceeded a time limit at `now`."""
+        limit = self.time_limit
+        if limit is None or now < limit.ends_at():
+            return None
+        if limit.has_exceeded_max_hold(now):
+            return LossCode.MAX_HOLD, f"the hold exceeded max_hold of {limit.max_hold:g} s"
+        return LossCode.NO_PROGRESS, f"no progress was reported for {limit.progress_within:g} s"
+
+    def build_loss_error(self, loss: Loss) -> LockLost:
+        """Return the error that reports a loss to the caller."""
+        keys, (code, reason) = self.response.keys, loss
+        when = "before its body began" if self.outcome == "unused" else "while its body ran"
+        message = f"{describe_keys(keys)} was lost {when}: {reason}"
+        return LockLost(message, keys=keys, token=self.token, reason=reason, code=code)
+
+    def raise_if_lost(self) -> None:
+        """Raise `LockLost` if the hold is lost."""
+        if (loss := self.find_loss()) is not None:
+            raise self.build_loss_error(loss)
+
+    def require_held(self) -> None:
+        """Raise `LockLost` or `RuntimeError` if the hold has ended."""
+        self.raise_if_lost()
+        if self.state == "released":
+            raise RuntimeError("cannot use this grant: its lock was already released or completed")
+
+    def report_loss_at_exit(self, loss: Loss, error: BaseException | None) -> None:
+        """Raise `LockLost` at the end of a block, or log the loss if the block already ends with `error`."""
+        lost = self.build_loss_error(loss)
+        if error is None:
+            raise lost
+        log.warning("%s; and its body ended with %s", lost, type(error).__name__)
