@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import socket
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import TYPE_CHECKING, Any
@@ -13,7 +14,8 @@ from click.testing import CliRunner, Result
 
 from holdfast.cli import admin_api
 from holdfast.cli.app import command
-from holdfast_coordinator.cli import membership
+from holdfast_coordinator.cli import membership, replacement
+from holdfast_coordinator.cli.commands import backup
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -21,21 +23,30 @@ if TYPE_CHECKING:
 
 
 class Node:
-    """Answers every call as the test says."""
+    """Passes health checks, and answers every other call as the test says. With status 0 it disconnects instead."""
 
     def __init__(self) -> None:
-        self.status, self.body = 200, {"leader": "n2"}
+        self.status = 200
+        self.body: Any = {"leader": "n2"}
+        self.missing_bytes = 0
         self.paths: list[str] = []
         self.on_call: Callable[[], None] = lambda: None
         node = self
 
         class Handler(BaseHTTPRequestHandler):
             def do_POST(self) -> None:
+                self.rfile.read(int(self.headers.get("Content-Length", 0)))
+                if self.path == "/healthz":
+                    self.send_response(200)
+                    self.end_headers()
+                    return
                 node.paths.append(self.path)
                 node.on_call()
+                if not node.status:
+                    return
                 raw = json.dumps(node.body).encode()
                 self.send_response(node.status)
-                self.send_header("Content-Length", str(len(raw)))
+                self.send_header("Content-Length", str(len(raw) + node.missing_bytes))
                 self.end_headers()
                 self.wfile.write(raw)
 
@@ -53,20 +64,29 @@ class Node:
 
 @pytest.fixture(autouse=True)
 def short_election(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Where no node knows a leader, a command asks twice, at once."""
+    """Where no node knows a leader, a command soon gives up."""
     monkeypatch.setattr(admin_api, "LEADER_WAIT_SECONDS", 0.02)
     monkeypatch.setattr(admin_api, "RETRY_INTERVAL_SECONDS", 0.01)
 
 
-@pytest.fixture
-def node() -> Iterator[Node]:
+def serve_node() -> Iterator[Node]:
     node = Node()
-    thread = threading.Thread(target=node.server.serve_forever)
+    thread = threading.Thread(target=node.server.serve_forever, args=(0.01,))
     thread.start()
     yield node
     node.server.shutdown()
     thread.join()
     node.server.server_close()
+
+
+@pytest.fixture
+def node() -> Iterator[Node]:
+    yield from serve_node()
+
+
+@pytest.fixture
+def second() -> Iterator[Node]:
+    yield from serve_node()
 
 
 COMMANDS = ["step-down", "backup"]
@@ -132,7 +152,7 @@ def test_members_are_shown_also_by_a_node_of_an_earlier_version(node: Node) -> N
         {"name": "n2", "state": "leader", **shown},
         {"name": "n4", "votes": False, "state": "follower", **shown},
     ]
-    node.body = {"node": "n2", "leader": "n2", "term": 3, "nodes": members}  # type: ignore[dict-item]
+    node.body = {"node": "n2", "leader": "n2", "term": 3, "nodes": members}
     result = CliRunner().invoke(command, ["members", "--endpoints", node.address])
     assert result.exit_code == 0, result.output
     lines = result.stdout.splitlines()
@@ -142,8 +162,9 @@ def test_members_are_shown_also_by_a_node_of_an_earlier_version(node: Node) -> N
     ]
 
 
-def test_an_election_is_waited_for(node: Node) -> None:
+def test_an_election_is_waited_for(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     """The leader was just removed, or has failed: an operator need not type the command again."""
+    monkeypatch.setattr(admin_api, "LEADER_WAIT_SECONDS", 30.0)
     node.refuses(503, "no_leader")
 
     def elect() -> None:
@@ -194,3 +215,137 @@ def test_a_conflict_is_not_hidden_by_a_later_node_without_a_leader(node: Node) -
     endpoints = f"127.0.0.1:{port},localhost:{port}"
     result = CliRunner().invoke(command, ["replace-node", "n3", "--endpoints", endpoints])
     assert (result.exit_code, "because of conflict" in result.stderr) == (1, True)
+
+
+ADD = [
+    "members",
+    "add",
+    "n4",
+    "--raft",
+    "127.0.0.1:1",
+    "--http",
+    "http://127.0.0.1:2",
+    "--wait",
+    "0",
+]
+REMOVE = ["members", "remove", "n3"]
+NOT_IDEMPOTENT = [["step-down"], ["replace-node", "n3"], REMOVE]
+
+
+def run_on(words: list[str], *addresses: str) -> Result:
+    return CliRunner().invoke(command, [*words, "--endpoints", ",".join(addresses)])
+
+
+@pytest.mark.parametrize("words", NOT_IDEMPOTENT, ids=" ".join)
+@pytest.mark.parametrize(
+    ("status", "body"),
+    [(0, {}), (200, "cut off"), (500, {"code": "internal"}), (502, "a proxy's page"), (504, {})],
+)
+def test_a_request_that_may_have_acted_is_not_repeated_unless_idempotent(
+    node: Node, second: Node, words: list[str], status: int, body: object
+) -> None:
+    node.status, node.body = status, body
+    result = run_on(words, node.address, second.address)
+    assert (result.exit_code, len(node.paths), second.paths) == (69, 1, [])
+    assert "the outcome is unknown" in result.stderr
+
+
+@pytest.mark.parametrize(("words", "exit_code"), list(zip(NOT_IDEMPOTENT, [1, 1, 69], strict=True)))
+def test_a_timeout_at_a_node_is_not_hidden_by_an_earlier_conflict(
+    node: Node, second: Node, words: list[str], exit_code: int
+) -> None:
+    node.refuses(409, "conflict")
+    second.refuses(504, "unknown_outcome")
+    result = run_on(words, node.address, second.address)
+    assert (result.exit_code, len(node.paths), len(second.paths)) == (exit_code, 1, 1)
+    assert "the outcome is unknown" in result.stderr
+    assert "because of unknown_outcome" in result.stderr
+
+
+def test_an_idempotent_request_goes_to_the_next_node_after_a_lost_response(
+    node: Node, second: Node
+) -> None:
+    node.status = 0
+    assert run_on(ADD, node.address, second.address).exit_code == 0
+    assert node.paths == second.paths == ["/v1/cluster/members/add"]
+
+
+@pytest.mark.parametrize(("status", "code"), [(409, "conflict"), (403, "forbidden")])
+def test_a_refusal_after_a_lost_response_is_reported_as_unknown(
+    node: Node, second: Node, status: int, code: str
+) -> None:
+    node.status = 0
+    second.refuses(status, code)
+    result = run_on(ADD, node.address, second.address)
+    assert result.exit_code == 69
+    assert "the outcome is unknown" in result.stderr
+    assert f"because of {code}" in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("status", "body"),
+    [
+        (503, {"code": "no_leader"}),
+        (503, {"code": "overloaded"}),
+        (409, {"code": "conflict"}),
+        (404, {"code": "not_found"}),
+        (404, "another server's page"),
+    ],
+)
+def test_a_request_that_one_node_declined_goes_to_the_next(
+    node: Node, second: Node, status: int, body: object
+) -> None:
+    node.status, node.body = status, body
+    assert run_on(["step-down"], node.address, second.address).exit_code == 0
+    assert node.paths == second.paths == ["/v1/cluster/step-down"]
+
+
+def test_a_silent_node_is_skipped_and_never_gets_the_request(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A frozen node would find the request in its socket when it resumes, and transfer the leadership again."""
+    monkeypatch.setattr(admin_api, "PROBE_TIMEOUT_SECONDS", 1.0)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        result = run_on(["step-down"], f"127.0.0.1:{silent.getsockname()[1]}", node.address)
+        assert (result.exit_code, node.paths) == (0, ["/v1/cluster/step-down"])
+        silent.setblocking(False)
+        with silent.accept()[0] as connection:
+            assert connection.recv(4096).startswith(b"GET /healthz ")
+        with pytest.raises(BlockingIOError):
+            silent.accept()
+
+
+def test_members_shows_the_view_of_the_leader_or_else_of_the_highest_term(
+    node: Node, second: Node
+) -> None:
+    def shown() -> str:
+        return json.loads(run_on(["members", "--json"], node.address, second.address).stdout)[
+            "node"
+        ]
+
+    node.body = {"node": "n1", "leader": "n2", "term": 3}
+    second.body = {"node": "n2", "leader": "n2", "term": 3}
+    assert shown() == "n2"
+    second.body = {"node": "n2", "leader": "n3", "term": 2}
+    assert shown() == "n1"
+
+
+def test_an_interrupted_backup_starts_again_at_the_next_node(
+    node: Node, second: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(backup, "_inspect_backup", lambda file: {})
+    node.body, node.missing_bytes, second.body = "the first part of a long backup", 1, "whole"
+    result = run_on(["backup", str(tmp_path / "file"), "--json"], node.address, second.address)
+    assert (result.exit_code, len(node.paths)) == (0, 1)
+    assert (tmp_path / "file").read_text() == '"whole"'
+
+
+async def test_an_admission_that_may_have_acted_stays_unknown_in_later_polls(node: Node) -> None:
+    addresses = {"n1": replacement.NodeAddresses(f"http://{node.address}", "127.0.0.1:1")}
+    async with aiohttp.ClientSession() as http:
+        api = replacement.HttpReplacementApi(http, addresses, 9)
+        node.refuses(409, "conflict")
+        assert await api.admit_replacement(["n1"], "n3") == "because of conflict"
+        for status in (0, 409):
+            node.status = status
+            assert "the outcome is unknown" in str(await api.admit_replacement(["n1"], "n3"))

@@ -7,12 +7,11 @@ rejected step is retried until the timeout.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from holdfast import wire
-from holdfast.cli import admin_api, exit_codes
+from holdfast.cli import admin_api
 from holdfast.cli.connection import REQUEST_TIMEOUT_SECONDS
+from holdfast.connection.transport import NotSent
 from holdfast.wire import Code
 from holdfast_coordinator.cli.joining import find_wrong_address
 from holdfast_coordinator.cli.replacement import NodeAddresses, PollTimer
@@ -149,8 +148,21 @@ def _check_addresses(wanted: Mapping[str, NodeAddresses], present: Mapping[str, 
                 )
 
 
-RETRYABLE_CODES: Final = admin_api.FAILOVER_CODES | {Code.UNKNOWN_OUTCOME, None}
-"""Error codes after which a membership change is retried; None stands for no response."""
+RETRYABLE_CODES: Final = frozenset(
+    {Code.NO_LEADER, Code.OVERLOADED, Code.CONFLICT, Code.UNKNOWN_OUTCOME, None}
+)
+"""Error codes after which a membership change is planned again from a fresh view; None stands for no response."""
+
+
+def build_add_request(node: str, addresses: NodeAddresses) -> admin_api.AdminRequest:
+    """Build the request that adds a node. Adding a member again at the same addresses does nothing."""
+    body = {"node": node, "raft": addresses.raft, "http": addresses.http}
+    return admin_api.AdminRequest("POST", "/cluster/members/add", body, is_idempotent=True)
+
+
+def build_remove_request(node: str) -> admin_api.AdminRequest:
+    """Build the request that removes a node. It is not idempotent: removing a former member is refused."""
+    return admin_api.AdminRequest("POST", "/cluster/members/remove", {"node": node})
 
 
 class HttpMembershipApi(PollTimer):
@@ -187,21 +199,19 @@ class HttpMembershipApi(PollTimer):
             )
         ):
             return fault
-        return await self._post_change(
-            "add", {"node": node, "raft": addresses.raft, "http": addresses.http}
-        )
+        return await self._send_change(build_add_request(node, addresses))
 
     async def remove_member(self, node: str) -> str | None:
         """Remove a node from the cluster; return a retryable error's message, or None on success."""
-        return await self._post_change("remove", {"node": node})
+        return await self._send_change(build_remove_request(node))
 
-    async def _post_change(self, action: str, body: dict[str, Any]) -> str | None:
+    async def _send_change(self, request: admin_api.AdminRequest) -> str | None:
         try:
-            await admin_api.post_to_cluster(self._http, self._urls, f"members/{action}", body)
+            await admin_api.send_to_cluster(self._http, self._urls, request)
         except admin_api.AdminRequestError as refused:
             if refused.code not in RETRYABLE_CODES:
                 raise
-            return str(refused)
+            return refused.describe_outcome()
         return None
 
 
@@ -213,26 +223,24 @@ async def fetch_leader_view(
     Only the leader knows the followers' progress. Returns None if no leader is known. Raises `AdminRequestError` if
     access is denied.
     """
-    import aiohttp
+    follower_views: list[dict[str, Any]] = []
 
-    best: dict[str, Any] | None = None
-    for url in urls:
-        try:
-            async with http.get(f"{url}{wire.API_PREFIX}/cluster") as response:
-                view: dict[str, Any] = await response.json(content_type=None)
-        except (aiohttp.ClientError, TimeoutError, ValueError):
-            continue
-        if response.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
-            raise admin_api.AdminRequestError(
-                str(view.get("detail", response.reason)), exit_codes.FAILED
-            )
-        if response.status != HTTPStatus.OK or view["leader"] is None:
-            continue
-        if view["leader"] == view["node"]:
-            return view
-        if best is None or view["term"] > best["term"]:
-            best = view
-    return best
+    async def read_leader_view(response: aiohttp.ClientResponse) -> dict[str, Any]:
+        view = await admin_api.read_json_object(response)
+        if view.get("leader") is not None:
+            if view["leader"] == view["node"]:
+                return view
+            follower_views.append(view)
+        raise NotSent(f"{response.url} is not the leader")
+
+    codes = frozenset({Code.NOT_FOUND, Code.LIMIT_REACHED})
+    request = admin_api.AdminRequest("GET", "/cluster", is_idempotent=True, failover_codes=codes)
+    try:
+        return await admin_api.send_to_cluster(http, urls, request, read_leader_view)
+    except admin_api.AdminRequestError as error:
+        if error.code in (Code.UNAUTHENTICATED, Code.FORBIDDEN):
+            raise
+        return max(follower_views, key=lambda view: view["term"], default=None)
 
 
 async def reconcile_members_over_http(
@@ -250,4 +258,4 @@ async def reconcile_members_over_http(
             api = HttpMembershipApi(http, urls, wait_seconds)
             return await reconcile_members(cluster, wanted, api, report_progress, removes=removes)
         except admin_api.AdminRequestError as refused:
-            raise MembershipChangeError(str(refused)) from None
+            raise MembershipChangeError(refused.describe_outcome()) from None

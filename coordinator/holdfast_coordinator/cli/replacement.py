@@ -18,14 +18,19 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from holdfast import wire
-from holdfast.cli.admin_api import open_http_session
+from holdfast.cli.admin_api import (
+    AdminRequest,
+    AdminRequestError,
+    open_http_session,
+    send_to_cluster,
+)
 from holdfast.cli.connection import REQUEST_TIMEOUT_SECONDS
 from holdfast.protocol.advice import LOST_QUORUM_ADVICE
 from holdfast_coordinator.cli.config_loading import exit_on_import_or_config_error
 from holdfast_coordinator.cli.joining import is_listening
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Mapping, Sequence
 
     import aiohttp
 
@@ -87,8 +92,8 @@ class ReplacementApi(Protocol):
     async def reload_node_config(self, node: str) -> str | None:
         """Make a node reload cluster.yml; return its error message, or None on success."""
 
-    async def admit_replacement(self, by: str, node: str) -> str | None:
-        """Admit `node` to the cluster through the node `by`; return the error message, or None on success."""
+    async def admit_replacement(self, by: Sequence[str], node: str) -> str | None:
+        """Admit `node` to the cluster through one of the nodes `by`; return the error message, or None on success."""
 
     async def is_listening(self, address: str) -> bool:
         """Return whether `address` accepts TCP connections."""
@@ -112,7 +117,9 @@ async def run_node_replacement(
         if reported[name].epoch == plan.epoch:
             continue
         if (refusal := await api.reload_node_config(name)) is not None:
-            raise UnsafeReplacementError(f"{name} failed to reload the new address: {refusal}")
+            raise UnsafeReplacementError(
+                f"{name} did not confirm the reload of the new address: {refusal}"
+            )
         report_progress(f"{name} now connects to {plan.node} at {plan.addresses[plan.node].raft}")
         await check_surviving_quorum(plan, api)
     await _wait_until_started(plan, api, report_progress)
@@ -259,15 +266,12 @@ async def _admit_replacement(plan: ReplacementPlan, api: ReplacementApi) -> bool
     """
     while True:
         await check_surviving_quorum(plan, api)
-        refusals = []
-        for name in plan.surviving_node_names:
-            if (refusal := await api.admit_replacement(name, plan.node)) is None:
-                return True
-            refusals.append(refusal)
+        if (error := await api.admit_replacement(plan.surviving_node_names, plan.node)) is None:
+            return True
         if await _is_replacement_ready(plan, api):
             return False
         if not await api.wait_for_next_poll():
-            raise UnsafeReplacementError(f"{plan.node} is not admitted: {refusals[0]}")
+            raise UnsafeReplacementError(f"the admission of {plan.node} was not confirmed: {error}")
 
 
 async def _wait_until_ready(plan: ReplacementPlan, api: ReplacementApi) -> None:
@@ -307,13 +311,14 @@ class HttpReplacementApi(PollTimer):
         super().__init__(wait_seconds)
         self._http = http
         self._addresses = addresses
+        self._may_have_admitted = False
 
     async def fetch_status(self, node: str) -> NodeStatus | None:
         """Return a node's status, or None if it does not respond."""
-        status, view = await self._request("GET", node, f"{wire.API_PREFIX}/cluster")
+        status, view = await self._get(node, f"{wire.API_PREFIX}/cluster")
         if status != 200:
             return None
-        ready, _ = await self._request("GET", node, "/readyz")
+        ready, _ = await self._get(node, "/readyz")
         members = view["nodes"]
         return NodeStatus(
             view["cluster"],
@@ -326,32 +331,42 @@ class HttpReplacementApi(PollTimer):
 
     async def reload_node_config(self, node: str) -> str | None:
         """Make a node reload cluster.yml; return its error message, or None on success."""
-        return await self._post(node, "reload")
+        try:
+            await send_to_cluster(
+                self._http, [self._url_of(node)], AdminRequest("POST", "/cluster/reload")
+            )
+        except AdminRequestError as error:
+            return error.describe_outcome()
+        return None
 
-    async def admit_replacement(self, by: str, node: str) -> str | None:
-        """Admit `node` to the cluster through the node `by`; return the error message, or None on success."""
-        return await self._post(by, "replace-node", {"node": node})
+    async def admit_replacement(self, by: Sequence[str], node: str) -> str | None:
+        """Admit `node` to the cluster through one of the nodes `by`; return the error message, or None on success.
 
-    async def _post(self, node: str, action: str, body: dict[str, Any] | None = None) -> str | None:
-        """Send an administrative request to one node. Return why it failed, or None."""
-        path = f"{wire.API_PREFIX}/cluster/{action}"
-        status, payload = await self._request("POST", node, path, body)
-        fallback = f"the node returned HTTP {status}" if status else "the node does not respond"
-        return None if status == 200 else str(payload.get("detail", fallback))
+        A repeated admission changes nothing but is refused, so the outcome stays unknown once any attempt may have acted.
+        """
+        request = AdminRequest("POST", "/cluster/replace-node", {"node": node}, is_idempotent=True)
+        try:
+            await send_to_cluster(self._http, [self._url_of(name) for name in by], request)
+        except AdminRequestError as error:
+            error.may_have_acted = self._may_have_admitted = (
+                self._may_have_admitted or error.may_have_acted
+            )
+            return error.describe_outcome()
+        return None
 
     async def is_listening(self, address: str) -> bool:
         """Return whether `address` accepts TCP connections."""
         return await is_listening(address)
 
-    async def _request(
-        self, method: str, node: str, path: str, body: dict[str, Any] | None = None
-    ) -> tuple[int, dict[str, Any]]:
-        """Send a request to a node and return the HTTP status (0 if there was no response) and JSON body."""
+    def _url_of(self, node: str) -> str:
+        return self._addresses[node].http.rstrip("/")
+
+    async def _get(self, node: str, path: str) -> tuple[int, dict[str, Any]]:
+        """Read a path of one node and return the HTTP status (0 if there was no response) and JSON body."""
         import aiohttp
 
-        url = f"{self._addresses[node].http.rstrip('/')}{path}"
         try:
-            async with self._http.request(method, url, json=body) as response:
+            async with self._http.get(self._url_of(node) + path) as response:
                 return response.status, await response.json(content_type=None)
         except (aiohttp.ClientError, TimeoutError, ValueError):
             return 0, {}

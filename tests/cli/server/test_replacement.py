@@ -69,10 +69,10 @@ class Cluster:
         self.epochs[node] = 8
         return None
 
-    async def admit_replacement(self, by: str, node: str) -> str | None:
+    async def admit_replacement(self, by: list[str], node: str) -> str | None:
         if not self.has_come:
             return f"{node} has not come with another data directory"
-        self.done.append(f"admit by {by}")
+        self.done.append(f"admit by {by[0]}")
         self.admitted = True
         return None
 
@@ -264,7 +264,7 @@ async def test_a_file_with_the_old_address_is_refused() -> None:
 async def test_a_node_that_does_not_take_over_the_address_ends_it() -> None:
     """Its own machine may have been given another file; and the nodes after it are not asked."""
     cluster = started(Cluster(reload_refusals={"n1": "epoch is 7 there"}))
-    await cluster.refuses("n1 failed to reload the new address: epoch is 7 there")
+    await cluster.refuses("n1 did not confirm the reload of the new address: epoch is 7 there")
 
 
 async def test_a_node_that_goes_down_between_two_steps_ends_it() -> None:

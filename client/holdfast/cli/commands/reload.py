@@ -61,10 +61,13 @@ async def _reload_node(http: aiohttp.ClientSession, url: str, members: set[str])
     """Reload one node and return the result, adding the members that it knows to `members`."""
     node, outcome, detail = None, "reloaded", None
     try:
-        report = await admin_api.send_to_cluster(http, [url], "GET", "node", None, ())
+        request = admin_api.AdminRequest("GET", "/cluster/node", is_idempotent=True)
+        report = await admin_api.send_to_cluster(http, [url], request)
         node = report["node"]
         members.update([node], (peer["name"] for peer in report["peers"]))
-        await admin_api.post_to_cluster(http, [url], "reload", None)
+        await admin_api.send_to_cluster(
+            http, [url], admin_api.AdminRequest("POST", "/cluster/reload")
+        )
     except admin_api.AdminRequestError as error:
         outcome, detail = "refused" if error.code else "unreachable", str(error)
         if node is not None and error.may_have_acted:

@@ -6,7 +6,8 @@ import asyncio
 
 import click
 
-from holdfast.cli.admin_api import post_or_exit
+from holdfast.cli import exit_codes
+from holdfast.cli.admin_api import AdminRequest, send_or_exit
 from holdfast.cli.connection import endpoints_option
 from holdfast.cli.options import json_option
 from holdfast.cli.output import print_json
@@ -24,7 +25,8 @@ def step_down(endpoints: str, as_json: bool) -> None:
     Exit codes:
       0   another node is the leader
       1   the transfer was requested, but no new leader appeared
-      69  no node responded, or there is no leader
+      69  no node responded, there is no leader, or the outcome is unknown
     """
-    payload = asyncio.run(post_or_exit(endpoints, "step-down", None))
+    request = AdminRequest("POST", "/cluster/step-down")
+    payload = asyncio.run(send_or_exit(endpoints, request, unconfirmed_exit_code=exit_codes.FAILED))
     print_json(payload) if as_json else click.echo(f"{payload['leader']} is now the leader")

@@ -7,11 +7,10 @@ import dataclasses
 import os
 from collections.abc import Callable
 from pathlib import Path
-from typing import IO, Any, Final
+from typing import IO, TYPE_CHECKING, Any, Final
 
 import click
 
-from holdfast import wire
 from holdfast.cli import admin_api, exit_codes
 from holdfast.cli.arguments import EXISTING_DIRECTORY, EXISTING_FILE, FILE_PATH, DefaultCommandGroup
 from holdfast.cli.connection import endpoints_option
@@ -19,6 +18,7 @@ from holdfast.cli.errors import exit_on_exception
 from holdfast.cli.options import json_option
 from holdfast.cli.output import fail, print_verified
 from holdfast.protocol.advice import LOST_QUORUM_ADVICE
+from holdfast.wire import Code
 from holdfast_coordinator.cli.config_loading import (
     config_option,
     exit_on_import_or_config_error,
@@ -26,6 +26,9 @@ from holdfast_coordinator.cli.config_loading import (
     print_warnings,
 )
 from holdfast_coordinator.cli.progress import ByteProgress, begin_step
+
+if TYPE_CHECKING:
+    import aiohttp
 
 CONNECT_TIMEOUT_SECONDS: Final = 5.0
 READ_TIMEOUT_SECONDS: Final = 600.0
@@ -36,6 +39,10 @@ time.
 """
 FILE_MODE: Final = 0o600
 """Owner-only permissions for backup files, which contain secret session IDs and possibly personal data."""
+_FAILOVER_CODES: Final = frozenset(
+    {Code.CONFLICT, Code.NOT_FOUND, Code.LIMIT_REACHED, Code.UNAUTHENTICATED, Code.FORBIDDEN}
+)
+"""The refusals that depend on the node, so that another one may still send a backup."""
 
 
 @click.group(
@@ -153,38 +160,31 @@ def _inspect_backup(file: Path) -> dict[str, Any]:
 
 
 async def _download_backup(endpoints: str, out: IO[bytes]) -> None:
-    """Write the backup from the first node that sends one to `out`, or exit with the last error."""
-    import aiohttp
+    """Write the backup from the first node that sends all of it to `out`, or print the error and exit."""
 
-    message, exit_code = "no node of the cluster responded", exit_codes.UNREACHABLE
-    code = None
+    async def write_backup(response: aiohttp.ClientResponse) -> dict[str, Any]:
+        out.seek(0)  # another node's transfer may have been interrupted
+        out.truncate()
+        progress = ByteProgress("downloading")
+        async for piece in response.content.iter_any():
+            out.write(piece)
+            progress(out.tell())
+        return {}
+
+    request = admin_api.AdminRequest(
+        "POST", "/cluster/backup", is_idempotent=True, failover_codes=_FAILOVER_CODES
+    )
     async with admin_api.open_http_session(
         None, sock_connect=CONNECT_TIMEOUT_SECONDS, sock_read=READ_TIMEOUT_SECONDS
     ) as http:
-        for endpoint in admin_api.parse_node_urls(endpoints):
-            url = f"{endpoint}{wire.API_PREFIX}/cluster/backup"
-            try:
-                async with http.post(url) as response:
-                    if response.status == 200:
-                        progress = ByteProgress("downloading")
-                        async for piece in response.content.iter_any():
-                            out.write(piece)
-                            progress(out.tell())
-                        return
-                    problem = await response.json(content_type=None)
-                    message = str(
-                        problem.get("detail", f"{endpoint} returned HTTP {response.status}")
-                    )
-                    code = problem.get("code")
-                    exit_code = admin_api.exit_code_for_error(code)
-            except (aiohttp.ClientError, TimeoutError, ValueError) as error:
-                out.seek(0)
-                out.truncate()
-                message = admin_api.describe_request_error(endpoint, error)
-                exit_code = exit_codes.UNREACHABLE
-    if exit_code == exit_codes.UNREACHABLE or code == wire.Code.UNKNOWN_OUTCOME:
-        message = f"{message}. {LOST_QUORUM_ADVICE}"
-    fail(message, exit_code)
+        try:
+            await admin_api.send_to_cluster(
+                http, admin_api.parse_node_urls(endpoints), request, write_backup
+            )
+        except admin_api.AdminRequestError as error:
+            if error.exit_code == exit_codes.UNREACHABLE or error.code == Code.UNKNOWN_OUTCOME:
+                fail(f"{error}. {LOST_QUORUM_ADVICE}", error.exit_code)
+            fail(str(error), error.exit_code)
 
 
 def _open_owner_only(name: str, flags: int) -> int:

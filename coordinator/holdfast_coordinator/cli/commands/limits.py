@@ -24,10 +24,6 @@ from holdfast_coordinator.cli import limit_tables
 from holdfast_coordinator.cli.config_loading import config_option, load_config, resolve_config_path
 
 _INTEGER: Final = re.compile(r"-?[0-9](?:_?[0-9]){0,18}")
-_FAILOVER_CODES: Final = frozenset(
-    {Code.NO_LEADER, Code.OVERLOADED, Code.NOT_FOUND, Code.UNKNOWN_OUTCOME}
-)
-"""Error codes after which the next node is tried. The revision makes it safe to repeat a change."""
 
 
 def _confirmation_options(command: CommandFunction) -> CommandFunction:
@@ -223,8 +219,16 @@ def _has_terminal() -> bool:
 
 async def _send_request(endpoints: str, action: str, body: dict[str, Any] | None) -> dict[str, Any]:
     urls, method = admin_api.parse_node_urls(endpoints), "GET" if body is None else "POST"
+    # The revision makes it safe to repeat a change, and every node would report the same conflict.
+    request = admin_api.AdminRequest(
+        method,
+        f"/cluster/{action}",
+        body,
+        is_idempotent=True,
+        failover_codes=frozenset({Code.NOT_FOUND}),
+    )
     async with admin_api.open_http_session(admin_api.ADMIN_TIMEOUT_SECONDS) as http:
-        return await admin_api.send_to_cluster(http, urls, method, action, body, _FAILOVER_CODES)
+        return await admin_api.send_to_cluster(http, urls, request)
 
 
 def _exit_with_refusal(error: admin_api.AdminRequestError) -> NoReturn:

@@ -94,7 +94,7 @@ def add(
       0   NODE is a voter (with --wait 0, a learner)
       1   the request was rejected, an address does not answer, or NODE is still catching up after --wait
       2   invalid arguments
-      69  no node responded, or there is no leader
+      69  no node responded, there is no leader, or the outcome is unknown
     """
     if raft is None or http is None:
         config = load_config(resolve_config_path(config_path))
@@ -103,7 +103,9 @@ def add(
     if wait_seconds:
         asyncio.run(_refuse_wrong_address(endpoints, node, NodeAddresses(http, raft)))
     asyncio.run(
-        admin_api.post_or_exit(endpoints, "members/add", {"node": node, "raft": raft, "http": http})
+        admin_api.send_or_exit(
+            endpoints, membership.build_add_request(node, NodeAddresses(http, raft))
+        )
     )
     votes, problem = False, None
     if wait_seconds:
@@ -133,9 +135,9 @@ def remove(node: str, endpoints: str, as_json: bool) -> None:
     Exit codes:
       0   NODE was removed
       1   the request was rejected (see standard error)
-      69  no node responded, or there is no leader
+      69  no node responded, there is no leader, or the outcome is unknown
     """
-    payload = asyncio.run(admin_api.post_or_exit(endpoints, "members/remove", {"node": node}))
+    payload = asyncio.run(admin_api.send_or_exit(endpoints, membership.build_remove_request(node)))
     print_json(payload) if as_json else click.echo(f"{node} was removed from the cluster")
 
 

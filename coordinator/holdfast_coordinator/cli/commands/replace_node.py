@@ -7,7 +7,8 @@ from pathlib import Path
 
 import click
 
-from holdfast.cli.admin_api import post_or_exit
+from holdfast.cli import exit_codes
+from holdfast.cli.admin_api import AdminRequest, send_or_exit
 from holdfast.cli.arguments import EXISTING_FILE
 from holdfast.cli.connection import endpoints_option
 from holdfast.cli.errors import exit_on_exception
@@ -63,10 +64,13 @@ def replace_node(
       0   NODE is admitted (with --config, it has also caught up)
       1   nothing to admit, no quorum, or the next step is unsafe
       2   no such node
-      69  no node responded, or there is no leader
+      69  no node responded, there is no leader, or the outcome is unknown
     """
     if config_path is None:
-        payload = asyncio.run(post_or_exit(endpoints, "replace-node", {"node": node}))
+        request = AdminRequest("POST", "/cluster/replace-node", {"node": node})
+        payload = asyncio.run(
+            send_or_exit(endpoints, request, unconfirmed_exit_code=exit_codes.FAILED)
+        )
         message = f"{node} is admitted and will become a voter once it has caught up"
         print_json(payload) if as_json else click.echo(message)
         return
