@@ -290,6 +290,7 @@ def test_a_refusal_after_a_lost_response_is_reported_as_unknown(
         (409, {"code": "conflict"}),
         (404, {"code": "not_found"}),
         (404, "another server's page"),
+        (404, {"error": "another server's API"}),
     ],
 )
 def test_a_request_that_one_node_declined_goes_to_the_next(
@@ -328,6 +329,8 @@ def test_members_shows_the_view_of_the_leader_or_else_of_the_highest_term(
     assert shown() == "n2"
     second.body = {"node": "n2", "leader": "n3", "term": 2}
     assert shown() == "n1"
+    node.refuses(400, "bad_request")  # as a Raft port does
+    assert shown() == "n2"
 
 
 def test_an_interrupted_backup_starts_again_at_the_next_node(

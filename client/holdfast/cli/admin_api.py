@@ -237,8 +237,10 @@ class _AdminTransport:
             is_unknown = (
                 isinstance(outcome, RetryableFailure) and outcome.failure is FailureKind.UNKNOWN
             )
-            self._record_failure(call, _error_from_response(response), may_have_acted=is_unknown)
-            if response.code in call.failover_codes:
+            error = _error_from_response(response)
+            self._record_failure(call, error, may_have_acted=is_unknown)
+            # An error without a code is not from a node.
+            if not is_unknown and (error.code is None or error.code in call.failover_codes):
                 raise NotSent(f"{endpoint} refused the request with {response.code}")
         return response
 

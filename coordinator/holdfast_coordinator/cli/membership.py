@@ -233,12 +233,13 @@ async def fetch_leader_view(
             follower_views.append(view)
         raise NotSent(f"{response.url} is not the leader")
 
-    codes = frozenset({Code.NOT_FOUND, Code.LIMIT_REACHED})
+    denials = {Code.UNAUTHENTICATED, Code.FORBIDDEN}
+    codes = frozenset(Code) - denials
     request = admin_api.AdminRequest("GET", "/cluster", is_idempotent=True, failover_codes=codes)
     try:
         return await admin_api.send_to_cluster(http, urls, request, read_leader_view)
     except admin_api.AdminRequestError as error:
-        if error.code in (Code.UNAUTHENTICATED, Code.FORBIDDEN):
+        if error.code in denials:
             raise
         return max(follower_views, key=lambda view: view["term"], default=None)
 

@@ -39,10 +39,6 @@ time.
 """
 FILE_MODE: Final = 0o600
 """Owner-only permissions for backup files, which contain secret session IDs and possibly personal data."""
-_FAILOVER_CODES: Final = frozenset(
-    {Code.CONFLICT, Code.NOT_FOUND, Code.LIMIT_REACHED, Code.UNAUTHENTICATED, Code.FORBIDDEN}
-)
-"""The refusals that depend on the node, so that another one may still send a backup."""
 
 
 @click.group(
@@ -172,7 +168,7 @@ async def _download_backup(endpoints: str, out: IO[bytes]) -> None:
         return {}
 
     request = admin_api.AdminRequest(
-        "POST", "/cluster/backup", is_idempotent=True, failover_codes=_FAILOVER_CODES
+        "POST", "/cluster/backup", is_idempotent=True, failover_codes=frozenset(Code)
     )
     async with admin_api.open_http_session(
         None, sock_connect=CONNECT_TIMEOUT_SECONDS, sock_read=READ_TIMEOUT_SECONDS
