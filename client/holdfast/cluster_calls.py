@@ -158,7 +158,7 @@ class ClusterCalls:
             key: The key to explain.
 
         Returns:
-            The holders and waiters, the holder that blocks each waiter, past waiting times, and the last holder.
+            The holders and waiters, the holder that blocks each waiter, recent wait and hold times, and the last holder.
 
         Raises:
             Refused: The request is invalid or not allowed.
@@ -202,8 +202,9 @@ class ClusterCalls:
     def watch(self, prefix: str = "", *, after: int | None = None, restart: bool = False) -> Watch:
         """Watch the events of all keys under a prefix, failing over between nodes without gaps.
 
-        Use `async with client.watch("payments/") as watch`, then `async for event in watch`. The watch starts when the
-        block is entered, or at the first iteration if there is no block.
+        The watch starts when its block is entered, or at the first iteration if there is no block, and misses no later event.
+
+        With asyncio, write `async with client.watch("payments/") as watch`, then `async for event in watch`.
 
         Args:
             prefix: The prefix of the keys to watch.
@@ -212,7 +213,7 @@ class ClusterCalls:
                 `NoLongerKept`.
 
         Returns:
-            An asynchronous iterator of events.
+            An iterator of events.
 
         Raises:
             ValueError: `after` is negative.
@@ -240,8 +241,8 @@ class ClusterCalls:
             key: The key whose events to read.
             since: The earliest time, inclusive, as an aware datetime or Unix seconds.
             until: The latest time, inclusive, in the same form.
-            limit: The maximum size of the page.
             after: The `next` value of the previous page.
+            limit: The maximum size of the page.
             before: Read the events before this revision instead, newest first. Older nodes refuse it.
 
         Returns:
@@ -296,7 +297,7 @@ class ClusterCalls:
             after: The revision up to which blocks are left out.
 
         Returns:
-            An asynchronous iterator of chunks to write to a file.
+            An iterator of chunks to write to a file.
 
         Raises:
             NoLongerKept: The events after `after` were dropped.

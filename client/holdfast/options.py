@@ -22,6 +22,7 @@ from holdfast import wire
 from holdfast.protocol import bodies
 from holdfast.results.locks import MS_PER_SECOND
 from holdfast.runtime.contexts import check_context_label
+from holdfast.runtime.docstrings import join_paragraphs, split_paragraphs
 from holdfast.runtime.values import hashable_dataclass
 from holdfast.sessions.hold import NO_HOOKS, Hooks
 
@@ -73,7 +74,7 @@ class LockOptions:
     * `ttl`: The lease in seconds of a dedicated session for this lock.
     * `max_hold`: Seconds after which the lock is lost even if it could be renewed. Uses a dedicated session.
     * `progress_within`: Seconds without `grant.progress()` after which the lock is lost. Uses a dedicated session.
-    * `context`: A short note that operators see, followed by the name of the task.
+    * `context`: A short note that operators see, followed by the name of the task or thread.
     * `reentrant`: Whether a task or thread that already holds the keys may enter again under the same grant.
     * `mode`: `"exclusive"` or `"shared"`.
     * `limit`: The number of permits, which makes a shared lock a semaphore.
@@ -240,8 +241,9 @@ def document_lock_options(call: C) -> C:
     ]
     documented: Any = call
     documented.__signature__ = signature.replace(parameters=[*own, *options])
-    options_text = (inspect.getdoc(LockOptions) or "").partition("\n\n")[2]
-    documented.__doc__ = f"{inspect.getdoc(call)}\n\n{options_text}"
+    if call.__doc__ and LockOptions.__doc__:  # `python -OO` removes them
+        descriptions = split_paragraphs(LockOptions.__doc__)[1:]
+        documented.__doc__ = join_paragraphs([*split_paragraphs(call.__doc__), *descriptions])
     return call
 
 

@@ -98,7 +98,9 @@ class Watch:
     """An asynchronous iterator of lock events, created by `AsyncClient.watch`. Only one task may read at a time.
 
     Iteration raises `NoLongerKept` if unread events were dropped, `Refused` for other refusals, and `Unreachable` if no
-    node responds within the client's `timeout`. Iterating again after `Unreachable` or a cancellation loses no events.
+    node responds within the client's `timeout`. Iterating again after `Unreachable` loses no events.
+
+    With asyncio, a cancellation loses none either.
     """
 
     def __init__(
@@ -116,7 +118,10 @@ class Watch:
 
     @property
     def revision(self) -> int | None:
-        """The revision up to which all events were delivered, or None before the start. Pass it as `after` to resume."""
+        """The revision up to which all events were delivered, or None before the start.
+
+        Pass it as `after` to resume in a new watch.
+        """
         return self._yielded if self._ready else self._received
 
     async def begin(self) -> None:
@@ -151,7 +156,10 @@ class Watch:
         self.close()
 
     def close(self) -> None:
-        """Stop the watch. Iteration yields the events already received, and then ends."""
+        """Stop the watch and free its connection.
+
+        Iteration yields the events already received, and then ends.
+        """
         self._is_closed = True
         self._close_feed()
 

@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING
 
 from holdfast.blocking.iterating import check_timeout, iterate_blocking
 from holdfast.blocking.watch import BlockingWatch
+from holdfast.cluster_calls import ClusterCalls
+from holdfast.runtime.docstrings import share_docstring
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -28,44 +30,40 @@ class BlockingClusterCalls(ABC):
     def _ensure_loop_thread(self) -> LoopThread:
         """Return this process's event loop thread, starting it on first use."""
 
+    @share_docstring(ClusterCalls.status)
     def status(self) -> ClusterInfo:
-        """Return the cluster status from the first node that responds."""
+        """Fetch the cluster status from the first node that responds."""
         thread = self._ensure_loop_thread()
         return thread.run_coroutine(thread.client.status())
 
+    @share_docstring(ClusterCalls.statuses)
     def statuses(self) -> dict[str, ClusterInfo | HoldfastError]:
-        """Return the cluster status, or the error, from each endpoint."""
+        """Fetch the cluster status from every configured endpoint."""
         thread = self._ensure_loop_thread()
         return thread.run_coroutine(thread.client.statuses())
 
+    @share_docstring(ClusterCalls.reports)
     def reports(self) -> dict[str, NodeReport | HoldfastError]:
-        """Return the node's diagnostic report, or the error, from each endpoint."""
+        """Fetch the diagnostic report of the node at every configured endpoint."""
         thread = self._ensure_loop_thread()
         return thread.run_coroutine(thread.client.reports())
 
+    @share_docstring(ClusterCalls.read_lock)
     def read_lock(self, key: str) -> LockInfo:
-        """Return the holders and waiters of a key, with a linearizable read.
-
-        Args:
-            key: The key to read.
-        """
+        """Read the state of one lock linearizably."""
         thread = self._ensure_loop_thread()
         return thread.run_coroutine(thread.client.read_lock(key))
 
+    @share_docstring(ClusterCalls.list_locks)
     def list_locks(
         self, prefix: str = "", *, limit: int = 100, after: str | None = None
     ) -> LockPage:
-        """Return one page of the locks that are held or waited for, sorted by key.
-
-        Args:
-            prefix: List only keys with this prefix.
-            limit: The maximum page size.
-            after: The `next` cursor of the previous page.
-        """
+        """List the locks that have a holder or a waiter, sorted by key."""
         thread = self._ensure_loop_thread()
         return thread.run_coroutine(thread.client.list_locks(prefix, limit=limit, after=after))
 
-    def watch(
+    @share_docstring(ClusterCalls.watch)
+    def watch(  # noqa: D417 - the other arguments are shared
         self,
         prefix: str = "",
         *,
@@ -73,16 +71,10 @@ class BlockingClusterCalls(ABC):
         restart: bool = False,
         timeout: float | None = None,
     ) -> BlockingWatch:
-        """Watch lock events, continuing on another node if one fails.
+        """Watch the events of all keys under a prefix, failing over between nodes without gaps.
 
         Args:
-            prefix: Watch only keys with this prefix.
-            after: The revision to resume from, or None to start now.
-            restart: If events were dropped, yield `Restarted` instead of raising `NoLongerKept`.
             timeout: Seconds without an event after which iteration stops (it can be resumed), or None for no limit.
-
-        Returns:
-            An iterator of events. Used in a `with` block, it misses no event after the block is entered.
 
         Raises:
             ValueError: `timeout` is negative.
@@ -93,6 +85,7 @@ class BlockingClusterCalls(ABC):
             thread, thread.client.watch(prefix, after=after, restart=restart), timeout
         )
 
+    @share_docstring(ClusterCalls.history_page)
     def history_page(
         self,
         key: str,
@@ -103,22 +96,14 @@ class BlockingClusterCalls(ABC):
         limit: int = 100,
         before: int | None = None,
     ) -> HistoryPage:
-        """Return one page of the retained events of a key, oldest first.
-
-        Args:
-            key: The key to read.
-            since: The earliest time to include, as an aware datetime or Unix seconds.
-            until: The latest time to include.
-            after: The `next` cursor of the previous page.
-            limit: The maximum page size.
-            before: Read the events before this revision instead, newest first. Older nodes refuse it.
-        """
+        """Read one page of a key's retained events, oldest first."""
         thread = self._ensure_loop_thread()
         page = thread.client.history_page(
             key, since=since, until=until, after=after, limit=limit, before=before
         )
         return thread.run_coroutine(page)
 
+    @share_docstring(ClusterCalls.history)
     def history(
         self,
         key: str,
@@ -126,41 +111,23 @@ class BlockingClusterCalls(ABC):
         since: datetime | float | None = None,
         until: datetime | float | None = None,
     ) -> Iterator[Record]:
-        """Iterate over all retained events of a key, oldest first.
-
-        Args:
-            key: The key to read.
-            since: The earliest time to include, as an aware datetime or Unix seconds.
-            until: The latest time to include.
-        """
+        """Iterate over all retained events of a key, oldest first."""
         thread = self._ensure_loop_thread()
         return iterate_blocking(thread, thread.client.history(key, since=since, until=until))
 
+    @share_docstring(ClusterCalls.export_history)
     def export_history(self, *, after: int = 0) -> Iterator[bytes]:
-        """Export the retained event log as JSON Lines, which `holdfast.verifying` can check.
-
-        Args:
-            after: Omit the blocks up to this revision.
-
-        Returns:
-            An iterator of chunks to write to a file.
-
-        Raises:
-            NoLongerKept: The events after `after` were dropped.
-            Unreachable: The cluster cannot be reached. An interrupted export has no `end` line.
-        """
+        """Export the retained event log as JSON Lines, which `holdfast.verifying` can check."""
         thread = self._ensure_loop_thread()
         return iterate_blocking(thread, thread.client.export_history(after=after))
 
+    @share_docstring(ClusterCalls.explain)
     def explain(self, key: str) -> Explanation:
-        """Return the state of a key, the holds that block each waiter, and recent wait and hold times.
-
-        Args:
-            key: The key to diagnose.
-        """
+        """Explain what blocks a key."""
         thread = self._ensure_loop_thread()
         return thread.run_coroutine(thread.client.explain(key))
 
+    @share_docstring(ClusterCalls.closures)
     def closures(
         self,
         prefix: str = "",
@@ -169,39 +136,20 @@ class BlockingClusterCalls(ABC):
         limit: int = 100,
         after: str | None = None,
     ) -> ClosedPage:
-        """Return one page of the keys that are delayed, in doubt or done, sorted by key.
-
-        Args:
-            prefix: List only keys with this prefix.
-            by: List only `delay`, `in_doubt` or `done` keys.
-            limit: The maximum page size.
-            after: The `next` cursor of the previous page.
-        """
+        """List the closed keys, which cannot be acquired, sorted by key."""
         thread = self._ensure_loop_thread()
         return thread.run_coroutine(thread.client.closures(prefix, by=by, limit=limit, after=after))
 
+    @share_docstring(ClusterCalls.force_release)
     def force_release(
         self, key: str, *, reason: str, operator: str, token: int | None = None
     ) -> Forced:
-        """End the hold of a key without its holder's consent.
-
-        Args:
-            key: The key to release. All readers of a shared lock are ended together.
-            reason: The reason, for the history.
-            operator: The operator's name, for the history.
-            token: The token of the hold to end, or None for the current holders.
-
-        Returns:
-            The ended tokens, and a `floor` to give to the resource so that it rejects the old holders.
-
-        Raises:
-            Refused: There is no such hold (code `not_held`).
-            UnknownOutcome: Some holds may not have ended. Call again.
-        """
+        """End a hold without its holder's cooperation."""
         thread = self._ensure_loop_thread()
         work = thread.client.force_release(key, reason=reason, operator=operator, token=token)
         return thread.run_coroutine(work)
 
+    @share_docstring(ClusterCalls.resolve)
     def resolve(
         self,
         key: str,
@@ -212,19 +160,7 @@ class BlockingClusterCalls(ABC):
         result: str | None = None,
         retain: float | None = None,
     ) -> bool:
-        """Reopen a key that is in doubt, delayed or done, or mark it as done with `result`.
-
-        Args:
-            key: The closed key.
-            token: The token of the hold that closed it.
-            reason: The reason, for the history.
-            operator: The operator's name, for the history.
-            result: The result to store; for a `once` function, its return value as JSON. Without it the work runs again.
-            retain: Seconds to keep `result`. The default is 30 days.
-
-        Returns:
-            False if the key is not closed under `token`. After a lost response, this same call may have reopened it.
-        """
+        """Reopen a key that is in doubt, delayed or done, or mark it as done with `result`."""
         thread = self._ensure_loop_thread()
         work = thread.client.resolve(
             key, token=token, reason=reason, operator=operator, result=result, retain=retain

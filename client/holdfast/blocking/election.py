@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Protocol, Unpack
 
 from holdfast.blocking.iterating import check_timeout, iterate_blocking
-from holdfast.election import Leader
+from holdfast.election import Election, Leader, Leadership
 from holdfast.grant import hold_of
+from holdfast.runtime.docstrings import share_docstring
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -26,32 +27,32 @@ class ElectionClient(Protocol):
     def _ensure_loop_thread(self) -> LoopThread: ...
 
 
+@share_docstring(Election)
 class BlockingElection:
-    """A leader election for threads. Create one with `Client.election`."""
+    """A leader election on one key, created by `Client.election`."""
 
     def __init__(self, client: ElectionClient, name: str) -> None:
         self._client = client
         self._name = name
 
+    @share_docstring(Election.campaign)
     def campaign(self, **keywords: Unpack[HoldKeywords]) -> BlockingCampaign:
-        """Campaign for leadership, for the duration of a `with` block.
+        """Run for leader. The body of `with election.campaign() as leadership` starts once this thread leads.
 
         A thread cannot be cancelled when leadership is lost, so the block must check `is_leader` or pass `on_lost`.
-
-        Args:
-            **keywords: The options of `Client.lock`. By default, `wait` is unlimited.
-
-        Returns:
-            A context manager that yields the leadership once this thread is elected.
         """
         keywords.setdefault("wait", None)
         return BlockingCampaign(self._client, self._client.lock(self._name, **keywords))
 
+    @share_docstring(Election.observe)
     def observe(self, *, timeout: float | None = None) -> Iterator[Leader | None]:
-        """Iterate over the current leader and each change of leader. None means that there is no leader.
+        """Follow the leader of the election.
 
         Args:
             timeout: Seconds without a change after which iteration stops, or None for no limit.
+
+        Raises:
+            ValueError: `timeout` is negative.
         """
         check_timeout(timeout)
         thread = self._client._ensure_loop_thread()
@@ -72,34 +73,30 @@ class BlockingCampaign:
         self._lock.__exit__(exc_type, exc, tb)
 
 
+@share_docstring(Leadership)
 class BlockingLeadership:
-    """The leadership that a thread has won in an election.
-
-    Attributes:
-        grant: The grant of the election's lock.
-    """
+    """The current thread's term as leader of an election."""
 
     def __init__(self, core: LoopThread, grant: BlockingGrant) -> None:
         self._thread = core
         self.grant: BlockingGrant = grant
 
     @property
+    @share_docstring(Leadership.epoch)
     def epoch(self) -> int:
-        """The fencing token of this leadership. Systems that the leader writes to should reject lower ones."""
+        """The fencing token of this term."""
         return self.grant.token
 
     @property
+    @share_docstring(Leadership.is_leader)
     def is_leader(self) -> bool:
-        """Whether this thread is certainly still the leader. It becomes False as soon as that is uncertain."""
+        """Whether this thread certainly still leads."""
         return self.grant.remaining() > 0.0
 
     def __repr__(self) -> str:
         return f"<BlockingLeadership by {self.grant!r}>"
 
+    @share_docstring(Leadership.resign)
     def resign(self) -> bool:
-        """Give up the leadership now.
-
-        Returns:
-            False if the leadership had already ended, or if the release is unacknowledged and being retried in the background.
-        """
+        """Give up the leadership now."""
         return self._thread.driver.release_innermost(hold_of(self.grant))

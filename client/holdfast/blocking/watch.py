@@ -9,14 +9,17 @@ from typing import TYPE_CHECKING
 
 from holdfast.blocking.iterating import EndOfIteration, next_with_timeout
 from holdfast.runtime import forks
+from holdfast.runtime.docstrings import share_docstring
+from holdfast.watch import Watch
 
 if TYPE_CHECKING:
     from holdfast.blocking.loop_thread import LoopThread
-    from holdfast.watch import Event, Watch
+    from holdfast.watch import Event
 
 
+@share_docstring(Watch)
 class BlockingWatch:
-    """An iterator of lock events, for one thread at a time. Create one with `Client.watch`."""
+    """An iterator of lock events, created by `Client.watch`. Only one thread may read at a time."""
 
     def __init__(self, core: LoopThread, watch: Watch, timeout: float | None) -> None:
         self._thread = core
@@ -29,8 +32,9 @@ class BlockingWatch:
         forks.prevent_garbage_collection(self._watch)
 
     @property
+    @share_docstring(Watch.revision)
     def revision(self) -> int | None:
-        """The event log revision reached so far. Pass it as `after` to resume in a new watch."""
+        """The revision up to which all events were delivered, or None before the start."""
         return self._watch.revision
 
     def __iter__(self) -> BlockingWatch:
@@ -51,8 +55,9 @@ class BlockingWatch:
     def __exit__(self, *_: object) -> None:
         self.close()
 
+    @share_docstring(Watch.close)
     def close(self) -> None:
-        """Stop watching and close the watch's connection."""
+        """Stop the watch and free its connection."""
         if self._thread.is_in_this_process and not self._thread.is_stopped:
             self._thread.run_coroutine(self._close())
 

@@ -1,0 +1,55 @@
+"""Shared docstrings: the blocking API takes its documentation from the asynchronous one.
+
+A twin keeps its own first line, which editors read from the source. `tools/manual_docstrings.py` brings the rest into the manual.
+"""
+
+from __future__ import annotations
+
+import inspect
+from typing import TYPE_CHECKING, Final, TypeVar
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+T = TypeVar("T")
+
+ASYNC_ONLY_PREFIX: Final = "With asyncio,"
+"""The start of a paragraph that a blocking twin leaves out."""
+
+_SECTION_TITLES: Final = ("Attributes:", "Args:", "Returns:", "Yields:", "Raises:")
+
+
+def share_docstring(original: object) -> Callable[[T], T]:
+    """Return a decorator that completes the docstring of a blocking function or class from its asynchronous `original`.
+
+    The twin's own paragraphs follow those of the original, and the entries of its own sections follow the original's.
+    """
+
+    def decorate(twin: T) -> T:
+        if twin.__doc__ and original.__doc__:  # `python -OO` removes them
+            summary, *own = split_paragraphs(twin.__doc__)
+            shared = split_paragraphs(original.__doc__)[1:]
+            shared = [each for each in shared if not each.startswith(ASYNC_ONLY_PREFIX)]
+            twin.__doc__ = join_paragraphs([summary, *shared, *own])
+        return twin
+
+    return decorate
+
+
+def split_paragraphs(docstring: str) -> list[str]:
+    """Split a docstring into unindented paragraphs. A section such as `Args:` is one paragraph."""
+    return inspect.cleandoc(docstring).split("\n\n")
+
+
+def join_paragraphs(paragraphs: list[str]) -> str:
+    """Build a docstring with the prose first and then the sections, merging those of one title and dropping repeats."""
+    prose: list[str] = []
+    sections: dict[str, list[str]] = {title: [] for title in _SECTION_TITLES}
+    for paragraph in dict.fromkeys(paragraphs):
+        title, _, entries = paragraph.partition("\n")
+        if title in sections:
+            sections[title].append(entries)
+        else:
+            prose.append(paragraph)
+    merged = ["\n".join([title, *entries]) for title, entries in sections.items() if entries]
+    return "\n\n".join([*prose, *merged])
