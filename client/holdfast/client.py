@@ -83,6 +83,8 @@ def connect(
 ) -> AsyncClient:
     """Create an asynchronous client for use with `async with`. No connection is opened yet.
 
+    With asyncio, the client calls the callbacks on its event loop.
+
     Args:
         endpoints: The nodes of a cluster, as a sequence or as `"http://a:7601,http://b:7602"`. Or the address of a store,
             such as `"memory://"`, `"sqlite:///locks.db"`, `"postgresql+psycopg://host/name"` or `"redis://host:6379/0"`.
@@ -94,12 +96,12 @@ def connect(
         token: The bearer token.
         tls: The context for `https://` endpoints, from `holdfast.tls_context`. None uses the system defaults.
         require: Guarantees that the store must give, such as `"fencing=global"`. `holdfast capabilities` lists them.
-        on_at_risk: Called with the grant and the seconds left when a lock is about to be lost.
+        on_at_risk: Called with the grant and the seconds left when a lock is about to be lost, as when renewals keep failing.
         on_lost: Called with the grant when a lock is lost.
         on_renewed: Called after each renewal with the seconds that remained of the lease, for metrics.
 
     Returns:
-        The client. It calls the callbacks on its event loop.
+        The client.
 
     Raises:
         ValueError: An argument is invalid.
@@ -198,17 +200,19 @@ class AsyncClient(ClusterCalls):
         """Create a lock for `async with ... as grant`. Nothing is sent until the block is entered.
 
         Entering raises `NotAcquired` or a subclass if the lock is not granted, and may raise `Refused`, `Unreachable` or
-        `UnknownOutcome`. If the lock is lost, the body is cancelled and the block raises `LockLost`.
+        `UnknownOutcome`. If the lock is lost, the block raises `LockLost`.
+
+        With asyncio, the body is cancelled as soon as the lock is lost.
 
         Args:
             keys: One key, or several that are granted atomically under one token.
             **keywords: The lock options, as described in `LockOptions`.
 
         Returns:
-            An asynchronous context manager that yields the grant.
+            A context manager that yields the grant.
 
         Raises:
-            ValueError: An option is invalid, or `keys` is empty.
+            ValueError: A key or an option is invalid, or `keys` is empty.
             TypeError: An option is unknown, or a key is not a string.
         """
         options = lock_options(keywords) if keywords else DEFAULTS
@@ -229,7 +233,7 @@ class AsyncClient(ClusterCalls):
             **keywords: The options of `lock`, except `mode` and `limit`.
 
         Returns:
-            An asynchronous context manager that yields a `SharedGrant`.
+            A context manager that yields a `SharedGrant`.
 
         Raises:
             ValueError: An argument is invalid.
@@ -241,8 +245,8 @@ class AsyncClient(ClusterCalls):
     ) -> Lock[SharedGrant]:
         """Create a lock that holds one permit of a counting semaphore.
 
-        A semaphore with several permits has no fence. While the key is in use, a different limit raises `Refused` with code
-        `conflict`.
+        With several permits, the grant's `fence` is None. While the key is in use, a different limit raises `Refused` with
+        code `conflict`.
 
         Args:
             key: The name of the semaphore.
@@ -250,7 +254,7 @@ class AsyncClient(ClusterCalls):
             **keywords: The options of `lock`, except `mode` and `limit`.
 
         Returns:
-            An asynchronous context manager that yields a `SharedGrant`.
+            A context manager that yields a `SharedGrant`.
 
         Raises:
             ValueError: An argument is invalid.
@@ -261,7 +265,7 @@ class AsyncClient(ClusterCalls):
         """Create a handle for a leader election.
 
         Args:
-            name: The lock key of the election.
+            name: The key that the leader holds.
 
         Returns:
             An election to `campaign` in or to `observe`.
@@ -383,7 +387,7 @@ class AsyncClient(ClusterCalls):
             max_hold: Seconds after which the lock is lost even if it could be renewed.
 
         Returns:
-            True if the lock was acquired. False if it was unavailable, or this task already holds it.
+            True if the lock was acquired. False if it was unavailable, or the calling task or thread already holds it.
 
         Raises:
             UnknownOutcome: The lock may have been granted. The request is withdrawn in the background.
@@ -396,8 +400,8 @@ class AsyncClient(ClusterCalls):
     def release_lock(self, key: str | Grant, *, failed: bool = False) -> Coroutine[Any, Any, bool]:
         """Release a lock that `acquire_lock` acquired, from any task. It never raises.
 
-        A task that itself called `acquire_lock` for the key releases only its own hold. A `finally` after a failed acquire
-        therefore cannot release another task's lock.
+        A task or thread that itself called `acquire_lock` for the key releases only its own hold. A `finally` after a failed
+        acquire therefore cannot release another caller's lock.
 
         Args:
             key: The key or the grant.
@@ -416,7 +420,7 @@ class AsyncClient(ClusterCalls):
     def grant_of(self, key: str) -> AsyncGrant | None:
         """Look up the caller's grant from `acquire_lock`, for example to read its fence.
 
-        Pass the grant itself to other tasks, where the same key may refer to a different grant.
+        Pass the grant itself to other tasks or threads, where the same key may refer to a different grant.
 
         Args:
             key: The locked key.
@@ -468,8 +472,9 @@ class AsyncClient(ClusterCalls):
     async def aclose(self) -> None:
         """Close the client and its sessions. Locks that are still held are released and count as lost.
 
-        It waits at most 3 s for the cluster and 3 s for callbacks. Calling it twice is safe, and cancellation does not stop
-        it.
+        It waits at most 3 s for the cluster and 3 s for callbacks. Calling it twice is safe.
+
+        With asyncio, cancellation does not stop it.
         """
         core = self._current_core()
         if not self._is_closed:

@@ -64,7 +64,7 @@ class Election:
             **keywords: The options of `lock`. The default `wait` is unlimited.
 
         Returns:
-            A context manager that yields a `Leadership`, and raises the same errors as a lock.
+            A context manager that yields the leadership once the caller is elected, and raises the same errors as a lock.
         """
         keywords.setdefault("wait", None)
         return Campaign(self._client, self._client.lock(self._name, **keywords))
@@ -149,19 +149,27 @@ class Leadership:
 
     @property
     def epoch(self) -> int:
-        """The fencing token of this term. Pass it to the systems that the leader writes to, which reject lower ones."""
+        """The fencing token of this term.
+
+        Pass it to the systems that the leader writes to, which reject lower ones.
+        """
         return self.grant.token
 
     @property
     def is_leader(self) -> bool:
-        """Whether this task certainly still leads. False as soon as that is uncertain."""
+        """Whether this task certainly still leads.
+
+        It becomes False as soon as that is uncertain.
+        """
         return self.grant.remaining() > 0.0
 
     def __repr__(self) -> str:
         return f"<Leadership by {self.grant!r}>"
 
     async def resign(self) -> bool:
-        """Give up the leadership now. Leaving the block afterwards raises nothing.
+        """Give up the leadership now.
+
+        Leaving the block afterwards raises nothing.
 
         Returns:
             True if the cluster acknowledged it. False if the leadership had already ended, or the release is still being

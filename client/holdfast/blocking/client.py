@@ -21,6 +21,7 @@ from holdfast.blocking.election import BlockingElection
 from holdfast.blocking.flows import run_flow
 from holdfast.blocking.lock import BlockingLock
 from holdfast.blocking.loop_thread import LoopThread
+from holdfast.client import AsyncClient, connect
 from holdfast.decorator import OnHeld, P, R, call_locked, locked_options, warn_if_in_doubt
 from holdfast.errors import ClientClosed, NotAcquired
 from holdfast.exits import is_work_failure
@@ -39,6 +40,7 @@ from holdfast.options import (
 )
 from holdfast.runtime import forks
 from holdfast.runtime.contexts import ThreadHolderIdentity
+from holdfast.runtime.docstrings import share_docstring
 from holdfast.runtime.functions import function_name, is_coroutine_or_generator
 from holdfast.runtime.threads import new_caller_local
 from holdfast.sessions import holds
@@ -59,6 +61,7 @@ if TYPE_CHECKING:
 log: logging.Logger = logging.getLogger("holdfast")
 
 
+@share_docstring(connect)
 def connect_sync(
     endpoints: str | Sequence[str],
     *,
@@ -74,31 +77,9 @@ def connect_sync(
     on_lost: Callable[[Grant], object] | None = None,
     on_renewed: Callable[[float], object] | None = None,
 ) -> Client:
-    """Create a blocking client, for use in a `with` block. No I/O happens until the first call.
+    """Create a blocking client for use with `with`. No connection is opened yet.
 
-    Callbacks run on worker threads, so they may block and use the client.
-
-    Args:
-        endpoints: The URLs of the cluster's nodes, as a sequence or comma-separated, or the address of another store, such as
-            `"memory://"` or `"sqlite:///locks.db"`.
-        ttl: Seconds after which the locks of a crashed client are released.
-        owner: The holder name that other clients see.
-        timeout: Seconds for which a call retries without a definite response, in addition to its `wait`.
-        encoding: The request encoding, `"json"` or `"msgpack"`.
-        stream: If False, send each call as a separate HTTP request.
-        token: The bearer token for authentication.
-        tls: The TLS context for `https://` endpoints, or None for the system defaults.
-        require: Guarantees that the store must give, such as `"fencing=global"`.
-        on_at_risk: Called with a grant and its remaining seconds when renewal keeps failing.
-        on_lost: Called with a grant when its lock is lost.
-        on_renewed: Called after each renewal with the seconds that were left of the lease.
-
-    Returns:
-        A client that any number of threads may share.
-
-    Raises:
-        ValueError: An argument is invalid.
-        Unsuitable: The store does not meet `require`.
+    Any number of threads may share the client. Callbacks run on worker threads, so they may block and use the client.
     """
     return Client(
         settings_of(
@@ -152,22 +133,13 @@ class Client(BlockingClusterCalls):
     ) -> BlockingLock[SharedGrant]: ...
 
     @document_lock_options
+    @share_docstring(AsyncClient.lock)
     def lock(
         self, keys: str | Sequence[str], **keywords: Unpack[LockKeywords]
     ) -> BlockingLock[Any]:
-        """Return a lock that is acquired on entering a `with` block and released on leaving it.
+        """Create a lock for `with ... as grant`. Nothing is sent until the block is entered.
 
-        Entering the block raises `NotAcquired`, `Unreachable` or `UnknownOutcome` if the lock is not granted.
-
-        Args:
-            keys: One key, or several that are granted all or none under one token.
-            **keywords: The lock options.
-
-        Returns:
-            A context manager that yields the grant.
-
-        Raises:
-            ValueError: A key or an option is invalid.
+        A thread cannot be cancelled, so the body runs on after a loss. It can check `grant.remaining()` or pass `on_lost`.
         """
         if type(keys) is str and not keywords:
             return BlockingLock(self, (keys,), DEFAULTS)
@@ -176,41 +148,23 @@ class Client(BlockingClusterCalls):
     def _create_lock(self, keys: str | Sequence[str], keywords: LockKeywords) -> BlockingLock[Any]:
         return BlockingLock(self, to_key_tuple(keys), lock_options(keywords, run=ThreadedCallback))
 
+    @share_docstring(AsyncClient.shared)
     def shared(
         self, keys: str | Sequence[str], **keywords: Unpack[HoldKeywords]
     ) -> BlockingLock[SharedGrant]:
-        """Return a shared (reader) lock, which excludes only exclusive holders.
-
-        Args:
-            keys: One key, or several that are granted all or none.
-            **keywords: The options of `lock`.
-
-        Returns:
-            A context manager that yields the grant. Concurrent readers have the same `fence`.
-        """
+        """Create a shared (read) lock, which admits any number of readers and no exclusive holder."""
         return self._create_lock(keys, {**keywords, "mode": "shared", "limit": None})
 
+    @share_docstring(AsyncClient.semaphore)
     def semaphore(
         self, key: str, limit: int, **keywords: Unpack[HoldKeywords]
     ) -> BlockingLock[SharedGrant]:
-        """Return a lock on one of `limit` permits of a key.
-
-        Args:
-            key: The name of the semaphore.
-            limit: The number of permits. All concurrent users of the key must give the same number.
-            **keywords: The options of `lock`.
-
-        Returns:
-            A context manager that yields the grant, whose `fence` is None.
-        """
+        """Create a lock that holds one permit of a counting semaphore."""
         return self._create_lock(key, {**keywords, "mode": "shared", "limit": limit})
 
+    @share_docstring(AsyncClient.election)
     def election(self, name: str) -> BlockingElection:
-        """Return a leader election to campaign in or observe.
-
-        Args:
-            name: The key that the leader holds.
-        """
+        """Create a handle for a leader election."""
         return BlockingElection(self, name)
 
     @overload
@@ -231,6 +185,7 @@ class Client(BlockingClusterCalls):
         **keywords: Unpack[LockKeywords],
     ) -> Callable[[Callable[P, R]], Callable[P, R | None]]: ...
 
+    @share_docstring(AsyncClient.locked)
     def locked(
         self,
         templates: str | Sequence[str],
@@ -238,20 +193,7 @@ class Client(BlockingClusterCalls):
         on_held: OnHeld = "raise",
         **keywords: Unpack[LockKeywords],
     ) -> Callable[[Callable[P, R]], Callable[P, Any]]:
-        """Decorate a blocking function so that each call runs under a lock.
-
-        Args:
-            templates: One or several key templates, such as `"customer:{customer_id}"`, filled from the arguments.
-            on_held: If the lock is taken, `raise` `NotAcquired`, `skip` the call and return None, or `wait` indefinitely.
-            **keywords: The options of `lock`.
-
-        Returns:
-            The decorator. Inside the function, `holdfast.current_grant()` returns the grant.
-
-        Raises:
-            ValueError: A template or an option is invalid.
-            TypeError: The function cannot be decorated.
-        """
+        """Decorate a blocking function so that each call runs under a lock."""
         options = locked_options(keywords, on_held, ThreadedCallback)
 
         def decorate(function: Callable[P, R]) -> Callable[P, Any]:
@@ -269,22 +211,13 @@ class Client(BlockingClusterCalls):
 
         return decorate
 
+    @share_docstring(AsyncClient.once)
     def once(
         self, key: str, **keywords: Unpack[OnceKeywords]
     ) -> Callable[[Callable[P, R]], Callable[P, R]]:
-        """Decorate a blocking function so that it takes effect once per key. Duplicate calls return the stored result.
+        """Decorate a blocking function so that it takes effect once for each key. Duplicate calls return the stored result.
 
-        Args:
-            key: A template such as `"payments/{payment}/collect"`, filled from the arguments.
-            **keywords: The options of `AsyncClient.once`.
-
-        Returns:
-            The decorator, which keeps the signature of the function.
-
-        Raises:
-            Unsuitable: The store is Redis.
-            TypeError: The function is an `async def`, or an option has the wrong type.
-            ValueError: A template or an option is invalid.
+        An `async def` raises `TypeError`; it needs a client from `holdfast.connect`.
         """
         check_store_and_key(self._settings, key)
 
@@ -305,23 +238,11 @@ class Client(BlockingClusterCalls):
 
         return decorate
 
+    @share_docstring(AsyncClient.acquire_lock)
     def acquire_lock(
         self, key: str, wait: float | None = 0.0, *, max_hold: float | None = None
     ) -> bool:
-        """Acquire a lock for the calling thread, and keep renewing it until `release_lock`.
-
-        Args:
-            key: The key to lock.
-            wait: Seconds to wait for the key, or None to wait indefinitely.
-            max_hold: The maximum number of seconds to hold the lock, or None for no limit.
-
-        Returns:
-            True if the lock was acquired; False if it was unavailable or this thread already holds it.
-
-        Raises:
-            Unreachable: No node accepted the request.
-            UnknownOutcome: The outcome could not be determined. The request is withdrawn in the background.
-        """
+        """Acquire a lock for the calling thread, without a `with` block. It is renewed until `release_lock` is called."""
         thread = self._ensure_loop_thread()
         holder = self._thread_holder()
         record = record_acquire(thread.core.holds.client, key)
@@ -340,16 +261,9 @@ class Client(BlockingClusterCalls):
             raise
         return True
 
+    @share_docstring(AsyncClient.release_lock)
     def release_lock(self, key: str | Grant, *, failed: bool = False) -> bool:
-        """Release a lock that was acquired with `acquire_lock`. Any thread or signal handler may call this.
-
-        Args:
-            key: The key or its grant.
-            failed: Record the hold as failed and keep its checkpoint.
-
-        Returns:
-            False if there was nothing to release, or if the release is unacknowledged and being retried in the background.
-        """
+        """Release a lock that `acquire_lock` acquired, from any thread or signal handler."""
         thread = self._loop_thread_if_running()
         if thread is None:
             found: Hold | str = (
@@ -364,24 +278,16 @@ class Client(BlockingClusterCalls):
             found.mark_failed()
         return thread.driver.release_innermost(found)
 
+    @share_docstring(AsyncClient.grant_of)
     def grant_of(self, key: str) -> BlockingGrant | None:
-        """Return the calling thread's grant from `acquire_lock`, or None if it does not hold the lock.
-
-        Args:
-            key: The locked key.
-        """
+        """Look up the caller's grant from `acquire_lock`, for example to read its fence."""
         thread = self._loop_thread_if_running()
         hold = thread and thread.core.holds.find_manual_hold(key, self._thread_holder())
         return cast("BlockingGrant | None", hold and hold.grant)
 
+    @share_docstring(AsyncClient.report_late_write)
     def report_late_write(self, stale: Stale) -> None:
-        """Report to the cluster that a resource rejected a write with a stale fencing token.
-
-        The report is best-effort: the call returns immediately and never raises. Pass this method as `on_refused` of a guard.
-
-        Args:
-            stale: The error with which the resource rejected the write.
-        """
+        """Report that a resource rejected a stale write, so that the console, `history` and `explain` show it."""
         try:
             thread = self._ensure_loop_thread()
         except ClientClosed:
@@ -410,10 +316,12 @@ class Client(BlockingClusterCalls):
             thread.core.sessions.has_failed = is_work_failure(exc)
         self.close()
 
+    @share_docstring(AsyncClient.aclose)
     def close(self) -> None:
-        """Close the session, releasing its locks, and stop the background thread. Calling this again has no effect.
+        """Close the client and its sessions, releasing their locks, and stop the background thread.
 
-        Locks of other threads that are still running are left to expire, because those threads cannot be stopped.
+        Locks of other threads that are still running, and of running `once` functions, are left to expire, because a thread
+        cannot be stopped.
         """
         forks.count_forks()
         self._is_closed = True

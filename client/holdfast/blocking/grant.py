@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Protocol
 
-from holdfast.async_grant import prepare_completion, require_string
+from holdfast.async_grant import AsyncGrant, prepare_completion, require_string
 from holdfast.grant import Grant
+from holdfast.runtime.docstrings import share_docstring
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Sequence
@@ -43,44 +44,23 @@ class BlockingGrant(Grant):
         self._runner = runner
 
     @property
+    @share_docstring(AsyncGrant.fence)
     def fence(self) -> int:
-        """The fencing token. Pass it to the resource, which rejects tokens below the highest it has seen."""
+        """The fencing token to pass to the resource, which rejects any token below the highest that it has seen."""
         return self.token
 
+    @share_docstring(AsyncGrant.checkpoint)
     def checkpoint(self, value: str) -> None:
-        """Store the progress of the work durably, for the next holder to read if this hold ends uncleanly or fails.
-
-        Args:
-            value: Up to 4,096 bytes of text, which replace the previous checkpoint.
-
-        Raises:
-            LockLost: The hold has ended.
-            LimitReached: There is no room for the checkpoint.
-            UnknownOutcome: The checkpoint may have been stored. Call again.
-            Unreachable: No node accepted the request.
-            Unsuitable: The store is SQL or Redis.
-        """
+        """Store the progress of the work, so that the next holder can resume it."""
         require_string("a checkpoint", value)
         self._hold.raise_if_lost()  # first: a forked child has no event loop that could raise it
         self._runner.run_coroutine(self._hold.session.checkpoint(self._hold, value))
 
+    @share_docstring(AsyncGrant.complete)
     def complete(
         self, result: str, *, retain: float, key: str | Sequence[str] | None = None
     ) -> None:
-        """Store a result durably and end the hold. Until the result expires, acquiring the key raises `AlreadyDone`.
-
-        Args:
-            result: Up to 4,096 bytes of text.
-            retain: Seconds to keep the result, from 1 second to 30 days.
-            key: The held key or keys whose work is done; the others are released. The default is all keys.
-
-        Raises:
-            LockLost: The hold had already ended.
-            LimitReached: There is no room for the result. The lock is still held.
-            UnknownOutcome: The result may have been stored. Call again with the same result.
-            Unreachable: No node accepted the request.
-            Unsuitable: The store is Redis.
-        """
+        """Store `result` durably and end the hold. Until it expires, acquiring a completed key raises `AlreadyDone`."""
         self._hold.raise_if_lost()
         retain_ms, keys = prepare_completion(self, result, retain, key)
         self._runner.driver.complete(self._hold, result, retain_ms, keys)

@@ -10,6 +10,8 @@ import threading
 from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
 
 from holdfast.grant import NOT_PICKLABLE_MESSAGE, Grant
+from holdfast.lock import Lock
+from holdfast.runtime.docstrings import share_docstring
 
 if TYPE_CHECKING:
     from holdfast.blocking.driver import BlockingDriver
@@ -33,11 +35,9 @@ def driver_and_holder(client: LockClientProtocol) -> tuple[BlockingDriver, objec
     return client._ensure_loop_thread().driver, client._thread_holder()  # noqa: SLF001 - the client's interface for its locks
 
 
+@share_docstring(Lock)
 class BlockingLock(Generic[G]):
-    """A lock for `with`, created by `Client.lock`.
-
-    The object can be reused after its block has ended, but not by two blocks at once.
-    """
+    """A lock for `with`, created by `Client.lock`."""
 
     def __init__(
         self, client: LockClientProtocol, keys: tuple[str, ...], options: LockOptions
@@ -48,29 +48,14 @@ class BlockingLock(Generic[G]):
         self._in_use = threading.Lock()
         self._entered: tuple[BlockingDriver, Hold] | None = None
 
+    @share_docstring(Lock.acquire)
     def acquire(self) -> G:
-        """Acquire the lock without a block.
-
-        If the lock is lost, the caller is not interrupted: `on_lost` is called and `release` raises `LockLost`.
-
-        Returns:
-            The grant.
-
-        Raises:
-            NotAcquired: The lock was not granted within `wait`.
-        """
+        """Acquire the lock without a block."""
         return self.__enter__()
 
+    @share_docstring(Lock.release)
     def release(self, *, failed: bool = False) -> None:
-        """Release the lock, from any thread.
-
-        Args:
-            failed: Whether to record a failed hold, which keeps its checkpoint.
-
-        Raises:
-            LockLost: The lock was lost while it was held.
-            RuntimeError: The lock was not acquired.
-        """
+        """Release the lock, from any thread."""
         if failed and self._entered is not None:
             self._entered[1].mark_failed()
         self.__exit__(None, None, None)
