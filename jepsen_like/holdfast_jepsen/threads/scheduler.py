@@ -1,0 +1,193 @@
+"""A deterministic scheduler for real threads, in virtual time.
+
+Exactly one thread runs at a time. It may lose its turn before any line of the traced files, and when it waits. Time advances
+only while all threads wait. Everything on which the client would block has a replacement here that waits through the scheduler.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import selectors
+import sys
+import threading
+from collections import deque
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any, Final
+
+if TYPE_CHECKING:
+    import random
+    from collections.abc import Callable, Iterator
+    from contextlib import AbstractAsyncContextManager
+    from types import FrameType
+
+SWITCH_INTERVALS: Final = (5, 40, 300)
+"""The mean numbers of lines between two switches, of which each seed takes one."""
+
+
+class Actor:
+    """The scheduling state of one thread."""
+
+    def __init__(self) -> None:
+        self.gate = threading.Lock()
+        self.gate.acquire()
+        self.is_ready: Callable[[], object] = lambda: True
+        self.wake_at = math.inf
+        self.suspended_until = 0
+        """The line count before which the thread runs only if no other can."""
+
+
+class Scheduler:
+    """Switches between the thread that creates it and those of `new_thread`. It is also the clock of the client."""
+
+    def __init__(self, rng: random.Random, is_traced: Callable[[str], bool]) -> None:
+        self.time = 1000.0
+        self.lines = 0
+        """The number of traced lines that have run."""
+        self.undisturbed_since = 0
+        """The line count at the last switch or action."""
+        self.actions: dict[int, Callable[[], object]] = {}
+        """Functions to call before the line with their number, in whichever thread runs it."""
+        self._rng = rng
+        self._is_traced = is_traced
+        self._switch_chance = 1 / rng.choice(SWITCH_INTERVALS)
+        self._current = Actor()
+        self._actors = [self._current]
+        self._is_atomic = False
+
+    def now(self) -> float:
+        return self.time
+
+    async def sleep_until(self, instant: float) -> None:
+        if instant > self.time:
+            await asyncio.sleep(instant - self.time + 1e-6)  # rounding must not end the sleep early
+
+    def timeout(self, seconds: float) -> AbstractAsyncContextManager[object]:
+        return asyncio.timeout(None if math.isinf(seconds) else max(seconds, 0.0))
+
+    def wait(self, is_ready: Callable[[], object] = bool, seconds: float = math.inf) -> bool:
+        """Let other threads run until `is_ready` or for `seconds`, and return whether it is ready."""
+        actor = self._current
+        actor.is_ready, actor.wake_at = is_ready, self.time + seconds
+        if self._pass_turn() is not actor:
+            actor.gate.acquire()
+        return bool(is_ready())
+
+    def suspend_current(self, lines: int) -> None:
+        """Hold up the running thread for so many lines of the others, or until they all wait."""
+        self._current.suspended_until = self.lines + lines
+        self.wait(lambda: True)
+
+    @contextmanager
+    def atomic(self) -> Iterator[None]:
+        """Run a block without a switch, so that a checker can read the client."""
+        self._is_atomic = True
+        try:
+            yield
+        finally:
+            self._is_atomic = False
+
+    def new_thread(self, target: Callable[[], object], **options: Any) -> threading.Thread:
+        """Create a thread that runs only in its turns."""
+        scheduler, actor = self, Actor()
+
+        class ScheduledThread(threading.Thread):
+            def start(self) -> None:
+                scheduler._actors.append(actor)
+                super().start()
+
+            def run(self) -> None:
+                actor.gate.acquire()
+                sys.settrace(scheduler._trace_call)
+                try:
+                    target()
+                finally:
+                    sys.settrace(None)
+                    scheduler._actors.remove(actor)
+                    scheduler._pass_turn()
+
+            def join(self, timeout: float | None = None) -> None:
+                scheduler.wait(lambda: actor not in scheduler._actors, timeout or math.inf)
+
+        return ScheduledThread(**{**options, "daemon": True})
+
+    def _pass_turn(self) -> Actor:
+        while not (
+            ready := [each for each in self._actors if each.wake_at <= self.time or each.is_ready()]
+        ):
+            self.time = min(each.wake_at for each in self._actors)
+        following = self._rng.choice(
+            [each for each in ready if each.suspended_until <= self.lines] or ready
+        )
+        if following is not self._current:
+            self._current, self.undisturbed_since = following, self.lines
+            following.gate.release()
+        return following
+
+    def _trace_call(self, frame: FrameType, _event: str, _argument: object) -> Any:
+        return self._trace_line if self._is_traced(frame.f_code.co_filename) else None
+
+    def _trace_line(self, _frame: FrameType, event: str, _argument: object) -> Any:
+        if event == "line" and not self._is_atomic:
+            self.lines += 1
+            if (action := self.actions.pop(self.lines, None)) is not None:
+                self.undisturbed_since = self.lines
+                action()
+            elif self._rng.random() < self._switch_chance:
+                self.wait(lambda: True)
+        return self._trace_line
+
+
+class ScheduledQueue:
+    """A `queue.SimpleQueue` that waits through the scheduler."""
+
+    def __init__(self, scheduler: Scheduler) -> None:
+        self._scheduler = scheduler
+        self._items: deque[object] = deque()
+
+    def put(self, item: object) -> None:
+        self._items.append(item)
+
+    def get(self) -> object:
+        self._scheduler.wait(self._items.__len__)
+        return self._items.popleft()
+
+
+class ScheduledLock:
+    """A `threading.RLock` that waits through the scheduler."""
+
+    def __init__(self, scheduler: Scheduler) -> None:
+        self._scheduler = scheduler
+        self._owners: list[int] = []
+
+    def __enter__(self) -> None:
+        if threading.get_ident() not in self._owners:
+            self._scheduler.wait(lambda: not self._owners)
+        self._owners.append(threading.get_ident())
+
+    def __exit__(self, *_: object) -> None:
+        self._owners.pop()
+
+
+class ScheduledLoop(asyncio.SelectorEventLoop):
+    """An event loop without sockets that runs on the scheduler's time and waits through it."""
+
+    def __init__(self, scheduler: Scheduler) -> None:
+        wakeups: list[None] = []
+
+        class Selector(selectors.SelectSelector):
+            def select(self, timeout: float | None = None) -> list[Any]:
+                if timeout != 0:
+                    scheduler.wait(wakeups.__len__, math.inf if timeout is None else timeout)
+                wakeups.clear()
+                return []
+
+        self._scheduler, self._wakeups = scheduler, wakeups
+        super().__init__(Selector())
+
+    def time(self) -> float:
+        return self._scheduler.time
+
+    def call_soon_threadsafe(self, *arguments: Any, **options: Any) -> asyncio.Handle:
+        self._wakeups.append(None)
+        return super().call_soon_threadsafe(*arguments, **options)

@@ -1,0 +1,98 @@
+"""The blocking client keeps its promises however its threads and its event loop interleave, and planted mistakes are found.
+
+`HOLDFAST_TEST_THREAD_SEEDS=20000` tries more seeds.
+"""
+
+import os
+from collections import Counter
+
+import pytest
+
+from holdfast.blocking.driver import BlockingDriver
+from holdfast.blocking.loop_thread import LoopThread
+from holdfast.sessions.hold import Hold
+from holdfast.sessions.session import Session
+from holdfast_jepsen.threads.workload import FAULTS, SIGNALS, run_seed
+
+SEEDS = range(int(os.environ.get("HOLDFAST_TEST_THREAD_SEEDS", "300")))
+ERRORS = ("ClientClosed", "LockLost", "NotAcquired", "InDoubt", "UnknownOutcome")
+
+# An interrupt may come after a coroutine or a socket was created, and before it was stored.
+pytestmark = pytest.mark.filterwarnings(
+    "ignore:coroutine .* was never awaited:RuntimeWarning", "ignore:unclosed <:ResourceWarning"
+)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(max(300, len(SEEDS)))
+def test_no_interleaving_breaks_an_invariant():
+    reached = Counter()
+    for seed in SEEDS:
+        report = run_seed(seed)
+        assert report.violations == [], f"seed {seed}"
+        reached += report.reached
+    assert [each for each in (*FAULTS, *filter(None, SIGNALS), *ERRORS) if not reached[each]] == []
+
+
+def test_a_seed_determines_its_run():
+    assert [run_seed(seed) for seed in range(8)] == [run_seed(seed) for seed in range(8)]
+
+
+def list_holds_before_the_session_ends(monkeypatch):
+    """A closing client keeps only the holds that it had at first, and goes on delivering grants."""
+    start_shutdown, create_driver = LoopThread._start_shutdown, BlockingDriver.__init__
+
+    def list_and_shut_down(thread, closing):
+        sessions = thread.core.sessions
+        listed = {hold for hold in thread.core.holds._holds if hold.users}
+        sessions._select_holds_to_keep = lambda lost: [each for each in lost if each in listed]
+        start_shutdown(thread, closing)
+
+    class NeverStopped:
+        is_stopped = False
+
+        def __init__(self, thread):
+            self.run_coroutine, self.call_soon = thread.run_coroutine, thread.call_soon
+
+    monkeypatch.setattr(LoopThread, "_start_shutdown", list_and_shut_down)
+    monkeypatch.setattr(
+        BlockingDriver,
+        "__init__",
+        lambda driver, thread, core: create_driver(driver, NeverStopped(thread), core),
+    )
+
+
+def deliver_after_the_session_ended(monkeypatch):
+    """A caller takes its grant even if the session has given it back."""
+    enter = Hold.enter
+    monkeypatch.setattr(Hold, "enter", lambda *arguments: enter(*arguments) or True)
+    monkeypatch.setattr(Hold, "begin_work", lambda *_: None)
+    monkeypatch.setattr(Hold, "raise_if_lost", lambda _: None)
+    monkeypatch.setattr(Session, "is_healthy", lambda _: True)
+
+
+def close_a_lost_session(monkeypatch):
+    clean_up = Session._clean_up_at_cluster
+    monkeypatch.setattr(
+        Session, "_clean_up_at_cluster", lambda *first, may_close: clean_up(*first, may_close=True)
+    )
+
+
+def forget_an_interrupted_acquire(monkeypatch):
+    monkeypatch.setattr(BlockingDriver, "give_back", lambda *_: None)
+
+
+@pytest.mark.parametrize(
+    ("plant", "violation"),
+    [
+        (list_holds_before_the_session_ends, "under a running body"),
+        (deliver_after_the_session_ended, "under a running body"),
+        (deliver_after_the_session_ended, "twice"),
+        (deliver_after_the_session_ended, "started under the lost token"),
+        (close_a_lost_session, "under a running body"),
+        (forget_an_interrupted_acquire, "stranded"),
+    ],
+)
+def test_the_same_seeds_find_a_planted_mistake(monkeypatch, plant, violation):
+    plant(monkeypatch)
+    assert any(violation in each for seed in SEEDS for each in run_seed(seed).violations)
