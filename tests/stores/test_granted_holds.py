@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from holdfast.stores import granted_holds as granted
-from holdfast.stores.base import Granted
 from holdfast.stores.granted_holds import GrantedHolds
+from holdfast.table import Granted
 
 
 def hold(token: int, *keys: str) -> Granted:
-    return Granted(token, keys, 1000, (None,) * len(keys), 0)
+    return Granted(token, token, keys, "exclusive", "s", 1000, (None,) * len(keys), 0)
 
 
 def test_what_is_given_back_while_a_renewal_runs_is_not_missing() -> None:

@@ -28,7 +28,7 @@ class HolderView(msgspec.Struct, frozen=True):
     context: str | None
     mode: str
     limit: int | None
-    held_ms: int
+    held_ms: int | msgspec.UnsetType  # unknown to the SQL and Redis stores
     remaining_ms: int
     redis: bool | msgspec.UnsetType = msgspec.UNSET
 
@@ -42,7 +42,7 @@ class QueuedView(msgspec.Struct, frozen=True):
     keys: list[str]
     mode: str
     limit: int | None
-    waited_ms: int
+    waited_ms: int | msgspec.UnsetType  # unknown to the SQL and Redis stores
     remaining_wait_ms: int
 
 

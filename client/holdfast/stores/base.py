@@ -10,21 +10,23 @@ from __future__ import annotations
 
 import hashlib
 import json
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Protocol, runtime_checkable
 
 import msgspec
+from msgspec import UNSET
 
-from holdfast.protocol.views import build_closed_key_view
+from holdfast.protocol.views import HolderView, QueuedView, build_closed_key_view
 from holdfast.table import refusals
+from holdfast.table.outcomes import Granted
 from holdfast.wire import Code
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from holdfast.results.locks import Previous
+    from holdfast.protocol.views import LockState
     from holdfast.table.operations import Attempt
-    from holdfast.table.outcomes import ClosedBy, ClosedView, Refused
+    from holdfast.table.outcomes import ClosedBy, ClosedView, Previous, Refused
 
 REQUESTS_REMEMBERED_MAX: Final = 10_000
 """The maximum number of unacknowledged outcomes per session. A client opens a new session long before reaching it."""
@@ -41,19 +43,17 @@ RETRY_AFTER_MS: Final = 50
 
 
 class Refusal(Exception):
-    """A store has rejected a request, which had no effect.
+    """A store has rejected a request, which had no effect. `extra` has further response fields, such as `ended`."""
 
-    `holders` lists the holders of a held key. `extra` has further response fields, such as `ended` and `queue_length`.
-    """
-
-    def __init__(
-        self, code: Code, detail: str, *, holders: tuple[HolderView, ...] = (), **extra: Any
-    ) -> None:
+    def __init__(self, code: Code, detail: str, **extra: Any) -> None:
         super().__init__(detail)
         self.code = code
         self.detail = detail
-        self.holders = holders
         self.extra = extra
+
+    def body(self) -> dict[str, Any]:
+        """Return the fields of the error response."""
+        return {"code": self.code.value, "detail": self.detail, **self.extra}
 
 
 def _convert_table_refusal(refused: Refused, **extra: Any) -> Refusal:
@@ -120,7 +120,9 @@ def unacknowledged_limit_refusal() -> Refusal:
 def key_held_refusal(holders: list[HolderView], queue_length: int) -> Refusal:
     """Build the refusal for a non-waiting acquire of a key that is in use."""
     return _convert_table_refusal(
-        refusals.key_held_refusal((), 0, 0), holders=tuple(holders), queue_length=queue_length
+        refusals.key_held_refusal((), 0, 0),
+        holders=msgspec.to_builtins(holders),
+        queue_length=queue_length,
     )
 
 
@@ -166,49 +168,29 @@ class StoreAcquireRequest:
         return hashlib.blake2b(body.encode(), digest_size=16).hexdigest()
 
 
-@dataclass(frozen=True, slots=True)
-class Granted:
-    """The result of a successful acquire in a store. `previous` is parallel to `keys`."""
-
-    token: int
-    keys: tuple[str, ...]
-    remaining_ms: int
-    previous: tuple[Previous | None, ...]
-    previous_horizon: int
-    recovering: int | None = None
-    """The token of the attempt that left the key in doubt."""
-
-
-@dataclass(frozen=True, slots=True)
-class HolderView:
-    """The holder of a lock, as a store reports it."""
-
-    token: int
-    session_ref: str
-    owner: str | None
-    remaining_ms: int
+def build_grant(
+    request: StoreAcquireRequest,
+    token: int,
+    remaining_ms: int,
+    previous: tuple[Previous | None, ...],
+    horizon: int,
+    recovering: int | None = None,
+) -> Granted:
+    """Build the outcome of a granted request. A store's locks are exclusive, so the token is the fence."""
+    lock = request.keys, "exclusive", request.session
+    return Granted(token, token, *lock, remaining_ms, previous, horizon, recovering=recovering)
 
 
-@dataclass(frozen=True, slots=True)
-class WaiterView:
-    """A queued acquire request, as a store reports it."""
-
-    session_ref: str
-    owner: str | None
-    keys: tuple[str, ...]
-    remaining_wait_ms: int
+def build_holder_view(token: int, session: str, owner: str | None, left_ms: int) -> HolderView:
+    """Describe a holder. A store keeps neither its context nor the time of its grant."""
+    reference, left_ms = session_ref(session), max(0, int(left_ms))
+    return HolderView(int(token), reference, owner, None, "exclusive", None, UNSET, left_ms)
 
 
-@dataclass(frozen=True, slots=True)
-class LockView:
-    """The state of one key, as a store reports it. `waiters` is truncated if the queue is long."""
-
-    key: str
-    holder: HolderView | None
-    waiters: list[WaiterView] = field(default_factory=list)
-    queue_length: int = 0
-    closed: ClosedView | None = None
-    previous: Previous | None = None
+def build_queued_view(session: str, owner: str | None, keys: list[str], left_ms: int) -> QueuedView:
+    """Describe a waiter. A store keeps neither its context nor the time of its arrival."""
+    reference, left_ms = session_ref(session), max(0, int(left_ms))
+    return QueuedView(reference, owner, None, keys, "exclusive", None, UNSET, left_ms)
 
 
 class Store(Protocol):
@@ -246,11 +228,11 @@ class Store(Protocol):
         """Cancel an acquire, even one that has not yet arrived, and return the token if a hold was released."""
         ...
 
-    async def read_lock(self, key: str) -> LockView:
+    async def read_lock(self, key: str) -> LockState:
         """Return the holder and waiters of one key."""
         ...
 
-    async def list_locks(self, prefix: str, after: str | None, limit: int) -> list[LockView]:
+    async def list_locks(self, prefix: str, after: str | None, limit: int) -> list[LockState]:
         """Return up to `limit` keys that are held or waited for, sorted by key."""
         ...
 

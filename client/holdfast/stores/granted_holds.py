@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from holdfast.stores.base import Granted
+    from holdfast.table.outcomes import Granted
 
 SESSIONS_MAX: Final = 1_000
 """The maximum number of sessions tracked. A client has one, plus one per time-limited hold."""

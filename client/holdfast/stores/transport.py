@@ -7,7 +7,7 @@ attempts and done records. Any other request raises `Unsuitable` before the stor
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING, Any, Final, NoReturn, cast
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 import msgspec
 
@@ -18,8 +18,7 @@ from holdfast.protocol import bodies, operations
 from holdfast.protocol.calls import CALLS_BY_TYPE, check_field_types
 from holdfast.protocol.problems import Problem, bad_request
 from holdfast.protocol.requests import StatusBody
-from holdfast.protocol.views import build_closed_key_view, build_previous_hold_view
-from holdfast.results import locks
+from holdfast.protocol.views import ClosedPage, LockPage, LockState, build_closed_key_view
 from holdfast.stores.base import DoneResult, OnceResultStore, Refusal, Store, StoreAcquireRequest
 from holdfast.table.operations import CompleteKeys, ReleaseWithOutcome, Resolve, ResolveDone
 from holdfast.table.outcomes import Completed, Resolved
@@ -27,7 +26,6 @@ from holdfast.table.outcomes import Completed, Resolved
 if TYPE_CHECKING:
     from holdfast.protocol.requests import Request
     from holdfast.runtime.clock import Clock
-    from holdfast.stores.base import HolderView, LockView
 
 log = logging.getLogger("holdfast")
 
@@ -61,7 +59,7 @@ class StoreTransport:
             async with self._clock.timeout(seconds):
                 body = await self._dispatch_request(check_field_types(request))
         except Refusal as refusal:
-            return Response(_refusal_body(refusal), sent_at, endpoint, refusal.code.value)
+            return Response(refusal.body(), sent_at, endpoint, refusal.code.value)
         except Problem as problem:
             return problem_response(problem, sent_at, endpoint)
         except TimeoutError as error:
@@ -99,18 +97,7 @@ class StoreTransport:
             case table.CloseSession(session):
                 return table.Closed(tuple(await store.close_session(session)))
             case table.Acquire():
-                granted = await store.acquire(self._build_store_acquire_request(operation))
-                return table.Granted(
-                    granted.token,
-                    granted.token,
-                    granted.keys,
-                    "exclusive",
-                    operation.session,
-                    granted.remaining_ms,
-                    tuple(map(_convert_previous_hold, granted.previous)),
-                    granted.previous_horizon,
-                    recovering=granted.recovering,
-                )
+                return await store.acquire(self._build_store_acquire_request(operation))
             case table.Release(session, token):
                 outcome = operation.outcome if isinstance(operation, ReleaseWithOutcome) else None
                 await store.release(session, token, outcome)
@@ -174,26 +161,20 @@ class StoreTransport:
             attempt=terms.attempt,
         )
 
-    async def _read_locks(self, body: bodies.ReadLocksBody) -> dict[str, Any]:
+    async def _read_locks(self, body: bodies.ReadLocksBody) -> LockState | LockPage:
         read = operations.parse_read_locks_request(body, wire.LIST_LIMIT_MAX)
         if isinstance(read, operations.SingleLockQuery):
-            return _lock_body(await self._store.read_lock(read.key))
+            return await self._store.read_lock(read.key)
         found = await self._store.list_locks(read.prefix, read.after, read.limit + 1)
         page = found[: read.limit]
-        return {
-            "locks": [_lock_body(each) for each in page],
-            "next": page[-1].key if len(found) > read.limit else None,
-        }
+        return LockPage(page, page[-1].key if len(found) > read.limit else None)
 
-    async def _list_closed_keys(self, body: bodies.ListClosedKeysBody) -> dict[str, Any]:
+    async def _list_closed_keys(self, body: bodies.ListClosedKeysBody) -> ClosedPage:
         store = self._require_result_store("it has no closed keys to list")
         read = operations.parse_closed_keys_request(body, wire.LIST_LIMIT_MAX)
         found = await store.list_closed_keys(read.prefix, read.by, read.after, read.limit + 1)
-        page = found[: read.limit]
-        return {
-            "closed": [build_closed_key_view(each) for each in page],
-            "next": page[-1].key if len(found) > read.limit else None,
-        }
+        page = [build_closed_key_view(each) for each in found[: read.limit]]
+        return ClosedPage(page, page[-1].key if len(found) > read.limit else None)
 
     def _require_result_store(self, consequence: str) -> OnceResultStore:
         if self._records is None:
@@ -209,52 +190,6 @@ class StoreTransport:
 def problem_response(problem: Problem, sent_at: float, endpoint: str) -> Response:
     """Convert a `Problem` to the error response that a transport returns."""
     return Response(msgspec.to_builtins(problem.body()), sent_at, endpoint, problem.code.value)
-
-
-def _refusal_body(refusal: Refusal) -> dict[str, Any]:
-    code = refusal.code
-    body: dict[str, Any] = {"code": code.value, "detail": refusal.detail}
-    if code is wire.Code.HELD:
-        body["holders"] = [_holder_body(each) for each in refusal.holders]
-    return body | refusal.extra
-
-
-def _holder_body(holder: HolderView) -> dict[str, Any]:
-    return {
-        "token": holder.token,
-        "session_ref": holder.session_ref,
-        "owner": holder.owner,
-        "mode": "exclusive",
-        "remaining_ms": max(0, holder.remaining_ms),
-    }
-
-
-def _lock_body(lock: LockView) -> dict[str, Any]:
-    waiters = [
-        {
-            "session_ref": each.session_ref,
-            "owner": each.owner,
-            "keys": list(each.keys),
-            "mode": "exclusive",
-            "remaining_wait_ms": max(0, each.remaining_wait_ms),
-        }
-        for each in lock.waiters
-    ]
-    return {
-        "key": lock.key,
-        "holders": [] if lock.holder is None else [_holder_body(lock.holder)],
-        "waiters": waiters,
-        "queue_length": lock.queue_length,
-        "closed": None if lock.closed is None else build_closed_key_view(lock.closed),
-        "previous": build_previous_hold_view(_convert_previous_hold(lock.previous)),
-    }
-
-
-def _convert_previous_hold(previous: locks.Previous | None) -> table.Previous | None:
-    if previous is None:
-        return None
-    ended = cast("table.Ended", previous.ended)
-    return table.Previous(previous.token, ended, resolved=previous.resolved, failed=previous.failed)
 
 
 def _raise_session_required() -> NoReturn:

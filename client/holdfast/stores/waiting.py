@@ -13,7 +13,8 @@ import asyncio
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-from holdfast.stores.base import Granted, StoreAcquireRequest, superseded_by_retry_error
+from holdfast.stores.base import StoreAcquireRequest, superseded_by_retry_error
+from holdfast.table.outcomes import Granted
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

@@ -10,7 +10,7 @@ from sqlalchemy import Engine, create_engine, event, func, select, text, update
 from sqlalchemy.exc import OperationalError
 
 import holdfast
-from holdfast.stores.base import DoneResult, Granted, Refusal, StoreAcquireRequest
+from holdfast.stores.base import DoneResult, Refusal, StoreAcquireRequest
 from holdfast.stores.sql import (
     endings,
     migration,
@@ -20,6 +20,7 @@ from holdfast.stores.sql import (
     sweeping,
     transactions,
 )
+from holdfast.table import Granted
 from holdfast.table.operations import Attempt
 
 if TYPE_CHECKING:

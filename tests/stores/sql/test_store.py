@@ -12,7 +12,7 @@ from sqlalchemy.exc import OperationalError
 
 import holdfast
 from holdfast.stores import waiting as waits
-from holdfast.stores.base import Granted, Refusal, StoreAcquireRequest
+from holdfast.stores.base import Refusal, StoreAcquireRequest
 from holdfast.stores.sql import (
     endings,
     migration,
@@ -24,6 +24,7 @@ from holdfast.stores.sql import (
 )
 from holdfast.stores.sql import reads as looking
 from holdfast.stores.sql.store import SqlStore
+from holdfast.table import Granted, Previous
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -119,7 +120,7 @@ def test_a_takeover_that_came_first_ends_the_session_for_its_renewal(postgres: E
     with postgres.begin() as connection:
         granted = transactions.acquire(connection, ask(OTHER), True)
         assert isinstance(granted, Granted)
-        assert granted.previous == (holdfast.Previous(first.token, "expired"),)
+        assert granted.previous == (Previous(first.token, "expired"),)
     with postgres.begin() as connection, pytest.raises(Refusal, match="has expired"):
         session_calls.renew_session(connection, HOLDER)
 

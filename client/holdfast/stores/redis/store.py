@@ -17,21 +17,15 @@ import json
 import logging
 from typing import TYPE_CHECKING, Any, Final
 
+import msgspec
 from redis.asyncio import Redis
 from redis.exceptions import NoScriptError, RedisError
 
 from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.errors import ClientClosed, Unsuitable
-from holdfast.results.locks import Previous
+from holdfast.protocol.views import HolderView, LockState
 from holdfast.stores import base
-from holdfast.stores.base import (
-    Granted,
-    HolderView,
-    LockView,
-    Refusal,
-    StoreAcquireRequest,
-    WaiterView,
-)
+from holdfast.stores.base import Refusal, StoreAcquireRequest
 from holdfast.stores.fence_recovery import FOLLOWS_CLOCK_FROM
 from holdfast.stores.granted_holds import GrantedHolds
 from holdfast.stores.redis.connections import (
@@ -51,6 +45,7 @@ from holdfast.stores.redis.functions import PREFIX
 from holdfast.stores.redis.port_detection import is_holdfast_redis_port
 from holdfast.stores.redis.scripts import CHANNEL, SCRIPTS
 from holdfast.stores.waiting import QueuedAcquireState, WaiterWakeups, wait_for_grant
+from holdfast.table.outcomes import Granted, Previous
 from holdfast.wire import MS_PER_SECOND, Code
 
 if TYPE_CHECKING:
@@ -211,7 +206,7 @@ class RedisStore:
                 for each in found["previous"]
             )
             left, horizon = int(found["left"]), int(found["horizon"])
-            return Granted(int(found["token"]), request.keys, left, previous, horizon)
+            return base.build_grant(request, int(found["token"]), left, previous, horizon)
 
         granted = await wait_for_grant(
             request, poll, self._wakes, self._ensure_subscribed, self._clock, self._draw
@@ -230,11 +225,11 @@ class RedisStore:
         released = (await self._run_lua("cancel", session, request_id)).get("released")
         return None if released is None else int(released)
 
-    async def read_lock(self, key: str) -> LockView:
+    async def read_lock(self, key: str) -> LockState:
         """Return the holder and waiters of one key."""
         return _parse_lock_view(await self._run_lua("read", key))
 
-    async def list_locks(self, prefix: str, after: str | None, limit: int) -> list[LockView]:
+    async def list_locks(self, prefix: str, after: str | None, limit: int) -> list[LockState]:
         """Return up to `limit` keys that are held or waited for, sorted by key."""
         return [
             _parse_lock_view(each)
@@ -361,29 +356,20 @@ class RedisStore:
 
 def _parse_refusal(problem: dict[str, Any]) -> Refusal:
     code, detail = Code(problem.pop("code")), problem.pop("detail")
-    holders = tuple(_parse_holder(each) for each in problem.pop("holders", ()))
-    return Refusal(code, detail, holders=holders, **problem)
+    if "holders" in problem:
+        problem["holders"] = msgspec.to_builtins(list(map(_parse_holder, problem["holders"])))
+    return Refusal(code, detail, **problem)
 
 
 def _parse_holder(found: dict[str, Any]) -> HolderView:
-    session = base.session_ref(found["session"])
-    return HolderView(int(found["token"]), session, found.get("owner"), int(found["left"]))
+    token, session, left_ms = found["token"], found["session"], found["left"]
+    return base.build_holder_view(token, session, found.get("owner"), left_ms)
 
 
-def _parse_lock_view(found: dict[str, Any]) -> LockView:
-    holder = found.get("holder")
+def _parse_lock_view(found: dict[str, Any]) -> LockState:
+    holders = [_parse_holder(holder)] if (holder := found.get("holder")) else []
     waiters = [
-        WaiterView(
-            base.session_ref(each["session"]),
-            each.get("owner"),
-            tuple(each["keys"]),
-            int(each["left"]),
-        )
+        base.build_queued_view(each["session"], each.get("owner"), each["keys"], each["left"])
         for each in found["waiters"]
     ]
-    return LockView(
-        found["key"],
-        None if holder is None else _parse_holder(holder),
-        waiters,
-        found["queue_length"],
-    )
+    return LockState(found["key"], holders, waiters, found["queue_length"], None, None, None)

@@ -10,16 +10,17 @@ PostgreSQL:
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
-from holdfast.results.locks import Previous
+from msgspec.structs import replace
+
 from holdfast.stores.base import Refusal, not_held_refusal
 from holdfast.stores.sql import key_rows, outcomes, reads, records
 from holdfast.stores.sql.migration import can_use_records_table, require_records_table
 from holdfast.stores.sql.notify import notify_all_waiters, notify_first_waiters
 from holdfast.stores.sql.session_calls import read_session, require_live_session
 from holdfast.stores.sql.statements import LOCK_HOLD, NEXT_COUNTER_VALUE, RELEASE_ONE_HOLD
+from holdfast.table.outcomes import Previous
 from holdfast.wire import Code
 
 if TYPE_CHECKING:

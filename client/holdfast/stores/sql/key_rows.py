@@ -7,10 +7,9 @@ it, so the details need no DDL and cannot be mistaken for those of a later hold.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
-from holdfast.results.locks import Previous
-from holdfast.stores.base import HolderView, session_ref
+from holdfast.stores.base import build_holder_view
 from holdfast.stores.sql.session_calls import expire_if_overdue
 from holdfast.stores.sql.statements import (
     FLAG_SEPARATOR,
@@ -20,11 +19,15 @@ from holdfast.stores.sql.statements import (
     SET_LAST_HOLD,
     build_lock_upsert,
 )
+from holdfast.table.outcomes import Previous
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from sqlalchemy import Connection, Row
+
+    from holdfast.protocol.views import HolderView
+    from holdfast.table.outcomes import Ended
 
 
 def create_and_lock_rows(connection: Connection, keys: Sequence[str]) -> dict[str, Row[Any]]:
@@ -57,18 +60,18 @@ def read_holds_and_expire_sessions(
     free: dict[str, Previous | None] = {}
     for key, row in rows.items():
         session = found.get(row.session)
-        ended = row.ended or ("expired" if session is None else session.ended)
+        ended: Ended | None = row.ended or ("expired" if session is None else session.ended)
         if ended is not None or session is None:
             free[key] = decode_last_hold(row.token, ended, row.session)
         else:
-            left = int(session.deadline_ms - session.now)
-            holders[row.token] = HolderView(
-                int(row.token), session_ref(row.session), row.owner, left
-            )
+            left_ms = session.deadline_ms - session.now
+            holders[row.token] = build_holder_view(row.token, row.session, row.owner, left_ms)
     return list(holders.values()), free
 
 
-def decode_last_hold(token: int | None, ended: str | None, session: str | None) -> Previous | None:
+def decode_last_hold(
+    token: int | None, ended: Ended | Literal["never"] | None, session: str | None
+) -> Previous | None:
     """Decode the last hold from the columns of a free key. A hold that was never ended has expired."""
     if not token or ended == NEVER_HELD:
         return None

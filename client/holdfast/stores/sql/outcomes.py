@@ -6,21 +6,22 @@ Each request id is executed once. Outcomes are deleted after the client has ackn
 from __future__ import annotations
 
 import json
-from dataclasses import asdict
 from typing import TYPE_CHECKING, Any, Final
 
 from sqlalchemy import and_, bindparam, delete, insert, select, update
 
-from holdfast.results.locks import Previous
 from holdfast.stores import base
-from holdfast.stores.base import Granted, HolderView, Refusal, StoreAcquireRequest
+from holdfast.stores.base import Refusal, StoreAcquireRequest
 from holdfast.stores.sql.schema import locks, requests, sessions
 from holdfast.stores.sql.session_calls import require_live_session
 from holdfast.stores.sql.statements import SELECT_REQUEST_FOR_SHARE
+from holdfast.table.outcomes import Previous
 from holdfast.wire import Code
 
 if TYPE_CHECKING:
     from sqlalchemy import Connection, Row
+
+    from holdfast.table.outcomes import Ended, Granted
 
 SETTLE_BATCH_SIZE: Final = 16
 """The number of acknowledged outcomes that are deleted together in one statement."""
@@ -63,14 +64,10 @@ def replay_outcome(
     if connection.execute(lasting).first() is None:
         raise base.not_held_refusal("released")
     outcome = json.loads(known.outcome)
-    return Granted(
-        token=int(known.token),
-        keys=request.keys,
-        remaining_ms=int(known.deadline_ms - known.now),
-        previous=tuple(_decode_previous_hold(*each) for each in outcome["previous"]),
-        previous_horizon=outcome["horizon"],
-        recovering=outcome.get("recovering"),
-    )
+    previous = tuple(_decode_previous_hold(*each) for each in outcome["previous"])
+    token, left_ms = int(known.token), int(known.deadline_ms - known.now)
+    horizon, recovering = outcome["horizon"], outcome.get("recovering")
+    return base.build_grant(request, token, left_ms, previous, horizon, recovering)
 
 
 def encode_grant(granted: Granted) -> str:
@@ -84,7 +81,7 @@ def encode_grant(granted: Granted) -> str:
 
 
 def _decode_previous_hold(
-    token: int | None, ended: str | None, resolved: bool = False, failed: bool = False
+    token: int | None, ended: Ended | None, resolved: bool = False, failed: bool = False
 ) -> Previous | None:
     return Previous(token, ended, resolved=resolved, failed=failed) if token and ended else None
 
@@ -154,16 +151,9 @@ def update_request(connection: Connection, request: StoreAcquireRequest, **value
 
 def encode_refusal(refusal: Refusal) -> str:
     """Encode a refusal as JSON for storage."""
-    kept = {"code": refusal.code.value, "detail": refusal.detail, **refusal.extra}
-    if refusal.holders:
-        kept["holders"] = [asdict(each) for each in refusal.holders]
-    return json.dumps(kept)
+    return json.dumps(refusal.body())
 
 
 def _decode_refusal(text: str) -> Refusal:
     kept = json.loads(text)
-    holders = tuple(
-        HolderView(each["token"], each["session_ref"], each["owner"], each["remaining_ms"])
-        for each in kept.pop("holders", ())
-    )
-    return Refusal(Code(kept.pop("code")), kept.pop("detail"), holders=holders, **kept)
+    return Refusal(Code(kept.pop("code")), kept.pop("detail"), **kept)

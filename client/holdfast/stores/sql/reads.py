@@ -7,7 +7,13 @@ from typing import TYPE_CHECKING
 
 from sqlalchemy import and_, func, select, union
 
-from holdfast.stores.base import WAITERS_SHOWN_MAX, HolderView, LockView, WaiterView, session_ref
+from holdfast.protocol.views import (
+    LockState,
+    QueuedView,
+    build_closed_key_view,
+    build_previous_hold_view,
+)
+from holdfast.stores.base import WAITERS_SHOWN_MAX, build_holder_view, build_queued_view
 from holdfast.stores.sql import key_rows, records
 from holdfast.stores.sql.schema import locks, now_ms, queue, sessions
 from holdfast.stores.sql.statements import session_is_alive
@@ -18,7 +24,7 @@ if TYPE_CHECKING:
     from sqlalchemy import ColumnElement, Connection
 
 
-def read_lock_views(connection: Connection, keys: Sequence[str]) -> list[LockView]:
+def read_lock_views(connection: Connection, keys: Sequence[str]) -> list[LockState]:
     """Return the holder, waiters and closure of each key, in the order given."""
     lasts = and_(sessions.c.id == locks.c.session, locks.c.ended.is_(None), session_is_alive())
     rows = connection.execute(
@@ -27,9 +33,7 @@ def read_lock_views(connection: Connection, keys: Sequence[str]) -> list[LockVie
         .where(locks.c.key.in_(keys))
     ).all()
     holders = {
-        each.key: HolderView(
-            int(each.token), session_ref(each.session), each.owner, int(each.left_ms)
-        )
+        each.key: [build_holder_view(each.token, each.session, each.owner, each.left_ms)]
         for each in rows
         if each.left_ms is not None
     }
@@ -39,11 +43,11 @@ def read_lock_views(connection: Connection, keys: Sequence[str]) -> list[LockVie
         if each.left_ms is None
     }
     closed = {
-        key: records.closed_key_from_record(each)
+        key: build_closed_key_view(records.closed_key_from_record(each))
         for key, each in records.read_records(connection, keys).items()
         if not each.is_held
     }
-    waiters: dict[str, list[WaiterView]] = {key: [] for key in keys}
+    waiters: dict[str, list[QueuedView]] = {key: [] for key in keys}
     waiting = connection.execute(
         select(
             queue.c.key,
@@ -57,18 +61,17 @@ def read_lock_views(connection: Connection, keys: Sequence[str]) -> list[LockVie
         .order_by(queue.c.number)
     )
     for each in waiting:
-        view = WaiterView(
-            session_ref(each.session), each.owner, tuple(json.loads(each.names)), int(each.left_ms)
-        )
+        view = build_queued_view(each.session, each.owner, json.loads(each.names), each.left_ms)
         waiters[each.key].append(view)
     return [
-        LockView(
+        LockState(
             key,
-            holders.get(key),
+            holders.get(key, []),
             waiters[key][:WAITERS_SHOWN_MAX],
             len(waiters[key]),
             closed.get(key),
-            previous.get(key),
+            checkpoint=None,
+            previous=build_previous_hold_view(previous.get(key)),
         )
         for key in keys
     ]

@@ -27,7 +27,7 @@ from sqlalchemy.exc import TimeoutError as PoolTimeoutError
 
 from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.stores import base
-from holdfast.stores.base import DoneResult, Granted, LockView, Refusal, StoreAcquireRequest
+from holdfast.stores.base import DoneResult, Refusal, StoreAcquireRequest
 from holdfast.stores.granted_holds import GrantedHolds
 from holdfast.stores.sql import (
     endings,
@@ -51,9 +51,10 @@ if TYPE_CHECKING:
 
     from sqlalchemy import URL, Connection, Engine
 
+    from holdfast.protocol.views import LockState
     from holdfast.runtime.clock import Clock
     from holdfast.stores.store_address import StoreAddress, UnpooledPostgresAddress
-    from holdfast.table.outcomes import ClosedBy, ClosedView
+    from holdfast.table.outcomes import ClosedBy, ClosedView, Granted
 
 log = logging.getLogger("holdfast")
 
@@ -215,14 +216,14 @@ class SqlStore:
         self._granted.forget_request(session, request_id)
         return await self._write_txn(transactions.cancel_acquire, session, request_id)
 
-    async def read_lock(self, key: str) -> LockView:
+    async def read_lock(self, key: str) -> LockState:
         """Return the holder, waiters and closure of one key."""
         return (await self._read_txn(reads.read_lock_views, [key]))[0]
 
-    async def list_locks(self, prefix: str, after: str | None, limit: int) -> list[LockView]:
+    async def list_locks(self, prefix: str, after: str | None, limit: int) -> list[LockState]:
         """Return up to `limit` keys that are held or waited for, sorted by key."""
 
-        def read_page(connection: Connection) -> list[LockView]:
+        def read_page(connection: Connection) -> list[LockState]:
             keys = reads.keys_in_use(connection, prefix, after, limit)
             return reads.read_lock_views(connection, keys) if keys else []
 

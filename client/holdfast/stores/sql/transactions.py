@@ -26,12 +26,7 @@ from typing import TYPE_CHECKING, Any
 from sqlalchemy import and_, delete, func, insert, select, update
 
 from holdfast.stores import base
-from holdfast.stores.base import (
-    PREVIOUS_HOLDS_RETAINED,
-    Granted,
-    Refusal,
-    StoreAcquireRequest,
-)
+from holdfast.stores.base import PREVIOUS_HOLDS_RETAINED, Refusal, StoreAcquireRequest
 from holdfast.stores.sql import endings, key_rows, outcomes, records
 from holdfast.stores.sql.migration import require_records_table
 from holdfast.stores.sql.notify import notify_first_waiters
@@ -52,7 +47,7 @@ if TYPE_CHECKING:
 
     from sqlalchemy import Connection, Row
 
-    from holdfast.results.locks import Previous
+    from holdfast.table.outcomes import Granted, Previous
 
 # -- acquire
 
@@ -177,7 +172,7 @@ def _grant_acquire(
         )
     previous = tuple(free[key] for key in request.keys)
     horizon = max(0, token - PREVIOUS_HOLDS_RETAINED)
-    granted = Granted(token, request.keys, int(remaining_ms), previous, horizon, recovering)
+    granted = base.build_grant(request, token, int(remaining_ms), previous, horizon, recovering)
     outcome = outcomes.encode_grant(granted)
     _store_outcome(connection, request, number, "granted", token=token, outcome=outcome)
     return granted
