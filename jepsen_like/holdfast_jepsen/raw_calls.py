@@ -50,4 +50,4 @@ async def raw_call(
     response = await transport.send_once(endpoint, request, seconds=seconds)
     if response.code is not None:
         return RawResponse(http_status_of_error(response), response.body)
-    return RawResponse(CALLS[path].status if path in CALLS else 200, response.body)
+    return RawResponse(CALLS[path].status if path in CALLS else 200, dict(response.body))

@@ -10,6 +10,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from holdfast.protocol import stream_wire as numbers
+from holdfast.protocol.stream_entries import AcquireEntry
 from holdfast.table import Limits
 from holdfast_coordinator.http.server import connections
 from holdfast_coordinator.http.stream import frames
@@ -65,7 +66,7 @@ class Worker:
         fields["call"] = next(self._numbers)
         if kind == numbers.ACQUIRE:
             keys = fields["keys"]
-            plain = frames.AcquireEntry(0, SESSION, 0, keys if keys[1:] else keys[0])
+            plain = AcquireEntry(0, SESSION, 0, keys if keys[1:] else keys[0])
             fields = msgspec.structs.asdict(plain) | fields
         answered, _, *rest = await self.peer.ask(
             kind, *map(fields.get, frames.ENTRY_FIELD_NAMES[kind])

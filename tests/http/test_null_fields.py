@@ -10,6 +10,7 @@ import pytest
 
 from holdfast.protocol import bodies
 from holdfast.protocol.problems import Problem
+from holdfast.protocol.stream_entries import AnyRequestEntry
 from holdfast_coordinator.http.stream import frames
 
 BODY_STRUCTS = [
@@ -59,7 +60,7 @@ def test_another_encoding_is_named(encoding: str, words: str) -> None:
         bodies.decode_acquire(body, msgpack=False)
 
 
-@pytest.mark.parametrize("entry", get_args(frames.AnyEntry), ids=lambda each: each.__name__)
+@pytest.mark.parametrize("entry", get_args(AnyRequestEntry), ids=lambda each: each.__name__)
 def test_the_same_holds_for_an_entry_of_the_stream(entry: type[msgspec.Struct]) -> None:
     """Where a field is told by its place, null is the way to leave one out before another that is given."""
     kind, fields = entry.__struct_config__.tag, msgspec.structs.fields(entry)

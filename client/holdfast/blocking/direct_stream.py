@@ -25,6 +25,7 @@ from websockets.frames import Frame, Opcode
 from websockets.protocol import State
 from websockets.uri import parse_uri
 
+from holdfast.connection.stream_frames import decode_frame
 from holdfast.protocol import stream_wire
 from holdfast.runtime.signals import is_from_signal_handler
 
@@ -60,7 +61,6 @@ _SILENT_LOGGER: Final = logging.Logger("holdfast.websocket", logging.CRITICAL)
 # A frame mask is sent in the clear and protects no secret; aiohttp also draws it from `random`.
 _random_bits: Final = random.Random().getrandbits  # noqa: S311 - frame masks  # nosec B311
 _pack: Final = msgspec.msgpack.encode
-_unpack: Final = msgspec.msgpack.Decoder().decode
 
 
 class DirectStream:
@@ -97,7 +97,7 @@ class DirectStream:
 
     def exchange(self, entry: Entry) -> Entry | None:
         """Send a request and return its response, or None if none arrives in time. The stream is unusable after None."""
-        entry[1] = self._number = number = self._number + 1
+        entry.call = self._number = number = self._number + 1
         frame = encode_frame(_pack([entry]))
         self.sent_at = self._now()
         try:
@@ -114,12 +114,12 @@ class DirectStream:
                     and data[0] == FINAL_BINARY_FRAME
                     and self._is_between_frames
                 ):
-                    entries: list[Entry] = _unpack(data[2:])
+                    entries = decode_frame(data[2:])
                 else:
                     entries = self._parse_frames(data)
                 # The event loop's connection gets the same notifications, so they are skipped here.
                 for each in entries:
-                    if each[1] == number:
+                    if each.call == number:
                         return each
                 self._raise_if_closed_or_overdue()
         except STREAM_ERRORS as error:
@@ -135,9 +135,9 @@ class DirectStream:
         self._is_between_frames = False
         for event in self._protocol.events_received():
             if isinstance(event, Frame) and event.opcode is Opcode.BINARY:
-                entries += _unpack(event.data)
+                entries += decode_frame(event.data)
                 # A response is unique by its call number, so nothing can follow it if it ends the bytes.
-                is_response = bool(entries) and entries[-1][1] == self._number
+                is_response = bool(entries) and entries[-1].call == self._number
                 self._is_between_frames = is_response and data.endswith(event.data)
         self._send_pending()
         return entries

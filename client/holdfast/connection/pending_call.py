@@ -9,15 +9,15 @@ from typing import TYPE_CHECKING, Protocol, TypeAlias
 
 import msgspec
 
-from holdfast.connection.stream_frames import decode_acquire_outcome, decode_outcome
+from holdfast.connection.stream_frames import Entry, decode_acquire_outcome, decode_outcome
 from holdfast.connection.transport import FailedAttempt, NoResponse, Response
 from holdfast.protocol.requests import Request
+from holdfast.protocol.stream_entries import GrantEntry
 from holdfast.results.granted import GrantResponse
 
 if TYPE_CHECKING:
     import asyncio
 
-    from holdfast.connection.stream_frames import Entry
     from holdfast.connection.transport import NotSent
 
 CallResult: TypeAlias = "Entry | NotSent | NoResponse | None"
@@ -76,7 +76,7 @@ class PendingCall(msgspec.Struct, eq=False):
     def _decode_final_result(
         self, result: Entry | NotSent | NoResponse, request: Request | None
     ) -> Response | FailedAttempt:
-        if isinstance(result, list):
+        if isinstance(result, Entry):
             return decode_outcome(result, request, self.sent_at, self.endpoint)
         self.abandon()
         return FailedAttempt(self.endpoint, result)
@@ -85,7 +85,7 @@ class PendingCall(msgspec.Struct, eq=False):
         self, result: CallResult, keys: tuple[str, ...], session: str
     ) -> GrantResponse | Response | FailedAttempt | PendingCall:
         """Decode the result of an exclusive acquire on the fast path."""
-        if not isinstance(result, list):
+        if type(result) is not GrantEntry:
             return self.decode_outcome(result)
         return decode_acquire_outcome(result, keys, session, self.sent_at, self.connection.endpoint)
 

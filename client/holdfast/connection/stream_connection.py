@@ -18,17 +18,22 @@ from socket import SHUT_RDWR
 from typing import TYPE_CHECKING, Final, Protocol
 
 import aiohttp
-import msgpack
 import msgspec
 
 from holdfast import wire
 from holdfast.connection.hedging import HEDGE_DELAY_SECONDS
 from holdfast.connection.outbox import Outbox, pack_array
 from holdfast.connection.pending_call import PendingCall
+from holdfast.connection.stream_frames import UnreadableEntry, decode_frame
 from holdfast.connection.transport import FailedAttempt, NoResponse, NotSent, Response
-from holdfast.protocol import stream_wire
+from holdfast.protocol import stream_entries, stream_wire
 from holdfast.protocol.requests import Request
-from holdfast.protocol.stream_wire import ACQUIRE, REFUSED, RENEW
+from holdfast.protocol.stream_entries import (
+    ProblemEntry,
+    RenewSessionEntry,
+    ShortAcquireEntry,
+    UnwatchEntry,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -163,7 +168,7 @@ class StreamConnection:
         if len(pending) >= self._pending_max and (self.is_closed or not has_slot):
             return None
         sent_at = self._clock.now()
-        entry[1] = number = next(self._numbers)
+        entry.call = number = next(self._numbers)
         # Encode each request separately, so that an encoding error affects only its own caller.
         self._waiting[number] = self._pack(entry)
         give_up_at = due_at = sent_at + seconds
@@ -172,12 +177,11 @@ class StreamConnection:
         sent = pending[number] = PendingCall(
             self, number, sent_at, due_at, give_up_at, self.loop.create_future()
         )
-        kind = entry[0]
-        if kind == ACQUIRE:
-            if entry[5]:
+        if isinstance(entry, ShortAcquireEntry):
+            if entry.wait_ms:
                 sent.is_wait = True
                 self._outbox.waits.add(number)
-        elif kind == RENEW:
+        elif type(entry) is RenewSessionEntry:
             self._outbox.renewals.add(number)
         if not self._is_scheduled:
             # The writer runs two loop iterations later, so that an acquire and a release from the next iteration share a frame.
@@ -223,7 +227,7 @@ class StreamConnection:
         if self._next_frame is None:
             self._next_frame = self.loop.create_future()
         next_frame = self._next_frame
-        self.send_watch_message([stream_wire.UNWATCH, next(self._numbers)])
+        self.send_watch_message(UnwatchEntry(next(self._numbers)))
         await asyncio.wait({next_frame}, timeout=seconds)
         return next_frame.done()
 
@@ -269,7 +273,7 @@ class StreamConnection:
         """Cancel a watch and unregister its listener. Repeated calls do nothing."""
         if self._listeners.get(number) is not None:
             self._listeners[number] = None
-            self.send_watch_message([stream_wire.UNWATCH, number])
+            self.send_watch_message(UnwatchEntry(number))
 
     def send_watch_message(self, entry: Entry) -> None:
         """Queue a watch control message, which bypasses the request window."""
@@ -283,19 +287,19 @@ class StreamConnection:
 
     def _dispatch_watch_message(self, entry: Entry) -> None:
         """Deliver a message to its watch listener. Responses to abandoned calls also end here, and are dropped."""
-        kind, number = entry[:2]
+        number = entry.call
         reference = self._listeners.get(number)
         if reference is not None and (listener := reference()) is not None:
             listener.on_message(entry)
         else:
             self.cancel_watch(number)
-        if kind in (stream_wire.UNWATCH, stream_wire.REFUSED):
+        if type(entry) in (stream_entries.WatchEndedEntry, ProblemEntry):
             self._listeners.pop(number, None)
 
     # -- the window
 
     async def _wait_for_slot(self, entry: Entry, seconds: float) -> None:
-        reserve = WINDOW_RESERVE if entry[0] == stream_wire.ACQUIRE else 0
+        reserve = WINDOW_RESERVE if isinstance(entry, ShortAcquireEntry) else 0
         try:
             async with self._clock.timeout(seconds):
                 while len(self._pending) >= max(1, self._window - reserve) and not self.is_closed:
@@ -348,7 +352,7 @@ class StreamConnection:
         if pending is not None and not pending.future.done():
             code = wire.Code.TOO_LARGE
             problem = {"code": code.value, "status": wire.HTTP_STATUS[code], "detail": detail}
-            pending.future.set_result([stream_wire.REFUSED, 0, problem["status"], problem])
+            pending.future.set_result(ProblemEntry(number, wire.HTTP_STATUS[code], problem))
         self.loop.call_soon(self._on_calls_finished)
 
     # -- receiving
@@ -375,32 +379,30 @@ class StreamConnection:
             await socket.close()
 
     def _handle_hello(self, data: bytes) -> None:
-        try:
-            entries = msgpack.unpackb(data)
-            kind, _, hello = entries[0]
-            version = hello["version"]
-            self._window = int(hello["window"])
-            self._pending_max = max(1, self._window - WINDOW_RESERVE)
-            self._outbox.operations_max = int(hello["frame_operations_max"])
-            self._outbox.bytes_max = int(hello["frame_bytes_max"])
-            self._has_watch_heartbeats = "heartbeat_ms" in hello
-        except (LookupError, TypeError, msgpack.UnpackException) as error:
-            raise ValueError("the node's first message is not a valid stream hello") from error
-        if kind != stream_wire.HELLO or version != stream_wire.STREAM_VERSION:
+        hello, *pushed = decode_frame(data)
+        if type(hello) is not stream_entries.HelloEntry:
+            raise ValueError("the node's first message is not a valid stream hello")
+        greeting = hello.greeting
+        if (version := greeting.version) != stream_wire.STREAM_VERSION:
             raise ValueError(f"the node uses the unsupported stream protocol version {version!r}")
-        for entry in entries[1:]:
+        self._window = greeting.window
+        self._pending_max = max(1, self._window - WINDOW_RESERVE)
+        self._outbox.operations_max = greeting.frame_operations_max
+        self._outbox.bytes_max = greeting.frame_bytes_max
+        self._has_watch_heartbeats = greeting.heartbeat_ms is not None
+        for entry in pushed:
             self._handle_push(entry)
 
     def _handle_frame(self, data: bytes) -> None:
         self._last_received_at = now = self._clock.now()
         pending = self._pending
-        for entry in msgpack.unpackb(data):
-            sent = pending.pop(entry[1], None)
+        for entry in decode_frame(data):
+            sent = pending.pop(entry.call, None)
             if sent is None:
                 self._handle_push(entry)
             elif not sent.future.done():
                 sent.future.set_result(entry)
-                if entry[0] != REFUSED:
+                if type(entry) is not ProblemEntry:
                     self._last_success_at = now
         if self._next_frame is not None:
             self._next_frame.set_result(None)
@@ -411,16 +413,18 @@ class StreamConnection:
 
     def _handle_push(self, entry: Entry) -> None:
         """Handle a pushed notification or watch message, ignoring kinds that only newer clients know."""
-        if entry[1] != 0:
+        if type(entry) is UnreadableEntry and entry.is_known_kind:
+            raise ValueError(f"the node sent a malformed entry: {entry.reason}")
+        if entry.call != 0:
             self._dispatch_watch_message(entry)
-        elif entry[0] == stream_wire.ENDED:
-            self._on_session_push(str(entry[2]), None)
-        elif entry[0] == stream_wire.FORCED:
-            self._on_session_push(str(entry[2]), tuple(map(int, entry[3])))
-        elif entry[0] == stream_wire.LEADER:
-            self._on_leader(str(entry[3]))
-        elif entry[0] == stream_wire.MEMBERS:
-            self._on_members(self.endpoint, list(map(str, entry[2])))
+        elif type(entry) is stream_entries.SessionEndedEntry:
+            self._on_session_push(entry.session, None)
+        elif type(entry) is stream_entries.HoldsForcedEntry:
+            self._on_session_push(entry.session, entry.tokens)
+        elif type(entry) is stream_entries.LeaderEntry:
+            self._on_leader(entry.address)
+        elif type(entry) is stream_entries.MembersEntry:
+            self._on_members(self.endpoint, entry.addresses)
 
     # -- deadlines and the end
 

@@ -10,9 +10,9 @@ import asyncio
 from typing import TYPE_CHECKING, Any
 
 from holdfast.connection.error_responses import error_from_response
-from holdfast.connection.stream_frames import decode_response
+from holdfast.connection.http import response_from_http
 from holdfast.connection.transport import NoResponse
-from holdfast.protocol import stream_wire
+from holdfast.protocol import stream_entries, stream_wire
 from holdfast.results.records import parse_event_record
 
 if TYPE_CHECKING:
@@ -40,10 +40,9 @@ class StreamFeed:
 
     async def start_watch(self, prefix: str, after: int | None, seconds: float) -> None:
         """Start the watch and wait until the node reports its starting revision."""
-        window = stream_wire.EVENTS_WINDOW_MAX
         try:
             self._connection.send_watch_message(
-                [stream_wire.WATCH, self._number, prefix, after, window]
+                stream_entries.WatchEntry(self._number, prefix, after)
             )
             await self._wait_for_message(seconds)
         except BaseException:
@@ -54,7 +53,9 @@ class StreamFeed:
         # Grant credit half a window at a time: the node never runs out while the reader waits, and few messages are needed.
         """Return the next batch of events, and grant the node credit for those already consumed."""
         if self._consumed >= stream_wire.EVENTS_WINDOW_MAX // 2:
-            self._connection.send_watch_message([stream_wire.EVENTS, self._number, self._consumed])
+            self._connection.send_watch_message(
+                stream_entries.WatchCreditEntry(self._number, self._consumed)
+            )
             self._consumed = 0
         if self.revision == self._received_revision:
             await self._wait_for_message(seconds)
@@ -74,13 +75,14 @@ class StreamFeed:
         """Handle a message for this watch, or None when the connection has closed."""
         if entry is None:
             self._error = NoResponse(f"the stream to {self._endpoint} ended")
-        elif entry[0] == stream_wire.WATCH:
-            self.revision = self._received_revision = int(entry[2])
-        elif entry[0] == stream_wire.EVENTS:
-            self._events += entry[2]
-            self._received_revision = int(entry[3])
-        elif entry[0] == stream_wire.REFUSED:
-            response = decode_response(entry, None, self._clock.now(), self._endpoint)
+        elif type(entry) is stream_entries.WatchStartedEntry:
+            self.revision = self._received_revision = entry.after
+        elif type(entry) is stream_entries.EventsEntry:
+            self._events += entry.events
+            self._received_revision = entry.revision
+        elif type(entry) is stream_entries.ProblemEntry:
+            now = self._clock.now()
+            response = response_from_http(entry.status, entry.problem, now, self._endpoint)
             self._error = error_from_response(response)
         self._message_arrived.set()
 

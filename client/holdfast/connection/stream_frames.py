@@ -1,85 +1,69 @@
-"""Conversion of typed requests to stream entries, and of stream entries to responses.
+"""Conversion of typed requests to stream entries, and of received frames to responses.
 
-Values are not validated here. A request that its entry cannot represent exactly is sent over plain HTTP, so a field added
+Request values are not validated here. A request that no entry can represent exactly is sent over plain HTTP, so a field added
 to a request type is never dropped.
 """
 
 from __future__ import annotations
 
 import functools
-from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, get_args
 
-from msgspec.structs import fields
+import msgspec
 
 from holdfast.connection.http import response_from_http
 from holdfast.connection.transport import FailedAttempt, NoResponse, Response
-from holdfast.protocol import bodies, stream_wire
-from holdfast.protocol.requests import CloseSessionBody, RenewBody, Request
-from holdfast.results.closed import Checkpoint
-from holdfast.results.granted import GrantResponse, parse_grant_body
-from holdfast.results.locks import MS_PER_SECOND, Previous
+from holdfast.protocol import stream_entries as entries
+from holdfast.protocol.bodies import AcquireBody
+from holdfast.protocol.requests import Request, request_fields
+from holdfast.protocol.stream_entries import Entry as Entry
+from holdfast.protocol.stream_entries import (
+    GrantEntry,
+    ShortAcquireEntry,
+    ShortCompleteEntry,
+    ShortReleaseEntry,
+)
+from holdfast.results.granted import GrantBody, GrantResponse, build_grant_response
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable
 
-Entry = list[Any]
-
-_OPTION_FIELDS: Final = ("mode", "limit", "on_unclean", "delay_ms", "require_clean")
-_get_options: Final = attrgetter(*_OPTION_FIELDS)
-LOCK_OPTION_DEFAULTS: Final = _get_options(bodies.AcquireBody())
-
-_ACQUIRE_FIELDS: Final = ("session", "request_id", "key", "wait_ms", "settled", "owner", "context")
-
-_LAYOUTS: Final[dict[type[Request], tuple[int, tuple[str, ...], str | None]]] = {
-    bodies.OpenSessionBody: (stream_wire.OPEN, ("session", "ttl_ms"), "owner"),
-    RenewBody: (stream_wire.RENEW, ("session",), None),
-    CloseSessionBody: (stream_wire.CLOSE, ("session",), None),
-    bodies.AcquireBody: (stream_wire.ACQUIRE, _ACQUIRE_FIELDS, "attempt"),
-    bodies.ReleaseBody: (stream_wire.RELEASE, ("session", "token"), "outcome"),
-    bodies.CancelBody: (stream_wire.CANCEL, ("session", "request_id"), None),
-    bodies.CompleteBody: (
-        stream_wire.COMPLETE,
-        ("session", "token", "result", "retain_ms"),
-        "keys",
-    ),
-    bodies.CheckpointBody: (stream_wire.CHECKPOINT, ("session", "token", "value"), "number"),
-}
-"""The entry layout by request type: the operation code, the positional fields, and an optional last field.
-
-The last field is sent only when it is set, because older nodes reject the longer entry.
-"""
+# Requests. Entries are built with the call number 0, which the connection replaces.
 
 
 def is_session_request(request: Request) -> bool:
     """Return whether a request concerns a session or its holds, unlike a read or an operator's command."""
-    return type(request) in _LAYOUTS
+    return type(request) in entries.ENTRY_TYPES
 
 
 def encode_request(request: Request) -> Entry | None:
-    """Return the stream entry `[kind, 0, ...]` for a request, or None if the request needs plain HTTP.
-
-    The connection replaces the 0 with the call number.
-    """
-    layout = _LAYOUTS.get(type(request))
-    if layout is None:
+    """Return the shortest stream entry that holds a request, or None if the request needs plain HTTP."""
+    if (layouts := _entry_layouts(request.__class__)) is None:
         return None
-    for name, default in _unsupported_field_defaults(request.__class__):
-        if getattr(request, name) != default:
-            return None
-    kind, positional, optional = layout
-    entry = [kind, 0, *[getattr(request, name) for name in positional]]
-    last = optional and getattr(request, optional)
-    if isinstance(request, bodies.AcquireBody):
+    given = request_fields(request)
+    if isinstance(request, AcquireBody):
         if request.request_id is None or (request.key is None) == (request.keys is None):
             return None
-        if request.key is None:
-            entry[4] = request.keys
-        if (options := _get_options(request)) != LOCK_OPTION_DEFAULTS or last is not None:
-            entry += options
-    if last is not None:
-        entry.append(last)
-    return None if entry[2] is None else entry  # every entry needs a session
+        given["names"] = given.pop("keys" if request.key is None else "key")
+    if given.get("session") is not None:
+        for entry_type, names in layouts:
+            if names.issuperset(given):
+                return entry_type(0, **given)
+    return None
+
+
+@functools.cache
+def _entry_layouts(request_type: type[Request]) -> list[tuple[type[Entry], frozenset[str]]] | None:
+    """Return the entry types of a request with their field names, from the shortest to the longest."""
+    if request_type not in entries.ENTRY_TYPES:
+        return None
+    bases = entries.ENTRY_TYPES[request_type].__mro__
+    types = bases[: bases.index(entries.RequestEntry)]
+    return [
+        (each, frozenset(each.__struct_fields__))
+        for each in reversed(types)
+        if issubclass(each, Entry)
+    ]
 
 
 def acquire_entry(
@@ -92,99 +76,126 @@ def acquire_entry(
     terms: dict[str, Any] | None,
 ) -> Entry | None:
     """Build the entry of an acquire for the fast path, or return None if `terms`, its further fields, need the general path."""
-    names = keys[0] if len(keys) == 1 else keys
-    entry = [
-        stream_wire.ACQUIRE,
-        0,
-        session,
-        request_id,
-        names,
-        wait_ms,
-        settled or None,
-        None,
-        context,
-    ]
-    if terms and (attempt := terms.pop("attempt", None)) is not None:
-        entry += (*LOCK_OPTION_DEFAULTS, attempt)
-    return None if terms else entry
+    names = keys[0] if len(keys) == 1 else list(keys)
+    if not terms:
+        return ShortAcquireEntry(
+            0, session, request_id, names, wait_ms, settled or None, None, context
+        )
+    if len(terms) > 1 or (attempt := terms.get("attempt")) is None:
+        return None
+    return entries.AcquireEntry(
+        0, session, request_id, names, wait_ms, settled or None, None, context, attempt=attempt
+    )
 
 
 def release_entry(session: str, token: int) -> Entry:
     """Build the entry of a clean release for the fast path."""
-    return [stream_wire.RELEASE, 0, session, token]
+    return ShortReleaseEntry(0, session, token)
 
 
 def complete_entry(session: str, token: int, result: str, retain_ms: int) -> Entry:
     """Build the entry that completes all keys of a hold, for the fast path."""
-    return [stream_wire.COMPLETE, 0, session, token, result, retain_ms]
+    return ShortCompleteEntry(0, session, token, result, retain_ms)
+
+
+# Responses
+
+
+class UnreadableEntry(Entry):
+    """A received entry that is malformed, or of a kind that only newer clients know."""
+
+    reason: str
+    is_known_kind: bool
+
+
+class _EntryHead(msgspec.Struct, array_like=True):
+    kind: Any
+    call: int
+
+
+_decode_one_entry: Final = msgspec.msgpack.Decoder(entries.AnyNodeEntry).decode
+_decode_entries: Final = msgspec.msgpack.Decoder(list[entries.AnyNodeEntry]).decode
+_KNOWN_KINDS: Final = [each.__struct_config__.tag for each in get_args(entries.AnyNodeEntry)]
+
+
+def decode_frame(data: bytes | bytearray | memoryview) -> list[Entry]:
+    """Decode a node's frame. Raises `ValueError` unless it is an array of entries."""
+    try:
+        try:
+            return _decode_entries(data)  # type: ignore[return-value]  # lists are invariant
+        except msgspec.ValidationError:
+            return list(map(_decode_entry, msgspec.msgpack.decode(data, type=list[msgspec.Raw])))
+    except RecursionError as error:
+        raise ValueError("the frame is nested too deeply") from error
+
+
+def _decode_entry(raw: msgspec.Raw) -> Entry:
+    try:
+        entry: Entry = _decode_one_entry(raw)
+    except msgspec.ValidationError as error:
+        head = msgspec.msgpack.decode(raw, type=_EntryHead)
+        return UnreadableEntry(head.call, str(error), head.kind in _KNOWN_KINDS)
+    return entry
+
+
+_ACKNOWLEDGEMENTS: Final[dict[type[Entry], type[Entry]]] = {
+    ShortReleaseEntry: entries.ReleasedEntry,
+    ShortCompleteEntry: entries.CompletedEntry,
+}
 
 
 def is_acknowledgement(response: object, request: Entry) -> bool:
-    """Return whether the outcome of a call on the fast path reports its success."""
-    return isinstance(response, list) and response[0] == request[0]
+    """Return whether the outcome of a release or completion on the fast path reports its success."""
+    return type(response) is _ACKNOWLEDGEMENTS[type(request)]
 
 
-@functools.cache
-def _unsupported_field_defaults(request_type: type[Request]) -> list[tuple[str, object]]:
-    """Return the name and default of each request field that has no position in the stream entry."""
-    kind, positional, optional = _LAYOUTS[request_type]
-    encoded = {*positional, optional}
-    if kind == stream_wire.ACQUIRE:
-        encoded |= {"keys", *_OPTION_FIELDS}
-    return [(each.name, each.default) for each in fields(request_type) if each.name not in encoded]
-
-
-def decode_response(
-    entry: Entry, request: Request | None, sent_at: float, endpoint: str
-) -> Response:
-    """Convert a stream entry to the response that the same request would get over HTTP.
-
-    A malformed entry raises `ValueError`, `LookupError`, `TypeError` or `AttributeError`.
-    """
-    if entry[0] == stream_wire.REFUSED:
-        return response_from_http(int(entry[2]), dict(entry[3]), sent_at, endpoint)
-    return Response(_RESPONSE_DECODERS[entry[0]](entry, request), sent_at, endpoint)
+_BODY_BUILDERS: Final[dict[type[Entry], Callable[[Any, Any], Any]]] = {
+    GrantEntry: lambda entry, request: GrantBody(
+        entry, tuple(request.keys or (request.key,)), request.mode, request.limit, request.session
+    ),
+    entries.ReleasedEntry: lambda entry, _: {"released": True},
+    entries.CancelledEntry: lambda entry, _: {"released": entry.released},
+    entries.CompletedEntry: lambda entry, _: {
+        "completed": True,
+        "remaining_ms": entry.remaining_ms,
+    },
+    entries.CheckpointedEntry: lambda entry, _: {"written": True},
+    entries.RenewedEntry: lambda entry, _: {
+        "remaining_ms": entry.remaining_ms,
+        "forced": list(entry.forced),
+    },
+    entries.SessionClosedEntry: lambda entry, _: {"released": list(entry.released)},
+    entries.SessionOpenedEntry: lambda entry, request: {
+        "session": request.session,
+        "ttl_ms": entry.ttl_ms,
+        "remaining_ms": entry.remaining_ms,
+    },
+}
 
 
 def decode_outcome(
     entry: Entry, request: Request | None, sent_at: float, endpoint: str
 ) -> Response | FailedAttempt:
-    """Convert a stream entry to a response, or to a failed attempt if it is malformed."""
+    """Convert an entry to the response that the same request would get over HTTP, or to a failure if it is malformed."""
+    if type(entry) is entries.ProblemEntry:
+        return response_from_http(entry.status, entry.problem, sent_at, endpoint)
+    if type(entry) is UnreadableEntry:
+        return _unreadable_response_failure(endpoint, ValueError(entry.reason))
     try:
-        return decode_response(entry, request, sent_at, endpoint)
-    except (AttributeError, ValueError, LookupError, TypeError) as error:
+        return Response(_BODY_BUILDERS[type(entry)](entry, request), sent_at, endpoint)
+    except (KeyError, AttributeError) as error:  # the response to another kind of request
         return _unreadable_response_failure(endpoint, error)
 
 
 def decode_acquire_outcome(
     entry: Entry, keys: tuple[str, ...], session: str, sent_at: float, endpoint: str
 ) -> GrantResponse | Response | FailedAttempt:
-    """Convert the response to an exclusive acquire. The grant of a single key needs no response body in between."""
-    if entry[0] != stream_wire.ACQUIRE:
+    """Convert the response to an exclusive acquire on the fast path."""
+    if type(entry) is not GrantEntry:
         return decode_outcome(entry, None, sent_at, endpoint)
     try:
-        if len(keys) > 1:
-            request = bodies.AcquireBody(keys=list(keys), session=session)
-            return parse_grant_body(sent_at, _decode_grant(entry, request))
-        (key,) = keys
-        # Fields that a newer node adds at the end are ignored.
-        token, remaining_ms, fence, horizon, (previous,) = entry[2:7]
-        checkpoint = entry[7][0] if len(entry) > 7 and entry[7] else None
-        parts = (
-            sent_at,
-            remaining_ms / MS_PER_SECOND,
-            int(token),
-            {key: int(fence)},
-            keys,
-            "exclusive",
-            {key: None if previous is None else Previous(*previous[:5])},
-            horizon,
-            {key: None if checkpoint is None else Checkpoint(*checkpoint[:2])},
-            None,
-            entry[8] if len(entry) > 8 else None,
-        )
-        return tuple.__new__(GrantResponse, parts)  # skips the Python-level constructor
-    except (AttributeError, ValueError, LookupError, TypeError) as error:
+        return build_grant_response(sent_at, entry, keys, "exclusive", None)
+    except ValueError as error:
         return _unreadable_response_failure(endpoint, error)
 
 
@@ -192,67 +203,3 @@ def _unreadable_response_failure(endpoint: str, error: Exception) -> FailedAttem
     unreadable = NoResponse(f"{endpoint} sent a response that cannot be read")
     unreadable.__cause__ = error
     return FailedAttempt(endpoint, unreadable)
-
-
-def _decode_grant(entry: Entry, request: bodies.AcquireBody) -> Mapping[str, Any]:
-    _, _, token, remaining_ms, fence, horizon, previous, *rest = entry
-    keys = list(request.keys or ()) if request.key is None else [request.key]
-    checkpoints = rest[0] if rest and rest[0] else [None] * len(keys)
-    response = {
-        "token": token,
-        "fence": dict(zip(keys, fence, strict=True)) if isinstance(fence, list) else fence,
-        "keys": keys,
-        "mode": request.mode,
-        "session": request.session,
-        "remaining_ms": remaining_ms,
-        "previous": _decode_values_by_key(keys, previous, _decode_previous_hold),
-        "previous_horizon": horizon,
-        "checkpoint": _decode_values_by_key(keys, checkpoints, _decode_checkpoint),
-    }
-    if request.limit is not None:
-        response["limit"] = request.limit
-    if len(rest) > 1:
-        response["recovering"] = rest[1]
-    return response
-
-
-def _decode_values_by_key(keys: list[str], values: list[Any], decode: Callable[[Any], Any]) -> Any:
-    if len(keys) == len(values) == 1:
-        return decode(values[0])
-    return dict(zip(keys, map(decode, values), strict=True))
-
-
-def _decode_previous_hold(values: list[Any] | None) -> dict[str, Any] | None:
-    if values is None:
-        return None
-    token, ended, *more = values
-    previous = {"token": token, "ended": ended}
-    if more:
-        floor, resolved, *rest = more
-        if floor is not None:
-            previous["floor"] = floor
-        if resolved:
-            previous["resolved"] = True
-        if rest and rest[0]:
-            previous["failed"] = True
-    return previous
-
-
-def _decode_checkpoint(values: list[Any] | None) -> dict[str, Any] | None:
-    return None if values is None else {"token": values[0], "value": values[1]}
-
-
-_RESPONSE_DECODERS: Final[dict[int, Callable[[Entry, Any], Mapping[str, Any]]]] = {
-    stream_wire.ACQUIRE: _decode_grant,
-    stream_wire.RELEASE: lambda entry, _: {"released": True},
-    stream_wire.CANCEL: lambda entry, _: {"released": entry[2]},
-    stream_wire.COMPLETE: lambda entry, _: {"completed": True, "remaining_ms": entry[2]},
-    stream_wire.CHECKPOINT: lambda entry, _: {"written": True},
-    stream_wire.RENEW: lambda entry, _: {"remaining_ms": entry[2], "forced": entry[3]},
-    stream_wire.CLOSE: lambda entry, _: {"released": entry[2]},
-    stream_wire.OPEN: lambda entry, request: {
-        "session": request.session,
-        "ttl_ms": entry[2],
-        "remaining_ms": entry[3],
-    },
-}

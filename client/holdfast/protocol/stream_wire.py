@@ -1,6 +1,6 @@
-"""Message types and limits of the WebSocket stream (`GET /v1/stream`), shared by client and server.
+"""Entry tags and limits of the WebSocket stream (`GET /v1/stream`), shared by client and server.
 
-A request and its success response have the same type number. docs/reference/stream.md describes the protocol.
+A request and its success response have the same tag. `stream_entries.py` defines the entries.
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ STREAM_PATH: Final = f"{wire.API_PREFIX}/stream"
 STREAM_VERSION: Final = 1
 
 HELLO: Final = 0
-"""The type of the first message that a node sends on a stream."""
 OPEN: Final = 1
 RENEW: Final = 2
 CLOSE: Final = 3
@@ -23,24 +22,13 @@ CANCEL: Final = 6
 COMPLETE: Final = 7
 CHECKPOINT: Final = 8
 REFUSED: Final = 9
-"""The response type for an operation that failed or has an unknown outcome, with the HTTP status and problem."""
 ENDED: Final = 10
-"""The type of the notification that a session of this connection has ended, with all its holds."""
 FORCED: Final = 11
-"""The type of the notification that an operator force-released holds of a session of this connection."""
-
 WATCH: Final = 12
-"""The request type that subscribes to lock events. The response gives the starting revision."""
 EVENTS: Final = 13
-"""The message type that carries lock events from the node, or flow-control credit from the client."""
 UNWATCH: Final = 14
-"""The request type that cancels a subscription to lock events."""
-
 LEADER: Final = 15
-"""The type of the notification that gives the name and URL of a new leader."""
-
 MEMBERS: Final = 16
-"""The type of the notification that gives the URLs of all nodes after a membership change."""
 
 EVENTS_WINDOW_MAX: Final = 1_024
 """The maximum number of in-flight events per watch. Later events wait in the event log."""

@@ -15,10 +15,11 @@ from holdfast import table, wire
 from holdfast.connection.transport import NoResponse, Response
 from holdfast.errors import ClientClosed, Unsuitable
 from holdfast.protocol import bodies, operations
-from holdfast.protocol.calls import CALLS_BY_TYPE, check_field_types
+from holdfast.protocol.calls import CALLS_BY_TYPE, WriteCallDefinition, check_field_types
 from holdfast.protocol.problems import Problem, bad_request
 from holdfast.protocol.requests import StatusBody
 from holdfast.protocol.views import ClosedPage, LockPage, LockState, build_closed_key_view
+from holdfast.results.granted import GrantBody
 from holdfast.stores.base import DoneResult, OnceResultStore, Refusal, Store, StoreAcquireRequest
 from holdfast.table.operations import CompleteKeys, ReleaseWithOutcome, Resolve, ResolveDone
 from holdfast.table.outcomes import Completed, Resolved
@@ -28,6 +29,8 @@ if TYPE_CHECKING:
     from holdfast.runtime.clock import Clock
 
 log = logging.getLogger("holdfast")
+
+ResponseBody = msgspec.Struct | GrantBody | dict[str, Any]
 
 LIMITS: Final = table.Limits()
 
@@ -64,7 +67,7 @@ class StoreTransport:
             return problem_response(problem, sent_at, endpoint)
         except TimeoutError as error:
             raise NoResponse(f"{endpoint} did not respond within {seconds:.3g} s") from error
-        return Response(msgspec.to_builtins(body), sent_at, endpoint)
+        return success_response(body, sent_at, endpoint)
 
     async def aclose(self) -> None:
         """Close the store's connections."""
@@ -72,11 +75,10 @@ class StoreTransport:
             self._is_closed = True
             await self._store.aclose()
 
-    async def _dispatch_request(self, request: Request) -> msgspec.Struct | dict[str, Any]:
+    async def _dispatch_request(self, request: Request) -> ResponseBody:
         if (call := CALLS_BY_TYPE.get(type(request))) is not None:
-            return call.answer(
-                await self._run_operation(call.operation(request, _raise_session_required, LIMITS))
-            )
+            operation = call.operation(request, _raise_session_required, LIMITS)
+            return build_outcome_body(call, await self._run_operation(operation))
         match request:
             case bodies.ReadLocksBody():
                 return await self._read_locks(request)
@@ -185,6 +187,20 @@ class StoreTransport:
 
     def _raise_unsupported(self, limitation: str) -> NoReturn:
         raise Unsuitable(f"{self._store.name} {limitation}. {FULL_STORES_HINT}.")
+
+
+def build_outcome_body(call: WriteCallDefinition, outcome: table.Outcome) -> ResponseBody:
+    """Build the response body for a successful outcome. A grant reaches the session without conversion."""
+    if type(outcome) is table.Granted:
+        return GrantBody(outcome, outcome.keys, outcome.mode, outcome.limit, outcome.session)
+    return call.answer(outcome)
+
+
+def success_response(body: ResponseBody, sent_at: float, endpoint: str) -> Response:
+    """Convert a response body to the response that a transport returns."""
+    return Response(
+        body if type(body) is GrantBody else msgspec.to_builtins(body), sent_at, endpoint
+    )
 
 
 def problem_response(problem: Problem, sent_at: float, endpoint: str) -> Response:

@@ -13,7 +13,6 @@ import json
 import math
 from typing import TYPE_CHECKING, Any
 
-import msgpack
 import msgspec
 
 from holdfast.client import Ports, Settings
@@ -95,15 +94,17 @@ class SimTransport:
         }
         entry = stream_frames.encode_request(type(request)(**body))
         if entry is not None:
-            entry[1] = NUMBER
+            entry.call = NUMBER
         sent_at = self._clock.now()
-        packed = json.dumps(body).encode() if entry is None else msgpack.packb([entry])
+        packed = json.dumps(body).encode() if entry is None else msgspec.msgpack.encode([entry])
         told = await self.ask(endpoint, packed, seconds, is_frame=entry is not None)
         if entry is None:
             status, answer = msgspec.json.decode(told)
         else:
-            [answered] = msgpack.unpackb(told)
-            decoded = stream_frames.decode_response(answered, request, sent_at, endpoint)
+            [answered] = stream_frames.decode_frame(told)
+            decoded = stream_frames.decode_outcome(answered, request, sent_at, endpoint)
+            if not isinstance(decoded, Response):
+                raise AssertionError(f"{endpoint} sent an unreadable entry: {answered}")
             translated = self._translated(decoded.body)
             return Response(translated, self.sent(sent_at), endpoint, decoded.code)
         return response_from_http(status, self._translated(answer), self.sent(sent_at), endpoint)

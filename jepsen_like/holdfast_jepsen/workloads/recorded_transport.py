@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, cast
+
+from msgspec.structs import asdict
 
 from holdfast.connection.transport import (
     FailedAttempt,
@@ -10,7 +12,7 @@ from holdfast.connection.transport import (
     LeaderAwareTransport,
     PushTransport,
 )
-from holdfast.protocol import bodies, stream_wire
+from holdfast.protocol.stream_entries import ENTRY_TYPES, Entry
 
 if TYPE_CHECKING:
     import asyncio
@@ -19,21 +21,9 @@ if TYPE_CHECKING:
     from holdfast.connection.endpoints import Endpoints
     from holdfast.connection.pending_call import PendingCall
     from holdfast.connection.stream_connection import StreamConnection
-    from holdfast.connection.stream_frames import Entry
     from holdfast.connection.transport import Response, Transport
     from holdfast.protocol.requests import Request
     from holdfast_jepsen.workloads.recorder import Recorder
-
-ACQUIRE_FIELDS: Final = (
-    "session", "request_id", "key", "wait_ms", "settled", "owner", "context",
-    "mode", "limit", "on_unclean", "delay_ms", "require_clean", "attempt",
-)  # fmt: skip
-FAST_PATH_CALLS: Final = {
-    stream_wire.ACQUIRE: (bodies.AcquireBody, ACQUIRE_FIELDS),
-    stream_wire.RELEASE: (bodies.ReleaseBody, ("session", "token")),
-    stream_wire.COMPLETE: (bodies.CompleteBody, ("session", "token", "result", "retain_ms")),
-}
-"""The request type and the field names of each kind of entry that the fast path sends."""
 
 
 class RecordedTransport:
@@ -118,7 +108,7 @@ class _RecordedStream:
             if future is not call.future:  # the call is slow, and stays open under a new future
                 call.future.add_done_callback(record)
                 return
-            if isinstance(result, list):
+            if isinstance(result, Entry):
                 result = call.decode_outcome(result, request)
             finish(result.error if isinstance(result, FailedAttempt) else result)
 
@@ -127,10 +117,10 @@ class _RecordedStream:
 
 
 def _decode_request(entry: Entry) -> Request:
-    request_type, fields = FAST_PATH_CALLS[entry[0]]
-    named = zip(fields[: len(entry) - 2], entry[2:], strict=True)
-    body = {name: value for name, value in named if value is not None}
-    if isinstance(body.get("key"), tuple):
-        body["keys"] = list(body.pop("key"))
-    request: Request = request_type(**body)
-    return request
+    """Return the request from which the fast path has built an entry."""
+    fields = asdict(entry)
+    del fields["call"]
+    if (names := fields.pop("names", None)) is not None:
+        fields["key" if isinstance(names, str) else "keys"] = names
+    (request_type,) = (body for body, each in ENTRY_TYPES.items() if issubclass(each, type(entry)))
+    return request_type(**fields)

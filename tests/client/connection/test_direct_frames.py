@@ -14,7 +14,9 @@ from websockets.protocol import Protocol, Side
 from websockets.server import ServerProtocol
 
 from holdfast.blocking import direct_stream
+from holdfast.connection.stream_frames import release_entry
 from holdfast.protocol import stream_wire
+from holdfast.protocol.stream_entries import SessionEndedEntry
 from holdfast.settings import Settings
 
 PUSH = Frame(Opcode.BINARY, msgspec.msgpack.encode([[stream_wire.LEADER, 0, "n1", "x"]]))
@@ -57,7 +59,8 @@ def open_stream():
 
 
 def response(number, size=0):
-    return Frame(Opcode.BINARY, msgspec.msgpack.encode([[stream_wire.RELEASE, number, "x" * size]]))
+    """Return a frame for a call. Its kind does not matter here, but has a text of any size."""
+    return Frame(Opcode.BINARY, msgspec.msgpack.encode([SessionEndedEntry(number, "x" * size)]))
 
 
 def test_the_handshake_has_the_path_and_the_credential_and_is_never_logged(caplog):
@@ -96,11 +99,7 @@ def test_each_call_gets_its_response_however_the_bytes_are_cut(calls):
         socket.reads = [data[start:end] for start, end in itertools.pairwise(edges)]
         socket.reads[-1] += push[:following]
         rest = push[following:] if following else b""
-        assert stream.exchange([stream_wire.RELEASE, 0]) == [
-            stream_wire.RELEASE,
-            number,
-            "x" * size,
-        ]
+        assert stream.exchange(release_entry("s", 1)) == SessionEndedEntry(number, "x" * size)
     pongs = [each for each in socket.received[1:] if each.opcode is Opcode.PONG]
     assert len(pongs) == sum(call[0].count(PING) for call in calls)
 
@@ -108,9 +107,9 @@ def test_each_call_gets_its_response_however_the_bytes_are_cut(calls):
 def test_a_usual_response_takes_the_fast_path(monkeypatch):
     stream, socket = open_stream()
     socket.reads = [response(number).serialize(mask=False) for number in (1, 2)]
-    assert stream.exchange([stream_wire.RELEASE, 0])
+    assert stream.exchange(release_entry("s", 1))
     monkeypatch.delattr(direct_stream.DirectStream, "_parse_frames")
-    assert stream.exchange([stream_wire.RELEASE, 0])
+    assert stream.exchange(release_entry("s", 1))
 
 
 @pytest.mark.parametrize(
@@ -119,5 +118,5 @@ def test_a_usual_response_takes_the_fast_path(monkeypatch):
 def test_a_closed_or_malformed_stream_gives_no_response(data):
     stream, socket = open_stream()
     socket.reads = [response(1).serialize(mask=False), data]
-    assert stream.exchange([stream_wire.RELEASE, 0])
-    assert stream.exchange([stream_wire.RELEASE, 0]) is None
+    assert stream.exchange(release_entry("s", 1))
+    assert stream.exchange(release_entry("s", 1)) is None

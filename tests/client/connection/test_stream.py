@@ -27,6 +27,7 @@ from holdfast.connection.transport import NoResponse, NotSent, Response
 from holdfast.protocol import bodies
 from holdfast.protocol import stream_wire as numbers
 from holdfast.protocol.requests import Request
+from holdfast.protocol.stream_entries import RenewSessionEntry
 from holdfast.runtime.clock import BootClock
 from holdfast_jepsen.raw_calls import build_request
 
@@ -897,10 +898,20 @@ async def test_a_slow_call_of_the_fast_path_wakes_its_caller_and_stays_open(
     node = await serve(Node())
     await transport.send_once(node.url, renewal(), seconds=50)
     node.answer = lambda entry: None
-    call = transport.connections[node.url].try_queue_request([numbers.RENEW, 0, SESSION], 50)
+    call = transport.connections[node.url].try_queue_request(RenewSessionEntry(0, SESSION), 50)
     assert call.decode_outcome(await call.future) is call
     await node.push([numbers.RENEW, call.number, 7, []])
     assert (await call.wait_for_outcome(renewal())).body["remaining_ms"] == 7
+
+
+async def test_malformed_notification_closes_the_connection(serve, transport):
+    """It may have reported a lost lock, so it is not skipped like an entry of an unknown kind."""
+    node = await serve(Node(answer=lambda entry: None))
+    asked = asyncio.ensure_future(transport.send_once(node.url, acquiring(1), seconds=50))
+    await asyncio.wait_for(node.heard.wait(), 50)
+    await node.push([numbers.FORCED, 0, SESSION])
+    with pytest.raises(NoResponse, match="malformed entry"):
+        await asked
 
 
 async def test_a_probe_needs_a_frame_on_the_stream_itself(serve, transport):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
+from holdfast.protocol import stream_entries
 from holdfast.protocol.calls import CALLS
 from holdfast.protocol.problems import Problem
 from holdfast.table import Limits
@@ -18,7 +19,7 @@ def test_an_entry_has_every_field_of_its_request_body(entry, route):
     expected = {field.name: field for field in msgspec.structs.fields(body)}
     actual = {field.name: field for field in msgspec.structs.fields(entry)}
     del actual["call"]
-    if entry is frames.AcquireEntry:
+    if entry is stream_entries.AcquireEntry:
         # `names` replaces `key` and `keys`, and the stream has no implicit sessions.
         del actual["names"], expected["key"], expected["keys"], expected["ttl_ms"]
     assert actual.keys() == expected.keys()
@@ -28,4 +29,4 @@ def test_an_entry_has_every_field_of_its_request_body(entry, route):
 
 def test_an_invalid_token_is_rejected():
     with pytest.raises(Problem, match="token"):
-        frames.build_operation(frames.ReleaseEntry(1, "s" * 32, 0), Limits())
+        frames.build_operation(stream_entries.ReleaseEntry(1, "s" * 32, 0), Limits())

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import aiohttp
 import msgpack
+import msgspec
 import pytest
 
 from holdfast.connection import stream_frames
@@ -173,8 +174,8 @@ async def test_a_refusal_is_the_problem_of_the_plain_call(caller, peer, path, bo
     plain = await caller.post(path, body)
     entry = stream_frames.encode_request(build_request(path, body))
     assert entry is not None
-    entry[1] = 5
-    await peer.say([numbers.RENEW, 4, SESSION], entry)
+    entry.call = 5
+    await peer.say([numbers.RENEW, 4, SESSION], msgspec.to_builtins(entry))
     answers = {answer[1]: answer for answer in (await peer.hear(), await peer.hear())}
     assert answers[4][0] == numbers.RENEW
     kind, _, status, problem = answers[5]

@@ -6,6 +6,7 @@ import asyncio
 import gc
 from typing import TYPE_CHECKING, Any
 
+import msgspec
 import pytest
 
 import holdfast
@@ -188,7 +189,7 @@ async def test_an_older_node_is_watched_by_a_request(caller, node, monkeypatch):
     hello = frames.build_greeting
 
     def older(*of: Any) -> list[Any]:
-        kind, call, told = hello(*of)
+        kind, call, told = msgspec.to_builtins(hello(*of))
         del told["heartbeat_ms"]
         return [kind, call, told]
 

@@ -39,7 +39,13 @@ from holdfast.protocol.watching import validate_start_revision
 from holdfast.stores.base import WAITERS_SHOWN_MAX, session_ref
 from holdfast.stores.memory.feed import ExportStream, MemoryFeed
 from holdfast.stores.memory.node import NODE_NAME, ExpiryTimer, MemoryNode, QueuedAcquire
-from holdfast.stores.transport import problem_response, single_node_status
+from holdfast.stores.transport import (
+    ResponseBody,
+    build_outcome_body,
+    problem_response,
+    single_node_status,
+    success_response,
+)
 from holdfast.wire import Code
 
 if TYPE_CHECKING:
@@ -79,7 +85,7 @@ class MemoryTransport:
             return problem_response(problem, sent_at, endpoint)
         except TimeoutError as error:
             raise NoResponse(f"{endpoint} did not respond within {seconds:.3g} s") from error
-        return Response(msgspec.to_builtins(body), sent_at, endpoint)
+        return success_response(body, sent_at, endpoint)
 
     async def open_feed(
         self, endpoint: str, prefix: str, after: int | None, *, seconds: float
@@ -120,7 +126,7 @@ class MemoryTransport:
 
     async def _execute_write(
         self, call: WriteCallDefinition, request: Request, seconds: float
-    ) -> msgspec.Struct:
+    ) -> ResponseBody:
         """Submit a request that changes the table and await its result; may raise `Problem` or `TimeoutError`."""
         node = self._node
         outcome = node.submit(call.operation(request, _new_session_id, node.limits))
@@ -129,7 +135,7 @@ class MemoryTransport:
                 with self._expiry_timer:
                     outcome = await node.wait_for_outcome(outcome)
         if isinstance(outcome, call.success):
-            return call.answer(outcome)
+            return build_outcome_body(call, outcome)
         raise problem_for_outcome(outcome, session_ref)
 
     async def _execute_read(self, request: Request) -> msgspec.Struct | dict[str, Any]:

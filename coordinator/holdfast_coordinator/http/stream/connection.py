@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from aiohttp import WSMsgType, web
 from msgspec.structs import replace
 
-from holdfast.protocol import fields, stream_wire
+from holdfast.protocol import fields, stream_entries, stream_wire
 from holdfast.protocol.problems import Problem, bad_request
 from holdfast.table.operations import Acquire, CloseSession, RenewSession
 from holdfast.table.outcomes import Granted, Outcome, Renewed
@@ -40,7 +40,6 @@ from holdfast_coordinator.http.stream.watch import EventWatch
 from holdfast_coordinator.node.types import Submission
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
     from typing import Any
 
     from holdfast.table import Machine
@@ -250,14 +249,18 @@ class StreamConnection:
         return True
 
     def _dispatch_entry(
-        self, entry: frames.AnyEntry | frames.InvalidEntry, machine: Machine, *, has_room: bool
+        self,
+        entry: stream_entries.AnyRequestEntry | frames.InvalidEntry,
+        machine: Machine,
+        *,
+        has_room: bool,
     ) -> Operation | None:
         """Return the operation to submit for a frame entry, or None if the entry was rejected or controls a watch."""
         if isinstance(entry, frames.InvalidEntry):
             self._reject_entry(entry.call, entry.problem)
             return None
         try:
-            if isinstance(entry, frames.WatchControlEntry):
+            if isinstance(entry, stream_entries.WatchControlEntry):
                 self._handle_watch_entry(entry)
             elif has_room:
                 return self._authorize_operation(entry, machine)
@@ -268,7 +271,9 @@ class StreamConnection:
             self._reject_entry(entry.call, problem)
         return None
 
-    def _authorize_operation(self, entry: frames.AnyOperationEntry, machine: Machine) -> Operation:
+    def _authorize_operation(
+        self, entry: stream_entries.AnyOperationEntry, machine: Machine
+    ) -> Operation:
         """Authorize, validate and rate-limit a frame entry, and return its lock table operation.
 
         Raises:
@@ -342,7 +347,7 @@ class StreamConnection:
         self._shared.context.metrics.count_rejected(problem.code.value, problem.limit)
         self.queue_entry(frames.build_error_entry(call, problem))
 
-    def queue_entry(self, entry: Sequence[Any]) -> None:
+    def queue_entry(self, entry: stream_entries.Entry) -> None:
         """Append an entry to the next outgoing frame, preserving the order of responses."""
         if self.succeeded:
             self._queue_success_responses()
@@ -376,14 +381,14 @@ class StreamConnection:
 
     # Event watches
 
-    def _handle_watch_entry(self, entry: frames.AnyWatchEntry) -> None:
+    def _handle_watch_entry(self, entry: stream_entries.AnyWatchEntry) -> None:
         """Start an event watch, extend its flow-control window or cancel it, as the entry requests.
 
         Raises:
             Problem: The entry is invalid, forbidden or exceeds a limit.
         """
         known = self._watches.get(entry.call)
-        if isinstance(entry, frames.WatchEntry):
+        if isinstance(entry, stream_entries.WatchEntry):
             if known is not None:
                 raise bad_request(
                     "call", "is already used by another watch; choose a new call number"
@@ -400,13 +405,13 @@ class StreamConnection:
             task = asyncio.get_running_loop().create_task(watch.run(), name="stream: watch")
             self._watches[entry.call] = watch, task
             task.add_done_callback(partial(self._on_watch_ended, entry.call))
-        elif isinstance(entry, frames.WatchCreditEntry):
+        elif isinstance(entry, stream_entries.WatchCreditEntry):
             if known is not None:  # otherwise the watch has just ended
                 known[0].add_credit(entry.count)
         else:
             if known is not None:
                 known[1].cancel()
-            self.queue_entry((stream_wire.UNWATCH, entry.call))
+            self.queue_entry(stream_entries.WatchEndedEntry(entry.call))
 
     def _on_watch_ended(self, call: int, _: asyncio.Task[None]) -> None:
         self._shared.watchers.unregister()
@@ -432,11 +437,11 @@ class StreamConnection:
         for name, tracked in sessions:
             if machine.has_session_ended(tracked.session):
                 del self._sessions[name]
-                self.queue_entry((stream_wire.ENDED, 0, name))
+                self.queue_entry(stream_entries.SessionEndedEntry(0, name))
                 continue
             tokens = machine.unacknowledged_forced_tokens(tracked.session)
             if not tracked.forced.issuperset(tokens):
-                self.queue_entry((stream_wire.FORCED, 0, name, tuple(tokens)))
+                self.queue_entry(stream_entries.HoldsForcedEntry(0, name, tuple(tokens)))
             self._sessions[name] = _TrackedSession(tracked.session, frozenset(tokens))
         return len(sessions) + 1
 

@@ -15,15 +15,16 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 from holdfast.protocol import fields, stream_wire
 from holdfast.protocol.history_views import build_event_view
 from holdfast.protocol.problems import Problem
+from holdfast.protocol.stream_entries import EventsEntry, WatchStartedEntry
 from holdfast.protocol.watching import events_dropped_problem
 from holdfast.table.event_log import NoLongerKept
 from holdfast_coordinator.http.routes.events import resolve_start_revision
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Sequence
+    from collections.abc import Awaitable
 
+    from holdfast.protocol.stream_entries import Entry, WatchEntry
     from holdfast_coordinator.http.routes.handler_context import HandlerContext
-    from holdfast_coordinator.http.stream.frames import WatchEntry
     from holdfast_coordinator.http.stream.watchers import WatcherRegistry
 
 EVENTS_PER_ENTRY_MAX: Final = 32
@@ -33,7 +34,7 @@ EVENTS_PER_ENTRY_MAX: Final = 32
 class WatchConnection(Protocol):
     """The connection through which a watch sends events to its client."""
 
-    def queue_entry(self, entry: Sequence[Any]) -> None:
+    def queue_entry(self, entry: Entry) -> None:
         """Append an entry to the next outgoing frame."""
 
     def queue_error(self, call: int, problem: Problem) -> None:
@@ -87,7 +88,7 @@ class EventWatch:
         try:
             after = await resolve_start_revision(self._context, self._after)
             first = (await self._context.node.readable_table()).event_log.first_revision
-            self._queue_entry_and_reset_heartbeat((stream_wire.WATCH, self.call, after, first))
+            self._queue_entry_and_reset_heartbeat(WatchStartedEntry(self.call, after, first))
             self._count_termination(await self._stream_events(after))
         except Problem as problem:
             self._connection.queue_error(self.call, problem)
@@ -129,7 +130,7 @@ class EventWatch:
     async def _send_events(self, events: list[Any], revision: int) -> bool:
         """Send a batch of events or a due heartbeat, then wait for credit; return False if the connection was aborted."""
         if events or asyncio.get_running_loop().time() >= self._next_heartbeat_at:
-            self._queue_entry_and_reset_heartbeat((stream_wire.EVENTS, self.call, events, revision))
+            self._queue_entry_and_reset_heartbeat(EventsEntry(self.call, events, revision))
             if not await self._connection.wait_until_writable():
                 return False
         while self._credit == 0:
@@ -137,7 +138,7 @@ class EventWatch:
             await self._has_credit.wait()
         return True
 
-    def _queue_entry_and_reset_heartbeat(self, entry: Sequence[Any]) -> None:
+    def _queue_entry_and_reset_heartbeat(self, entry: Entry) -> None:
         self._connection.queue_entry(entry)
         self._next_heartbeat_at = asyncio.get_running_loop().time() + self._heartbeat_seconds
 

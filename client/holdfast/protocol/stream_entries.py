@@ -1,0 +1,352 @@
+"""The layout of every stream entry, for client and server. docs/reference/stream.md describes the protocol.
+
+An entry is a msgpack array: its tag, and then its fields in order. A field may only be appended, and needs a default.
+
+msgspec encodes all fields, but older peers reject or misread an entry that is longer than they know. So appended fields
+belong in a subclass: a sender uses the shortest class that holds its values, and a receiver decodes the longest.
+"""
+
+from __future__ import annotations
+
+from typing import Any, ClassVar, Final, Literal
+
+from msgspec import Struct
+
+from holdfast.protocol import bodies, requests, stream_wire
+from holdfast.wire import ReleaseOutcome
+
+
+class Entry(Struct, array_like=True, gc=False):
+    """One item of a frame. The client chooses `call` and the response echoes it; it is 0 in an entry that a node pushes."""
+
+    call: int
+
+
+# Requests. Their fields have the names of the HTTP request bodies, so that both share one validator.
+
+
+class RequestEntry(Entry, forbid_unknown_fields=True):
+    """An entry from a client. A node refuses unknown fields, whereas a client ignores them."""
+
+
+class OpenSessionEntry(RequestEntry, tag=stream_wire.OPEN):
+    """A request to open a session."""
+
+    session: str
+    ttl_ms: int
+    owner: str | None = None
+
+
+class RenewSessionEntry(RequestEntry, tag=stream_wire.RENEW):
+    """A request to renew a session's lease."""
+
+    session: str
+
+
+class CloseSessionEntry(RequestEntry, tag=stream_wire.CLOSE):
+    """A request to close a session and release its locks."""
+
+    session: str
+
+
+class ShortAcquireEntry(RequestEntry, tag=stream_wire.ACQUIRE):
+    """A request for an exclusive lock on `names`, which is one key or a list of keys."""
+
+    session: str
+    request_id: int | str
+    names: str | list[str]
+    wait_ms: int = 0
+    settled: int | None = None
+    owner: str | None = None
+    context: str | None = None
+
+    ttl_ms: ClassVar[None] = None
+    """Always None: the stream has no implicit sessions, because their acquires cannot be retried by request id."""
+
+    @property
+    def key(self) -> str | None:
+        """The requested lock key, or None if the request has a list of keys."""
+        return self.names if isinstance(self.names, str) else None
+
+    @property
+    def keys(self) -> list[str] | None:
+        """The requested list of lock keys, or None if the request has a single key."""
+        return None if isinstance(self.names, str) else self.names
+
+
+class AcquireWithOptionsEntry(ShortAcquireEntry):
+    """An acquire with a mode, or a policy for unclean ends."""
+
+    mode: Literal["exclusive", "shared"] = "exclusive"
+    limit: int | None = None
+    on_unclean: Literal["grant", "delay", "refuse"] = "grant"
+    delay_ms: int | None = None
+    require_clean: bool = False
+
+
+class AcquireEntry(AcquireWithOptionsEntry):
+    """An acquire that may be an attempt of `once`."""
+
+    attempt: bodies.OnceAttemptBody | None = None
+
+
+class ShortReleaseEntry(RequestEntry, tag=stream_wire.RELEASE):
+    """A request to release a lock whose work is finished."""
+
+    session: str
+    token: int
+
+
+class ReleaseEntry(ShortReleaseEntry):
+    """A release that may report another outcome of the work."""
+
+    outcome: ReleaseOutcome | None = None
+
+
+class CancelEntry(RequestEntry, tag=stream_wire.CANCEL):
+    """A request to cancel an earlier acquire, identified by its request id."""
+
+    session: str
+    request_id: int | str
+
+
+class ShortCompleteEntry(RequestEntry, tag=stream_wire.COMPLETE):
+    """A request to release a lock and store the result of the work done under it."""
+
+    session: str
+    token: int
+    result: str
+    retain_ms: int
+
+
+class CompleteEntry(ShortCompleteEntry):
+    """A completion that may name the keys to close."""
+
+    keys: list[str] | None = None
+
+
+class CheckpointEntry(RequestEntry, tag=stream_wire.CHECKPOINT):
+    """A request to save the lock holder's progress for a later holder."""
+
+    session: str
+    token: int
+    value: str
+    number: int | None = None
+
+
+class WatchControlEntry(RequestEntry):
+    """The base class of requests that control the event watch numbered `call`."""
+
+
+class WatchEntry(WatchControlEntry, tag=stream_wire.WATCH):
+    """A request to watch lock events under a key prefix."""
+
+    prefix: str = ""
+    after: int | None = None
+    window: int = stream_wire.EVENTS_WINDOW_MAX
+
+
+class WatchCreditEntry(WatchControlEntry, tag=stream_wire.EVENTS):
+    """A flow-control message that lets a watch send `count` more events."""
+
+    count: int
+
+
+class UnwatchEntry(WatchControlEntry, tag=stream_wire.UNWATCH):
+    """A request to cancel a watch."""
+
+
+ENTRY_TYPES: Final[dict[type[requests.Request], type[RequestEntry]]] = {
+    bodies.OpenSessionBody: OpenSessionEntry,
+    requests.RenewBody: RenewSessionEntry,
+    requests.CloseSessionBody: CloseSessionEntry,
+    bodies.AcquireBody: AcquireEntry,
+    bodies.ReleaseBody: ReleaseEntry,
+    bodies.CancelBody: CancelEntry,
+    bodies.CompleteBody: CompleteEntry,
+    bodies.CheckpointBody: CheckpointEntry,
+}
+"""The longest entry of each request type that the stream carries."""
+
+AnyOperationEntry = (
+    OpenSessionEntry
+    | RenewSessionEntry
+    | CloseSessionEntry
+    | AcquireEntry
+    | ReleaseEntry
+    | CancelEntry
+    | CompleteEntry
+    | CheckpointEntry
+)
+AnyWatchEntry = WatchEntry | WatchCreditEntry | UnwatchEntry
+AnyRequestEntry = AnyOperationEntry | AnyWatchEntry
+
+
+# Responses. Their fields have the names of the lock table's outcomes.
+
+
+class SessionOpenedEntry(Entry, tag=stream_wire.OPEN):
+    """The response to opening a session."""
+
+    ttl_ms: int
+    remaining_ms: int
+
+
+class RenewedEntry(Entry, tag=stream_wire.RENEW):
+    """The response to a renewal, with the tokens that an operator has force-released."""
+
+    remaining_ms: int
+    forced: tuple[int, ...]
+
+
+class SessionClosedEntry(Entry, tag=stream_wire.CLOSE):
+    """The response to closing a session, with the tokens that were released."""
+
+    released: tuple[int, ...]
+
+
+class ShortPreviousItem(Struct, array_like=True, gc=False):
+    """The previous hold of one key of a grant."""
+
+    token: int
+    ended: str
+
+
+class ResolvablePreviousItem(ShortPreviousItem):
+    """A previous hold that an operator may have force-released or resolved."""
+
+    floor: int | None = None
+    resolved: bool = False
+
+
+class PreviousItem(ResolvablePreviousItem):
+    """A previous hold whose work may have failed."""
+
+    failed: bool = False
+
+
+class CheckpointItem(Struct, array_like=True, gc=False):
+    """The checkpoint of one key of a grant."""
+
+    token: int
+    value: str
+
+
+class ShortGrantEntry(Entry, tag=stream_wire.ACQUIRE):
+    """The response to a successful acquire. It omits keys and mode; its arrays are parallel to the requested keys."""
+
+    token: int
+    remaining_ms: int
+    fence: int | tuple[int, ...] | None
+    previous_horizon: int
+    previous: list[PreviousItem | None]
+
+
+class GrantWithCheckpointsEntry(ShortGrantEntry):
+    """A grant with the checkpoints of its keys, which may be empty if no key has one."""
+
+    checkpoints: tuple[CheckpointItem | None, ...] = ()
+
+
+class GrantEntry(GrantWithCheckpointsEntry):
+    """A grant that may take over the attempt in doubt with the token `recovering`."""
+
+    recovering: int | None = None
+
+
+class ReleasedEntry(Entry, tag=stream_wire.RELEASE):
+    """The response to a release."""
+
+
+class CancelledEntry(Entry, tag=stream_wire.CANCEL):
+    """The response to cancelling an acquire, with the token that was released, if any."""
+
+    released: int | None
+
+
+class CompletedEntry(Entry, tag=stream_wire.COMPLETE):
+    """The response to a completion, with the remaining retention time of the result."""
+
+    remaining_ms: int
+
+
+class CheckpointedEntry(Entry, tag=stream_wire.CHECKPOINT):
+    """The response to storing a checkpoint."""
+
+
+class ProblemEntry(Entry, tag=stream_wire.REFUSED):
+    """The response to a call that failed or has an unknown outcome: status and body of the HTTP response."""
+
+    status: int
+    problem: dict[str, Any]
+
+
+class WatchStartedEntry(Entry, tag=stream_wire.WATCH):
+    """The response to a watch, which delivers the events after the revision `after`."""
+
+    after: int
+    first_revision: int
+
+
+class EventsEntry(Entry, tag=stream_wire.EVENTS):
+    """The events of a watch up to `revision`."""
+
+    events: list[Any]
+    revision: int
+
+
+class WatchEndedEntry(Entry, tag=stream_wire.UNWATCH):
+    """The response to cancelling a watch."""
+
+
+# Pushed entries
+
+
+class Greeting(Struct, kw_only=True):
+    """The protocol version, name and limits of a node. Older nodes send no `heartbeat_ms`."""
+
+    version: int
+    node: str = ""
+    window: int
+    frame_operations_max: int
+    frame_bytes_max: int
+    heartbeat_ms: int | None = None
+
+
+class HelloEntry(Entry, tag=stream_wire.HELLO):
+    """The first entry of a connection."""
+
+    greeting: Greeting
+
+
+class SessionEndedEntry(Entry, tag=stream_wire.ENDED):
+    """The notification that a session of this connection has ended, with all its holds."""
+
+    session: str
+
+
+class HoldsForcedEntry(Entry, tag=stream_wire.FORCED):
+    """The notification that an operator has force-released holds of a session of this connection."""
+
+    session: str
+    tokens: tuple[int, ...]
+
+
+class LeaderEntry(Entry, tag=stream_wire.LEADER):
+    """The notification of a new leader's name and URL."""
+
+    node: str
+    address: str
+
+
+class MembersEntry(Entry, tag=stream_wire.MEMBERS):
+    """The notification of the URLs of all nodes after a membership change."""
+
+    addresses: list[str]
+
+
+AnyNodeEntry = (
+    SessionOpenedEntry | RenewedEntry | SessionClosedEntry | GrantEntry | ReleasedEntry | CancelledEntry
+    | CompletedEntry | CheckpointedEntry | ProblemEntry | WatchStartedEntry | EventsEntry | WatchEndedEntry
+    | HelloEntry | SessionEndedEntry | HoldsForcedEntry | LeaderEntry | MembersEntry
+)  # fmt: skip

@@ -1,0 +1,149 @@
+"""Entries keep the lengths that older peers accept, and a grant means the same on the stream, in a store and over HTTP."""
+
+from __future__ import annotations
+
+import itertools
+
+import msgpack
+import msgspec
+import pytest
+
+from holdfast.connection import stream_frames
+from holdfast.connection.transport import FailedAttempt, NoResponse
+from holdfast.protocol import bodies, stream_entries, views
+from holdfast.protocol.calls import CALLS_BY_TYPE
+from holdfast.results.granted import GrantBody, parse_grant_body
+from holdfast.stores.transport import build_outcome_body, success_response
+from holdfast.table import Granted, Previous, StoredCheckpoint
+from holdfast_coordinator.http.stream import frames
+
+ACQUIRE = {"session": "s", "request_id": 1}
+SHORT_ACQUIRE = [4, 0, "s", 1, "k", 0, None, None, None]
+PREVIOUS_ITEMS = {
+    None: None,
+    Previous(3, "expired"): [3, "expired"],
+    Previous(3, "forced", 4): [3, "forced", 4, False],
+    Previous(3, "expired", resolved=True): [3, "expired", None, True],
+    Previous(3, "released", failed=True): [3, "released", None, False, True],
+}
+
+
+def on_the_wire(entry):
+    return msgpack.unpackb(msgspec.msgpack.encode(entry))
+
+
+def receive(*entries):
+    return stream_frames.decode_frame(msgspec.msgpack.encode(entries))
+
+
+@pytest.mark.parametrize(
+    ("body", "expected"),
+    [
+        (bodies.AcquireBody("k", **ACQUIRE), SHORT_ACQUIRE),
+        (bodies.AcquireBody(keys=["k"], **ACQUIRE), [4, 0, "s", 1, ["k"], 0, None, None, None]),
+        (
+            bodies.AcquireBody("k", limit=2, **ACQUIRE),
+            [*SHORT_ACQUIRE, "exclusive", 2, "grant", None, False],
+        ),
+        (
+            bodies.AcquireBody("k", attempt=bodies.OnceAttemptBody("d", True), **ACQUIRE),
+            [
+                *SHORT_ACQUIRE,
+                "exclusive",
+                None,
+                "grant",
+                None,
+                False,
+                {"digest": "d", "recover": True},
+            ],
+        ),
+        (bodies.ReleaseBody(7, "s"), [5, 0, "s", 7]),
+        (bodies.ReleaseBody(7, "s", "failed"), [5, 0, "s", 7, "failed"]),
+        (bodies.CompleteBody("s", 7, "", 9), [7, 0, "s", 7, "", 9]),
+        (bodies.CompleteBody("s", 7, "", 9, []), [7, 0, "s", 7, "", 9, []]),
+    ],
+)
+def test_request_entry_has_appended_fields_only_if_they_are_set(body, expected):
+    assert on_the_wire(stream_frames.encode_request(body)) == expected
+
+
+@pytest.mark.parametrize(("hold", "item"), PREVIOUS_ITEMS.items())
+@pytest.mark.parametrize(
+    ("fields", "appended"),
+    [
+        ({}, []),
+        ({"checkpoints": (StoredCheckpoint(3, "half", 1),)}, [[[3, "half"]]]),
+        ({"recovering": 3}, [[None], 3]),
+    ],
+)
+def test_grant_entry_has_appended_fields_only_if_they_are_set(hold, item, fields, appended):
+    granted = Granted(7, 7, ("k",), "exclusive", "s", 900, (hold,), 2, **fields)
+    entry = frames.build_success_response(5, granted)
+    assert on_the_wire(entry) == [4, 5, 7, 900, 7, 2, [item], *appended]
+
+
+@pytest.mark.parametrize("keys", [("k",), ("token", "value")])
+@pytest.mark.parametrize(("mode", "limit"), [("exclusive", None), ("shared", None), ("shared", 2)])
+def test_grant_is_the_same_on_the_stream_in_a_store_and_over_http(keys, mode, limit):
+    shared_fence = (5, 6) if keys[1:] else 5
+    fence = 7 if mode == "exclusive" else None if limit else shared_fence
+    request = bodies.AcquireBody(keys=list(keys), mode=mode, limit=limit, **ACQUIRE)
+    notes = ((), (StoredCheckpoint(3, "half"), None)[: len(keys)])
+    for hold, checkpoints, recovering in itertools.product(PREVIOUS_ITEMS, notes, (None, 3)):
+        previous = (hold, None)[: len(keys)]
+        granted = Granted(
+            7, fence, keys, mode, "s", 900, previous, 2, checkpoints, limit, recovering
+        )
+        http_body = msgspec.json.decode(msgspec.json.encode(views.grant_view(granted)))
+        expected = parse_grant_body(1.0, http_body)
+        (entry,) = receive(frames.build_success_response(5, granted))
+        stored = build_outcome_body(CALLS_BY_TYPE[bodies.AcquireBody], granted)
+        for response in (
+            stream_frames.decode_outcome(entry, request, 1.0, "a"),
+            success_response(stored, 1.0, "a"),
+        ):
+            assert type(response.body) is GrantBody
+            assert response.body == http_body
+            assert parse_grant_body(1.0, response.body) == expected
+        if mode == "exclusive":
+            assert stream_frames.decode_acquire_outcome(entry, keys, "s", 1.0, "a") == expected
+
+
+def test_fields_that_a_newer_node_appends_are_ignored():
+    known = [4, 5, 7, 900, 7, 2, [[3, "vanished", None, False, False]], [[3, "half"]], 3]
+    newer = [*known[:6], [[*known[6][0], "new"]], [[3, "half", "new"]], 3, "new"]
+    assert receive(newer) == receive(known)
+    assert type(receive(newer)[0]) is stream_entries.GrantEntry
+
+
+@pytest.mark.parametrize(
+    "entry",
+    [
+        [99, 5],
+        [4, 5, 7],
+        [4, 5, "7", 900, 7, 2, [None]],
+        [4, 5, 7, 900, 7, 2, []],
+        [4, 5, 7, 900, 7, 2, [None, None]],
+        [4, 5, 7, 900, [7, 8], 2, [None]],
+        [4, 5, 7, 900, 7, 2, [None], [None, None]],
+        [9, 5, 409, "held"],
+        [14, 5],
+    ],
+)
+def test_unreadable_response_leaves_only_its_own_outcome_unknown(entry):
+    unreadable, released = receive(entry, [5, 6])
+    outcome = stream_frames.decode_acquire_outcome(unreadable, ("k",), "s", 1.0, "a")
+    assert unreadable.call == 5
+    assert isinstance(outcome, FailedAttempt)
+    assert isinstance(outcome.error, NoResponse)
+    assert stream_frames.is_acknowledgement(released, stream_frames.release_entry("s", 7))
+
+
+@pytest.mark.parametrize(
+    "data",
+    [b"", b"\x07", b"\x91\x90", b"\x91\x92\x05\xc0", b"\x91\x93\x05\x01" + b"\x91" * 200_000],
+    ids=["empty", "no array", "empty entry", "no call number", "deep nesting"],
+)
+def test_frame_without_readable_call_numbers_raises_value_error(data):
+    with pytest.raises(ValueError, match=r"truncated|Expected|nested too deeply"):
+        stream_frames.decode_frame(data)
