@@ -49,7 +49,7 @@ class VirtualTime:
         """
         with self._mutex:
             self._now = max(self._now, instant)
-        self._fire_due_alarms()
+        self.fire_due_alarms()
 
     def next_due(self, limit: float) -> float | None:
         """Find the earliest timer on the clocks that are not paused.
@@ -70,7 +70,7 @@ class VirtualTime:
         with self._mutex:
             return {each.loop for each in self._alarms.values()}
 
-    def _add_alarm(self, alarm: _VirtualTimer) -> int | None:
+    def add_alarm(self, alarm: _VirtualTimer) -> int | None:
         """Register an alarm and return its id, or None if it is already due."""
         with self._mutex:
             if alarm.instant <= self._now and not alarm.clock.is_still:
@@ -79,11 +79,13 @@ class VirtualTime:
             self._alarms[number] = alarm
             return number
 
-    def _remove_alarm(self, number: int) -> None:
+    def remove_alarm(self, number: int) -> None:
+        """Remove an alarm, unless it has fired."""
         with self._mutex:
             self._alarms.pop(number, None)
 
-    def _fire_due_alarms(self) -> None:
+    def fire_due_alarms(self) -> None:
+        """Fire the alarms that are due on the clocks that are not paused."""
         with self._mutex:
             due = [
                 (number, each)
@@ -121,7 +123,7 @@ class VirtualClock:
     def go_on(self) -> None:
         """Resume the clock and fire the timers that became due during the pause."""
         self.is_still = False
-        self._time._fire_due_alarms()
+        self._time.fire_due_alarms()
 
     async def sleep_until(self, instant: float) -> None:
         """Sleep until a virtual time.
@@ -136,13 +138,13 @@ class VirtualClock:
             if not woken.done():
                 woken.set_result(None)
 
-        number = self._time._add_alarm(_VirtualTimer(instant, self, loop, fire))
+        number = self._time.add_alarm(_VirtualTimer(instant, self, loop, fire))
         if number is None:
             return
         try:
             await woken
         finally:
-            self._time._remove_alarm(number)
+            self._time.remove_alarm(number)
 
     @asynccontextmanager
     async def timeout(self, seconds: float) -> AsyncIterator[None]:
@@ -162,11 +164,11 @@ class VirtualClock:
                     block.reschedule(loop.time())
 
             instant = self._time.now() + max(seconds, 0.0)
-            number = self._time._add_alarm(_VirtualTimer(instant, self, loop, fire))
+            number = self._time.add_alarm(_VirtualTimer(instant, self, loop, fire))
             if number is None:
                 fire()
             try:
                 yield
             finally:
                 if number is not None:
-                    self._time._remove_alarm(number)
+                    self._time.remove_alarm(number)
