@@ -209,7 +209,7 @@ class Acquirer:
     ) -> bool:
         """Sleep and return True if a waiting acquire should retry because the cluster may still be starting."""
         now = self._clock.now()
-        is_waiting = options.wait_seconds > 0 and error._may_be_starting
+        is_waiting = options.wait_seconds > 0 and error.may_be_starting
         if not (is_waiting and now < started_at + self._settings.timeout):
             return False
         await self._clock.sleep_until(now + STARTUP_RETRY_SECONDS)

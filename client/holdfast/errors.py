@@ -196,7 +196,8 @@ class Unreachable(HoldfastError):
     Check the endpoints and `holdfast status`, and retry later.
     """
 
-    _may_be_starting = False  # whether the cluster may still be starting
+    may_be_starting: bool = False
+    """Whether the cause could be a cluster that is still starting."""
 
 
 class UnknownOutcome(HoldfastError):

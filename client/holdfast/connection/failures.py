@@ -101,5 +101,5 @@ def unreachable_error(error: NotSent, others: int = 0) -> Unreachable:
     """Build the `Unreachable` error, with its remedy, for a failed connection. `others` counts further failed endpoints."""
     where = f" (nor can the other {others})" if others else ""
     message = Unreachable(f"{error}{where}" + (f". {error.remedy}" if error.remedy else ""))
-    message._may_be_starting = error.may_be_starting
+    message.may_be_starting = error.may_be_starting
     return message

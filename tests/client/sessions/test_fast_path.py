@@ -16,7 +16,7 @@ from holdfast.connection.pending_call import PendingCall
 from holdfast.connection.transport import NoResponse, NotSent, Response
 from holdfast.lock import Lock
 from holdfast.options import DEFAULTS, AttemptOptions, LockOptions
-from holdfast.protocol import bodies
+from holdfast.protocol import bodies, stream_entries
 from holdfast.protocol.requests import Request, request_fields
 from holdfast.protocol.stream_wire import ACQUIRE, CLOSE, COMPLETE, OPEN, REFUSED, RELEASE
 
@@ -47,26 +47,31 @@ class ScriptedNode:
         self._clock, self._first = clock, first
         self._replies = {OPEN: [10_000, 10_000], CLOSE: [[]], ACQUIRE: [7, 20_000, 7, 2, *grant]}
 
-    def _reply(self, entry: list[Any]) -> Any:
-        self.entries.append(msgspec.msgpack.decode(msgspec.msgpack.encode(entry)))
-        kind = entry[0]
-        return self._first.pop(kind, None) or [kind, 0, *self._replies.get(kind, [1])]
+    def _reply(self, kind: int) -> Any:
+        reply = self._first.pop(kind, None) or [kind, 0, *self._replies.get(kind, [1])]
+        if isinstance(reply, Exception):
+            return reply
+        return stream_frames.decode_frame(msgspec.msgpack.encode([reply]))[0]
 
-    def try_queue_request(self, entry: list[Any], seconds: float) -> PendingCall:
-        self.fast_operations.append(entry[0])
+    def _record(self, entry: stream_frames.Entry) -> int:
+        self.entries.append(msgspec.msgpack.decode(msgspec.msgpack.encode(entry)))
+        return self.entries[-1][0]
+
+    def try_queue_request(self, entry: stream_frames.Entry, seconds: float) -> PendingCall:
+        self.fast_operations.append(kind := self._record(entry))
         now = self._clock.now()
         call = PendingCall(self, 0, now, now + seconds, now + seconds, asyncio.Future())
-        call.future.set_result(self._reply(entry))
+        call.future.set_result(self._reply(kind))
         return call
 
     async def send_once(self, endpoint: str, request: Request, *, seconds: float) -> Response:
         entry = stream_frames.encode_request(request)
         if entry is None:
             self.plain.append(request_fields(request))
-        reply = self._reply(entry or [ACQUIRE])
+        reply = self._reply(ACQUIRE if entry is None else self._record(entry))
         if isinstance(reply, Exception):
             raise reply
-        return stream_frames.decode_response(reply, request, self._clock.now(), endpoint)
+        return stream_frames.decode_outcome(reply, request, self._clock.now(), endpoint)
 
     def abandon_call(self, sent: PendingCall) -> None:
         assert sent.future.done()
@@ -131,8 +136,8 @@ async def test_an_added_option_reaches_the_node(
     class PriorityBody(bodies.AcquireBody, frozen=True):
         priority: int = 0
 
-    layouts, body = stream_frames._LAYOUTS, LockOptions.body
-    monkeypatch.setitem(layouts, PriorityBody, layouts[bodies.AcquireBody])
+    body = LockOptions.body
+    monkeypatch.setitem(stream_entries.ENTRY_TYPES, PriorityBody, stream_entries.AcquireEntry)
     monkeypatch.setattr(bodies, "AcquireBody", PriorityBody)
     monkeypatch.setattr(LockOptions, "body", lambda self: body(self) | {"priority": 3})
     node = ScriptedNode(clock, [[None]], {}, fast=True)
