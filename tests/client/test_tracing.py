@@ -104,3 +104,37 @@ def test_opentelemetry_is_not_imported_unless_tracing_is_on():
     program = "import sys, holdfast; holdfast.connect_sync('memory://').once('k')(lambda: 1)()"
     program += "; print('opentelemetry' in sys.modules)"
     assert subprocess.check_output([sys.executable, "-c", program], text=True) == "False\n"  # noqa: S603 - a constant
+
+
+def errors(spans):
+    return [each.name for each in spans if not each.status.is_ok]
+
+
+async def test_a_cancellation_is_not_an_error(holdfast_cluster, spans):
+    async with holdfast_cluster as cluster:
+        hf = cluster.connect()
+
+        @hf.once("k")
+        async def collect():
+            await asyncio.Event().wait()
+
+        holding, waiting = asyncio.create_task(collect()), asyncio.create_task(collect())
+        await cluster.settle()
+        for task in (waiting, holding):
+            task.cancel()
+            await asyncio.wait([task])
+    assert outcomes(spans("once")) == ["cancelled", "cancelled"]
+    assert outcomes(spans("acquire")) == ["granted", "cancelled"]
+    assert outcomes(spans("hold")) == ["cancelled"]
+    assert errors(spans()) == []
+
+
+def test_a_held_lock_is_an_error_only_if_the_caller_gets_one(holdfast_cluster, spans):
+    hf = holdfast_cluster.connect_sync()
+    assert holdfast_cluster.connect_sync().acquire_lock("k")
+    assert hf.locked("k", on_held="skip")(lambda: "ran")() is None
+    assert not hf.acquire_lock("k")
+    assert (outcomes(spans()), errors(spans())) == (["granted", "skipped", "skipped"], [])
+    with pytest.raises(holdfast.NotAcquired):
+        hf.locked("k")(lambda: "ran")()
+    assert errors(spans()) == ["holdfast.acquire"]

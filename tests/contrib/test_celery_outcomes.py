@@ -301,6 +301,20 @@ def test_a_lost_lock_requeues_for_recovery(payments: Payments, locks: Locks) -> 
     assert [payments.deliver(), payments.deliver()] == [Retry, "found"]
 
 
+@both_classes
+def test_a_lock_lost_in_a_base_class_requeues_without_running_the_body(
+    payments: Payments, kind: type
+) -> None:
+    """The layer stands for a transaction that takes longer to begin than the lease lasts."""
+
+    def stall(call: Callable[[], Any]) -> Any:
+        holdfast.current_grant()._hold.lease.deadline = 0.0
+        return call()
+
+    payments.define(kind, layer(stall))
+    assert (payments.deliver(), payments.body.call_count) == (Retry, 0)
+
+
 @both_orders
 @pytest.mark.parametrize(
     ("around", "effect", "first", "second"),

@@ -91,7 +91,8 @@ class ScriptedNode:
                         seen.append(grant._hold.response.recovering)
                         seen += [grant.remaining(), *(getattr(grant, f) for f in GRANT_FIELDS)]
                         if completes:
-                            seen.append(await grant.complete("r", retain=1))
+                            await grant._hold.session.complete(grant._hold, "r", 1_000)
+                            seen.append(grant._hold.state)
                 except holdfast.HoldfastError as error:
                     seen.append((type(error), str(error)))
                 await asyncio.sleep(0)  # one turn for a release that is retried in the background

@@ -1,0 +1,39 @@
+"""The hand-over of a grant: every order of transitions has one owner, and follows the diagram."""
+
+import itertools
+import re
+from pathlib import Path
+from typing import get_args
+
+from holdfast.sessions.handover import Handover, State
+
+TRANSITIONS = {
+    ("requested", "refuse"): "refused",
+    ("requested", "accept"): "granted",
+    ("requested", "abandon"): "withdrawn",
+    ("requested", "revoke"): "withdrawn",
+    ("granted", "deliver"): "delivered",
+    ("granted", "abandon"): "given back",
+    ("granted", "revoke"): "given back",
+    ("delivered", "release"): "released",
+    ("delivered", "abandon"): "released",
+    ("delivered", "revoke"): "lost",
+}
+EVENTS = sorted({event for _, event in TRANSITIONS})
+
+
+def test_every_sequence_of_events_follows_the_table():
+    for events in itertools.product(EVENTS, repeat=4):
+        handover, state = Handover(), "requested"
+        for event in events:
+            result = getattr(handover, event)()
+            state = TRANSITIONS.get((state, event), state)
+            assert handover.state == state, events
+            wins = {"deliver": "delivered", "release": "released", "revoke": "lost"}
+            assert event not in wins or result == (state == wins[event]), events
+
+
+def test_the_architecture_page_draws_every_state():
+    page = (Path(__file__).parents[3] / "ARCHITECTURE.md").read_text()
+    (diagram,) = [each for each in re.findall(r"```\n(.*?)```", page, re.S) if "requested" in each]
+    assert [each for each in get_args(State) if each not in diagram] == []

@@ -1,0 +1,90 @@
+"""What the drivers of `once` and `locked` guarantee for every flow."""
+
+import pytest
+
+import holdfast
+from holdfast.sessions.hold import Hold
+
+both_decorators = pytest.mark.parametrize("decorator", ["once", "locked"])
+
+
+@pytest.fixture
+def lose_before_the_body(monkeypatch):
+    """End the session on the client's side just before the next body."""
+    begin_work = Hold.begin_work
+
+    def lose_and_begin(hold, user):
+        monkeypatch.undo()
+        hold.lease.deadline = 0.0
+        begin_work(hold, user)
+
+    monkeypatch.setattr(Hold, "begin_work", lose_and_begin)
+
+
+@both_decorators
+@pytest.mark.usefixtures("lose_before_the_body")
+def test_a_blocking_body_does_not_start_under_a_lost_lock_and_leaves_its_key_free(decorator):
+    bodies = []
+    with holdfast.connect_sync(f"memory://blocking-{decorator}") as hf:
+        work = getattr(hf, decorator)("k", wait=5)(lambda: bodies.append(1))
+        with pytest.raises(holdfast.LockLost, match="before its body began"):
+            work()
+        assert bodies == []
+        work()
+    assert bodies == [1]
+
+
+@both_decorators
+@pytest.mark.usefixtures("lose_before_the_body")
+async def test_an_async_body_does_not_start_under_a_lost_lock_and_leaves_its_key_free(decorator):
+    bodies = []
+    async with holdfast.connect(f"memory://async-{decorator}") as hf:
+
+        @getattr(hf, decorator)("k", wait=5)
+        async def work():
+            bodies.append(1)
+
+        with pytest.raises(holdfast.LockLost, match="before its body began"):
+            await work()
+        assert bodies == []
+        await work()
+    assert bodies == [1]
+
+
+@both_decorators
+@pytest.mark.parametrize("kind", [StopIteration, GeneratorExit, RuntimeError, holdfast.NotAcquired])
+def test_the_exception_of_a_body_reaches_the_caller_unchanged(holdfast_cluster, decorator, kind):
+    error = kind.__new__(kind)
+    options = {"on_held": "skip"} if decorator == "locked" else {}
+
+    @getattr(holdfast_cluster.connect_sync(), decorator)("k", **options)
+    def work():
+        raise error
+
+    with pytest.raises(kind) as raised:
+        work()
+    assert raised.value is error
+    assert holdfast_cluster.held() == {}
+
+
+def test_a_close_inside_the_body_of_once_does_not_free_its_key(holdfast_cluster):
+    """A signal handler may close the client, and then return to the payment."""
+    hf, held = holdfast_cluster.connect_sync(), []
+
+    @hf.once("k")
+    def collect():
+        hf.close()
+        held.extend(holdfast_cluster.held())
+
+    with pytest.raises(holdfast.LockLost):
+        collect()
+    assert held == ["k"]
+
+
+def test_releasing_a_grant_inside_its_reentered_block_keeps_the_outer_one(holdfast_cluster):
+    hf = holdfast_cluster.connect_sync()
+    with hf.lock("k") as grant:
+        with hf.lock("k", reentrant=True):
+            assert hf.release_lock(grant)
+        assert list(holdfast_cluster.held()) == ["k"]
+    assert holdfast_cluster.held() == {}
