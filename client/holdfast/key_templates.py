@@ -1,7 +1,7 @@
 """The templates from which `locked`, `once` and the Celery tasks build lock keys.
 
 Templates are checked at decoration, so a misspelled argument fails at import. A value is refused if it would give different
-things one key (None, an empty string), or one thing a different key in each process (an object that prints its address).
+things one key (None, an empty string), or one thing a different key in each process. `key_values.py` has the harder cases.
 """
 
 from __future__ import annotations
@@ -10,10 +10,12 @@ import enum
 import operator
 import re
 import string
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Final
 
+from holdfast.key_values import unstable_text_reason
 from holdfast.keys import invalid_key_reason
 from holdfast.runtime.functions import function_name, signature_of
 
@@ -21,6 +23,17 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
 _FIELD: Final = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z]\w*)*")
+
+
+@dataclass(frozen=True)
+class ConvertedArgument:
+    """An argument that a framework converts on its way to the function, such as a dict that becomes a model.
+
+    In keys and digests, its name alone means the value as it was sent, and a dotted name reads the converted value.
+    """
+
+    sent: Any
+    converted: Any
 
 
 class KeyTemplates:
@@ -101,11 +114,15 @@ class KeyTemplates:
 
     def _render_placeholder(self, path: str, arguments: dict[str, Any]) -> str:
         name, _, attributes = path.partition(".")
-        value = operator.attrgetter(attributes)(arguments[name]) if attributes else arguments[name]
+        value = arguments[name]
+        if type(value) is ConvertedArgument:
+            value = value.converted if attributes else value.sent
+        if attributes:
+            value = operator.attrgetter(attributes)(value)
         if type(value) is str and value and invalid_key_reason(value) is None:
             return value
-        kind: Any = type(value)
-        if value is None:
+        kind = value.__class__  # for a lazy object or a proxy, the class of what it stands for
+        if kind is type(None):
             raise ValueError(f"{path} is None: every such call would share one lock")
         if kind in (bytes, bytearray, memoryview):
             raise ValueError(
@@ -116,6 +133,8 @@ class KeyTemplates:
                 f"{path} is a {kind.__name__} that has no str() of its own: it would be rendered as its address in memory"
             )
         text = self._to_text(value)
+        if (why_not := unstable_text_reason(value, text)) is not None:
+            raise ValueError(f"{path} {why_not}: use an id in the template instead")
         if not text:
             raise ValueError(f"{path} is empty: every such call would share one lock")
         if (why_not := invalid_key_reason(text)) is not None:
