@@ -1,17 +1,52 @@
-"""Inspection of the functions that users decorate."""
+"""Inspection of the functions that users decorate.
+
+Invariant: nothing here needs an annotation to be evaluable. Since Python 3.14, an annotation may name something that is defined
+later, or only for type checkers.
+"""
 
 from __future__ import annotations
 
+import functools
 import inspect
-from typing import TYPE_CHECKING
+import sys
+from typing import TYPE_CHECKING, Any, TypeVar
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+T = TypeVar("T")
+
 
 def signature_of(function: Callable[..., object]) -> inspect.Signature:
-    """Return the signature of a user's function."""
-    return inspect.signature(function)
+    """Return the signature of a user's function or class. Annotations may be forward references or strings."""
+    return _inspect_leniently(inspect.signature, function, "annotation_format")
+
+
+def annotations_of(kind: type) -> dict[str, Any]:
+    """Return the annotations in the body of a user's class. They may be forward references or strings."""
+    return _inspect_leniently(inspect.get_annotations, kind, "format")
+
+
+def _inspect_leniently(read: Callable[..., T], subject: object, format_option: str) -> T:
+    if sys.version_info >= (3, 14):
+        from annotationlib import Format
+
+        try:
+            return read(subject, **{format_option: Format.FORWARDREF})
+        except Exception:  # noqa: BLE001 - an annotation is any expression, such as a class that only its stubs make generic
+            return read(subject, **{format_option: Format.STRING})
+    else:
+        return read(subject)
+
+
+def innermost_function(function: Any) -> Any:
+    """Return the function whose source has the annotations of a decorated function, a partial or a callable object."""
+    function = inspect.unwrap(function)
+    if isinstance(function, functools.partial):
+        return innermost_function(function.func)
+    if inspect.isroutine(function) or isinstance(function, type):
+        return function
+    return innermost_function(type(function).__call__)
 
 
 def is_coroutine_or_generator(function: Callable[..., object]) -> bool:

@@ -1,102 +1,97 @@
-"""Resolution of a function's return annotation, and of the classes that it mentions."""
+"""Resolution of the annotations of a function's result and of a class's fields, whether they are objects, strings or deferred."""
 
 from __future__ import annotations
 
+import collections.abc
+import datetime
+import decimal
 import inspect
 import sys
 import typing
+import uuid
 from collections.abc import Callable
-from enum import Enum
-from types import SimpleNamespace, UnionType
-from typing import Any
+from typing import Any, Final
 
-from holdfast.once.serialization.records import record_field_names
-from holdfast.once.serialization.tagged import BUILT_IN, LITERALS
+from holdfast.runtime.functions import annotations_of, innermost_function, signature_of
+
+_STANDARD_NAMES: Final[dict[str, Any]] = {
+    **{name: getattr(typing, name) for name in typing.__all__ if name[0].isupper()},
+    **{name: getattr(collections.abc, name) for name in ("Collection", "Mapping", "Sequence")},
+    **{name: getattr(datetime, name) for name in ("date", "datetime", "time", "timedelta")},
+    "Decimal": decimal.Decimal,
+    "UUID": uuid.UUID,
+    "decimal": decimal,
+    "typing": typing,
+    "uuid": uuid,
+}
+"""What a name means if the module lacks it. Linters move imports like these under `TYPE_CHECKING`."""
 
 
 def classes_in_defining_scopes(function: Callable[..., object]) -> dict[str, Any]:
     """Return the classes of the scopes that are defining `function`, which its string annotations may refer to."""
-    name, found = getattr(function, "__qualname__", ""), dict[str, Any]()
+    name, found = getattr(innermost_function(function), "__qualname__", ""), dict[str, Any]()
     frame = inspect.currentframe()
     while frame is not None:
         if name.startswith(frame.f_code.co_qualname + "."):
-            found = {
-                key: each for key, each in frame.f_locals.items() if isinstance(each, type)
-            } | found
+            found = _only_classes(frame.f_locals) | found
         frame = frame.f_back
     return found
 
 
 def return_type(function: Callable[..., object], scope: dict[str, Any]) -> Any:
     """Return the resolved return annotation of `function`, or `Any`. Raise `NameError` if it names something undefined."""
-    annotation = inspect.signature(function).return_annotation
+    annotation = signature_of(function).return_annotation
     if annotation is inspect.Signature.empty:
         return Any
-    function = getattr(function, "func", function)  # of a partial
-    return _evaluate_hint(annotation, getattr(inspect.unwrap(function), "__globals__", {}), scope)
+    return evaluate_function_hint(annotation, function, scope)
 
 
-def collect_result_classes(annotation: Any, scope: dict[str, Any]) -> dict[str, type]:
-    """Return the types that a result may contain, by name. Raise `TypeError` if the annotation requires an unsupported class."""
-    classes, seen = dict(BUILT_IN), set[Any]()
-    # Optional types come last and may be unsupported: subclasses, and the fields of pydantic models, which encode themselves.
-    required, optional = [annotation], list[Any]()
-    while pending := required or optional:
-        each = pending.pop()
-        origin, arguments = typing.get_origin(each), typing.get_args(each)
-        if origin is typing.Literal:
-            pending += map(type, arguments)
-        elif origin not in (None, each):
-            pending += (origin, *arguments)
-        elif id(each) not in seen:
-            seen.add(id(each))
-            try:
-                pending += _register_record_or_enum(each, classes, scope, optional)
-            except (TypeError, NameError):
-                if pending is required:
-                    raise
-    return classes
+def evaluate_function_hint(annotation: Any, function: Any, scope: dict[str, Any]) -> Any:
+    """Resolve one annotation of `function`. Raise `NameError` if it names something undefined."""
+    function = innermost_function(function)
+    module = getattr(function, "__globals__", {})
+    return _evaluate_hint(annotation, module, scope | _type_parameters(function), has_extras=False)
 
 
-def _register_record_or_enum(
-    kind: Any, classes: dict[str, type], scope: dict[str, Any], optional: list[Any]
-) -> list[Any]:
-    """Add a record class or an enum to `classes`, and return the further types that it requires."""
-    if kind is typing.Self:
-        raise TypeError("Self does not name a class")
-    if not isinstance(kind, type):  # perhaps a NewType or a type alias
-        return [getattr(kind, "__supertype__", None) or getattr(kind, "__value__", None)]
-    if hasattr(kind, "__required_keys__"):  # a TypedDict
-        return list(typing.get_type_hints(kind, localns=scope).values())
-    names = () if issubclass(kind, Enum) else record_field_names(kind)
-    if names is None:
-        is_general = kind in (object, UnionType) or kind.__module__ in ("typing", "collections.abc")
-        if not (is_general or kind in LITERALS or kind in BUILT_IN.values()):
-            raise TypeError(f"{kind.__name__} cannot be stored")
-        return []
-    classes.setdefault(kind.__name__, kind)
-    classes[f"{kind.__module__}.{kind.__qualname__}"] = kind
-    optional += (*kind.__subclasses__(), *getattr(kind, "__orig_bases__", ()))
-    if hasattr(kind, "model_fields"):
-        optional += [field.annotation for field in kind.model_fields.values()]
-        return []
+def evaluate_field_hints(kind: type, scope: dict[str, Any]) -> list[tuple[str, Any]]:
+    """Return the annotations of a class and then of its bases, by name. One that cannot be resolved is given as its exception."""
     return [
-        _evaluate_hint(
-            annotation,
-            getattr(sys.modules.get(base.__module__), "__dict__", {}),
-            scope | _nested_classes(base),
-        )
+        (name, evaluate_class_hint(annotation, base, scope))
         for base in kind.__mro__
-        for name, annotation in inspect.get_annotations(base).items()
-        if name in names
+        for name, annotation in annotations_of(base).items()
     ]
 
 
-def _nested_classes(kind: type) -> dict[str, Any]:
-    return {name: each for name, each in vars(kind).items() if isinstance(each, type)}
+def evaluate_class_hint(annotation: Any, kind: type, scope: dict[str, Any]) -> Any:
+    """Resolve an annotation in the body of `kind`, or return the exception that says why that is not possible."""
+    module = getattr(sys.modules.get(kind.__module__), "__dict__", {})
+    own = {} if kind.__name__ in module else {kind.__name__: kind}
+    names = own | scope | _type_parameters(kind) | _only_classes(vars(kind))
+    try:
+        return _evaluate_hint(annotation, module, names, has_extras=True)
+    except (NameError, TypeError) as error:
+        return error
 
 
-def _evaluate_hint(annotation: Any, module: dict[str, Any], scope: dict[str, Any]) -> Any:
+def _only_classes(names: collections.abc.Mapping[str, Any]) -> dict[str, Any]:
+    return {name: each for name, each in names.items() if issubclass(type(each), type)}
+
+
+def _type_parameters(owner: object) -> dict[str, Any]:
+    parameters = getattr(owner, "__type_params__", ())
+    return {each.__name__: each for each in parameters} if type(parameters) is tuple else {}
+
+
+def _evaluate_hint(
+    annotation: Any, module: dict[str, Any], scope: dict[str, Any], *, has_extras: bool
+) -> Any:
     """Evaluate one annotation alone, because those beside it may name imports that only type checkers see."""
-    holder = SimpleNamespace(__annotations__={"value": annotation})
-    return typing.get_type_hints(holder, module, {"Any": Any, "typing": typing} | scope)["value"]
+    # Only a class may have `Final` and `ClassVar` in its annotations.
+    holder = type("Holder", (), {"__annotations__": {"value": annotation}})
+    missing = {name: each for name, each in _STANDARD_NAMES.items() if name not in module}
+    if "datetime" in missing and "datetime." in str(annotation):
+        missing["datetime"] = datetime
+    try:
+        return typing.get_type_hints(holder, module, missing | scope, has_extras)["value"]
+    except (AttributeError, SyntaxError) as error:  # such as a submodule that is not imported
+        raise NameError(str(error)) from error

@@ -18,7 +18,10 @@ from pathlib import PurePath
 from typing import Any, Final
 from uuid import UUID
 
+from holdfast.key_templates import ConvertedArgument
 from holdfast.once.serialization.records import field_values_by_name
+from holdfast.runtime.functions import signature_of
+from holdfast.runtime.masking import is_secret
 
 DIGEST_CHARACTERS: Final = 32
 """The length of an argument digest in hexadecimal characters: 128 bits of SHA-256."""
@@ -34,7 +37,7 @@ class ArgumentHasher:
         self, function: Callable[..., object], payload: str | Sequence[str] | None
     ) -> None:
         """Choose the arguments in `payload`, or all but `self` and `cls`. Raise `ValueError` for an unknown name."""
-        parameters = inspect.signature(function).parameters
+        parameters = signature_of(function).parameters
         if payload is None:
             payload = [
                 name for at, name in enumerate(parameters) if at or name not in ("self", "cls")
@@ -58,6 +61,8 @@ class ArgumentHasher:
         text = ""
         for path, name, getter, default, omitted in self._paths:
             value = arguments[name]
+            if type(value) is ConvertedArgument:
+                value = value.sent if getter is None else value.converted
             if value is default:
                 continue
             try:
@@ -95,6 +100,8 @@ def _encode_for_hashing(value: Any) -> str:
             return encode(value)
     fields = field_values_by_name(value)
     if fields is None:
+        if is_secret(value):  # a short secret can be found from its digest by trying all values
+            raise TypeError(f"{kind.__name__} is a secret, and its digest would be stored")
         raise TypeError(f"{kind.__name__} has no stable encoding")
     return _encode_mapping(fields)
 
@@ -102,6 +109,12 @@ def _encode_for_hashing(value: Any) -> str:
 def _encode_mapping(value: Mapping[Any, Any]) -> str:
     items = [_encode_for_hashing(key) + _encode_for_hashing(each) for key, each in value.items()]
     return "{" + "".join(sorted(items)) + "}"
+
+
+def _encode_text(value: str | UUID | PurePath) -> str:
+    if issubclass(type(value), str) and is_secret(value):  # by its content, not by its mask
+        value = str.__str__(value)
+    return f"s{len(str(value))}:{value}"
 
 
 def _encode_decimal(value: Decimal) -> str:
@@ -118,7 +131,7 @@ _ENCODERS: Final[tuple[tuple[Any, Callable[[Any], str]], ...]] = (
     (Enum, lambda value: _encode_for_hashing(value.value)),
     (Mapping, _encode_mapping),
     (list | tuple, lambda value: "[" + "".join(map(_encode_for_hashing, value)) + "]"),
-    (str | UUID | PurePath, lambda value: f"s{len(str(value))}:{value}"),
+    (str | UUID | PurePath, _encode_text),
     (int, lambda value: f"i{int(value)};"),
     (float, lambda value: f"f{(value + 0.0).hex()};"),
     (Decimal, _encode_decimal),

@@ -2,14 +2,36 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import dataclasses
-import inspect
-from typing import Any
+import functools
+import sys
+import traceback
+from collections.abc import Callable
+from typing import Any, Final
 
 import msgspec
 
+from holdfast.once.serialization.pydantic_models import (
+    cache_by_class,
+    declared_fields,
+    is_field_info,
+    is_model,
+)
+from holdfast.runtime.functions import signature_of
 
+EXTRA_PREFIX: Final = "$extra:"
+"""Marks an extra value of a pydantic model that has the name of a declared field."""
+
+_UNSET: Final = object()
+
+
+class RecordMismatch(ValueError):
+    """A stored result does not fit a class. The message names classes and fields, and never a value."""
+
+
+@cache_by_class
 def record_field_names(kind: Any) -> tuple[str, ...] | None:
     """Return the field names of a record class, or None for any other class."""
     if dataclasses.is_dataclass(kind):
@@ -20,32 +42,161 @@ def record_field_names(kind: Any) -> tuple[str, ...] | None:
         return tuple(kind.__struct_fields__)
     if issubclass(kind, tuple):
         return getattr(kind, "_fields", None)
-    return tuple(kind.model_fields) if hasattr(kind, "model_construct") else None
+    return tuple(kind.model_fields) if is_model(kind) else None
 
 
-def field_values_by_name(value: object) -> dict[str, Any] | None:
-    """Return the fields of a record by name, or None for any other value."""
+def field_values_by_name(value: Any, extra_prefix: str = "") -> dict[str, Any] | None:
+    """Return the fields of a record that have a value, by name, or None if `value` is no record."""
     names = record_field_names(type(value))
     if names is None:
         return None
-    extra: dict[str, Any] = getattr(value, "model_extra", None) or {}
-    return {name: getattr(value, name) for name in names} | extra
+    try:
+        fields = {name: getattr(value, name) for name in names}
+    except AttributeError:  # a field with `init=False` may never have been set
+        fields = {name: getattr(value, name) for name in names if hasattr(value, name)}
+    if extra := getattr(value, "model_extra", None):
+        fields |= {extra_prefix * (name in names) + name: each for name, each in extra.items()}
+    return fields
+
+
+def default_factories(kind: Any) -> dict[str, Callable[[], Any]]:
+    """Return a function that makes the default, for each field whose default does not depend on other fields."""
+    absent: tuple[Any, ...] = (dataclasses.MISSING, msgspec.NODEFAULT)
+    declared: dict[str, tuple[Any, Any]] = {}
+    if dataclasses.is_dataclass(kind):
+        declared = {it.name: (it.default, it.default_factory) for it in dataclasses.fields(kind)}
+    elif issubclass(kind, tuple):
+        declared = {
+            name: (each, None) for name, each in getattr(kind, "_field_defaults", {}).items()
+        }
+    elif hasattr(kind, "__attrs_attrs__"):
+        absent += (sys.modules["attr"].NOTHING,)
+        declared = {it.name: _split_factory(it.default) for it in kind.__attrs_attrs__}
+    elif issubclass(kind, msgspec.Struct):
+        pairs = zip(kind.__struct_fields__[::-1], kind.__struct_defaults__[::-1], strict=False)
+        declared = {name: _split_factory(each) for name, each in pairs}
+    declared |= {name: (info, None) for name, info in declared_fields(kind).items()}
+    factories: dict[str, Callable[[], Any]] = {}
+    for name, (default, factory) in declared.items():
+        if is_field_info(default):
+            takes_data = getattr(default, "default_factory_takes_validated_data", False)
+            if not (default.is_required() or takes_data):
+                factories[name] = functools.partial(default.get_default, call_default_factory=True)
+        elif not any(default is each for each in absent):
+            factories[name] = lambda default=default: default  # type: ignore[misc]  # binds it now
+        elif callable(factory):
+            factories[name] = factory
+    return factories
+
+
+def _split_factory(default: Any) -> tuple[Any, Any]:
+    """Return the default and the factory of a field of attrs or msgspec, which keep either in one attribute."""
+    if type(default).__name__ != "Factory":
+        return default, None
+    return dataclasses.MISSING, None if getattr(default, "takes_self", False) else default.factory
 
 
 def build_record(kind: Any, fields: dict[str, Any]) -> object:
-    """Rebuild a record with exactly these field values, even if its constructor converts them."""
-    if hasattr(kind, "model_construct"):
-        return kind.model_construct(**fields)
-    if issubclass(kind, tuple | msgspec.Struct):
-        return kind(**fields)
+    """Rebuild a record with exactly these field values, even if its constructor converts or rejects them.
+
+    The constructor runs if it can, because it supplies derived attributes. Missing fields get their defaults.
+    """
+    names = record_field_names(kind) or ()
+    if missing := [name for name in names if name not in fields]:
+        factories = default_factories(kind)
+        fields = fields | {name: factories[name]() for name in missing if name in factories}
+    if is_model(kind):
+        return _build_model(kind, fields)
+    if issubclass(kind, tuple | msgspec.Struct) and (unknown := fields.keys() - set(names)):
+        raise RecordMismatch(f"{kind.__name__} has no field {min(unknown)!r}")
     try:
-        # The constructor supplies derived attributes, and the defaults of fields that were added since.
-        accepted = inspect.signature(kind).parameters
-        record = kind(**copy.deepcopy({name: fields[name] for name in fields if name in accepted}))
-    except Exception:  # it may reject values that it has already converted
-        if not fields.keys() >= set(record_field_names(kind) or ()):
-            raise
-        record = object.__new__(kind)
+        record = _construct(kind, _copy_fields(fields))
+    except Exception as error:  # noqa: BLE001 - it may reject values that it has already converted
+        if lacking := set(_constructor_names(kind)) - fields.keys():
+            raise RecordMismatch(f"{kind.__name__} needs a value for {min(lacking)!r}") from None
+        record = _find_rejected(kind, error) if issubclass(kind, msgspec.Struct) else None
+    if issubclass(kind, tuple):
+        values = [fields[name] if name in fields else getattr(record, name) for name in names]
+        return tuple.__new__(kind, values)
+    record = _allocate(kind) if record is None else record
+    assign = msgspec.structs.force_setattr if issubclass(kind, msgspec.Struct) else None
     for name, value in fields.items():
-        object.__setattr__(record, name, value)
+        if getattr(record, name, _UNSET) is not value:
+            (assign or object.__setattr__)(record, name, value)
     return record
+
+
+@cache_by_class
+def _constructor_names(kind: Any) -> dict[str, str]:
+    """Return the constructor's parameter for each field that it takes."""
+    names = record_field_names(kind) or ()
+    if issubclass(kind, tuple | msgspec.Struct):
+        return {name: name for name in names}
+    aliases = {name: info.alias for name, info in declared_fields(kind).items()}
+    aliases |= {it.name: getattr(it, "alias", None) for it in getattr(kind, "__attrs_attrs__", ())}
+    accepted = signature_of(kind).parameters
+    return {
+        name: parameter
+        for name in names
+        for parameter in (name, aliases.get(name))
+        if parameter is not None and parameter in accepted
+    }
+
+
+def _copy_fields(fields: dict[str, Any]) -> dict[str, Any]:
+    """Return copies that a constructor may change, or the values themselves where they cannot be copied."""
+    copies = dict(fields)
+    for name, value in fields.items():
+        with contextlib.suppress(Exception):  # copying a struct runs its `__post_init__` again
+            copies[name] = copy.deepcopy(value)
+    return copies
+
+
+def _construct(kind: Any, fields: dict[str, Any]) -> Any:
+    parameters = _constructor_names(kind)
+    return kind(**{parameters[name]: each for name, each in fields.items() if name in parameters})
+
+
+def _allocate(kind: Any) -> Any:
+    """Return an instance on which none of the user's code has run."""
+    native = next(base for base in kind.__mro__ if base.__module__ == "builtins")
+    return native.__new__(kind)
+
+
+def _find_rejected(kind: type, error: Exception) -> Any:
+    """Return the struct whose `__post_init__` raised `error`. msgspec has no other way to make one without that method."""
+    frames = traceback.walk_tb(error.__traceback__)
+    return next(
+        (it for frame, _ in frames for it in frame.f_locals.values() if type(it) is kind), None
+    )
+
+
+def _build_model(kind: Any, fields: dict[str, Any]) -> object:
+    declared = {name: fields[name] for name in kind.model_fields if name in fields}
+    extra = {
+        name.removeprefix(EXTRA_PREFIX): each
+        for name, each in fields.items()
+        if name not in declared
+    }
+    try:
+        model = kind.model_construct(**_copy_fields(extra | declared))
+    except Exception:  # noqa: BLE001 - `model_post_init` may reject values that it has already converted
+        model = _allocate(kind)
+        defaults = {
+            name: each.default_factory() if each.default_factory else copy.deepcopy(each.default)
+            for name, each in kind.__private_attributes__.items()
+            if each.default_factory or type(each.default).__name__ != "PydanticUndefinedType"
+        }
+        state = {
+            "__dict__": {},
+            "__pydantic_fields_set__": set(declared),
+            "__pydantic_extra__": {} if kind.model_config.get("extra") == "allow" else None,
+            "__pydantic_private__": defaults if kind.__private_attributes__ else None,
+        }
+        model.__setstate__(state)
+    # `model_construct` confuses a name with another field's alias, and `model_post_init` may have changed values.
+    vars(model).update(declared)
+    if model.model_extra is not None:
+        model.model_extra.clear()
+        model.model_extra.update(extra)
+    return model

@@ -1,21 +1,26 @@
 """Conversion of the results of `once` to JSON text and back.
 
-Invariant: `decode(encode(value))` equals `value` and has the same types throughout; otherwise `encode` raises. The text is plain
-JSON wherever the return annotation restores the value from it, so that operators and other languages can read and write it. Other
-values are stored in the tagged form.
+Invariant: `decode(encode(value))` equals `value`, apart from secrets and excluded fields; otherwise `encode` raises. The text is
+plain JSON wherever the return annotation restores the value from it, so that operators and other languages can read and write it.
+Other values are stored in the tagged form. So is every value with a secret or an excluded field, because the serializers of its
+class might write them. No error quotes a value or the exception of a user's class, which might quote one.
 """
 
 from __future__ import annotations
 
 import typing
+from collections.abc import Callable
 from types import UnionType
 from typing import Any, Final
 
 import msgspec
 
 from holdfast import wire
-from holdfast.once.serialization.annotations import collect_result_classes
-from holdfast.once.serialization.tagged import LITERALS, from_tagged, to_tagged
+from holdfast.once.serialization.pydantic_models import dump_model
+from holdfast.once.serialization.records import RecordMismatch
+from holdfast.once.serialization.result_types import ResultTypes
+from holdfast.once.serialization.standard_types import LITERALS
+from holdfast.once.serialization.tagged import TaggedValue, from_tagged
 
 _TAG: Final = "$holdfast"
 _TAGGED_PREFIX: Final = f'{{"{_TAG}":'
@@ -38,7 +43,7 @@ class ResultCodec:
 
     def __init__(self, annotation: Any, scope: dict[str, Any]) -> None:
         """Create a codec for a return annotation, raising `TypeError` or `NameError` if its values cannot be restored."""
-        self._classes = collect_result_classes(annotation, scope)
+        self._types = ResultTypes(annotation, scope)
         is_union = typing.get_origin(annotation) in (typing.Union, UnionType)
         options = typing.get_args(annotation) if is_union else (annotation,)
         self._decoders = [decoder for each in options if (decoder := _plain_json_decoder_for(each))]
@@ -48,9 +53,7 @@ class ResultCodec:
         """Encode a return value as JSON text that decodes to an equal value."""
         text = self.encode_json_if_lossless(value)
         if text is None:
-            text = _encode({_TAG: to_tagged(value, self._classes)}).decode()
-            if not self._equal_in_type_and_value(self.decode(text), value):
-                raise ValueError("the result changes when it is stored and read back")
+            text = self._encode_tagged(value)
         if (size := len(text.encode())) > wire.RESULT_BYTES_MAX:
             raise ValueError(
                 f"the result takes {size} bytes, and the limit is {wire.RESULT_BYTES_MAX}"
@@ -60,15 +63,17 @@ class ResultCodec:
     def decode(self, text: str) -> Any:
         """Decode a stored result. If the function returns text, input that is not JSON is returned unchanged."""
         if text.startswith(_TAGGED_PREFIX):
-            return from_tagged(msgspec.json.decode(text)[_TAG], self._classes)
+            return _call_discreetly(from_tagged, msgspec.json.decode(text)[_TAG], self._types)
         reasons, values = [], []
         for decoder in self._decoders:
             try:
                 values.append(decoder.decode(text))
             except msgspec.DecodeError as error:
-                reasons.append(str(error))
+                reasons.append(_describe_decode_error(error))
+            except Exception as error:  # noqa: BLE001 - from the user's validator
+                reasons.append(f"a validator raised {type(error).__name__}")
         if len(values) > 1:  # of a union, keep the members that drop no field
-            values = [each for each in values if _encode(each).decode() == text] or values
+            values = [each for each in values if _is_written_as(each, text)] or values
             if len(values) > 1:
                 raise ValueError("the result fits several members of the union")
         if values:
@@ -80,26 +85,65 @@ class ResultCodec:
     def encode_json_if_lossless(self, value: object) -> str | None:
         """Return `value` as plain JSON, or None if that would not restore it."""
         try:
+            kind = type(value)
+            if kind in LITERALS or (kind is dict and self._is_flat(value)):
+                text = _encode(value).decode()
+                copy = self.decode(text)
+                is_equal = repr(copy) == repr(value) if kind is dict else copy == value
+                return text if is_equal and type(copy) is kind else None
+            tagged = TaggedValue(value, self._types)
+            may_be_rejected_later = not self._types.is_validation_stable and bool(value)
+            if tagged.withheld or tagged.unstorable or may_be_rejected_later:
+                return None
             text = _encode(value).decode()
-            return text if self._equal_in_type_and_value(self.decode(text), value) else None
-        except CONVERSION_ERRORS:
+            copy = self.decode(text)
+            return text if self._has_form(copy, tagged) else None
+        except Exception:  # noqa: BLE001 - serializers and validators raise anything; the tagged form avoids them
             return None
 
-    def _equal_in_type_and_value(self, copy: Any, value: Any) -> bool:
-        kind = type(value)
-        if kind is not type(copy):
-            return False
-        if kind in LITERALS:
-            return bool(copy == value)
-        if kind is dict:
-            types = [*map(type, value), *map(type, value.values())]
-            if LITERALS.issuperset(types):
-                return repr(copy) == repr(value)
-        try:
-            expected = _encode(to_tagged(value, self._classes))
-        except TypeError:  # a pydantic model may have field types that only it can encode
-            return hasattr(kind, "model_dump") and vars(copy) == vars(value)
-        return _encode(to_tagged(copy, self._classes)) == expected
+    def _is_flat(self, value: Any) -> bool:
+        """Return whether a dict has only literals, and nothing to withhold."""
+        types = [*map(type, value), *map(type, value.values())]
+        return LITERALS.issuperset(types) and not self._types.typed_dicts
+
+    def _encode_tagged(self, value: object) -> str:
+        tagged = _call_discreetly(TaggedValue, value, self._types)
+        if tagged.unstorable:
+            raise TypeError(
+                f"{tagged.unstorable[0].__name__} is neither plain data nor a class of the return annotation"
+            )
+        text: str = _call_discreetly(_encode, {_TAG: tagged.data}).decode()
+        copy = self.decode(text)
+        if not (tagged.withheld or _call_discreetly(self._has_form, copy, tagged)):
+            raise ValueError("the result changes when it is stored and read back")
+        return text
+
+    def _has_form(self, value: object, expected: TaggedValue) -> bool:
+        actual = TaggedValue(value, self._types)
+        return not actual.unstorable and _encode(actual.data) == _encode(expected.data)
+
+
+def _call_discreetly(function: Callable[..., Any], *arguments: object) -> Any:
+    """Call a function that runs the code of the user's classes, and replace an exception whose text might quote a value."""
+    try:
+        return function(*arguments)
+    except RecordMismatch:
+        raise
+    except Exception as error:  # noqa: BLE001 - raised below, where it is not even the context
+        name = type(error).__name__
+    raise ValueError(f"converting the result raised {name}")
+
+
+def _describe_decode_error(error: msgspec.DecodeError) -> str:
+    """Return msgspec's own message, or only the exception's class if it passes on the message of a user's class."""
+    cause = error.__cause__
+    if cause is None or isinstance(cause, RecordMismatch):
+        return str(error)
+    return f"a validator raised {type(cause).__name__}"
+
+
+def _is_written_as(value: object, text: str) -> bool:
+    return bool(_call_discreetly(_encode, value).decode() == text)
 
 
 def _plain_json_decoder_for(annotation: Any) -> msgspec.json.Decoder[Any] | None:
@@ -108,16 +152,19 @@ def _plain_json_decoder_for(annotation: Any) -> msgspec.json.Decoder[Any] | None
         return msgspec.json.Decoder(
             Any if annotation is object else annotation, dec_hook=_load_model
         )
-    except (TypeError, NameError):
+    except (*CONVERSION_ERRORS, NameError):
         return None
 
 
 def _load_model(kind: Any, data: Any) -> Any:
-    return kind.model_validate(data) if hasattr(kind, "model_validate") else data
+    if not hasattr(kind, "model_validate"):
+        return data
+    try:
+        return kind.model_validate(data)
+    except ValueError as error:
+        faults = error.errors() if hasattr(error, "errors") else ()
+        places = ", ".join(f"{'.'.join(map(str, it['loc']))} ({it['type']})" for it in faults)
+        raise RecordMismatch(f"{kind.__name__} rejects {places or 'the value'}") from None
 
 
-def _dump_model(value: Any) -> Any:
-    return value.model_dump(mode="json", by_alias=True)
-
-
-_encode: Final = msgspec.json.Encoder(enc_hook=_dump_model).encode
+_encode: Final = msgspec.json.Encoder(enc_hook=dump_model).encode

@@ -1,0 +1,179 @@
+"""The types that a result may contain without an annotation, with their names and contents in the tagged form.
+
+Invariant: stored results use these names and contents, so they never change. A new name starts with `$`, because any other name
+may already stand for a user's class.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import re
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Callable, Collection, Mapping, Set
+from datetime import date, datetime, time, timedelta, timezone
+from decimal import Decimal
+from fractions import Fraction
+from pathlib import Path, PurePosixPath, PureWindowsPath
+from types import MappingProxyType
+from typing import Any, Final, NamedTuple
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+import msgspec
+
+LITERALS: Final[frozenset[type]] = frozenset({str, int, bool, type(None)})
+"""The types that stand for themselves in JSON."""
+
+
+class Form(NamedTuple):
+    """How the values of one type are tagged. Both functions also get the function that converts a part of the value."""
+
+    name: str
+    kind: type
+    dump: Callable[[Any, Callable[[Any], Any]], Any]
+    load: Callable[[Any, Callable[[Any], Any]], Any]
+
+
+def _scalar(name: str, kind: type, dump: Any = str, load: Any = None) -> Form:
+    return Form(name, kind, lambda value, _: dump(value), lambda data, _: (load or kind)(data))
+
+
+def _composite(name: str, kind: type, split: Any = iter, join: Any = None) -> Form:
+    return Form(
+        name,
+        kind,
+        lambda value, tag: [tag(each) for each in split(value)],
+        lambda data, untag: (join or kind)([untag(each) for each in data]),
+    )
+
+
+def _set(kind: type) -> Form:
+    unordered = _composite(kind.__name__, kind)
+    return unordered._replace(dump=lambda value, tag: sorted(map(tag, value), key=repr))
+
+
+def _mapping(name: str, kind: type) -> Form:
+    return Form(
+        name,
+        kind,
+        lambda value, tag: [[tag(key), tag(each)] for key, each in value.items()],
+        lambda data, untag: kind({untag(key): untag(each) for key, each in data}),
+    )
+
+
+_FACTORIES: Final = {each.__name__: each for each in (dict, list, set, int, float, str, Decimal)}
+
+
+def _split_defaultdict(value: defaultdict[Any, Any]) -> tuple[str | None, dict[Any, Any]]:
+    names = [name for name, each in _FACTORIES.items() if each is value.default_factory]
+    return next(iter(names), None), dict(value)
+
+
+_IP_TYPES: Final = [
+    getattr(ipaddress, f"IPv{version}{shape}")
+    for version in (4, 6)
+    for shape in ("Address", "Network", "Interface")
+]
+
+FORMS: Final[dict[type, Form]] = {
+    form.kind: form
+    for form in (
+        _scalar("float", float, repr),
+        _scalar("Decimal", Decimal),
+        _scalar("UUID", UUID),
+        _scalar("bytes", bytes, bytes.hex, bytes.fromhex),
+        _scalar("datetime", datetime, datetime.isoformat, datetime.fromisoformat),
+        _scalar("date", date, date.isoformat, date.fromisoformat),
+        _scalar("time", time, time.isoformat, time.fromisoformat),
+        _scalar(
+            "timedelta",
+            timedelta,
+            lambda it: [it.days, it.seconds, it.microseconds],
+            lambda it: timedelta(*it),
+        ),
+        _mapping("dict", dict),
+        _mapping("OrderedDict", OrderedDict),
+        _composite("list", list),
+        _composite("tuple", tuple),
+        _set(set),
+        _set(frozenset),
+        _scalar("$bytearray", bytearray, bytearray.hex, bytearray.fromhex),
+        _scalar("$complex", complex, repr),
+        _scalar("$Fraction", Fraction),
+        _scalar("$Path", type(Path())),
+        _scalar("$PurePosixPath", PurePosixPath),
+        _scalar("$PureWindowsPath", PureWindowsPath),
+        *(_scalar(f"${each.__name__}", each) for each in _IP_TYPES),
+        _scalar("$ZoneInfo", ZoneInfo),
+        _scalar("$UNSET", msgspec.UnsetType, lambda _: None, lambda _: msgspec.UNSET),
+        _mapping("$Counter", Counter),
+        _mapping("$mappingproxy", MappingProxyType),
+        _composite("$deque", deque, lambda it: (it.maxlen, *it), lambda it: deque(it[1:], it[0])),
+        _composite("$range", range, lambda it: (it.start, it.stop, it.step), lambda it: range(*it)),
+        _composite(
+            "$timezone", timezone, lambda it: [it.utcoffset(None)], lambda it: timezone(*it)
+        ),
+        _composite(
+            "$Pattern", re.Pattern, lambda it: (it.pattern, it.flags), lambda it: re.compile(*it)
+        ),
+        _composite(
+            "$defaultdict",
+            defaultdict,
+            _split_defaultdict,
+            lambda it: defaultdict(_FACTORIES.get(it[0]), it[1]),
+        ),
+    )
+}
+
+SURROGATE_TEXT: Final = _scalar(
+    "$str",
+    str,
+    lambda it: it.encode(errors="surrogatepass").hex(),
+    lambda it: bytes.fromhex(it).decode(errors="surrogatepass"),
+)
+"""The form of a string that UTF-8, and thus JSON, cannot hold."""
+
+AMBIGUOUS_DATETIME: Final = _composite(
+    "$datetime",
+    datetime,
+    lambda it: (it.replace(tzinfo=None), it.tzinfo, it.fold),
+    lambda it: it[0].replace(tzinfo=it[1], fold=it[2]),
+)
+"""The form of a time at which the clocks change. Python holds such a time unequal to every time in another zone (PEP 495)."""
+
+FORMS_BY_NAME: Final = {
+    form.name: form for form in (*FORMS.values(), SURROGATE_TEXT, AMBIGUOUS_DATETIME)
+}
+
+_BASES: Final[tuple[tuple[Any, Callable[[Any], Any]], ...]] = (
+    (str, str.__str__),
+    (int, int.__int__),
+    (float, float.__float__),
+    (bytes, lambda it: bytes(memoryview(it))),
+    (Decimal, Decimal),
+    (UUID, lambda it: UUID(int=it.int)),
+    (datetime, lambda it: datetime.combine(it, datetime.timetz(it))),
+    (date, lambda it: date(it.year, it.month, it.day)),
+    (time, lambda it: time.fromisoformat(time.isoformat(it))),
+    (timedelta, lambda it: timedelta(it.days, it.seconds, it.microseconds)),
+    (Path, Path),
+    (Mapping, lambda it: dict(it.items())),
+    (tuple, tuple),
+    (set, set),
+    (Set, frozenset),
+    (Collection, list),
+)
+
+
+def to_standard_type(value: object) -> object | None:
+    """Return the content of a subclass of a standard type, or of another collection, as that type; otherwise None."""
+    return next((convert(value) for base, convert in _BASES if isinstance(value, base)), None)
+
+
+def is_ambiguous(value: datetime) -> bool:
+    """Return whether `value` is in a named zone, at a time that occurs twice or never there."""
+    return (
+        type(value.tzinfo) is ZoneInfo
+        and bool(value.tzinfo.key)
+        and value.utcoffset() != value.replace(fold=1 - value.fold).utcoffset()
+    )
