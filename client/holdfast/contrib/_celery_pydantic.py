@@ -1,0 +1,199 @@
+"""The conversions of a Celery task with `pydantic=True`, made available before and beside its body.
+
+Celery wraps the function of such a task: the wrapper turns the dicts of a message into models, and a returned model into a dict.
+The lock is taken outside of that wrapper, and `once_recover` runs in its place, so both need the same conversions.
+
+Invariant: a key or a digest that names a whole argument uses it as it was sent. Only dotted names read the model.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import string
+import typing
+from types import CellType, FunctionType, MethodType, NoneType, UnionType
+from typing import TYPE_CHECKING, Any
+
+from holdfast.key_templates import ConvertedArgument
+from holdfast.once.serialization.annotations import evaluate_function_hint, return_type
+from holdfast.once.serialization.pydantic_models import is_model
+from holdfast.runtime.functions import signature_of
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Sequence
+
+    _Args = tuple[Any, ...]
+    _Kwargs = dict[str, Any]
+    _Names = str | Sequence[str] | None
+
+
+class TaskModels:
+    """The conversions of one task. For a task without `pydantic=True`, every method leaves its input unchanged."""
+
+    def __init__(
+        self, run: Callable[..., Any], templates: Iterable[_Names], payload: _Names = None
+    ) -> None:
+        """Inspect the task's bound `run`, and the key templates and payload that read its arguments."""
+        self._run = run
+        found = inspect.unwrap(run, stop=_is_pydantic_wrapper)
+        self._wrapper: Any = found if _is_pydantic_wrapper(found) else None
+        self._key_paths = [
+            path
+            for group in templates
+            for template in _as_list(group)
+            for _, path, _, _ in string.Formatter().parse(template)
+            if path is not None
+        ]
+        paths = (*self._key_paths, *_as_list(payload))
+        self._dotted_names = {path.partition(".")[0] for path in paths if "." in path}
+
+    def prepare_arguments(self, args: _Args, kwargs: _Kwargs) -> tuple[_Args, _Kwargs]:
+        """Return arguments from which keys and digests can read dotted names. Raise if the message is invalid."""
+        if self._wrapper is None or not self._dotted_names:
+            return args, kwargs
+        sent = signature_of(self._run).bind(*args, **kwargs)
+        unconverted = {
+            name
+            for name in self._dotted_names & sent.arguments.keys()
+            if not is_model(type(sent.arguments[name]))
+        }
+        models = self._validate(args, kwargs) if unconverted else {}
+        for path in self._key_paths:
+            name, *attributes = path.split(".")
+            if name in unconverted:
+                _refuse_generated_default(models.get(name), attributes, path)
+        for name in models.keys() & unconverted:
+            sent.arguments[name] = ConvertedArgument(sent.arguments[name], models[name])
+        return sent.args, sent.kwargs
+
+    def declare_result(self, body: Any) -> None:
+        """Tell `once` that `body` returns dumps of the annotated model, so that it does not refuse the model's field types."""
+        if self._wrapper is None:
+            return
+        try:
+            annotation = return_type(self._run, {})
+        except (NameError, TypeError):  # Celery does not know the model either, and dumps nothing
+            return
+        if _names_model(annotation):
+            dumped = typing.TypeVar("dumped", bound=annotation)  # type: ignore[valid-type]  # made at run time
+            body.__signature__ = signature_of(self._run).replace(return_annotation=dumped)
+
+    def adapt_recover(self, recover: Callable[..., Any]) -> Callable[..., Any]:
+        """Return `recover` with the conversions of the body. It takes the arguments of `prepare_arguments`."""
+        if self._wrapper is None:
+            return recover
+
+        @functools.wraps(recover)
+        def adapted(*args: Any, **kwargs: Any) -> Any:
+            args, kwargs = tuple(map(_as_sent, args)), {k: _as_sent(v) for k, v in kwargs.items()}
+            positional = list(signature_of(self._run).parameters)[: len(args)]
+            own = signature_of(recover).parameters
+            parameters = dict(own) | dict(zip(positional, own.values(), strict=False))
+            wanted = {
+                name
+                for name in (*positional, *kwargs)
+                if self._takes_model(recover, parameters.get(name), name)
+            }
+            models = self._validate(args, kwargs) if wanted else {}
+            chosen = {name: models[name] for name in wanted & models.keys()}
+            leading = [chosen.get(name, each) for name, each in zip(positional, args, strict=False)]
+            named = {name: chosen.get(name, each) for name, each in kwargs.items()}
+            result = recover(*leading, *args[len(leading) :], **named)
+            return self.dump_result(result, args, kwargs)
+
+        return adapted
+
+    def dump_result(self, result: Any, args: _Args, kwargs: _Kwargs) -> Any:
+        """Return what the task would return if its body returned `result`, such as a model that an operator has stored."""
+        if self._wrapper is None or not is_model(type(result)):
+            return result
+        return self._call_wrapper(lambda *_, **__: result, args, kwargs)
+
+    def _takes_model(
+        self, recover: Callable[..., Any], parameter: inspect.Parameter | None, name: str
+    ) -> bool:
+        """Return whether `recover` gets a model: as its annotation says, or else if a dotted name reads the argument."""
+        hint: Any = Any
+        if parameter is not None and parameter.annotation is not parameter.empty:
+            try:
+                hint = evaluate_function_hint(parameter.annotation, recover, {})
+            except NameError:  # a local class, or an import that only type checkers see
+                hint = Any
+        return name in self._dotted_names if hint in (Any, object) else _names_model(hint)
+
+    def _validate(self, args: _Args, kwargs: _Kwargs) -> dict[str, Any]:
+        """Return the models that Celery makes of the arguments, by name."""
+        signature = signature_of(self._run)
+        skipped = int(isinstance(self._wrapper, MethodType))
+        converted: inspect.BoundArguments = self._call_wrapper(
+            lambda *given, **named: signature.bind(*given[skipped:], **named), args, kwargs
+        )
+        return {name: each for name, each in converted.arguments.items() if is_model(type(each))}
+
+    def _call_wrapper(self, function: Callable[..., Any], args: _Args, kwargs: _Kwargs) -> Any:
+        """Call a copy of Celery's wrapper that calls `function` in place of the body.
+
+        Celery keeps `pydantic_strict`, `pydantic_context` and `pydantic_dump_kwargs` nowhere but in the wrapper's closure.
+        """
+        wrapper: Any = getattr(self._wrapper, "__func__", self._wrapper)
+        cells = tuple(
+            CellType(function) if cell.cell_contents is wrapper.__wrapped__ else cell
+            for cell in wrapper.__closure__
+        )
+        if all(new is old for new, old in zip(cells, wrapper.__closure__, strict=True)):
+            raise TypeError(  # the copy would run the body without its lock
+                "this version of Celery converts models in an unknown way; remove pydantic=True and validate in the task"
+            )
+        twin: Callable[..., Any] = FunctionType(
+            wrapper.__code__, wrapper.__globals__, closure=cells
+        )
+        if isinstance(self._wrapper, MethodType):
+            twin = MethodType(twin, self._wrapper.__self__)
+        # A validator may change its input, which the digest and the body still need.
+        return twin(*map(_copy_data, args), **_copy_data(kwargs))
+
+
+def _is_pydantic_wrapper(function: Any) -> bool:
+    code = getattr(function, "__code__", None)
+    return (
+        code is not None
+        and code.co_qualname.startswith("pydantic_wrapper.")
+        and function.__globals__["__name__"].startswith("celery.")
+    )
+
+
+def _names_model(hint: Any) -> bool:
+    """Return whether an annotation is a model or an optional model, which is what Celery converts."""
+    is_union = typing.get_origin(hint) in (typing.Union, UnionType)
+    options = [it for it in (typing.get_args(hint) if is_union else (hint,)) if it is not NoneType]
+    return len(options) == 1 and is_model(options[0])
+
+
+def _as_list(names: _Names) -> list[str]:
+    return [names] if isinstance(names, str) else list(names or ())
+
+
+def _as_sent(value: Any) -> Any:
+    return value.sent if type(value) is ConvertedArgument else value
+
+
+def _copy_data(value: Any) -> Any:
+    """Copy the dicts and lists of a message. Anything else may be a connection that a direct call passes."""
+    if type(value) is dict:
+        return {key: _copy_data(each) for key, each in value.items()}
+    return list(map(_copy_data, value)) if type(value) is list else value
+
+
+def _refuse_generated_default(value: Any, attributes: list[str], path: str) -> None:
+    """Raise `ValueError` if a key would read a field that the message lacks, and that a default factory makes up."""
+    for attribute in attributes:
+        if not is_model(type(value)):
+            return
+        info = type(value).model_fields.get(attribute)
+        is_generated = info is not None and info.default_factory is not None
+        if is_generated and attribute not in value.model_fields_set:
+            raise ValueError(
+                f"{path} is not in the message, and its default_factory may give each delivery another key: send the field"
+            )
+        value = getattr(value, attribute)
