@@ -34,6 +34,7 @@ import holdfast
 from holdfast.blocking.flows import LockScope, run_flow
 from holdfast.contrib import process_owner
 from holdfast.contrib._celery_attempt import NoEffect, TaskAttempt
+from holdfast.contrib._celery_pydantic import TaskModels
 from holdfast.contrib._intercept import intercept_method
 from holdfast.exits import is_work_failure
 from holdfast.grant import current_grant, running_grant
@@ -171,6 +172,11 @@ class _GuardedTask(_Task):
         following = super().__call__
         is_last = getattr(following, "__func__", None) is Task.__call__
         return self.run(*args, **kwargs) if is_last else following(*args, **kwargs)
+
+    @functools.cached_property
+    def _models(self) -> TaskModels:
+        templates = (self.lock, getattr(self, "once", None))
+        return TaskModels(self.run, templates, getattr(self, "once_payload", None))
 
     def _call_with_state(self, state: object, call: Callable[[], Any]) -> Any:
         return call_with_value(_calls, (*_calls.get(), (self, state)), call)
@@ -312,7 +318,7 @@ class LockedTask(_GuardedTask):
             return self._around_call(self._run_locked, (body, args, kwargs), {})
         state: _LockedCall = states[-1]
         state.leave(None)  # a base class may run the body repeatedly
-        state.keys = tuple(self._key_templates(args, kwargs))
+        state.keys = tuple(self._key_templates(*self._models.prepare_arguments(args, kwargs)))
         is_skippable = self.lock_when_held == "ignore" and not self._is_direct_call()
         options = (SkippableOptions if is_skippable else LockOptions)(
             wait=self.lock_wait, ttl=self.lock_ttl, max_hold=self.lock_max_hold
@@ -419,6 +425,8 @@ class OnceTask(_GuardedTask):
         def body(*_args: Any, **_kwargs: Any) -> Any:
             return self._call_states()[-1].call_body()
 
+        self._models.declare_result(body)
+        recover = None if recover is None else self._models.adapt_recover(recover)
         return OnceFunction(
             body,
             self.once,
@@ -450,8 +458,10 @@ class OnceTask(_GuardedTask):
         self, client: holdfast.Client, attempt: TaskAttempt, args: _Args, kwargs: _Kwargs
     ) -> Any:
         try:
-            with self._once_function.begin_call(args, kwargs) as flow:
-                return run_flow(flow, client)
+            prepared = self._models.prepare_arguments(args, kwargs)
+            with self._once_function.begin_call(*prepared) as flow:
+                result = run_flow(flow, client)
+            return self._models.dump_result(result, args, kwargs)
         except NoEffect as wrapper:
             failure = wrapper.error
         except _TRANSIENT_ERRORS as error:
