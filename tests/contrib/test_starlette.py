@@ -70,6 +70,16 @@ def test_one_of_two_leads_and_the_other_follows(locks: Locks, signals: Signals) 
     assert signals.said == ["one leads", "one stopped", "two leads", "two stopped"]
 
 
+def test_default_owner_names_worker_when_application_was_created_before_fork(
+    locks: Locks, signals: Signals, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    app = application("one", locks, signals)
+    monkeypatch.setattr("holdfast.contrib.starlette.process_owner", lambda: "host:worker")
+    with TestClient(app), locks.client() as client:
+        signals.wait_for("one leads")
+        assert [each.owner for each in client.read_lock(KEY).holders] == ["host:worker"]
+
+
 def test_who_loses_the_lead_stops_the_work_and_stands_again(locks: Locks, signals: Signals) -> None:
     """time 0: the work runs; time 1: the lease is over; time 2: the work is cancelled; time 3: it runs again under a new grant."""
     with TestClient(application("one", locks, signals)) as one:

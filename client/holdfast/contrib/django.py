@@ -32,6 +32,7 @@ from holdfast.cli import exit_codes
 from holdfast.contrib import process_owner
 from holdfast.contrib._intercept import intercept_method
 from holdfast.exits import is_work_failure
+from holdfast.runtime.forks import ProcessLocal
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -218,12 +219,12 @@ class _LockLossInterrupter:
     """
 
     def __init__(self) -> None:
-        self._mutex = threading.Lock()
+        self._mutex = ProcessLocal(threading.Lock)
         self._is_running = False
         self._has_interrupted = False
 
     def on_lost(self, grant: Grant) -> None:
-        with self._mutex:
+        with self._mutex.get():
             if self._is_running:
                 self._has_interrupted = True
                 grant.mark_failed()  # the interrupt is suppressed before it reaches the lock
@@ -243,7 +244,7 @@ class _LockLossInterrupter:
             try:
                 yield
             finally:
-                with self._mutex:
+                with self._mutex.get():
                     self._is_running = False
         except KeyboardInterrupt:
             if not self._has_interrupted:

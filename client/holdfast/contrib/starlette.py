@@ -61,16 +61,17 @@ def leader_lifespan(
     Raises:
         ValueError: The address or an option is invalid.
     """
-    options.setdefault("owner", process_owner())
     holdfast.connect(address, **options)  # a wrong argument raises at import, not at the start
 
     @asynccontextmanager
     async def leading_lifespan(app: Starlette) -> AsyncIterator[Mapping[str, Any]]:
         leadership = Leadership()
+        # Only now: gunicorn with `preload_app` forks its workers after the import.
+        settings = {"owner": process_owner(), **options}
         async with AsyncExitStack() as stack:
             inner = None if lifespan is None else await stack.enter_async_context(lifespan(app))
             connection = await stack.enter_async_context(AsyncExitStack())
-            client = await connection.enter_async_context(holdfast.connect(address, **options))
+            client = await connection.enter_async_context(holdfast.connect(address, **settings))
 
             async def campaign() -> None:
                 # The task takes over the client. Closing it at shutdown would release the lock of work that has not stopped yet.

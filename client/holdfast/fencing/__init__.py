@@ -29,6 +29,7 @@ from typing import TYPE_CHECKING, Final
 
 from holdfast import wire
 from holdfast.errors import HoldfastError
+from holdfast.runtime.forks import ProcessLocal
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -156,7 +157,7 @@ class MemoryGuard:
     """A thread-safe fence guard that keeps its floors in the memory of one process.
 
     It serves for tests and as the reference for the other guards. It never forgets a key, so it does not suit an unbounded
-    number of keys.
+    number of keys. A forked child continues with a copy of the floors.
 
     Args:
         on_refused: Called with every `Stale`, in the refused thread.
@@ -165,7 +166,7 @@ class MemoryGuard:
     def __init__(self, *, on_refused: Callable[[Stale], object] | None = None) -> None:
         self._on_refused = on_refused
         self._floors: dict[str, int] = {}
-        self._mutex = threading.Lock()
+        self._mutex = ProcessLocal(threading.Lock)
 
     def raise_floor(self, keys: str | Sequence[str], fence: int) -> None:
         """Record `fence` as the highest seen for all keys, unless it is stale.
@@ -179,7 +180,7 @@ class MemoryGuard:
         """
         fence = checked_fence(fence)
         wanted = checked_keys(keys)
-        with refusals_told(self._on_refused), self._mutex:
+        with refusals_told(self._on_refused), self._mutex.get():
             for key in wanted:
                 highest = self._floors.get(key, 0)
                 if highest > fence:
@@ -195,5 +196,5 @@ class MemoryGuard:
         Returns:
             The fence, or None for an unknown key.
         """
-        with self._mutex:
+        with self._mutex.get():
             return self._floors.get(key)

@@ -8,6 +8,7 @@ Invariants:
 * Between two loops no lock is renewed. When a loop ends, the log names the locks that are still held.
 * Connections are closed on the loop that opened them. asyncio closes asynchronous generators when a loop ends, so a generator that
   does nothing else reports the end.
+* A binding belongs to one process. A forked child neither closes nor collects its loop, sessions and connections.
 It has no reference to the client, so that an unused client can be collected.
 """
 
@@ -15,11 +16,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import sys
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from holdfast.connection.transport import LeaderAwareTransport
+from holdfast.runtime import forks
 from holdfast.sessions.holds import describe_grants
 
 if TYPE_CHECKING:
@@ -58,6 +61,14 @@ class EventLoopBinding:
         """The event loop on which `async with` entered the client, possibly before any request."""
         requester.bind_loop = self.bind_running_loop
         sessions.on_all_closed = self.aclose
+        self._pid = os.getpid()
+
+    def close_after_gc(self) -> None:
+        """Close the sessions of a garbage-collected client, unless they belong to the parent process."""
+        if self._pid == os.getpid():
+            self._sessions.schedule_close_after_gc()
+        else:
+            forks.prevent_garbage_collection(self)
 
     def bind_running_loop(self) -> None:
         """Bind the client to the running event loop, or raise `RuntimeError` if it is bound to another open loop."""
@@ -121,7 +132,7 @@ class EventLoopBinding:
         try:
             yield
         finally:
-            if not self._sessions.is_closed:
+            if self._pid == os.getpid() and not self._sessions.is_closed:
                 self._warn_about_held_locks()
                 if self._make_transport is not None:
                     await self._requester.transport.aclose()

@@ -1,59 +1,116 @@
-"""Fork handling for clients, as needed by gunicorn with preload, Celery's prefork pool and multiprocessing.
+"""Fork detection, as needed by gunicorn with preload, Celery's prefork pool, multiprocessing and uWSGI.
 
-Invariant: the child starts with new objects and does not touch those of the parent. The two share sockets and the selector:
-closing a connection in the child would remove it from the PARENT's selector as well, and the parent would wait for it in vain.
-So inherited objects are neither closed nor garbage-collected, not even when the child's interpreter ends.
+Invariants:
+* The child starts with new objects and does not touch those of the parent. The two share sockets and the selector: closing a
+  connection in the child would remove it from the PARENT's selector as well, and the parent would wait for it in vain. So
+  inherited objects are neither closed nor garbage-collected, not even when the child's interpreter ends.
+* A fork made in C runs none of Python's fork hooks. Code therefore calls `count_forks` before it uses per-process state.
+* `count_forks` returns only after every reset has run, whichever thread or signal handler noticed the fork first.
 """
 
 from __future__ import annotations
 
+import atexit
 import os
+import threading
 import weakref
-from typing import Final, Protocol
+from typing import TYPE_CHECKING, Final, Generic, Protocol, TypeVar
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+T = TypeVar("T")
 
 
 class Forkable(Protocol):
     """An object that must reset its state in a forked child."""
 
     def _reset_after_fork(self) -> None:
-        """Reset the object in the child process, immediately after a fork."""
+        """Reset the object in a forked child.
+
+        A reset must not block or call `count_forks`. It must be safe to repeat, because a signal handler or finalizer that
+        interrupts it runs it again.
+        """
         ...
 
 
-_registered: Final[weakref.WeakSet[Forkable]] = weakref.WeakSet()
+# Not a `WeakSet`, which cannot be copied atomically.
+_registered: Final[set[weakref.ref[Forkable]]] = set()
+
 _kept: Final[list[object]] = []
+# The interpreter clears a module's globals at exit. The list outlives that in a cycle through a code object, which the garbage
+# collector cannot see. `ctypes` could add a reference instead, but some builds of Python lack it.
+_kept.append((lambda: None).__code__.replace(co_consts=(None, _kept)))
 
 
 class _Process:
-    """The id of the current process, and the number of forks that led to it."""
+    """The current process, the number of forks that led to it, and the resets that it has yet to run."""
 
-    pid = os.getpid()
-    forks = 0
+    def __init__(self, forks: int) -> None:
+        self.pid = os.getpid()
+        self.forks = forks
+        self.pending_resets = _registered.copy()
+        self.resetting = threading.RLock()
+        self.children: dict[int, _Process] = {}
+        """Filled only in a child, whose threads agree here on one successor."""
+
+
+_process = _Process(0)
 
 
 def count_forks() -> int:
     """Return the number of forks since this module was imported, after resetting the registered objects if there is a new one."""
-    if _Process.pid != os.getpid():
-        _after_fork_in_child()
-    return _Process.forks
+    process = _process
+    return process.forks if process.pid == os.getpid() else _reset_child(process)
+
+
+def _reset_child(parent: _Process) -> int:
+    """Run the pending resets. Other threads wait, and a signal handler on this thread completes them itself."""
+    global _process  # noqa: PLW0603 - one assignment publishes the finished reset
+    child = parent.children.setdefault(os.getpid(), _Process(parent.forks + 1))
+    with child.resetting:
+        for reference in child.pending_resets.copy():
+            if (each := reference()) is not None and reference in child.pending_resets:
+                each._reset_after_fork()
+            child.pending_resets.discard(reference)
+        _process = child
+    return child.forks
 
 
 def register_for_fork_reset(each: Forkable) -> None:
-    """Register an object, by weak reference, to be reset in every forked child."""
-    _registered.add(each)
+    """Register an object, by weak reference, to be reset in every child that is forked from now on."""
+    count_forks()
+    _registered.add(weakref.ref(each, _registered.discard))
 
 
 def prevent_garbage_collection(*inherited: object) -> None:
-    """Protect objects inherited from the parent process from garbage collection."""
+    """Protect objects inherited from the parent process from garbage collection, also at exit."""
     _kept.append(inherited)
 
 
-def _after_fork_in_child() -> None:
-    _Process.pid = os.getpid()
-    _Process.forks += 1
-    for each in list(_registered):
-        each._reset_after_fork()
+class ProcessLocal(Generic[T]):
+    """A value, such as a mutex, of which each process creates its own. Inherited values are never garbage-collected."""
+
+    def __init__(self, create: Callable[[], T]) -> None:
+        self._create = create
+        self._values: dict[int, T] = {}
+        register_for_fork_reset(self)
+
+    def get(self) -> T:
+        """Return the value of this process. If threads race to create it, all get the same one."""
+        forks = count_forks()
+        if forks not in self._values:
+            self._values.setdefault(forks, self._create())
+        return self._values[forks]
+
+    def list_inherited(self) -> list[T]:
+        """Return the values of this process's ancestors, as they were at the fork."""
+        forks = count_forks()
+        return [value for each, value in self._values.copy().items() if each != forks]
+
+    def _reset_after_fork(self) -> None:
+        prevent_garbage_collection(*self._values.values())
 
 
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_after_fork_in_child)
+os.register_at_fork(after_in_child=count_forks)
+atexit.register(count_forks)  # a child forked in C may exit without having called Holdfast

@@ -64,12 +64,14 @@ class DaemonThreadPool(Executor):
 
     def prestart_thread(self) -> None:
         """Start one worker thread in advance, because Python cannot start threads during shutdown."""
+        forks.count_forks()
         if not self._threads:
             self._start_thread_if_below_max()
             self._idle.append(None)
 
     def submit(self, work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Queue `work` and return its future. Raise `RuntimeError` if the queue is full or no thread can be started."""
+        forks.count_forks()
         if self._queue.qsize() >= QUEUED_CALLS_MAX:
             raise RuntimeError(
                 f"thread pool {self._name!r} is overloaded: {QUEUED_CALLS_MAX} calls wait in its queue"

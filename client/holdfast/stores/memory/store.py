@@ -9,12 +9,12 @@
 
 from __future__ import annotations
 
-import os
 import threading
 import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from holdfast.runtime import forks
 from holdfast.runtime.clock import BootClock
 from holdfast.stores.memory.counter_file import CounterFile
 from holdfast.stores.memory.node import MemoryNode, TokenRange
@@ -35,7 +35,7 @@ class MemoryTable:
 
 
 _tables: dict[str, MemoryTable] = {}
-_tables_mutex = threading.Lock()
+_tables_mutex = forks.ProcessLocal(threading.Lock)
 
 
 def open_memory_transport(address: StoreAddress, clock: Clock) -> MemoryTransport:
@@ -49,7 +49,7 @@ def get_memory_node(url: str) -> MemoryNode:
     """Return the lock table at a `memory://` URL, creating it on first use; raise `ValueError` if its file is unusable."""
     path = parse_memory_store_path(url)
     name = str(path.resolve()) if path is not None else url.partition("://")[2]
-    with _tables_mutex:
+    with _tables_mutex.get():
         found = _tables.get(name)
         if found is None:
             file = None if path is None else CounterFile(path.resolve(), _wall_ms())
@@ -74,14 +74,16 @@ def _wall_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-def _reset_after_fork() -> None:
-    """Drop the parent's tables in a forked child. Closing the child's descriptors keeps the parent's file locks."""
-    global _tables_mutex  # noqa: PLW0603 - it may have been held by a thread that is not here
-    _tables_mutex = threading.Lock()
-    for each in _tables.values():
-        if each.file is not None:
-            each.file.close()
-    _tables.clear()
+class _ForkReset:
+    """The reset of this module's tables in a forked child."""
+
+    def _reset_after_fork(self) -> None:
+        """Drop the parent's tables. Closing the child's descriptors keeps the parent's file locks."""
+        for name in list(_tables):
+            table = _tables.pop(name, None)
+            if table is not None and table.file is not None:
+                table.file.close()
 
 
-os.register_at_fork(after_in_child=_reset_after_fork)
+_fork_reset = _ForkReset()
+forks.register_for_fork_reset(_fork_reset)

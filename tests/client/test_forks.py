@@ -1,0 +1,48 @@
+"""Clients survive a fork, with or without Python's fork hooks, and the child leaves its parent's connections alone."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from pathlib import Path
+
+import pytest
+
+from holdfast_coordinator.local_cluster import LocalCluster
+from servers.forking import run_program
+
+pytestmark = [
+    pytest.mark.cluster,
+    pytest.mark.skipif(sys.platform != "linux", reason="the programs inspect /proc"),
+]
+
+PROGRAM = Path(__file__).with_name("fork_program.py")
+
+
+@pytest.fixture(params=["memory", "sqlite", "postgres", "redis"])
+def address(request: pytest.FixtureRequest, tmp_path: Path) -> str:
+    local = {"memory": "memory://", "sqlite": f"sqlite:///{tmp_path}/locks.db"}
+    return local.get(request.param) or request.getfixturevalue(f"{request.param}_url")
+
+
+def test_forked_store_clients_work_and_parent_keeps_lock_and_connections(address: str) -> None:
+    """Whether a child uses, closes, drops or ignores a blocking or asynchronous client, its parent notices nothing."""
+    run_program(PROGRAM, "clients", address)
+
+
+async def test_forked_cluster_clients_work_and_parent_keeps_lock_and_connections(
+    tmp_path: Path,
+) -> None:
+    """The same holds for a cluster, with the stream, a direct stream, plain HTTP and a watch."""
+    async with LocalCluster(tmp_path, nodes=1) as cluster:
+        await asyncio.to_thread(run_program, PROGRAM, "clients", cluster.endpoints)
+
+
+def test_thread_or_signal_during_fork_reset_sees_only_reset_objects() -> None:
+    """The fork is counted once, and `count_forks` returns to nobody before all resets have run."""
+    run_program(PROGRAM, "noticed_twice")
+
+
+def test_thread_pool_and_memory_guard_work_in_forked_child() -> None:
+    """The child waits neither for its parent's threads nor for a mutex that was held at the fork."""
+    run_program(PROGRAM, "shared_helpers")
