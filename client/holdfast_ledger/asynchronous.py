@@ -11,6 +11,7 @@ import threading
 from functools import partial
 from typing import TYPE_CHECKING, Self
 
+from holdfast.runtime.forks import ProcessLocal
 from holdfast_ledger.database import LOCK_WAIT_MS
 from holdfast_ledger.ledger import Ledger
 from holdfast_ledger.schema import CAPTURE
@@ -51,7 +52,7 @@ class AsyncLedger:
         else:
             self._open = partial(Ledger, ledger, lock_wait_ms=lock_wait_ms, on_refused=on_refused)
         self._opened: Ledger | None = None
-        self._open_mutex = threading.Lock()
+        self._open_mutex = ProcessLocal(threading.Lock)
 
     async def __aenter__(self) -> Self:
         await asyncio.to_thread(self._get_or_open_ledger)
@@ -155,13 +156,13 @@ class AsyncLedger:
     # -- in a thread
 
     def _get_or_open_ledger(self) -> Ledger:
-        with self._open_mutex:
+        with self._open_mutex.get():
             if self._opened is None:
                 self._opened = self._open()
             return self._opened
 
     def _close(self) -> None:
-        with self._open_mutex:
+        with self._open_mutex.get():
             opened, self._opened = self._opened, None
         if opened is not None and self._owns_ledger:
             opened.close()

@@ -20,6 +20,7 @@ from sqlalchemy.engine import make_url
 from sqlalchemy.exc import DBAPIError
 
 from holdfast.fencing.statements import DIALECTS
+from holdfast.runtime import forks
 from holdfast.stores.address import normalize_sql_url
 from holdfast.stores.sql import engines
 from holdfast_ledger.errors import CommitUnknown, UnsafeFile
@@ -59,7 +60,7 @@ Result = TypeVar("Result")
 
 
 class Database:
-    """A thread-safe runner of ledger transactions, with timeouts and retries."""
+    """A thread-safe, fork-safe runner of ledger transactions, with timeouts and retries."""
 
     def __init__(self, target: str | Path, *, lock_wait_ms: int = LOCK_WAIT_MS) -> None:
         """Create the engine for a SQLite path or a SQLAlchemy URL, without connecting; text without `://` is a path.
@@ -68,7 +69,9 @@ class Database:
             NotImplementedError: The database is neither SQLite nor PostgreSQL.
             ValueError: The driver is asynchronous.
         """
-        if isinstance(target, str) and "://" not in target and target != ":memory:":
+        if target == ":memory:":
+            target = "sqlite:///:memory:"
+        elif isinstance(target, str) and "://" not in target:
             target = Path(target)
         if isinstance(target, Path):
             url = URL.create("sqlite", database=str(target.absolute()))
@@ -80,10 +83,20 @@ class Database:
                 f"the ledger runs on sqlite and postgresql, not on {self.dialect}"
             )
         open_engine = _open_postgresql if self.dialect == "postgresql" else _open_sqlite
-        self.engine: Final[Engine] = open_engine(url, lock_wait_ms)
+        self._engine: Final[Engine] = open_engine(url, lock_wait_ms)
+        forks.register_for_fork_reset(self)
+
+    @property
+    def engine(self) -> Engine:
+        """The engine, with the connections of this process."""
+        forks.count_forks()
+        return self._engine
+
+    def _reset_after_fork(self) -> None:
+        engines.replace_inherited_pool(self._engine)
 
     def close(self) -> None:
-        """Close every connection."""
+        """Close every connection of this process."""
         self.engine.dispose()
 
     def write_txn(self, work: Callable[[Connection], Result]) -> Result:

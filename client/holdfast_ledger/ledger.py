@@ -44,7 +44,10 @@ log: Final = logging.getLogger("holdfast")
 
 
 class Ledger:
-    """A double-entry payment ledger in one database. Safe to share between threads; every method blocks for one transaction."""
+    """A double-entry payment ledger in one database. Every method blocks for one transaction.
+
+    Threads may share it, and a forked child opens connections of its own.
+    """
 
     def __init__(
         self,

@@ -5,7 +5,7 @@ Invariants:
   connection turns out to lead to one, it is closed with its whole pool; that happens at a failover behind one name.
 * SQLite. A commit is on disk when it returns. Holdfast and not the driver begins transactions: a writer locks the file from the
   start, because a transaction that reads first may be unable to write later, and a reader takes no lock. The file is checked
-  before each transaction (`files.py`).
+  before each transaction (`files.py`), and is safe to use after a fork (`sqlite_pool.py`).
 * Connection settings in the address take precedence.
 """
 
@@ -18,9 +18,9 @@ from urllib.parse import unquote
 
 from sqlalchemy import create_engine, event
 from sqlalchemy.exc import DisconnectionError
-from sqlalchemy.pool import QueuePool
 
-from holdfast.stores.sql import files
+from holdfast.runtime import forks
+from holdfast.stores.sql import files, sqlite_pool
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -113,17 +113,28 @@ def open_sqlite(
         options["pool_size"] = 1  # an in-memory database is private to its connection
     engine = create_engine(
         url,
-        poolclass=QueuePool,
+        poolclass=sqlite_pool.SqlitePool,
         max_overflow=0,
         connect_args={"check_same_thread": False},
         hide_parameters=True,
         **options,
     )
+    sqlite_pool.track_connections(engine, file)
     event.listen(engine, "connect", partial(_set_sqlite_pragmas, lock_ms))
     event.listen(engine, "begin", _begin_sqlite_transaction)
     if file is not None:
         _install_sqlite_file_checks(engine, file, refuse, on_replaced)
     return engine
+
+
+def replace_inherited_pool(engine: Engine) -> None:
+    """Give an engine an empty pool in a forked child, without touching the parent's connections.
+
+    An in-memory database keeps its connection, because the fork has copied the database with it.
+    """
+    if engine.dialect.name != "sqlite" or _sqlite_path_from_url(engine.url) is not None:
+        forks.prevent_garbage_collection(engine.pool)
+        engine.dispose(close=False)
 
 
 def _set_sqlite_pragmas(lock_ms: int, connection: DBAPIConnection, _entry: object) -> None:
@@ -149,21 +160,30 @@ def _install_sqlite_file_checks(
     on_replaced: Callable[[], object] | None,
 ) -> None:
     lost = ""
+    replaced = f"{file}, or {file}-wal, was removed or replaced while it was in use"
+    opened_at_forks: int | None = None
+    opened_inode: tuple[int, int] | None = None
 
     @event.listens_for(engine, "do_connect")
     def on_connecting(*_: object) -> None:
-        why = lost or files.diagnose_unsafe_sharing(file)
+        why = lost or files.diagnose_unsafe_sharing(file) or sqlite_pool.close_inherited(file)
         if why:
             raise refuse(why)
+        # A forked child has no connection yet that could notice a replacement. Its -wal file may well be a new one.
+        is_inherited = opened_at_forks not in (None, forks.count_forks())
+        if on_replaced is None and is_inherited and files.read_inode(file) != opened_inode:
+            raise refuse(replaced)
 
     @event.listens_for(engine, "connect")
     def on_connect(connection: DBAPIConnection, entry: ConnectionPoolEntry) -> None:
+        nonlocal opened_inode, opened_at_forks
         cursor = connection.cursor()
         cursor.execute("SELECT count(*) FROM sqlite_master")  # creates the -wal and -shm files
         cursor.fetchall()
         cursor.close()
         beside = os.path.realpath(file)
         entry.info[_OPENED] = (files.read_sqlite_file_inodes(file, beside), beside)
+        opened_inode, opened_at_forks = files.read_inode(file), forks.count_forks()
 
     @event.listens_for(engine, "checkout")
     def on_checkout(_connection: object, entry: ConnectionPoolEntry, _fairy: object) -> None:
@@ -172,7 +192,7 @@ def _install_sqlite_file_checks(
         if files.read_sqlite_file_inodes(file, beside) == identity:
             return
         if on_replaced is None:
-            lost = f"{file}, or {file}-wal, was removed or replaced while it was in use"
+            lost = replaced
             raise refuse(lost)
         on_replaced()
         raise DisconnectionError(f"{file} was removed or replaced")

@@ -29,10 +29,11 @@ Identity = tuple[tuple[int, int] | None, ...]
 
 def read_sqlite_file_inodes(file: str, beside: str) -> Identity:
     """Return (device, inode), or None if missing, for `file` and for the -wal and -shm files of its resolved path `beside`."""
-    return _inode(file), _inode(beside + "-wal"), _inode(beside + "-shm")
+    return read_inode(file), read_inode(beside + "-wal"), read_inode(beside + "-shm")
 
 
-def _inode(path: str) -> tuple[int, int] | None:
+def read_inode(path: str) -> tuple[int, int] | None:
+    """Return the device and inode of a file, or None if it is missing."""
     try:
         found = os.stat(path)  # noqa: PTH116 - before every transaction, and a Path costs as much as the call
     except FileNotFoundError:

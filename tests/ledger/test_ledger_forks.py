@@ -1,0 +1,39 @@
+"""A ledger survives a fork, with or without Python's fork hooks, and no booking is lost."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+import pytest
+
+from servers.forking import run_program
+
+pytestmark = [
+    pytest.mark.cluster,
+    pytest.mark.skipif(sys.platform != "linux", reason="the programs inspect /proc"),
+]
+
+PROGRAM = Path(__file__).with_name("fork_program.py")
+
+
+def run_on_sqlite(folder: Path, *scenarios: str) -> None:
+    """Run each scenario on a file of its own, in one program."""
+    pairs = [(each, f"sqlite:///{folder}/{each}.db") for each in scenarios]
+    run_program(PROGRAM, *(argument for pair in pairs for argument in pair))
+
+
+def test_postgresql_children_book_on_own_connections_and_parent_keeps_its_own(
+    postgres_url: str,
+) -> None:
+    run_program(PROGRAM, "own_connections", postgres_url)
+
+
+def test_sqlite_loses_no_booking_whichever_process_closes_first(tmp_path: Path) -> None:
+    """Each child has connections and file locks of its own, and nobody deletes a -wal file that has another's bookings."""
+    run_on_sqlite(tmp_path, "own_connections", "parent_closes_first", "late_child", "in_memory")
+
+
+def test_sqlite_child_is_refused_only_if_file_is_unsafe(tmp_path: Path) -> None:
+    """`os.fork` waits for a transaction. After a fork in C during one, or the removal of the file, the child gets `UnsafeFile`."""
+    run_on_sqlite(tmp_path, "during_transaction", "removed_file")
