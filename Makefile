@@ -16,6 +16,10 @@ ARGS ?=
 WORKERS ?= 3
 QUICK_TESTS := tests/table tests/client tests/testing tests/node tests/upgrade/test_formats.py \
   --ignore tests/table/test_against_reference.py
+# The client's tests for `make newest`, without those that only read the source.
+NEWEST_TESTS := tests/client tests/interruption tests/testing \
+  --ignore tests/client/test_types.py --ignore tests/client/test_import_cycles.py
+NEWEST_PYTEST := $(VENV)/newest/bin/pytest --numprocesses 2 --dist worksteal --quiet
 # How long `make torture` goes on; it may be left overnight.
 TORTURE_MINUTES ?= 10
 # The Python of `make bench-publish`, and its environment.
@@ -26,7 +30,7 @@ OPTIMIZED_VENV ?= .venv-optimized
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help install setup demo test quick lowest check docs format bench bench-publish bench-harness mutants kill torture live day conformance audit clean
+.PHONY: help install setup demo test quick lowest newest check docs format bench bench-publish bench-harness mutants kill torture live day conformance audit clean
 
 help: ## this list
 	@awk -F':.*## ' '/^[a-z-]+:.*## / {printf "  make %-13s %s\n", $$1, $$2}' $(firstword $(MAKEFILE_LIST))
@@ -47,6 +51,11 @@ quick: $(VENV)/.ready-to-develop ## lint, and run the core tests that need no se
 
 lowest: $(VENV)/.ready-to-develop ## install the lowest declared dependency versions and take locks on a cluster
 	$(BIN)/python tools/lowest_versions.py
+
+newest: $(VENV)/.ready-for-newest ## the client's tests on the newest declared Python; conda-forge's if the machine has none
+	@$(VENV)/newest/bin/python --version
+	$(NEWEST_PYTEST) $(NEWEST_TESTS); status=$$?; \
+	$(NEWEST_PYTEST) tests/contrib -m "not cluster" && exit $$status
 
 # All of them run, whatever the first ones say: one run names everything that is wrong.
 check: $(VENV)/.ready-to-develop ## check style, types, import layers, spelling and security
@@ -135,6 +144,10 @@ $(VENV)/.ready-to-develop: $(VENV)/.ready-to-run pyproject.toml constraints.txt 
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --upgrade 'pip>=25.1'
 	@$(PIP_INSTALL) --group dev --editable ./jepsen_like
 	@VENV=$(VENV) tools/get_servers.sh
+	@touch $@
+
+$(VENV)/.ready-for-newest: $(VENV)/.ready-to-develop tools/newest_python.py
+	@$(BIN)/python tools/newest_python.py $(VENV)/newest
 	@touch $@
 
 $(VENV)/.ready-to-measure: $(VENV)/.ready-to-develop pyproject.toml constraints.txt

@@ -38,5 +38,8 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
-      - run: make check docs lowest PYTHON=python
+          # The last one is `python`; `make newest` finds the first on the PATH.
+          python-version: |
+            3.14
+            3.11
+      - run: make check docs lowest newest PYTHON=python

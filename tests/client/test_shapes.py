@@ -1,15 +1,14 @@
-"""The table "Program shapes" of docs/guide/client.md: a program for each line, on the oldest and on the newest Python."""
+"""The table "Program shapes" of docs/guide/client.md: a program for each line. `make newest` repeats them on the newest Python."""
 
 from __future__ import annotations
 
 import re
 import subprocess
+import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import pytest
-
-from . import pythons
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -157,23 +156,13 @@ def program_of(line: str) -> str | None:
 
 
 @pytest.mark.timeout(120)
-@pytest.mark.parametrize("version", pythons.versions())
 @pytest.mark.parametrize("shape", PROGRAMS)
-def test_a_program_of_this_shape_works(
-    shape: str,
-    version: str,
-    threaded_cluster: Any,
-    tmp_path: Path,
-    pytestconfig: pytest.Config,
-) -> None:
+def test_a_program_of_this_shape_works(shape: str, threaded_cluster: Any, tmp_path: Path) -> None:
     """It does what the line says, ends by itself, and leaves no lock behind."""
-    assert pytestconfig.cache is not None
-    python, variables = pythons.environment(version, pytestconfig.cache)
     program = tmp_path / "program.py"
     program.write_text(BEGIN + PROGRAMS[shape])
     ran = subprocess.run(  # noqa: S603 - our own program
-        [python, "-W", "ignore::DeprecationWarning", program, threaded_cluster.urls[0]],
-        env=variables,
+        [sys.executable, "-W", "ignore::DeprecationWarning", program, threaded_cluster.urls[0]],
         capture_output=True,
         text=True,
         timeout=SECONDS_MAX,
