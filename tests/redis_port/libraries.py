@@ -120,7 +120,7 @@ class Libraries:
         """Empty: these tests of it pass."""
         source = self._target / "source" / f"redis-{version}"
         command = [sys.executable, "-m", "pytest", "-q", "-p", "no_flush", "-p", "no:cacheprovider"]
-        command += chosen
+        command += ["-p", "no:schemathesis", *chosen]  # unused, and takes a second to load
         # Both, or it looks for a second server at an address of its own.
         command += [
             f"{each}=redis://127.0.0.1:{port}" for each in ("--redis-url", "--redis-mod-url")
@@ -148,6 +148,7 @@ class Libraries:
             "pip",
             "download",
             "--no-deps",
+            "--no-build-isolation",  # its metadata needs hatchling, which the tests have anyway
             "--no-binary",
             "redis",
             "-d",
