@@ -8,8 +8,12 @@ import importlib
 import importlib.util
 import signal
 import sys
+from typing import Final
 
 from holdfast.extras import install_command
+
+GC_THRESHOLD: Final = 20_000
+"""New objects between two garbage collections. With the default, revisiting imported objects takes a tenth of a start."""
 
 
 def main() -> None:
@@ -24,6 +28,7 @@ def main() -> None:
         )
     # The interpreter's last collection would visit every imported object, which takes up to a fifth of a second.
     atexit.register(gc.freeze)
+    gc.set_threshold(GC_THRESHOLD)
     try:
         from holdfast.cli.app import command
 

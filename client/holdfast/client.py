@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, Any, Literal, NoReturn, Unpack, cast, overload
 from holdfast.async_grant import new_grant
 from holdfast.cluster_calls import ClusterCalls
 from holdfast.connection.http import Encoding
-from holdfast.connection.requester import Requester
 from holdfast.core import ClientCore
 from holdfast.decorator import OnHeld, P, R, call_locked, locked_options, warn_if_in_doubt
 from holdfast.election import Election
@@ -148,17 +147,8 @@ class AsyncClient(ClusterCalls):
     def _start_core(self, *, is_lazy: bool) -> None:
         self._core = ClientCore(self._settings, self._ports, self._make_grant, is_lazy=is_lazy)
         # If the client is dropped without `aclose`, its locks must not be renewed for ever.
-        self._finalizer = weakref.finalize(self, self._core.sessions.schedule_close_after_gc)
+        self._finalizer = weakref.finalize(self, self._core.loop.close_after_gc)
         self._finalizer.atexit = False
-
-    def _current_core(self) -> ClientCore:
-        """Return the core of this process, which is a new one after a fork."""
-        forks.count_forks()
-        return self._core
-
-    @property
-    def _requester(self) -> Requester:  # type: ignore[override]  # the base class only reads it
-        return self._current_core().requester
 
     @property
     def _transport(self) -> Transport:
@@ -519,9 +509,10 @@ class AsyncClient(ClusterCalls):
 
     def __repr__(self) -> str:
         # Endpoints may carry credentials, and keys personal data: neither is shown.
-        state = "closed" if self._is_closed else f"sessions={len(self._core.sessions)}"
+        core = self._current_core()
+        state = "closed" if self._is_closed else f"sessions={len(core.sessions)}"
         count = len(self._settings.endpoints)
-        return f"<AsyncClient endpoints={count} {state} held={len(self._core.holds)}>"
+        return f"<AsyncClient endpoints={count} {state} held={len(core.holds)}>"
 
 
 def _require_coroutine_function(function: Callable[..., object]) -> None:

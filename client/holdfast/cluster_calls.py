@@ -27,6 +27,7 @@ from holdfast.results.explanation import parse_explanation
 from holdfast.results.locks import parse_cluster_info, parse_lock_info, parse_lock_page
 from holdfast.results.records import parse_history_page, to_unix_ms
 from holdfast.results.reports import parse_node_report
+from holdfast.runtime.forks import count_forks
 from holdfast.watch import EventSource, Watch
 
 if TYPE_CHECKING:
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
 
     from holdfast.connection.requester import Requester
     from holdfast.connection.transport import Response
+    from holdfast.core import ClientCore
     from holdfast.results.closed import ClosedBy, ClosedPage
     from holdfast.results.explanation import Explanation
     from holdfast.results.locks import ClusterInfo, LockInfo, LockPage
@@ -53,8 +55,17 @@ class ClusterCalls:
 
     _settings: Settings
     _ports: Ports
-    _requester: Requester
     _is_closed: bool
+    _core: ClientCore
+
+    def _current_core(self) -> ClientCore:
+        """Return the core of this process, which is a new one after a fork."""
+        count_forks()
+        return self._core
+
+    @property
+    def _requester(self) -> Requester:
+        return self._current_core().requester
 
     # -- status and locks
 

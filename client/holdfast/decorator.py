@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Literal, ParamSpec, TypeAlias, TypeVar
 
 from holdfast.errors import InDoubt, NotAcquired
 from holdfast.flows import Acquire
-from holdfast.grant import current_grant as current_grant  # noqa: PLC0414 - a released import path
+from holdfast.grant import current_grant as current_grant
 from holdfast.options import SkippableOptions, lock_options, option_values
 
 if TYPE_CHECKING:

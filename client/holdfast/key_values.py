@@ -94,12 +94,13 @@ def _is_unsaved_model(value: Any, kind: type) -> bool:
     if ("django.db.models.base", "Model") not in bases:
         return False
     # Despite their underscores, `_state.adding` and `_meta` are documented parts of Django.
-    for field in getattr(value._meta, "pk_fields", None) or [value._meta.pk]:
+    meta, state = value._meta, value._state  # noqa: SLF001 - see above
+    for field in getattr(meta, "pk_fields", None) or [meta.pk]:
         key = getattr(value, field.attname)
         if key is None:
             return True
         is_made_up = field.has_default() or key == "" or hasattr(key, "resolve_expression")
-        if value._state.adding and is_made_up:
+        if state.adding and is_made_up:
             return True
     return False
 

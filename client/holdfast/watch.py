@@ -17,6 +17,7 @@ from holdfast.connection.requester import ATTEMPT_SECONDS
 from holdfast.connection.retry import FailureKind
 from holdfast.connection.transport import EventTransport, NoResponse, NotSent
 from holdfast.results.records import Record, Restarted
+from holdfast.runtime import forks
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -115,6 +116,7 @@ class Watch:
         self._feed: EventFeed | None = None
         self._has_begun = self._is_closed = self._is_restarting = False
         self._failures = 0  # consecutive failed feeds and connection attempts
+        self._forks = forks.count_forks()
 
     @property
     def revision(self) -> int | None:
@@ -161,10 +163,15 @@ class Watch:
         Iteration yields the events already received, and then ends.
         """
         self._is_closed = True
-        self._close_feed()
+        if self._forks == forks.count_forks():
+            self._close_feed()
 
     async def _fill_buffer(self) -> None:
         """Read the next events into the buffer, or connect if there is no feed."""
+        if self._forks != forks.count_forks():
+            raise errors.ClientClosed(
+                "this watch belongs to the parent of this forked process; create a new one here"
+            )
         feed = self._feed
         if feed is None:
             await self._connect()

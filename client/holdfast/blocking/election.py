@@ -27,6 +27,10 @@ class ElectionClient(Protocol):
     def _ensure_loop_thread(self) -> LoopThread: ...
 
 
+def _loop_thread_of(client: ElectionClient) -> LoopThread:
+    return client._ensure_loop_thread()  # noqa: SLF001 - the client's interface for its elections
+
+
 @share_docstring(Election)
 class BlockingElection:
     """A leader election on one key, created by `Client.election`."""
@@ -55,7 +59,7 @@ class BlockingElection:
             ValueError: `timeout` is negative.
         """
         check_timeout(timeout)
-        thread = self._client._ensure_loop_thread()
+        thread = _loop_thread_of(self._client)
         return iterate_blocking(thread, thread.client.election(self._name).observe(), timeout)
 
 
@@ -67,7 +71,7 @@ class BlockingCampaign:
         self._lock = lock
 
     def __enter__(self) -> BlockingLeadership:
-        return BlockingLeadership(self._client._ensure_loop_thread(), self._lock.__enter__())
+        return BlockingLeadership(_loop_thread_of(self._client), self._lock.__enter__())
 
     def __exit__(self, exc_type: object, exc: BaseException | None, tb: object) -> None:
         self._lock.__exit__(exc_type, exc, tb)

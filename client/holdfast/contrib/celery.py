@@ -20,7 +20,6 @@ import functools
 import inspect
 import logging
 import re
-import threading
 import weakref
 from contextvars import ContextVar
 from types import MethodType
@@ -96,7 +95,6 @@ _calls: Final[ContextVar[tuple[tuple[object, Any], ...]]] = ContextVar("holdfast
 """The running tasks of this thread or greenlet, each with the state of its call; the innermost is last."""
 
 _clients: weakref.WeakKeyDictionary[Celery, holdfast.Client] = weakref.WeakKeyDictionary()
-_clients_mutex = threading.Lock()
 
 
 def client_of(app: Celery) -> holdfast.Client:
@@ -111,18 +109,18 @@ def client_of(app: Celery) -> holdfast.Client:
     Raises:
         ImproperlyConfigured: `holdfast_address` is not set.
     """
-    with _clients_mutex:
-        client = _clients.get(app)
-        if client is None:
-            address = app.conf.get("holdfast_address")
-            if not address:
-                raise ImproperlyConfigured(
-                    "app.conf.holdfast_address is not set; set it to the URLs of the cluster's nodes or of another "
-                    "lock store"
-                )
-            options = {"owner": process_owner(), **(app.conf.get("holdfast_options") or {})}
-            client = _clients[app] = holdfast.connect_sync(address, **options)
-        return client
+    client = _clients.get(app)
+    if client is None:
+        address = app.conf.get("holdfast_address")
+        if not address:
+            raise ImproperlyConfigured(
+                "app.conf.holdfast_address is not set; set it to the URLs of the cluster's nodes or of another "
+                "lock store"
+            )
+        options = {"owner": process_owner(), **(app.conf.get("holdfast_options") or {})}
+        # No mutex, which a fork could inherit locked: a client that loses the race has opened nothing.
+        client = _clients.setdefault(app, holdfast.connect_sync(address, **options))
+    return client
 
 
 class _GuardedTask(_Task):

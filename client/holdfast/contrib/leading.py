@@ -89,14 +89,14 @@ async def lead(
         try:
             async with client.lock(key, wait=None) as grant:
                 is_doubt_reported = False
-                leadership._grant = grant
+                leadership._grant = grant  # noqa: SLF001 - read-only for users
                 try:
                     if await _run_work(work, grant):
                         # The work is finished, so a shutdown from here on ends the hold cleanly.
                         with suppress(asyncio.CancelledError):
                             await asyncio.get_running_loop().create_future()
                 finally:
-                    leadership._grant = None
+                    leadership._grant = None  # noqa: SLF001 - as above
             seconds = AFTER_FAILURE_SECONDS
         except LockLost as error:
             log.warning("leadership lost (%s); campaigning again", error.reason)

@@ -101,7 +101,9 @@ class OnceFunction:
         self._recover: Callable[..., Any] | None = options.pop("recover", None)
         values = option_values(lock_options(options, wrap_callback))
         values.append(self._recover is not None)
-        self._options_for = functools.partial(AttemptOptions, *values)
+        self._options_for: Callable[[str], AttemptOptions] = functools.partial(
+            AttemptOptions, *values
+        )
         self._scope = classes_in_defining_scopes(function)
         if is_coroutine_or_generator(function) and not inspect.iscoroutinefunction(function):
             raise TypeError(

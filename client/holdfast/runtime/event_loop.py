@@ -102,7 +102,7 @@ class EventLoopBinding:
         return asyncio.current_task(self._loop if is_here else None)
 
     def _rebind_loop(self) -> None:
-        loop, before = asyncio._get_running_loop(), self._loop
+        loop, before = asyncio._get_running_loop(), self._loop  # noqa: SLF001 - exported by asyncio
         if loop is None or loop is before:
             return  # no loop runs yet, or a simulation moved the loop to another thread
         if before is not None and not before.is_closed():

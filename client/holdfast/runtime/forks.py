@@ -71,7 +71,7 @@ def _reset_child(parent: _Process) -> int:
     with child.resetting:
         for reference in child.pending_resets.copy():
             if (each := reference()) is not None and reference in child.pending_resets:
-                each._reset_after_fork()
+                each._reset_after_fork()  # noqa: SLF001 - a hook that users do not see
             child.pending_resets.discard(reference)
         _process = child
     return child.forks

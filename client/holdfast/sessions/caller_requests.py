@@ -25,23 +25,23 @@ RECORDS_PER_CONTEXT_MAX: Final = 128
 class AcquireRecord:
     """A record of one `acquire_lock` call, linked to the earlier ones. `token` is None unless the lock was granted."""
 
-    __slots__ = ("_count", "_previous", "client", "key", "token")
+    __slots__ = ("client", "count", "key", "previous", "token")
 
     def __init__(self, client: int, key: str, previous: AcquireRecord | None) -> None:
         self.client: int = client
         self.key: str = key
         self.token: int | None = None
-        self._previous = previous
-        self._count: int = 1 if previous is None else previous._count + 1
-        if self._count > RECORDS_PER_CONTEXT_MAX:
+        self.previous: AcquireRecord | None = previous
+        self.count: int = 1 if previous is None else previous.count + 1
+        if self.count > RECORDS_PER_CONTEXT_MAX:
             self._drop_oldest()
 
     def _drop_oldest(self) -> None:
         each: AcquireRecord = self
-        self._count = RECORDS_PER_CONTEXT_MAX // 2
-        for _ in range(self._count - 1):
-            each = each._previous or each
-        each._previous = None
+        self.count = RECORDS_PER_CONTEXT_MAX // 2
+        for _ in range(self.count - 1):
+            each = each.previous or each
+        each.previous = None
 
 
 _latest: Final[contextvars.ContextVar[AcquireRecord | None]] = contextvars.ContextVar(
@@ -60,5 +60,5 @@ def find_acquire_record(client: int, key: str) -> AcquireRecord | None:
     """Return the latest acquire record for `key` in the current or an inherited context, or None."""
     each = _latest.get()
     while each is not None and not (each.key == key and each.client == client):
-        each = each._previous
+        each = each.previous
     return each

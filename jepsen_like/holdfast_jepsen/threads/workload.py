@@ -36,7 +36,6 @@ from holdfast_jepsen.threads.scheduler import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
     from types import FrameType
 
     from holdfast.table.operations import Operation

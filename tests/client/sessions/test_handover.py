@@ -35,5 +35,7 @@ def test_every_sequence_of_events_follows_the_table():
 
 def test_the_architecture_page_draws_every_state():
     page = (Path(__file__).parents[3] / "ARCHITECTURE.md").read_text()
-    (diagram,) = [each for each in re.findall(r"```\n(.*?)```", page, re.S) if "requested" in each]
+    (diagram,) = [
+        each for each in re.findall(r"```\n(.*?)```", page, re.DOTALL) if "requested" in each
+    ]
     assert [each for each in get_args(State) if each not in diagram] == []
