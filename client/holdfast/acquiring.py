@@ -86,7 +86,7 @@ class Acquirer:
         for key in keys:
             if (reason := invalid_key_reason(key)) is not None:
                 raise BadRequest(f"the key {key!r} {reason}", detail=reason, field="key")
-        is_holding = holder in self._holds.by_holder
+        is_holding = self._holds.is_holding(holder)
         if is_holding:
             self._holds.raise_if_self_deadlock(keys, options, holder, self._settings.owner)
         return self._contexts.context_name_of(holder, options.context, is_holding)
@@ -132,7 +132,7 @@ class Acquirer:
             if session is None:
                 session = await self._open_session(keys, options, own_ttl, started_at, replaced > 0)
             response, is_granted = None, False
-            hold = begun or session.new_hold(holder)
+            hold = begun or Hold(session, session.lease, self._clock, holder)
             try:
                 if hold is begun or session.begin_request(hold):
                     request = session.acquire(hold, keys, wait_until, context, options, first)
@@ -140,14 +140,20 @@ class Acquirer:
                         request = recorder.trace_wait(request, keys)
                     response = await request
                 if isinstance(response, GrantResponse):
-                    is_granted = self._take_grant(session, hold, response, options) and (
-                        blocking is not None or hold.enter(user, stop_body)
-                    )
+                    self.create_grant(hold, response, options)
+                    if session.accept_grant(hold, user) and not self._sessions.is_closed:
+                        is_granted = (
+                            hold.enter(user, stop_body)
+                            if blocking is None
+                            else hold.remaining() > 0.0
+                        )
                     if is_granted:
+                        session.start_monitoring(hold)
                         return hold
             finally:
                 if not is_granted:
                     hold.give_back(user)
+                    session.end_if_expired()
                     session.clean_up(hold)
                 if own_ttl is not None:
                     session.stop_accepting_acquires()  # a dedicated session ends with its only hold
@@ -213,19 +219,6 @@ class Acquirer:
         if not (is_waiting and now < started_at + self._settings.timeout):
             return False
         await self._clock.sleep_until(now + STARTUP_RETRY_SECONDS)
-        return True
-
-    def _take_grant(
-        self, session: Session, hold: Hold, response: GrantResponse, options: LockOptions
-    ) -> bool:
-        """Accept a grant on the event loop, and return whether it may still be delivered."""
-        self.create_grant(hold, response, options)
-        if not session.accept_grant(hold) or self._sessions.is_closed:
-            return False
-        if self._clock.now() >= session.lease.deadline:
-            session.expire_locally()
-            return False
-        session.start_monitoring(hold)
         return True
 
     def create_grant(self, hold: Hold, response: GrantResponse, options: LockOptions) -> None:

@@ -7,7 +7,7 @@ forked child. A grant may be read from any thread, and does no I/O.
 from __future__ import annotations
 
 import contextvars
-from typing import TYPE_CHECKING, Final, NoReturn
+from typing import TYPE_CHECKING, Final, NoReturn, cast
 
 from holdfast.errors import LossCode, NotEnoughTime
 from holdfast.results.granted import GrantResponse
@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from holdfast.results.closed import Checkpoint
     from holdfast.results.locks import Previous
     from holdfast.runtime.clock import Clock
+    from holdfast.sessions.hold import HoldSession
     from holdfast.sessions.lease import HoldTimeLimit, Lease
 
 NOT_PICKLABLE_MESSAGE: Final = (
@@ -78,7 +79,7 @@ class Grant:
         holder: object,
         hooks: Hooks,
     ) -> None:
-        hold = Hold(lease, clock, holder)
+        hold = Hold(cast("HoldSession", None), lease, clock, holder)  # it belongs to no client
         hold.response = GrantResponse(
             sent_at=0.0,
             remaining=0.0,

@@ -20,6 +20,7 @@ from holdfast.acquiring import BlockingAcquire
 from holdfast.blocking import driver, loop_thread
 from holdfast.client import Ports
 from holdfast.options import DEFAULTS
+from holdfast.sessions.hold import MANUAL
 from holdfast.sessions.holds import HoldRegistry
 
 if TYPE_CHECKING:
@@ -96,11 +97,11 @@ def test_a_grant_may_be_looked_up_while_others_come_and_go() -> None:
 
     def another() -> None:
         first._meanwhile = lambda: None
-        books.add(Shared(3, elsewhere))
+        books.add(Shared(3, elsewhere), MANUAL)
 
     first, mine = Shared(1, elsewhere), Shared(2, here)
     for each in (first, mine):
-        books.add(each)
+        books.add(each, MANUAL)
     first._meanwhile = another
     assert books.find_manual_hold("k", here) is mine
 

@@ -180,7 +180,8 @@ def test_an_interrupt_at_any_step_strands_nothing(hf, other, call):
         assert_is_free_or_done(other, f"k{step}")
         cycle(hf, "warm")
     on_loop(hf, lambda: None)
-    assert (hf._thread.core.holds._holds, hf._thread.core.holds.by_holder) == ({}, {})
+    holds = hf._thread.core.holds
+    assert (holds._holds, holds._first_blocks, holds._by_holder) == ({}, {}, {})
     assert hf._thread.core.sessions._shared._holds == {}
 
 

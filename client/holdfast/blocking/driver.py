@@ -26,6 +26,7 @@ from holdfast.connection.transport import UnansweredAttempt
 from holdfast.errors import ClientClosed
 from holdfast.options import DEFAULTS
 from holdfast.results.granted import GrantResponse
+from holdfast.sessions.hold import Hold
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
@@ -34,7 +35,6 @@ if TYPE_CHECKING:
     from holdfast.connection.stream_frames import Entry
     from holdfast.core import ClientCore
     from holdfast.options import LockOptions
-    from holdfast.sessions.hold import Hold
     from holdfast.sessions.session import Session
 
 
@@ -62,6 +62,7 @@ class BlockingDriver:
         self._thread = thread
         self._sessions = core.sessions
         self._acquirer = core.acquirer
+        self._clock = core.requester.clock
         self._now = core.requester.clock.now
         self._streams = ThreadStreams(core.requester, core.settings)
 
@@ -80,8 +81,8 @@ class BlockingDriver:
             ):
                 begun = BlockingAcquire(started_at)
             else:
-                hold = session.new_hold(holder)
-                begun = self._request_directly(session, hold, keys, options, started_at)
+                hold = Hold(session, session.lease, self._clock, holder)
+                begun = self._request_directly(session, hold, keys, options, user, started_at)
             replaced = 0
             while True:
                 if begun is not None:
@@ -100,7 +101,13 @@ class BlockingDriver:
             raise
 
     def _request_directly(
-        self, session: Session, hold: Hold, keys: tuple[str, ...], options: LockOptions, now: float
+        self,
+        session: Session,
+        hold: Hold,
+        keys: tuple[str, ...],
+        options: LockOptions,
+        user: object,
+        now: float,
     ) -> BlockingAcquire | None:
         """Make the first attempt on the thread's stream. Return None if it was granted, or else what the event loop continues."""
         context = self._acquirer.check_request(keys, options, hold.holder)
@@ -115,7 +122,7 @@ class BlockingDriver:
             first = _decode_acquire(sent, keys, session.id)
         if isinstance(first, GrantResponse):
             self._acquirer.create_grant(hold, first, options)
-            if session.accept_grant(hold) and session.is_healthy():
+            if session.accept_grant(hold, user) and session.is_healthy():
                 return None
         return BlockingAcquire(now, context, session, hold, first)
 
@@ -180,8 +187,8 @@ class BlockingDriver:
             self._thread.run_coroutine(work)
             return
         try:
-            session.begin_release(hold)
-            session.forget(hold)
+            if session.begin_release(hold):
+                session.forget(hold)
             if not session.is_open:
                 self._thread.call_soon(session.mark_ended, hold)
         except BaseException:

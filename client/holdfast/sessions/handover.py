@@ -17,15 +17,15 @@ run while its thread holds it, and would stop the renewals. Instead each state h
 
 from __future__ import annotations
 
-from typing import Final, Literal, TypeAlias
+from typing import Literal, TypeAlias
 
 State: TypeAlias = Literal[
     "requested", "refused", "withdrawn", "granted", "given back", "delivered", "released", "lost"
 ]
 """Strings, because the hash and the lookup of an enum member would cost more than the transition."""
 
-_POSITIONS: Final[dict[State, int]] = {"requested": 1, "granted": 2, "delivered": 3}
-"""The position in a hand-over's path of each state that can be left."""
+RESPONSE, DELIVERY, END = 2, 3, 4
+"""The slots in a hand-over's path for the successors of `requested`, `granted` and `delivered`."""
 
 
 class Handover:
@@ -42,36 +42,41 @@ class Handover:
         path = self._path
         return path[len(path)]
 
-    def _move(self, source: State, target: State) -> bool:
-        """Leave `source` for `target` unless it was left already; return whether the path leads from the one to the other."""
-        path, position = self._path, _POSITIONS[source]
-        return path.get(position) == source and path.setdefault(position + 1, target) == target
-
     def refuse(self) -> bool:
         """Record that the request certainly had no effect. Return False if it was withdrawn first."""
-        return self._move("requested", "refused")
+        return self._path.setdefault(RESPONSE, "refused") == "refused"
 
     def accept(self) -> bool:
         """Record the cluster's grant. Return False if the request was withdrawn first."""
-        return self._move("requested", "granted")
+        return self._path.setdefault(RESPONSE, "granted") == "granted"
 
     def deliver(self) -> bool:
-        """Make the caller the owner, and return whether it still is."""
-        return self._move("granted", "delivered") and 4 not in self._path
+        """Make the caller the owner of a grant, and return whether it still is."""
+        path = self._path
+        return (
+            path.get(RESPONSE) == "granted"
+            and path.setdefault(DELIVERY, "delivered") == "delivered"
+            and END not in path
+        )
 
     def release(self) -> bool:
         """End the caller's hold. Return False if it was lost first."""
-        return self._move("delivered", "released")
+        path = self._path
+        return path.get(DELIVERY) == "delivered" and path.setdefault(END, "released") == "released"
 
     def abandon(self) -> None:
         """End the hand-over for the caller, in whatever state it is."""
-        if not self._take_back():
-            self.release()
+        self._end("released")
 
     def revoke(self) -> bool:
         """End the hand-over for the session, in whatever state it is; return whether a caller has lost its lock."""
-        return not self._take_back() and self._move("delivered", "lost")
+        return self._end("lost")
 
-    def _take_back(self) -> bool:
-        # In the order of the path: if the other side wins a transition, the next one is tried.
-        return self._move("requested", "withdrawn") or self._move("granted", "given back")
+    def _end(self, if_delivered: State) -> bool:
+        # In the order of the path: wherever the other side has won, the next slot is tried.
+        path = self._path
+        return (
+            path.setdefault(RESPONSE, "withdrawn") == "granted"
+            and path.setdefault(DELIVERY, "given back") == "delivered"
+            and path.setdefault(END, if_delivered) == if_delivered
+        )

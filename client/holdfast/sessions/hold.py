@@ -14,7 +14,7 @@ from holdfast.errors import LockLost, LossCode
 from holdfast.exits import is_work_failure
 from holdfast.keys import describe_keys
 from holdfast.runtime.forks import count_forks
-from holdfast.sessions.handover import Handover
+from holdfast.sessions.handover import END, Handover
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -69,7 +69,7 @@ class HoldSession(Protocol):
         """End a hold locally, and return whether this call did."""
 
     def forget(self, hold: Hold) -> None:
-        """Drop a hold of which nothing is left at the cluster."""
+        """Drop a hold whose release the cluster has acknowledged."""
 
     def mark_ended(self, hold: Hold) -> None:
         """End and drop a hold whose release or completion the cluster has acknowledged."""
@@ -126,13 +126,14 @@ class Hold(Handover):
         "users",
     )
 
-    session: HoldSession
     response: GrantResponse
     """The cluster's grant. It is set before the state is `granted`, as are `token`, `grant` and the options."""
     _loss: Loss
 
-    def __init__(self, lease: Lease, clock: Clock, holder: object) -> None:
-        Handover.__init__(self)
+    def __init__(self, session: HoldSession, lease: Lease, clock: Clock, holder: object) -> None:
+        """Create the record of an acquire, without any effect yet."""
+        self._path = {1: "requested"}  # as in the base class, without the cost of a call
+        self.session: HoldSession = session
         self.lease: Final = lease
         self.holder: Final = holder
         self.request_id: int = 0
@@ -165,11 +166,6 @@ class Hold(Handover):
     def is_active(self) -> bool:
         """Whether the lock is granted, and the hold has not ended."""
         return self.state in ("granted", "delivered")
-
-    @property
-    def is_inherited(self) -> bool:
-        """Whether the hold belongs to the process from which this one was forked."""
-        return count_forks() != self._forks
 
     # -- the caller's side
 
@@ -256,8 +252,9 @@ class Hold(Handover):
             loss = LossCode.NOT_RENEWED, LEASE_EXPIRED_MESSAGE
         elif self.time_limit is not None:
             loss = self.find_exceeded_limit(now)
-        state = self.state  # read last, so that a caller acts on the newest state
-        return self._loss if state == "lost" else None if state == "released" else loss
+        if END not in self._path:  # read last, so that a caller acts on the newest state
+            return loss
+        return self._loss if self.state == "lost" else None
 
     def find_exceeded_limit(self, now: float) -> Loss | None:
         """Return the loss if the hold has exceeded a time limit at `now`."""

@@ -51,29 +51,40 @@ _finished_holders: Final[
 
 
 class HoldRegistry:
-    """The locks that one client holds, indexed by key."""
+    """The locks that one client holds.
+
+    Most holders have one block at a time. That hold is found through its holder alone, which saves a tenth of a lock cycle's
+    CPU time. Manual holds and further blocks are indexed by key and by holder.
+    """
 
     def __init__(self) -> None:
         self.client: Final = next(_client_ids)
         """The number that identifies this client in acquire records."""
         self._holds: dict[Hold, bool] = {}
+        self._first_blocks: dict[object, Hold] = {}
         # Several tasks can have shared holds of one key: by key, then by token.
         self._by_key: dict[str, dict[int, Hold]] = {}
-        self.by_holder: Final[dict[object, dict[int, Hold]]] = {}
-        """The holds of each task or thread that has any, by token."""
+        self._by_holder: dict[object, dict[int, Hold]] = {}
         self._tasks: weakref.WeakSet[asyncio.Task[object]] = weakref.WeakSet()
         self._lost: dict[str, str] = {}  # loss reasons by key
 
     def __len__(self) -> int:
         """Return the number of held keys."""
-        return len(self._by_key)
+        return len({key for hold in list(self._holds) for key in hold.response.keys})
 
-    def add(self, hold: Hold) -> None:
-        """Register a newly granted hold."""
+    def is_holding(self, holder: object) -> bool:
+        """Return whether a task or thread has any hold."""
+        return holder in self._first_blocks or holder in self._by_holder
+
+    def add(self, hold: Hold, user: object) -> None:
+        """Register a newly granted hold for its first user. This is safe to repeat."""
+        if hold in self._holds:
+            return
         self._holds[hold] = True
-        _add_to_index(self.by_holder, hold.holder, hold)
-        for key in hold.response.keys:
-            _add_to_index(self._by_key, key, hold)
+        if user is MANUAL or self._first_blocks.setdefault(hold.holder, hold) is not hold:
+            _add_to_index(self._by_holder, hold.holder, hold)
+            for key in hold.response.keys:
+                _add_to_index(self._by_key, key, hold)
 
     def watch_manual_hold(self, hold: Hold) -> None:
         """Forget earlier losses of the key of a new `acquire_lock` hold, and warn if its task ends with it."""
@@ -135,11 +146,15 @@ class HoldRegistry:
                 f"{describe_holder(held[0].holder)} holds the lock, and the caller's own acquire does not; to release "
                 "another caller's lock, call release_lock with its grant"
             )
-        for hold in list(self._by_key.get(key, {}).values()):
-            return (
-                f"a block of {describe_holder(hold.holder)} holds the lock and releases it on exit; after `lock.acquire()`, "
-                "pass the grant to release_lock"
-            )
+        for hold in [
+            *self._first_blocks.copy().values(),
+            *self._by_key.get(key, {}).copy().values(),
+        ]:
+            if key in hold.response.keys:
+                return (
+                    f"a block of {describe_holder(hold.holder)} holds the lock and releases it on exit; after "
+                    "`lock.acquire()`, pass the grant to release_lock"
+                )
         lost = self._lost.pop(key, None)
         return NOT_HELD_MESSAGE if lost is None else f"it was lost: {lost}"
 
@@ -151,9 +166,13 @@ class HoldRegistry:
 
     def unregister(self, hold: Hold) -> bool:
         """Unregister a hold and return whether it was registered."""
-        for key in hold.response.keys:
-            _remove_from_index(self._by_key, key, hold)
-        _remove_from_index(self.by_holder, hold.holder, hold)
+        holder = hold.holder
+        if self._first_blocks.get(holder) is hold:
+            self._first_blocks.pop(holder, None)
+        else:
+            for key in hold.response.keys:
+                _remove_from_index(self._by_key, key, hold)
+            _remove_from_index(self._by_holder, holder, hold)
         if not self._holds.pop(hold, False):
             return False
         if MANUAL in hold.users and hold.state == "lost" and (loss := hold.find_loss()):
@@ -196,6 +215,8 @@ class HoldRegistry:
 
     def _valid_holds_of_holder(self, key: str, holder: object) -> list[Hold]:
         found = list(self._by_key.get(key, {}).values())
+        if (first := self._first_blocks.get(holder)) is not None and key in first.response.keys:
+            found.append(first)
         return [each for each in found if each.holder is holder and each.remaining() > 0.0]
 
 

@@ -138,11 +138,7 @@ class Session:
     @property
     def is_usable(self) -> bool:
         """Whether the session can take a new acquire. Reading this ends a session whose lease has just expired."""
-        if self.ended.done():
-            return False
-        if self._now() >= self.lease.deadline:
-            self.expire_locally()
-            return False
+        self.end_if_expired()
         return self.is_open
 
     def is_healthy(self) -> bool:
@@ -150,12 +146,6 @@ class Session:
         return self.is_open and not self._keeper.is_at_risk and self._now() < self.lease.deadline
 
     # -- acquiring
-
-    def new_hold(self, holder: object) -> Hold:
-        """Create the record of an acquire, without any effect yet. Safe from any thread."""
-        hold = Hold(self.lease, self._requester.clock, holder)
-        hold.session = self
-        return hold
 
     def begin_request(self, hold: Hold) -> bool:
         """Take over a new hold and number its request; return whether it may be sent. Safe from any thread.
@@ -301,12 +291,12 @@ class Session:
         except (KeyError, TypeError, ValueError) as error:
             raise UnknownOutcome(f"the grant cannot be read: {error!r}") from error
 
-    def accept_grant(self, hold: Hold) -> bool:
+    def accept_grant(self, hold: Hold, user: object) -> bool:
         """Record the grant of a hold, and return False if its request was withdrawn first. Safe from any thread."""
         if not hold.accept():
             return False
         self.ids.mark_settled(hold.request_id)
-        self._registry.add(hold)
+        self._registry.add(hold, user)
         return True
 
     def start_monitoring(self, hold: Hold) -> None:
@@ -324,10 +314,11 @@ class Session:
         return hold.release() and self._registry.unregister(hold)
 
     def forget(self, hold: Hold) -> None:
-        """Drop a hold of which nothing is left at the cluster. Safe from any thread; a retired session then needs `mark_ended`."""
+        """Drop a released hold after the acknowledgement. Safe from any thread; a retired session then needs `mark_ended`."""
         self._holds.pop(hold, None)
-        if hold.state == "released":
-            hold.grant = None  # no callback follows, and a reference cycle would wait for the garbage collector
+        hold.grant = (
+            None  # no callback follows, and a reference cycle would wait for the garbage collector
+        )
 
     def clean_up(self, hold: Hold) -> None:
         """End a hold without users, and undo in the background whatever is left of it at the cluster. This is safe to repeat."""
@@ -355,7 +346,7 @@ class Session:
 
     def _finish(self, hold: Hold) -> None:
         self.ids.mark_settled(hold.request_id)
-        self.forget(hold)
+        self._holds.pop(hold, None)
         if not self.is_open:
             self.end_if_retired_and_idle()
 
@@ -364,18 +355,20 @@ class Session:
 
         An unacknowledged or cancelled release is retried in the background.
         """
-        if hold.state == "released":  # by a completion, or by another caller
-            return False
-        now = self._now()
-        if now >= self.lease.deadline:  # the process stalled, and the monitor has not run yet
-            self.expire_locally()
-        elif hold.time_limit is not None and (loss := hold.find_exceeded_limit(now)) is not None:
-            self.end(loss[1], code=loss[0])
+        if hold.time_limit is not None or self._now() >= self.lease.deadline:
+            self._end_if_overdue(hold)
         if self.begin_release(hold):
             return await self.send_release(hold)
         if hold.state == "lost":
             self.clean_up(hold)
         return False
+
+    def _end_if_overdue(self, hold: Hold) -> None:
+        """End the session if the process has stalled past a deadline of the hold, and its monitor has not run yet."""
+        if hold.is_active:
+            self.end_if_expired()
+            if (loss := hold.find_exceeded_limit(self._now())) is not None:
+                self.end(loss[1], code=loss[0])
 
     async def send_release(self, hold: Hold, first: FirstAttempt | None = None) -> bool:
         """Send the release of a hold that has ended locally. `first` is an attempt that the blocking driver made."""
@@ -389,7 +382,9 @@ class Session:
                         sent.abandon()
                         raise
                     if is_acknowledgement(result, entry):
-                        self._finish(hold)
+                        self.forget(hold)
+                        if not self.is_open:
+                            self.end_if_retired_and_idle()
                         return True
                     first = sent.decode_outcome(result)
             request = bodies.ReleaseBody(hold.token, self.id, hold.outcome)
@@ -413,7 +408,8 @@ class Session:
             )
             self.end_if_cluster_ended_it(response)
         if response.code is None or response.code in cleanup.HOLD_ENDED_CODES:
-            self._finish(hold)
+            self.forget(hold)
+            self.end_if_retired_and_idle()
         else:
             self.clean_up(hold)
         return response.code is None
@@ -457,7 +453,8 @@ class Session:
 
     def mark_ended(self, hold: Hold) -> None:
         """End and drop a hold whose release or completion the cluster has acknowledged."""
-        self.begin_release(hold)
+        if self.begin_release(hold):
+            self.forget(hold)
         self._finish(hold)
 
     async def _request_for_hold(
@@ -589,6 +586,11 @@ class Session:
         """End a retired session that has no holds."""
         if not self.is_open and not self._holds:
             self.end("the session was replaced")
+
+    def end_if_expired(self) -> None:
+        """End the session if its lease has expired, which the monitor may not have noticed yet."""
+        if self._now() >= self.lease.deadline:
+            self.expire_locally()
 
     def expire_locally(self) -> None:
         """End the session because its lease has expired on the client's clock."""

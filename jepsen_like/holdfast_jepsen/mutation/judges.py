@@ -18,7 +18,6 @@ import resource
 import signal
 import tempfile
 import time
-import weakref
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
@@ -122,16 +121,8 @@ def simulate(
 def _hide_forks() -> None:
     """The client library notices that its process was forked, and gives up what it has. Simulated clients are not: the fork is that
     of their whole world."""
-    from holdfast.runtime import forks
-
     pid = os.getpid()
     os.getpid = lambda: pid
-    forks._registered = _Nobody()  # type: ignore[misc]
-
-
-class _Nobody(weakref.WeakSet[Any]):
-    def add(self, item: Any) -> None:
-        """It will not be told."""
 
 
 def simulate_one(say: Callable[[tuple[int, str]], None], seeds: Sequence[int]) -> None:

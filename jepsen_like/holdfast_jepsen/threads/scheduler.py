@@ -188,6 +188,6 @@ class ScheduledLoop(asyncio.SelectorEventLoop):
     def time(self) -> float:
         return self._scheduler.time
 
-    def call_soon_threadsafe(self, callback: Any, *args: Any, context: Any = None) -> Any:
+    def call_soon_threadsafe(self, callback: Any, *args: Any, context: Any = None) -> Any:  # type: ignore[override]  # untyped
         self._wakeups.append(None)
         return super().call_soon_threadsafe(callback, *args, context=context)

@@ -422,5 +422,5 @@ def _is_in_no_book(library: AsyncClient, token: int) -> None:
     """The library has no trace of a lock that is over: it would be renewed, warned of and lost once more."""
     core = library._core
     active = [hold.token for each in core.sessions._open for hold in each.active_holds()]
-    if token in active or any(token in held for held in core.holds._by_key.values()):
+    if token in active or any(hold.token == token for hold in core.holds._holds):
         raise AssertionError(f"the library still has token {token} in its books, which is over")

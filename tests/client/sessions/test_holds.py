@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextvars
 import threading
+from collections import Counter
 
 import pytest
 
@@ -53,21 +54,25 @@ class Books(HoldRegistry):
             holder=holder, hooks=Hooks(),
         )  # fmt: skip
         hold = hold_of(made)
-        assert hold.enter(MANUAL if plain else object())
-        self.add(hold)
+        user = MANUAL if plain else object()
+        assert hold.enter(user)
+        self.add(hold, user)
         if plain:
             self.watch_manual_hold(hold)
         return hold
 
     def counts(self) -> dict[object, int]:
-        return {holder: len(held) for holder, held in self.by_holder.items()}
+        counts = Counter(hold.holder for hold in self._holds)
+        assert set(counts) == set(filter(self.is_holding, (ME, OTHER)))
+        return counts
 
 
-def test_a_holder_has_what_it_acquired_until_all_of_it_is_forgotten() -> None:
+@pytest.mark.parametrize("plain", [True, False])
+def test_a_holder_has_what_it_acquired_until_all_of_it_is_forgotten(plain: bool) -> None:
     """Several keys of one grant count once."""
     books = Books()
     assert books.counts() == {}
-    one, two = books.grant("a", "b"), books.grant("c")
+    one, two = books.grant("a", "b", plain=plain), books.grant("c", plain=plain)
     assert (len(books), books.counts()) == (3, {ME: 2})
     assert books.unregister(one)
     assert (len(books), books.counts()) == (1, {ME: 1})
