@@ -112,6 +112,7 @@ class Acquirer:
             )
             return await recorder.trace_acquire(work, keys, _may_skip(options, user))
         if options.reentrant and (held := self._holds.find_reenterable(keys, options, holder)):
+            held.is_reentered = True
             held.is_unclean_on_error |= options.unclean_on_error
             if blocking is not None or held.enter(user, stop_body):
                 return held

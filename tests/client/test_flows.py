@@ -88,3 +88,27 @@ def test_releasing_a_grant_inside_its_reentered_block_keeps_the_outer_one(holdfa
             assert hf.release_lock(grant)
         assert list(holdfast_cluster.held()) == ["k"]
     assert holdfast_cluster.held() == {}
+
+
+def test_undoing_an_interrupted_reentry_keeps_the_doubt_of_the_outer_attempt(
+    holdfast_cluster, monkeypatch
+):
+    """The event loop undoes the inner acquire only after the thread has left the body."""
+    hf, leave = holdfast_cluster.connect_sync(), Hold.leave
+
+    def leave_and_undo(hold, *arguments):
+        is_last = leave(hold, *arguments)
+        hf._thread.driver.give_back(hold, None)
+        return is_last
+
+    @hf.once("k")
+    def collect():
+        with hf.lock("k", reentrant=True):
+            pass
+        monkeypatch.setattr(Hold, "leave", leave_and_undo)
+        raise TimeoutError
+
+    with pytest.raises(TimeoutError):
+        collect()
+    with pytest.raises(holdfast.InDoubt):
+        collect()

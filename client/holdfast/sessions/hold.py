@@ -114,6 +114,7 @@ class Hold(Handover):
         "holder",
         "hooks",
         "is_attempt",
+        "is_reentered",
         "is_unclean_on_error",
         "lease",
         "on_end",
@@ -145,6 +146,7 @@ class Hold(Handover):
         self.hooks: Hooks = NO_HOOKS
         self.time_limit: HoldTimeLimit | None = None
         self.is_attempt: bool = False
+        self.is_reentered: bool = False
         self.is_unclean_on_error: bool = False
         self.outcome: ReleaseOutcome | None = None
         """What the release reports; None is a clean end."""
@@ -213,8 +215,8 @@ class Hold(Handover):
             raise self.build_loss_error(loss)
 
     def _mark_unused(self, user: object) -> None:
-        """Record that no work has begun, unless the hold has other users. Its keys are then freed even after a loss."""
-        if self.state != "released" and list(self.users) in ([], [user]):
+        """Record that no work has begun, if the hold has had no other user. Its keys are then freed even after a loss."""
+        if user in self.users and not self.is_reentered:
             self.outcome = "unused"
 
     def mark_failed(self) -> None:

@@ -267,6 +267,9 @@ class _Run:
         if self.charges[key] > 1:
             self.report.violations.append(f"the body of once ran twice for {key}")
         self.run_body(None)
+        if "reentered block" in self.calls:
+            with self.client.lock(key, reentrant=True) as grant:
+                self.run_body(grant)
 
     def locked_body(self, key: str) -> None:
         self.run_body(None)
