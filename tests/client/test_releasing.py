@@ -199,7 +199,7 @@ def test_only_the_latest_keys_are_remembered() -> None:
         each, found = asked._latest.get(), []
         while each is not None:
             found.append(each)
-            each = each._previous
+            each = each.previous
         return found
 
     contextvars.Context().run(work)

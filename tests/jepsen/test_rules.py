@@ -68,10 +68,11 @@ def test_a_grant_says_the_same_when_it_is_asked_for_again() -> None:
 
 def test_a_lock_that_is_over_is_in_no_book_of_the_library() -> None:
     """Else it would be renewed, and lost once more."""
-    session = SimpleNamespace(held_tokens=lambda: [7])
-    library: Any = SimpleNamespace(
-        _sessions=SimpleNamespace(_open=[session]), _holds=SimpleNamespace(_by_key={})
+    session = SimpleNamespace(active_holds=lambda: [SimpleNamespace(token=7)])
+    core = SimpleNamespace(
+        sessions=SimpleNamespace(_open=[session]), holds=SimpleNamespace(_holds={})
     )
+    library: Any = SimpleNamespace(_core=core)
     _is_in_no_book(library, 6)
     with pytest.raises(AssertionError, match="token 7"):
         _is_in_no_book(library, 7)

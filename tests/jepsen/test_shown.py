@@ -80,7 +80,8 @@ def test_a_holder_has_the_time_that_was_agreed_on_and_a_warning(
     promises = Promises(clock, wrong, lambda _: True, max_hold=10.0, progress_within=5.0)
     promises.begin()
     clock.now = lambda: had
-    grant: Any = SimpleNamespace(token=1, _lease=SimpleNamespace(deadline=9.0, ttl=9.0))
+    hold = SimpleNamespace(lease=SimpleNamespace(deadline=9.0, ttl=9.0))
+    grant: Any = SimpleNamespace(token=1, _hold=hold)
     promises.lost(grant, LockLost("lost", keys=("k",), token=1, reason="", code=code))
     assert bool(wrong) == is_wrong
     wrong.clear()

@@ -62,7 +62,7 @@ class ResultTypes:
         """The keys and exclusions of each `TypedDict` that has any."""
         self.mentioned: set[type] = set()
         """The classes in the annotation that are stored as a standard type, or by a pydantic field."""
-        self.is_validation_stable = True
+        self.is_validation_stable: bool = True
         """False if pydantic may later reject JSON that it accepts now."""
         self._admitted: dict[str, type] = {}
         self._search([annotation], _Purpose.START)

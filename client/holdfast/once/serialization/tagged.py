@@ -45,11 +45,11 @@ class TaggedValue:
 
     def __init__(self, value: object, types: ResultTypes) -> None:
         self._types = types
-        self.withheld = 0
+        self.withheld: int = 0
         """The number of secrets and excluded fields that `data` leaves out."""
         self.unstorable: list[type] = []
         """The classes of the parts that have no tagged form. `data` is usable only if there are none."""
-        self.data = self._tag(value)
+        self.data: Any = self._tag(value)
 
     def _tag(self, value: Any) -> Any:
         kind = type(value)
