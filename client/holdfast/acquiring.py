@@ -98,7 +98,6 @@ class Acquirer:
         holder: object,
         user: object,
         stop_body: Callable[[], object] | None = None,
-        *,
         blocking: BlockingAcquire | None = None,
         in_span: bool = False,
     ) -> Hold:

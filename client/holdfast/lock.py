@@ -100,8 +100,8 @@ class Lock(Generic[G]):
         if self._has_cancelled:
             self._has_cancelled = False
             is_ours_alone = task.uncancel() <= self._cancelling_before
-        if hold.leave(self, exc):
-            await hold.session.release(hold)
+        if hold.leave(self, exc) and hold.session.prepare_release(hold):
+            await hold.session.send_release(hold)
         if loss is None:
             return
         if is_ours_alone and isinstance(exc, asyncio.CancelledError):

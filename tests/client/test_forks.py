@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import subprocess
 import sys
 from pathlib import Path
 
@@ -46,3 +47,24 @@ def test_thread_or_signal_during_fork_reset_sees_only_reset_objects() -> None:
 def test_thread_pool_and_memory_guard_work_in_forked_child() -> None:
     """The child waits neither for its parent's threads nor for a mutex that was held at the fork."""
     run_program(PROGRAM, "shared_helpers")
+
+
+FORK_IN_C = """
+import ctypes, os, sys
+from holdfast.runtime import forks
+if sys.argv[1] == "pid":
+    forks._marker = None
+for generation in (1, 2):
+    if child := ctypes.PyDLL(None).fork():
+        assert forks.count_forks() == generation - 1
+        sys.exit(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+    assert forks.count_forks() == forks.count_forks() == generation
+print("counted")
+"""
+
+
+@pytest.mark.parametrize("evidence", ["marker", "pid"])
+def test_fork_in_c_is_counted_with_and_without_the_kernels_marker(evidence: str) -> None:
+    """Only Linux clears the marker; other systems compare the process id."""
+    command = [sys.executable, "-c", FORK_IN_C, evidence]
+    assert subprocess.check_output(command, text=True, timeout=60) == "counted\n"  # noqa: S603 - a constant

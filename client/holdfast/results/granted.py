@@ -58,7 +58,7 @@ def build_grant_response(
         (key,) = keys
         (hold,) = grant.previous
         fences = {key: fence}
-        previous = {key: _convert_previous(hold)}
+        previous = {key: None if hold is None else _convert_previous(hold)}
         checkpoints = {key: None}
     else:
         fences = (

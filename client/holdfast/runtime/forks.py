@@ -11,7 +11,9 @@ Invariants:
 from __future__ import annotations
 
 import atexit
+import mmap
 import os
+import sys
 import threading
 import weakref
 from typing import TYPE_CHECKING, Final, Generic, Protocol, TypeVar
@@ -55,11 +57,37 @@ class _Process:
         """Filled only in a child, whose threads agree here on one successor."""
 
 
+def _map_fork_marker() -> mmap.mmap | None:
+    """Return memory that the kernel clears in every forked child, or None if it cannot."""
+    if sys.platform != "linux":
+        return None
+    marker = mmap.mmap(-1, mmap.PAGESIZE, flags=mmap.MAP_PRIVATE)
+    # An emulator may accept any advice without following it, so invalid advice must fail.
+    is_honest = not _try_advise(marker, -1)
+    if not (is_honest and _try_advise(marker, _MADV_WIPEONFORK)):
+        return None
+    marker[0] = 1
+    return marker
+
+
+def _try_advise(memory: mmap.mmap, advice: int) -> bool:
+    try:
+        memory.madvise(advice)
+    except OSError:
+        return False
+    return True
+
+
+_MADV_WIPEONFORK: Final = 18
+_marker: Final = _map_fork_marker()
+"""Nonzero while `_process` is this process. Reading it saves several `getpid` system calls in each lock cycle."""
 _process = _Process(0)
 
 
 def count_forks() -> int:
     """Return the number of forks since this module was imported, after resetting the registered objects if there is a new one."""
+    if _marker is not None and _marker[0]:
+        return _process.forks
     process = _process
     return process.forks if process.pid == os.getpid() else _reset_child(process)
 
@@ -74,6 +102,8 @@ def _reset_child(parent: _Process) -> int:
                 each._reset_after_fork()  # noqa: SLF001 - a hook that users do not see
             child.pending_resets.discard(reference)
         _process = child
+        if _marker is not None:
+            _marker[0] = 1
     return child.forks
 
 

@@ -80,6 +80,9 @@ class HoldSession(Protocol):
     async def release(self, hold: Hold) -> bool:
         """Release a hold without users, and return whether the cluster acknowledged it."""
 
+    def prepare_release(self, hold: Hold) -> bool:
+        """End a hold without users locally, and return whether `send_release` must follow."""
+
     async def send_release(self, hold: Hold, first: FirstAttempt | None = None) -> bool:
         """Send the release of a hold that has ended locally."""
 

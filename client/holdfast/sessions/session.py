@@ -355,10 +355,14 @@ class Session:
 
         An unacknowledged or cancelled release is retried in the background.
         """
+        return self.prepare_release(hold) and await self.send_release(hold)
+
+    def prepare_release(self, hold: Hold) -> bool:
+        """End a hold without users locally, and return whether `send_release` must follow."""
         if hold.time_limit is not None or self._now() >= self.lease.deadline:
             self._end_if_overdue(hold)
         if self.begin_release(hold):
-            return await self.send_release(hold)
+            return True
         if hold.state == "lost":
             self.clean_up(hold)
         return False
