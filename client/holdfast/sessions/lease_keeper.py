@@ -135,6 +135,7 @@ class LeaseKeeper:
                 )
             except HoldfastError as error:  # not expected: the monitor cancels the retries
                 log.warning("lease renewal failed, retrying: %s", error)
+                await clock.sleep_until(clock.now() + lease.ttl * RETRY_FRACTION)
                 continue
             response = final.response
             if response.code is None:
@@ -144,6 +145,8 @@ class LeaseKeeper:
                 self.is_at_risk = False
                 if forced := response.body.get("forced"):
                     session.handle_forced_releases(map(int, forced))
+                if session.ended.done():  # an end that this task causes does not cancel it
+                    return
                 await self._sleep_until_renewal()
                 continue
             session.end_if_cluster_ended_it(response)

@@ -25,3 +25,14 @@ async def test_it_pauses_for_a_part_of_the_lease(clock: Any) -> None:
     assert not trying.done()
     clock.advance(0.2)
     await trying
+
+
+async def test_a_renewal_that_ends_its_own_session_is_the_last(holdfast_cluster: Any) -> None:
+    """It reports the forced release of a dedicated session's only hold. A further one would find the client closed."""
+    async with holdfast_cluster as cluster:
+        hf, operator = cluster.connect(), cluster.connect()
+        grant = await hf.lock("k", ttl=9.0).acquire()
+        await operator.force_release("k", token=grant.token, reason="stuck", operator="test")
+        await cluster.advance(3.5)
+        assert grant.is_lost
+        assert "holdfast: renew" not in {task.get_name() for task in asyncio.all_tasks()}
