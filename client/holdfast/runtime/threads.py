@@ -18,6 +18,7 @@ from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, cast
 
 from holdfast.runtime import forks
+from holdfast.runtime.work_queue import WorkQueue, new_work_queue
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -58,7 +59,7 @@ class DaemonThreadPool(Executor):
     def _reset_after_fork(self) -> None:
         """Reset the pool to no threads and an empty queue, as a forked child needs."""
         # Use no mutexes: a signal handler may re-enter the pool at any point.
-        self._queue: SimpleQueue[tuple[Future[Any], Callable[[], Any]]] = SimpleQueue()
+        self._queue: WorkQueue[tuple[Future[Any], Callable[[], Any]]] = new_work_queue(SimpleQueue)
         self._idle: deque[None] = deque()  # an item for each thread that waits for work
         self._threads: list[threading.Thread] = []
 

@@ -12,6 +12,7 @@ import threading
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from holdfast.errors import ClientClosed
+from holdfast.runtime.work_queue import WorkQueue, new_work_queue
 from holdfast.stores.base import overloaded_refusal
 
 if TYPE_CHECKING:
@@ -33,8 +34,8 @@ class StoreThreadPool:
         self._at_end = at_end
         self._running = 0
         self._counting = threading.Lock()
-        self._queue: queue.Queue[tuple[Callable[[], Any], asyncio.Future[Any]] | None]
-        self._queue = queue.Queue(QUEUED_CALLS_MAX)
+        self._queue: WorkQueue[tuple[Callable[[], Any], asyncio.Future[Any]] | None]
+        self._queue = new_work_queue(queue.Queue)
         self._started = 0
         self._is_closed = False
 
@@ -52,13 +53,12 @@ class StoreThreadPool:
                 self._running += 1
             name = f"holdfast: {self._name} {self._started}"
             threading.Thread(target=self._run_worker, name=name, daemon=True).start()
-        done: asyncio.Future[T] = asyncio.get_running_loop().create_future()
-        try:
-            self._queue.put_nowait((work, done))
-        except queue.Full:
+        if self._queue.qsize() >= QUEUED_CALLS_MAX:
             raise overloaded_refusal(
                 f"{QUEUED_CALLS_MAX} calls of this client are waiting for the store"
-            ) from None
+            )
+        done: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        self._queue.put((work, done))
         return done
 
     def close(self) -> None:
@@ -68,10 +68,7 @@ class StoreThreadPool:
             if self._started == 0:
                 self._at_end()
             for _ in range(self._started):
-                try:
-                    self._queue.put_nowait(None)
-                except queue.Full:  # the threads are hung and will die with the process
-                    return
+                self._queue.put(None)
 
     def _run_worker(self) -> None:
         _process_queue(self._queue)
@@ -83,7 +80,7 @@ class StoreThreadPool:
 
 
 def _process_queue(
-    pending: queue.Queue[tuple[Callable[[], Any], asyncio.Future[Any]] | None],
+    pending: WorkQueue[tuple[Callable[[], Any], asyncio.Future[Any]] | None],
 ) -> None:
     while (item := pending.get()) is not None:
         work, done = item

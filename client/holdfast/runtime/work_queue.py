@@ -1,0 +1,78 @@
+"""The queue on which the idle threads of the client's pools wait.
+
+Since Python 3.13, a thread that waits for a lock or a `queue` links a record on its stack into a table of the interpreter. Only
+Python's fork hooks clear that table:
+
+    time 0  a pool thread of the parent waits for work
+    time 1  the process forks in C, as uWSGI does; the child's new threads reuse that thread's stack
+    time 2  a lock is released in the child, the interpreter follows the overwritten record, and the child crashes
+
+So idle threads wait on a pipe there.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import weakref
+from collections import deque
+from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+T = TypeVar("T")
+
+
+class WorkQueue(Protocol[T]):
+    """A queue without a bound of its own. Its pool checks `qsize`."""
+
+    def put(self, item: T, /) -> None:
+        """Add an item."""
+
+    def get(self) -> T:
+        """Wait for the oldest item, and remove it."""
+
+    def qsize(self) -> int:
+        """Return the number of items."""
+
+
+def new_work_queue(standard: Callable[[], WorkQueue[T]]) -> WorkQueue[T]:
+    """Return a `PipeQueue` where it is needed, or else a `standard` one. A greenlet must not block on a pipe."""
+    has_greenlets = "gevent.monkey" in sys.modules or "eventlet" in sys.modules
+    return PipeQueue() if sys.version_info >= (3, 13) and not has_greenlets else standard()
+
+
+class PipeQueue(Generic[T]):
+    """A queue with one byte in a pipe for each item. The pipe is opened at the first use, and takes 16,384 bytes or more."""
+
+    def __init__(self) -> None:
+        self._items: deque[T] = deque()
+        self._pipes: list[tuple[int, int]] = []
+
+    def put(self, item: T, /) -> None:
+        """Add an item."""
+        self._items.append(item)
+        os.write(self._pipe()[1], b".")
+
+    def get(self) -> T:
+        """Wait for the oldest item, and remove it."""
+        os.read(self._pipe()[0], 1)
+        return self._items.popleft()
+
+    def qsize(self) -> int:
+        """Return the number of items."""
+        return len(self._items)
+
+    def _pipe(self) -> tuple[int, int]:
+        if not self._pipes:
+            pipe = os.pipe()
+            weakref.finalize(self, _close_pipe, pipe, os.getpid()).atexit = False
+            self._pipes.append(pipe)
+        return self._pipes[0]  # threads that race here all take the first
+
+
+def _close_pipe(pipe: tuple[int, int], pid: int) -> None:
+    if pid == os.getpid():  # a child may have closed the descriptors and reused their numbers
+        for descriptor in pipe:
+            os.close(descriptor)
