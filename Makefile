@@ -11,9 +11,9 @@ PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check 
 # What `make demo MESSAGES=file.csv` and `make test ARGS="-k waiter"` pass on.
 MESSAGES ?=
 ARGS ?=
-# Processes that tests run in: two for each of two cores, since many tests wait for a lease to end. With 0 there is none beside pytest
+# Processes that tests run in: one more than two cores, since many tests wait for a lease to end. With 0 there is none beside pytest
 # itself, for a debugger and for `-s`.
-WORKERS ?= 4
+WORKERS ?= 3
 QUICK_TESTS := tests/table tests/client tests/testing tests/node tests/upgrade/test_formats.py \
   --ignore tests/table/test_against_reference.py
 # The client's tests for `make newest`, without those that only read the source.
