@@ -17,7 +17,7 @@ from dataclasses import replace
 
 from holdfast_jepsen.checker import linearizability
 from holdfast_jepsen.history import History, Lease, Operation, Seen
-from holdfast_jepsen.sim.rng import Rng
+from holdfast_jepsen.rng import Rng
 
 LATENCY = 1_000
 """Of one request at most, in nanoseconds of the history."""

@@ -18,8 +18,8 @@ from typing import Any
 from holdfast.table import Acquire, Entry, Limits, OpenSession, Origin, Terms
 from holdfast_coordinator.http import start_http
 from holdfast_coordinator.node import Node
-from holdfast_coordinator.raft.testing.scripted import ScriptedLog
 from holdfast_coordinator.server import boot_time_ns
+from holdfast_jepsen.doubles.scripted_engine import ScriptedLog
 
 HOLDER, READER, DAY_MS = "h" * 32, "r" * 32, 24 * 3600 * 1000
 ACQUIRE = "/v1/locks/acquire"

@@ -15,15 +15,15 @@ import time
 from typing import TYPE_CHECKING, Any
 from unittest import mock
 
-from holdfast_coordinator.raft.testing.memory_disk import MemoryDisk
-from holdfast_jepsen.checker.raft_invariants import RaftInvariants
-from holdfast_jepsen.checker.watched_host import WatchedHost
-from holdfast_jepsen.reference.referee import Referee
+from holdfast_jepsen.checker.reference_model import Referee
+from holdfast_jepsen.doubles.memory_disk import MemoryDisk
 from holdfast_jepsen.sim import run as runs
+from holdfast_jepsen.sim.checker.raft_invariants import RaftInvariants
+from holdfast_jepsen.sim.node.observed_host import WatchedHost
+from holdfast_jepsen.sim.node.observed_journal import WatchedJournal
 from holdfast_jepsen.sim.pace import STRETCH
-from holdfast_jepsen.sim.reader import Reader
-from holdfast_jepsen.sim.watched_journal import WatchedJournal
-from holdfast_jepsen.workloads.mix import NAMES
+from holdfast_jepsen.sim.workload.reader import Reader
+from holdfast_jepsen.workload.catalog import NAMES
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -7,17 +7,13 @@ draw constants from the source of every module that is loaded: other ones in eac
 from __future__ import annotations
 
 import gc
-import sys
 from collections.abc import Generator
-from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
-sys.path.insert(0, str(Path(__file__).parent))
-
-pytest_plugins = ("servers.postgres", "servers.redis", "servers.cluster")
+pytest_plugins = ("kit.postgres", "kit.redis", "kit.cluster")
 
 settings.register_profile("patient", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("patient")

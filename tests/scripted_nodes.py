@@ -10,7 +10,7 @@ from holdfast_coordinator.node import Node
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from holdfast_coordinator.raft.testing.scripted import ScriptedLog
+    from holdfast_jepsen.doubles.scripted_engine import ScriptedLog
 
 
 def scripted_node(

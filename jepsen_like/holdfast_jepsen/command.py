@@ -15,18 +15,18 @@ from typing import TYPE_CHECKING, Final
 
 from holdfast.extras import install_command
 from holdfast_jepsen.checker import payments
-from holdfast_jepsen.live import command as live_command
-from holdfast_jepsen.live.command import EXIT_CODES
+from holdfast_jepsen.cli import live as live_command
+from holdfast_jepsen.cli import mutants as mutation
+from holdfast_jepsen.exit_codes import EXIT_CODES
 from holdfast_jepsen.mutation import branches
-from holdfast_jepsen.mutation import command as mutation
-from holdfast_jepsen.scoreboard import beside
-from holdfast_jepsen.workloads.mix import WORKLOADS
+from holdfast_jepsen.mutation.scoreboard import stock_comparison
+from holdfast_jepsen.workload.catalog import WORKLOADS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from holdfast_jepsen.sim.run import Outcome, Variant
-    from holdfast_jepsen.sim.tally import Tally
+    from holdfast_jepsen.sim.summary import Tally
 
 EXAMPLES: Final = """\
 examples:
@@ -89,13 +89,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
     live_command.add_to(commands)
     mutation.add_to(commands)
     branches.add_to(commands)
-    stock = beside.add_to(commands)
+    stock = stock_comparison.add_to(commands)
     for each in (sim, stock):
         each.add_argument(
             "--jobs", type=int, default=1, help="processes, each with seeds of its own"
         )
-    beside.add_options(sim, sim)
-    beside.add_options(replay, weakened)
+    stock_comparison.add_options(sim, sim)
+    stock_comparison.add_options(replay, weakened)
     for each in (sim, replay):
         each.add_argument(
             "--workload",
@@ -131,7 +131,7 @@ def _run(options: argparse.Namespace) -> int:
     if options.command == "mutants":
         return mutation.run(options)
     if options.command == "stock":
-        return beside.run(options)
+        return stock_comparison.run(options)
     if options.command == "replay":
         return _replay(options)
     return _scoreboard(options)
@@ -139,7 +139,7 @@ def _run(options: argparse.Namespace) -> int:
 
 def _sim(options: argparse.Namespace) -> int:
     from holdfast_jepsen.sim.run import run_many
-    from holdfast_jepsen.sim.tally import Book, Tally
+    from holdfast_jepsen.sim.summary import Book, Tally
 
     began, last_line, tally = _now(), 0.0, Tally()
     book = Book(options.reports) if options.reports else None
@@ -176,7 +176,7 @@ def _sim(options: argparse.Namespace) -> int:
 
 def _not_valid(outcome: Outcome, options: argparse.Namespace, tally: Tally) -> None:
     """Say so at once, and write a page of what is invalid."""
-    from holdfast_jepsen.sim.tally import sentence
+    from holdfast_jepsen.sim.summary import sentence
 
     _end_line()
     print(sentence(outcome), flush=True)
@@ -187,7 +187,7 @@ def _not_valid(outcome: Outcome, options: argparse.Namespace, tally: Tally) -> N
 def _report(seed: int, options: argparse.Namespace) -> None:
     """The seed runs again: outcomes of many seeds come without their history."""
     from holdfast_jepsen.report.page import page
-    from holdfast_jepsen.report.run import of_simulated
+    from holdfast_jepsen.report.run_summary import of_simulated
     from holdfast_jepsen.sim.run import run
 
     options.reports.mkdir(parents=True, exist_ok=True)
@@ -214,9 +214,9 @@ def _end_line() -> None:
 
 
 def _replay(options: argparse.Namespace) -> int:
+    from holdfast_jepsen.mutation.scoreboard import mutants
     from holdfast_jepsen.report.page import page
-    from holdfast_jepsen.report.run import of_simulated
-    from holdfast_jepsen.scoreboard import mutants
+    from holdfast_jepsen.report.run_summary import of_simulated
     from holdfast_jepsen.sim.run import run
 
     variant = _variant(options)()
@@ -285,9 +285,9 @@ def _passing(line: str) -> None:
 
 
 def _scoreboard(options: argparse.Namespace) -> int:
-    from holdfast_jepsen.scoreboard import table
+    from holdfast_jepsen.mutation.scoreboard import runner
 
-    return table.show(
+    return runner.show(
         options.names,
         options.seeds,
         options.starts,
@@ -298,12 +298,14 @@ def _scoreboard(options: argparse.Namespace) -> int:
 
 def _variant(options: argparse.Namespace) -> Callable[[], Variant]:
     """What `--stock`, `--nemesis` and `--workload` ask for."""
-    return beside.variant_of(options.nemesis, is_stock=options.stock, workload=options.workload)
+    return stock_comparison.variant_of(
+        options.nemesis, is_stock=options.stock, workload=options.workload
+    )
 
 
 def _again(seed: int, options: argparse.Namespace) -> str:
     """The command that runs the same."""
-    command = beside.replay(
+    command = stock_comparison.replay(
         seed, options.nemesis, is_stock=options.stock, fault_seconds=options.fault_seconds
     )
     return f"{command} --workload {options.workload}" if options.workload else command

@@ -18,7 +18,7 @@ import holdfast
 from holdfast.fencing import MemoryGuard
 from holdfast.runtime import forks
 from holdfast.runtime.threads import CALLBACK_EXECUTOR
-from servers.forking import FORKS, WITHIN_SECONDS, fork_in_c, join_child, start_child
+from kit.forking import FORKS, WITHIN_SECONDS, fork_in_c, join_child, start_child
 
 if TYPE_CHECKING:
     from collections.abc import Callable

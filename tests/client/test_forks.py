@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from holdfast_coordinator.local_cluster import LocalCluster
-from servers.forking import run_program
+from kit.forking import run_program
 
 pytestmark = [
     pytest.mark.cluster,

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from holdfast_jepsen.live.namespaces import why_not
-from servers.absent import cannot_run
+from kit.absent import cannot_run
 
 DAY = Path(__file__).parents[2] / "tools" / "day.py"
 STEPS = 12

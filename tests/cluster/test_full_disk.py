@@ -14,7 +14,7 @@ import pytest
 import holdfast
 from holdfast_coordinator.local_cluster import LocalCluster
 from holdfast_jepsen.live.disk import SmallDisk
-from servers.waiting import until
+from kit.waiting import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
 

@@ -14,7 +14,7 @@ import trustme
 
 import holdfast
 from holdfast_coordinator.local_cluster import LocalCluster
-from servers.command import holdfast_command
+from kit.command import holdfast_command
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(240)]
 

@@ -11,9 +11,9 @@ import aiohttp
 import pytest
 
 from holdfast_coordinator.local_cluster import LocalCluster
-from servers.command import holdfast_command
-from servers.leader import leader_of, stop_the_leader
-from servers.readiness import readiness
+from kit.command import holdfast_command
+from kit.leader import leader_of, stop_the_leader
+from kit.readiness import readiness
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
 

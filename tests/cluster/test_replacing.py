@@ -10,8 +10,8 @@ import pytest
 
 import holdfast
 from holdfast_coordinator.local_cluster import LocalCluster
-from servers.command import holdfast_command
-from servers.load import WITHIN_SECONDS, load, more_than
+from kit.command import holdfast_command
+from kit.load import WITHIN_SECONDS, load, more_than
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
 

@@ -17,9 +17,9 @@ from holdfast.fencing import Stale
 from holdfast_coordinator.bootstrap_check import is_awaiting_admission
 from holdfast_coordinator.local_cluster import LocalCluster
 from holdfast_ledger import Duplicate, Ledger
-from servers.command import holdfast_command
-from servers.readiness import readiness
-from servers.waiting import until
+from kit.command import holdfast_command
+from kit.readiness import readiness
+from kit.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

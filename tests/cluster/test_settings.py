@@ -15,8 +15,8 @@ from redis import asyncio as redis
 import holdfast
 from holdfast_coordinator.config import load as load_config
 from holdfast_coordinator.local_cluster import LocalCluster
-from servers.load import load, more_than
-from servers.waiting import until
+from kit.load import load, more_than
+from kit.waiting import until
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -12,7 +12,7 @@ import pytest
 import trustme
 
 from holdfast_coordinator.local_cluster import LocalCluster
-from servers.leader import leader_of
+from kit.leader import leader_of
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
 

@@ -9,7 +9,7 @@ import aiohttp
 import pytest
 
 from holdfast_coordinator.local_cluster import LocalCluster
-from servers.leader import leader_of
+from kit.leader import leader_of
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

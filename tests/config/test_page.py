@@ -5,9 +5,11 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import configuration_page
 import msgspec
 import pytest
 import yaml
+from configuration_page import LIMIT_RANGES, SETTINGS, UndocumentedSetting, ValueRange
 
 from holdfast.table import Limits
 from holdfast_coordinator.config import (
@@ -17,10 +19,8 @@ from holdfast_coordinator.config import (
     ConfigError,
     HttpLimits,
     load,
-    page,
     setting_paths,
 )
-from holdfast_coordinator.config.page import LIMIT_RANGES, SETTINGS, UndocumentedSetting, ValueRange
 from holdfast_coordinator.logs import ENV_FORMAT
 
 if TYPE_CHECKING:
@@ -53,8 +53,8 @@ def good() -> dict[str, Any]:
 
 
 def test_the_page_is_made_from_the_code() -> None:
-    """Renew it with `python -m holdfast_coordinator.config.page > docs/reference/configuration.md`."""
-    assert PAGE.read_text() == page.render_config_reference()
+    """Renew it with `python tools/configuration_page.py > docs/reference/configuration.md`."""
+    assert PAGE.read_text() == configuration_page.render_config_reference()
 
 
 def test_the_page_names_the_variables() -> None:
@@ -79,11 +79,11 @@ def test_a_setting_that_nobody_describes_is_noticed(monkeypatch: pytest.MonkeyPa
     with pytest.raises(
         UndocumentedSetting, match=r"timing\.heartbeat_ms: put a docstring below it"
     ):
-        page.render_config_reference()
+        configuration_page.render_config_reference()
     monkeypatch.undo()
     monkeypatch.setitem(SETTINGS, "timing.pace_ms", SETTINGS["timing.heartbeat_ms"])
     with pytest.raises(UndocumentedSetting, match=r"no such setting: timing\.pace_ms"):
-        page.render_config_reference()
+        configuration_page.render_config_reference()
 
 
 def bounded() -> Iterator[tuple[str, ValueRange]]:
@@ -94,7 +94,7 @@ def bounded() -> Iterator[tuple[str, ValueRange]]:
     for owner in (Limits, HttpLimits):
         for name in owner.__dataclass_fields__:
             if name != "quotas":
-                yield f"limits.{name}", LIMIT_RANGES.get(name, page.POSITIVE_RANGE)
+                yield f"limits.{name}", LIMIT_RANGES.get(name, configuration_page.POSITIVE_RANGE)
 
 
 def with_setting(path: str, value: int) -> dict[str, Any]:

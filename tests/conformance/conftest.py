@@ -18,7 +18,7 @@ import pytest
 import holdfast
 from holdfast.stores.address import capabilities_of
 from holdfast_jepsen.raw_calls import RawResponse, raw_call
-from servers.cluster import run_cluster
+from kit.cluster import run_cluster
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Iterator

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 import holdfast
-from servers.proxy import Proxy
+from kit.proxy import Proxy
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable

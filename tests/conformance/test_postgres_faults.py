@@ -14,9 +14,9 @@ import pytest
 
 import holdfast
 from holdfast_jepsen.servers.postgres import PostgresServer
-from servers.pgbouncer import PgBouncer
-from servers.proxy import Proxy
-from servers.standby import Standby
+from kit.pgbouncer import PgBouncer
+from kit.proxy import Proxy
+from kit.standby import Standby
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterator

@@ -22,8 +22,8 @@ from holdfast.stores.fence_recovery import FOLLOWS_CLOCK_FROM
 from holdfast.stores.redis.functions import PREFIX
 from holdfast_jepsen.servers import CannotStart
 from holdfast_jepsen.servers.redis import RedisServer
-from servers.absent import cannot_run
-from servers.proxy import Proxy
+from kit.absent import cannot_run
+from kit.proxy import Proxy
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterator

@@ -13,7 +13,7 @@ from sqlalchemy import create_engine, event, update
 
 import holdfast
 from holdfast.stores.sql import files, schema
-from servers.mounts import run_where_mounted
+from kit.mounts import run_where_mounted
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable

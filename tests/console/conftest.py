@@ -11,7 +11,7 @@ from playwright.async_api import expect
 from console.browsing import chromium, program
 from console.scene import Scene
 from holdfast_coordinator.local_cluster import LocalCluster
-from servers.absent import cannot_run
+from kit.absent import cannot_run
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import holdfast
 from holdfast_ledger import Ledger
-from servers.waiting import until
+from kit.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -18,7 +18,7 @@ from kombu import Connection, Exchange, Queue
 
 import holdfast
 from holdfast_jepsen.servers.redis import RedisServer
-from servers.rabbitmq import rabbitmq
+from kit.rabbitmq import rabbitmq
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -17,7 +17,7 @@ import pytest
 from celery import Celery
 
 from holdfast_ledger import Ledger
-from servers.uwsgi import build_uwsgi_command
+from kit.uwsgi import build_uwsgi_command
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

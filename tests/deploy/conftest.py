@@ -10,7 +10,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 sys.path.insert(0, str(Path(__file__).parent))
 
-from servers.scripted_node import metrics_of_a_node
+from kit.scripted_node import metrics_of_a_node
 
 
 @pytest.fixture(scope="session")

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 import yaml
-from kit import KIT, ROOT, run
+from deploy_files import KIT, ROOT, run
 
 from holdfast_coordinator.config import ENV_SECRET, INSECURE, load
 

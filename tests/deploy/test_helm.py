@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import yaml
 from click.testing import CliRunner
-from kit import KIT, ROOT, cannot_run
+from deploy_files import KIT, ROOT, cannot_run
 
 from holdfast._version import __version__
 from holdfast.cli.app import command

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 import yaml
-from kit import KIT, cannot_run
+from deploy_files import KIT, cannot_run
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -13,7 +13,7 @@ import click
 import promql_parser
 import pytest
 import yaml
-from kit import KIT, ROOT, run
+from deploy_files import KIT, ROOT, run
 
 from holdfast.cli.app import command
 

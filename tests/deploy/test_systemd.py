@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from kit import KIT, run, tool
+from deploy_files import KIT, run, tool
 
 from holdfast.cli import exit_codes
 from holdfast_coordinator.config import ENV_SECRET_FILE, load

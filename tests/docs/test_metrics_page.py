@@ -9,7 +9,7 @@ from prometheus_client import CollectorRegistry
 
 from holdfast.contrib.prometheus import ClientMetrics
 from holdfast.errors import LossCode
-from servers.scripted_node import metrics_of_a_node
+from kit.scripted_node import metrics_of_a_node
 
 PAGE = Path(__file__).parents[2] / "docs" / "reference" / "metrics.md"
 LABELS = {

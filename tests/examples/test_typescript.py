@@ -13,7 +13,7 @@ import pytest
 
 import holdfast
 from holdfast_coordinator.local_cluster import LocalCluster
-from servers.absent import cannot_run
+from kit.absent import cannot_run
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

@@ -17,7 +17,7 @@ from holdfast.protocol.stalls import Stall, StallCause, format_stall
 from holdfast_coordinator.local_cluster import find_free_ports
 from holdfast_coordinator.node.types import Unknown
 from holdfast_coordinator.stalls.responder import encode_http_refusal
-from servers.reverse_proxies import FILES, ROOT, run_proxy
+from kit.reverse_proxies import FILES, ROOT, run_proxy
 
 ACQUIRE = "/v1/locks/acquire"
 REQUESTS_MAX = 100_000

@@ -6,7 +6,7 @@ import subprocess
 import sys
 from typing import TYPE_CHECKING
 
-from holdfast_jepsen.live.command import EXIT_CODES
+from holdfast_jepsen.exit_codes import EXIT_CODES
 
 if TYPE_CHECKING:
     from pathlib import Path

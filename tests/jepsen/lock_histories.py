@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from brute_force import Held, grants
 
 from holdfast_jepsen.history import History, Lease, Operation, Seen
-from holdfast_jepsen.sim.rng import Rng
+from holdfast_jepsen.rng import Rng
 
 KEY = "k"
 

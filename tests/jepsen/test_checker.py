@@ -8,11 +8,11 @@ import pytest
 from brute_force import brute_force
 from lock_histories import KEY, honest, honest_of_kinds, tampered
 
-from holdfast_jepsen.checker import linearizability, orders
+from holdfast_jepsen.checker import linearizability, ordering
 from holdfast_jepsen.checker.search import Found
 from holdfast_jepsen.history import Belief, History, Lease, Operation, Seen
-from holdfast_jepsen.sim.operator import told_by_fences
-from holdfast_jepsen.sim.rng import Rng
+from holdfast_jepsen.rng import Rng
+from holdfast_jepsen.sim.workload.operator import told_by_fences
 
 
 def answer(history: History) -> str:
@@ -265,17 +265,17 @@ def test_tokens_are_compared_over_all_keys() -> None:
     """A grant that was known before another was asked for has the smaller token."""
     one = Operation("a", "acquire", ("x",), "a", 0, 1, "ok", token=5)
     other = Operation("b", "acquire", ("y",), "b", 2, 3, "ok", token=4)
-    assert orders.token_order(History([one, other]))
+    assert ordering.token_order(History([one, other]))
     other.called = 1
-    assert not orders.token_order(History([one, other]))
+    assert not ordering.token_order(History([one, other]))
 
 
 def test_two_beliefs_in_one_key_are_a_violation() -> None:
     """Clients must not trust a hold at the same moment, whatever the log says."""
     one, other = Belief("a", "k", 1, 0, 100), Belief("b", "k", 2, 100, 200)
-    assert not orders.beliefs(History(beliefs=[one, other]))
+    assert not ordering.beliefs(History(beliefs=[one, other]))
     other.begun = 99
-    assert len(orders.beliefs(History(beliefs=[one, other]))) == 1
+    assert len(ordering.beliefs(History(beliefs=[one, other]))) == 1
 
 
 def test_a_grant_that_arrives_after_an_operator_ended_it_is_no_belief() -> None:
@@ -288,7 +288,7 @@ def test_a_grant_that_arrives_after_an_operator_ended_it_is_no_belief() -> None:
     force.called = 60
     history.beliefs.append(Belief("a", "k", 1, 50, 90))
     told_by_fences(history)
-    assert len(orders.beliefs(history)) == 1
+    assert len(ordering.beliefs(history)) == 1
 
 
 def test_a_long_history_of_one_hot_key_is_decided_quickly() -> None:
@@ -309,7 +309,7 @@ def test_whoever_came_later_must_not_be_granted_first() -> None:
     """b asked when a certainly waited already, and got the smaller token, whether or not b waited itself."""
     for other in (waited("b", 21, None, 4), waited("b", 21, 30, 4)):
         history = History([waited("a", 10, 20, 5), other])
-        assert len(orders.first_come_first_served(history)) == 1
+        assert len(ordering.first_come_first_served(history)) == 1
 
 
 def test_a_race_of_two_waiters_may_end_either_way() -> None:
@@ -318,13 +318,13 @@ def test_a_race_of_two_waiters_may_end_either_way() -> None:
     elsewhere = waited("b", 21, 30, 4)
     elsewhere.keys = ("another",)
     for other in (waited("b", 5, 30, 4), waited("b", 20, 25, 4), waited("b", 21, 30, 6), elsewhere):
-        assert orders.first_come_first_served(History([waited("a", 10, 20, 5), other])) == []
+        assert ordering.first_come_first_served(History([waited("a", 10, 20, 5), other])) == []
     nobody_knows = History([waited("a", 10, None, 5), waited("b", 21, 30, 4)])
-    assert orders.first_come_first_served(nobody_knows) == []
+    assert ordering.first_come_first_served(nobody_knows) == []
 
 
 def test_a_request_for_several_keys_waits_in_every_queue() -> None:
     """b overtakes a on the second of its keys."""
     several = waited("a", 10, 20, 5)
     several.keys = ("first", KEY)
-    assert orders.first_come_first_served(History([several, waited("b", 21, 30, 4)]))
+    assert ordering.first_come_first_served(History([several, waited("b", 21, 30, 4)]))

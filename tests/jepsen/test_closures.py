@@ -7,7 +7,7 @@ import argparse
 import pytest
 
 from holdfast.table import EventRecord
-from holdfast_jepsen.checker import closures
+from holdfast_jepsen.checker import unclean_ends
 from holdfast_jepsen.history import History, Operation
 from holdfast_jepsen.mutation import branches
 
@@ -51,7 +51,7 @@ def test_what_is_asked_for_an_unclean_end_is_done(
 ) -> None:
     """Where the story is whole."""
     story = {each.revision: each for each in [granted(1, 1), *then]}
-    assert bool(closures.check(History([asked]), story)) == is_wrong
+    assert bool(unclean_ends.check(History([asked]), story)) == is_wrong
 
 
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")

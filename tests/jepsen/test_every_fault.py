@@ -7,12 +7,12 @@ import pytest
 from holdfast_coordinator.node import batcher
 from holdfast_coordinator.raft.core import messages
 from holdfast_coordinator.raft.snapshot import snapshot_transfer
-from holdfast_jepsen.faults.plan import KINDS
+from holdfast_jepsen.nemesis.schedule import KINDS
+from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.sim import sizes
-from holdfast_jepsen.sim.rng import Rng
 from holdfast_jepsen.sim.run import Outcome, Variant, run
-from holdfast_jepsen.workloads.mix import NAMES, SELDOM
-from holdfast_jepsen.workloads.redis_port import REDIS_PORT
+from holdfast_jepsen.workload.catalog import NAMES, SELDOM
+from holdfast_jepsen.workload.redis_port import REDIS_PORT
 
 pytestmark = pytest.mark.timeout(300)
 SEEDS = range(20)

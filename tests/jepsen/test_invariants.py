@@ -11,11 +11,11 @@ import pytest
 from holdfast_coordinator.raft.core.kernel import Kernel
 from holdfast_coordinator.raft.core.messages import ENTRY_ADMIT, ENTRY_APPLICATION, ENTRY_NO_OP
 from holdfast_coordinator.raft.storage.journal import Journal
-from holdfast_coordinator.raft.testing.memory_disk import MemoryFile
-from holdfast_jepsen.checker.raft_invariants import RaftInvariants, _Log
-from holdfast_jepsen.faults.plan import Fault
+from holdfast_jepsen.doubles.memory_disk import MemoryFile
+from holdfast_jepsen.nemesis.schedule import Fault
+from holdfast_jepsen.sim.checker.raft_invariants import RaftInvariants, _Log
 from holdfast_jepsen.sim.run import Outcome, Variant, run
-from holdfast_jepsen.sim.world import SECOND
+from holdfast_jepsen.units import SECOND
 
 NAMES = ("n1", "n2", "n3")
 QUIET_RUN = (Fault(3 * SECOND, "kill", SECOND // 2, 1),)
@@ -27,7 +27,7 @@ def watch() -> RaftInvariants:
 
 def patched(owner: type, name: str, value: Any) -> AbstractContextManager[None]:
     """As a mutant of the scoreboard puts it in place."""
-    from holdfast_jepsen.scoreboard.mutants import _patched
+    from holdfast_jepsen.mutation.scoreboard.mutants import _patched
 
     return _patched(owner, name, value)
 

@@ -9,11 +9,12 @@ import pytest
 from holdfast_jepsen.checker import ledger as checker
 from holdfast_jepsen.history import History
 from holdfast_jepsen.history.history import Operation
+from holdfast_jepsen.history.payments import Write
 from holdfast_jepsen.live import ledger as live
-from holdfast_jepsen.sim.rng import Rng
+from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.sim.run import Variant, run
-from holdfast_jepsen.workloads import mix as mixes
-from holdfast_jepsen.workloads.ledger import FENCED, UNFENCED, Messages, Write
+from holdfast_jepsen.workload import catalog as mixes
+from holdfast_jepsen.workload.ledger import FENCED, UNFENCED, Messages
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -17,20 +17,22 @@ from live_runs import live
 
 from holdfast.table import EventRecord
 from holdfast_coordinator.local_cluster import LocalCluster
-from holdfast_jepsen.faults.plan import Fault
 from holdfast_jepsen.history import Belief, History, Lease, Operation
-from holdfast_jepsen.live import judge, mutant, namespaces, plan
+from holdfast_jepsen.live import mutant, namespaces
+from holdfast_jepsen.live import verdict as judge
 from holdfast_jepsen.live.client import KeptHistory, read_histories
 from holdfast_jepsen.live.clients import Clients
 from holdfast_jepsen.live.clock import SKEW, ClientClock, draw_rate
 from holdfast_jepsen.live.cluster import session_ref
 from holdfast_jepsen.live.namespaces import Namespaces
-from holdfast_jepsen.live.nemesis import Nemesis
+from holdfast_jepsen.live.nemesis.nemesis import Nemesis
 from holdfast_jepsen.live.network import CLIENTS, Unavailable
 from holdfast_jepsen.live.proxies import Proxies
 from holdfast_jepsen.live.run import possible
-from holdfast_jepsen.sim.rng import Rng
-from holdfast_jepsen.sim.world import SECOND
+from holdfast_jepsen.nemesis import live_schedule
+from holdfast_jepsen.nemesis.schedule import Fault
+from holdfast_jepsen.rng import Rng
+from holdfast_jepsen.units import SECOND
 
 NAMES = ("n1", "n2", "n3")
 ARRIVES_SECONDS = 30.0
@@ -39,9 +41,11 @@ ARRIVES_SECONDS = 30.0
 
 def test_a_plan_makes_every_kind_before_any_comes_again() -> None:
     """The same seed draws the same faults, each within its time, and none is left out by chance."""
-    kinds = plan.kinds_of(["kill", "partition"])
-    faults = plan.draw(Rng(3, "live faults"), begin=0, end=120 * SECOND, kinds=kinds)
-    assert faults == plan.draw(Rng(3, "live faults"), begin=0, end=120 * SECOND, kinds=kinds)
+    kinds = live_schedule.kinds_of(["kill", "partition"])
+    faults = live_schedule.draw(Rng(3, "live faults"), begin=0, end=120 * SECOND, kinds=kinds)
+    assert faults == live_schedule.draw(
+        Rng(3, "live faults"), begin=0, end=120 * SECOND, kinds=kinds
+    )
     assert {fault.kind for fault in faults[: len(kinds)]} == set(kinds)
     assert all(fault.at + fault.duration <= 120 * SECOND for fault in faults)
 
@@ -50,7 +54,7 @@ def test_all_faults_are_those_that_can_be_made_here() -> None:
     """What this machine lacks is left out of `all`, and told; asked for by its name it is refused."""
     said: list[str] = []
     kinds = possible(["all"], {"loss": "no netem"}, said.append)
-    assert set(plan.KINDS) - set(kinds) == {"loss"}
+    assert set(live_schedule.KINDS) - set(kinds) == {"loss"}
     assert said == ["without loss: no netem"]
     with pytest.raises(Unavailable, match="no netem"):
         possible(["all", "loss"], {"loss": "no netem"}, said.append)
@@ -58,8 +62,8 @@ def test_all_faults_are_those_that_can_be_made_here() -> None:
 
 def test_at_most_one_disk_of_a_run_is_lost() -> None:
     """A second one could take what the first one had shared with a majority."""
-    kinds = plan.kinds_of(["wipe", "power"])
-    faults = plan.draw(Rng(3, "live faults"), begin=0, end=120 * SECOND, kinds=kinds)
+    kinds = live_schedule.kinds_of(["wipe", "power"])
+    faults = live_schedule.draw(Rng(3, "live faults"), begin=0, end=120 * SECOND, kinds=kinds)
     assert Counter(fault.kind for fault in faults)["wipe"] == 1
     assert len(faults) > 10
 
@@ -77,11 +81,11 @@ def test_each_life_of_a_client_has_a_clock_of_its_own() -> None:
 
 def test_a_nemesis_is_a_group_or_a_kind_and_anything_else_is_refused() -> None:
     """`pause-client` is one kind; `clients` are three; a name that nobody knows says what there is."""
-    assert plan.kinds_of(["pause-client"]) == ("pause-client",)
-    assert plan.kinds_of(["clients"]) == plan.GROUPS["clients"]
-    assert plan.kinds_of(["all"]) == plan.KINDS
+    assert live_schedule.kinds_of(["pause-client"]) == ("pause-client",)
+    assert live_schedule.kinds_of(["clients"]) == live_schedule.GROUPS["clients"]
+    assert live_schedule.kinds_of(["all"]) == live_schedule.KINDS
     with pytest.raises(ValueError, match="no nemesis 'earthquake'; there are kill, restart, pause"):
-        plan.kinds_of(["earthquake"])
+        live_schedule.kinds_of(["earthquake"])
 
 
 async def test_a_link_of_namespaces_is_cut_in_one_direction_and_mended() -> None:

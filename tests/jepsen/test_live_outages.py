@@ -14,11 +14,13 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 import holdfast
-from holdfast_jepsen.faults.plan import Fault
-from holdfast_jepsen.live import holders, outages, plan, slow_disk
-from holdfast_jepsen.live.round_robin import round_robin_proxy
-from holdfast_jepsen.sim.rng import Rng
-from holdfast_jepsen.sim.world import SECOND
+from holdfast_jepsen.live import lock_holders, slow_disk
+from holdfast_jepsen.live.nemesis import outages
+from holdfast_jepsen.live.round_robin_proxy import round_robin_proxy
+from holdfast_jepsen.nemesis import live_schedule
+from holdfast_jepsen.nemesis.schedule import Fault
+from holdfast_jepsen.rng import Rng
+from holdfast_jepsen.units import SECOND
 from interruption.local_nodes import local_nodes
 
 if TYPE_CHECKING:
@@ -28,15 +30,17 @@ BOUND_SECONDS = 60.0
 
 
 def test_each_outage_is_planned_once_and_outlasts_the_default_lease() -> None:
-    faults = plan.draw_outages(Rng(1), seconds=60.0, kinds=plan.kinds_of(["outages", "kill"]))
-    assert sorted(fault.kind for fault in faults) == sorted(plan.OUTAGES)
+    faults = live_schedule.draw_outages(
+        Rng(1), seconds=60.0, kinds=live_schedule.kinds_of(["outages", "kill"])
+    )
+    assert sorted(fault.kind for fault in faults) == sorted(live_schedule.OUTAGES)
     assert all(fault.duration > holdfast.client.TTL_SECONDS * SECOND for fault in faults)
 
 
 async def test_a_hung_disk_holds_a_sync_until_it_recovers(tmp_path: Path) -> None:
     """Where the kernel cannot do it, the outages that need it are left out with the reason."""
     if (reason := slow_disk.why_not()) is not None:
-        assert outages.cannot() == dict.fromkeys(plan.DISK_OUTAGES, reason)
+        assert outages.cannot() == dict.fromkeys(live_schedule.DISK_OUTAGES, reason)
         return
     disk = slow_disk.SlowDisk(tmp_path / "control")
     disk.set_delay(slow_disk.HUNG)
@@ -79,11 +83,11 @@ async def test_a_lost_lock_makes_the_run_invalid(
     monkeypatch: pytest.MonkeyPatch, loses: bool
 ) -> None:
     """The stand-in for an outage takes one lock away by force, or does nothing."""
-    monkeypatch.setattr(holders, "STAGGER_SECONDS", 0.0)
+    monkeypatch.setattr(lock_holders, "STAGGER_SECONDS", 0.0)
     monkeypatch.setattr(outages, "RECOVERY_SECONDS", 0.0)
-    groups: list[holders.Holders] = []
-    create = holders.Holders
-    monkeypatch.setattr(holders, "Holders", lambda: groups.append(create()) or groups[-1])
+    groups: list[lock_holders.Holders] = []
+    create = lock_holders.Holders
+    monkeypatch.setattr(lock_holders, "Holders", lambda: groups.append(create()) or groups[-1])
     async with local_nodes() as nodes, aiohttp.ClientSession() as http:
 
         async def outage(*_: object) -> bool:

@@ -9,11 +9,12 @@ from typing import Any
 
 import pytest
 
-from holdfast_jepsen.mutation import child, command, core, judges
-from holdfast_jepsen.mutation.changes import changes_of, compiles
+from holdfast_jepsen.cli import mutants as command
+from holdfast_jepsen.mutation import child_process, detectors, targets
+from holdfast_jepsen.mutation.campaign import Trial
+from holdfast_jepsen.mutation.operators import changes_of, compiles
 from holdfast_jepsen.mutation.results import SEEDS, TESTS, Book, Judgement, Result
 from holdfast_jepsen.mutation.switches import NAME, Switches, with_switches
-from holdfast_jepsen.mutation.trial import Trial
 
 LIMITS = "client/holdfast/table/limits.py"
 FORKS = pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
@@ -89,7 +90,7 @@ def test_a_bound_is_a_choice() -> None:
 def test_every_change_of_the_core_is_where_it_says() -> None:
     """Of one file, all of them: the rest of it stays as it is, and nearly all can be compiled."""
     path = "client/holdfast/table/repeats.py"
-    source = core.sources()[path]
+    source = targets.sources()[path]
     changes = changes_of(path, source)
     assert len(changes) > 50
     changed = [each.apply(source) for each in changes]
@@ -144,11 +145,13 @@ def test_one_mutant_acts_at_a_time() -> None:
 
 def test_the_core_with_switches_does_what_it_did() -> None:
     """A simulated run is the same run, event for event."""
-    chosen = dict(command._sample(core.sources(), 60, 1))
-    trial = Trial(chosen, core.sources(), Book(Path("nowhere"), ""), print)
+    chosen = dict(command._sample(targets.sources(), 60, 1))
+    trial = Trial(chosen, targets.sources(), Book(Path("nowhere"), ""), print)
     assert len(trial._placed) > 50
     program = trial._program
-    [changed], [as_ever] = (list(child.messages_of(traces, changed=each)) for each in (program, ()))
+    [changed], [as_ever] = (
+        list(child_process.messages_of(traces, changed=each)) for each in (program, ())
+    )
     assert changed == as_ever
 
 
@@ -174,12 +177,12 @@ def breaks(say: Callable[[int], None]) -> None:
 @FORKS
 def test_a_mutant_lives_in_a_process_of_its_own() -> None:
     """Holdfast is imported anew there, with the change in it; here everything stays as it was."""
-    source = core.sources()[LIMITS]
+    source = targets.sources()[LIMITS]
     text = source.replace("INCARNATION_BITS: Final = 40", "INCARNATION_BITS: Final = 39")
     assert text != source
-    changed = child.Changed(core.module_of(LIMITS), str(core.ROOT / LIMITS), text)
-    assert list(child.messages_of(what_it_sees, changed=[changed])) == [39]
-    assert list(child.messages_of(what_it_sees)) == [40]
+    changed = child_process.Changed(targets.module_of(LIMITS), str(targets.ROOT / LIMITS), text)
+    assert list(child_process.messages_of(what_it_sees, changed=[changed])) == [39]
+    assert list(child_process.messages_of(what_it_sees)) == [40]
 
 
 @FORKS
@@ -187,18 +190,18 @@ def test_the_quick_tests_run_under_the_mutant() -> None:
     """Pytest would import Holdfast from its files by itself: it has a plugin, whose whole package pytest rewrites."""
     path, test = "client/holdfast/table/swept_heap.py", "tests/table/test_swept_heap.py"
     name = f"{test}::test_no_change_looks_at_more_than_a_few_left_overs"
-    source = core.sources()[path]
+    source = targets.sources()[path]
     text = source.replace("heappush(self.items, item)", "raise OSError", 1)
     assert text != source
-    changed = child.Changed(core.module_of(path), str(core.ROOT / path), text)
-    asked = [str(core.ROOT / test)], [name]
-    assert list(child.messages_of(judges.try_tests, *asked, changed=[changed])) == [name]
+    changed = child_process.Changed(targets.module_of(path), str(targets.ROOT / path), text)
+    asked = [str(targets.ROOT / test)], [name]
+    assert list(child_process.messages_of(detectors.try_tests, *asked, changed=[changed])) == [name]
 
 
 @FORKS
 def test_a_mutant_that_breaks_says_why() -> None:
     """It is found by that; it is not taken for one that survived."""
-    assert list(child.messages_of(breaks)) == ["it breaks: OSError('no')"]
+    assert list(child_process.messages_of(breaks)) == ["it breaks: OSError('no')"]
 
 
 @FORKS
@@ -210,11 +213,11 @@ def test_seeds_judge_a_mutant_from_where_they_meet_it(tmp_path: Path) -> None:
     }
     mutants = {}
     for after, path in wanted.items():
-        source = core.sources()[path]
+        source = targets.sources()[path]
         change = next(c for c in changes_of(path, source) if c.shown(source)[1] == after)
         mutants[after] = change
     book = Book(tmp_path, "now")
-    Trial(mutants, core.sources(), book, print).by_seeds(1, 1, is_thorough=False)
+    Trial(mutants, targets.sources(), book, print).by_seeds(1, 1, is_thorough=False)
     grants_twice, harmless = (book.of(name)[SEEDS] for name in mutants)
     assert grants_twice.found.startswith("seed 0 is invalid")
     assert harmless == Judgement("", 1, 1)
@@ -222,7 +225,7 @@ def test_seeds_judge_a_mutant_from_where_they_meet_it(tmp_path: Path) -> None:
 
 def result(path: str, **found: str) -> Result:
     judged = {judge: Judgement(found.get(judge, "")) for judge in (TESTS, SEEDS)}
-    return Result(path, path, 1, "1", "2", core.DANGER.get(path, 0), judged)
+    return Result(path, path, 1, "1", "2", targets.DANGER.get(path, 0), judged)
 
 
 def test_the_score_names_the_most_dangerous_first_and_counts_equivalents_apart() -> None:
@@ -238,7 +241,7 @@ def test_the_score_names_the_most_dangerous_first_and_counts_equivalents_apart()
 
 def test_every_equivalent_is_of_a_line_that_exists() -> None:
     """And has its reason: a line that was changed is judged anew."""
-    sources = core.sources()
+    sources = targets.sources()
     for (path, before), reasons in command._equivalents(command.EQUIVALENTS).items():
         lines = " ".join(sources[path].split())
         assert before in lines, f"{path}: {before}"

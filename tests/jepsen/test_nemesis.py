@@ -8,15 +8,16 @@ from typing import Any
 
 import pytest
 
-from holdfast_coordinator.raft.testing.memory_disk import DiskOperation, MemoryDisk
-from holdfast_jepsen.faults import plan
-from holdfast_jepsen.faults.nemesis import Nemesis
-from holdfast_jepsen.faults.plan import Fault
-from holdfast_jepsen.sim import disks
-from holdfast_jepsen.sim.network import Network
-from holdfast_jepsen.sim.rng import Rng
+from holdfast_jepsen.doubles.memory_disk import DiskOperation, MemoryDisk
+from holdfast_jepsen.nemesis import schedule
+from holdfast_jepsen.nemesis.schedule import Fault
+from holdfast_jepsen.rng import Rng
+from holdfast_jepsen.sim.nemesis.nemesis import Nemesis
+from holdfast_jepsen.sim.net.messages import Network
+from holdfast_jepsen.sim.node import disk_faults
 from holdfast_jepsen.sim.run import Outcome, Variant, run
-from holdfast_jepsen.sim.world import MILLISECOND, SECOND, Actor, World
+from holdfast_jepsen.sim.world import Actor, World
+from holdfast_jepsen.units import MILLISECOND, SECOND
 
 NAMES = ("n1", "n2", "n3")
 
@@ -130,9 +131,14 @@ def test_a_majority_seldom_fails_before_the_cluster_has_recovered() -> None:
 
 def test_wider_faults_come_in_place_of_narrow_ones() -> None:
     """Where the seed draws the kinds, all are drawn by one or another; where they are given, they are these."""
-    drawn = [each for seed in range(99) for each in plan.draw(Rng(seed), begin=0, end=SECOND * 20)]
-    assert {each.kind for each in drawn} == set(plan.KINDS) - {*plan.CHANGES, plan.LIMIT_CHANGE}
-    given = plan.draw(Rng(1), begin=0, end=SECOND * 200, kinds=("kill", "pause"))
+    drawn = [
+        each for seed in range(99) for each in schedule.draw(Rng(seed), begin=0, end=SECOND * 20)
+    ]
+    assert {each.kind for each in drawn} == set(schedule.KINDS) - {
+        *schedule.CHANGES,
+        schedule.LIMIT_CHANGE,
+    }
+    given = schedule.draw(Rng(1), begin=0, end=SECOND * 200, kinds=("kill", "pause"))
     assert {each.kind for each in given} == {"kill", "pause"}
 
 
@@ -167,7 +173,7 @@ def test_a_trap_that_has_not_sprung_stays_for_a_while() -> None:
 def test_a_full_disk_counts_once() -> None:
     """However many calls it refuses."""
     told: list[None] = []
-    error = disks.full(lambda: told.append(None))
+    error = disk_faults.full(lambda: told.append(None))
     for _ in range(3):
         with pytest.raises(OSError, match="No space"):
             error.before(DiskOperation("write", "a"))
@@ -184,7 +190,7 @@ def test_a_file_decays_whether_or_not_it_is_on_the_platter_yet(*, is_synced: boo
         file.sync()
         disk.open_directory(path).sync()
     disk = disk.copy_after_process_kill()
-    assert disks.decay(disk, Rng(1, "decay"), truncate=True)
+    assert disk_faults.decay(disk, Rng(1, "decay"), truncate=True)
     left = disk.file_contents(path, "a")
     assert b"whole".startswith(left)
     assert left != b"whole"
@@ -195,7 +201,7 @@ def test_a_file_decays_whether_or_not_it_is_on_the_platter_yet(*, is_synced: boo
 def test_a_crash_at_a_step_counts_when_it_comes_to_that_step() -> None:
     """Planned for a node that has nothing to write any more, it has not fired; among nodes at work it has."""
     told: list[None] = []
-    crash = disks.crash(2, lambda: told.append(None))
+    crash = disk_faults.crash(2, lambda: told.append(None))
     crash.before(DiskOperation("write", "a"))
     assert not told
     with pytest.raises(OSError, match="error"):

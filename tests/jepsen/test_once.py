@@ -13,13 +13,13 @@ from live_runs import live
 from holdfast_jepsen.checker import payments
 from holdfast_jepsen.checker.payments import IN_DOUBT, MISMATCH, UNCOVERED, Evidence
 from holdfast_jepsen.command import main
-from holdfast_jepsen.scoreboard.mutants import BY_NAME
-from holdfast_jepsen.sim.rng import Rng
+from holdfast_jepsen.history.payments import COLLECT, DECLINED, Movement, Order
+from holdfast_jepsen.mutation.scoreboard.mutants import BY_NAME
+from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.sim.run import Variant, run
-from holdfast_jepsen.workloads.once import CONTROL, ONCE
-from holdfast_jepsen.workloads.once.orders import COLLECT, Order
-from holdfast_jepsen.workloads.once.provider import DECLINED, Behaviour, Movement, Provider
-from holdfast_jepsen.workloads.once.worker import FAULTS
+from holdfast_jepsen.workload.once import CONTROL, ONCE
+from holdfast_jepsen.workload.once.provider import Behaviour, Provider
+from holdfast_jepsen.workload.once.worker import FAULTS
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -8,12 +8,14 @@ from typing import NamedTuple
 
 import pytest
 
-from holdfast_jepsen.faults import outages, plan
-from holdfast_jepsen.faults.plan import Fault
-from holdfast_jepsen.scoreboard.mutants import BY_NAME
-from holdfast_jepsen.sim.rng import Rng
+from holdfast_jepsen.mutation.scoreboard.mutants import BY_NAME
+from holdfast_jepsen.nemesis import schedule
+from holdfast_jepsen.nemesis.generators import draw_outages
+from holdfast_jepsen.nemesis.schedule import Fault
+from holdfast_jepsen.rng import Rng
+from holdfast_jepsen.sim.nemesis import outages
 from holdfast_jepsen.sim.run import OUTAGE_STRETCH, QUIET, Outcome, Variant, run
-from holdfast_jepsen.sim.world import SECOND
+from holdfast_jepsen.units import SECOND
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -88,7 +90,7 @@ def test_nothing_is_promised_without_a_quorum_and_a_run_on_sockets_is_repeatable
 
 
 def test_every_outage_is_drawn_but_never_a_proxy_with_a_move() -> None:
-    plans = [outages.draw(Rng(seed), begin=0, end=40 * SECOND) for seed in range(100)]
+    plans = [draw_outages(Rng(seed), begin=0, end=40 * SECOND) for seed in range(100)]
     drawn = [{each.kind for each in faults} for faults in plans]
-    assert set().union(*drawn) == {*plan.OUTAGE_KINDS, *outages.ALSO_DRAWN}
-    assert all(len(kinds & {plan.MOVE, *plan.PROXY_KINDS}) <= 1 for kinds in drawn)
+    assert set().union(*drawn) == {*schedule.OUTAGE_KINDS, *outages.ALSO_DRAWN}
+    assert all(len(kinds & {schedule.MOVE, *schedule.PROXY_KINDS}) <= 1 for kinds in drawn)

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from holdfast.table import RenewSession
-from holdfast_jepsen.sim.pace_of_answers import PaceOfAnswers
-from holdfast_jepsen.sim.world import MILLISECOND, SECOND
+from holdfast_jepsen.sim.checker.latency import PaceOfAnswers
+from holdfast_jepsen.units import MILLISECOND, SECOND
 
 
 @pytest.mark.parametrize(

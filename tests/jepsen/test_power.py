@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from holdfast_coordinator.raft.snapshot.attachments import seal_directory
 from holdfast_coordinator.raft.storage.disk import Directory, OsDirectory, replace_file
-from holdfast_coordinator.raft.testing.memory_disk import MemoryDisk
+from holdfast_jepsen.doubles.memory_disk import MemoryDisk
 from holdfast_jepsen.live import power, store_power
 from holdfast_jepsen.live.power import VolatileDisk, unsynced
 

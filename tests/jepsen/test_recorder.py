@@ -10,19 +10,11 @@ import pytest
 from holdfast.connection.http import response_from_http
 from holdfast.connection.transport import NoResponse, NotSent, Response
 from holdfast.protocol.requests import Request
-from holdfast_jepsen.checker import linearizability, orders
+from holdfast_jepsen.checker import linearizability, ordering
 from holdfast_jepsen.history import History, Lease, Operation, Seen
-from holdfast_jepsen.sim.rng import Rng
-from holdfast_jepsen.workloads.mix import make
-from holdfast_jepsen.workloads.recorder import (
-    ACQUIRE,
-    CANCEL,
-    CLOSE,
-    OPEN,
-    RELEASE,
-    RENEW,
-    Recorder,
-)
+from holdfast_jepsen.rng import Rng
+from holdfast_jepsen.workload.catalog import make
+from holdfast_jepsen.workload.recorder import ACQUIRE, CANCEL, CLOSE, OPEN, RELEASE, RENEW, Recorder
 
 SESSION = "c1-0123456789abcdef"
 SECOND, MILLISECOND = 1_000_000_000, 1_000_000
@@ -208,10 +200,10 @@ def test_a_grant_in_the_log_that_nobody_was_told_of_is_found() -> None:
     refused.result = "refused"
     history = History([grant(1, 5, "a", 1), unknown, refused])
     log = {1: ("a", ("k",)), 2: ("a", ("k",))}
-    assert orders.nothing_happened(history, log) == []
-    [found] = orders.nothing_happened(history, log | {3: ("a", ("k",))})
+    assert ordering.nothing_happened(history, log) == []
+    [found] = ordering.nothing_happened(history, log | {3: ("a", ("k",))})
     assert "token 3 was granted to session a on k" in found
-    assert len(orders.nothing_happened(history, {1: ("a", ("k",)), 2: ("a", ("j",))})) == 1
+    assert len(ordering.nothing_happened(history, {1: ("a", ("k",)), 2: ("a", ("j",))})) == 1
 
 
 async def test_a_session_that_is_called_over_before_its_lease_can_have_ended_is_found() -> None:
@@ -223,10 +215,10 @@ async def test_a_session_that_is_called_over_before_its_lease_can_have_ended_is_
     recorder = made(history, script)
     await attempt(recorder, OPEN, {"session": SESSION, "ttl_ms": 60_000})
     await attempt(recorder, RENEW, {"session": SESSION})
-    [found] = orders.sessions_last(history)
+    [found] = ordering.sessions_last(history)
     assert "was told at 2.000 s that its session was over, 57.400 s early" in found
     history.operations.append(Operation("c1", "end", (), f"ref of {SESSION}", SECOND))
-    assert orders.sessions_last(history) == []
+    assert ordering.sessions_last(history) == []
 
 
 def test_a_workload_that_does_not_exist_is_refused_by_name() -> None:

@@ -15,7 +15,7 @@ from holdfast.table import (
     Release,
     encode_entry,
 )
-from holdfast_jepsen.reference.referee import Referee
+from holdfast_jepsen.checker.reference_model import Referee
 
 Answers = list[tuple[Origin, Outcome]]
 

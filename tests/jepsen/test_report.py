@@ -12,10 +12,10 @@ from holdfast_jepsen.command import main
 from holdfast_jepsen.history import History, Lease
 from holdfast_jepsen.history.history import Operation
 from holdfast_jepsen.report.lanes import Bar, packed
+from holdfast_jepsen.report.linearization import points_of, smallest_illegal_prefix, spread
 from holdfast_jepsen.report.page import page
-from holdfast_jepsen.report.points import points_of, smallest_illegal_prefix, spread
-from holdfast_jepsen.report.run import of_simulated
-from holdfast_jepsen.sim.rng import Rng
+from holdfast_jepsen.report.run_summary import of_simulated
+from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.sim.run import Outcome
 
 if TYPE_CHECKING:

@@ -19,14 +19,16 @@ from holdfast.table import (
     Release,
     begin_incarnation,
 )
-from holdfast_jepsen.checker.pasts import Pasts
-from holdfast_jepsen.checker.raft_invariants import RaftInvariants
+from holdfast_jepsen.checker.previous_holds import Pasts
 from holdfast_jepsen.history import History
-from holdfast_jepsen.sim import health, leaks, restore
-from holdfast_jepsen.sim.reader import Reader
-from holdfast_jepsen.sim.rng import Rng
-from holdfast_jepsen.sim.world import SECOND, World
-from holdfast_jepsen.workloads.client import _is_in_no_book
+from holdfast_jepsen.rng import Rng
+from holdfast_jepsen.sim import restore
+from holdfast_jepsen.sim.checker import leaked_holds, liveness
+from holdfast_jepsen.sim.checker.raft_invariants import RaftInvariants
+from holdfast_jepsen.sim.workload.reader import Reader
+from holdfast_jepsen.sim.world import World
+from holdfast_jepsen.units import SECOND
+from holdfast_jepsen.workload.client import _is_in_no_book
 
 NAMES = ("n1", "n2", "n3")
 
@@ -109,7 +111,7 @@ def cluster(*, leader: str | None, well: tuple[str, ...] = NAMES) -> Any:
         watch=RaftInvariants(NAMES, lambda what: None),
         network=SimpleNamespace(is_well_since=lambda *_: True, is_cut_since=lambda *_: False),
     )
-    found.health = health.Health(found)
+    found.health = liveness.Health(found)
     return found
 
 
@@ -163,7 +165,7 @@ def test_a_grant_whose_caller_has_gone_is_released_soon() -> None:
     seen.servers[0].node = SimpleNamespace(
         is_table_readable=True, machine=SimpleNamespace(state=state)
     )
-    watched = leaks.Leaks(seen, seen.health.majority)
+    watched = leaked_holds.Leaks(seen, seen.health.majority)
     watched.start()
     seen.world.run(4 * SECOND)
     assert seen.watch.violations == []

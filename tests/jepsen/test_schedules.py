@@ -8,12 +8,12 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from holdfast_jepsen.faults import corpus
-from holdfast_jepsen.faults.corpus import Kept
-from holdfast_jepsen.faults.plan import KINDS, Fault
-from holdfast_jepsen.scoreboard.mutants import BY_NAME
+from holdfast_jepsen.mutation.scoreboard.mutants import BY_NAME
+from holdfast_jepsen.nemesis.schedule import KINDS, Fault
+from holdfast_jepsen.sim import corpus
+from holdfast_jepsen.sim.corpus import Kept
 from holdfast_jepsen.sim.run import Variant, run
-from holdfast_jepsen.sim.world import MILLISECOND, SECOND
+from holdfast_jepsen.units import MILLISECOND, SECOND
 
 CORPUS = Path(__file__).parent / "corpus"
 FOUND = CORPUS / "found-by-hypothesis.json"

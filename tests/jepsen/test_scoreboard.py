@@ -11,12 +11,12 @@ from pathlib import Path
 import pytest
 
 from holdfast_jepsen.command import main
-from holdfast_jepsen.scoreboard import by_test, table
-from holdfast_jepsen.scoreboard.by_test import BY_TEST
-from holdfast_jepsen.scoreboard.mutants import BY_NAME, MUTANTS
-from holdfast_jepsen.scoreboard.stock import STOCK
-from holdfast_jepsen.scoreboard.table import hunt
-from holdfast_jepsen.scoreboard.under_mutant import is_verdict
+from holdfast_jepsen.mutation.scoreboard import runner, unit_tested_mutants
+from holdfast_jepsen.mutation.scoreboard.mutants import BY_NAME, MUTANTS
+from holdfast_jepsen.mutation.scoreboard.pytest_plugin import is_verdict
+from holdfast_jepsen.mutation.scoreboard.runner import hunt
+from holdfast_jepsen.mutation.scoreboard.stock_tests import STOCK
+from holdfast_jepsen.mutation.scoreboard.unit_tested_mutants import BY_TEST
 
 FOUND_WITHIN = {
     "answers-before-sync": 2,
@@ -89,8 +89,8 @@ def test_a_test_that_breaks_has_found_nothing(monkeypatch: pytest.MonkeyPatch) -
     def breaks(*tests: str, mutant: str) -> bool:
         raise RuntimeError(f"{tests[0]} cannot be run")
 
-    monkeypatch.setattr(by_test, "passes", breaks)
-    row = table.tested(by_test.by_name()["one-by-one"], passes_without=True)
+    monkeypatch.setattr(unit_tested_mutants, "passes", breaks)
+    row = runner.tested(unit_tested_mutants.by_name()["one-by-one"], passes_without=True)
     assert not row.found
     assert row.why.endswith(" cannot be run")
 
@@ -104,5 +104,5 @@ def test_a_mutant_that_does_not_exist_is_not_found(capsys: pytest.CaptureFixture
 @pytest.mark.slow
 def test_a_test_finds_its_mutant_and_nothing_else() -> None:
     """One of the quick ones: it passes without the mutant, and fails with it."""
-    mutant = by_test.by_name()["one-by-one"]
-    assert by_test.is_found(mutant)
+    mutant = unit_tested_mutants.by_name()["one-by-one"]
+    assert unit_tested_mutants.is_found(mutant)

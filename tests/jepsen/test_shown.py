@@ -14,9 +14,9 @@ from holdfast.table import top as product_top
 from holdfast.table import views as product_views
 from holdfast.table.scanning import IN_USE, KeyPageScan
 from holdfast_coordinator.raft.transport.peer_network import PeerNetwork
-from holdfast_jepsen.checker import shown
+from holdfast_jepsen.checker import views
 from holdfast_jepsen.sim import run as runs
-from holdfast_jepsen.workloads.promises import Promises
+from holdfast_jepsen.workload.client_guarantees import Promises
 
 SESSION = "a" * 32
 
@@ -39,25 +39,25 @@ def machine() -> Machine:
 
 def test_what_is_shown_rightly_is_right(machine: Machine) -> None:
     state = machine.state
-    assert [*shown.wrong_top(state, 1, 1), *shown.wrong_top(state, 100, 1_000)] == []
-    assert [*shown.wrong_explanation(state, "k0"), *shown.wrong_explanation(state, "k1")] == []
+    assert [*views.wrong_top(state, 1, 1), *views.wrong_top(state, 100, 1_000)] == []
+    assert [*views.wrong_explanation(state, "k0"), *views.wrong_explanation(state, "k1")] == []
 
 
 def test_what_is_missing_on_a_page_or_among_the_first_is_seen(machine: Machine) -> None:
     scan = KeyPageScan(IN_USE, ("",), None, 100)
     while not scan.step(machine.state):
         pass
-    assert shown.wrong_page(machine.state, scan, None) is None
+    assert views.wrong_page(machine.state, scan, None) is None
     scan.keys.remove("k1")
-    assert "k1" in (shown.wrong_page(machine.state, scan, None) or "")
+    assert "k1" in (views.wrong_page(machine.state, scan, None) or "")
     with mock.patch.object(product_top.TopSessionsSearch, "_names", return_value=iter(())):
-        [wrong] = shown.wrong_top(machine.state, 10, 10)
+        [wrong] = views.wrong_top(machine.state, 10, 10)
     assert wrong.startswith("the first sessions")
 
 
 def test_a_hold_that_is_in_the_way_and_not_named_is_seen(machine: Machine) -> None:
     with mock.patch.object(product_views, "blocking_holds", return_value=iter(())):
-        [wrong] = shown.wrong_explanation(machine.state, "k1")
+        [wrong] = views.wrong_explanation(machine.state, "k1")
     assert "waits for" in wrong
 
 

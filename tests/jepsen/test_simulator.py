@@ -11,11 +11,12 @@ import sys
 import pytest
 
 from holdfast_jepsen.command import main
-from holdfast_jepsen.faults import plan
 from holdfast_jepsen.history import History
-from holdfast_jepsen.sim.rng import Rng
+from holdfast_jepsen.nemesis import schedule
+from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.sim.run import run
-from holdfast_jepsen.sim.world import SECOND, Actor, Livelock, World
+from holdfast_jepsen.sim.world import Actor, Livelock, World
+from holdfast_jepsen.units import SECOND
 
 pytestmark = pytest.mark.timeout(300)
 SECONDS = 4.0
@@ -82,10 +83,10 @@ def test_the_generator_is_ours() -> None:
 
 def test_a_plan_is_data() -> None:
     """The same seed draws the same faults, in order of time, within the time that they are given."""
-    faults = plan.draw(Rng(5, "faults"), begin=10, end=SECOND * 20)
-    assert faults == plan.draw(Rng(5, "faults"), begin=10, end=SECOND * 20)
+    faults = schedule.draw(Rng(5, "faults"), begin=10, end=SECOND * 20)
+    assert faults == schedule.draw(Rng(5, "faults"), begin=10, end=SECOND * 20)
     assert [f.at for f in faults] == sorted(f.at for f in faults)
-    assert all(10 <= f.at < SECOND * 20 and f.kind in plan.KINDS for f in faults)
+    assert all(10 <= f.at < SECOND * 20 and f.kind in schedule.KINDS for f in faults)
 
 
 def test_a_paused_actor_catches_up_in_order_and_a_killed_one_never() -> None:

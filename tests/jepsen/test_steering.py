@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast_jepsen.faults.plan import STEERED
-from holdfast_jepsen.scoreboard.mutants import BY_NAME
-from holdfast_jepsen.scoreboard.steered_mutants import STEERED_MUTANTS, SteeredMutant
-from holdfast_jepsen.scoreboard.table import hunt
+from holdfast_jepsen.mutation.scoreboard.mutants import BY_NAME
+from holdfast_jepsen.mutation.scoreboard.runner import hunt
+from holdfast_jepsen.mutation.scoreboard.steered_mutants import STEERED_MUTANTS, SteeredMutant
+from holdfast_jepsen.nemesis.schedule import STEERED
 from holdfast_jepsen.sim.run import Variant, run
 
 pytestmark = pytest.mark.slow

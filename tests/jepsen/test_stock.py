@@ -6,11 +6,11 @@ import pytest
 from pysyncobj import journal, syncobj
 
 from holdfast_jepsen.command import main
-from holdfast_jepsen.faults.plan import Fault, kinds_of
-from holdfast_jepsen.scoreboard import beside
-from holdfast_jepsen.sim import stock
+from holdfast_jepsen.mutation.scoreboard import stock_comparison
+from holdfast_jepsen.nemesis.schedule import Fault, kinds_of
+from holdfast_jepsen.sim.node import stock_engine
 from holdfast_jepsen.sim.run import Outcome, Variant, run
-from holdfast_jepsen.sim.world import SECOND
+from holdfast_jepsen.units import SECOND
 
 pytestmark = pytest.mark.timeout(120)
 POWER_FAILS = (Fault(4 * SECOND, "power-all", SECOND // 2, 1),)
@@ -20,7 +20,7 @@ SEED = 2
 
 def test_without_faults_the_stock_library_serves_every_client() -> None:
     """What is invalid later is not the fault of how it is driven."""
-    outcome = run(SEED, variant=stock.variant(plan=()), fault_seconds=3.0)
+    outcome = run(SEED, variant=stock_engine.variant(plan=()), fault_seconds=3.0)
     assert outcome.verdict == "valid", outcome.reasons
     assert outcome.answered > 50
 
@@ -28,7 +28,7 @@ def test_without_faults_the_stock_library_serves_every_client() -> None:
 @pytest.fixture(scope="module")
 def bare() -> Outcome:
     """The power fails, and there is no shield."""
-    return run(SEED, variant=stock.variant(plan=POWER_FAILS), fault_seconds=3.0)
+    return run(SEED, variant=stock_engine.variant(plan=POWER_FAILS), fault_seconds=3.0)
 
 
 @pytest.fixture(scope="module")
@@ -50,7 +50,9 @@ def test_a_loss_of_power_takes_what_the_stock_library_had_promised_and_nothing_f
 def test_a_stock_run_is_the_same_each_time_and_leaves_the_library_as_it_was() -> None:
     """Time, chance and files are names of the library's modules, which the product uses in the same process."""
     names = syncobj.monotonicTime, syncobj.random, syncobj.createPoller, journal.ResizableFile
-    hashes = {run(SEED, variant=stock.variant(), fault_seconds=1.0).trace_hash for _ in range(2)}
+    hashes = {
+        run(SEED, variant=stock_engine.variant(), fault_seconds=1.0).trace_hash for _ in range(2)
+    }
     assert len(hashes) == 1
     assert names == (
         syncobj.monotonicTime,
@@ -64,10 +66,10 @@ def test_a_row_names_the_first_seed_that_was_invalid_and_how_to_see_it(
     bare: Outcome, shielded: Outcome
 ) -> None:
     """Where the shield is, nothing is to be seen."""
-    left, right = beside.Side(), beside.Side()
+    left, right = stock_comparison.Side(), stock_comparison.Side()
     left.add(shielded)
     right.add(bare)
-    row, command = beside.lines("power", left, right, fault_seconds=3.0)
+    row, command = stock_comparison.lines("power", left, right, fault_seconds=3.0)
     assert row.split()[:6] == ["power", "1", "0", "1", f"{SEED}:", "key"]
     assert (
         command.strip()
@@ -79,7 +81,7 @@ def test_a_stock_seed_can_be_replayed(capsys: pytest.CaptureFixture[str]) -> Non
     """With the same options, from the command line; the exit code is that of any replay."""
     options = ["--stock", "--nemesis", "power-all", "--fault-seconds", "2"]
     code = main(["replay", "1", *options])
-    outcome = run(1, variant=stock.variant(kinds=("power-all",)), fault_seconds=2.0)
+    outcome = run(1, variant=stock_engine.variant(kinds=("power-all",)), fault_seconds=2.0)
     assert outcome.trace_hash in capsys.readouterr().out
     assert (code, outcome.verdict) == (1, "invalid")
 

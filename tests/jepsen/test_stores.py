@@ -14,15 +14,16 @@ import holdfast
 from holdfast import wire
 from holdfast.extras import install_command
 from holdfast.stores.address import parse_store_address
-from holdfast_jepsen.checker import linearizability, orders
-from holdfast_jepsen.faults.plan import Fault
+from holdfast_jepsen.checker import linearizability, ordering
 from holdfast_jepsen.history import Belief, History, Operation
-from holdfast_jepsen.live import plan, stores
-from holdfast_jepsen.live.client_nemesis import ClientNemesis
+from holdfast_jepsen.live import stores
+from holdfast_jepsen.live.nemesis.clients import ClientNemesis
 from holdfast_jepsen.live.network import Unavailable
 from holdfast_jepsen.live.proxies import Proxies
 from holdfast_jepsen.live.worker import mix_of
-from holdfast_jepsen.workloads.mix import ON_STORES
+from holdfast_jepsen.nemesis import live_schedule
+from holdfast_jepsen.nemesis.schedule import Fault
+from holdfast_jepsen.workload.catalog import ON_STORES
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -91,11 +92,11 @@ async def test_a_primary_lives_while_nobody_wants_a_lock(
 
 def test_each_store_has_its_faults_and_an_unknown_one_is_refused() -> None:
     """What cannot be done to a store is no nemesis of it."""
-    assert plan.kinds_of(["all"], stores.groups_of("redis")) == (
+    assert live_schedule.kinds_of(["all"], stores.groups_of("redis")) == (
         "failover", "pause-client", "crash-client",
     )  # fmt: skip
     with pytest.raises(ValueError, match="no nemesis 'kill'; there are clients, all"):
-        plan.kinds_of(["kill"], stores.groups_of("redis://somewhere"))
+        live_schedule.kinds_of(["kill"], stores.groups_of("redis://somewhere"))
     with pytest.raises(Unavailable, match="no store 'etcd'; there are redis, postgresql, sqlite"):
         stores.groups_of("etcd")
 
@@ -135,7 +136,7 @@ def test_a_workload_asks_a_store_for_nothing_that_only_a_cluster_has(workload: s
 def test_one_token_of_two_sessions_is_two_holds() -> None:
     """A store that has lost its counter grants a token again: two clients hold the key, and the second grant is shown."""
     one, other = Belief("a", "k", 7, 0, 100), Belief("b", "k", 7, 50, 150)
-    assert len(orders.beliefs(History(beliefs=[one, other]))) == 1
+    assert len(ordering.beliefs(History(beliefs=[one, other]))) == 1
     first = Operation("a", "acquire", ("k",), "a", 0, 1, "ok", token=7)
     second = Operation("b", "acquire", ("k",), "b", 50, 51, "ok", token=7)
     [verdict] = linearizability.check(History([first, second]))

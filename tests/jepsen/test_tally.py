@@ -7,10 +7,10 @@ from collections import Counter
 import pytest
 
 from holdfast_jepsen.command import main
-from holdfast_jepsen.faults.plan import Fault
 from holdfast_jepsen.history import History
+from holdfast_jepsen.nemesis.schedule import Fault
 from holdfast_jepsen.sim.run import Outcome
-from holdfast_jepsen.sim.tally import NEVER_FIRED_MIN, Tally
+from holdfast_jepsen.sim.summary import NEVER_FIRED_MIN, Tally
 
 
 def outcome(

@@ -6,7 +6,8 @@ import math
 
 import pytest
 
-from holdfast_jepsen.checker.transactions import Transaction, check
+from holdfast_jepsen.checker.transactions import check
+from holdfast_jepsen.history.transactions import Transaction
 
 
 def take(number, key, other, seen, times=(0, 9)):

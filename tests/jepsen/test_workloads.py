@@ -8,11 +8,11 @@ import pytest
 
 from holdfast.table import redis_rules
 from holdfast_coordinator.redis.view import KeyspaceView
-from holdfast_jepsen.sim.rng import Rng
+from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.sim.run import Variant, run
-from holdfast_jepsen.workloads import mix
-from holdfast_jepsen.workloads.careless import CARELESS
-from holdfast_jepsen.workloads.redis_port import REDIS_PORT
+from holdfast_jepsen.workload import catalog
+from holdfast_jepsen.workload.careless import CARELESS
+from holdfast_jepsen.workload.redis_port import REDIS_PORT
 
 pytestmark = pytest.mark.timeout(300)
 SECONDS = 4.0
@@ -20,21 +20,21 @@ SECONDS = 4.0
 
 def test_every_workload_is_drawn() -> None:
     """All but the controls, which are invalid by design; those of a stream of their own more seldom."""
-    drawn = Counter(mix.draw(Rng(n, "run"), Rng(n, "ledgers")).name for n in range(3000))
-    seldom = (*mix.SELDOM, REDIS_PORT)
-    assert set(drawn) == {*mix.NAMES, *seldom, mix.ledger.FENCED, mix.once.ONCE}
-    assert all(0 < drawn[each] < drawn["queue"] / 2 for each in mix.SELDOM)
+    drawn = Counter(catalog.draw(Rng(n, "run"), Rng(n, "ledgers")).name for n in range(3000))
+    seldom = (*catalog.SELDOM, REDIS_PORT)
+    assert set(drawn) == {*catalog.NAMES, *seldom, catalog.ledger.FENCED, catalog.once.ONCE}
+    assert all(0 < drawn[each] < drawn["queue"] / 2 for each in catalog.SELDOM)
     assert drawn[REDIS_PORT] > 3000 / 15
 
 
 @pytest.mark.slow
 def test_a_storm_renews_many_sessions_at_once() -> None:
     """Many sessions of a crowd are renewed in one instant, again and again, although faults replace some of them."""
-    variant = Variant(workload=mix.STORM, kinds=("kill-leader", "pause-client"))
+    variant = Variant(workload=catalog.STORM, kinds=("kill-leader", "pause-client"))
     outcome = run(1, variant=variant, fault_seconds=SECONDS)
     assert outcome.verdict == "valid", outcome.reasons
     batcher = Counter(lease.sent for lease in outcome.history.leases)
-    assert sum(count >= mix.CROWD // 2 for count in batcher.values()) > 3
+    assert sum(count >= catalog.CROWD // 2 for count in batcher.values()) > 3
 
 
 @pytest.mark.slow

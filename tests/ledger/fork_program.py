@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from sqlalchemy import text
 
 from holdfast_ledger import AsyncLedger, Ledger, UnsafeFile
-from servers.forking import FORKS, WITHIN_SECONDS, Baton, fork_in_c, join_child, start_child
+from kit.forking import FORKS, WITHIN_SECONDS, Baton, fork_in_c, join_child, start_child
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from servers.forking import run_program
+from kit.forking import run_program
 
 pytestmark = [
     pytest.mark.cluster,

@@ -10,7 +10,7 @@ import pytest
 from sqlalchemy.exc import DBAPIError
 
 from holdfast_ledger import Ledger
-from servers.pgbouncer import PgBouncer
+from kit.pgbouncer import PgBouncer
 
 if TYPE_CHECKING:
     from holdfast_jepsen.servers.postgres import PostgresServer

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from holdfast_ledger import Ledger, UnsafeFile
-from servers.mounts import run_where_mounted
+from kit.mounts import run_where_mounted
 
 ORDER: dict[str, Any] = {"payment": "p-1", "customer": "1234", "amount": 1999, "currency": "EUR"}
 

@@ -10,7 +10,7 @@ from holdfast.table import Acquire, CloseSession, OpenSession, Operation, RenewS
 from holdfast.table.outcomes import Closed, Granted, Renewed
 from holdfast_coordinator.node import Node
 from holdfast_coordinator.node.applied_table import TURN_NS_MAX, HalfAppliedError
-from holdfast_coordinator.raft.testing.scripted import ScriptedLog
+from holdfast_jepsen.doubles.scripted_engine import ScriptedLog
 from scripted_nodes import scripted_node
 
 SESSION, OTHER = "s" * 32, "o" * 32

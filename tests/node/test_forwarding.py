@@ -19,7 +19,7 @@ from holdfast_coordinator.node.forwarding import (
     UnreadableMessage,
 )
 from holdfast_coordinator.node.submissions import FutureSubmission, SubmissionTracker
-from holdfast_coordinator.raft.testing.scripted import ScriptedEngine, ScriptedLog
+from holdfast_jepsen.doubles.scripted_engine import ScriptedEngine, ScriptedLog
 
 MS = 1_000_000
 BOOT = 7

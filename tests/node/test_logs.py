@@ -18,7 +18,7 @@ from holdfast_coordinator.logs import LogSettings, configure_logging, resolve_lo
 from holdfast_coordinator.node import Node
 from holdfast_coordinator.node.readiness import ReadinessLog, format_status_line, why_not_ready
 from holdfast_coordinator.raft.ports import StorageStatus
-from holdfast_coordinator.raft.testing.scripted import ScriptedLog
+from holdfast_jepsen.doubles.scripted_engine import ScriptedLog
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -12,7 +12,7 @@ from holdfast_coordinator.node import Node
 from holdfast_coordinator.node.types import AdminRefused
 from holdfast_coordinator.raft.membership.configuration import Member
 from holdfast_coordinator.raft.ports import Host
-from holdfast_coordinator.raft.testing.scripted import ScriptedEngine, ScriptedLog
+from holdfast_jepsen.doubles.scripted_engine import ScriptedEngine, ScriptedLog
 
 PAIR = ("n1", "n2")
 

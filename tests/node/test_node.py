@@ -33,7 +33,7 @@ from holdfast_coordinator.node.submissions import NO_LEADER_AFTER_MS, UNKNOWN_AF
 from holdfast_coordinator.node.types import AdminRefused, MovedMember, Unknown
 from holdfast_coordinator.raft import EngineFailure
 from holdfast_coordinator.raft.membership.configuration import Member
-from holdfast_coordinator.raft.testing.scripted import ScriptedLog
+from holdfast_jepsen.doubles.scripted_engine import ScriptedLog
 
 SESSION = "s" * 32
 WALL_MS = 1_700_000_000_000

@@ -24,7 +24,7 @@ from holdfast_coordinator.node.admission import IN_FLIGHT_INITIAL
 from holdfast_coordinator.node.forwarding import RENEWAL_BATCH_DELAY_MS
 from holdfast_coordinator.node.node import HOUSEKEEPING_LATE_SECONDS_MAX
 from holdfast_coordinator.node.types import Submission, Unknown
-from holdfast_coordinator.raft.testing.scripted import ScriptedLog
+from holdfast_jepsen.doubles.scripted_engine import ScriptedLog
 from scripted_nodes import scripted_node
 
 SESSION = "s" * 32

@@ -10,8 +10,8 @@ from recording_host import RecordingHost
 
 from holdfast_coordinator.raft.core.kernel import Kernel, KernelConfig
 from holdfast_coordinator.raft.membership.peers import ACCEPTED, PeerRegistry
-from holdfast_coordinator.raft.testing.memory_cluster import Cluster, MemoryJournal, VirtualClock
-from holdfast_coordinator.raft.testing.memory_disk import MemoryDisk
+from holdfast_jepsen.doubles.memory_cluster import Cluster, MemoryJournal, VirtualClock
+from holdfast_jepsen.doubles.memory_disk import MemoryDisk
 
 NAMES = ("n1", "n2", "n3")
 WHERE = Path("/data")

@@ -19,7 +19,7 @@ from holdfast_coordinator.raft.core.messages import (
     encode,
 )
 from holdfast_coordinator.raft.membership.peers import PeerRegistry
-from holdfast_coordinator.raft.testing.memory_cluster import Cluster, MemoryJournal, VirtualClock
+from holdfast_jepsen.doubles.memory_cluster import Cluster, MemoryJournal, VirtualClock
 
 
 def through_the_codec(message: Message) -> Message:

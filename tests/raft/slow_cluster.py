@@ -12,7 +12,7 @@ from recording_host import RecordingHost
 
 from holdfast_coordinator.raft.core.kernel import Kernel, KernelConfig
 from holdfast_coordinator.raft.core.messages import Message
-from holdfast_coordinator.raft.testing.memory_cluster import MemoryJournal
+from holdfast_jepsen.doubles.memory_cluster import MemoryJournal
 
 
 class SlowJournal(MemoryJournal):

@@ -12,7 +12,7 @@ from pysyncobj import SyncObj, SyncObjConf, replicated
 from pysyncobj.transport import Transport
 
 from holdfast_coordinator.raft.core.pysyncobj_adapter import Peer
-from holdfast_coordinator.raft.testing.memory_cluster import MemoryJournal
+from holdfast_jepsen.doubles.memory_cluster import MemoryJournal
 
 
 class _Wire(Transport):  # type: ignore[misc]

@@ -25,9 +25,9 @@ from holdfast_coordinator.raft.engine import boot_clock
 from holdfast_coordinator.raft.errors import AdminRefused, JournalError
 from holdfast_coordinator.raft.membership.configuration import Member
 from holdfast_coordinator.raft.scheduler import RoundScheduler
-from holdfast_coordinator.raft.testing.memory_cluster import VirtualClock
 from holdfast_coordinator.raft.transport.peer_connection import SEND_BUFFER_HIGH_BYTES
 from holdfast_coordinator.raft.transport.peer_network import PeerNetwork
+from holdfast_jepsen.doubles.memory_cluster import VirtualClock
 
 
 class NoisyHost(RecordingHost):

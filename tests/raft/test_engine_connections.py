@@ -19,7 +19,6 @@ from holdfast_coordinator.raft.membership.peers import (
     HandshakeIdentity,
     HandshakeVerdict,
 )
-from holdfast_coordinator.raft.testing.memory_cluster import VirtualClock
 from holdfast_coordinator.raft.transport.peer_connection import TransportConfig
 from holdfast_coordinator.raft.transport.peer_network import (
     REDIAL_SECONDS,
@@ -27,6 +26,7 @@ from holdfast_coordinator.raft.transport.peer_network import (
     AcceptAllPeers,
     PeerNetwork,
 )
+from holdfast_jepsen.doubles.memory_cluster import VirtualClock
 
 
 async def test_nothing_is_replicated_over_a_full_connection(three: Nodes) -> None:  # noqa: F811

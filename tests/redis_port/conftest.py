@@ -34,8 +34,8 @@ from holdfast_coordinator.redis.handshake import ClientConnectionState
 from holdfast_coordinator.redis.protocol import ErrorReply
 from holdfast_coordinator.redis.requests import SharedRequestServices
 from holdfast_coordinator.redis.signals import ReleaseNotifier
-from servers.absent import cannot_run
-from servers.leader import leader_of
+from kit.absent import cannot_run
+from kit.leader import leader_of
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterator, Sequence

@@ -17,8 +17,8 @@ import redis.asyncio
 
 from holdfast_coordinator.local_cluster import LocalCluster
 from holdfast_jepsen.checker import transactions
-from holdfast_jepsen.sim.rng import Rng
-from holdfast_jepsen.workloads import redis_transactions
+from holdfast_jepsen.rng import Rng
+from holdfast_jepsen.workload import redis_transactions
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(180)]
 

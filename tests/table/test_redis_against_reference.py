@@ -18,7 +18,7 @@ from holdfast.table.operations import (
     RedisTransaction,
     RedisWrite,
 )
-from holdfast_jepsen.reference.redis_keys import version_of
+from holdfast_jepsen.model.reference.redis_keys import version_of
 
 
 def draw_transaction(rng, model):

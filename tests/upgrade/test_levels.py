@@ -34,7 +34,7 @@ from holdfast_coordinator.node.peer_levels import (
     decode_version_report,
 )
 from holdfast_coordinator.raft import EngineFailure
-from holdfast_coordinator.raft.testing.scripted import ScriptedEngine, ScriptedLog
+from holdfast_jepsen.doubles.scripted_engine import ScriptedEngine, ScriptedLog
 
 OLD = FormatLevelRange(highest=1)
 NEW = FormatLevelRange(highest=2)

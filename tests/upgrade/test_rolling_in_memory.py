@@ -12,14 +12,15 @@ import pytest
 from holdfast.errors import HoldfastError
 from holdfast.table import FormatLevelRange, check_invariants
 from holdfast_coordinator.node import Node
-from holdfast_jepsen.checker import linearizability, orders
+from holdfast_jepsen.checker import linearizability, ordering
+from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.sim.client import SimClient
 from holdfast_jepsen.sim.cluster import Cluster
-from holdfast_jepsen.sim.engine import SimEngine
-from holdfast_jepsen.sim.rng import Rng
-from holdfast_jepsen.sim.server import Settings
-from holdfast_jepsen.sim.world import MILLISECOND, SECOND, World
-from holdfast_jepsen.workloads import mix as workloads
+from holdfast_jepsen.sim.node.message_engine import SimEngine
+from holdfast_jepsen.sim.node.server import Settings
+from holdfast_jepsen.sim.world import World
+from holdfast_jepsen.units import MILLISECOND, SECOND
+from holdfast_jepsen.workload import catalog as workloads
 
 NAMES = ("n1", "n2", "n3")
 OLD, NEW = FormatLevelRange(highest=1), FormatLevelRange(highest=2)
@@ -112,8 +113,8 @@ class Upgrade:
                 assert [h.token for h in node.machine.lock(KEPT_KEY).holders] == self.held
         history = self.cluster.history
         history.finish()
-        assert orders.token_order(history) == []
-        assert orders.beliefs(history) == []
+        assert ordering.token_order(history) == []
+        assert ordering.beliefs(history) == []
         assert [v.why for v in linearizability.check(history) if v.answer == "illegal"] == []
 
 

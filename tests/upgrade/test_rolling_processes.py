@@ -17,7 +17,7 @@ import redis.asyncio
 import holdfast
 from holdfast.table.levels import HIGHEST_LEVEL
 from holdfast_coordinator.local_cluster import LocalCluster
-from servers.leader import leader_of, stop_the_leader
+from kit.leader import leader_of, stop_the_leader
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(240)]
 

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
 
     from holdfast_jepsen.history import History
-    from holdfast_jepsen.workloads.ledger import Write
+    from holdfast_jepsen.history.payments import Write
 
 
 def check(history: History, writes: Sequence[Write], settled: Collection[str]) -> list[str]:

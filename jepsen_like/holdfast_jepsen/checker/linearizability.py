@@ -13,10 +13,10 @@ from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import TYPE_CHECKING
 
-from holdfast_jepsen.checker.inference import inferred
-from holdfast_jepsen.checker.model import Model
 from holdfast_jepsen.checker.search import Answer, replay, search
-from holdfast_jepsen.checker.timeline import ENDS, NEVER, Timeline
+from holdfast_jepsen.model.expiry import ENDS, NEVER, Timeline
+from holdfast_jepsen.model.inference import inferred
+from holdfast_jepsen.model.locks import Model
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

@@ -22,14 +22,12 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-from holdfast_jepsen.workloads.once.orders import COLLECT
-from holdfast_jepsen.workloads.once.provider import DECLINED
+from holdfast_jepsen.history.payments import COLLECT, DECLINED
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Sequence
 
-    from holdfast_jepsen.workloads.once.orders import Order
-    from holdfast_jepsen.workloads.once.provider import Movement
+    from holdfast_jepsen.history.payments import Movement, Order
 
 IN_DOUBT: Final = "in doubt"
 MISMATCH: Final = "payload mismatch"

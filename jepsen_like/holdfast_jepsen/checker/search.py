@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Literal
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from holdfast_jepsen.checker.model import Claim, Model, State
     from holdfast_jepsen.history import Operation
+    from holdfast_jepsen.model.locks import Claim, Model, State
 
 Answer = Literal["ok", "illegal", "unknown"]
 

@@ -6,53 +6,15 @@ without an outcome may take effect at any time after its call, or never.
 
 from __future__ import annotations
 
-import math
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from holdfast_jepsen.checker.search import Answer
+    from holdfast_jepsen.history.transactions import Keyspace, Transaction
 
 STEPS_MAX = 2_000_000
-
-Keyspace = frozenset[tuple[str, int, int]]
-"""The existing keys, each with its value and its TTL in hours."""
-
-
-@dataclass(slots=True, eq=False)
-class Transaction:
-    """One script or MULTI block, and what became of it.
-
-    Attributes:
-        number: A unique positive number: the value, and the TTL in hours, that its writes set.
-        reads: The value or TTL of some keys. 0 stands for a free key.
-        writes: What it does to some keys.
-        unless_held: A key that must be free for the writes to happen.
-        seen: The results of `reads`, or None if the outcome is unknown.
-    """
-
-    number: int
-    reads: tuple[tuple[str, Literal["value", "ttl"]], ...]
-    writes: tuple[tuple[str, Literal["set", "expire", "del"]], ...]
-    unless_held: str | None = None
-    called: float = 0
-    returned: float = math.inf
-    seen: tuple[int, ...] | None = None
-
-    def apply(self, keyspace: Keyspace) -> Keyspace | None:
-        """Return the keyspace after this transaction, or None if it would have seen something else."""
-        keys = {key: (value, ttl) for key, value, ttl in keyspace}
-        seen = tuple(keys.get(key, (0, 0))[what == "ttl"] for key, what in self.reads)
-        if self.seen not in (None, seen):
-            return None
-        for key, action in () if self.unless_held in keys else self.writes:
-            if action == "del":
-                keys.pop(key, None)
-            elif action == "set" or key in keys:
-                keys[key] = (self.number if action == "set" else keys[key][0], self.number)
-        return frozenset((key, *pair) for key, pair in keys.items())
 
 
 def check(history: Sequence[Transaction], steps_max: int = STEPS_MAX) -> tuple[Answer, str]:

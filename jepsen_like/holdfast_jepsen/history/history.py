@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Literal
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from holdfast_jepsen.checker.transactions import Transaction
+    from holdfast_jepsen.history.transactions import Transaction
 
 Kind = Literal["acquire", "release", "complete", "cancel", "end", "told over", "read", "force"]
 """`read`: who holds a key; `force`: an operator ends the hold; `cancel`: of the acquire `request`, which may have been granted;

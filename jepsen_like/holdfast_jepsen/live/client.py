@@ -25,16 +25,16 @@ from holdfast.stores.address import create_store_transport, parse_store_address
 from holdfast_jepsen.history import Belief, History, Lease, Operation, Seen
 from holdfast_jepsen.live.clock import ClientClock
 from holdfast_jepsen.live.cluster import session_ref
-from holdfast_jepsen.workloads.client import Client
+from holdfast_jepsen.workload.client import Client
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
     from pathlib import Path
 
     from holdfast.connection.transport import Transport
-    from holdfast_jepsen.sim.rng import Rng
-    from holdfast_jepsen.workloads.ledger import Shop
-    from holdfast_jepsen.workloads.parameters import Mix
+    from holdfast_jepsen.rng import Rng
+    from holdfast_jepsen.workload.ledger import Shop
+    from holdfast_jepsen.workload.parameters import Mix
 
 OPEN_MAX = 1_000
 """Things of one kind that a client still has to do with; it has a handful. What nobody answered would stay for ever."""

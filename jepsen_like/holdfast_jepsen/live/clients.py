@@ -16,7 +16,7 @@ from holdfast_jepsen.live.clock import draw_rate
 from holdfast_jepsen.live.cluster import ends_with_us
 from holdfast_jepsen.live.network import Unavailable
 from holdfast_jepsen.live.worker import Specification
-from holdfast_jepsen.sim.rng import Rng
+from holdfast_jepsen.rng import Rng
 
 if TYPE_CHECKING:
     from asyncio.subprocess import Process

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from holdfast.runtime.clock import SLEEP_SLICE_SECONDS, BootClock
 
 if TYPE_CHECKING:
-    from holdfast_jepsen.sim.rng import Rng
+    from holdfast_jepsen.rng import Rng
 
 SKEW = 0.004
 """Clocks run up to so much wrong, as in the simulator; the client's margin is 1 %."""

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 from holdfast_coordinator import config
 from holdfast_coordinator.local_cluster import LocalCluster
 from holdfast_jepsen.live.node import Around
-from holdfast_jepsen.workloads.recorder import session_refs
+from holdfast_jepsen.workload.recorder import session_refs
 
 if TYPE_CHECKING:
     from pathlib import Path

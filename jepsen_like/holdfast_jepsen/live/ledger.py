@@ -11,22 +11,15 @@ import sqlite3
 from contextlib import closing
 from typing import TYPE_CHECKING
 
-from holdfast_jepsen.sim.rng import Rng
-from holdfast_jepsen.workloads.ledger import (
-    FENCED,
-    UNFENCED,
-    Answer,
-    GuardedBooks,
-    Messages,
-    Shop,
-    Write,
-)
+from holdfast_jepsen.history.payments import Answer, Write
+from holdfast_jepsen.rng import Rng
+from holdfast_jepsen.workload.ledger import FENCED, UNFENCED, GuardedBooks, Messages, Shop
 
 if TYPE_CHECKING:
     from pathlib import Path
 
     from holdfast_jepsen.history import History
-    from holdfast_jepsen.workloads.parameters import Mix
+    from holdfast_jepsen.workload.parameters import Mix
 
 FILE = "ledger.db"
 BUSY_SECONDS = 10.0

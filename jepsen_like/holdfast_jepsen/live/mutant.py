@@ -9,9 +9,9 @@ from __future__ import annotations
 import contextlib
 from typing import TYPE_CHECKING
 
-from holdfast_jepsen.live import plan
 from holdfast_jepsen.live.power import VolatileFile
-from holdfast_jepsen.scoreboard import mutants
+from holdfast_jepsen.mutation.scoreboard import mutants
+from holdfast_jepsen.nemesis import live_schedule
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -25,7 +25,7 @@ OF_THE_MEMORY_DISK = "sync-does-nothing"
 def is_available(name: str, kinds: Iterable[str]) -> bool:
     """Whether it can be had in a real process, under these faults."""
     if name == BEFORE_SYNC:
-        return any(kind in plan.GROUPS["power"] for kind in kinds)
+        return any(kind in live_schedule.GROUPS["power"] for kind in kinds)
     mutant = mutants.BY_NAME.get(name)
     return (
         mutant is not None

@@ -20,14 +20,14 @@ import msgspec
 
 import holdfast
 from holdfast_jepsen.checker.payments import Audit
-from holdfast_jepsen.workloads.once.backend import Backend, Request
-from holdfast_jepsen.workloads.once.orders import PREFIX
-from holdfast_jepsen.workloads.once.worker import Worker
+from holdfast_jepsen.history.payments import PREFIX
+from holdfast_jepsen.workload.once.backend import Backend, Request
+from holdfast_jepsen.workload.once.worker import Worker
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
-    from holdfast_jepsen.workloads.client import Client
+    from holdfast_jepsen.workload.client import Client
 
 FAULT_RATE: Final = 0.02
 """At each step. Lower than in the simulator, because a new process takes a second to start."""

@@ -27,42 +27,35 @@ from holdfast.stores.capabilities import SupportedOperations
 from holdfast_jepsen.checker import ledger as checker
 from holdfast_jepsen.checker.payments import Audit
 from holdfast_jepsen.history import History
-from holdfast_jepsen.live import (
-    disk,
-    judge,
-    ledger,
-    mutant,
-    namespaces,
-    outages,
-    payments,
-    plan,
-    stores,
-)
+from holdfast_jepsen.live import disk, ledger, mutant, namespaces, payments, stores
+from holdfast_jepsen.live import verdict as judge
 from holdfast_jepsen.live.client import KeptHistory, LiveClient, RealWorld, read_histories
-from holdfast_jepsen.live.client_nemesis import ClientNemesis
 from holdfast_jepsen.live.clients import Clients
 from holdfast_jepsen.live.cluster import LiveCluster
 from holdfast_jepsen.live.disk import SmallDisk
-from holdfast_jepsen.live.judge import Afterwards
 from holdfast_jepsen.live.namespaces import Namespaces
+from holdfast_jepsen.live.nemesis import outages
+from holdfast_jepsen.live.nemesis.clients import ClientNemesis
 from holdfast_jepsen.live.network import Network, Unavailable
 from holdfast_jepsen.live.node import Around
 from holdfast_jepsen.live.proxies import Proxies
 from holdfast_jepsen.live.slow_disk import SlowDisk
+from holdfast_jepsen.live.verdict import Afterwards
 from holdfast_jepsen.live.worker import mix_of
-from holdfast_jepsen.sim.rng import Rng
-from holdfast_jepsen.sim.world import SECOND
-from holdfast_jepsen.workloads import once
-from holdfast_jepsen.workloads.mix import ON_STORES
-from holdfast_jepsen.workloads.once.backend import Backend
+from holdfast_jepsen.nemesis import live_schedule as plan
+from holdfast_jepsen.rng import Rng
+from holdfast_jepsen.units import SECOND
+from holdfast_jepsen.workload import once
+from holdfast_jepsen.workload.catalog import ON_STORES
+from holdfast_jepsen.workload.once.backend import Backend
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping, Sequence
     from pathlib import Path
 
-    from holdfast_jepsen.faults.plan import Fault
     from holdfast_jepsen.history.history import Operation
-    from holdfast_jepsen.workloads.parameters import Mix
+    from holdfast_jepsen.nemesis.schedule import Fault
+    from holdfast_jepsen.workload.parameters import Mix
 
 AROUND_SECONDS = (1.5, 5.0)
 """Before the faults, and after them: a fifth of their time, within these."""

@@ -21,7 +21,7 @@ from holdfast_jepsen.live.cluster import ends_with_us
 from holdfast_jepsen.live.network import Unavailable
 from holdfast_jepsen.live.proxies import Proxies
 from holdfast_jepsen.servers import CannotStart
-from holdfast_jepsen.sim.world import SECOND
+from holdfast_jepsen.units import SECOND
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from holdfast.stores.store_address import StoreAddress
-    from holdfast_jepsen.faults.plan import Fault
+    from holdfast_jepsen.nemesis.schedule import Fault
     from holdfast_jepsen.servers.redis import RedisServer
 
     ServerFault = Callable[[Fault, Callable[[str], None]], Awaitable[bool]]

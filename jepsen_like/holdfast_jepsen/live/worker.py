@@ -19,12 +19,12 @@ from holdfast.stores.address import parse_store_address
 from holdfast_jepsen.live.client import KeptHistory, LiveClient, RealWorld
 from holdfast_jepsen.live.ledger import shop_for
 from holdfast_jepsen.live.payments import LiveProcess
-from holdfast_jepsen.sim.rng import Rng
-from holdfast_jepsen.workloads import mix as workloads
-from holdfast_jepsen.workloads.once.worker import Worker
+from holdfast_jepsen.rng import Rng
+from holdfast_jepsen.workload import catalog as workloads
+from holdfast_jepsen.workload.once.worker import Worker
 
 if TYPE_CHECKING:
-    from holdfast_jepsen.workloads.parameters import Mix
+    from holdfast_jepsen.workload.parameters import Mix
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import ast
 from typing import TYPE_CHECKING, Any, Final
 
-from holdfast_jepsen.mutation import child, core
+from holdfast_jepsen.mutation import child_process, targets
 from holdfast_jepsen.mutation.switches import NAME, Switches, reached
 
 if TYPE_CHECKING:
@@ -31,18 +31,20 @@ def add_to(commands: Any) -> None:
 def run(options: argparse.Namespace) -> int:
     """Print the branches that are not reached, and how many are."""
     switches, changed, places = Switches(), [], dict[int, tuple[str, int]]()
-    for path, source in core.sources().items():
-        if options.only in path and path not in core.SOCKETS_AND_FILES:
+    for path, source in targets.sources().items():
+        if options.only in path and path not in targets.SOCKETS_AND_FILES:
             tree = _Marked(path, places).visit(ast.parse(source))
             known = {NAME: switches}
             program = ast.fix_missing_locations(tree)
             changed.append(
-                child.Changed(core.module_of(path), str(core.ROOT / path), program, known)
+                child_process.Changed(
+                    targets.module_of(path), str(targets.ROOT / path), program, known
+                )
             )
     left = set(places)
     seeds = range(options.start, options.start + options.seeds)
     asked = switches, set(places), seeds
-    for message in child.messages_of(_simulate, *asked, changed=changed, is_limited=False):
+    for message in child_process.messages_of(_simulate, *asked, changed=changed, is_limited=False):
         if isinstance(message, str):
             raise RuntimeError(f"cannot simulate: {message}")  # noqa: TRY004 - a sentence
         left -= message

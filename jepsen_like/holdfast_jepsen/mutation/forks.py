@@ -14,7 +14,7 @@ import select
 import signal
 from typing import Final, NoReturn
 
-from holdfast_jepsen.mutation import child
+from holdfast_jepsen.mutation import child_process
 
 BYTES_MAX: Final = 4_000
 
@@ -44,7 +44,7 @@ class Forks:
             loop
         )  # which asyncio knows for the process alone in which it was set
         os.setsid()
-        child.end_with_parent()
+        child_process.end_with_parent()
         os.close(ear)
         self._mouth = mouth
         resource.setrlimit(resource.RLIMIT_CPU, (seconds_max, resource.RLIM_INFINITY))
@@ -64,9 +64,9 @@ class Forks:
 
     def _wait(self) -> None:
         """Until one has ended."""
-        sleeps = {ear: child.Sleep(pid) for ear, (_, pid) in self._pipes.items()}
+        sleeps = {ear: child_process.Sleep(pid) for ear, (_, pid) in self._pipes.items()}
         while True:
-            ready, _, _ = select.select(list(self._pipes), [], [], child.LOOK_SECONDS)
+            ready, _, _ = select.select(list(self._pipes), [], [], child_process.LOOK_SECONDS)
             for ear in ready:
                 self._end(
                     ear, os.read(ear, BYTES_MAX).decode(errors="replace") or "its process died"
@@ -74,7 +74,7 @@ class Forks:
             for ear in [
                 each for each in sleeps if each in self._pipes and sleeps[each].is_endless()
             ]:
-                self._end(ear, child.ENDLESS)
+                self._end(ear, child_process.ENDLESS)
             if len(self._pipes) < len(sleeps):
                 return
 

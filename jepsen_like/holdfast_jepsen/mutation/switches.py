@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from holdfast_jepsen.mutation.changes import Change
+    from holdfast_jepsen.mutation.operators import Change
 
 NAME: Final = "_mutants_"
 """Under which changed modules know their `Switches`."""

@@ -10,12 +10,17 @@ from html import escape
 from typing import TYPE_CHECKING, Final
 
 from holdfast_jepsen.checker import linearizability
-from holdfast_jepsen.checker.timeline import Timeline
+from holdfast_jepsen.model.expiry import Timeline
 from holdfast_jepsen.report.lanes import Bar
-from holdfast_jepsen.report.picture import Row, picture
-from holdfast_jepsen.report.points import STEPS_MAX, Prefix, points_of, smallest_illegal_prefix
+from holdfast_jepsen.report.linearization import (
+    STEPS_MAX,
+    Prefix,
+    points_of,
+    smallest_illegal_prefix,
+)
 from holdfast_jepsen.report.style import LEGEND, STYLE
-from holdfast_jepsen.sim.world import MILLISECOND, SECOND
+from holdfast_jepsen.report.timeline import Row, picture
+from holdfast_jepsen.units import MILLISECOND, SECOND
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -23,8 +28,8 @@ if TYPE_CHECKING:
     from holdfast_jepsen.checker.linearizability import Verdict
     from holdfast_jepsen.history import History
     from holdfast_jepsen.history.history import Operation
-    from holdfast_jepsen.report.points import Points
-    from holdfast_jepsen.report.run import Run
+    from holdfast_jepsen.report.linearization import Points
+    from holdfast_jepsen.report.run_summary import Run
 
 PREFIX_SHOWN: Final = 14
 """Operations of an illegal prefix in the table and the picture of it: the last ones; what went wrong is among them."""

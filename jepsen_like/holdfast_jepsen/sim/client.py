@@ -22,14 +22,15 @@ from holdfast.connection.transport import NoResponse, NotSent, Response
 from holdfast.core import create_transport
 from holdfast.protocol.requests import request_fields
 from holdfast.runtime.clock import SLEEP_SLICE_SECONDS
-from holdfast_jepsen.sim import redis_front
-from holdfast_jepsen.sim.addresses import PROXY, host_of, url_of
-from holdfast_jepsen.sim.front import NUMBER
-from holdfast_jepsen.sim.gateway import NOBODY_LISTENS
-from holdfast_jepsen.sim.http_stack import ClientProcess
-from holdfast_jepsen.sim.world import SECOND, Actor
-from holdfast_jepsen.workloads.client import Client
-from holdfast_jepsen.workloads.recorded_transport import record_transport
+from holdfast_jepsen.sim.net.addresses import PROXY, host_of, url_of
+from holdfast_jepsen.sim.net.gateway import NOBODY_LISTENS
+from holdfast_jepsen.sim.net.http_stack import ClientProcess
+from holdfast_jepsen.sim.node import redis_adapter
+from holdfast_jepsen.sim.node.http_adapter import NUMBER
+from holdfast_jepsen.sim.world import Actor
+from holdfast_jepsen.units import SECOND
+from holdfast_jepsen.workload.client import Client
+from holdfast_jepsen.workload.recorded_transport import record_transport
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Mapping
@@ -38,11 +39,11 @@ if TYPE_CHECKING:
     from holdfast.connection.transport import Transport
     from holdfast.protocol.requests import Request
     from holdfast_jepsen.history import History
-    from holdfast_jepsen.sim.gateway import Gateway
-    from holdfast_jepsen.sim.rng import Rng
-    from holdfast_jepsen.sim.tcp import TcpNetwork
+    from holdfast_jepsen.rng import Rng
+    from holdfast_jepsen.sim.net.gateway import Gateway
+    from holdfast_jepsen.sim.net.tcp import TcpNetwork
     from holdfast_jepsen.sim.world import World
-    from holdfast_jepsen.workloads.parameters import Mix
+    from holdfast_jepsen.workload.parameters import Mix
 
 STREAMING = 0.75
 """The share of the processes on sockets that use the stream. The others use plain HTTP."""
@@ -263,17 +264,17 @@ class SimClient(Client):
         self, endpoint: str, requests: list[list[bytes]], *, seconds: float
     ) -> list[Any]:
         """See `Client.ask_redis_port`."""
-        request = b"".join(map(redis_front.packed, requests))
+        request = b"".join(map(redis_adapter.packed, requests))
         seconds /= self.mix.pace
         if self._tcp is not None:  # the Redis port is not behind the proxy
             host = host_of(endpoint)
             endpoint = self.odds.choice(tuple(self._gateway.servers)) if host == PROXY else host
         told = await self._transport.ask(endpoint, request, seconds, is_frame=False)
-        return redis_front.replies_of(told)
+        return redis_adapter.replies_of(told)
 
     def session_behind(self, value: str) -> str:
         """See `Client.session_behind`."""
-        return self._ref(redis_front.session_of(value))
+        return self._ref(redis_adapter.session_of(value))
 
     async def ask_elsewhere(self, decide: Callable[[], Any]) -> Any:
         """See `Client.ask_elsewhere`."""

@@ -4,30 +4,30 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from holdfast_jepsen.rng import Rng
+from holdfast_jepsen.sim.checker.latency import PaceOfAnswers
+from holdfast_jepsen.sim.checker.leaked_holds import Leaks
+from holdfast_jepsen.sim.checker.liveness import Health
 from holdfast_jepsen.sim.client import SimClient
-from holdfast_jepsen.sim.health import Health
-from holdfast_jepsen.sim.http_stack import HttpPort
-from holdfast_jepsen.sim.leaks import Leaks
+from holdfast_jepsen.sim.net.http_stack import HttpPort
+from holdfast_jepsen.sim.net.proxy import Proxy, ProxySettings
+from holdfast_jepsen.sim.net.tcp import TcpNetwork
+from holdfast_jepsen.sim.node.server import SESSION_REF_KEY, Server
 from holdfast_jepsen.sim.nodes import SKEW, Nodes
-from holdfast_jepsen.sim.pace_of_answers import PaceOfAnswers
-from holdfast_jepsen.sim.payments import SimPayments
-from holdfast_jepsen.sim.proxy import Proxy, ProxySettings
-from holdfast_jepsen.sim.reader import Reader
-from holdfast_jepsen.sim.rng import Rng
-from holdfast_jepsen.sim.server import SESSION_REF_KEY, Server
-from holdfast_jepsen.sim.tcp import TcpNetwork
-from holdfast_jepsen.workloads import mix as workloads
-from holdfast_jepsen.workloads import once
-from holdfast_jepsen.workloads.recorder import session_refs
-from holdfast_jepsen.workloads.watcher import Watcher
+from holdfast_jepsen.sim.workload.payments import SimPayments
+from holdfast_jepsen.sim.workload.reader import Reader
+from holdfast_jepsen.sim.workload.watcher import Watcher
+from holdfast_jepsen.workload import catalog as workloads
+from holdfast_jepsen.workload import once
+from holdfast_jepsen.workload.recorder import session_refs
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from typing import Any
 
-    from holdfast_jepsen.sim.server import Settings
+    from holdfast_jepsen.sim.node.server import Settings
     from holdfast_jepsen.sim.world import World
-    from holdfast_jepsen.workloads.parameters import Mix
+    from holdfast_jepsen.workload.parameters import Mix
 
 WATCHERS = 2
 """More than one, so that what they are told can differ."""

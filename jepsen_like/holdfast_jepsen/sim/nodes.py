@@ -6,13 +6,13 @@ from typing import TYPE_CHECKING
 
 from holdfast.table.levels import HIGHEST_LEVEL, LOWEST_LEVEL
 from holdfast_coordinator.raft.membership.peers import ACCEPTED
-from holdfast_jepsen.checker.raft_invariants import RaftInvariants
 from holdfast_jepsen.history import History
-from holdfast_jepsen.sim.gateway import Gateway
-from holdfast_jepsen.sim.rng import Rng
-from holdfast_jepsen.sim.server import Server
-from holdfast_jepsen.sim.world import SECOND
-from holdfast_jepsen.workloads import ledger
+from holdfast_jepsen.rng import Rng
+from holdfast_jepsen.sim.checker.raft_invariants import RaftInvariants
+from holdfast_jepsen.sim.net.gateway import Gateway
+from holdfast_jepsen.sim.node.server import Server
+from holdfast_jepsen.units import SECOND
+from holdfast_jepsen.workload import ledger
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -20,9 +20,9 @@ if TYPE_CHECKING:
 
     from holdfast.table import EventRecord
     from holdfast_jepsen.sim.client import SimClient
-    from holdfast_jepsen.sim.server import Settings
+    from holdfast_jepsen.sim.node.server import Settings
     from holdfast_jepsen.sim.world import World
-    from holdfast_jepsen.workloads.parameters import Mix
+    from holdfast_jepsen.workload.parameters import Mix
 
 SKEW = 0.004
 """Clocks run this much too fast or too slow at most: two of them differ by less than the client's margin."""

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from types import ModuleType
 
-    from holdfast_jepsen.sim.rng import Rng
+    from holdfast_jepsen.rng import Rng
 
 STRETCH = 20
 PACES = (1, *7 * (STRETCH,))

@@ -26,15 +26,15 @@ from holdfast.table.steps import run_all_steps
 from holdfast_coordinator.raft.storage import seeding
 from holdfast_coordinator.raft.storage.journal import Journal
 from holdfast_jepsen.sim.cluster import Cluster
-from holdfast_jepsen.sim.engine import DATA_DIR, RESERVE_BYTES, SEGMENT_BYTES
+from holdfast_jepsen.sim.node.message_engine import DATA_DIR, RESERVE_BYTES, SEGMENT_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from holdfast.table.event_log import EventLog
     from holdfast.table.state import State
-    from holdfast_jepsen.sim.rng import Rng
-    from holdfast_jepsen.sim.server import Settings
+    from holdfast_jepsen.rng import Rng
+    from holdfast_jepsen.sim.node.server import Settings
 
 CLUSTER: Final = "simulated"
 

@@ -22,29 +22,39 @@ import structlog
 
 from holdfast.table import check_invariants
 from holdfast.table.levels import HIGHEST_LEVEL
-from holdfast_jepsen.checker import closures, ledger, linearizability, orders, story, transactions
-from holdfast_jepsen.faults import limits, members, outages, steering
-from holdfast_jepsen.faults import plan as plans
-from holdfast_jepsen.faults.nemesis import Nemesis
+from holdfast_jepsen.checker import (
+    ledger,
+    linearizability,
+    ordering,
+    transactions,
+    unclean_ends,
+    watches,
+)
 from holdfast_jepsen.history import History
-from holdfast_jepsen.sim import http_stack, restore, sizes, stranger, wire
+from holdfast_jepsen.nemesis import generators
+from holdfast_jepsen.nemesis import schedule as plans
+from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.sim import pace as paces
-from holdfast_jepsen.sim.asked import ask_operator_calls
+from holdfast_jepsen.sim import restore, sizes
+from holdfast_jepsen.sim.checker.availability import BrokenPromise, Promise
 from holdfast_jepsen.sim.client import SimClient
 from holdfast_jepsen.sim.cluster import Cluster, session_ref
-from holdfast_jepsen.sim.engine import SimEngine
-from holdfast_jepsen.sim.members import ChangingCluster
-from holdfast_jepsen.sim.operator import Operator, told_by_fences
-from holdfast_jepsen.sim.people import People
-from holdfast_jepsen.sim.promise import BrokenPromise, Promise
-from holdfast_jepsen.sim.proxy import PROXIES
-from holdfast_jepsen.sim.rng import Rng
-from holdfast_jepsen.sim.server import Settings
-from holdfast_jepsen.sim.stranger import Stranger
-from holdfast_jepsen.sim.wired import WiredEngine
-from holdfast_jepsen.sim.world import MILLISECOND, SECOND, World
-from holdfast_jepsen.workloads import mix as workloads
-from holdfast_jepsen.workloads import redis_transactions
+from holdfast_jepsen.sim.membership import ChangingCluster
+from holdfast_jepsen.sim.nemesis.nemesis import Nemesis
+from holdfast_jepsen.sim.net import codec, http_stack
+from holdfast_jepsen.sim.net.proxy import PROXIES
+from holdfast_jepsen.sim.node.message_engine import SimEngine
+from holdfast_jepsen.sim.node.server import Settings
+from holdfast_jepsen.sim.node.stream_engine import WiredEngine
+from holdfast_jepsen.sim.workload import random_operations
+from holdfast_jepsen.sim.workload.admin_calls import ask_operator_calls
+from holdfast_jepsen.sim.workload.inspection import People
+from holdfast_jepsen.sim.workload.operator import Operator, told_by_fences
+from holdfast_jepsen.sim.workload.random_operations import Stranger
+from holdfast_jepsen.sim.world import World
+from holdfast_jepsen.units import MILLISECOND, SECOND
+from holdfast_jepsen.workload import catalog as workloads
+from holdfast_jepsen.workload import redis_transactions
 
 if TYPE_CHECKING:
     from collections import Counter
@@ -68,7 +78,7 @@ NEEDS_MESSAGES = ("lost-chunks", "duplicates", *plans.STEERED)
 NEEDS_CHANGES = (*plans.CHANGES, plans.MOVE, "truncated-members")
 """Faults that need a cluster whose members can change."""
 STEERING = 0.1
-"""Share of the seeds whose faults are the scripts of `faults.steering`."""
+"""Share of the seeds whose faults are the scripts of `sim.nemesis.steering`."""
 WIRED = 0.5
 """Part of the other runs in which nodes have the product's own driver and transport, on streams."""
 AWAY = 0.4
@@ -86,11 +96,11 @@ CHANGING = 0.2
 LIMITING = 0.25
 """Share of the runs in which the limits and quotas change. The reference model judges these too."""
 OUTAGE_RUNS = 0.125
-"""Share of the seeds that are outage runs (`faults.outages`)."""
+"""Share of the seeds that are outage runs (`sim.nemesis.outages`)."""
 OUTAGE_STRETCH = 2
 """The factor by which the fault phase of an outage run is longer."""
 OUTAGE_CLIENTS = 2
-"""The ordinary clients of an outage run, beside those of `sim.promise`."""
+"""The ordinary clients of an outage run, beside those of `sim.checker.availability`."""
 OURS = (SimEngine, WiredEngine)
 """With the shield: the index of an entry is the same on every node, and what was applied stays."""
 LAST_WORD_TTL_MS = 2_000
@@ -133,7 +143,8 @@ class Variant:
     """Share of the seeds that are outage runs, unless the faults, the pace or the workload are given."""
 
     def is_outage_run(self, seed: int) -> bool:
-        """Return whether this seed has the shipped periods and sizes, long faults, and the checker of `sim.promise`."""
+        """Return whether this seed has the shipped periods and sizes, long faults, and the checker of
+        `sim.checker.availability`."""
         if self.kinds or self.plan is not None:
             named = {*self.kinds, *(fault.kind for fault in self.plan or ())}
             return not named.isdisjoint(plans.OUTAGE_KINDS)
@@ -284,7 +295,7 @@ def _build_cluster(
         size=variant.size or size,
         settings=varied,
         mix=mix.stretched(pace),
-        carry=wire.through_the_codec if rng.chance(0.25) else None,
+        carry=codec.through_the_codec if rng.chance(0.25) else None,
         client_class=variant.client_class,
         on_sockets=pace == 1 and varied.engine_class in OURS,
         proxy=next((PROXIES[kind] for kind in plans.PROXY_KINDS if kind in planned), None),
@@ -385,13 +396,17 @@ def _look_after_locks(cluster: Cluster, seed: int, *, may_force: bool = True) ->
 def _plan(seed: int, variant: Variant, *, begin: int, end: int, pace: int) -> list[plans.Fault]:
     plan = plans.draw(Rng(seed, "faults"), begin=begin, end=end, kinds=variant.kinds, pace=pace)
     if not variant.kinds and Rng(seed, "changing").chance(variant.changing):
-        plan += members.draw(Rng(seed, "changes"), begin=begin, end=end, pace=pace)
+        plan += generators.draw_membership_changes(
+            Rng(seed, "changes"), begin=begin, end=end, pace=pace
+        )
     if not variant.kinds and Rng(seed, "steering").chance(variant.steering):
-        plan = steering.draw(Rng(seed, "scripts"), begin=begin, end=end, pace=pace)
+        plan = generators.draw_steered(Rng(seed, "scripts"), begin=begin, end=end, pace=pace)
     if not variant.kinds and Rng(seed, "limiting").chance(variant.limiting):
-        plan += limits.draw(Rng(seed, "limits"), begin=begin, end=end, pace=pace)
+        plan += generators.draw_limit_changes(Rng(seed, "limits"), begin=begin, end=end, pace=pace)
     if variant.is_outage_run(seed):
-        plan = outages.draw(Rng(seed, "outages"), begin=begin, end=end, kinds=variant.kinds)
+        plan = generators.draw_outages(
+            Rng(seed, "outages"), begin=begin, end=end, kinds=variant.kinds
+        )
     if variant.plan is not None:
         plan = [replace(f, at=f.at * pace, duration=f.duration * pace) for f in variant.plan]
     if variant.only is not None:
@@ -418,18 +433,18 @@ def _judge(
         payments.backend.close()
         found += payments.audit.violations
         nemesis.points.update(payments.backend.worker_faults)
-    found += closures.check(history, cluster.story)
-    found += orders.token_order(history)
+    found += unclean_ends.check(history, cluster.story)
+    found += ordering.token_order(history)
     granted = {
         token: (session_ref(session), keys)
         for token, (session, keys) in watch.tokens.items()
-        if not keys[0].startswith((stranger.PREFIX, redis_transactions.PREFIX))
+        if not keys[0].startswith((random_operations.PREFIX, redis_transactions.PREFIX))
     }
-    found += orders.nothing_happened(history, granted)
-    found += orders.sessions_last(history)
-    found += orders.beliefs(history)
-    found += orders.first_come_first_served(history)
-    found += story.check(history, cluster.story)
+    found += ordering.nothing_happened(history, granted)
+    found += ordering.sessions_last(history)
+    found += ordering.beliefs(history)
+    found += ordering.first_come_first_served(history)
+    found += watches.check(history, cluster.story)
     if (shop := cluster.gateway.shop) is not None:
         found += ledger.check(history, shop.writes, shop.messages.settled) + shop.books.close()
     doubts = []

@@ -1,6 +1,7 @@
 """The faults that a violation needs: the plan of an invalid seed, with everything taken away that it is invalid without.
 
-Rule: a fault has its own draw, so that leaving one out changes only what follows from it (`faults.plan`). Parts of the plan are
+Rule: a fault has its own draw, so that leaving one out changes only what follows from it (`nemesis.schedule`). Parts of
+the plan are
 taken away, large ones first, as long as what is left is invalid (after Zeller's ddmin). Bounded by runs: the result is short, and
 not always the shortest.
 """

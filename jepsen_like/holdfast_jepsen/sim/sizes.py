@@ -33,13 +33,13 @@ from holdfast_coordinator.raft.core import pysyncobj_adapter as library
 from holdfast_coordinator.raft.snapshot import snapshot_transfer, snapshots
 from holdfast_coordinator.raft.transport import peer_connection
 from holdfast_coordinator.raft.transport import peer_network as transport
-from holdfast_jepsen.reference.referee import Referee
+from holdfast_jepsen.checker.reference_model import Referee
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from holdfast.table.limits import Limits
-    from holdfast_jepsen.sim.rng import Rng
+    from holdfast_jepsen.rng import Rng
 
 SHIPPED: Final = -1
 SIZES: Final[tuple[tuple[tuple[ModuleType, ...], str, tuple[int, ...]], ...]] = (

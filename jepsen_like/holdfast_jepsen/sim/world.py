@@ -21,6 +21,8 @@ from collections import deque
 from heapq import heappop, heappush
 from typing import TYPE_CHECKING, Any, cast
 
+from holdfast_jepsen.units import MILLISECOND, SECOND
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
@@ -29,8 +31,6 @@ if TYPE_CHECKING:
 else:
     _EventLoop = asyncio.AbstractEventLoop
 
-SECOND = 1_000_000_000
-MILLISECOND = 1_000_000
 EXECUTOR_SECONDS = 0.05
 LINES_A_HASH = 512
 CLOSINGS_MAX = 100

@@ -11,7 +11,7 @@ from raft_schedules import Shielded
 from stock_pysyncobj import StockNode
 
 from holdfast_coordinator.raft.core.messages import Append, VoteRequest
-from holdfast_coordinator.raft.testing.memory_cluster import Cluster, MemoryJournal, VirtualClock
+from holdfast_jepsen.doubles.memory_cluster import Cluster, MemoryJournal, VirtualClock
 
 
 def test_three_nodes_elect_a_leader_and_apply_the_same() -> None:

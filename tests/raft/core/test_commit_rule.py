@@ -12,7 +12,7 @@ from test_deviations import ack, lead
 
 from holdfast_coordinator.raft.core.messages import Ack
 from holdfast_coordinator.raft.core.pysyncobj_adapter import KernelTransport
-from holdfast_coordinator.raft.testing.memory_cluster import MemoryJournal, VirtualClock
+from holdfast_jepsen.doubles.memory_cluster import MemoryJournal, VirtualClock
 
 
 def test_the_library_handles_every_append_acknowledgement_and_commit(

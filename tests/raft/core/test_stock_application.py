@@ -23,7 +23,7 @@ from test_stock_elections import Three
 from holdfast.table import Acquire, Entry, Granted, Machine, Origin, Refused
 from holdfast_coordinator.raft.core.messages import MessageError, PreVote, Vote, validate_log_entry
 from holdfast_coordinator.raft.engine import boot_clock
-from holdfast_coordinator.raft.testing.memory_cluster import MemoryJournal, VirtualClock
+from holdfast_jepsen.doubles.memory_cluster import MemoryJournal, VirtualClock
 
 TWO = ("n2", "n3")
 REGULAR, NO_OP, MEMBERSHIP, VERSION = (bytes([kind]) for kind in range(4))

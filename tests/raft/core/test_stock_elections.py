@@ -6,7 +6,7 @@ from pysyncobj import FAIL_REASON
 from raft_schedules import stock, stock_append
 from stock_pysyncobj import StockNode
 
-from holdfast_coordinator.raft.testing.memory_cluster import Cluster, VirtualClock
+from holdfast_jepsen.doubles.memory_cluster import Cluster, VirtualClock
 
 NAMES = ("n1", "n2", "n3")
 

@@ -17,7 +17,7 @@ from holdfast_coordinator.raft import Engine, EngineConfig
 from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.membership.limits_agreement import DIGEST_FILE, LIMITS_FILE
 from holdfast_coordinator.raft.transport import peer_network
-from servers.waiting import until
+from kit.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable

@@ -38,7 +38,7 @@ from holdfast_coordinator.raft.membership.peers import (
     PeerRegistry,
     is_bootstrapped,
 )
-from holdfast_coordinator.raft.testing.memory_cluster import Cluster, MemoryJournal, VirtualClock
+from holdfast_jepsen.doubles.memory_cluster import Cluster, MemoryJournal, VirtualClock
 
 
 def schedule(cluster: Gated) -> tuple[str, str, str]:

@@ -13,7 +13,7 @@ from holdfast_coordinator.raft.core.messages import encode_members_entry
 from holdfast_coordinator.raft.errors import AdminRefused
 from holdfast_coordinator.raft.membership.configuration import Member
 from holdfast_coordinator.raft.membership.peers import PEERS_FILE_NAME, HandshakeVerdict
-from holdfast_coordinator.raft.testing.memory_cluster import MemoryJournal, VirtualClock
+from holdfast_jepsen.doubles.memory_cluster import MemoryJournal, VirtualClock
 
 
 def place_of(name: str) -> Member:

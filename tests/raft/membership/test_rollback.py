@@ -20,9 +20,9 @@ from holdfast_coordinator.raft.membership.evidence import Evidence, EvidenceFile
 from holdfast_coordinator.raft.membership.peers import DIRECTORY_MISMATCH, ROLLED_BACK
 from holdfast_coordinator.raft.storage import run_history
 from holdfast_coordinator.raft.storage.run_history import Position, Run, RunHistory, record_run
-from holdfast_coordinator.raft.testing.memory_disk import MemoryDisk
 from holdfast_coordinator.raft.transport import peer_network, run_frames
 from holdfast_coordinator.raft.transport.frames import ConnectionRejected
+from holdfast_jepsen.doubles.memory_disk import MemoryDisk
 
 DATA = Path("/data")
 

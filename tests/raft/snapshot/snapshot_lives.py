@@ -18,8 +18,8 @@ from holdfast_coordinator.raft.snapshot.compactor import SnapshotJob, build_snap
 from holdfast_coordinator.raft.snapshot.snapshots import SnapshotInfo, SnapshotStore
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_coordinator.raft.storage.journal import Journal
-from holdfast_coordinator.raft.testing.memory_cluster import Cluster, VirtualClock
-from holdfast_coordinator.raft.testing.memory_disk import MemoryDisk
+from holdfast_jepsen.doubles.memory_cluster import Cluster, VirtualClock
+from holdfast_jepsen.doubles.memory_disk import MemoryDisk
 
 PATH = Path("/data/node")
 CLUSTER = "c"

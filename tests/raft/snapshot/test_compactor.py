@@ -46,8 +46,8 @@ from holdfast_coordinator.raft.storage.journal_reader import (
     EntriesUnavailable,
     read_committed_entries,
 )
-from holdfast_coordinator.raft.testing.memory_cluster import VirtualClock
-from holdfast_coordinator.raft.testing.memory_disk import DiskOperation
+from holdfast_jepsen.doubles.memory_cluster import VirtualClock
+from holdfast_jepsen.doubles.memory_disk import DiskOperation
 
 OWN = b"\x10"
 

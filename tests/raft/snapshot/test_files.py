@@ -26,7 +26,7 @@ from holdfast_coordinator.raft.snapshot.snapshots import (
     read_verified_snapshot,
     write_snapshot,
 )
-from holdfast_coordinator.raft.testing.memory_disk import DiskOperation, MemoryDirectory
+from holdfast_jepsen.doubles.memory_disk import DiskOperation, MemoryDirectory
 
 PAYLOAD = b"the state after entry 12"
 

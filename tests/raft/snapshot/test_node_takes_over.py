@@ -12,7 +12,7 @@ from holdfast.table.outcomes import Granted, Outcome, Released, SessionOpened
 from holdfast_coordinator.node import Node
 from holdfast_coordinator.node.orphans import REPEAT_GRACE_MS
 from holdfast_coordinator.node.types import Unknown
-from holdfast_coordinator.raft.testing.scripted import ScriptedLog
+from holdfast_jepsen.doubles.scripted_engine import ScriptedLog
 from scripted_nodes import scripted_node
 
 SESSION = "s" * 32

@@ -13,7 +13,7 @@ import pytest
 from snapshot_lives import Life, Nodes
 
 from holdfast_coordinator.raft.core.kernel import Kernel
-from holdfast_coordinator.raft.testing.memory_disk import DiskOperation, Effect, MemoryDisk, Write
+from holdfast_jepsen.doubles.memory_disk import DiskOperation, Effect, MemoryDisk, Write
 
 STEPS_MAX = 150
 """Steps of disks until the next cut; a proposal costs two on each node, and a start ten or more."""
@@ -180,9 +180,7 @@ def test_a_disk_that_lies_about_its_syncs_is_caught_by_these_checks(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The checks can fail: without syncs, what was promised is lost."""
-    monkeypatch.setattr(
-        "holdfast_coordinator.raft.testing.memory_disk.MemoryFile.sync", lambda _self: None
-    )
+    monkeypatch.setattr("holdfast_jepsen.doubles.memory_disk.MemoryFile.sync", lambda _self: None)
 
     def run_them() -> None:
         for seed in range(10):

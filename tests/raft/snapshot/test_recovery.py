@@ -26,7 +26,7 @@ from holdfast_coordinator.raft.snapshot.snapshots import (
     encode_header,
     file_name,
 )
-from holdfast_coordinator.raft.testing.memory_disk import DiskOperation, MemoryDisk
+from holdfast_jepsen.doubles.memory_disk import DiskOperation, MemoryDisk
 
 WORDS = [b"%d" % number * 20 for number in range(12)]
 

@@ -16,8 +16,8 @@ from holdfast_coordinator.raft.snapshot.snapshots import SnapshotStore
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_coordinator.raft.storage.journal import Journal
 from holdfast_coordinator.raft.storage.seeding import InitialState, seed_data_directories
-from holdfast_coordinator.raft.testing.memory_cluster import Cluster, VirtualClock
-from holdfast_coordinator.raft.testing.memory_disk import DiskOperation, MemoryDisk
+from holdfast_jepsen.doubles.memory_cluster import Cluster, VirtualClock
+from holdfast_jepsen.doubles.memory_disk import DiskOperation, MemoryDisk
 
 NEW = "c#1"
 STATE = [[7, 3, "old"]]

@@ -21,7 +21,7 @@ from pysyncobj.node import Node
 from pysyncobj.serializer import Serializer
 from pysyncobj.transport import Transport
 
-from holdfast_coordinator.raft.testing.memory_cluster import MemoryJournal, VirtualClock
+from holdfast_jepsen.doubles.memory_cluster import MemoryJournal, VirtualClock
 
 
 class _Wire(Transport):  # type: ignore[misc]

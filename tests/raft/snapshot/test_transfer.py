@@ -20,7 +20,7 @@ from holdfast_coordinator.raft.core.messages import (
 from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.snapshot import compaction, snapshot_transfer
 from holdfast_coordinator.raft.snapshot.snapshots import compute_snapshot_info
-from holdfast_coordinator.raft.testing.memory_disk import MemoryDisk
+from holdfast_jepsen.doubles.memory_disk import MemoryDisk
 
 PIECE = 64
 

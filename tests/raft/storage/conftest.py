@@ -8,7 +8,7 @@ import pytest
 
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_coordinator.raft.storage.journal import Journal
-from holdfast_coordinator.raft.testing.memory_disk import MemoryDisk
+from holdfast_jepsen.doubles.memory_disk import MemoryDisk
 
 PATH = Path("/data/n1")
 SEGMENT_BYTES = 400  # a handful of small entries fill a segment

@@ -10,7 +10,7 @@ import pytest
 
 from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
-from holdfast_coordinator.raft.testing.memory_disk import MemoryDisk
+from holdfast_jepsen.doubles.memory_disk import MemoryDisk
 
 PATH = Path("/data/n1")
 

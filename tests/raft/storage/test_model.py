@@ -13,7 +13,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 from holdfast_coordinator.raft.errors import JournalError
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_coordinator.raft.storage.journal import Journal
-from holdfast_coordinator.raft.testing.memory_disk import MemoryDisk, Write
+from holdfast_jepsen.doubles.memory_disk import MemoryDisk, Write
 
 PATH = Path("/data/n1")
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from servers.absent import cannot_run
+from kit.absent import cannot_run
 
 ROOT = Path(__file__).parents[3]
 PROGRAM = Path(__file__).parent / "library_program.py"

@@ -35,8 +35,8 @@ from holdfast.table import (
     Withdraw,
 )
 from holdfast.table.operations import QuotaValues, SetLimits
-from holdfast_jepsen.reference.model import Model
-from holdfast_jepsen.reference.records import ModelRequest
+from holdfast_jepsen.model.reference.machine import Model
+from holdfast_jepsen.model.reference.records import ModelRequest
 
 KEYS: Final = ("a", "b", "c", "d")
 SESSIONS: Final = ("s1", "s2", "s3")

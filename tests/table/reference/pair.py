@@ -23,9 +23,9 @@ from holdfast.table import (
     done_records,
     encode_entry,
 )
-from holdfast_jepsen.reference.model import Model
-from holdfast_jepsen.reference.views import counted, explanation, lock, told, usage
-from holdfast_jepsen.reference.waits import is_a_circle
+from holdfast_jepsen.model.reference.machine import Model
+from holdfast_jepsen.model.reference.views import counted, explanation, lock, told, usage
+from holdfast_jepsen.model.reference.wait_graph import is_a_circle
 
 from .drawing import KEYS, OWNERS, SESSIONS, Aimed, aim
 from .memory_store import MemoryRecordStore

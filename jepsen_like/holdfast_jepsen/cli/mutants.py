@@ -1,0 +1,167 @@
+"""`holdfast-jepsen mutants`: change the core at random places, and count what the quick tests and the simulator find.
+
+Results are kept in `.mutants/`, so that a run that was stopped goes on where it was. What survived is tried again when the tree has
+changed since.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import sys
+import tomllib
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from holdfast_jepsen.mutation import targets
+from holdfast_jepsen.mutation.campaign import Trial
+from holdfast_jepsen.mutation.operators import Change, changes_of, compiles
+from holdfast_jepsen.mutation.results import SEEDS, TESTS, Book, Result
+
+if TYPE_CHECKING:
+    import argparse
+    from collections.abc import Iterator, Sequence
+    from pathlib import Path
+
+STORE: Final = targets.ROOT / ".mutants"
+EQUIVALENTS: Final = targets.ROOT / "jepsen_like" / "equivalents.toml"
+
+FIRST_SEEDS: Final = 10
+"""They find most of what seeds find. Then the tests are asked for the rest, and all seeds for what is left."""
+
+
+def add_to(commands: Any) -> None:
+    """Its arguments."""
+    parser = commands.add_parser(
+        "mutants", help="change the core at random, and count what finds it"
+    )
+    parser.add_argument("--count", type=int, default=60, help="how many mutants (default: 60)")
+    parser.add_argument("--sample", type=int, default=1, help="the seed of the choice (default: 1)")
+    parser.add_argument("--seeds", type=int, default=60, help="of the simulator, for each mutant")
+    parser.add_argument(
+        "--jobs", type=int, default=1, help="mutants simulated at once (default: 1)"
+    )
+    parser.add_argument(
+        "--thorough", action="store_true", help="ask each judge also for what the other has found"
+    )
+    parser.add_argument(
+        "--only", default="", help="of files whose path has this in it: table/, raft/kernel"
+    )
+    parser.add_argument(
+        "--list", action="store_true", help="show the results that there are, and try nothing"
+    )
+
+
+def run(options: argparse.Namespace) -> int:
+    """Returns the exit code: 0 if only equivalent mutants survived."""
+    if not (targets.ROOT / "tests").is_dir():
+        print(
+            "holdfast-jepsen: mutants are made from a clone: the tests are not installed",
+            file=sys.stderr,
+        )
+        return 2
+    sources = targets.sources()
+    chosen = dict(_sample(sources, options.count, options.sample))
+    reasons = _equivalents(EQUIVALENTS)
+    book = Book(STORE, targets.state())
+    book.read()
+    results = {name: _new(name, change, sources, book) for name, change in chosen.items()}
+    if not options.list:
+        wanted = {
+            name: change
+            for name, change in chosen.items()
+            if options.only in change.path and not _why(results[name], reasons)
+        }
+        trial = Trial(wanted, sources, book, partial(print, flush=True))
+        try:
+            few = min(options.seeds, FIRST_SEEDS)
+            trial.by_seeds(few, options.jobs, is_thorough=options.thorough)
+            trial.by_tests(is_thorough=options.thorough)
+            trial.by_seeds(options.seeds, options.jobs, is_thorough=options.thorough)
+        except KeyboardInterrupt:
+            print("stopped; the same command goes on from here")
+        results = {name: _new(name, change, sources, book) for name, change in chosen.items()}
+    done = [each for each in results.values() if each.is_judged]
+    print("\n".join(score(done, reasons)))
+    return int(any(not each.is_found and not _why(each, reasons) for each in done))
+
+
+def _sample(sources: dict[str, str], count: int, seed: int) -> Iterator[tuple[str, Change]]:
+    """`count` different ones, each with its name. The first of a larger sample are those of a smaller one, and a mutant stays in it
+    as long as its line does."""
+    named = [
+        (_name(change, text), change)
+        for path, text in sorted(sources.items())
+        for change in changes_of(path, text)
+    ]
+    named.sort(key=lambda each: hashlib.blake2b(f"{seed} {each[0]}".encode()).digest())
+    for name, change in named:
+        if count <= 0:
+            return
+        if compiles(change.apply(sources[change.path])):
+            count -= 1
+            yield name, change
+
+
+def _name(change: Change, source: str) -> str:
+    """The same wherever its line has moved to."""
+    before, after = change.shown(source)
+    line = source[source.rfind("\n", 0, change.start) + 1 : change.end]
+    return f"{change.path}#{source.count(line, 0, change.start)}: {before} -> {after}"
+
+
+def _new(name: str, change: Change, sources: dict[str, str], book: Book) -> Result:
+    before, after = change.shown(sources[change.path])
+    danger = targets.DANGER.get(change.path, 0)
+    return Result(name, change.path, change.line, before, after, danger, book.of(name))
+
+
+def _equivalents(path: Path) -> dict[tuple[str, str], dict[str, str]]:
+    """(path, line) -> what stands there instead -> why it makes no difference; `*`: whatever does."""
+    found: dict[tuple[str, str], dict[str, str]] = {}
+    for each in tomllib.loads(path.read_text(encoding="utf-8")).get("equivalent", []):
+        found.setdefault((each["path"], each["before"]), {})[each.get("after", "*")] = each["why"]
+    return found
+
+
+def _why(result: Result, reasons: dict[tuple[str, str], dict[str, str]]) -> str:
+    """Why it makes no difference; empty: it does, as far as is known."""
+    known = reasons.get((result.path, result.before), {})
+    return known.get(result.after) or known.get("*", "")
+
+
+# What is printed.
+
+
+def score(results: Sequence[Result], reasons: dict[tuple[str, str], dict[str, str]]) -> list[str]:
+    """The survivors, the most dangerous first, and the figures."""
+    counted = [each for each in results if each.is_found or not _why(each, reasons)]
+    survivors = [each for each in counted if not each.is_found]
+    lines = [f"{len(survivors)} survived{':' if survivors else ''}"]
+    lines += [
+        _line(each)
+        for each in sorted(survivors, key=lambda each: (each.danger, each.path, each.line))
+    ]
+    inside = [each for each in counted if each.path not in targets.SOCKETS_AND_FILES]
+    lines += [
+        f"{len(counted)} mutants, and {len(results) - len(counted)} that make no difference (jepsen_like/equivalents.toml)",
+        _part("found", counted, [each for each in counted if each.is_found]),
+        _part("found by the quick tests", counted, [each for each in counted if each.found(TESTS)]),
+        _part("found by the simulator", counted, [each for each in counted if each.found(SEEDS)]),
+        _part(
+            "found by the simulator, of the code that it runs",
+            inside,
+            [each for each in inside if each.found(SEEDS)],
+        ),
+    ]
+    return lines
+
+
+def _part(what: str, of: Sequence[Result], found: Sequence[Result]) -> str:
+    return f"{what}: {len(found)} of {len(of)} ({100 * len(found) / max(len(of), 1):.1f} %)"
+
+
+def _line(result: Result) -> str:
+    return (
+        f"{'found   ' if result.is_found else 'SURVIVED'} {result.path}:{result.line} {result.before}  ->  {result.after}\n"
+        f"         {result.said(TESTS)[:150]}; {result.said(SEEDS)[:150]}"
+    )

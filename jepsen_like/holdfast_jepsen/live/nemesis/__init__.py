@@ -1,0 +1,1 @@
+"""The nemesis of live runs: injects a fault schedule into real processes."""

@@ -1,0 +1,108 @@
+"""Outages that leave a working quorum, and the check that healthy holders lose no lock in them.
+
+Outages come one at a time and apart from all other faults, because the promise holds only while a client can reach a quorum.
+Each has its own holders: some know every node, and some know only a round-robin proxy. The time without grants is reported but not
+judged, since it depends on the load of the machine.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+from typing import TYPE_CHECKING, Final
+
+import holdfast
+from holdfast_jepsen.live import slow_disk
+from holdfast_jepsen.live.lock_holders import holding
+from holdfast_jepsen.live.nemesis.nemesis import Nemesis, between
+from holdfast_jepsen.live.network import CLIENTS
+from holdfast_jepsen.live.round_robin_proxy import round_robin_proxy
+from holdfast_jepsen.nemesis.live_schedule import DISK_OUTAGES
+from holdfast_jepsen.units import SECOND
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Sequence
+    from typing import Any
+
+    from holdfast_jepsen.nemesis.schedule import Fault
+    from holdfast_jepsen.rng import Rng
+
+    Outage = Callable[[Fault, Rng, str], Awaitable[bool]]
+    """Runs an outage, given the leader's name, and returns whether it had an effect."""
+
+SLOW_LEADER_SECONDS: Final = (0.05, 0.15, 0.35)
+SLOW_DISKS_SECONDS: Final = 0.5
+RECOVERY_SECONDS: Final = 2.0
+"""How long the holders stay after an outage."""
+
+
+def cannot() -> dict[str, str]:
+    """Return the outages that this machine cannot make, each with the reason."""
+    reason = slow_disk.why_not()
+    return {} if reason is None else dict.fromkeys(DISK_OUTAGES, reason)
+
+
+class OutageNemesis(Nemesis):
+    """A nemesis that also makes the outages."""
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        outages: dict[str, Outage] = {
+            "slow-leader-disk": lambda f, r, leader: self._delay_syncs(
+                [leader], r.choice(SLOW_LEADER_SECONDS), f
+            ),
+            "slow-disks": lambda f, _, __: self._delay_syncs(
+                self._cluster.names, SLOW_DISKS_SECONDS, f
+            ),
+            "hung-leader-disk": lambda f, _, leader: self._delay_syncs([leader], slow_disk.HUNG, f),
+            "hung-follower-disk": lambda f, r, leader: self._delay_syncs(
+                [r.choice(self._others(leader))], slow_disk.HUNG, f
+            ),
+            "silent-leader": lambda f, _, leader: self._cut_for(
+                between([leader], [*self._others(leader), CLIENTS]), f
+            ),
+            "silent-address": lambda f, _, leader: self._cut_for(between([leader], [CLIENTS]), f),
+        }
+        for kind, outage in outages.items():
+            self._actions[kind] = functools.partial(self._with_holders, outage)
+
+    async def _with_holders(self, outage: Outage, fault: Fault, rng: Rng) -> bool:
+        """Run an outage while healthy clients hold locks, and record each loss as a failure."""
+        urls = [self._cluster.url(name) for name in self._cluster.names]
+        async with contextlib.AsyncExitStack() as stack:
+            proxy = await stack.enter_async_context(round_robin_proxy(urls))
+            groups = {}
+            try:
+                for name, endpoints in (("direct", urls), ("proxied", [proxy])):
+                    prefix = f"outage/{fault.at}/{name}"
+                    groups[name] = await stack.enter_async_context(holding(endpoints, prefix))
+            except holdfast.HoldfastError as error:
+                self.failures.append(f"before {fault.kind} a holder got no lock: {error}")
+                return False
+            if (leader := await self._leader()) is None:
+                return False
+            began = asyncio.get_running_loop().time()
+            had_effect = await outage(fault, rng, leader)
+            await asyncio.sleep(RECOVERY_SECONDS)
+            for name, holders in groups.items():
+                lost = f"{len(holders.losses())} of {len(holders.grants)} locks"
+                summary = f"{name} clients lost {lost}; at most {holders.longest_gap(began):.1f} s without a grant"
+                self.note(fault, summary)
+                self._say(f"  {summary}")
+                if holders.losses():
+                    self.failures.append(f"healthy {name} holders lost {lost} in {fault.kind}")
+        return had_effect
+
+    async def _delay_syncs(self, names: Sequence[str], seconds: float, fault: Fault) -> bool:
+        disks = [self._cluster.slow_disks[name] for name in names]
+        how = "hang" if seconds == slow_disk.HUNG else f"take {seconds * 1000:.0f} ms"
+        self.note(fault, f"the syncs of {', '.join(names)} {how}")
+        try:
+            for disk in disks:
+                disk.set_delay(seconds)
+            await asyncio.sleep(fault.duration / SECOND)
+            return all(disk.delayed_syncs for disk in disks)
+        finally:
+            for disk in disks:
+                disk.set_delay(0.0)

@@ -1,0 +1,1 @@
+"""Specifications that the checkers compare a history or a replica with."""

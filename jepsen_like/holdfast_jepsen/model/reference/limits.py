@@ -1,0 +1,42 @@
+"""The model's rule for `SetLimits`: a compare-and-set that changes nothing but the limits."""
+
+from __future__ import annotations
+
+from dataclasses import fields, replace
+from typing import TYPE_CHECKING, Any
+
+from holdfast.table import Limits, Quota
+from holdfast.table.outcomes import Applied
+from holdfast_jepsen.model.reference.records import refused
+
+if TYPE_CHECKING:
+    from holdfast.table import Outcome
+    from holdfast.table.operations import SetLimits
+    from holdfast_jepsen.model.reference.table import Table
+
+
+def set_limits(table: Table, op: SetLimits) -> Outcome:
+    """Set the named limits and replace the quotas, unless another change came first."""
+    values: dict[str, Any] = dict(op.values)
+    names = {each.name for each in fields(Limits)} - {"quotas"}
+    has_one_tenant = all([q.prefix, q.owner].count(None) == 1 for q in op.quotas)
+    if values.keys() - names or any(value < 0 for _, value in op.values) or not has_one_tenant:
+        return refused("bad_request")
+    quotas = tuple(Quota(q.prefix, q.owner, q.sessions, q.holds, q.waiters) for q in op.quotas)
+    wanted = replace(table.limits, **values, quotas=quotas)
+    if wanted == table.limits:
+        table.count("limits already set")
+    elif op.revision != table.limits_revision:
+        table.count("limits changed meanwhile")
+        return refused("conflict")
+    else:
+        table.limits, table.limits_revision = wanted, table.limits_revision + 1
+    return Applied()
+
+
+def without_request_bounds(limits: Limits) -> Limits:
+    """Return the limits for a retry, which stays valid when the bounds on its fields have changed."""
+    huge = 2**53
+    return replace(
+        limits, ttl_ms_min=1, ttl_ms_max=huge, wait_ms_max=huge, keys_per_acquire_max=256
+    )

@@ -1,0 +1,477 @@
+"""What each operation does, in the model. The order within an entry is that of `Machine`: see its docstring."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any
+
+from holdfast.table import (
+    Acquire,
+    Barrier,
+    Cancel,
+    Cancelled,
+    Checkpoint,
+    Checkpointed,
+    Closed,
+    CloseSession,
+    Complete,
+    Completed,
+    CompleteKeys,
+    Entry,
+    ForceRelease,
+    ForceReleased,
+    ForceReleaseWithin,
+    Malformed,
+    OpenSession,
+    Operation,
+    Origin,
+    Outcome,
+    Passed,
+    Refused,
+    Release,
+    Released,
+    ReleaseWithOutcome,
+    Renewed,
+    RenewSession,
+    ReplaceHold,
+    Resolve,
+    ResolveDone,
+    SessionOpened,
+    SetLease,
+    StoredCheckpoint,
+    Withdraw,
+    Withdrawn,
+)
+from holdfast.table.operations import RedisTransaction, SetLimits
+from holdfast_jepsen.model.reference import attempts, limits, redis_keys, resolve
+from holdfast_jepsen.model.reference.acquire import acquire, named, quota_of_sessions
+from holdfast_jepsen.model.reference.records import (
+    ModelClosure,
+    ModelRequest,
+    ModelSession,
+    refused,
+)
+from holdfast_jepsen.model.reference.table import STORE_LEVEL, Table
+from holdfast_jepsen.model.reference.validation import is_wellformed
+from holdfast_jepsen.model.reference.wait_graph import Step
+
+LEASES_LEVEL = 3
+ATTEMPTS_LEVEL = 5
+
+
+def level_of(op: Operation) -> int:
+    """Return the lowest format level that knows the operation."""
+    if isinstance(op, SetLimits):
+        return STORE_LEVEL
+    if isinstance(op, RedisTransaction):
+        return redis_keys.LEVEL
+    if isinstance(op, ReleaseWithOutcome | CompleteKeys | ResolveDone):
+        return ATTEMPTS_LEVEL
+    if isinstance(op, Acquire) and op.terms.attempt:
+        return ATTEMPTS_LEVEL
+    return LEASES_LEVEL if isinstance(op, ForceReleaseWithin | SetLease | ReplaceHold) else 1
+
+
+@dataclass
+class Model(Table):
+    term: int | None = None
+    origins: dict[str, tuple[int, int]] = field(default_factory=dict)
+    circles: dict[Origin, tuple[list[Step], ModelRequest]] = field(default_factory=dict)
+    elapsed_max: int = 500
+    deletions_per_entry: int = 16
+    deletions_per_ms: int = 2
+    """With one for each operation, these give the number of lapsed done records that an entry deletes."""
+    not_searched: frozenset[Origin] = frozenset()
+    """Requests of the next entry that wait although they may close a circle: the search for one has a bound."""
+    unverifiable: frozenset[Origin] = frozenset()
+    """Redis transactions of the next entry that were refused, and whose listing is older than the table's event log."""
+
+    def apply(self, entry: Entry) -> list[tuple[Origin, Outcome]]:
+        self.out, self.circles = [], {}
+        before = self.now
+        if entry.term == self.term:
+            self.now += max(0, min(self.elapsed_max, entry.elapsed_ms))
+        self.term, self.wall = entry.term, entry.wall_ms
+        if self.level < redis_keys.LEVEL <= entry.level:
+            redis_keys.migrate(self)
+        if self.level < STORE_LEVEL <= entry.level:
+            for key in [key for key in self.last if self.has_unresolved_unclean_end(key)]:
+                self.remember_crash(key, self.last[key])
+        self.level = max(self.level, entry.level)
+        live, newer = self.sequence(entry)
+        first = [
+            (origin, operation)
+            for origin, operation in live
+            if isinstance(operation, RenewSession) and self.session(operation.session)
+        ]
+        for origin, operation in first:
+            self.act(origin, operation)
+        for request in self.waiting():
+            assert request.origin is not None
+            if request.name is None and request.origin.boot < newer.get(request.origin.node, 0):
+                self.take_out(request)
+        self.promote()
+        self.expire()
+        allowed = self.deletions_per_entry + len(entry.operations)
+        allowed += self.deletions_per_ms * (self.now - before)
+        for closure in sorted(self.lapsed, key=lambda c: (c.deadline, c.key))[: max(0, allowed)]:
+            self.delete_done_record(closure)
+        for addressed in live:
+            if addressed not in first:
+                self.act(*addressed)
+        return self.out
+
+    def sequence(self, entry: Entry) -> tuple[list[tuple[Origin, Operation]], dict[str, int]]:
+        live, newer = [], {}
+        for origin, operation in entry.operations:
+            boot, last = self.origins.get(origin.node, (0, 0))
+            if origin.boot == boot and origin.sequence == last + 1:
+                pass
+            elif origin.boot > boot and origin.sequence == 1:
+                newer[origin.node] = origin.boot
+            else:
+                continue
+            self.origins[origin.node] = (origin.boot, origin.sequence)
+            live.append((origin, operation))
+        return live, newer
+
+    def expire(self) -> None:
+        while True:
+            order = {id(r): number for number, r in enumerate(self.requests)}
+            everything: list[tuple[int | None, int, Any, Any]] = [
+                *((s.deadline, 0, s.name, s) for s in self.sessions),
+                *((r.wait_until, 1, order[id(r)], r) for r in self.waiting()),
+                *((c.deadline, 2, c.key, c) for c in self.closures),
+                *((r.redis.deadline, 3, r.keys[0], r) for r in self.held() if r.redis),
+            ]
+            due = [each for each in everything if each[0] is not None and each[0] <= self.now]
+            if not due:
+                return
+            record = min(due, key=lambda item: item[:3])[3]
+            if isinstance(record, ModelSession):
+                self.count("sessions expired")
+                self.end_session(record, "expired")
+            elif isinstance(record, ModelRequest) and record.redis:
+                self.end(record, "expired")
+                self.promote()
+            elif isinstance(record, ModelRequest):
+                self.count("wait timeouts")
+                self.refuse(record, refused("wait_timeout"))
+                self.promote()
+            else:
+                self.closures.remove(record)
+                if record.by == "done":
+                    self.lapsed.append(record)
+                    if self.level < STORE_LEVEL:
+                        self.delete_done_record(record)
+                self.promote()
+
+    def take_out(self, request: ModelRequest) -> None:
+        request.status, request.forgotten = "withdrawn", True
+        self.say(request.origin, Withdrawn(True))
+        session = self.session_of(request)
+        if session.implicit:
+            self.sessions.remove(session)
+
+    def is_retry(self, op: Operation) -> bool:
+        """Return whether an operation repeats the opening of a session or an acquire that is still known."""
+        if not isinstance(op, OpenSession | Acquire) or self.session(op.session) is None:
+            return False
+        return isinstance(op, OpenSession) or named(self, op.session, op.request_id) is not None
+
+    def act(self, origin: Origin, operation: Operation) -> None:
+        bounds = self.limits
+        if (
+            self.limits_revision
+            and not is_wellformed(operation, bounds)
+            and self.is_retry(operation)
+        ):
+            self.count("retry outside of the bounds")
+            bounds = limits.without_request_bounds(bounds)
+        if self.level < level_of(operation) or not is_wellformed(operation, bounds):
+            operation = Malformed("")
+        match operation:
+            case OpenSession(name, ttl, owner):
+                self.say(origin, self.open(name, ttl, owner))
+            case RenewSession(name):
+                self.say(origin, self.renew(name))
+            case CloseSession(name):
+                self.close_session(origin, name)
+            case Acquire(ttl_ms=int()) if (
+                self.level >= redis_keys.LEVEL
+                and operation.session.startswith(redis_keys.SESSION_PREFIX)
+            ):
+                self.say(origin, refused("conflict"))
+            case RedisTransaction() if origin in self.unverifiable:
+                self.say(origin, refused("conflict"))
+            case RedisTransaction():
+                self.say(origin, redis_keys.apply_transaction(self, operation))
+            case Acquire():
+                acquire(self, origin, operation)
+            case ReleaseWithOutcome(name, token, outcome):
+                self.say(origin, self.release(name, token, outcome))
+            case Release(name, token):
+                self.say(origin, self.release(name, token))
+            case Complete():
+                self.complete(origin, operation)
+            case Checkpoint():
+                self.say(origin, self.checkpoint(operation))
+            case ForceRelease():
+                self.force(origin, operation)
+            case ResolveDone():
+                self.say(origin, resolve.mark_done(self, operation))
+            case Resolve():
+                self.say(origin, resolve.reopen(self, operation))
+            case SetLease():
+                self.say(origin, self.set_lease(operation))
+            case ReplaceHold():
+                self.say(origin, self.replace_hold(operation))
+            case Cancel(name, request_id):
+                self.cancel(origin, name, request_id)
+            case Withdraw():
+                asked = Origin(operation.node, operation.boot, operation.sequence)
+                found = [r for r in self.waiting() if r.origin == asked]
+                self.say(origin, Withdrawn(bool(found)))
+                for request in found:
+                    self.take_out(request)
+            case SetLimits():
+                self.say(origin, limits.set_limits(self, operation))
+            case Barrier():
+                self.say(origin, Passed())
+            case Malformed():
+                self.say(origin, refused("bad_request"))
+        self.promote()
+
+    # --- sessions -----------------------------------------------------------------------------------------------------
+
+    def absent(self, name: str) -> Refused:
+        if name in self.gone:
+            return refused("session_expired", self.gone[name])
+        return refused("no_such_session")
+
+    def open(self, name: str, ttl: int, owner: str | None) -> Outcome:
+        session = self.session(name)
+        if session is not None:
+            if session.implicit or session.ttl != ttl:
+                return refused("conflict")
+            return SessionOpened(name, ttl, self.remaining(name), False)
+        if name in self.gone:
+            return self.absent(name)
+        if len(self.sessions) >= self.limits.sessions_max:
+            return refused("limit_reached", limit="sessions_max")
+        if (limit := quota_of_sessions(self, owner)) is not None:
+            return refused("limit_reached", limit=limit)
+        self.sessions.append(ModelSession(name, ttl, False, self.now + ttl, owner))
+        return SessionOpened(name, ttl, ttl, True)
+
+    def renew(self, name: str) -> Outcome:
+        session = self.session(name)
+        if session is None:
+            return self.absent(name)
+        if session.deadline is not None:
+            session.deadline = self.now + session.ttl
+        return Renewed(session.ttl, tuple(session.forced))
+
+    def close_session(self, origin: Origin, name: str) -> None:
+        session = self.session(name)
+        if session is not None:
+            held = tuple(r.token for r in self.held() if r.session == name)
+            self.say(origin, Closed(held))
+            self.end_session(session, "released")
+        elif self.gone.get(name) == "released":
+            self.say(origin, Closed(()))
+        else:
+            self.say(origin, self.absent(name))
+
+    # --- holds --------------------------------------------------------------------------------------------------------
+
+    def hold(self, session: str, token: int) -> ModelRequest | None:
+        ours = (r for r in self.held() if r.token == token and r.session == session and not r.redis)
+        return next(ours, None)
+
+    def ending(self, session: str, token: int) -> str | None:
+        """How this session's hold of this token ended, as long as that is remembered."""
+        for request in self.endings:
+            if request.token == token and request.session == session and not request.redis:
+                return request.ended
+        return None
+
+    def release(self, name: str, token: int, outcome: str | None = None) -> Outcome:
+        request = self.hold(name, token)
+        if request is not None:
+            self.end(request, "released", outcome=outcome)
+            self.remove_if_implicit(request, "released")
+            return Released(token)
+        ended = self.ending(name, token)
+        if ended == "released":
+            return Released(token)
+        session = self.session(name)
+        if session is not None and token in session.forced:
+            session.forced.remove(token)
+            ended = "forced"
+        return refused("not_held", ended)
+
+    def complete(self, origin: Origin, op: Complete) -> None:
+        request = self.hold(op.session, op.token)
+        if request is None:
+            self.say(origin, self.completed_before(op))
+            return
+        asked = op.keys if isinstance(op, CompleteKeys) else request.work_keys
+        keys = tuple(key for key in request.work_keys if key in asked)
+        if request.terms.mode != "exclusive" or not keys or set(asked) != set(keys):
+            self.say(origin, refused("conflict"))
+        elif refusal := attempts.check_room(self, keys, len(op.result.encode())):
+            self.say(origin, refusal)
+        else:
+            self.count("completed all keys" if keys == request.work_keys else "completed some keys")
+            self.end(request, "completed", done=keys)
+            self.remove_if_implicit(request, "completed")
+            self.say(origin, Completed(op.token, op.retain_ms))
+            until = self.now + op.retain_ms
+            for key in keys:
+                done = ModelClosure(key, "done", op.token, "completed", until, op.result)
+                done.digest = attempts.digest_for(key, request.terms)
+                self.close(done)
+
+    def completed_before(self, op: Complete) -> Outcome:
+        ended = self.ending(op.session, op.token)
+        if ended != "completed":
+            return refused("not_held", ended)
+        for closure in self.closures:
+            if closure.by == "done" and closure.token == op.token:
+                if closure.result != op.result:
+                    return refused("conflict")
+                return Completed(op.token, (closure.deadline or 0) - self.now)
+        return Completed(op.token, 0)
+
+    def checkpoint(self, op: Checkpoint) -> Outcome:
+        request = self.hold(op.session, op.token)
+        if request is None:
+            return refused("not_held", self.ending(op.session, op.token))
+        if request.terms.mode != "exclusive":
+            return refused("conflict")
+        last = self.notes.get(request.keys[0])
+        if last and last.token == op.token and op.number and op.number <= last.number:
+            return Checkpointed(op.token)
+        note = StoredCheckpoint(op.token, op.value, op.number or 0)
+        after = {**self.notes, **dict.fromkeys(request.work_keys, note)}
+        victims = [key for key in self.evictable if key not in request.work_keys]
+        while (limit := self.exceeded_by(after)) is not None:
+            if not victims:
+                return refused("limit_reached", limit=limit)
+            del after[victims.pop(0)]
+        if self.notes.keys() - after.keys():
+            self.count("checkpoint evicted")
+        self.notes = after
+        self.evictable = [k for k in self.evictable if k in after and k not in request.work_keys]
+        return Checkpointed(op.token)
+
+    def exceeded_by(self, notes: dict[str, StoredCheckpoint]) -> str | None:
+        """Return the name of the limit that these checkpoints exceed, or None. What does not grow always fits."""
+        if len(notes) > max(self.limits.checkpoints_max, len(self.notes)):
+            return "checkpoints_max"
+        size, before = (
+            sum(len(n.value.encode()) for n in of.values()) for of in (notes, self.notes)
+        )
+        is_exceeded = size > max(self.limits.checkpoint_bytes_max, before)
+        return "checkpoint_bytes_max" if is_exceeded else None
+
+    # --- holds that have a session of their own ------------------------------------------------------------------------
+
+    def alone(self, name: str, token: int) -> ModelRequest | Refused:
+        request = self.hold(name, token)
+        if request is None:
+            return refused("not_held", self.ending(name, token))
+        if not self.session_of(request).implicit or request.terms.mode != "exclusive":
+            return refused("conflict")
+        return request
+
+    def set_lease(self, op: SetLease) -> Outcome:
+        request = self.alone(op.session, op.token)
+        if isinstance(request, Refused):
+            return request
+        if not is_wellformed(Acquire(request.keys, op.session, op.ttl_ms), self.limits):
+            return refused("bad_request")
+        session = self.session_of(request)
+        if op.deadline_ms not in (None, session.deadline):
+            return refused("conflict")
+        session.ttl, session.deadline = op.ttl_ms, self.now + op.ttl_ms
+        return Renewed(op.ttl_ms)
+
+    def replace_hold(self, op: ReplaceHold) -> Outcome:
+        request = self.alone(op.session, op.token)
+        if isinstance(request, Refused):
+            return request
+        if request.terms.attempt:
+            return refused("conflict")
+        following = Acquire(
+            request.keys, op.successor, op.ttl_ms, owner=op.owner, context=op.context
+        )
+        if not is_wellformed(following, self.limits):
+            return refused("bad_request")
+        if self.session(op.successor) is not None or op.successor in self.gone:
+            return refused("conflict")
+        self.end(request, "released")
+        self.remove_if_implicit(request, "released")
+        self.sessions.append(ModelSession(op.successor, op.ttl_ms, True, None, op.owner))
+        successor = ModelRequest(op.successor, None, None, request.keys, "refused")
+        successor.owner, successor.context, successor.since = op.owner, op.context, self.now
+        self.requests.append(successor)
+        return self.grant(successor)
+
+    # --- operators ----------------------------------------------------------------------------------------------------
+
+    def force(self, origin: Origin, op: ForceRelease) -> None:
+        holds = self.holding(op.key)
+        named_hold = [r for r in holds if r.token == op.token]
+        if op.token is not None:
+            one_fence = bool(named_hold) and named_hold[0].terms.limit is None
+            others = [r for r in holds if r not in named_hold] if one_fence else []
+            holds = others + named_hold
+        if not holds:
+            self.say(origin, self.forced_before(op))
+            return
+        if isinstance(op, ForceReleaseWithin) and not all(
+            any(key.startswith(prefix) for prefix in op.prefixes) for r in holds for key in r.keys
+        ):
+            self.say(origin, refused("forbidden"))
+            return
+        self.token += 1
+        floor = self.token
+        self.say(origin, ForceReleased(tuple(r.token for r in holds), floor))
+        for request in holds:
+            self.end(request, "forced", floor, operator=op.operator, reason=op.reason)
+            if request.redis is None:
+                self.session_of(request).forced.append(request.token)
+                self.remove_if_implicit(request, "forced")
+
+    def forced_before(self, op: ForceRelease) -> Outcome:
+        """Only by its token, and only as a hold of this very key."""
+        for request in self.endings:
+            if request.token == op.token and op.key in request.keys and request.floor is not None:
+                return ForceReleased((request.token,), request.floor)
+        last = self.last.get(op.key)
+        return refused("not_held", last.ended if last and last.token == op.token else None)
+
+    # --- cancelling ---------------------------------------------------------------------------------------------------
+
+    def cancel(self, origin: Origin, name: str, request_id: int | str) -> None:
+        session = self.session(name)
+        if session is None:
+            self.say(origin, self.absent(name))
+            return
+        request = named(self, name, request_id)
+        if request is not None and request.status == "granted":
+            outcome = "unused" if self.level >= ATTEMPTS_LEVEL else None
+            self.end(request, "released", outcome=outcome)
+            self.say(origin, Cancelled(request.token))
+            self.remove_if_implicit(request, "released")
+            return
+        self.say(origin, Cancelled(None))
+        if request is not None and request.status == "waiting":
+            request.status, request.refused = "refused", refused("wait_timeout")
+            self.say(request.origin, request.refused)
+            self.remove_if_implicit(request, "released")
+        if request is None and not (isinstance(request_id, int) and request_id <= session.settled):
+            never = refused("wait_timeout")
+            self.requests.append(ModelRequest(name, request_id, None, (), "refused", refused=never))

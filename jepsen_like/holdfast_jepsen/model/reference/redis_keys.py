@@ -1,0 +1,109 @@
+"""The model of the Redis port's operations. A Redis key is a granted request without a session.
+
+Values are plain text here. Owner quotas and separate databases have tests of their own.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from holdfast.table.outcomes import Applied
+from holdfast_jepsen.model.reference.records import ModelRedisKey, ModelRequest, refused
+
+if TYPE_CHECKING:
+    from holdfast.table import Outcome
+    from holdfast.table.operations import RedisRead, RedisTransaction, RedisWrite
+    from holdfast_jepsen.model.reference.table import Table
+
+LEVEL = 6
+SESSION_PREFIX = "redis:"
+
+
+def version_of(table: Table, key: str) -> tuple[int, int]:
+    """Return the token of what stands on a key, and its count of writes or its deadline."""
+    if (closure := table.closure(key)) is not None:
+        return closure.token, closure.deadline or 0
+    holds = table.holding(key)
+    if not holds:
+        return (-1, 0) if table.queue(key) else (0, 0)
+    if holds[0].redis is not None:
+        return holds[0].token, holds[0].redis.changes
+    deadline = max(table.session_of(each).deadline or 0 for each in holds)
+    return holds[0].fences[holds[0].keys.index(key)], deadline
+
+
+def _find(table: Table, key: str) -> ModelRequest | None:
+    return next((each for each in table.holding(key) if each.redis is not None), None)
+
+
+def _is_current(table: Table, read: RedisRead) -> bool:
+    last = table.last[read.key].token if read.key in table.last else table.horizon
+    was_free = read.free_since_token is None or last <= read.free_since_token
+    return was_free and version_of(table, read.key) == read.version
+
+
+def apply_transaction(table: Table, op: RedisTransaction) -> Outcome:
+    """Apply all writes or none."""
+    is_current = op.epoch == 0 and all(_is_current(table, each) for each in op.reads)
+    if op.listing is not None:
+        changed = (key for each in table.event_log[op.listing.revision :] for key in each.keys)
+        is_current &= not any(key.encode().startswith(op.listing.prefix) for key in changed)
+    writable = (_find(table, w.key) or version_of(table, w.key) == (0, 0) for w in op.writes)
+    if not is_current or not all(writable):
+        return refused("conflict")
+    before = {each.keys[0] for each in table.held() if each.redis is not None}
+    after = before | {each.key for each in op.writes}
+    after -= {each.key for each in op.writes if each.value is None}
+    if len(after) > max(len(before), table.limits.redis_keys_max):
+        return refused("limit_reached", limit="redis_keys_max")
+    for quota in table.limits.quotas:
+        if quota.holds is not None and quota.prefix is not None:
+            others = [key for each in table.held() if each.redis is None for key in each.keys]
+            used, wanted = (
+                sum(key.startswith(quota.prefix) for key in (*others, *keys))
+                for keys in (before, after)
+            )
+            if wanted > max(used, quota.holds):
+                return refused("limit_reached", limit=f"quota.holds:{quota.name}")
+    for write in op.writes:
+        _write(table, write, op.owner)
+    return Applied()
+
+
+def _write(table: Table, write: RedisWrite, owner: str) -> None:
+    request, text = _find(table, write.key), (write.value or b"").decode()
+    deadline = request.redis.deadline if request and request.redis else None
+    is_takeover = request is not None and (write.is_new or request.context != text)
+    if request is not None and write.value is not None and is_takeover:
+        table.end(request, "released")
+        request = None
+    if request is None:
+        table.touch(write.key)
+        request = ModelRequest(f"{SESSION_PREFIX}{table.token + 1}", None, None, (write.key,), "")
+        request.owner, request.context, request.since = owner, text, table.now
+        request.redis = ModelRedisKey(deadline)
+        table.requests.append(request)
+        table.grant(request)
+    assert request.redis is not None
+    if write.value is None:
+        table.end(request, "released")
+        return
+    request.redis.changes += 1
+    if write.ttl_ms != 0:
+        request.redis.deadline = None if write.ttl_ms is None else table.now + write.ttl_ms
+
+
+def migrate(table: Table) -> None:
+    """Turn each key of a hold that the port took below this level into a Redis key."""
+    for request in table.held():
+        if request.session.startswith(SESSION_PREFIX):
+            session = table.session_of(request)
+            table.sessions.remove(session)
+            table.requests.remove(request)
+            deadline = None if session.ttl >= table.limits.ttl_ms_max else session.deadline
+            name = f"{SESSION_PREFIX}{request.token}"
+            table.requests += [
+                replace(request, session=name, keys=(key,), redis=ModelRedisKey(deadline))
+                for key in request.keys
+            ]

@@ -1,0 +1,421 @@
+"""The model's table: who holds, who waits, what is closed, what happened; and the one rule of granting, by scanning everything."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any
+
+from holdfast import wire
+from holdfast.table import (
+    ClosedView,
+    EventRecord,
+    Granted,
+    Holder,
+    Limits,
+    Origin,
+    Outcome,
+    Previous,
+    Refused,
+    StoredCheckpoint,
+    Terms,
+)
+from holdfast_jepsen.model.reference import attempts
+from holdfast_jepsen.model.reference.records import (
+    ModelClosure,
+    ModelRequest,
+    ModelSession,
+    refused,
+)
+
+UNCLEAN = ("expired", "forced")
+FAILURES = ("failed", "unclean")
+STORE_LEVEL = 7
+
+
+def is_unresolved(end: Previous) -> bool:
+    """Return whether an end is unclean and no operator has resolved it."""
+    if end.resolved:
+        return False
+    return end.ended in UNCLEAN if end.unclean is None else end.unclean
+
+
+@dataclass
+class Table:
+    limits: Limits
+    limits_revision: int = 0
+    level: int = 1
+    now: int = 0
+    wall: int = 0
+    token: int = 0
+    horizon: int = 0
+    sessions: list[ModelSession] = field(default_factory=list)
+    gone: dict[str, str] = field(default_factory=dict)
+    requests: list[ModelRequest] = field(default_factory=list)
+    closures: list[ModelClosure] = field(default_factory=list)
+    lapsed: list[ModelClosure] = field(default_factory=list)
+    """Done records past their deadline that are not yet deleted. They close nothing, but take room."""
+    notes: dict[str, StoredCheckpoint] = field(default_factory=dict)
+    evictable: list[str] = field(default_factory=list)
+    """Keys whose checkpoint a failed hold left, oldest first."""
+    last: dict[str, Previous] = field(default_factory=dict)
+    crashed: list[str] = field(default_factory=list)
+    """The keys of `last` that count towards `unclean_max` instead of `previous_max`, oldest first."""
+    endings: list[ModelRequest] = field(default_factory=list)
+    event_log: list[EventRecord] = field(default_factory=list)
+    totals: dict[str, int] = field(default_factory=dict)
+    out: list[tuple[Origin, Outcome]] = field(default_factory=list)
+
+    # --- looking ------------------------------------------------------------------------------------------------------
+
+    def say(self, origin: Origin | None, outcome: Outcome) -> None:
+        assert origin is not None
+        self.out.append((origin, outcome))
+
+    def sweep(self) -> None:
+        """Drop requests that no rule asks for any more: a long run makes thousands."""
+        self.requests = [
+            r
+            for r in self.requests
+            if r.status in ("waiting", "granted") or (r.name is not None and not r.forgotten)
+        ]
+
+    def count(self, what: str) -> None:
+        self.totals[what] = self.totals.get(what, 0) + 1
+
+    def session(self, name: str) -> ModelSession | None:
+        return next((s for s in self.sessions if s.name == name), None)
+
+    def session_of(self, request: ModelRequest) -> ModelSession:
+        session = self.session(request.session)
+        assert session is not None
+        return session
+
+    def waiting(self) -> list[ModelRequest]:
+        return [r for r in self.requests if r.status == "waiting"]
+
+    def queue(self, key: str) -> list[ModelRequest]:
+        return [r for r in self.waiting() if key in r.keys]
+
+    def held(self) -> list[ModelRequest]:
+        return sorted((r for r in self.requests if r.status == "granted"), key=lambda r: r.token)
+
+    def holding(self, key: str) -> list[ModelRequest]:
+        return [r for r in self.held() if key in r.keys]
+
+    def closure(self, key: str) -> ModelClosure | None:
+        return next((c for c in self.closures if c.key == key), None)
+
+    def remaining(self, name: str) -> int:
+        session = self.session(name)
+        assert session is not None
+        return session.ttl if session.deadline is None else session.deadline - self.now
+
+    def lease_left(self, r: ModelRequest) -> int:
+        if r.redis is None:
+            return self.remaining(r.session)
+        return self.limits.ttl_ms_max if r.redis.deadline is None else r.redis.deadline - self.now
+
+    def has_deadlines(self) -> bool:
+        timed = any(closure.deadline is not None for closure in self.closures)
+        return bool(self.sessions or self.lapsed) or timed or any(r.redis for r in self.held())
+
+    def holder(self, r: ModelRequest) -> Holder:
+        return Holder(
+            r.token,
+            r.session,
+            r.owner,
+            r.terms.mode,
+            self.lease_left(r),
+            r.terms.limit,
+            r.context,
+            self.now - r.granted_at,
+        )
+
+    def build_closed_key_view(self, closure: ModelClosure) -> ClosedView:
+        left = None if closure.deadline is None else closure.deadline - self.now
+        by: Any = closure.by
+        ended: Any = closure.ended
+        return ClosedView(closure.key, by, closure.token, ended, left, closure.result)
+
+    def closed(self, closure: ModelClosure) -> Refused:
+        code = {"delay": "closed", "in_doubt": "in_doubt", "done": "already_done"}[closure.by]
+        return refused(code, closed=self.build_closed_key_view(closure))
+
+    def check_closed_key_refusal(self, closure: ModelClosure, terms: Terms) -> Refused | None:
+        """Return the refusal of a request for a closed key, or None if the request may wait."""
+        if closure.by == "delay" or attempts.recovers(closure, terms):
+            return None
+        digest = attempts.digest_for(closure.key, terms)
+        return attempts.mismatch(closure.digest, digest) or self.closed(closure)
+
+    def keys_in_use(self) -> int:
+        standing = {key for r in self.held() if r.redis is None for key in r.keys}
+        if self.level < STORE_LEVEL:
+            standing |= {c.key for c in self.closures}
+        return len(standing) + sum(len(r.keys) for r in self.waiting())
+
+    def is_unfinished(self, key: str) -> bool:
+        return key in self.last and (self.last[key].failed or self.last[key].ended in UNCLEAN)
+
+    def has_unresolved_unclean_end(self, key: str) -> bool:
+        return key in self.last and is_unresolved(self.last[key])
+
+    def check_options_allow_grant(self, request: ModelRequest) -> Refused | None:
+        """Return why a request is refused although its keys are open, or None."""
+        may_close = request.terms.attempt or request.terms.on_unclean != "grant"
+        is_recovery = self.closure(request.keys[0]) is not None
+        is_full = sum(c.by != "done" for c in self.closures) >= self.limits.in_doubt_max
+        if self.level >= STORE_LEVEL and may_close and is_full and not is_recovery:
+            return refused("limit_reached", limit="in_doubt_max")
+        if request.terms.attempt:
+            return attempts.check_room(self, request.work_keys, wire.RESULT_BYTES_MAX)
+        for key in request.keys:
+            if request.terms.require_clean and self.has_unresolved_unclean_end(key):
+                last = self.last[key]
+                view = ClosedView(key, "in_doubt", last.token, last.ended, None)
+                return refused("in_doubt", closed=view)
+        return None
+
+    def free(self, key: str, terms: Terms) -> bool:
+        """Nothing stands on the key that a request on these terms could not stand beside."""
+        if (closure := self.closure(key)) is not None:
+            return attempts.recovers(closure, terms)
+        holds = self.holding(key)
+        if not holds:
+            return True
+        shared = all(r.terms.mode == "shared" for r in [*holds]) and terms.mode == "shared"
+        limit = holds[0].terms.limit
+        return shared and limit == terms.limit and (limit is None or len(holds) < limit)
+
+    # --- granting -----------------------------------------------------------------------------------------------------
+
+    def promote(self) -> None:
+        """Everybody who waits is looked at, whatever has changed."""
+        for request in self.waiting():
+            deadline = self.session_of(request).deadline
+            if deadline is not None and deadline <= self.now:
+                continue
+            heads = all(self.queue(key)[0] is request for key in request.keys)
+            if not heads or not all(self.free(key, request.terms) for key in request.keys):
+                continue
+            refusal = self.check_options_allow_grant(request)
+            if refusal is None:
+                self.say(request.origin, self.grant(request))
+            else:
+                self.refuse(request, refusal)
+
+    def grant(self, request: ModelRequest) -> Granted:
+        self.token += 1
+        self.count("grants")
+        request.doubt = self.closure(request.keys[0])
+        if request.doubt is not None:
+            self.closures.remove(request.doubt)
+        opened = [next(iter(self.holding(key)), None) for key in request.keys]
+        request.fences = tuple(
+            self.token if first is None else first.fences[first.keys.index(key)]
+            for key, first in zip(request.keys, opened, strict=True)
+        )
+        request.status, request.token, request.granted_at = "granted", self.token, self.now
+        request.previous = tuple(self.last.get(key) for key in request.keys)
+        request.horizon = self.horizon
+        notes = tuple(self.notes.get(key) for key in request.keys)
+        request.notes = notes if any(notes) else ()
+        if request.redis is None and (session := self.session_of(request)).deadline is None:
+            session.deadline = self.now + session.ttl
+        waited = self.now - request.since
+        self.happened("granted", request, waited_ms=waited)
+        return self.granted(request)
+
+    def granted(self, r: ModelRequest) -> Granted:
+        fence: int | tuple[int, ...] | None = r.token
+        if r.terms.limit is not None:
+            fence = None
+        elif r.terms.mode == "shared":
+            fence = r.fences[0] if len(r.keys) == 1 else r.fences
+        return Granted(
+            r.token,
+            fence,
+            r.keys,
+            r.terms.mode,
+            r.session,
+            self.lease_left(r),
+            r.previous,
+            r.horizon,
+            r.notes,
+            r.terms.limit,
+            None if r.doubt is None else r.doubt.token,
+        )
+
+    def happened(self, kind: Any, r: ModelRequest, **more: Any) -> None:
+        what = (r.token, r.keys, r.owner, r.context, r.terms.mode, r.terms.limit)
+        revision = len(self.event_log) + 1
+        self.event_log.append(EventRecord(revision, kind, self.now, self.wall, *what, **more))
+
+    # --- ending -------------------------------------------------------------------------------------------------------
+
+    def end(
+        self,
+        request: ModelRequest,
+        how: Any,
+        floor: int | None = None,
+        *,
+        outcome: str | None = None,
+        done: tuple[str, ...] = (),
+        **said: str,
+    ) -> None:
+        """End a hold and close its keys as its terms say. `done` lists the keys that it completes."""
+        request.status, request.ended, request.floor = "ended", how, floor
+        counted = {"expired": "expired", "forced": "forced"}.get(how, "releases")
+        self.count(counted)
+        if request.terms.attempt and how == "released" and outcome is None:
+            outcome = "failed"
+        failed = outcome in FAILURES
+        if failed:
+            said = {"reason": "failed"}
+        if request.terms.mode == "exclusive" and outcome != "unused":
+            for key in request.work_keys:
+                if failed or how in UNCLEAN:
+                    self.keep_note(key, evictable=failed)
+                else:
+                    self.drop_note(key)
+        self.happened("ended", request, held_ms=self.now - request.granted_at, ended=how, **said)
+        ends = {}
+        for key in request.keys:
+            ended = "released" if how == "completed" and key not in done else how
+            if outcome == "unused" and self.is_unfinished(key):
+                self.count("unfinished end kept")
+            else:
+                ends[key] = self.previous_after(request, key, ended, outcome)
+        if self.level >= STORE_LEVEL and request.redis is None:
+            for key in [key for key in ends if is_unresolved(ends[key])]:
+                self.remember_crash(key, ends.pop(key))
+        self.remember_ends(ends)
+        room = max(self.limits.endings_max, len(self.endings))
+        is_known = request.redis and any(r.token == request.token for r in self.endings)
+        if request.redis is None or (floor is not None and not is_known):
+            self.endings.append(request)
+        while len(self.endings) > room:
+            del self.endings[0]
+        self.close_after(request, outcome)
+
+    def remember_crash(self, key: str, end: Previous) -> None:
+        """Record an unclean end, which only newer unclean ends can evict."""
+        room = max(self.limits.unclean_max, len(self.crashed))
+        self.last[key] = end
+        self.crashed = [*(each for each in self.crashed if each != key), key]
+        if len(self.crashed) > room:
+            self.count("unclean end evicted")
+            self.horizon = max(self.horizon, self.last.pop(self.crashed.pop(0)).token)
+
+    def remember_ends(self, ends: dict[str, Previous]) -> None:
+        """Record ends that count towards `previous_max`, and evict those with the lowest tokens."""
+        room = max(self.limits.previous_max, len(self.last) - len(self.crashed))
+        self.last |= ends
+        self.crashed = [key for key in self.crashed if key not in ends]
+        while len(evictable := self.last.keys() - set(self.crashed)) > room:
+            oldest = min(evictable, key=lambda key: (self.last[key].token, key))
+            self.horizon = max(self.horizon, self.last.pop(oldest).token)
+            if any(self.last[key].token < self.horizon for key in self.crashed):
+                self.count("unclean end outlived a newer one")
+
+    def delete_done_record(self, closure: ModelClosure) -> None:
+        """Delete a done record that is past its deadline."""
+        self.lapsed.remove(closure)
+        revision, when = len(self.event_log) + 1, (self.now, self.wall)
+        self.event_log.append(
+            EventRecord(revision, "forgotten", *when, closure.token, (closure.key,))
+        )
+
+    def touch(self, key: str) -> None:
+        """Delete the lapsed done record of a key that a request wants to use."""
+        for closure in [each for each in self.lapsed if each.key == key]:
+            self.count("lapsed record touched")
+            self.delete_done_record(closure)
+
+    def previous_after(self, r: ModelRequest, key: str, how: Any, outcome: str | None) -> Previous:
+        """Return what the next holder of `key` learns about the hold that ends."""
+        failed, lost = outcome in FAILURES, how in UNCLEAN
+        if not failed and not lost:
+            return Previous(r.token, how)
+        if self.has_unresolved_unclean_end(key):
+            self.count("unclean end inherited")
+            unclean = True
+        elif r.terms.attempt:
+            unclean = key in r.work_keys
+        else:
+            unclean = outcome != "failed"
+        return Previous(r.token, how, r.floor, False, failed, None if unclean == lost else unclean)
+
+    def keep_note(self, key: str, *, evictable: bool) -> None:
+        self.evictable = [each for each in self.evictable if each != key]
+        if evictable and key in self.notes:
+            self.evictable.append(key)
+
+    def drop_note(self, key: str) -> None:
+        self.notes.pop(key, None)
+        self.evictable = [each for each in self.evictable if each != key]
+
+    def close_after(self, request: ModelRequest, outcome: str | None) -> None:
+        """What its terms say becomes of the keys of a hold that has just ended."""
+        terms, how = request.terms, request.ended
+        if terms.attempt:
+            self.count(f"{'recovery' if request.doubt else 'attempt'} {outcome or how}")
+        if outcome == "unused" and request.doubt is not None:
+            self.close(request.doubt)
+        if terms.attempt and (how in UNCLEAN or outcome in FAILURES):
+            key, digest = terms.attempt.key, terms.attempt.digest
+            self.close(ModelClosure(key, "in_doubt", request.token, str(how), None, None, digest))
+        if (how not in UNCLEAN and outcome != "unclean") or terms.on_unclean == "grant":
+            return
+        for key in request.keys:
+            if terms.on_unclean == "delay":
+                until = self.now + terms.delay_ms
+                self.close(ModelClosure(key, "delay", request.token, str(how), until))
+            else:
+                self.close(ModelClosure(key, "in_doubt", request.token, str(how), None))
+
+    def close(self, closure: ModelClosure) -> None:
+        self.closures.append(closure)
+        if closure.by == "in_doubt":
+            self.keep_note(closure.key, evictable=False)
+        for request in self.queue(closure.key):
+            if refusal := self.check_closed_key_refusal(closure, request.terms):
+                self.refuse(request, refusal)
+
+    def refuse(self, request: ModelRequest, refusal: Refused) -> None:
+        """A wait ends without a grant; an implicit session that was this wait leaves nothing behind."""
+        request.status, request.refused = "refused", refusal
+        self.say(request.origin, refusal)
+        session = self.session_of(request)
+        if session.implicit:
+            self.sessions.remove(session)
+            self.forget(session.name)
+
+    def forget(self, session: str) -> None:
+        for request in self.requests:
+            if request.session == session:
+                request.forgotten = True
+
+    def end_session(self, session: ModelSession, how: str) -> None:
+        for request in self.waiting():
+            if request.session == session.name:
+                request.status = "refused"
+                self.say(request.origin, refused("session_expired", how))
+        for request in self.held():
+            if request.session == session.name:
+                self.end(request, how)
+        self.remove(session, how)
+        self.promote()
+
+    def remove(self, session: ModelSession, how: str) -> None:
+        self.sessions.remove(session)
+        room = max(self.limits.ended_sessions_max, len(self.gone))
+        self.gone[session.name] = how
+        while len(self.gone) > room:
+            del self.gone[next(iter(self.gone))]
+        self.forget(session.name)
+
+    def remove_if_implicit(self, request: ModelRequest, how: str) -> None:
+        session = self.session_of(request)
+        if session.implicit:
+            self.remove(session, how)

@@ -1,0 +1,126 @@
+"""What the model shows of itself, in the shapes in which the table shows the same."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from holdfast.table import (
+    Blocker,
+    ClosedView,
+    Explanation,
+    LockView,
+    Origin,
+    Outcome,
+    Refused,
+    WaiterView,
+)
+from holdfast_jepsen.model.reference.attempts import record_sizes
+
+if TYPE_CHECKING:
+    from holdfast_jepsen.model.reference.machine import Model
+    from holdfast_jepsen.model.reference.records import ModelRequest
+
+
+def told(outcomes: list[tuple[Origin, Outcome]]) -> dict[Origin, list[Outcome]]:
+    """What each origin hears, in order. Wording is for people and is left out; a circle is judged apart, since there can be
+    several."""
+    by_origin: dict[Origin, list[Outcome]] = {}
+    for origin, outcome in outcomes:
+        heard = by_origin.setdefault(origin, [])
+        if isinstance(outcome, Refused):
+            plain = {"code": str(outcome.code), "detail": "", "field": None, "cycle": ()}
+            heard.append(msgspec.structs.replace(outcome, **plain))
+        else:
+            heard.append(outcome)
+    return by_origin
+
+
+def counted(model: Model) -> dict[str, int]:
+    held, totals = model.held(), model.totals
+    by = Counter(closure.by for closure in [*model.closures, *model.lapsed])
+    records = record_sizes(model)
+    return {
+        "sessions": len(model.sessions),
+        "holds": len(held),
+        "keys": len({key for r in held for key in r.keys}),
+        "redis_keys": sum(r.redis is not None for r in held),
+        "waiters": len(model.waiting()),
+        "delayed": by["delay"],
+        "in_doubt": by["in_doubt"],
+        "done": by["done"],
+        "attempts": len(records) - by["done"],
+        "done_bytes": sum(records.values()),
+        "checkpoints": len(model.notes),
+        "previous": len(model.last),
+        "grants_total": totals.get("grants", 0),
+        "releases_total": totals.get("releases", 0),
+        "expired_total": totals.get("expired", 0),
+        "sessions_expired_total": totals.get("sessions expired", 0),
+        "wait_timeouts_total": totals.get("wait timeouts", 0),
+        "forced_total": totals.get("forced", 0),
+        "deadlocks_total": totals.get("deadlocks", 0),
+        "revision": len(model.event_log),
+    }
+
+
+def usage(model: Model) -> dict[str, int]:
+    """Return the usage of the limits that the model knows."""
+    records = record_sizes(model)
+    queues = Counter(key for r in model.waiting() for key in r.keys)
+    return {
+        "sessions_max": len(model.sessions),
+        "keys_held_max": model.keys_in_use(),
+        "waiters_max": len(model.waiting()),
+        "waiters_per_key_max": max(queues.values(), default=0),
+        "done_max": len(records),
+        "done_bytes_max": sum(records.values()),
+        "in_doubt_max": sum(closure.by != "done" for closure in model.closures),
+        "unclean_max": len(model.crashed),
+        "checkpoints_max": len(model.notes),
+        "checkpoint_bytes_max": sum(len(note.value.encode()) for note in model.notes.values()),
+        "redis_keys_max": sum(r.redis is not None for r in model.held()),
+    }
+
+
+def lock(model: Model, key: str) -> LockView:
+    closure = model.closure(key)
+    view: ClosedView | None = None if closure is None else model.build_closed_key_view(closure)
+    waiters = tuple(
+        WaiterView(
+            r.session,
+            r.owner,
+            r.keys,
+            r.terms.mode,
+            r.wait_until - model.now,
+            r.terms.limit,
+            r.context,
+            model.now - r.since,
+        )
+        for r in model.queue(key)
+    )
+    holders = tuple(model.holder(r) for r in model.holding(key))
+    return LockView(key, holders, waiters, view, model.notes.get(key), model.last.get(key))
+
+
+def explanation(model: Model, key: str) -> Explanation:
+    """Return the state of a key and the holds that block each waiter."""
+    in_the_way = tuple(blockers(model, waiter) for waiter in model.queue(key))
+    return Explanation(lock(model, key), in_the_way)
+
+
+def blockers(model: Model, waiter: ModelRequest) -> tuple[Blocker, ...]:
+    """The holds that must end first, through the queue: a reader behind a writer waits for what the writer waits for."""
+    found = []
+    for key in waiter.keys:
+        queue = model.queue(key)
+        upto = queue[: queue.index(waiter) + 1]
+        alone = any(each.terms.mode == "exclusive" for each in upto)
+        found += [
+            Blocker(key, r.token, r.session, r.owner, r.context)
+            for r in model.holding(key)
+            if alone or r.terms.mode == "exclusive" or r.terms.limit == 1
+        ]
+    return tuple(found)

@@ -1,0 +1,87 @@
+"""Mutants of the rules by which members change (`raft.membership`): each takes one of them away.
+
+Rule: as in `mutants`, which puts them in place: a single decision is changed from outside, for the time of a run.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any, Final
+
+from holdfast_coordinator.raft.membership.configuration import Configuration, VoterSet
+from holdfast_coordinator.raft.membership.reconfiguration import Membership
+from holdfast_coordinator.raft.snapshot import compactor
+from holdfast_jepsen.nemesis.schedule import CHANGES
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from holdfast_coordinator.raft.membership.configuration import Member
+
+
+@dataclass(frozen=True, slots=True)
+class Rule:
+    """`owner.attribute` is `value` instead. `beside`: faults that go with the changes of members."""
+
+    name: str
+    story: str
+    owner: Any
+    attribute: str
+    value: Any
+    beside: tuple[str, ...] = ("kill-leader", "isolate-leader", "hand-over")
+
+    @property
+    def kinds(self) -> tuple[str, ...]:
+        """Half of the faults are changes, or nearly."""
+        return (*CHANGES, *CHANGES, *self.beside)
+
+
+_why_not_now = Membership._find_change_blocker
+_use = Membership._update_voters_and_allowed_peers
+
+
+def _without(reason: str) -> Callable[[Membership], str | None]:
+    def why_not_now(membership: Membership) -> str | None:
+        found = _why_not_now(membership)
+        return None if found == reason else found
+
+    return why_not_now
+
+
+def _votes_at_once(configuration: Configuration, member: Member) -> tuple[Member, ...]:
+    members = [*configuration.members, replace(member, votes=True)]
+    return tuple(sorted(members, key=lambda each: each.name))
+
+
+def _counts_when_committed(membership: Membership) -> None:
+    _use(membership)
+    replica, committed = membership._replica, membership._history[0]
+    replica.voter_set = VoterSet(replica.config.node, committed.voters)
+    voters = {replica.peers[name] for name in replica.voter_set.other_voters}
+    replica.raft.set_voters_and_learners(voters, set(replica.peers.values()) - voters)
+
+
+def _has_caught_up(membership: Membership) -> None:
+    learner = membership._history[-1].learner
+    leads = membership._replica.raft.is_leader
+    if learner is not None and leads and membership._find_change_blocker() is None:
+        membership._append_members_entry(
+            membership._next_configuration().with_promoted_learner(learner.name)
+        )
+
+
+RULES: Final = (
+    Rule("two-changes-at-once", "a leader changes the members while the last change is not committed",
+         Membership, "_find_change_blocker", _without("another membership change is in progress")),
+    Rule("changes-too-soon", "a leader changes the members before an entry of its term is committed",
+         Membership, "_find_change_blocker", _without("the new leader has not committed an entry yet")),
+    Rule("newcomer-votes", "who joins votes from the first entry on", Configuration, "with_learner", _votes_at_once),
+    Rule("promoted-unseen", "who joins gets its vote before it has the log", Membership, "promote_learner_if_ready",
+         _has_caught_up),
+    Rule("counts-when-committed", "majorities are those of the last members that are committed",
+         Membership, "_update_voters_and_allowed_peers", _counts_when_committed),
+    Rule("removes-anybody", "a leader removes whom the others need, and itself",
+         Membership, "_check_removal", lambda membership, name: None, ("kill", "kill-minority")),
+    Rule("members-not-in-snapshots", "a snapshot forgets who belongs",
+         compactor, "build_snapshot_payload", lambda members, state: state, ("kill", "kill-all", "lost-chunks")),
+)  # fmt: skip

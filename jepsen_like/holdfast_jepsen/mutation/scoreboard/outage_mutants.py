@@ -1,0 +1,74 @@
+"""Mutants that revert the defences against outages. The checker of `sim/checker/availability.py` must find each."""
+
+from __future__ import annotations
+
+import contextlib
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final
+from unittest import mock
+
+from holdfast.connection.endpoints import Endpoints
+from holdfast.connection.hedging import HedgePolicy
+from holdfast_coordinator.node.leader_loss import LeaderLoss
+from holdfast_coordinator.raft.core.kernel import Kernel
+from holdfast_coordinator.raft.core.slow_leader import SlowLeaderTransfer
+from holdfast_coordinator.raft.core.timeouts import AdaptiveTimeouts
+from holdfast_coordinator.stalls.detector import StallDetector
+from holdfast_jepsen.nemesis.schedule import MOVE
+from holdfast_jepsen.sim.run import Variant
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+
+@dataclass(frozen=True, slots=True)
+class Reversion:
+    """A defence, the attributes that disable it, and the faults under which it is missed."""
+
+    name: str
+    story: str
+    kinds: tuple[str, ...]
+    patches: tuple[tuple[type, str, Any], ...]
+    size: int = 0
+
+    def variant(self) -> Variant:
+        """Return runs under these faults without the defence."""
+        return Variant(kinds=self.kinds, size=self.size, around=self._applied)
+
+    @contextlib.contextmanager
+    def _applied(self) -> Iterator[None]:
+        with contextlib.ExitStack() as stack:
+            for patch in self.patches:
+                stack.enter_context(mock.patch.object(*patch))
+            yield
+
+
+def _next_in_ring(endpoints: Endpoints, endpoint: str) -> str:
+    ring = endpoints.all
+    return ring[(ring.index(endpoint) + 1) % len(ring)] if endpoint in ring else ring[0]
+
+
+def _configured_quorum_check(timeouts: AdaptiveTimeouts) -> float:
+    return timeouts._replica.config.election_s[1]
+
+
+_NO_HEDGING: Final = (HedgePolicy, "try_hedge", lambda *_: False)
+_RING: Final = (Endpoints, "next_after", _next_in_ring)
+
+REVERSIONS: Final = (
+    Reversion("waits-for-timeouts", "clients and nodes wait for their timeouts when the leader is silent",
+              ("power-leader", "isolate-leader"), (_NO_HEDGING, (LeaderLoss, "is_overdue", lambda *_: False))),
+    Reversion("old-addresses-stall", "a client tries former members in turn, and waits for the timeout of each",
+              (MOVE, "power-leader"), (_RING, _NO_HEDGING)),
+    Reversion("old-addresses-first", "a client tries former members before current ones",
+              (MOVE, "power-leader"), (_RING,), size=5),
+    Reversion("hung-node-accepts", "a node with a hung disk leaves a proxy's requests unanswered",
+              ("nginx", "hung-follower-disk"), ((StallDetector, "record_sample", lambda *_: None),)),
+    Reversion("slow-leader-stays", "a leader with a slow disk keeps leading",
+              ("slow-leader-disk",), ((SlowLeaderTransfer, "should_defer_sync", lambda _: False),)),
+    Reversion("fixed-timeouts", "election timeouts do not back off when all disks are slow",
+              ("slow-disks",), ((Kernel, "_adapt_to_sync", lambda *_: None),
+                                (Kernel, "_on_late_ack", lambda *_: None),
+                                (AdaptiveTimeouts, "election_factor", 1.0),
+                                (AdaptiveTimeouts, "quorum_check_seconds", property(_configured_quorum_check)))),
+)  # fmt: skip

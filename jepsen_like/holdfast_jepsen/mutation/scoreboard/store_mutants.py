@@ -1,0 +1,80 @@
+"""Mutants of the stored records and of the replicated limits."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from holdfast.table import done_records, limit_rules, quotas, snapshot
+from holdfast.table.history import HoldAndSessionEndHistory
+from holdfast.table.record_store import DONE
+from holdfast.table.state import State
+from holdfast.table.stored_records import StoredRecords
+from holdfast_jepsen.mutation.scoreboard.once_mutants import Change
+from holdfast_jepsen.nemesis.schedule import LIMIT_CHANGE
+
+_replace_limits = limit_rules.replace_limits
+_attach_store = StoredRecords.attach_store
+_decode_state = snapshot.decode_state
+
+
+def _drop_excess_done_records(state: Any, limits: Any) -> Any:
+    while state.records.counts[DONE] > limits.done_max:
+        state.records.drop_first(DONE)
+    return _replace_limits(state, limits)
+
+
+def _keep_quota_usage(state: Any) -> Any:
+    count, tally = len(state.limits.quotas), state.tally
+    for usage in (tally.quota_sessions, tally.quota_holds, tally.quota_waiters):
+        usage[:] = [*usage, *[0] * count][:count]
+    yield
+
+
+def _load_with_own_limits(data: bytes, limits: Any) -> Any:
+    state = yield from _decode_state(data, limits)
+    if state.limits.quotas == limits.quotas:
+        state.limits = limits
+    return state
+
+
+def _keep_with_clean_ends(history: Any, key: str, end: Any) -> None:
+    history._record_last_holds(end.token, {key: end})
+
+
+def _attach_without_deletions(records: Any, store: Any) -> None:
+    _attach_store(records, store)
+    records._changes = {key: each for key, each in records._changes.items() if each[1] is not None}
+
+
+def _attach_with_stale_absences(records: Any, store: Any) -> None:
+    absent = set(records._absent)
+    _attach_store(records, store)
+    records._absent = absent
+
+
+KINDS: Final = (LIMIT_CHANGE, "kill", "crash-client")
+SIMULATED: Final = (
+    Change("lowering-drops-done", "lowering done_max deletes the records above it",
+           limit_rules, "replace_limits", _drop_excess_done_records),
+    Change("quota-usage-kept", "changed quotas inherit the usage of the former ones",
+           quotas, "rebuild_usage", _keep_quota_usage),
+    Change("limits-from-file", "a node that loads a snapshot returns to its initial limits",
+           snapshot, "decode_state", _load_with_own_limits),
+    Change("unclean-end-evicted", "clean ends of other keys evict an unclean end",
+           HoldAndSessionEndHistory, "_store_unclean_end", _keep_with_clean_ends),
+)  # fmt: skip
+"""The mutants that simulated runs with changing limits must expose."""
+
+TESTED: Final = (
+    Change("deletion-lost", "a record that was deleted while the next store was written returns with that store",
+           StoredRecords, "attach_store", _attach_without_deletions),
+    Change("record-hidden", "a key that the previous store lacked counts as absent from the next",
+           StoredRecords, "attach_store", _attach_with_stale_absences),
+    Change("expired-still-done", "an expired record closes its key until it is deleted",
+           State, "_find_unexpired_done_record", lambda state, key: state.records.find_done(key)),
+    Change("expired-kept", "an acquire leaves the expired record of its key",
+           done_records, "forget_if_expired", lambda state, key: None),
+)  # fmt: skip
+"""The mutants that need a store or a backlog of expired records, which `TEST` has."""
+
+TEST: Final = "tests/table/test_against_reference.py::test_stores_and_changed_limits_stay_in_step_with_the_model"

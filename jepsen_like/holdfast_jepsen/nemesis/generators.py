@@ -1,0 +1,90 @@
+"""Generators of the special fault schedules: membership changes, limit changes, steered runs and outages."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from holdfast_jepsen.nemesis.schedule import (
+    CHANGES,
+    LIMIT_CHANGE,
+    MOVE,
+    OUTAGES,
+    PROXY_KINDS,
+    STEERED,
+    Fault,
+)
+from holdfast_jepsen.units import MILLISECOND, SECOND
+
+if TYPE_CHECKING:
+    from holdfast_jepsen.rng import Rng
+MEMBERSHIP_GAPS_MS = (300, 1000, 3000)
+"""Between two changes, on average, if the first one takes no longer."""
+LIMIT_GAPS_MS: Final = (500, 1_500, 3_000)
+"""The mean times between two changes."""
+LOWERED_MS_MAX: Final = 1_500
+SCRIPT_INTERVAL: Final = 4 * SECOND
+"""The time between the scripts of a steered seed."""
+ALSO_DRAWN: Final = ("isolate-leader", "isolate", "kill-leader", "pause-leader", "pause", "power")
+"""The ordinary faults that outage runs also draw, with the duration of an outage."""
+DURATION_MS: Final = (3_000, 20_000)
+GAP_MS: Final = (500, 8_000)
+OVERLAP_SHARE: Final = 0.15
+PROXY_SHARE: Final = 0.4
+MOVE_SHARE: Final = 0.2
+MOVE_DURATION: Final = 9 * SECOND
+
+
+def draw_membership_changes(rng: Rng, *, begin: int, end: int, pace: int) -> list[Fault]:
+    """The changes of one run."""
+    gap, at = rng.choice(MEMBERSHIP_GAPS_MS) * MILLISECOND * pace, begin
+    plan: list[Fault] = []
+    while True:
+        at += int(gap * (0.2 + 1.6 * rng.random()))
+        if at >= end:
+            return plan
+        plan.append(Fault(at, rng.choice(CHANGES), 1, rng.bits()))
+
+
+def draw_limit_changes(rng: Rng, *, begin: int, end: int, pace: int) -> list[Fault]:
+    """Draw the changes of one run."""
+    gap, at = rng.choice(LIMIT_GAPS_MS) * MILLISECOND * pace, begin
+    plan: list[Fault] = []
+    while (at := at + int(gap * (0.2 + 1.6 * rng.random()))) < end:
+        duration = 1 + rng.below(LOWERED_MS_MAX * MILLISECOND * pace)
+        plan.append(Fault(at, LIMIT_CHANGE, duration, rng.bits()))
+    return plan
+
+
+def draw_steered(rng: Rng, *, begin: int, end: int, pace: int) -> list[Fault]:
+    """Return the plan of a steered seed: every script in turn, in a random order.
+
+    A connection reset comes first, so that a fault has fired even if every script gives up.
+    """
+    kinds = rng.sample(STEERED, len(STEERED))
+    return [Fault(begin, "reset", 1, rng.bits())] + [
+        Fault(at, kinds[number % len(kinds)], 1, rng.bits())
+        for number, at in enumerate(range(begin + 1, end, SCRIPT_INTERVAL * pace))
+    ]
+
+
+def draw_outages(rng: Rng, *, begin: int, end: int, kinds: tuple[str, ...] = ()) -> list[Fault]:
+    """Draw a plan of outages, mostly one at a time. Without `kinds`, the seed also chooses a proxy or a move."""
+    if not kinds:
+        kinds = (*OUTAGES, *ALSO_DRAWN)
+        if rng.chance(PROXY_SHARE):
+            kinds += (rng.choice(PROXY_KINDS),)
+        elif rng.chance(MOVE_SHARE / (1 - PROXY_SHARE)):
+            kinds += (MOVE,)
+    plan, at = [], begin + rng.below(SECOND)
+    if proxies := [kind for kind in kinds if kind in PROXY_KINDS]:
+        plan.append(Fault(begin, rng.choice(proxies), end - begin, 0))
+    if MOVE in kinds:
+        plan.append(Fault(at, MOVE, MOVE_DURATION, rng.bits()))
+        at += MOVE_DURATION
+    repeated = [kind for kind in kinds if kind not in (*PROXY_KINDS, MOVE)]
+    while repeated and at < end:
+        duration = rng.between(*DURATION_MS) * MILLISECOND
+        plan.append(Fault(at, rng.choice(repeated), duration, rng.bits()))
+        overlaps = rng.chance(OVERLAP_SHARE)
+        at += rng.below(duration) if overlaps else duration + rng.between(*GAP_MS) * MILLISECOND
+    return plan

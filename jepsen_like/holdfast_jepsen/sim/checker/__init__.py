@@ -1,0 +1,1 @@
+"""Liveness checkers, which read the state of the simulated machines while a run proceeds."""

@@ -1,0 +1,246 @@
+"""A simulated cluster whose members change: spare machines, and an operator who adds and removes nodes while faults go on.
+
+Rule: the operator makes one change after another, and asks again until the change is seen to be committed. A node that is added is
+started first; a node that was removed is stopped, or forgotten. The operator asks at any time: the product refuses what is unsafe.
+
+Machines that belong, or are on their way in, are in `Cluster.servers`: faults hit those. The others are spare.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from itertools import combinations
+from typing import TYPE_CHECKING, Any
+
+from holdfast.table.levels import HIGHEST_LEVEL
+from holdfast_coordinator.raft.errors import AdminRefused
+from holdfast_coordinator.raft.membership.configuration import is_majority
+from holdfast_jepsen.rng import Rng
+from holdfast_jepsen.sim.checker.liveness import KEEPS_AFTER, Health
+from holdfast_jepsen.sim.cluster import Cluster
+from holdfast_jepsen.sim.node.message_engine import place_of
+from holdfast_jepsen.sim.node.server import Server
+from holdfast_jepsen.sim.node.stream_engine import WiredEngine
+from holdfast_jepsen.sim.nodes import SKEW
+from holdfast_jepsen.units import MILLISECOND
+
+if TYPE_CHECKING:
+    import asyncio
+    from collections.abc import Callable, Sequence
+
+    from holdfast_coordinator.raft.core.kernel import Kernel
+    from holdfast_jepsen.sim.world import Actor, World
+
+VOTERS_MIN = 2
+"""Three where a disk may be lost (`plan.SPOILING`)."""
+VOTERS_MAX = 7
+ASK_AGAIN = 50 * MILLISECOND
+"""Often, so that leaders are also asked that were elected a moment ago."""
+SPARES = 4
+KEPT_DISKS = 0.5
+"""Part of the nodes that were removed whose disk is still theirs when they are added again."""
+STOPPED = 0.7
+"""Part of the nodes that were removed that an operator stops."""
+
+
+class ChangingCluster(Cluster):
+    """See the module."""
+
+    def __init__(self, world: World, seed: int, **options: Any) -> None:
+        super().__init__(world, seed, **options)
+        self._rng = Rng(seed, "operator")
+        self.voters_min = VOTERS_MIN
+        self._founders = self.names
+        self._is_wired = options["settings"].engine_class is WiredEngine
+        self.health = ChangingHealth(self)
+        self.watch.on_deposed = self.health.on_deposed
+        rates = Rng(seed, "spare rates")
+        self.spares = [
+            self._spare(f"n{number}", options["settings"], Rng(seed, f"n{number}"), rates)
+            for number in range(len(self.names) + 1, len(self.names) + SPARES + 1)
+        ]
+        self.changed_at = -(1 << 62)
+        """When the operator last saw that a change is committed."""
+        self.on_changed: Callable[[], None] = lambda: None
+        """Told of it."""
+        self._change: tuple[Server, bool] | None = None
+        """What the operator is about: whom, and whether it is added."""
+        self._called: tuple[Actor, asyncio.Task[None]] | None = None
+        """The last call: in which process it was made."""
+
+    def _spare(self, name: str, settings: Any, rng: Rng, rates: Rng) -> Server:
+        server = Server(
+            name,
+            (*self._founders, name),
+            world=self.world,
+            network=self.network,
+            watch=self.watch,
+            settings=settings,
+            rng=rng,
+            rate=rates.uniform(1 - SKEW, 1 + SKEW),
+        )
+        server.is_newcomer = True
+        self._connect_to_clients(server)
+        self.watch.add(name)
+        self.watch.servers[name] = server
+        self.gateway.servers[name] = server
+        return server
+
+    @property
+    def is_easily_found(self) -> bool:
+        return 2 * len(self.watch.configurations.voters) > len(self.gateway.servers)
+
+    # The operator.
+
+    @property
+    def is_request_acknowledged(self) -> bool:
+        """Whether no log can hold a change that is not decided."""
+        return self.watch.configurations.is_request_acknowledged(self.watch.highest_committed)
+
+    def may_change(self, *, adds: bool) -> bool:
+        """Whether the operator would begin such a change now: not during another one, and not before all nodes run this version."""
+        leader = self.leader
+        if self._change is not None or leader is None or leader.level < HIGHEST_LEVEL:
+            return False
+        voters = self.watch.configurations.voters
+        return (
+            len(voters) < VOTERS_MAX and bool(self.spares)
+            if adds
+            else len(voters) > self.voters_min
+        )
+
+    def begin(self, server: Server, *, adds: bool) -> None:
+        """Add a spare, or remove a member."""
+        self._change = server, adds
+        if adds:
+            self.spares.remove(server)
+            if not server.lives:
+                self.network.add(server)
+            if server.lives and not self._rng.chance(KEPT_DISKS):
+                server.kill()
+                self.replace_disk(server)
+            self._belong([*self.servers, server])
+            server.start()
+        self.world.note(f"operator {'adds' if adds else 'removes'} {server.name}")
+        self._ask()
+
+    def give_up(self) -> None:
+        """The operator goes home. What is in the log goes on by itself."""
+        self._change = None
+
+    def _ask(self) -> None:
+        """Until it is seen to be so."""
+        if self._change is None:
+            return
+        server, adds = self._change
+        if (server.name in self.watch.configurations.voters) == adds:
+            self._done(server, adds=adds)
+            return
+        leader = self.leader
+        if self._is_wired:
+            self._ask_anybody(server, adds=adds)
+        elif leader is not None and leader.actor is not None:
+            self.world.at(self.world.now, self._ask_leader, leader, actor=leader.actor)
+        self.world.after(ASK_AGAIN * self.world.pace, self._ask)
+
+    def _ask_anybody(self, server: Server, *, adds: bool) -> None:
+        """One call after the other, each at some node. To be removed, a leader gives the leadership away first."""
+        server.handed_over_at = self.world.now
+        asked = self._rng.choice(self.servers)
+        engine: Any = asked.engine
+        if self._called is not None and not (self._called[0].is_dead or self._called[1].done()):
+            return
+        if asked.actor is None or engine is None or engine.failure is not None:
+            return
+        if engine.kernel is not None:
+            call = engine.change(place_of(server.name), adds=adds)
+            self._called = asked.actor, call
+
+    def _ask_leader(self, leader: Server) -> None:
+        if self._change is None or leader.engine is None or leader.engine.kernel is None:
+            return
+        server, adds = self._change
+        kernel = leader.engine.kernel
+        if server is leader and not adds:
+            with contextlib.suppress(AdminRefused):  # it has to refuse: another node leads first
+                leader.survives(
+                    lambda: kernel.change_members(adds=False, member=place_of(server.name))
+                )
+            leader.hand_over()
+            return
+        try:
+            leader.survives(lambda: kernel.change_members(adds=adds, member=place_of(server.name)))
+            self._ask_for_another(leader, kernel)
+        except AdminRefused as refused:
+            self.world.note(f"{leader.name} refuses: {refused}")
+        if leader.engine is not None:
+            leader.engine.request_round()
+
+    @staticmethod
+    def _ask_for_another(leader: Server, kernel: Kernel) -> None:
+        """A second operator wants to remove a node at the same moment, which has to be refused."""
+        configuration = kernel.latest_membership
+        others = sorted(configuration.voters - {leader.name})
+        if others and configuration.index > kernel.commit_index:
+            other = place_of(others[0])
+            leader.survives(lambda: kernel.change_members(adds=False, member=other))
+
+    def _done(self, server: Server, *, adds: bool) -> None:
+        self._change = None
+        self.changed_at = self.world.now
+        self.on_changed()
+        self.world.note(f"{server.name} {'belongs' if adds else 'is removed'}")
+        if adds:
+            server.is_newcomer = False
+            return
+        self.spares.append(server)
+        self._belong([each for each in self.servers if each is not server])
+        if self._rng.chance(STOPPED):
+            server.kill()
+
+    def _belong(self, servers: Sequence[Server]) -> None:
+        self.servers = list(servers)
+        self.names = tuple([server.name for server in servers])
+
+    def may_be_away(self, rng: Rng) -> list[Server]:
+        """Only where no log holds a change that needs one of them."""
+        voters = self.watch.configurations.voters
+        if not self.is_request_acknowledged or len(voters) < 3 or len(voters) != len(self.servers):
+            return []
+        return super().may_be_away(rng)
+
+
+class ChangingHealth(Health):
+    """What a majority is, is said by every log that may still count: the cluster is well only if it has one by each of them."""
+
+    _cluster: ChangingCluster
+
+    def majority(self, period: int) -> list[Server]:
+        cluster = self._cluster
+        since = cluster.world.now - period * self._pace
+        well = [each for each in cluster.servers if each.is_well_since(since)]
+        configurations = cluster.watch.configurations
+        pending = [
+            each.voters
+            for (index, _), each in configurations.entries.items()
+            if index > cluster.watch.highest_committed
+        ]
+        for size in range(len(well), 0, -1):
+            for some in combinations(well, size):
+                names = [each.name for each in some]
+                decides = all(
+                    is_majority(names, voters) for voters in (configurations.voters, *pending)
+                )
+                if decides and all(
+                    cluster.network.is_well_since(*pair, since) for pair in combinations(names, 2)
+                ):
+                    return list(some)
+        return []
+
+    def on_deposed(self, server: Server, led_since: int) -> None:
+        """As ever, where the members do not change."""
+        cluster = self._cluster
+        voters = cluster.watch.configurations.voters
+        is_old = cluster.changed_at <= cluster.world.now - KEEPS_AFTER * self._pace
+        if cluster.is_request_acknowledged and len(voters) == len(cluster.servers) and is_old:
+            super().on_deposed(server, led_since)

@@ -1,0 +1,1 @@
+"""The nemesis of the simulator: injects a fault schedule into a simulated cluster."""

@@ -1,0 +1,93 @@
+"""Changes of the limits and quotas among the faults: an operator lowers some for a while, through any node.
+
+A change counts when it is acknowledged. The runs that have changes are drawn apart from all other faults, which stay the same.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Final
+
+from holdfast.table.limit_rules import build_set_limits
+from holdfast.table.outcomes import Applied
+from holdfast_jepsen.nemesis.schedule import LIMIT_CHANGE, Fault
+from holdfast_jepsen.sim import sizes
+from holdfast_jepsen.units import MILLISECOND
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from holdfast.table import Limits
+    from holdfast_jepsen.rng import Rng
+    from holdfast_jepsen.sim.nemesis.context import Course
+    from holdfast_jepsen.sim.node.server import Server
+
+RETRY_MS: Final = 250
+LOW_VALUES: Final = {
+    "sessions_max": (1, 4),
+    "keys_held_max": (1, 3),
+    "waiters_max": (0, 2),
+    "waiters_per_key_max": (1,),
+    "previous_max": (0, 2),
+    "endings_max": (0, 5),
+    "done_max": (0, 2),
+    "done_bytes_max": (0, 5_000),
+    "in_doubt_max": (0, 1),
+    "unclean_max": (0, 1),
+    "checkpoints_max": (0, 1),
+    "trail_blocks_max": (0, 3),
+}
+"""The values to which each limit is lowered. They are often below the usage."""
+
+
+class LimitChanges:
+    """Lowers the limits of one cluster, and raises them again.
+
+    The raised limits differ from those that the nodes start with, so a node that falls back to its own is noticed.
+    """
+
+    def __init__(self, course: Course) -> None:
+        self._course = course
+        self._lowered_until = 0
+        self._is_watching = False
+
+    @property
+    def actions(self) -> dict[str, Callable[[Fault, Rng], bool | None]]:
+        """The action of each kind of fault."""
+        return {LIMIT_CHANGE: self._lower}
+
+    def _lower(self, fault: Fault, rng: Rng) -> bool | None:
+        server = self._course.any_server(rng)
+        names = rng.sample(tuple(LOW_VALUES), rng.between(1, 5))
+        values: dict[str, Any] = {name: rng.choice(LOW_VALUES[name]) for name in names}
+        quotas = tuple(rng.sample(sizes.QUOTAS, rng.between(0, len(sizes.QUOTAS))))
+        self._lowered_until = self._course.cluster.world.now + fault.duration
+        self._submit(server, replace(server.settings.limits, **values, quotas=quotas), counts=True)
+        if not self._is_watching:
+            self._is_watching = True
+            self._raise_when_due(rng)
+        return None
+
+    def _raise_when_due(self, rng: Rng) -> None:
+        """Keep looking, also after the heal: a change with an unknown outcome may still take effect."""
+        world, leader = self._course.cluster.world, self._course.cluster.leader
+        world.after(RETRY_MS * MILLISECOND * world.pace, self._raise_when_due, rng)
+        if leader is not None and (self._course.is_over or world.now >= self._lowered_until):
+            initial = leader.settings.limits
+            self._submit(leader, replace(initial, done_max=initial.done_max + 1), counts=False)
+
+    def _submit(self, server: Server, limits: Limits, *, counts: bool) -> None:
+        async def submit() -> None:
+            node = server.node
+            if node is None or not node.is_table_readable or node.machine.limits == limits:
+                return
+            outcome = await node.submit(build_set_limits(limits, node.machine.limits_revision))
+            if counts and isinstance(outcome, Applied):
+                self._course.count(LIMIT_CHANGE)
+
+        def begin() -> None:
+            if server.actor is not None:
+                server.actor.create_task(submit())
+
+        if server.actor is not None:
+            server.world.at(server.world.now, begin, actor=server.actor)

@@ -1,0 +1,41 @@
+"""Changes of members among the faults: an operator adds a node or removes one, whatever else goes on.
+
+Rule: a change counts when it is seen to be committed, and not if it is refused or still under way at the end. Which seeds have
+changes is drawn apart from all other faults, so that the others stay the same.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from holdfast_jepsen.nemesis.schedule import Fault
+from holdfast_jepsen.sim.membership import ChangingCluster
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from holdfast_jepsen.rng import Rng
+    from holdfast_jepsen.sim.nemesis.context import Course
+
+
+class Members:
+    """Of a run in which members change; in any other, nothing happens."""
+
+    def __init__(self, course: Course) -> None:
+        self._course = course
+
+    @property
+    def actions(self) -> dict[str, Callable[[Fault, Rng], bool | None]]:
+        """By kind."""
+        return {
+            "add-member": lambda f, r: self._begin(f, r, adds=True),
+            "remove-member": lambda f, r: self._begin(f, r, adds=False),
+        }
+
+    def _begin(self, fault: Fault, rng: Rng, *, adds: bool) -> bool | None:
+        cluster = self._course.cluster
+        if not isinstance(cluster, ChangingCluster) or not cluster.may_change(adds=adds):
+            return False
+        cluster.on_changed = lambda: self._course.count(fault.kind)
+        cluster.begin(rng.choice(cluster.spares if adds else cluster.servers), adds=adds)
+        return None

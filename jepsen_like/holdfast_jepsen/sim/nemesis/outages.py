@@ -1,0 +1,126 @@
+"""Outages: long faults of the kind that operators report, under which `sim/checker/availability.py` checks availability.
+
+A run with one of these faults is an outage run. It has the shipped periods, sizes, engine, HTTP server and client.
+"""
+
+from __future__ import annotations
+
+import functools
+from typing import TYPE_CHECKING, Final
+
+from holdfast_jepsen.nemesis.schedule import MOVE, PROXY_KINDS, Fault
+from holdfast_jepsen.sim.membership import ChangingCluster
+from holdfast_jepsen.units import MILLISECOND, SECOND
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from holdfast_jepsen.rng import Rng
+    from holdfast_jepsen.sim.nemesis.context import Course
+    from holdfast_jepsen.sim.node.server import Server
+
+MOVE_STEP: Final = SECOND
+ONE_SLOW_DISK_MS: Final = (50, 100, 200, 350, 500)
+ALL_SLOW_DISKS_MS: Final = (100, 250, 500, 500)
+"""The duration of one sync."""
+
+
+class Outages:
+    """Injects the outages of one run."""
+
+    def __init__(self, course: Course) -> None:
+        self._course = course
+        self._cluster = course.cluster
+
+    @property
+    def actions(self) -> dict[str, Callable[[Fault, Rng], bool | None]]:
+        """The action of each kind. It returns whether it had an effect, or None if that is counted later."""
+        return {
+            "slow-leader-disk": lambda f, r: self._slow(self._leader(), ONE_SLOW_DISK_MS, f, r),
+            "slow-follower-disk": lambda f, r: self._slow(
+                self._follower(r), ONE_SLOW_DISK_MS, f, r
+            ),
+            "slow-disks": lambda f, r: self._slow(self._cluster.servers, ALL_SLOW_DISKS_MS, f, r),
+            "hung-leader-disk": lambda f, r: self._hang(self._leader(), f),
+            "hung-follower-disk": lambda f, r: self._hang(self._follower(r), f),
+            "power-leader": self._power_off_leader,
+            "cut-leader-clients": self._cut_leader_from_clients,
+            MOVE: self._move,
+            **dict.fromkeys(PROXY_KINDS, self._count_proxy),
+        }
+
+    def _leader(self) -> list[Server]:
+        leader = self._cluster.leader
+        return [] if leader is None else [leader]
+
+    def _follower(self, rng: Rng) -> list[Server]:
+        leader = self._cluster.leader
+        return rng.sample([s for s in self._cluster.servers if s.actor and s is not leader], 1)
+
+    def _slow(
+        self, servers: list[Server], choices_ms: tuple[int, ...], fault: Fault, rng: Rng
+    ) -> bool:
+        delay = rng.choice(choices_ms) * MILLISECOND
+        for server in servers:
+            self._cluster.world.note(f"{server.name} syncs in {delay // MILLISECOND} ms")
+            self._course.hold(fault.duration, ("sync", server.name), server.delay_syncs, delay, 0)
+        return bool(servers)
+
+    def _hang(self, servers: list[Server], fault: Fault) -> bool:
+        for server in servers:
+            server.hang_disk(min(self._cluster.world.now + fault.duration, self._course.ends_at))
+        return bool(servers)
+
+    def _power_off_leader(self, fault: Fault, rng: Rng) -> bool:
+        leaders = self._leader()
+        for server in leaders:
+            server.lose_power(rng)
+            self._course.later(fault, server.start)
+        return bool(leaders)
+
+    def _cut_leader_from_clients(self, fault: Fault, _: Rng) -> bool:
+        """Make the leader's address silent for clients and the proxy. Its peers still reach it."""
+        leaders, unreachable = self._leader(), self._cluster.gateway.unreachable
+
+        def put(name: str, is_cut: bool) -> None:
+            (unreachable.add if is_cut else unreachable.discard)(name)
+
+        for server in leaders:
+            cut = functools.partial(put, server.name)
+            self._course.hold(fault.duration, ("unreachable", server.name), cut, True, False)
+        return bool(leaders)
+
+    def _count_proxy(self, fault: Fault, _: Rng) -> bool:
+        """Count the proxy, which is there for the whole run, if it has passed on a response."""
+        del fault
+        return self._cluster.proxy is not None and self._cluster.proxy.responses > 0
+
+    def _move(self, fault: Fault, rng: Rng) -> None:
+        """Replace the members one by one with spare machines, and switch each old machine off for good."""
+        cluster = self._cluster
+        assert isinstance(cluster, ChangingCluster)
+        steps = [
+            step
+            for new, old in zip(cluster.spares, cluster.servers, strict=False)
+            for step in ((new, True), (old, False))
+        ]
+
+        def begin_step() -> None:
+            server, adds = steps[0]
+            if cluster.may_change(adds=adds):
+                cluster.on_changed = lambda: self._course.after(0, finish_step)
+                cluster.begin(server, adds=adds)
+            else:
+                self._course.after(MOVE_STEP, begin_step)
+
+        def finish_step() -> None:
+            server, was_added = steps.pop(0)
+            if not was_added:
+                server.lose_power(rng)
+                cluster.gateway.unreachable.add(server.name)
+            if steps:
+                self._course.after(MOVE_STEP, begin_step)
+            else:
+                self._course.count(fault.kind)
+
+        begin_step()

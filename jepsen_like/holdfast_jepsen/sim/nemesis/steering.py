@@ -1,0 +1,280 @@
+"""Scripted faults that steer a cluster into Raft's rare situations, which random faults almost never reach.
+
+* `divergent-logs`: a leader is elected while two voters that reach each other have different entries at one index.
+* `figure-8`: an entry that a later leader has copied to a quorum is overwritten (Figure 8 of the Raft paper).
+* `truncated-members`: a membership entry that was in effect on a node is truncated.
+
+A script uses only what a network can do: it delays appends, splits them, and cuts links. It counts as fired only if the situation
+is then seen in the nodes' logs. One script runs at a time, and gives up if the cluster does not take the next step.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from holdfast_coordinator.raft.core.messages import Append
+from holdfast_jepsen.nemesis.schedule import Fault
+from holdfast_jepsen.sim.membership import ChangingCluster
+from holdfast_jepsen.sim.net.messages import links
+from holdfast_jepsen.units import MILLISECOND, SECOND
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Generator, Iterable, Sequence
+
+    from holdfast_coordinator.raft.core.kernel import Kernel
+    from holdfast_jepsen.rng import Rng
+    from holdfast_jepsen.sim.nemesis.context import Course
+    from holdfast_jepsen.sim.node.server import Server
+
+    Script = Generator[Callable[[], Any], Any, None]
+    """Yields a condition to wait for, and is resumed with its first true value."""
+
+POLL_INTERVAL: Final = 5 * MILLISECOND
+STEP_TIMEOUT: Final = 4 * SECOND
+"""Time for a reconnect and several elections."""
+RESTART_SHARE: Final = 0.3
+"""The share of scripts in which the deposed leader restarts, and so reloads its stale entries from disk."""
+
+
+class Steering:
+    """Runs the scripts on a simulated cluster whose network carries messages, not bytes."""
+
+    def __init__(self, course: Course) -> None:
+        self._course = course
+        self._cluster = course.cluster
+        self._network = course.cluster.network
+        self._is_running = False
+        self._cut: set[tuple[str, str]] = set()
+        self._last_deliverable: Callable[[Server], int] = lambda _: 0
+
+    @property
+    def actions(self) -> dict[str, Callable[[Fault, Rng], bool | None]]:
+        """The scripts by kind of fault."""
+        return {
+            "divergent-logs": lambda _, rng: self._start(self._divergent_logs(rng)),
+            "figure-8": lambda _, rng: self._start(self._figure_8(rng)),
+            "truncated-members": lambda _, rng: self._start(self._truncated_members(rng)),
+        }
+
+    # Scripts.
+
+    def _divergent_logs(self, rng: Rng) -> Script:
+        """Hold an election between a long log of an old term and a short one of a newer term, which must win."""
+        old = yield from self._strand_entry()
+        self._isolate(old, rng)
+        self._limit_appends(_first_index_of_term)
+        new = yield lambda: self._leader_after(old)
+        index = _first_index_of_term(new)
+        yield lambda: _commit_index(new) >= index
+        voters = [old, *self._witnesses(rng, old, new)]
+        term = _term(new)
+        self._connect_only(voters)
+        have_diverged = len({_term_at(each, index) for each in voters} - {None}) > 1
+        yield lambda: any(_term(each) > term and _leads(each) for each in voters)
+        if have_diverged:
+            self._course.count("divergent-logs")
+
+    def _figure_8(self, rng: Rng) -> Script:
+        """Let two leaders write different entries at one index, copy the older to a quorum, and elect the newer."""
+        first = yield from self._strand_entry()
+        self._isolate(first, rng)
+        self._limit_appends(lambda leader: _first_index_of_term(leader) - 1)
+        second = yield lambda: self._leader_after(first)
+        index, second_term = _first_index_of_term(second), _term(second)
+        witnesses = self._witnesses(rng, first, second)
+        self._connect_only([first, *witnesses])
+        yield lambda: _leads(first) and _term(first) > second_term
+        old_term = _term_at(first, index)
+        if old_term is None or old_term >= second_term:
+            return
+        yield lambda: all(_match_index(first, each) >= index for each in witnesses)
+        self._limit_appends(None)
+        self._connect_only([second, *witnesses])
+        yield lambda: all(_term_at(each, index) == second_term for each in witnesses)
+        self._course.count("figure-8")
+
+    def _truncated_members(self, rng: Rng) -> Script:
+        """Let a leader change the members in its own log only, depose it, and then make its vote necessary."""
+        cluster = self._cluster
+        if not isinstance(cluster, ChangingCluster):
+            return
+        yield lambda: cluster.may_change(adds=False) and self._settled_leader()
+        old = self._settled_leader()
+        assert old is not None
+        last = _last_index(old)
+        self._limit_appends(lambda _: last)
+        cluster.begin(rng.choice([each for each in cluster.servers if each is not old]), adds=False)
+        try:
+            index = yield lambda: _members_index(old) > last and _members_index(old)
+        finally:
+            cluster.give_up()
+        term = _term(old)
+        self._isolate(old, rng)
+        self._limit_appends(None)
+        new = yield lambda: self._leader_after(old)
+        yield lambda: self._settled_leader() is new
+        self._connect_only(cluster.servers)
+        yield lambda: old.engine and _term(old) > term and _term_at(old, index) != term
+        self._course.count("truncated-members")
+        self._check_voters(old)
+        voters, new_term = [old, *self._witnesses(rng, old, new)], _term(new)
+        self._connect_only(voters)
+        yield lambda: any(_term(each) > new_term and _leads(each) for each in voters)
+
+    def _strand_entry(self) -> Generator[Callable[[], Any], Any, Server]:
+        """Wait until the leader has an entry that no follower gets, and return the leader."""
+        leader: Server = yield self._settled_leader
+        last = _last_index(leader)
+        self._limit_appends(lambda _: last)
+        yield lambda: _last_index(leader) > last
+        return leader
+
+    def _check_voters(self, server: Server) -> None:
+        """Report a violation unless a node counts the voters that its log names."""
+        engine, watch = server.engine, self._cluster.watch
+        if engine is not None and engine.kernel is not None:
+            counted = engine.kernel.latest_membership.voters
+            if counted != (logged := watch.configurations.of_log(engine.journal)):
+                watch.violated(
+                    f"{server.name} counts the voters {sorted(counted)}, but its log names {sorted(logged)}"
+                )
+
+    # The cluster.
+
+    def _settled_leader(self) -> Server | None:
+        """Return the leader if it has committed an entry of its term."""
+        leader = self._cluster.leader
+        is_settled = leader is not None and _commit_index(leader) >= _first_index_of_term(leader)
+        return leader if is_settled else None
+
+    def _leader_after(self, old: Server) -> Server | None:
+        leader = self._cluster.leader
+        return None if leader is old else leader
+
+    def _witnesses(self, rng: Rng, *rivals: Server) -> list[Server]:
+        """Choose the nodes that make a quorum with either rival."""
+        servers = self._cluster.servers
+        others = [each for each in servers if each not in rivals]
+        return rng.sample(others, min(len(servers) // 2, len(others)))
+
+    # The network.
+
+    def _isolate(self, server: Server, rng: Rng) -> None:
+        self._connect_only([each for each in self._cluster.servers if each is not server])
+        if rng.chance(RESTART_SHARE):
+            server.kill()
+            server.start()
+
+    def _connect_only(self, servers: Iterable[Server]) -> None:
+        """Open the links between these nodes, and break all others with the messages in transit."""
+        names = {server.name for server in servers}
+        cut = {link for link in links(self._cluster.names) if not names.issuperset(link)}
+        for link in sorted(cut - self._cut):
+            self._network.block(*link)
+            self._network.reset(*link)
+        for link in sorted(self._cut - cut):
+            self._network.unblock(*link)
+        self._cut = cut
+
+    def _limit_appends(self, last_deliverable: Callable[[Server], int] | None) -> None:
+        """Deliver each leader's entries only up to an index; None lifts the limit."""
+        self._network.rewrite = None if last_deliverable is None else self._trim_appends
+        if last_deliverable is not None:
+            self._last_deliverable = last_deliverable
+
+    def _trim_appends(self, sender: str, messages: Sequence[Any]) -> list[Any]:
+        """Return the messages as if the sender had split its appends at the limit, and the later ones were late."""
+        kept = []
+        for message in messages:
+            if type(message) is not Append:
+                kept.append(message)
+                continue
+            room = (
+                self._last_deliverable(self._cluster.gateway.servers[sender]) - message.prev_index
+            )
+            if room >= 0:
+                kept.append(msgspec.structs.replace(message, entries=message.entries[:room]))
+        return kept
+
+    # Running a script.
+
+    def _start(self, script: Script) -> bool | None:
+        if self._is_running:
+            return False
+        self._is_running = True
+        self._network.votes_late_by = 0  # late votes would stretch each election over seconds
+        self._resume(script, None)
+        return None
+
+    def _resume(self, script: Script, value: object) -> None:
+        try:
+            condition = script.send(value)
+        except StopIteration:
+            self._finish(script)
+            return
+        world = self._cluster.world
+        self._poll(script, condition, world.now + STEP_TIMEOUT * world.pace)
+
+    def _poll(self, script: Script, condition: Callable[[], Any], deadline: int) -> None:
+        world = self._cluster.world
+        if self._course.is_over or world.now >= deadline:
+            self._finish(script)
+        elif value := condition():
+            self._resume(script, value)
+        else:
+            world.after(POLL_INTERVAL * world.pace, self._poll, script, condition, deadline)
+
+    def _finish(self, script: Script) -> None:
+        script.close()
+        self._limit_appends(None)
+        self._connect_only(self._cluster.servers)
+        self._is_running = False
+
+
+def _leads(server: Server) -> bool:
+    return server.engine is not None and server.engine.is_leader
+
+
+def _term(server: Server) -> int:
+    return 0 if server.engine is None else server.engine.term
+
+
+def _kernel(server: Server) -> Kernel | None:
+    return None if server.engine is None else server.engine.kernel
+
+
+def _last_index(server: Server) -> int:
+    return kernel.last_index if (kernel := _kernel(server)) else 0
+
+
+def _commit_index(server: Server) -> int:
+    return kernel.commit_index if (kernel := _kernel(server)) else 0
+
+
+def _match_index(leader: Server, follower: Server) -> int:
+    return kernel.match_index.get(follower.name, 0) if (kernel := _kernel(leader)) else 0
+
+
+def _members_index(server: Server) -> int:
+    return kernel.latest_membership.index if (kernel := _kernel(server)) else 0
+
+
+def _log(server: Server) -> Any:
+    """Return a node's entries as (command, index, term); none if it is down."""
+    return () if server.engine is None else server.engine.journal or ()
+
+
+def _term_at(server: Server, index: int) -> int | None:
+    """Return the term of a node's entry, or None if its log does not have that index."""
+    log = _log(server)
+    return log[index - log[0][1]][2] if log and log[0][1] <= index <= log[-1][1] else None
+
+
+def _first_index_of_term(server: Server) -> int:
+    """Return the index of the first entry that a node's log has, or would have, of its current term."""
+    index, term = _last_index(server), _term(server)
+    while _term_at(server, index) == term:
+        index -= 1
+    return index + 1

@@ -1,0 +1,1 @@
+"""The simulated network: between nodes, and between clients and nodes."""

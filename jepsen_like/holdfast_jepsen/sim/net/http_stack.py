@@ -1,0 +1,164 @@
+"""The shipped client and HTTP server on simulated TCP.
+
+Both sides run unchanged, aiohttp included. Only the calls that open a socket are replaced: `start_connection` in the
+client, and the listener in the server.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import gc
+import random
+import sys
+import warnings
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, Final, cast
+from unittest import mock
+
+import aiohappyeyeballs
+from aiohttp import connector
+
+from holdfast_coordinator.http import Metrics, start_http
+from holdfast_coordinator.http.server import connections, problem_responses
+from holdfast_jepsen.sim.net.addresses import HTTP_PORT, host_of
+from holdfast_jepsen.sim.node.watchdog import Watchdog
+from holdfast_jepsen.sim.world import Actor
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from holdfast_jepsen.sim.net.tcp import Socket, TcpNetwork
+    from holdfast_jepsen.sim.node.server import Server
+
+SESSION_ID_BYTES: Final = 16
+MODULES_WITH_SETS: Final = ("holdfast.connection.", "holdfast_coordinator.http.stream.")
+"""The packages that iterate over sets of their own objects."""
+
+
+class ClientProcess(Actor):
+    """A process whose event loop opens simulated connections."""
+
+    tcp: TcpNetwork
+
+    async def create_connection(
+        self, factory: Callable[[], asyncio.BaseProtocol], *, sock: Socket, **_: Any
+    ) -> tuple[Socket, asyncio.BaseProtocol]:
+        """Attach a new protocol to a connected socket, as asyncio does."""
+        protocol = factory()
+        sock.attach(protocol)
+        return sock, protocol
+
+
+class HttpPort:
+    """The HTTP port of one simulated machine, across the lives of its process."""
+
+    def __init__(self, server: Server, tcp: TcpNetwork) -> None:
+        self._server = server
+        self._tcp = tcp
+        self.watchdog: Watchdog | None = None
+
+    def open(self) -> None:
+        """Start the shipped HTTP server in the process that has just started."""
+        server = self._server
+        assert server.node is not None
+        self._tcp.silent.discard(server.name)
+        starting = start_http(
+            server.node,
+            server.name,
+            HTTP_PORT,
+            metrics=Metrics(now=server.clock_seconds),
+            new_session=lambda: server.new_id(SESSION_ID_BYTES),
+            console=False,
+        )
+        listener = mock.patch.object(connections, "ConnectionListener", self._create_listener)
+        with listener, contextlib.suppress(StopIteration):
+            starting.send(None)
+            raise AssertionError("start_http was suspended; the simulator expects it to finish")
+
+    def close(self, *, silently: bool) -> None:
+        """Close the sockets of the dead process. With `silently`, the machine has lost power."""
+        self._tcp.end_process(self._server.name, silently=silently)
+
+    def _create_listener(
+        self,
+        limiter: connections.ConnectionLimiter,
+        factory: Callable[[], connections.SlotHoldingProtocol],
+        *_: Any,
+    ) -> Any:
+        def accept(socket: Socket) -> None:
+            if not limiter.try_reserve_slot(socket.peer):
+                socket.close()
+                return
+            protocol = factory()
+            protocol.connection_limiter = limiter
+            protocol.release_slot = lambda: limiter.release_slot(socket.peer)
+            socket.attach(protocol)
+
+        async def listen(*_: Any) -> None:
+            listener = self._tcp.listen(cast("Actor", self._server.actor), accept)
+            self.watchdog = Watchdog(self._tcp, listener)
+
+        return SimpleNamespace(open=listen, port=HTTP_PORT)
+
+
+@contextlib.contextmanager
+def simulated_sockets() -> Iterator[None]:
+    """Make aiohttp use simulated sockets and virtual time, and make the order of sets repeatable."""
+    with contextlib.ExitStack() as stack:
+        # Killed processes close nothing. Their objects are collected here, without warnings.
+        stack.enter_context(warnings.catch_warnings(action="ignore", category=ResourceWarning))
+        stack.callback(gc.collect, 0)
+        for owner, name, value in (
+            (aiohappyeyeballs, "start_connection", _start_connection),
+            (connector, "monotonic", _read_loop_clock),
+            (connector, "random", random.Random(0)),
+            (problem_responses, "log_internal_error", _end_run_with_error),
+        ):
+            stack.enter_context(mock.patch.object(owner, name, value))
+        stack.enter_context(_hashing_in_order_of_use())
+        yield
+
+
+async def _start_connection(addr_infos: list[Any], *, loop: ClientProcess, **_: Any) -> Socket:
+    [(*_kind, (address, _port))] = addr_infos
+    return await loop.tcp.connect(loop, host_of(address))
+
+
+def _read_loop_clock() -> float:
+    return asyncio.get_running_loop().time()
+
+
+def _end_run_with_error(error: BaseException | None, **request: str) -> None:
+    """Make the run invalid after an internal error, which a real node only logs."""
+
+    def fail() -> None:
+        raise error or AssertionError(f"internal server error in {request}")
+
+    asyncio.get_running_loop().call_soon(fail)
+
+
+@contextlib.contextmanager
+def _hashing_in_order_of_use() -> Iterator[None]:
+    """Replace the default hash, a memory address, by a serial number."""
+    serials: dict[int, tuple[int, object]] = {}
+
+    def get_serial(instance: object) -> int:
+        return serials.setdefault(id(instance), (len(serials), instance))[0]
+
+    classes: list[Any] = [
+        each
+        for name, module in list(sys.modules.items())
+        if name.startswith(MODULES_WITH_SETS)
+        for each in vars(module).values()
+        if type(each) is type and each.__module__ == name
+    ]
+    classes = [each for each in classes if each.__hash__ is object.__hash__]
+    for each in classes:
+        each.__hash__ = get_serial
+    try:
+        yield
+    finally:
+        for each in classes:
+            del each.__hash__
+        serials.clear()

@@ -1,0 +1,1 @@
+"""One simulated machine: its node process, Raft engine, disk and request adapters."""

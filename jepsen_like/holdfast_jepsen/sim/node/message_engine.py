@@ -1,0 +1,368 @@
+"""The engine of one life of a simulated node: the real kernel and journal, driven by virtual time.
+
+Rule: as the real driver does: what has arrived is with the kernel; tick; entries leave; sync; answers leave;
+wait for a message, a `wake`, or the kernel's next deadline. A sync takes time (`Server.spend`).
+
+It fulfils `raft.ports.EnginePort`, so that the real node runs on it unchanged.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, ClassVar, cast
+
+from holdfast_coordinator.node import compaction
+from holdfast_coordinator.raft.core.kernel import Kernel, KernelConfig
+from holdfast_coordinator.raft.errors import EngineFailure
+from holdfast_coordinator.raft.membership.configuration import Member
+from holdfast_coordinator.raft.membership.peers import PeerRegistry
+from holdfast_coordinator.raft.ports import StorageStatus, TimingStatus
+from holdfast_coordinator.raft.snapshot import compactor
+from holdfast_coordinator.raft.snapshot.compaction import CompactionConfig, Compactor
+from holdfast_coordinator.raft.snapshot.snapshots import SnapshotInfo, SnapshotStore
+from holdfast_coordinator.raft.storage.datadir import DataDirectory
+from holdfast_jepsen.sim.net.addresses import url_of
+from holdfast_jepsen.sim.net.messages import Network
+from holdfast_jepsen.sim.node.observed_journal import WatchedJournal
+from holdfast_jepsen.sim.world import Actor, cancel
+from holdfast_jepsen.units import SECOND
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from holdfast_coordinator.raft.core.messages import Message
+    from holdfast_coordinator.raft.ports import Host
+    from holdfast_coordinator.raft.snapshot.compactor import SnapshotJob
+    from holdfast_jepsen.sim.node.server import Server
+    from holdfast_jepsen.sim.world import Entry
+
+DATA_DIR = Path("/simulated")
+SEGMENT_BYTES = 32 * 1024
+"""Small, so that a run has several segments."""
+RESERVE_BYTES = 4 * 1024
+HOUSEKEEPING_SECONDS = 1.0
+BACKUP_ATTEMPTS = 3
+NEVER = 1 << 62
+TIMER_SLACK = 2_000
+"""Nanoseconds after a deadline; the library compares with "later than"."""
+
+
+def place_of(name: str) -> Member:
+    """Where cluster.yml says that a node is."""
+    return Member(name, (name, 1), url_of(name))
+
+
+class InlineCompactor(Compactor):
+    """The compactor's work is done in this process, at once, some time after it was asked for."""
+
+    def _run_subprocess(self, job: SnapshotJob) -> SnapshotInfo:
+        return compactor.build_snapshot(self._directory.files, job, compaction.LockTableReplayer)
+
+
+class SimEngine:
+    """See the module. One object a life; `server` outlives it."""
+
+    process_class: ClassVar[type[Actor]] = Actor
+    network_class: ClassVar[type[Network]] = Network
+    """Of the event loop that it runs on, and of what connects it."""
+
+    def __init__(self, server: Server, host: Host) -> None:
+        self.server = server
+        self._opened = 0
+        self.kernel: Kernel | None = None
+        self.journal: WatchedJournal | None = None
+        self.store: SnapshotStore | None = None
+        self.failure: EngineFailure | None = None
+        self.book: PeerRegistry | None = None
+        self.epochs: dict[str, int] = {}
+        self._host = host
+        self._compactor: Compactor | None = None
+        self._is_scheduled = False
+        self._timer: Entry | None = None
+        self._due = NEVER
+        """True time of the next round, unless something wakes it before."""
+        self._housekeeping_at = 0.0
+
+    # What the node sees.
+
+    @property
+    def boot_number(self) -> int:
+        return 0 if self.book is None else self.book.boot_id(self._opened)
+
+    @property
+    def is_leader(self) -> bool:
+        return self.kernel is not None and self.failure is None and self.kernel.is_leader
+
+    @property
+    def term(self) -> int:
+        return 0 if self.kernel is None else self.kernel.term
+
+    @property
+    def last_index(self) -> int:
+        return 0 if self.kernel is None else self.kernel.last_index
+
+    @property
+    def commit_index(self) -> int:
+        return 0 if self.kernel is None else self.kernel.commit_index
+
+    @property
+    def applied_index(self) -> int:
+        return 0 if self.kernel is None else self.kernel.applied_index
+
+    @property
+    def leader_commit_index(self) -> int | None:
+        if self.kernel is None or self.failure is not None:
+            return None
+        return self.kernel.leader_commit_index
+
+    @property
+    def match_index(self) -> dict[str, int]:
+        return {} if self.kernel is None else self.kernel.match_index
+
+    @property
+    def members(self) -> tuple[Member, ...]:
+        return () if self.kernel is None else self.kernel.members
+
+    @property
+    def members_index(self) -> int:
+        return 0 if self.kernel is None else self.kernel.latest_membership.index
+
+    @property
+    def connected_peers(self) -> frozenset[str]:
+        return frozenset(self.epochs)
+
+    @property
+    def rejection_counts(self) -> Counter[str]:
+        return Counter() if self.kernel is None else self.kernel.stats.dropped
+
+    @property
+    def storage_status(self) -> StorageStatus:
+        return StorageStatus()
+
+    @property
+    def timing(self) -> TimingStatus:
+        return TimingStatus() if self.kernel is None else self.kernel.timing
+
+    async def start(self) -> None:
+        """Open the disk as a process does that starts. Raises EngineFailure."""
+        server = self.server
+        directory = DataDirectory.open(
+            DATA_DIR,
+            cluster="simulated",
+            node=server.name,
+            disk=server.disk,
+            new_id=server.new_id,
+        )
+        self._opened = directory.boot
+        self.book = PeerRegistry.open(
+            directory.files,
+            node=server.name,
+            directory=directory.id,
+            members=(server.name, *server.peers),
+            bootstrap=not server.is_newcomer,
+        )
+        settings = server.settings
+        self.journal = WatchedJournal(
+            directory,
+            server=server,
+            segment_bytes=SEGMENT_BYTES,
+            reserve_bytes=RESERVE_BYTES,
+            clock=server.clock_seconds,
+        )
+        self.store = SnapshotStore(directory.files, cluster="simulated", life=directory.boot)
+        self.kernel = settings.kernel_class(
+            KernelConfig(
+                node=server.name,
+                peers=server.peers,
+                heartbeat_s=settings.heartbeat_s,
+                election_s=settings.election_s,
+                max_uncommitted_entries=settings.uncommitted_max,
+                places=tuple(map(place_of, (server.name, *server.peers))),
+            ),
+            self.journal,
+            self._host,
+            clock=server.clock_seconds,
+            rng=cast("Any", server.rng),  # the kernel draws `random()` and nothing else
+            snapshots=self.store,
+            book=self.book,
+        )
+        if settings.compact_after:
+            self._compactor = InlineCompactor(
+                CompactionConfig(
+                    (),
+                    compaction.serialize_limits(settings.limits),
+                    after_entries=settings.compact_after,
+                    keep_entries=settings.compact_keep,
+                ),
+                directory=directory,
+                store=self.store,
+                kernel=self.kernel,
+                journal=self.journal,
+                clock=server.clock_seconds,
+                fail=self.fail,
+            )
+        self.request_round()
+
+    async def stop(self) -> None:
+        """Simulated processes are killed; none stops."""
+
+    def request_round(self) -> None:
+        if not self._is_scheduled and self.server.actor is not None:
+            self._is_scheduled = True
+            self.server.world.at(self.server.world.now, self._round, actor=self.server.actor)
+
+    def send_to_peer(self, peer: str, payload: bytes) -> bool:
+        if peer not in self.epochs:
+            return False
+        return self._transmit(peer, "application", payload)
+
+    def hand_over(self) -> None:
+        """If this node leads, another is to lead."""
+        if self.kernel is not None:
+            self.kernel.transfer_leadership()
+
+    def admit(self, name: str, directory: str) -> None:
+        """An operator wants a node to belong with the disk that it has come with."""
+        if self.kernel is not None:
+            self.server.survives(self.kernel.propose_directory_admission, name, directory)
+            self.request_round()
+
+    def begin_snapshot(self) -> None:
+        """Of everything applied so far, and cut the log to it, if this node takes snapshots at all."""
+        actor = self.server.actor
+        if self._compactor is not None and self.failure is None and actor is not None:
+            actor.create_task(self._compactor.take_snapshot_now())
+
+    async def backup(self, wanted: int) -> tuple[int, bytes] | None:
+        """As the real driver: the newest snapshot, taken anew if it has less than entry `wanted`. None: there is none."""
+        store, compactor = self.store, self._compactor
+        if store is None or compactor is None:
+            return None
+        for _ in range(BACKUP_ATTEMPTS):
+            if store.newest is not None and store.newest.index >= wanted:
+                break
+            await compactor.take_snapshot_now()
+        newest = store.newest
+        if newest is None or newest.index < wanted:
+            return None  # entries were applied that are not on the disk yet; the real driver refuses, too
+        return newest.index, store.load(newest.index)[1]
+
+    # What the network tells.
+
+    def on_connected(self, peer: str, epoch: int) -> None:
+        if self.kernel is None or self.failure is not None or epoch < self.epochs.get(peer, 0):
+            return
+        self.epochs[peer] = epoch
+        self._guarded(self.kernel.on_peer_connected, peer)
+        self._guarded(self._host.on_peer_connected, peer)
+        self.request_round()
+
+    def on_disconnected(self, peer: str, epoch: int) -> None:
+        if self.kernel is not None and self.epochs.get(peer) == epoch:
+            del self.epochs[peer]
+            self._guarded(self.kernel.on_peer_disconnected, peer)
+            self.request_round()
+
+    def on_delivery(self, peer: str, epoch: int, kind: str, content: Any) -> None:
+        if self.kernel is None or self.failure is not None or self.epochs.get(peer) != epoch:
+            return
+        if kind == "application":
+            self._guarded(self._host.on_message, peer, content)
+            return
+        needs_tick = False
+        try:
+            for message in content:
+                needs_tick |= self.kernel.receive(peer, message)
+        except (EngineFailure, OSError) as error:
+            self.fail(error)
+            return
+        self.server.watch.after_event(self.server)
+        if needs_tick:
+            self.request_round()
+
+    # Rounds.
+
+    def _guarded(self, call: Any, *args: Any) -> None:
+        try:
+            call(*args)
+        except (EngineFailure, OSError) as error:
+            self.fail(error)
+
+    def _round(self) -> None:
+        self._is_scheduled = False
+        kernel = self.kernel
+        if kernel is None or self.failure is not None:
+            return
+        try:
+            kernel.tick()
+            kernel.sync_and_send(self._deliver)
+        except (EngineFailure, OSError) as error:
+            self.fail(error)
+            return
+        self._end_round(kernel)
+
+    def _end_round(self, kernel: Kernel) -> None:
+        if self.failure is not None:
+            return
+        if kernel.to_disconnect:
+            self._disconnect_the_replaced()
+        server = self.server
+        if (now := server.clock_seconds()) >= self._housekeeping_at:
+            self._keep_house(now)
+        server.watch.after_event(server)
+        self._plan(kernel.next_deadline())
+
+    def _deliver(self, peer: str, messages: Sequence[Message]) -> None:
+        server = self.server
+        if peer in self.epochs:
+            server.pass_point("before send")
+            server.watch.on_send(server, peer, messages)
+            self._transmit(peer, "raft", list(messages))
+            server.pass_point("after send")
+
+    def _transmit(self, peer: str, kind: str, content: Any) -> bool:
+        server = self.server
+        return server.network.send(server.name, peer, kind, content, after=server.late)
+
+    def _disconnect_the_replaced(self) -> None:
+        assert self.kernel is not None
+        for peer in sorted(self.kernel.to_disconnect):
+            self.server.network.reset(self.server.name, peer)
+        self.kernel.to_disconnect.clear()
+
+    def _keep_house(self, now: float) -> None:
+        if self.journal is not None:
+            self._housekeeping_at = now + HOUSEKEEPING_SECONDS * self.server.world.pace
+            self._guarded(self.journal.onOneSecondTimer)
+            if self._compactor is not None:
+                self._compactor.start_if_due()
+
+    def _plan(self, deadline: float | None) -> None:
+        if deadline is None:
+            self._due = NEVER
+            return
+        server, world = self.server, self.server.world
+        delay = int((deadline - server.clock_seconds()) * SECOND / server.rate)
+        self._due = world.now + server.late + max(delay, 0) + TIMER_SLACK
+        timer = self._timer
+        # Nearly every round moves the deadline on: a timer that comes too early sets itself again, and few are cancelled.
+        if timer is not None and timer[0] > self._due:
+            cancel(timer)
+            timer = None
+        if timer is None:
+            self._timer = world.at(self._due, self._on_timer, actor=server.actor)
+
+    def _on_timer(self) -> None:
+        world = self.server.world
+        self._timer = None
+        if world.now >= self._due:
+            self.request_round()
+        elif self._due < NEVER:
+            self._timer = world.at(self._due, self._on_timer, actor=self.server.actor)
+
+    def fail(self, error: Exception) -> None:
+        if self.failure is None:
+            failure = error if isinstance(error, EngineFailure) else EngineFailure(repr(error))
+            self.failure = failure
+            self.server.on_failure(failure)

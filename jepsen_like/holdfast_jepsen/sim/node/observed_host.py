@@ -1,0 +1,110 @@
+"""A node as its engine sees it, with everything that it applies also told to the invariants, and named points.
+
+Rule: it changes nothing. It knows one node; what others applied, the invariants know.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, Any
+
+from holdfast.table import EventRecord, check_invariants
+from holdfast.table.outcomes import Applied, Granted
+from holdfast_coordinator.raft.ports import UNFINISHED, PartlyAppliedMarker
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Generator, Sequence
+
+    from holdfast.table.operations import Origin
+    from holdfast.table.outcomes import Outcome
+    from holdfast_coordinator.node import Node
+    from holdfast_jepsen.sim.checker.raft_invariants import RaftInvariants
+    from holdfast_jepsen.sim.node.interfaces import Machine
+
+STATE_HASH_EVERY = 64
+"""The whole state is hashed at every so manieth index; the entry, the last token, the time and the limits are compared at each.
+What the state must be in itself is checked where it is reached first: on the others it is the same."""
+
+
+class WatchedHost:
+    """See the module."""
+
+    def __init__(self, watch: RaftInvariants, server: Machine, node: Node) -> None:
+        self._watch = watch
+        self._server = server
+        self._node = node
+        self._expected = 0
+        self._payload = b""
+        self._revision = 0
+        self._unfinished = 0
+        """The entry that the node has begun and not finished; 0: none."""
+        node.outcomes_observer = self._look
+        self.next_entry_payload = node.next_entry_payload
+        self.on_message = node.on_message
+        self.on_peer_connected = node.on_peer_connected
+        self.on_leader_change = node.on_leader_change
+
+    def apply(self, index: int, term: int, payload: bytes) -> Collection[str] | PartlyAppliedMarker:
+        if index != self._unfinished:
+            if index <= self._expected:
+                self._watch.violated(f"{self._server.name} applied entry {index} twice")
+            self._expected, self._payload = index, payload
+            self._server.pass_point("before apply")
+        waits = self._node.apply(index, term, payload)
+        self._unfinished = index if waits is UNFINISHED else 0
+        if waits is not UNFINISHED:
+            self._applied(index, payload)
+            self._server.pass_point("after apply")
+        return waits
+
+    def _applied(self, index: int, payload: bytes) -> None:
+        machine = self._node.machine
+        state: tuple[Any, ...] = payload, machine.last_token, machine.cluster_time_ms
+        state = *state, machine.limits_revision, machine.limits
+        if index % STATE_HASH_EVERY == 0:
+            if index not in self._watch.states:
+                check_invariants(machine)
+            state = *state, machine.state_hash()
+        self._watch.on_applied(self._server, index, state)
+
+    def _look(self, outcomes: Sequence[tuple[Origin, Outcome]]) -> None:
+        """All that an entry brought about; of each entry once, at the node that applies it first, who is granted and who waits."""
+        if self._watch.referee is not None:
+            machine = self._node.machine
+            for wrong in self._watch.referee.judge(
+                self._expected, self._payload, outcomes, machine
+            ):
+                self._watch.violated(f"{self._server.name}: {wrong}")
+        after, self._revision = self._revision, self._node.machine.event_log.last_revision
+        if self._expected in self._watch.states:
+            return
+        redis_grants = self._new_redis_grants(outcomes, after)
+        for origin, outcome in outcomes:
+            self._watch.on_wait(origin, outcome, self._server.world.now)
+            if isinstance(outcome, Granted):
+                self._report_redis_grants(redis_grants, outcome.token)
+                self._watch.on_grant(outcome)
+        self._report_redis_grants(redis_grants, math.inf)
+
+    def _new_redis_grants(
+        self, outcomes: Sequence[tuple[Origin, Outcome]], after: int
+    ) -> list[EventRecord] | None:
+        """Return the events of the Redis locks that an entry began, or None if a tiny event log has dropped some."""
+        log = self._node.machine.event_log
+        if not any(isinstance(outcome, Applied) for _, outcome in outcomes):
+            return []
+        if after + 1 < log.first_revision:
+            return None
+        told = {outcome.token for _, outcome in outcomes if isinstance(outcome, Granted)}
+        events = log.read(after, log.last_revision - after)
+        return [each for each in events if each.kind == "granted" and each.token not in told]
+
+    def _report_redis_grants(self, events: list[EventRecord] | None, below_token: float) -> None:
+        if events is None:
+            self._watch.pasts.forget_last_holds()
+        while events and events[0].token < below_token:
+            self._watch.on_redis_grant(events.pop(0))
+
+    def load_snapshot(self, index: int, term: int, payload: bytes) -> Generator[None, None, None]:
+        yield from self._node.load_snapshot(index, term, payload)
+        self._expected, self._revision = index, self._node.machine.event_log.last_revision

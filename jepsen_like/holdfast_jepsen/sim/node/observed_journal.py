@@ -1,0 +1,74 @@
+"""The real journal, with everything that it is told also told to the invariants, and named points. A sync takes time.
+
+Rule: it changes nothing, and it syncs nothing: whoever forgets a sync has to be found.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from holdfast_coordinator.raft.storage.journal import Journal
+
+if TYPE_CHECKING:
+    from holdfast_jepsen.sim.node.server import Server
+
+
+class WatchedJournal(Journal):
+    """See the module."""
+
+    def __init__(self, directory: Any, *, server: Server, **options: Any) -> None:
+        self._watch = server.watch
+        self._server = server
+        disk, path = server.disk, directory.files.path
+        self._named = disk._seen.names[path], disk._safe.names[path]
+        """Its directory, as the process sees it and as it is on the platter."""
+        self._is_trimming = False
+        """What it has dropped in front is still on the disk: a trim is over with the next sync."""
+        super().__init__(directory, **options)
+        self._compare(0)
+
+    def add(self, command: bytes, idx: int, term: int) -> None:
+        self._server.pass_point("before append")
+        super().add(command, idx, term)
+        previous = self[-2][2] if len(self) > 1 else None
+        self._watch.on_append(self._server.name, idx, term, command, previous)
+        self._server.pass_point("after append")
+
+    def setRaftCommitIndex(self, raftCommitIndex: int) -> None:
+        if raftCommitIndex != self._commit_index:
+            self._watch.on_commit_index(self._server.name, self)
+        super().setRaftCommitIndex(raftCommitIndex)
+
+    def deleteEntriesFrom(self, entryFrom: int) -> None:
+        for _, index, term in self[entryFrom:]:
+            self._watch.on_cut(self._server.name, index, term)
+        super().deleteEntriesFrom(entryFrom)
+
+    def deleteEntriesTo(self, entryTo: int) -> None:
+        self._server.pass_point("before journal trim")
+        super().deleteEntriesTo(entryTo)
+        self._is_trimming = True
+
+    def _write_pending_changes(self) -> None:
+        self._server.pass_point("before sync")
+        before, begin = self._file, self._offset
+        super()._write_pending_changes()
+        self._server.spend(self._server.settings.sync_ns * self._server.sync_slowdown)
+        self._compare(begin if self._file is before else 0)
+        self._server.pass_point("after sync")
+        if self._is_trimming:
+            self._is_trimming = False
+            self._server.pass_point("after journal trim")
+
+    def _compare(self, begin: int) -> None:
+        """What was written from here on, the vote, and the names of both files are on the disk, and not in its cache alone."""
+        seen, safe = self._server.disk._seen.bytes, self._server.disk._safe.bytes
+        names, safe_names = self._named
+        for file, first, last in (
+            (self._current_segment_file, begin, self._offset),
+            (self._opened_vote_file._file, 0, None),
+        ):
+            inode = names[file.name]
+            written, kept = seen[inode][first:last], safe.get(inode, b"")[first:last]
+            if written != kept or safe_names.get(file.name) != inode:
+                self._watch.not_synced(self._server.name, file.name)

@@ -1,0 +1,269 @@
+"""The product's own driver (`raft.engine`) in one life of a simulated node, with its transport, on simulated streams.
+
+Rule: it runs unchanged. Three things come from outside: the disk, the journal and the process that makes snapshots are those that
+every simulated node has. What leaves and what has happened is told to the invariants.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from functools import partial
+from typing import TYPE_CHECKING, Any, ClassVar, Final, cast
+from unittest import mock
+
+from holdfast_coordinator.node import compaction
+from holdfast_coordinator.raft import Engine, resources
+from holdfast_coordinator.raft.core.messages import Append
+from holdfast_coordinator.raft.engine_config import EngineConfig
+from holdfast_coordinator.raft.errors import AdminRefused, EngineFailure
+from holdfast_coordinator.raft.snapshot.compaction import CompactionConfig
+from holdfast_coordinator.raft.storage.datadir import DataDirectory
+from holdfast_jepsen.rng import Rng
+from holdfast_jepsen.sim.net.addresses import url_of
+from holdfast_jepsen.sim.net.streams import Half, Process, StreamNetwork
+from holdfast_jepsen.sim.node.message_engine import (
+    DATA_DIR,
+    RESERVE_BYTES,
+    SEGMENT_BYTES,
+    InlineCompactor,
+)
+from holdfast_jepsen.sim.node.observed_journal import WatchedJournal
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Iterator, Sequence
+
+    from holdfast_coordinator.raft.core.messages import Message
+    from holdfast_coordinator.raft.membership.configuration import Member
+    from holdfast_coordinator.raft.ports import Host
+    from holdfast_jepsen.sim.net.messages import Network
+    from holdfast_jepsen.sim.node.server import Server
+    from holdfast_jepsen.sim.world import Actor
+
+SECRET: Final = b"of the simulated cluster"
+
+
+class WiredEngine(Engine):
+    """See the module. To the rest of the simulator it is a `SimEngine`."""
+
+    process_class: ClassVar[type[Actor]] = Process
+    network_class: ClassVar[type[Network]] = StreamNetwork
+
+    def __init__(self, server: Server, host: Host) -> None:
+        settings, names = server.settings, (server.name, *server.peers)
+        compacts = CompactionConfig(
+            (),
+            compaction.serialize_limits(settings.limits),
+            after_entries=settings.compact_after,
+            keep_entries=settings.compact_keep,
+        )
+        self._draws = Rng(server.rng.bits(), "transport")
+        super().__init__(
+            EngineConfig(
+                node=server.name,
+                cluster="simulated",
+                secret=SECRET,
+                members={name: (name, 1) for name in names},
+                http={name: url_of(name) for name in names},
+                data_dir=DATA_DIR,
+                heartbeat_ms=round(settings.heartbeat_s * 1000),
+                election_ms=(
+                    round(settings.election_s[0] * 1000),
+                    round(settings.election_s[1] * 1000),
+                ),
+                bootstrap=not server.is_newcomer,
+                max_uncommitted_entries=settings.uncommitted_max,
+                compaction=compacts if settings.compact_after else None,
+            ),
+            host,
+            clock=server.clock_seconds,
+            rng=cast("Any", self._draws),
+            new_nonce=self._nonce,
+        )
+        self.server = server
+        self.failure: EngineFailure | None = None
+        owner, scheduler = cast("Any", self._resources), cast("Any", self._scheduler)
+        self._close_resources, owner.close = owner.close, self._close
+        self._run_round, scheduler._run_round = scheduler._run_round, self._round
+
+    def _nonce(self, size: int) -> bytes:
+        return b"".join(self._draws.bits().to_bytes(8, "little") for _ in range(size // 8 + 1))[
+            :size
+        ]
+
+    # As the simulator names what it looks at.
+
+    @property
+    def kernel(self) -> Any:
+        return self._resources.kernel
+
+    @property
+    def journal(self) -> Any:
+        return self._resources.journal
+
+    @property
+    def store(self) -> Any:
+        return self._resources.snapshots
+
+    @property
+    def book(self) -> Any:
+        return self._resources.book
+
+    # Its life.
+
+    async def start(self) -> None:
+        """See `Engine`. It comes to its end without a pause."""
+        process = cast("Process", self.server.actor)
+        process.streams = cast("StreamNetwork", self.server.network)
+        with self._parts_from_outside():
+            await super().start()
+        network = cast("Any", self._resources.network)
+        network.receiver = _Ears(network.receiver, self.server)
+        self._send_messages = network.send_messages
+        network.send_messages = self._leaves
+
+    @contextlib.contextmanager
+    def _parts_from_outside(self) -> Iterator[None]:
+        server = self.server
+
+        class Directories:
+            open = partial(DataDirectory.open, disk=server.disk, new_id=server.new_id)
+
+        journal = partial(
+            WatchedJournal,
+            server=server,
+            segment_bytes=SEGMENT_BYTES,
+            reserve_bytes=RESERVE_BYTES,
+            clock=server.clock_seconds,
+        )
+        with mock.patch.multiple(
+            resources,
+            DataDirectory=Directories,
+            Journal=journal,
+            Compactor=InlineCompactor,
+            Kernel=server.settings.kernel_class,
+        ):
+            yield
+
+    async def _close(self) -> None:
+        """A process that has died closes nothing."""
+        if self.server.actor is not None and not self.server.actor.has_crashed:
+            await self._close_resources()
+
+    def _fail(self, error: Exception) -> None:
+        super()._fail(error)
+        if self.failure is None:
+            self.failure = cast("EngineFailure", self.failed.exception())
+            self.server.on_failure(self.failure)
+
+    fail = _fail
+
+    def _round(self) -> None:
+        self._run_round()
+        if self.failure is None:
+            self.server.watch.after_event(cast("Any", self.server))
+
+    def _leaves(self, peer: str, messages: Sequence[Message]) -> None:
+        server = self.server
+        if peer in self.connected_peers:
+            server.pass_point("before send")
+            server.watch.on_send(server, peer, messages)
+            self._sends_news(peer, messages)
+            if (half := self.half_to(peer)) is not None:
+                half.said.extend(messages)
+            self._send_messages(peer, messages)
+            server.pass_point("after send")
+
+    def begin_snapshot(self) -> None:
+        """See `SimEngine`."""
+        self._ask(self.take_snapshot)
+
+    def half_to(self, peer: str) -> Half | None:
+        """This end of the stream that connects it with a peer."""
+        network = cast("Any", self._resources.network)
+        connection = None if network is None else network._connections.get(peer)
+        return None if connection is None else connection._transport
+
+    def _sends_news(self, peer: str, messages: Sequence[Message]) -> None:
+        """A leader sends no entry again to a peer that has acknowledged it."""
+        for message in messages:
+            if type(message) is not Append or not message.entries or not self.is_leader:
+                continue
+            last, known = message.prev_index + len(message.entries), self.match_index.get(peer, 0)
+            if last <= known:
+                self.server.watch.violated(
+                    f"{self.node} sends entry {last} to {peer}, which has acknowledged {known}"
+                )
+
+    # What an operator asks.
+
+    def hand_over(self) -> None:
+        """The leadership is to be given away."""
+        self._ask(self.step_down)
+
+    def admit(self, name: str, directory: str) -> None:
+        """See `SimEngine`."""
+        del directory  # it knows which one that is
+        self._ask(partial(self.replace_node, name))
+
+    def change(self, member: Member, *, adds: bool) -> asyncio.Task[None]:
+        """It is to belong, or no more. Whoever asks is told the truth."""
+        server, node = self.server, self.server.node
+        assert node is not None
+
+        async def asking() -> None:
+            if adds:
+                await node.add_member(member.name, member.raft, member.http)
+            else:
+                await node.remove_member(member.name)
+            if (member.name in [each.name for each in self.members]) != adds:
+                what = "belongs" if adds else "is removed"
+                server.watch.violated(
+                    f"{server.name} says that {member.name} {what}, and it is not so"
+                )
+
+        return self._ask(asking)
+
+    def _ask(self, call: Callable[[], Awaitable[object]]) -> asyncio.Task[None]:
+        async def asking() -> None:
+            with contextlib.suppress(AdminRefused):
+                await call()
+
+        assert self.server.actor is not None
+        return self.server.actor.create_task(asking())
+
+    async def backup(self, wanted: int) -> tuple[int, bytes] | None:
+        """See `SimEngine`."""
+        del wanted  # it knows what that is
+        try:
+            _, reader = await self.open_backup()
+        except AdminRefused:
+            return None
+        with contextlib.closing(reader):
+            payload = reader.read(0, reader.info.length)
+        return reader.info.index, payload
+
+
+class _Ears:
+    """What the network tells the driver; after each messages the invariants look."""
+
+    def __init__(self, ears: Any, server: Server) -> None:
+        self._ears = ears
+        self._server = server
+        self.on_connected = ears.on_connected
+        self.on_disconnected = ears.on_disconnected
+        self.on_payloads = ears.on_payloads
+        self.on_send_buffer_full = ears.on_send_buffer_full
+        self.on_send_buffer_drained = ears.on_send_buffer_drained
+
+    def on_messages(self, peer: str, messages: Sequence[Message]) -> None:
+        """What was said on the other end arrives, all of it, in order."""
+        half = cast("WiredEngine", self._server.engine).half_to(peer)
+        if half is not None:
+            said = half.other.said
+            if list(messages) != [said.popleft() for _ in messages if said]:
+                self._server.watch.violated(
+                    f"{self._server.name} hears {messages} from {peer}, which has said something else"
+                )
+        self._ears.on_messages(peer, messages)
+        self._server.watch.after_event(self._server)

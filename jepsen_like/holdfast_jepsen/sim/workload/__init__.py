@@ -1,0 +1,1 @@
+"""Workloads that need access to the simulated nodes, and so cannot run live."""

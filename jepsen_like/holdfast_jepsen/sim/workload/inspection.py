@@ -1,0 +1,172 @@
+"""People who look at any node: what is locked, what is stuck and why, and how the cluster does; and a program with bad requests.
+
+Rule: it changes nothing. A page of a listing may be found over some time, as in a busy node; it shows the moment of its last step.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import TYPE_CHECKING, Any, Final
+
+from holdfast import wire
+from holdfast.table.operations import Acquire, Terms
+from holdfast.table.outcomes import Refused
+from holdfast.table.scanning import IN_USE, KeyPageScan
+from holdfast.wire import Code
+from holdfast_jepsen.checker import views
+from holdfast_jepsen.sim.checker.liveness import KEEPS_AFTER, SERVES_WITHIN
+from holdfast_jepsen.units import MILLISECOND
+
+if TYPE_CHECKING:
+    from holdfast_coordinator.node import Node
+    from holdfast_jepsen.rng import Rng
+    from holdfast_jepsen.sim.cluster import Cluster
+    from holdfast_jepsen.sim.node.server import Server
+
+PAUSE_MS: Final = (400, 3_000)
+PAGE_PAUSE_MS: Final = (1, 100)
+LONG: Final = "\N{SNOWMAN}"
+"""Three bytes."""
+NEVER_ACCEPTED: Final[tuple[dict[str, Any], ...]] = (
+    {"owner": LONG * (wire.OWNER_BYTES_MAX // 3 + 1)},
+    {"context": LONG * (wire.CONTEXT_BYTES_MAX // 3 + 1)},
+    {"owner": "two\nlines"},
+    {"keys": ()},
+    {"keys": ("k0", "k0")},
+    {"keys": ("",)},
+    {"ttl_ms": 0},
+    {"wait_ms": -1},
+    {"request_id": -1},
+    {"terms": Terms(limit=1)},
+    {"terms": Terms(mode="shared", limit=0)},
+    {"terms": Terms(mode="shared", on_unclean="refuse")},
+    {"terms": Terms(on_unclean="delay")},
+    {"terms": Terms(delay_ms=1)},
+)
+"""Fields of an acquire that docs/guide/http.md forbids."""
+
+
+class People:
+    """Of one cluster."""
+
+    def __init__(self, cluster: Cluster, rng: Rng) -> None:
+        self._cluster = cluster
+        self._rng = rng
+        self._committed: deque[tuple[int, int]] = deque()
+        """While all are well: when they were looked at, and what was committed then."""
+
+    def start(self) -> None:
+        """Look from now on."""
+        self._after(PAUSE_MS, self._look)
+
+    def _after(self, pause_ms: tuple[int, int], action: Any, *args: Any) -> None:
+        pause = self._rng.between(*pause_ms) * MILLISECOND * self._cluster.world.pace
+        self._cluster.world.after(pause, action, *args)
+
+    def _look(self) -> None:
+        self.start()
+        self._compare_reports()
+        server, rng = self._rng.choice(self._cluster.servers), self._rng
+        node = server.node
+        if server.actor is None or node is None or not node.is_table_readable:
+            return
+        state, violated = node.machine.state, self._cluster.watch.violated
+        for wrong in (
+            *views.wrong_top(state, rng.choice((1, 3, 100)), rng.choice((1, 2, 1_000))),
+            *views.wrong_explanation(state, rng.choice(self._cluster.mix.keys)),
+        ):
+            violated(f"{server.name}: {wrong}")
+        self._begin_page(node, None)
+        self._ask_badly(server)
+
+    # A listing.
+
+    def _begin_page(self, node: Node, after: str | None) -> None:
+        scan = KeyPageScan(IN_USE, ("",), after, self._rng.choice((1, 2, 100)))
+        if scan.step(node.machine.state):
+            self._end_page(node, scan, after)
+        else:
+            self._after(PAGE_PAUSE_MS, self._go_on, node, scan, after)
+
+    def _go_on(self, node: Node, scan: KeyPageScan, after: str | None) -> None:
+        if (
+            not any(each.node is node for each in self._cluster.servers)
+            or not node.is_table_readable
+        ):
+            return  # it has died, or is busy
+        while not scan.step(node.machine.state):
+            pass
+        self._end_page(node, scan, after)
+
+    def _end_page(self, node: Node, scan: KeyPageScan, after: str | None) -> None:
+        wrong = views.wrong_page(node.machine.state, scan, after)
+        if wrong is not None:
+            self._cluster.watch.violated(f"{node.name}: {wrong}")
+        elif scan.following is not None:
+            self._begin_page(node, scan.following)
+
+    # How the cluster does.
+
+    def _compare_reports(self) -> None:
+        """When all have been well for a while, each of them says so, and of the same leader; and none is behind."""
+        servers, watch, now = self._cluster.servers, self._cluster.watch, self._cluster.world.now
+        if len(self._cluster.health.majority(KEEPS_AFTER)) < len(servers):
+            self._committed.clear()
+            return
+        self._committed.append((now, watch.highest_committed))
+        before = now - SERVES_WITHIN * self._cluster.world.pace
+        while len(self._committed) > 1 and self._committed[1][0] <= before:
+            self._committed.popleft()
+        since, committed = self._committed[0]
+        for each in servers:
+            if since > before or each.node is None or each.engine is None:
+                break
+            if each.engine.applied_index < committed or not each.node.is_ready:
+                watch.violated(
+                    f"{each.name} has applied entry {each.engine.applied_index}, and {committed} was committed long ago"
+                )
+        told = [each.node.status() for each in servers if each.node is not None]
+        if len({(each.leader, each.term) for each in told}) > 1 or told[0].leader is None:
+            return  # a hand-over is under way
+        for status in told:
+            states = {each.name: each.state for each in status.nodes}
+            expected = {
+                each.name: "leader" if each.name == status.leader else "follower"
+                for each in servers
+            }
+            if states != expected:
+                self._cluster.watch.violated(
+                    f"{status.node} says that nodes are {states}, and all are well"
+                )
+            if status.leader_changes == 0:
+                watch.violated(f"{status.node} knows a leader, and has counted none")
+            if status.rejected.get("application"):
+                self._cluster.watch.violated(f"{status.node} could not read what a node forwarded")
+
+    # Bad requests.
+
+    def _ask_badly(self, server: Server) -> None:
+        fields: dict[str, Any] = {
+            "keys": (self._rng.choice(self._cluster.mix.keys),),
+            "session": f"bad-{self._rng.bits():016x}",
+            "ttl_ms": 1_000,
+            **self._rng.choice(NEVER_ACCEPTED),
+        }
+
+        async def ask() -> None:
+            assert server.node is not None
+            outcome = await server.node.submit(Acquire(**fields))
+            if isinstance(outcome, Refused) and outcome.code in (
+                Code.BAD_REQUEST,
+                Code.OVERLOADED,
+                Code.NO_LEADER,
+            ):
+                return
+            if type(outcome).__name__ != "Unknown":
+                self._cluster.watch.violated(f"{fields} was answered with {outcome}")
+
+        def begin() -> None:
+            if server.actor is not None and server.node is not None:
+                server.actor.create_task(ask())
+
+        self._cluster.world.at(self._cluster.world.now, begin, actor=server.actor)

@@ -1,0 +1,142 @@
+"""An operator of the locks: opens what an unclean end has closed, and ends holds by force.
+
+Rule: what is asked goes the way of every operation, through any node. What a forced end means for others stands in the history: the
+hold is over from then on, whatever its client still trusts in.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from holdfast.table.operations import ForceRelease, Resolve, ResolveDone
+from holdfast.table.outcomes import ForceReleased, Refused
+from holdfast.table.redis_keys import SESSION_PREFIX
+from holdfast.wire import RETAIN_MS_MAX, Code
+from holdfast_jepsen.checker.views import all_holds
+from holdfast_jepsen.history import Operation, Seen, payments
+from holdfast_jepsen.sim.cluster import session_ref
+from holdfast_jepsen.sim.workload.random_operations import PREFIX
+from holdfast_jepsen.units import MILLISECOND
+from holdfast_jepsen.workload import redis_transactions
+from holdfast_jepsen.workload.once import orders
+
+if TYPE_CHECKING:
+    from holdfast.table.records import Closure, Hold
+    from holdfast_jepsen.history import History
+    from holdfast_jepsen.rng import Rng
+    from holdfast_jepsen.sim.cluster import Cluster
+    from holdfast_jepsen.sim.node.server import Server
+
+NAME: Final = "operator"
+PAUSE_MS: Final = (100, 900)
+RECONCILED: Final = 0.5
+"""Share of the orders in doubt that the operator resolves. The others stay listed."""
+
+
+class Operator:
+    """Of one cluster. `forces`: part of the looks at which it ends a hold."""
+
+    def __init__(self, cluster: Cluster, rng: Rng, *, forces: float) -> None:
+        self._cluster = cluster
+        self._rng = rng
+        self._forces = forces
+        self._forced: set[int] = set()
+        self._reviewed: set[int] = set()
+
+    def start(self) -> None:
+        """Look after the locks from now on."""
+        pause = self._rng.between(*PAUSE_MS) * MILLISECOND * self._cluster.world.pace
+        self._cluster.world.after(pause, self._look)
+
+    def _look(self) -> None:
+        self.start()
+        server = self._rng.choice(self._cluster.servers)
+        if server.actor is None or server.node is None or not server.node.is_table_readable:
+            return
+        state = server.node.machine.state
+        closed = [
+            each
+            for each in state.closures.values()
+            if each.by == "in_doubt" and each.token not in self._reviewed
+        ]
+        if closed:
+            closure = self._rng.choice(closed)
+            if closure.key.startswith(payments.PREFIX):
+                self._reconcile(server, closure)
+            else:
+                self._ask(server, Resolve(closure.key, closure.token, "looked into", NAME), None)
+        elif self._rng.chance(self._forces):
+            # Readers end together, and it would not be told who was among them.
+            holds = [
+                each
+                for each in all_holds(state)
+                if each.token not in self._forced
+                and not each.keys[0].startswith((PREFIX, redis_transactions.PREFIX))
+                and (each.terms.mode == "exclusive" or each.terms.limit is not None)
+            ]
+            if holds:
+                self._force(server, self._rng.choice(holds))
+
+    def _reconcile(self, server: Server, closure: Closure) -> None:
+        """Resolve an order by the provider's books: mark it done if the money moved, and reopen it otherwise."""
+        self._reviewed.add(closure.token)
+        payments = self._cluster.payments
+        assert payments is not None
+        order = payments.backend.queue.orders.get(closure.key)  # None in a restored cluster
+        if order is None or not payments.accepts_resolutions or not self._rng.chance(RECONCILED):
+            return
+        about = closure.key, closure.token, "asked the provider", NAME
+        if reference := payments.backend.reconcile(order, closure.token):
+            result = msgspec.json.encode(orders.Receipt(reference)).decode()
+            self._ask(server, ResolveDone(*about, result, RETAIN_MS_MAX), None)
+        else:
+            self._ask(server, Resolve(*about), None)
+
+    def _force(self, server: Server, hold: Hold) -> None:
+        self._forced.add(hold.token)
+        now = self._cluster.world.now
+        is_redis = hold.session.startswith(SESSION_PREFIX)
+        session = session_ref(f"{SESSION_PREFIX}{hold.context}" if is_redis else hold.session)
+        is_shared = hold.terms.mode == "shared"
+        seen = Seen(hold.token, session, is_shared, hold.terms.limit or 0)
+        asked = Operation(NAME, "force", hold.keys, session, now, token=hold.token, holders=(seen,))
+        self._cluster.history.operations.append(asked)
+        self._ask(server, ForceRelease(hold.keys[0], hold.token, "it hangs", NAME), asked)
+
+    def _ask(
+        self, server: Server, operation: ForceRelease | Resolve, asked: Operation | None
+    ) -> None:
+        def begin() -> None:
+            if server.actor is not None and server.node is not None:
+                server.actor.create_task(self._asking(server, operation, asked))
+
+        self._cluster.world.at(self._cluster.world.now, begin, actor=server.actor)
+
+    async def _asking(
+        self, server: Server, operation: ForceRelease | Resolve, asked: Operation | None
+    ) -> None:
+        assert server.node is not None
+        outcome: Any = await server.node.submit(operation)
+        if asked is None:
+            return
+        asked.returned = self._cluster.world.now + server.late
+        if isinstance(outcome, ForceReleased):
+            asked.result = "ok"
+        elif isinstance(outcome, Refused):
+            asked.result = "not_held" if outcome.code == Code.NOT_HELD else "refused"
+        else:
+            asked.result, asked.returned = "unknown", None
+
+
+def told_by_fences(history: History) -> None:
+    """Whoever is forced out learns of it with its next renewal. Until then the fence protects the resource, and not its belief. A
+    grant that its caller gets only afterwards is no belief at all."""
+    forced = {each.token: each.called for each in history.operations if each.kind == "force"}
+    for belief in history.beliefs:
+        if belief.token in forced:
+            belief.ended = min(belief.ended, max(forced[belief.token], belief.begun))
+    history.beliefs = [
+        each for each in history.beliefs if each.token not in forced or each.ended > each.begun
+    ]

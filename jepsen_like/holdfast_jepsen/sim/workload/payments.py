@@ -1,0 +1,117 @@
+"""Runs the `once` workload in the simulator: worker processes, the final deliveries and the audit."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final
+
+from holdfast_jepsen.checker.payments import Audit
+from holdfast_jepsen.units import MILLISECOND, SECOND
+from holdfast_jepsen.workload.once.backend import Backend
+from holdfast_jepsen.workload.once.worker import Worker
+
+if TYPE_CHECKING:
+    from holdfast_jepsen.sim.client import SimClient
+    from holdfast_jepsen.sim.cluster import Cluster
+    from holdfast_jepsen.workload.once.backend import Request
+
+FAULT_RATE: Final = 0.04
+"""At each step. About one attempt in four is hit."""
+GRACE: Final = 2 * SECOND
+"""Between SIGTERM and SIGKILL."""
+FINISH_WITHIN: Final = 12 * SECOND
+"""For one final delivery: longer than any lease of a dead worker."""
+POLL: Final = 100 * MILLISECOND
+
+
+class SimPayments:
+    """The payment workload of one simulated cluster."""
+
+    def __init__(self, cluster: Cluster, seed: int) -> None:
+        self.backend = Backend(cluster.mix, seed, lambda: cluster.world.now)
+        self.audit = Audit()
+        self.accepts_resolutions = True
+        """Whether the operator may still resolve orders."""
+        self._cluster = cluster
+
+    def schedule_faults(self, begin: int, end: int) -> None:
+        """Inject worker faults, and let the operator resolve orders, until `end`."""
+        world = self._cluster.world
+        world.at(begin, setattr, self.backend, "fault_rate", FAULT_RATE)
+        world.at(end, setattr, self.backend, "fault_rate", 0.0)
+        world.at(end, setattr, self, "accepts_resolutions", False)
+
+    async def work(self, client: SimClient) -> None:
+        """Run a worker, and replace its process when it exits after SIGTERM."""
+        process = SimProcess(self._cluster, client, self.backend)
+        try:
+            await Worker(client, process).run()
+        except asyncio.CancelledError:
+            process.kill()
+            raise
+
+    def finish(self, client: SimClient) -> None:
+        """Deliver every order once more through `client`, and audit the books."""
+        cluster, world = self._cluster, self._cluster.world
+        orders = self.backend.stop_orders()
+        worker = Worker(client, SimProcess(cluster, client, self.backend))
+        client.start(lambda _: worker.finish(orders))
+        remaining, progressed_at = len(orders), world.now
+        while world.now < progressed_at + FINISH_WITHIN * world.pace:
+            world.run(world.now + POLL * world.pace)
+            if len(orders) < remaining:
+                remaining, progressed_at = len(orders), world.now
+            elif not orders and (closed := self._closed_keys()) is not None:
+                self.audit = self.backend.audit(closed)
+                return
+        stuck = orders[0].key if orders else "the list of closed keys"
+        self.audit.violations.append(f"{stuck}: no definite outcome after the heal")
+
+    def _closed_keys(self) -> dict[str, str] | None:
+        """Return the leader's closed keys, or None while an order is held or no leader can be read."""
+        leader = self._cluster.leader
+        if leader is None or leader.node is None or not leader.node.is_table_readable:
+            return None
+        views = [leader.node.machine.lock(key) for key in self.backend.queue.orders]
+        if any(view.holders for view in views):
+            return None
+        return {view.key: view.closed.by for view in views if view.closed is not None}
+
+
+class SimProcess:
+    """Implements `worker.Process` on a simulated client."""
+
+    def __init__(self, cluster: Cluster, client: SimClient, backend: Backend) -> None:
+        self._cluster = cluster
+        self._world = cluster.world
+        self._client = client
+        self._backend = backend
+
+    async def send(self, request: Request) -> str:
+        response: str = await self._client.ask_elsewhere(lambda: self._handle(request))
+        return response
+
+    def count_fault(self, kind: str, step: str) -> None:
+        self._world.note(f"{self._client.name} worker fault: {kind} at {step}")
+        self._backend.worker_faults[f"worker-{kind}", step] += 1
+
+    def terminate(self) -> None:
+        """Cancel every task, as `asyncio.run` does when `SystemExit` ends its loop."""
+        actor = self._client.actor
+        actor.call_soon(actor.cancel_tasks)
+        self._world.after(GRACE * self._world.pace, self._replace)
+
+    def kill(self) -> None:
+        self._world.after(0, self._replace)
+
+    def stall(self, seconds: float) -> None:
+        self._client.actor.pause(int(seconds * SECOND))
+
+    def _handle(self, request: Request) -> str:
+        response = self._backend.handle(request)
+        self._world.note(f"{self._client.name} {request}: {response}")
+        return response
+
+    def _replace(self) -> None:
+        if self._client in self._cluster.clients:
+            self._cluster.replace_client(self._cluster.clients.index(self._client))

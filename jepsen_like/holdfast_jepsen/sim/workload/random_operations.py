@@ -1,0 +1,269 @@
+"""Somebody who asks for everything that the lock table knows, in any order, also what no library asks.
+
+Rule: it has keys of its own, so that the histories of the clients know nothing of it. What it is answered, and what its requests do
+to the table, is judged by the model (`checker.reference_model`).
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import TYPE_CHECKING, Any, Final, cast
+
+from holdfast.table.operations import (
+    DEFAULT_TERMS,
+    Acquire,
+    Attempt,
+    Barrier,
+    Cancel,
+    Checkpoint,
+    CloseSession,
+    Complete,
+    CompleteKeys,
+    ForceRelease,
+    ForceReleaseWithin,
+    OpenSession,
+    RedisRead,
+    RedisTransaction,
+    RedisWrite,
+    Release,
+    ReleaseWithOutcome,
+    RenewSession,
+    ReplaceHold,
+    Resolve,
+    ResolveDone,
+    SetLease,
+    Terms,
+)
+from holdfast.table.outcomes import Granted, Refused, SessionOpened
+from holdfast.wire import Code
+from holdfast_jepsen.units import MILLISECOND
+
+if TYPE_CHECKING:
+    from holdfast.table.operations import Operation
+    from holdfast_jepsen.rng import Rng
+    from holdfast_jepsen.sim.cluster import Cluster
+    from holdfast_jepsen.sim.node.server import Server
+
+PREFIX: Final = "x/"
+KEYS: Final = tuple(f"{PREFIX}{name}" for name in "abcd")
+SESSIONS: Final = 3
+OWNERS: Final = (None, None, "x1", "c1")
+"""The last has a quota, where there are any."""
+CONTEXTS: Final = (None, "one", "one", "two")
+PAUSE_MS: Final = (50, 500)
+AT_ONCE: Final = 4
+HANGS_UP: Final = 0.1
+"""Part of the requests whose caller has gone soon."""
+REMEMBERED: Final = 12
+SHARED: Final = Terms("shared")
+TERMS: Final = (
+    *(DEFAULT_TERMS,) * 6,
+    *(SHARED,) * 4,
+    Terms("shared", 1),
+    Terms("shared", 2),
+    Terms("shared", 2),
+    Terms("exclusive", None, "refuse"),
+    Terms("exclusive", None, "delay", 300),
+    Terms("exclusive", None, "grant", 0, True),
+    Terms("shared", None, "grant", 0, True),
+)
+VALUES: Final = ("", "x", "psp", "\N{SNOWMAN}")
+ATTEMPTS: Final = 0.3
+"""Share of the acquires that are attempts."""
+DIGESTS: Final = ("d1", "d1", "d1", "d2")
+OUTCOMES: Final = ("failed", "unclean", "no_effect", "unused")
+REDIS_TRANSACTIONS: Final = 0.1
+"""Share of the requests that write the same keys as the Redis port does."""
+ABOUT_A_HOLD: Final = (
+    *("release",) * 4,
+    *("release with outcome",) * 4,
+    "complete keys",
+    *("resolve done",) * 2,
+    *("complete",) * 2,
+    *("checkpoint",) * 3,
+    "force",
+    "force all",
+    "force within",
+    *("resolve",) * 2,
+    *("lease",) * 2,
+    *("replace",) * 2,
+)
+
+
+class Stranger:
+    """Of one cluster."""
+
+    def __init__(self, cluster: Cluster, rng: Rng, redis_rng: Rng) -> None:
+        self._cluster = cluster
+        self._rng = rng
+        self._redis_rng = redis_rng
+        self._pace = cluster.world.pace
+        self._holds: deque[Granted] = deque(maxlen=REMEMBERED)
+        """The last that it was granted, whether or not they have ended."""
+        self._asked: deque[Acquire] = deque(maxlen=REMEMBERED)
+        """The last that can be repeated."""
+        self._numbers = SESSIONS
+        self._sessions = {f"x-session-{number}": False for number in range(SESSIONS)}
+        """Whether each is open, as far as is known."""
+
+    def start(self) -> None:
+        """Ask from now on."""
+        pause = self._rng.between(*PAUSE_MS) * MILLISECOND * self._pace
+        self._cluster.world.after(pause, self._look)
+
+    def _look(self) -> None:
+        self.start()
+        server = self._rng.choice(self._cluster.servers)
+        if server.actor is not None and server.node is not None:
+            operations = [self._operation() for _ in range(self._rng.between(1, AT_ONCE))]
+            operations.insert(0, self._keep(self._rng.choice(tuple(self._sessions))))
+            self._cluster.world.at(
+                self._cluster.world.now, self._ask, server, operations, actor=server.actor
+            )
+
+    def _ask(self, server: Server, operations: list[Operation]) -> None:
+        for each in operations:
+            if server.actor is not None and server.node is not None:
+                call = server.actor.create_task(self._asking(server, each))
+                if self._rng.chance(HANGS_UP):
+                    pause_s = self._rng.between(*PAUSE_MS) * self._pace / 1000
+                    server.actor.call_later(pause_s, call.cancel)
+
+    async def _asking(self, server: Server, operation: Operation) -> None:
+        assert server.node is not None
+        outcome = await server.node.submit(operation)
+        if isinstance(outcome, Granted):
+            known = self._cluster.watch.tokens.get(outcome.token)
+            if known != (outcome.session, outcome.keys):
+                self._cluster.watch.violated(f"{operation} was answered with {outcome}")
+            self._holds.append(outcome)
+        elif isinstance(outcome, SessionOpened) and outcome.session in self._sessions:
+            self._sessions[outcome.session] = True
+        elif isinstance(outcome, Refused) and outcome.code == Code.SESSION_EXPIRED:
+            self._another(getattr(operation, "session", ""))
+
+    def _another(self, session: str) -> None:
+        """This one has ended, and its id is not used again soon."""
+        if self._sessions.pop(session, None) is not None:
+            self._numbers += 1
+            self._sessions[f"x-session-{self._numbers}"] = False
+
+    # What it asks.
+
+    def _operation(self) -> Operation:
+        rng = self._rng
+        if self._redis_rng.chance(REDIS_TRANSACTIONS):
+            return self._redis_transaction()
+        which = rng.below(20)
+        session = rng.choice(tuple(self._sessions))
+        if which < 6:
+            return self._acquire(session, None)
+        if which < 8:
+            self._numbers += 1
+            name = rng.choice((f"x-single-{self._numbers}", "x-single"))
+            return self._acquire(name, rng.choice((300, 2_000)) * self._pace)
+        if which < 10 and self._asked:
+            return self._again(rng.choice(self._asked))
+        if which < 17 and self._holds:
+            return self._about(self._holds[-1 - min(rng.below(len(self._holds)), rng.below(4))])
+        return self._about_a_session(session)
+
+    def _redis_transaction(self) -> RedisTransaction:
+        rng = self._redis_rng
+        writes = [
+            RedisWrite(key, rng.choice((None, b"x", b"y")), rng.choice((200, 900)) * self._pace)
+            for key in rng.sample(KEYS, rng.between(1, 2))
+        ]
+        reads = [RedisRead(key, (0, 0)) for key in rng.sample(KEYS, rng.between(0, 1))]
+        return RedisTransaction(tuple(writes), tuple(reads), "Redis stranger")
+
+    def _keep(self, session: str) -> Operation:
+        if self._sessions[session]:
+            return RenewSession(session)
+        ttl_ms = self._rng.choice((1_500, 4_000)) * self._pace
+        return OpenSession(session, ttl_ms, self._rng.choice(OWNERS))
+
+    def _acquire(self, session: str, ttl_ms: int | None) -> Acquire:
+        rng = self._rng
+        number = rng.choice((None, rng.below(40), rng.choice("xyz")))
+        keys = tuple(rng.sample(KEYS, rng.choice((1, 1, 1, 2, 3))))
+        if rng.chance(ATTEMPTS):
+            terms = Terms(attempt=Attempt(keys[0], rng.choice(DIGESTS), rng.chance(0.7)))
+        else:
+            terms = self._slow(rng.choice(TERMS))
+        asked = Acquire(
+            keys,
+            session,
+            ttl_ms,
+            wait_ms=rng.choice((0, 60, 250, 900)) * self._pace,
+            request_id=number,
+            settled=rng.below(5) if rng.chance(0.1) else None,
+            owner=rng.choice(OWNERS),
+            context=rng.choice(CONTEXTS),
+            terms=terms,
+        )
+        if number is not None:
+            self._asked.append(asked)
+        return asked
+
+    def _slow(self, terms: Terms) -> Terms:
+        if not terms.delay_ms:
+            return terms
+        return Terms(terms.mode, terms.limit, terms.on_unclean, terms.delay_ms * self._pace)
+
+    def _again(self, asked: Acquire) -> Operation:
+        """The same once more, with another patience; or not at all."""
+        if self._rng.chance(0.3):
+            return Cancel(asked.session, cast("Any", asked.request_id))
+        keys = asked.keys if self._rng.chance(0.8) else KEYS[:1]
+        return Acquire(
+            keys,
+            asked.session,
+            asked.ttl_ms,
+            self._rng.choice((0, 250, 900)) * self._pace,
+            asked.request_id,
+            None,
+            asked.owner,
+            asked.context,
+            asked.terms,
+        )
+
+    def _about_a_session(self, session: str) -> Operation:
+        match self._rng.below(6):
+            case 0:
+                return CloseSession(session)
+            case 1 | 2:
+                return Barrier()
+            case 3:
+                return OpenSession(session, 1_500 * self._pace)
+        return RenewSession(session)
+
+    def _about(self, hold: Granted) -> Operation:
+        rng, session, token, key = self._rng, hold.session, hold.token, self._rng.choice(hold.keys)
+        value, retain_ms = rng.choice(VALUES), rng.choice((1_000, 1_400)) * self._pace
+        match rng.choice(ABOUT_A_HOLD):
+            case "complete":
+                return Complete(session, token, value, retain_ms)
+            case "complete keys":
+                return CompleteKeys(session, token, value, retain_ms, (key,))
+            case "release with outcome":
+                return ReleaseWithOutcome(session, token, rng.choice(OUTCOMES))
+            case "resolve done":
+                return ResolveDone(key, token, "found it", "olga", value, retain_ms)
+            case "checkpoint":
+                return Checkpoint(session, token, value, rng.choice((None, 1, 2, 3)))
+            case "force":
+                return ForceRelease(key, token, "hung", "olga")
+            case "force all":
+                return ForceRelease(key, None, "hung", "olga")
+            case "force within":
+                prefixes = rng.choice(((PREFIX,), KEYS[:2], ("k",)))
+                return ForceReleaseWithin(key, token, "hung", "olga", prefixes)
+            case "resolve":
+                return Resolve(key, token, "looked into it", "olga")
+            case "lease":
+                return SetLease(session, token, rng.choice((150, 600)) * self._pace)
+            case "replace":
+                self._numbers += 1
+                return ReplaceHold(session, token, f"x-next-{self._numbers}", 500 * self._pace)
+        return Release(session, token)

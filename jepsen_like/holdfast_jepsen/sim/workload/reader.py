@@ -1,0 +1,161 @@
+"""Somebody who reads linearizably, at any node: who holds a key, the history of one, where a watch begins, and backups.
+
+Rule: a read goes the way of a real one (a read barrier, then the machine of that node). It must show at least what had
+been committed anywhere when it was asked for; what it says of a key stands in the history as an operation, and is judged with those
+of the clients. A read may fail, and a node may die over it; then it has said nothing.
+
+A node that only believes to lead is asked more often than others, and whenever another one is elected: it is the one that could
+answer from the past.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from msgspec.structs import asdict
+
+from holdfast.protocol import views
+from holdfast.protocol.problems import Problem
+from holdfast.table import Machine, check_invariants
+from holdfast_coordinator.raft.membership.configuration import split_snapshot_payload
+from holdfast_jepsen.history.history import Operation
+from holdfast_jepsen.units import MILLISECOND
+from holdfast_jepsen.workload.recorder import describe_holder
+
+if TYPE_CHECKING:
+    from holdfast_jepsen.rng import Rng
+    from holdfast_jepsen.sim.node.server import Server
+    from holdfast_jepsen.sim.nodes import Nodes
+
+PAUSE_MS: Final = (100, 700)
+BACKUPS: Final = 0.05
+"""Part of the reads that are backups, where snapshots are taken at all."""
+HISTORIES: Final = 0.3
+HOLDERS_MAX: Final = 1_000
+"""Shown of one key: all that a run can have."""
+LEADERS: Final = 0.5
+"""Part of the reads that go to a node that believes to lead."""
+AFTER_ELECTION_MS: Final = (10, 30, 100, 300)
+"""When a leader that was followed by another one is asked: that one has committed something soon."""
+
+
+class Reader:
+    """See the module."""
+
+    def __init__(self, name: str, cluster: Nodes, rng: Rng) -> None:
+        self.name = name
+        self._cluster = cluster
+        self._rng = rng
+
+    def start(self) -> None:
+        """Read from now on."""
+        pause = self._rng.between(*PAUSE_MS) * MILLISECOND * self._cluster.world.pace
+        self._cluster.world.after(pause, self._look)
+
+    def _look(self) -> None:
+        rng, servers = self._rng, self._cluster.servers
+        leaders = [each for each in servers if each.engine is not None and each.engine.is_leader]
+        self._ask(rng.choice(leaders if leaders and rng.chance(LEADERS) else servers))
+        self.start()
+
+    def on_elected(self, leader: Server) -> None:
+        """Ask those that believe to lead still. One that stands still answers when it goes on, before it hears anything."""
+        world = self._cluster.world
+        for other in self._cluster.servers:
+            if other is not leader and other.engine is not None and other.engine.is_leader:
+                for delay in AFTER_ELECTION_MS:
+                    world.after(delay * MILLISECOND * world.pace, self._ask, other)
+
+    def _ask(self, server: Server) -> None:
+        rng = self._rng
+        if server.actor is not None and server.front is not None:
+            read = self._read
+            if rng.chance(HISTORIES):
+                read = self._read_history
+            elif server.settings.compact_after and rng.chance(BACKUPS):
+                read = self._back_up
+            key = rng.choice(self._cluster.mix.keys)
+            self._cluster.world.at(
+                self._cluster.world.now, self._begin, server, read, key, actor=server.actor
+            )
+
+    def _begin(self, server: Server, read: Any, key: str) -> None:
+        if server.actor is not None and server.engine is not None and not server.engine.failure:
+            server.actor.create_task(self._reading(server, read, key)).add_done_callback(_ended)
+
+    async def _reading(self, server: Server, read: Any, key: str) -> None:
+        watch, node, front = self._cluster.watch, server.node, server.front
+        assert node is not None
+        assert front is not None
+        committed, called = watch.highest_committed, self._cluster.world.now
+        told = max(self._cluster.story, default=0)
+        try:
+            machine = await front.barrier()
+        except Problem:
+            return
+        if node.engine.applied_index < committed:
+            watch.violated(
+                f"{server.name} answers a read with entry {node.engine.applied_index}, and {committed} was committed before"
+            )
+        await read(server, machine, key, called, told)
+
+    async def _read(
+        self, server: Server, machine: Machine, key: str, called: int, told: int
+    ) -> None:
+        """Who holds a key: an operation of the history."""
+        del told
+        assert server.node is not None
+        state = views.build_lock_state_view(machine.lock(key), server.node.session_ref, HOLDERS_MAX)
+        holders = tuple(
+            describe_holder(asdict(each), server.node.session_ref) for each in state.holders
+        )
+        now = self._cluster.world.now + server.late
+        self._cluster.history.operations.append(
+            Operation(self.name, "read", (key,), "", called, now, "ok", holders=holders)
+        )
+
+    async def _read_history(
+        self, server: Server, machine: Machine, key: str, called: int, told: int
+    ) -> None:
+        """What happened to a key: all that any watcher was told of it before, as far as this node keeps it. `told`: up to which
+        revision they were."""
+        del called
+        event_log, story = machine.event_log, self._cluster.story
+        found = {each.revision: each for each in event_log.events_of_key(key, 0)}
+        wrong = [
+            revision
+            for revision, record in story.items()
+            if event_log.first_revision <= revision <= told
+            and key in record.keys
+            and found.get(revision) != record
+        ]
+        if wrong:
+            self._cluster.watch.violated(
+                f"{server.name} leaves {min(wrong)} out of the history of {key}, or tells another"
+            )
+
+    async def _back_up(
+        self, server: Server, machine: Machine, key: str, called: int, told: int
+    ) -> None:
+        """A backup has everything that was acknowledged before, and can be read."""
+        del machine, key, called, told
+        engine = server.engine
+        assert engine is not None
+        wanted = engine.applied_index
+        found = await engine.backup(wanted)
+        if found is None:
+            return
+        index, payload = found
+        check_invariants(
+            Machine.restore(split_snapshot_payload(payload)[1], server.settings.limits)
+        )
+        self._cluster.backups += 1
+        if index < wanted:
+            self._cluster.watch.violated(
+                f"a backup of {server.name} ends with entry {index}, and {wanted} was applied"
+            )
+
+
+def _ended(task: Any) -> None:
+    if not task.cancelled() and (error := task.exception()) is not None:
+        raise error

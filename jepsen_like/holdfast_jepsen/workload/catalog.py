@@ -1,0 +1,274 @@
+"""What the clients of one run do: drawn from the seed, so that runs differ in kind and not only in order."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from typing import TYPE_CHECKING, cast
+
+from holdfast.table import DEFAULT_TERMS, Terms
+from holdfast_jepsen.units import MILLISECOND
+from holdfast_jepsen.workload import ledger, once, payments
+from holdfast_jepsen.workload.careless import CARELESS, hang_up
+from holdfast_jepsen.workload.careless import one_round as careless_round
+from holdfast_jepsen.workload.parameters import Mix
+from holdfast_jepsen.workload.redis_port import REDIS_PORT
+from holdfast_jepsen.workload.redis_port import one_round as redis_round
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from holdfast.client import AsyncClient
+    from holdfast.table.operations import OnUnclean
+    from holdfast_jepsen.rng import Rng
+    from holdfast_jepsen.workload.client import Client, Hold
+
+    Do = Callable[[Client, AsyncClient], Awaitable[None]]
+    """One round of one task."""
+
+NAMES = (
+    "hot-key",
+    "many-keys",
+    "queue",
+    "short-leases",
+    "several-keys",
+    "implicit",
+    "readers",
+    "semaphore",
+    "done",
+)
+
+LEDGER_KEYS = {ledger.FENCED: 3, ledger.UNFENCED: 3}
+"""Customers: few, so that workers meet."""
+STORM = "renew-storm"
+SELDOM = (STORM, CARELESS)
+"""Drawn by a stream of their own, and less often: a storm costs several times what another run does."""
+WORKLOADS = (*NAMES, *SELDOM, REDIS_PORT, *LEDGER_KEYS, *once.NAMES)
+ON_STORES = (
+    "hot-key",
+    "many-keys",
+    "queue",
+    "short-leases",
+    "several-keys",
+    *LEDGER_KEYS,
+    *once.NAMES,
+)
+"""Those that do not need what only a cluster has."""
+LEDGER_TTL = dict.fromkeys((*LEDGER_KEYS, *once.NAMES), (400, 1200))
+LEDGER_WORK_MS = (60, 400)
+"""Short leases and a slow provider: a worker that stalls stalls there, and for longer than its lease."""
+
+
+DELAYS_MS = (100, 1500)
+STRICT = 0.4
+CHECKPOINTS = 0.4
+REPORTING, ENTERING_AGAIN = 0.12, 0.1
+"""Parts of the holds, where `options` are used."""
+"""Parts of the simulated runs in which some holds are strict, or store checkpoints."""
+
+
+def with_rare(mix: Mix, rng: Rng) -> Mix:
+    """The same clients, who use what few do."""
+    return replace(
+        mix,
+        strict=0.3 if rng.chance(STRICT) else 0.0,
+        checkpoints=0.5 if rng.chance(CHECKPOINTS) else 0.0,
+        options=True,
+    )
+
+
+LEDGERS = 0.1
+"""Part of the seeds whose clients are workers of a ledger."""
+SELDOMS = 0.06
+"""Part of the others that have one of the workloads `SELDOM`."""
+REDIS_PORTS = 0.12
+"""And of the rest those whose clients use the port for Redis."""
+ONCE_SHARE = 0.1
+"""Share of the remaining seeds that run payments through `once`."""
+CROWD = 15
+"""Sessions of each process in a storm: some seventy of all, each renewed within every second or two."""
+
+
+def draw(rng: Rng, ledgers: Rng) -> Mix:
+    """The workload of a seed. `ledgers`: a stream of its own, so that the other seeds stay what they were."""
+    name = rng.choice(NAMES)
+    if ledgers.chance(LEDGERS):
+        name = ledger.FENCED
+    elif ledgers.chance(SELDOMS):
+        name = ledgers.choice(SELDOM)
+    elif ledgers.chance(REDIS_PORTS):
+        name = REDIS_PORT
+    elif ledgers.chance(ONCE_SHARE):
+        name = once.ONCE
+    return make(name, rng)
+
+
+def make(name: str, rng: Rng) -> Mix:
+    """A workload by its name. Raises `ValueError`."""
+    if name not in WORKLOADS:
+        raise ValueError(f"no workload {name!r}; there are {', '.join(WORKLOADS)}")
+    count = {
+        "hot-key": 1,
+        "many-keys": 8,
+        "queue": 1,
+        "several-keys": 3,
+        "done": 4,
+        CARELESS: 1,
+        **LEDGER_KEYS,
+        **dict.fromkeys(once.NAMES, 4),
+    }.get(name, 2)
+    keys = tuple(f"k{number}" for number in range(count))
+    ttl = {
+        "short-leases": (300, 1200),
+        "queue": (700, 3000),
+        STORM: (300, 2000),
+        CARELESS: (300, 1200),
+        **LEDGER_TTL,
+    }.get(name, (800, 4000))
+    pace = 1 if name in once.NAMES else rng.choice((1, 3, 10))
+    queue = dict.fromkeys(("queue", CARELESS), (300, 1000, 2000))
+    mixed = dict.fromkeys(("several-keys", *once.NAMES), (0, 500, 1500))
+    waits = {**queue, **mixed}.get(name, (0, 0, 0, 500))
+    return Mix(
+        name,
+        clients=rng.between(3, 6),
+        keys=keys,
+        ttl_ms=ttl,
+        waits_ms=waits,
+        several=0.6 if name == "several-keys" else 0.0,
+        implicit=0.5 if name == "implicit" else 0.05,
+        shared=0.7 if name in ("readers", "several-keys") else 0.0,
+        limit=rng.choice((1, 2, 3)) if name == "semaphore" else 0,
+        complete=0.4 if name == "done" else 0.0,
+        crowd=CROWD if name == STORM else 0,
+        think_ms=(5 * pace, 150 * pace),
+        work_ms=LEDGER_WORK_MS if name in LEDGER_KEYS else (5 * pace, 120 * pace),
+        timeout_ns=rng.choice((300, 1000, 2500)) * MILLISECOND,
+    )
+
+
+async def work(client: Client) -> None:
+    """A client's life, and that of the crowd beside it."""
+    ttl_ms = client.mix.ttl_ms[1]
+    crowd = [_stay(client, ttl_ms, f"{client.name}-{n}") for n in range(client.mix.crowd)]
+    await asyncio.gather(_live(client), *crowd)
+
+
+async def _stay(client: Client, ttl_ms: int, key: str) -> None:
+    """One of a crowd: a session of its own, with a lock that it holds for as long as it can, and gets again once that was lost."""
+    library = client.connect(ttl_ms)
+
+    async def body(hold: Hold) -> None:
+        del hold
+        await asyncio.Event().wait()
+
+    while True:
+        await client.hold(library, (key,), body, wait_ms=0)
+        await asyncio.sleep(client.mix.think_ms[1] / 1000)
+
+
+async def _live(client: Client) -> None:
+    """One after the other it is connected with leases of some length, and does rounds."""
+    mix, rng = client.mix, client.rng
+    do = ROUNDS.get(mix.name, _one_round)
+    while True:
+        library = client.connect(rng.between(*mix.ttl_ms))
+        tasks = [_rounds(client, library, do) for _ in range(2 if rng.chance(mix.pairs) else 1)]
+        await asyncio.gather(*tasks)
+        await library.aclose()
+
+
+async def _rounds(client: Client, library: AsyncClient, do: Do) -> None:
+    """Those of one task: it shares the session with the others of its process."""
+    mix, rng = client.mix, client.rng
+    while True:
+        await asyncio.sleep(rng.between(*mix.think_ms) / 1000)
+        if rng.chance(mix.close):
+            return
+        await do(client, library)
+
+
+async def _one_round(client: Client, library: AsyncClient) -> None:
+    mix, rng = client.mix, client.rng
+    if rng.chance(mix.hang_up) and not mix.limit and not mix.shared:
+        await hang_up(client, library)
+        return
+    if rng.chance(mix.implicit):
+        await _unnamed(client, library)
+        return
+    keys = tuple(rng.sample(mix.keys, 2 if rng.chance(mix.several) else 1))
+    terms = _strict(client, _terms(client))
+    ttl_ms = rng.between(*mix.ttl_ms)
+
+    odds = client.odds
+    reports = mix.options and odds.chance(REPORTING)
+
+    async def body(hold: Hold) -> None:
+        await asyncio.sleep(rng.between(*mix.work_ms) / 1000)
+        while reports and odds.chance(0.7):
+            hold.progress()
+            await asyncio.sleep(odds.between(ttl_ms // 4, ttl_ms // 2) / 1000)
+        if mix.options and hold.enter_again is not None and odds.chance(ENTERING_AGAIN):
+            await hold.enter_again()
+        if hold.checkpoint is not None and terms.mode == "exclusive":
+            while rng.chance(mix.checkpoints):
+                await hold.checkpoint()
+        if rng.chance(mix.overstay):
+            await asyncio.sleep(2 * ttl_ms / 1000)
+        if terms.mode == "exclusive" and hold.complete is not None and rng.chance(mix.complete):
+            await hold.complete(rng.between(*mix.retain_ms))
+
+    await client.hold(
+        library,
+        keys,
+        body,
+        wait_ms=rng.choice(mix.waits_ms),
+        terms=terms,
+        max_hold_ms=ttl_ms if rng.chance(mix.bounded) else None,
+        progress_ms=ttl_ms if reports else None,
+    )
+
+
+def _terms(client: Client) -> Terms:
+    mix, rng = client.mix, client.rng
+    if mix.limit:
+        return Terms(mode="shared", limit=mix.limit)
+    return Terms(mode="shared") if rng.chance(mix.shared) else DEFAULT_TERMS
+
+
+def _strict(client: Client, terms: Terms) -> Terms:
+    mix, rng = client.mix, client.rng
+    if not mix.strict or not rng.chance(mix.strict):
+        return terms
+    how = rng.choice(("refuse", "delay", "require_clean"))
+    if how == "require_clean":
+        return Terms(terms.mode, terms.limit, require_clean=True)
+    delay_ms = rng.between(*DELAYS_MS) * mix.pace if how == "delay" else 0
+    return Terms(terms.mode, terms.limit, cast("OnUnclean", how), delay_ms)
+
+
+async def _unnamed(client: Client, library: AsyncClient) -> None:
+    """A lock with a lease of its own, without a session that is renewed."""
+    mix, rng = client.mix, client.rng
+
+    async def body(hold: Hold) -> None:
+        await asyncio.sleep(rng.between(*mix.work_ms) / 1000)
+        if hold.release is not None and not rng.chance(mix.forget):
+            await hold.release()
+
+    await client.hold_unnamed(
+        library,
+        rng.choice(mix.keys),
+        body,
+        ttl_ms=rng.between(*mix.ttl_ms),
+        wait_ms=rng.choice(mix.waits_ms),
+        terms=_terms(client),
+    )
+
+
+ROUNDS: dict[str, Do] = {
+    **dict.fromkeys(LEDGER_KEYS, payments.one_message),
+    CARELESS: careless_round,
+    REDIS_PORT: redis_round,
+}
+"""What a task does under these workloads."""

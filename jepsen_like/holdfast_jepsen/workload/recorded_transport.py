@@ -1,0 +1,126 @@
+"""A wrapper that records the requests of a library client, including those on the fast path."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, cast
+
+from msgspec.structs import asdict
+
+from holdfast.connection.transport import (
+    FailedAttempt,
+    HedgingTransport,
+    LeaderAwareTransport,
+    PushTransport,
+)
+from holdfast.protocol.stream_entries import ENTRY_TYPES, Entry
+
+if TYPE_CHECKING:
+    import asyncio
+    from collections.abc import Callable
+
+    from holdfast.connection.endpoints import Endpoints
+    from holdfast.connection.pending_call import PendingCall
+    from holdfast.connection.stream_connection import StreamConnection
+    from holdfast.connection.transport import Response, Transport
+    from holdfast.protocol.requests import Request
+    from holdfast_jepsen.workload.recorder import Recorder
+
+
+class RecordedTransport:
+    """A transport that records each attempt, and otherwise behaves as the transport that it wraps."""
+
+    def __init__(self, inner: Transport, recorder: Recorder, *, is_shared: bool) -> None:
+        self._inner = inner
+        self._recorder = recorder
+        self._is_shared = is_shared
+
+    @property
+    def connections(self) -> dict[str, _RecordedStream]:
+        """The open streams by endpoint, for the fast path."""
+        streams = getattr(self._inner, "connections", {})
+        return {name: _RecordedStream(each, self._recorder) for name, each in streams.items()}
+
+    async def send_once(self, endpoint: str, request: Request, *, seconds: float) -> Response:
+        """Send and record one attempt."""
+        return await self._recorder.send_through(self._inner, endpoint, request, seconds)
+
+    def subscribe_session(
+        self, session: str, callback: Callable[[tuple[int, ...] | None], None]
+    ) -> None:
+        """Register a session's push callback, if the transport supports pushes."""
+        if isinstance(self._inner, PushTransport):
+            self._inner.subscribe_session(session, callback)
+
+    def unsubscribe_session(self, session: str) -> None:
+        """Remove a session's push callback."""
+        if isinstance(self._inner, PushTransport):
+            self._inner.unsubscribe_session(session)
+
+    def track_leader(self, endpoints: Endpoints) -> None:
+        """Let the transport switch `endpoints` to the leader, if it can."""
+        if isinstance(self._inner, LeaderAwareTransport):
+            self._inner.track_leader(endpoints)
+
+    async def aclose(self) -> None:
+        """Close the transport's connections, unless other clients share them."""
+        if not self._is_shared:
+            await self._inner.aclose()
+
+
+class _RecordedHedgingTransport(RecordedTransport):
+    """A recorded transport on which the library hedges. Probes are not part of the history."""
+
+    async def probe(self, endpoint: str, *, seconds: float) -> bool:
+        return await cast("HedgingTransport", self._inner).probe(endpoint, seconds=seconds)
+
+    def distrust_connection(self, endpoint: str, since: float) -> None:
+        cast("HedgingTransport", self._inner).distrust_connection(endpoint, since)
+
+
+def record_transport(inner: Transport, recorder: Recorder, *, is_shared: bool) -> RecordedTransport:
+    """Wrap a transport in a recorder that offers the same optional interfaces."""
+    hedges = isinstance(inner, HedgingTransport)
+    return (_RecordedHedgingTransport if hedges else RecordedTransport)(
+        inner, recorder, is_shared=is_shared
+    )
+
+
+class _RecordedStream:
+    """A stream connection as the fast path sees it."""
+
+    def __init__(self, inner: StreamConnection, recorder: Recorder) -> None:
+        self._inner = inner
+        self._recorder = recorder
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._inner, name)
+
+    def try_queue_request(self, entry: Entry, seconds: float) -> PendingCall | None:
+        """Queue and record one attempt."""
+        call = None if self._recorder.is_over else self._inner.try_queue_request(entry, seconds)
+        if call is None:
+            return None
+        request = _decode_request(entry)
+        finish = self._recorder.begin_attempt(request)
+
+        def record(future: asyncio.Future[Any]) -> None:
+            result: Any = None if future.cancelled() else future.result()
+            if future is not call.future:  # the call is slow, and stays open under a new future
+                call.future.add_done_callback(record)
+                return
+            if isinstance(result, Entry):
+                result = call.decode_outcome(result, request)
+            finish(result.error if isinstance(result, FailedAttempt) else result)
+
+        call.future.add_done_callback(record)
+        return call
+
+
+def _decode_request(entry: Entry) -> Request:
+    """Return the request from which the fast path has built an entry."""
+    fields = asdict(entry)
+    del fields["call"]
+    if (names := fields.pop("names", None)) is not None:
+        fields["key" if isinstance(names, str) else "keys"] = names
+    (request_type,) = (body for body, each in ENTRY_TYPES.items() if issubclass(each, type(entry)))
+    return request_type(**fields)

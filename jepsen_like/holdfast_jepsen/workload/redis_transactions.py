@@ -1,0 +1,76 @@
+"""Random Redis scripts and transactions that read some keys and write others. `checker.transactions` judges them.
+
+TTLs are whole hours and no run takes one, so a TTL read tells which write set it.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final, Literal
+
+from holdfast_jepsen.history.transactions import Transaction
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from holdfast_jepsen.rng import Rng
+
+PREFIX: Final = "r/"
+KEYS: Final = tuple(PREFIX + name for name in "abc")
+HOUR_SECONDS: Final = 3_600
+
+Request = list[str | int]
+Form = Literal["script", "listing", "multi"]
+
+
+def draw(rng: Rng, number: int, *, only_listing: bool = False) -> tuple[Transaction, Form]:
+    """Return a random transaction and the form in which it is sent."""
+    form: Form = rng.choice(("script", "script", "listing", "multi", "multi"))
+    form = "listing" if only_listing else form
+    read_keys = KEYS if form == "listing" else rng.sample(KEYS, rng.between(1, 2))
+    reads: Any = [(key, rng.choice(("value", "value", "ttl"))) for key in read_keys]
+    actions = ("set", "set", "expire", "del")
+    writes: Any = [(key, rng.choice(actions)) for key in rng.sample(KEYS, rng.between(0, 2))]
+    unless_held = read_keys[0] if form != "multi" and rng.chance(0.5) else None
+    return Transaction(number, tuple(reads), tuple(writes), unless_held), form
+
+
+def encode(transaction: Transaction, form: Form) -> list[Request]:
+    """Return the requests to send together on one connection."""
+    number, seconds = transaction.number, transaction.number * HOUR_SECONDS
+    arguments: dict[str, Request] = {"set": [number, "EX", seconds], "expire": [seconds], "del": []}
+    writes: list[Request] = [
+        [action, key, *arguments[action]] for key, action in transaction.writes
+    ]
+    reads: list[Request] = [
+        ["ttl" if what == "ttl" else "get", key] for key, what in transaction.reads
+    ]
+    if form == "multi":
+        return [
+            ["WATCH", *(key for key, _ in transaction.reads)],
+            *reads,
+            ["MULTI"],
+            *writes,
+            ["EXEC"],
+        ]
+    lines = ["local listed = {}"]
+    seen = [_call(each) for each in reads]
+    if form == "listing":  # only the listing tells that a key is free
+        lines.append(f"for _, k in ipairs(redis.call('keys', '{PREFIX}*')) do listed[k] = true end")
+        seen = [f"listed['{read[1]}'] and {_call(read)} or false" for read in reads]
+    lines.append(f"local seen = {{{', '.join(seen)}}}")
+    condition = "true" if transaction.unless_held is None else "not seen[1] or seen[1] == -2"
+    lines.append(f"if {condition} then {' '.join(map(_call, writes))} end return seen")
+    return [["EVAL", "\n".join(lines), 0]]
+
+
+def _call(request: Request) -> str:
+    return f"redis.call({', '.join(map(repr, request))})"
+
+
+def decode(transaction: Transaction, form: Form, replies: Sequence[Any]) -> tuple[int, ...]:
+    """Return what a committed transaction has seen."""
+    found = replies[1 : 1 + len(transaction.reads)] if form == "multi" else replies[0]
+    return tuple(
+        -(-max(0, reply or 0) // HOUR_SECONDS) if what == "ttl" else int(reply or 0)
+        for (_, what), reply in zip(transaction.reads, found, strict=True)
+    )

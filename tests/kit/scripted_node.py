@@ -1,0 +1,57 @@
+"""A node on a scripted log, for the tests of what it counts: `metrics_of_a_node`."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from holdfast.table import Limits
+from holdfast_coordinator.http.server.metrics import Metrics
+from holdfast_coordinator.node import Node
+from holdfast_coordinator.node.report import CertificateReport, ProcessHealth
+from holdfast_coordinator.raft.ports import StorageStatus
+from holdfast_jepsen.doubles.scripted_engine import ScriptedEngine, ScriptedLog
+
+
+class _Engine(ScriptedEngine):
+    @property
+    def rejection_counts(self) -> dict[str, int]:
+        return {"schema": 1}
+
+    @property
+    def storage_status(self) -> StorageStatus:
+        return StorageStatus(snapshots={"taken": 1})
+
+
+class _Log(ScriptedLog):
+    def attach_host(self, name: str, host: Any) -> ScriptedEngine:
+        self.engines[name] = _Engine(self, name, host)
+        return self.engines[name]
+
+
+def metrics_of_a_node() -> Metrics:
+    """Everything that a node counts, each at least once: what has labels has no sample before."""
+    log = _Log()
+    node = Node(
+        "n1",
+        lambda node: log.attach_host("n1", node),
+        clock_ns=lambda: 0,
+        limits=Limits(),
+        cluster="test",
+        members={"n1": ("", "")},
+        session_ref_key=b"test",
+    )
+    certificate = CertificateReport("raft_tls.ca", "ca.pem", 1_800_000_000_000)
+    node.vitals = lambda: ProcessHealth(
+        certificates=(certificate,), disk_free_bytes=1, disk_used_bytes=1
+    )
+    metrics = Metrics()
+    metrics.register_node(node)
+    metrics.observe_request("/v1/locks", "GET", 200, 0.1)
+    metrics.observe_acquire("granted", 0.1)
+    metrics.count_rejected("limit_reached", "waiters_max")
+    metrics.count_watch_ended("slow")
+    metrics.count_dropped_connection("head_seconds")
+    metrics.observe_fsync(0.1)
+    metrics.observe_apply(0.1)
+    metrics.observe_snapshot(0.1)
+    return metrics

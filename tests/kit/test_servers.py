@@ -1,0 +1,68 @@
+"""The servers that the tests bring by themselves."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import psycopg
+import pytest
+import redis
+
+from holdfast_jepsen.servers import programs
+from holdfast_jepsen.servers.postgres import PostgresServer
+from kit.absent import ACCEPTED, cannot_run
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+
+def test_a_real_postgres_answers_in_an_empty_database(postgres_url: str) -> None:
+    """Whoever asks for `postgres_url` gets a database with nothing in it."""
+    address = postgres_url.replace("+psycopg", "", 1)
+    with psycopg.connect(address) as connection:
+        tables = connection.execute(
+            "SELECT count(*) FROM information_schema.tables WHERE table_schema = 'public'"
+        ).fetchone()
+        assert tables == (0,)
+        connection.execute("CREATE TABLE something (key text)")
+
+
+def test_the_server_is_gone_when_its_block_is_left() -> None:
+    """No process outlives the tests."""
+    with PostgresServer() as server:
+        process = server._process
+        assert process is not None
+        assert process.poll() is None
+    assert process.poll() is not None
+
+
+def test_postgres_starts_where_only_root_may_enter(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """For root the server runs as another user, who cannot reach a virtual environment in /root or a folder of `mktemp -d`."""
+    found = list(programs.places("initdb"))
+    above = found[0].parents[3]
+    closed = tmp_path / "closed"
+    closed.mkdir(mode=0o700)
+    (closed / "above").symlink_to(above)
+    hidden = closed / "above" / found[0].relative_to(above)
+    monkeypatch.setattr(programs, "places", lambda _: iter([hidden, *found]))
+    with PostgresServer() as server, psycopg.connect(server.url().replace("+psycopg", "")) as sql:
+        assert sql.execute("SELECT 1").fetchone() == (1,)
+
+
+def test_a_real_redis_answers_and_is_empty(redis_url: str) -> None:
+    """Whoever asks for `redis_url` gets a database with nothing in it."""
+    with redis.Redis.from_url(redis_url) as client:
+        assert client.dbsize() == 0
+        client.set("something", "1")
+
+
+def test_a_missing_server_fails_unless_that_is_accepted(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Nothing is skipped in silence."""
+    monkeypatch.delenv(ACCEPTED, raising=False)
+    with pytest.raises(pytest.fail.Exception, match="no postgres server could be brought: gone"):
+        cannot_run("postgres", "gone")
+    monkeypatch.setenv(ACCEPTED, "redis,postgres")
+    with pytest.raises(pytest.skip.Exception, match="accepts that"):
+        cannot_run("postgres", "gone")
