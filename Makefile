@@ -76,7 +76,7 @@ format: $(VENV)/.ready-to-develop ## format the code and apply automatic lint fi
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
 
-bench: $(VENV)/.ready-to-measure ## lock cycles and latency beside etcd and Redis, 13 to 26 minutes (ARGS=--quick)
+bench: $(VENV)/.ready-to-measure ## lock cycles and latency beside etcd and Redis (ARGS=--quick)
 	$(BIN)/python bench/run.py $(ARGS)
 
 # On a Python that was built with profile-guided optimization, as that of Debian is.

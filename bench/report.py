@@ -255,7 +255,8 @@ def render_readme(results: dict[str, Part]) -> str:
     if killed := {row["contender"]: row["p50_ms"] for row in failovers if row["kind"] == "killed"}:
         cells = (f"{killed[name]:,.0f} ms" if name in killed else "" for name in SYSTEMS)
         rows.append(["time without grants after the leader is killed, p50", *cells])
-    return f"{wrap(headline)}\n\n{format_table(['', *SYSTEMS.values()], rows)}"
+    method = "Ratios are medians of paired rounds, so they differ a little from the quotients of the median rates below."
+    return f"{wrap(f'{headline} {method}')}\n\n{format_table(['', *SYSTEMS.values()], rows)}"
 
 
 def wrap(text: str) -> str:

@@ -1,7 +1,7 @@
 """Run the parts of the benchmark one after the other, then print their tables or publish them.
 
-    make bench                                    all parts but failover, 13 to 26 minutes
-    make bench ARGS=--quick                       about three minutes; approximate
+    make bench                                    all parts but failover
+    make bench ARGS=--quick                       shorter, and approximate
     make bench-publish                            the same on an optimized Python; rewrites the figures of the pages
     make bench-publish ARGS="--only failover"     measures and publishes one part; the others stay as published
 
