@@ -10,39 +10,39 @@ from holdfast_jepsen.model.reference.records import ModelRequest, ModelSession, 
 from holdfast_jepsen.model.reference.wait_graph import closes_a_circle, steps
 
 if TYPE_CHECKING:
-    from holdfast_jepsen.model.reference.machine import Model
+    from holdfast_jepsen.model.reference.table import Table
 
 
-def acquire(model: Model, origin: Origin, op: Acquire) -> None:
-    session = model.session(op.session)
+def acquire(table: Table, origin: Origin, op: Acquire) -> None:
+    session = table.session(op.session)
     if op.ttl_ms is None and session is None:
-        model.say(origin, model.absent(op.session))
+        table.say(origin, table.absent(op.session))
         return
-    if op.ttl_ms is not None and session is None and op.session in model.gone:
-        model.say(origin, model.absent(op.session))
+    if op.ttl_ms is not None and session is None and op.session in table.gone:
+        table.say(origin, table.absent(op.session))
         return
-    is_full = len(model.sessions) >= model.limits.sessions_max
+    is_full = len(table.sessions) >= table.limits.sessions_max
     if op.ttl_ms is not None and session is None and is_full:
-        model.say(origin, refused("limit_reached", limit="sessions_max"))
+        table.say(origin, refused("limit_reached", limit="sessions_max"))
         return
     implicit_repeat = session and session.implicit and op.request_id is not None
     if op.ttl_ms is not None and session is not None and not implicit_repeat:
-        model.say(origin, refused("conflict"))
+        table.say(origin, refused("conflict"))
         return
     if session is not None and op.settled is not None:
-        settle(model, session, op.settled)
+        settle(table, session, op.settled)
     body = (op.keys, op.ttl_ms, op.owner, op.context, op.terms)
-    known = named(model, op.session, op.request_id) if session else None
+    known = named(table, op.session, op.request_id) if session else None
     if known is not None:
-        repeat(model, origin, op, known, body)
+        repeat(table, origin, op, known, body)
     elif session and (session.implicit or is_request_acknowledged(session, op.request_id)):
-        model.say(origin, refused("conflict"))
+        table.say(origin, refused("conflict"))
     else:
-        fresh(model, origin, op, session, body)
+        fresh(table, origin, op, session, body)
 
 
-def named(model: Model, session: str, name: int | str | None) -> ModelRequest | None:
-    for request in model.requests:
+def named(table: Table, session: str, name: int | str | None) -> ModelRequest | None:
+    for request in table.requests:
         same = request.session == session and request.name == name
         if name is not None and same and not request.forgotten:
             return request
@@ -53,34 +53,34 @@ def is_request_acknowledged(session: ModelSession, name: int | str | None) -> bo
     return isinstance(name, int) and name <= session.settled
 
 
-def settle(model: Model, session: ModelSession, settled: int) -> None:
+def settle(table: Table, session: ModelSession, settled: int) -> None:
     session.settled = max(session.settled, settled)
-    for request in model.requests:
+    for request in table.requests:
         ours = request.session == session.name and not request.forgotten
         if ours and is_request_acknowledged(session, request.name):
             request.forgotten = True
             if request.status == "waiting":
                 request.status = "refused"
-                model.say(request.origin, refused("wait_timeout"))
-    model.promote()
+                table.say(request.origin, refused("wait_timeout"))
+    table.promote()
 
 
-def repeat(model: Model, origin: Origin, op: Acquire, known: ModelRequest, body: object) -> None:
+def repeat(table: Table, origin: Origin, op: Acquire, known: ModelRequest, body: object) -> None:
     if known.body not in (None, body):
-        model.say(origin, refused("conflict"))
+        table.say(origin, refused("conflict"))
     elif known.status == "waiting":
-        model.say(known.origin, Detached())
+        table.say(known.origin, Detached())
         known.origin = origin
-        known.wait_until = max(known.wait_until, model.now + op.wait_ms)
-        before = model.requests[: model.requests.index(known)]
-        model.say(origin, Queued(position(known.keys, before)))
+        known.wait_until = max(known.wait_until, table.now + op.wait_ms)
+        before = table.requests[: table.requests.index(known)]
+        table.say(origin, Queued(position(known.keys, before)))
     elif known.status == "granted":
-        model.say(origin, model.granted(known))
+        table.say(origin, table.granted(known))
     elif known.status == "ended":
-        model.say(origin, refused("not_held", known.ended))
+        table.say(origin, refused("not_held", known.ended))
     else:
         assert known.refused is not None
-        model.say(origin, known.refused)
+        table.say(origin, known.refused)
 
 
 def position(keys: tuple[str, ...], among: list[ModelRequest]) -> int:
@@ -89,77 +89,77 @@ def position(keys: tuple[str, ...], among: list[ModelRequest]) -> int:
 
 
 def fresh(
-    model: Model, origin: Origin, op: Acquire, session: ModelSession | None, body: object
+    table: Table, origin: Origin, op: Acquire, session: ModelSession | None, body: object
 ) -> None:
     request = ModelRequest(op.session, op.request_id, body, op.keys, "refused", op.terms)
-    request.owner, request.context, request.since = op.owner, op.context, model.now
+    request.owner, request.context, request.since = op.owner, op.context, table.now
     if request.owner is None and session is not None:
         request.owner = session.owner
     for key in op.keys:
-        model.touch(key)
-    queued = any(model.queue(key) for key in op.keys)
-    open_to_it = not queued and all(model.free(key, op.terms) for key in op.keys)
+        table.touch(key)
+    queued = any(table.queue(key) for key in op.keys)
+    open_to_it = not queued and all(table.free(key, op.terms) for key in op.keys)
     if open_to_it:
-        refusal = model.check_options_allow_grant(request)
+        refusal = table.check_options_allow_grant(request)
     else:
-        refusal = not_to_be_had(model, op) or deadlock(model, origin, op, session, request)
-    if refusal is None and (limit := limit_reached(model, request, open_to_it)) is not None:
+        refusal = not_to_be_had(table, op) or deadlock(table, origin, op, session, request)
+    if refusal is None and (limit := limit_reached(table, request, open_to_it)) is not None:
         refusal = refused("limit_reached", limit=limit)
     if refusal is not None:
         request.refused = refusal
-        model.say(origin, refusal)
+        table.say(origin, refusal)
         if session is not None:
-            model.requests.append(request)
+            table.requests.append(request)
         return
     if session is None:
         assert op.ttl_ms is not None
-        model.sessions.append(ModelSession(op.session, op.ttl_ms, True, None, op.owner))
+        table.sessions.append(ModelSession(op.session, op.ttl_ms, True, None, op.owner))
     if not open_to_it:
         request.status, request.origin = "waiting", origin
-        request.wait_until = model.now + op.wait_ms
-        model.say(origin, Queued(position(op.keys, model.requests)))
-        model.requests.append(request)
+        request.wait_until = table.now + op.wait_ms
+        table.say(origin, Queued(position(op.keys, table.requests)))
+        table.requests.append(request)
     else:
-        model.requests.append(request)
-        model.say(origin, model.grant(request))
+        table.requests.append(request)
+        table.say(origin, table.grant(request))
 
 
-def not_to_be_had(model: Model, op: Acquire) -> Refused | None:
+def not_to_be_had(table: Table, op: Acquire) -> Refused | None:
     for key in op.keys:
-        closure = model.closure(key)
-        if closure is not None and (refusal := model.check_closed_key_refusal(closure, op.terms)):
+        closure = table.closure(key)
+        if closure is not None and (refusal := table.check_closed_key_refusal(closure, op.terms)):
             return refusal
-        running = [attempts.digest_for(key, r.terms) for r in model.holding(key)]
+        running = [attempts.digest_for(key, r.terms) for r in table.holding(key)]
         if refusal := attempts.mismatch(attempts.digest_for(key, op.terms), *running):
             return refusal
-        users = [*model.holding(key), *model.queue(key)]
+        users = [*table.holding(key), *table.queue(key)]
         if users and users[0].terms.limit != op.terms.limit:
             return refused("conflict")
     if op.wait_ms > 0:
         return None
-    standing = {r.token: model.holder(r) for key in op.keys for r in model.holding(key)}
-    delays = [c for key in op.keys if (c := model.closure(key)) and c.by == "delay"]
+    standing = {r.token: table.holder(r) for key in op.keys for r in table.holding(key)}
+    delays = [c for key in op.keys if (c := table.closure(key)) and c.by == "delay"]
     if delays and not standing:
-        return model.closed(delays[0])
-    queue = position(op.keys, model.requests)
+        return table.closed(delays[0])
+    queue = position(op.keys, table.requests)
     return refused("held", holders=tuple(standing.values()), queue_length=queue)
 
 
 def deadlock(
-    model: Model, origin: Origin, op: Acquire, session: ModelSession | None, asked: ModelRequest
+    table: Table, origin: Origin, op: Acquire, session: ModelSession | None, asked: ModelRequest
 ) -> Refused | None:
     """Which of several circles is told is the machine's choice, so the answer is kept with all the waits it may name."""
-    if session is None or origin in model.not_searched or not closes_a_circle(model, asked):
+    if session is None or origin in table.not_searched or not closes_a_circle(table, asked):
         return None
-    model.count("deadlocks")
-    model.circles[origin] = (steps(model, asked), asked)
+    table.count("deadlocks")
+    table.circles[origin] = (steps(table, asked), asked)
     return refused("deadlock")
 
 
-def limit_reached(model: Model, asked: ModelRequest, open_to_it: bool) -> str | None:
-    limits = model.limits
-    held, waiting = model.held(), model.waiting()
-    if model.keys_in_use() + len(asked.keys) > limits.keys_held_max:
+def limit_reached(table: Table, asked: ModelRequest, open_to_it: bool) -> str | None:
+    limits = table.limits
+    held, waiting = table.held(), table.waiting()
+    if table.keys_in_use() + len(asked.keys) > limits.keys_held_max:
         return "keys_held_max"
     kind, users = ("holds", held) if open_to_it else ("waiters", waiting)
     for quota in limits.quotas:
@@ -176,14 +176,14 @@ def limit_reached(model: Model, asked: ModelRequest, open_to_it: bool) -> str | 
         return None
     if len(waiting) >= limits.waiters_max:
         return "waiters_max"
-    if any(len(model.queue(key)) >= limits.waiters_per_key_max for key in asked.keys):
+    if any(len(table.queue(key)) >= limits.waiters_per_key_max for key in asked.keys):
         return "waiters_per_key_max"
     return None
 
 
-def quota_of_sessions(model: Model, owner: str | None) -> str | None:
-    for quota in model.limits.quotas:
-        used = sum(not s.implicit and s.owner == owner for s in model.sessions)
+def quota_of_sessions(table: Table, owner: str | None) -> str | None:
+    for quota in table.limits.quotas:
+        used = sum(not s.implicit and s.owner == owner for s in table.sessions)
         meant = quota.owner is not None and quota.owner == owner
         if meant and quota.sessions is not None and used >= quota.sessions:
             return f"quota.sessions:{quota.name}"

@@ -53,7 +53,6 @@ from holdfast_jepsen.model.reference.records import (
 )
 from holdfast_jepsen.model.reference.table import STORE_LEVEL, Table
 from holdfast_jepsen.model.reference.validation import is_wellformed
-from holdfast_jepsen.model.reference.wait_graph import Step
 
 LEASES_LEVEL = 3
 ATTEMPTS_LEVEL = 5
@@ -76,13 +75,10 @@ def level_of(op: Operation) -> int:
 class Model(Table):
     term: int | None = None
     origins: dict[str, tuple[int, int]] = field(default_factory=dict)
-    circles: dict[Origin, tuple[list[Step], ModelRequest]] = field(default_factory=dict)
     elapsed_max: int = 500
     deletions_per_entry: int = 16
     deletions_per_ms: int = 2
     """With one for each operation, these give the number of lapsed done records that an entry deletes."""
-    not_searched: frozenset[Origin] = frozenset()
-    """Requests of the next entry that wait although they may close a circle: the search for one has a bound."""
     unverifiable: frozenset[Origin] = frozenset()
     """Redis transactions of the next entry that were refused, and whose listing is older than the table's event log."""
 
@@ -244,11 +240,6 @@ class Model(Table):
 
     # --- sessions -----------------------------------------------------------------------------------------------------
 
-    def absent(self, name: str) -> Refused:
-        if name in self.gone:
-            return refused("session_expired", self.gone[name])
-        return refused("no_such_session")
-
     def open(self, name: str, ttl: int, owner: str | None) -> Outcome:
         session = self.session(name)
         if session is not None:
@@ -320,7 +311,7 @@ class Model(Table):
         keys = tuple(key for key in request.work_keys if key in asked)
         if request.terms.mode != "exclusive" or not keys or set(asked) != set(keys):
             self.say(origin, refused("conflict"))
-        elif refusal := attempts.check_room(self, keys, len(op.result.encode())):
+        elif refusal := self.check_room(keys, len(op.result.encode())):
             self.say(origin, refusal)
         else:
             self.count("completed all keys" if keys == request.work_keys else "completed some keys")

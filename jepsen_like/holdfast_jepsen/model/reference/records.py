@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 from holdfast.table import DEFAULT_TERMS, Origin, Previous, Refused, StoredCheckpoint, Terms
 
@@ -70,6 +70,15 @@ class ModelClosure:
     deadline: int | None
     result: str | None = None
     digest: str | None = None
+
+
+class Step(NamedTuple):
+    """`who` waits at `key` for the hold `token` (None: for its place in the queue), that is, for `whom`."""
+
+    who: ModelRequest
+    key: str
+    token: int | None
+    whom: ModelRequest
 
 
 def refused(code: str, ended: str | None = None, **more: Any) -> Refused:

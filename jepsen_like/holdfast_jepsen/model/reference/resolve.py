@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from holdfast.table import EventRecord, Resolved
-from holdfast_jepsen.model.reference.attempts import check_room
 from holdfast_jepsen.model.reference.records import ModelClosure, refused
 from holdfast_jepsen.model.reference.table import STORE_LEVEL
 
@@ -45,7 +44,7 @@ def mark_done(table: Table, op: ResolveDone) -> Outcome:
     is_counted = closure is None and table.level < STORE_LEVEL
     if is_counted and table.keys_in_use() >= table.limits.keys_held_max:
         return refused("limit_reached", limit="keys_held_max")
-    if refusal := check_room(table, (op.key,), len(op.result.encode())):
+    if refusal := table.check_room((op.key,), len(op.result.encode())):
         return refusal
     table.token += 1
     done = ModelClosure(

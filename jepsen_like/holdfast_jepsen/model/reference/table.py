@@ -24,6 +24,7 @@ from holdfast_jepsen.model.reference.records import (
     ModelClosure,
     ModelRequest,
     ModelSession,
+    Step,
     refused,
 )
 
@@ -64,6 +65,9 @@ class Table:
     event_log: list[EventRecord] = field(default_factory=list)
     totals: dict[str, int] = field(default_factory=dict)
     out: list[tuple[Origin, Outcome]] = field(default_factory=list)
+    circles: dict[Origin, tuple[list[Step], ModelRequest]] = field(default_factory=dict)
+    not_searched: frozenset[Origin] = frozenset()
+    """Requests of the next entry that wait although they may close a circle: the search for one has a bound."""
 
     # --- looking ------------------------------------------------------------------------------------------------------
 
@@ -84,6 +88,11 @@ class Table:
 
     def session(self, name: str) -> ModelSession | None:
         return next((s for s in self.sessions if s.name == name), None)
+
+    def absent(self, name: str) -> Refused:
+        if name in self.gone:
+            return refused("session_expired", self.gone[name])
+        return refused("no_such_session")
 
     def session_of(self, request: ModelRequest) -> ModelSession:
         session = self.session(request.session)
@@ -154,6 +163,23 @@ class Table:
             standing |= {c.key for c in self.closures}
         return len(standing) + sum(len(r.keys) for r in self.waiting())
 
+    def record_sizes(self) -> dict[str, int]:
+        """Return the bytes that each key occupies or reserves among the done records."""
+        closures = [*self.closures, *self.lapsed]
+        sizes = {c.key: 0 for c in closures if c.digest is not None}
+        sizes |= {c.key: len(c.result.encode()) for c in closures if c.result is not None}
+        return sizes | {r.keys[0]: wire.RESULT_BYTES_MAX for r in self.held() if r.terms.attempt}
+
+    def check_room(self, keys: tuple[str, ...], size: int) -> Refused | None:
+        """Refuse to give each of `keys` a record of `size` bytes beyond the limits. What does not grow always fits."""
+        before = self.record_sizes()
+        after = before | dict.fromkeys(keys, size)
+        if len(after) > max(self.limits.done_max, len(before)):
+            return refused("limit_reached", limit="done_max")
+        if sum(after.values()) > max(self.limits.done_bytes_max, sum(before.values())):
+            return refused("limit_reached", limit="done_bytes_max")
+        return None
+
     def is_unfinished(self, key: str) -> bool:
         return key in self.last and (self.last[key].failed or self.last[key].ended in UNCLEAN)
 
@@ -168,7 +194,7 @@ class Table:
         if self.level >= STORE_LEVEL and may_close and is_full and not is_recovery:
             return refused("limit_reached", limit="in_doubt_max")
         if request.terms.attempt:
-            return attempts.check_room(self, request.work_keys, wire.RESULT_BYTES_MAX)
+            return self.check_room(request.work_keys, wire.RESULT_BYTES_MAX)
         for key in request.keys:
             if request.terms.require_clean and self.has_unresolved_unclean_end(key):
                 last = self.last[key]

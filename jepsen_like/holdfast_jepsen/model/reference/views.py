@@ -17,7 +17,6 @@ from holdfast.table import (
     Refused,
     WaiterView,
 )
-from holdfast_jepsen.model.reference.attempts import record_sizes
 
 if TYPE_CHECKING:
     from holdfast_jepsen.model.reference.machine import Model
@@ -41,7 +40,7 @@ def told(outcomes: list[tuple[Origin, Outcome]]) -> dict[Origin, list[Outcome]]:
 def counted(model: Model) -> dict[str, int]:
     held, totals = model.held(), model.totals
     by = Counter(closure.by for closure in [*model.closures, *model.lapsed])
-    records = record_sizes(model)
+    records = model.record_sizes()
     return {
         "sessions": len(model.sessions),
         "holds": len(held),
@@ -68,7 +67,7 @@ def counted(model: Model) -> dict[str, int]:
 
 def usage(model: Model) -> dict[str, int]:
     """Return the usage of the limits that the model knows."""
-    records = record_sizes(model)
+    records = model.record_sizes()
     queues = Counter(key for r in model.waiting() for key in r.keys)
     return {
         "sessions_max": len(model.sessions),

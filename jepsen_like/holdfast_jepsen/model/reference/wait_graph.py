@@ -7,22 +7,13 @@ one are nobody's in particular, so its holds are waited for by nobody.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
-from holdfast_jepsen.model.reference.records import ModelRequest
+from holdfast_jepsen.model.reference.records import ModelRequest, Step
 
 if TYPE_CHECKING:
     from holdfast.table import DeadlockEdge
     from holdfast_jepsen.model.reference.table import Table
-
-
-class Step(NamedTuple):
-    """`who` waits at `key` for the hold `token` (None: for its place in the queue), that is, for `whom`."""
-
-    who: ModelRequest
-    key: str
-    token: int | None
-    whom: ModelRequest
 
 
 def steps(table: Table, asked: ModelRequest) -> list[Step]:
