@@ -1,1 +1,1 @@
-"""Proof of Holdfast: the real code under simulated faults, its histories, and the checkers that judge them."""
+"""A Jepsen-style test harness that runs Holdfast under simulated or real faults and checks the recorded histories."""

@@ -1,4 +1,4 @@
-"""`python -m holdfast_jepsen`."""
+"""The entry point of `python -m holdfast_jepsen`."""
 
 import sys
 

@@ -1,6 +1,6 @@
-"""Try to show that Holdfast is wrong: `sim`, `live`, `replay`, `scoreboard`, `stock`.
+"""Test Holdfast under faults, in a simulator or with real processes, and check the histories.
 
-Exit codes: 0 valid, 1 invalid, 2 unknown. Unknown is a failure: a run that proves nothing must not pass.
+Exit codes: 0 valid, 1 invalid, 2 unknown. Unknown counts as a failure, because an inconclusive run must not pass.
 """
 
 from __future__ import annotations
@@ -39,13 +39,13 @@ examples:
 docs/internals/testing.md explains what is checked and every file that is written.
 """
 LINE_SECONDS = 2.0
-"""Between progress lines where nobody watches."""
+"""The time between progress lines when stdout is not a terminal."""
 REPORTS_MAX: Final = 20
-"""Of one `sim`: a broken build makes every seed invalid, and one page is a few hundred kilobytes."""
+"""The most HTML reports that one `sim` command writes. A broken build fails every seed, and a report takes a few hundred kB."""
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Returns the exit code."""
+    """Parse the command line, run the subcommand, and return the exit code."""
     parser = argparse.ArgumentParser(
         "holdfast-jepsen",
         description=__doc__,
@@ -54,9 +54,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
     )
     commands = parser.add_subparsers(dest="command", required=True)
     sim = commands.add_parser("sim", help="simulate many seeds")
-    sim.add_argument("--seeds", type=int, default=100, help="how many")
-    sim.add_argument("--start", type=int, default=0, help="the first")
-    sim.add_argument("--minutes", type=float, help="stop after so many, whatever --seeds says")
+    sim.add_argument("--seeds", type=int, default=100, help="the number of seeds")
+    sim.add_argument("--start", type=int, default=0, help="the first seed")
+    sim.add_argument(
+        "--minutes", type=float, help="stop after this many minutes, even if seeds remain"
+    )
     sim.add_argument(
         "--keep-going", action="store_true", help="do not stop at the first invalid seed"
     )
@@ -65,7 +67,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         type=Path,
         help="write seeds.txt, verdict.txt and a page for each invalid seed here",
     )
-    replay = commands.add_parser("replay", help="run one seed and tell its story")
+    replay = commands.add_parser("replay", help="run one seed and print its faults and verdict")
     replay.add_argument("seed", type=int)
     weakened = replay.add_mutually_exclusive_group()
     weakened.add_argument("--mutant", help="with this mutant of the scoreboard")
@@ -73,27 +75,31 @@ def main(arguments: Sequence[str] | None = None) -> int:
         "--out", type=Path, help="write report.html, trace.txt and history.jsonl here"
     )
     replay.add_argument(
-        "--only", help="of its faults only those with these numbers: 3,7,12; or none"
+        "--only", help="inject only the faults with these numbers, such as 3,7,12, or none"
     )
     replay.add_argument(
-        "--shrink", action="store_true", help="if it is invalid: find the faults that it takes"
+        "--shrink", action="store_true", help="reduce an invalid run to the faults that it needs"
     )
     board = commands.add_parser("scoreboard", help="let the harness find every mutant")
-    board.add_argument("--seeds", type=int, default=200, help="give up on a mutant after so many")
     board.add_argument(
-        "--starts", type=int, default=1, choices=(1, 2, 3), help="hunts of each mutant"
+        "--seeds", type=int, default=200, help="give up on a mutant after this many seeds"
+    )
+    board.add_argument(
+        "--starts",
+        type=int,
+        default=1,
+        choices=(1, 2, 3),
+        help="independent searches for each mutant",
     )
     board.add_argument("--no-stock", action="store_true", help="leave out the unchanged library")
-    board.add_argument("--table", type=Path, help="write it here too, as a page of Markdown")
+    board.add_argument("--table", type=Path, help="also write the scoreboard to this Markdown file")
     board.add_argument("names", nargs="*", help="only these mutants")
     live_command.add_to(commands)
     mutation.add_to(commands)
     branches.add_to(commands)
     stock = stock_comparison.add_to(commands)
     for each in (sim, stock):
-        each.add_argument(
-            "--jobs", type=int, default=1, help="processes, each with seeds of its own"
-        )
+        each.add_argument("--jobs", type=int, default=1, help="the number of worker processes")
     stock_comparison.add_options(sim, sim)
     stock_comparison.add_options(replay, weakened)
     for each in (sim, replay):
@@ -116,7 +122,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except ModuleNotFoundError as error:
         install = install_command("server,ledger")
         print(f"holdfast-jepsen: {error}; it needs the server: {install}", file=sys.stderr)
-    except Exception:  # noqa: BLE001 - a fault of the harness says nothing about the product
+    except Exception:  # noqa: BLE001 - a harness error makes the verdict unknown, not invalid
         traceback.print_exc()
     return EXIT_CODES["unknown"]
 
@@ -164,7 +170,7 @@ def _sim(options: argparse.Namespace) -> int:
             if options.minutes is not None and elapsed >= options.minutes * 60:
                 break
     except KeyboardInterrupt:
-        pass  # whoever has seen enough gets the verdict on what there was
+        pass  # Ctrl-C still prints the verdict on the seeds that have finished
     _end_line()
     lines = tally.lines(_now() - began)
     print("\n".join(lines))
@@ -175,7 +181,7 @@ def _sim(options: argparse.Namespace) -> int:
 
 
 def _not_valid(outcome: Outcome, options: argparse.Namespace, tally: Tally) -> None:
-    """Say so at once, and write a page of what is invalid."""
+    """Print an invalid or unknown result at once, and write an HTML report for an invalid one if `--reports` is set."""
     from holdfast_jepsen.sim.summary import sentence
 
     _end_line()
@@ -185,7 +191,7 @@ def _not_valid(outcome: Outcome, options: argparse.Namespace, tally: Tally) -> N
 
 
 def _report(seed: int, options: argparse.Namespace) -> None:
-    """The seed runs again: outcomes of many seeds come without their history."""
+    """Rerun a seed and write its HTML report. The rerun is needed because the results of a sweep carry no history."""
     from holdfast_jepsen.report.page import page
     from holdfast_jepsen.report.run_summary import of_simulated
     from holdfast_jepsen.sim.run import run
@@ -264,19 +270,23 @@ def _replay(options: argparse.Namespace) -> int:
 def _shrunk(
     outcome: Outcome, options: argparse.Namespace, variant: Variant, command: str
 ) -> list[str]:
-    """The faults that it takes, and how to make them alone; for people. Nothing, if the run is not invalid."""
+    """Shrink the fault schedule of an invalid run, and print the remaining faults with the command that replays them.
+
+    Returns:
+        The printed lines, or an empty list if the run is not invalid or `--only` already selects its faults.
+    """
     from holdfast_jepsen.sim.shrink import shrink
 
     if outcome.verdict != "invalid" or variant.only is not None:
         return []
     kept = shrink(options.seed, variant, fault_seconds=options.fault_seconds, say=_passing)
     _end_line()
-    told = [str(outcome.plan[number]) for number in kept] or ["none: it is invalid without faults"]
-    told.append(f"{command} --only {','.join(map(str, kept)) or 'none'}")
+    lines = [str(outcome.plan[number]) for number in kept] or ["none: it is invalid without faults"]
+    lines.append(f"{command} --only {','.join(map(str, kept)) or 'none'}")
     print(f"the faults that it takes: {len(kept)} of {len(outcome.plan)}")
-    for line in told:
+    for line in lines:
         print(f"  {line}")
-    return told
+    return lines
 
 
 def _passing(line: str) -> None:
@@ -297,14 +307,14 @@ def _scoreboard(options: argparse.Namespace) -> int:
 
 
 def _variant(options: argparse.Namespace) -> Callable[[], Variant]:
-    """What `--stock`, `--nemesis` and `--workload` ask for."""
+    """Return a factory for the run options that `--stock`, `--nemesis` and `--workload` select."""
     return stock_comparison.variant_of(
         options.nemesis, is_stock=options.stock, workload=options.workload
     )
 
 
 def _again(seed: int, options: argparse.Namespace) -> str:
-    """The command that runs the same."""
+    """Return the command line that replays a seed with the current options."""
     command = stock_comparison.replay(
         seed, options.nemesis, is_stock=options.stock, fault_seconds=options.fault_seconds
     )
@@ -312,5 +322,5 @@ def _again(seed: int, options: argparse.Namespace) -> str:
 
 
 def _now() -> float:
-    """Wall time: for the figures of the progress line, and for nothing else."""
+    """Return real elapsed time in seconds, for progress figures and `--minutes`. No simulated run depends on it."""
     return time.perf_counter()

@@ -1,4 +1,4 @@
-"""Single attempts on any transport, written in the terms of the HTTP API, so that one test holds every store to that contract."""
+"""Helpers that send one request over any transport and report it as an HTTP response, so that all stores share contract tests."""
 
 from __future__ import annotations
 
@@ -37,12 +37,15 @@ def build_request(path: str, body: Mapping[str, Any]) -> Request:
 async def raw_call(
     transport: Transport, endpoint: str, path: str, body: Mapping[str, Any], seconds: float
 ) -> RawResponse:
-    """Make one attempt of the call at `path`, which omits the API prefix."""
+    """Send one request without retries, and return its HTTP status and body.
+
+    `path` omits the API prefix, and `seconds` is the timeout.
+    """
     path = API_PREFIX + path
     try:
         request = build_request(path, body)
     except TypeError:
-        # A typed request cannot have a missing or unknown field. Only a node's decoder meets such a body.
+        # A typed request cannot have a missing or unknown field. Use a node's decoder to get the error for such a body.
         try:
             request = Decoder(_TYPES[path]).decode(msgspec.json.encode(body), msgpack=False)
         except Problem as problem:

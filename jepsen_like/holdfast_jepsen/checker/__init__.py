@@ -1,1 +1,1 @@
-"""Judges of a history and of a run. Each answers ok, illegal or unknown; none of them knows the simulator."""
+"""Checkers that look for violations in a history or in the state of a run. None of them depends on the simulator."""

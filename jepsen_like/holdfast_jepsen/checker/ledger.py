@@ -1,12 +1,12 @@
-"""What the ledger decided, against what the lock granted.
+"""A checker that compares the ledger's accepted writes with the lock grants in the history.
 
-Rule: pure; returns sentences, none if all is well. In the order of the ledger's decisions:
+Taking the writes in the order in which the ledger decided them, it checks that:
 
-* the fences that it accepted never fall, key by key;
-* a payment is captured once, and a message is settled only after its payment was captured;
-* every fence that it accepted is the token of a grant of that key, to whoever presented it.
+* the accepted fencing tokens of each key never decrease;
+* each payment is captured at most once, and its message is settled only if it was captured;
+* each accepted fencing token was granted on that key to the client that presented it.
 
-That the books balance is asked of the ledger itself (`Books.close`).
+The ledger itself checks that its accounts balance (`Books.close`).
 """
 
 from __future__ import annotations
@@ -21,7 +21,13 @@ if TYPE_CHECKING:
 
 
 def check(history: History, writes: Sequence[Write], settled: Collection[str]) -> list[str]:
-    """`writes`: as the ledger decided them; `settled`: payments whose message was taken off the queue."""
+    """Check the ledger's writes against the history, and return a message for each violation.
+
+    Args:
+        history: The lock operations of the run.
+        writes: All writes, in the order in which the ledger decided them.
+        settled: The payments whose message was removed from the queue.
+    """
     accepted = [each for each in writes if each.answer == "ok"]
     return [*_falling(accepted), *_captured_once(accepted, settled), *_granted(history, accepted)]
 

@@ -1,10 +1,10 @@
-"""Is there an order of the operations, within their times, in which the locks would have answered so?
+"""The linearizability checker for lock histories.
 
-Keys that some request asked for together are judged together, all others each alone: `model` says what locks answer, `search`
-looks for the order. One order proves mutual exclusion, the order of tokens, that no lease ended early, and that several keys
-were had all at one moment or none.
+Keys that a multi-key request connects are checked together, and all others separately. `model.locks` is the specification, and
+`search` looks for a linearization. One linearization proves mutual exclusion, the order of tokens, that no lease ended early, and
+that multi-key acquires were atomic.
 
-Rule: pure. `illegal` is a proof, `ok` is a proof; `unknown` says that the search was given up, and is a failure.
+The module is pure. `ok` and `illegal` are both proofs. `unknown` means that the search hit its step limit, and counts as a failure.
 """
 
 from __future__ import annotations
@@ -24,13 +24,17 @@ if TYPE_CHECKING:
     from holdfast_jepsen.history import History, Operation
 
 STEPS_MAX = 2_000_000
-"""Of one search: some seconds."""
+"""The step limit of one linearization search, which takes a few seconds to reach."""
 
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """Of some keys together. `culprits`: the operations that no order could place, in the longest try. `order`: one that explains
-    all."""
+    """The result of the linearizability check for one group of keys.
+
+    Attributes:
+        culprits: For `illegal`, the operations at which the longest partial linearization was stuck.
+        order: For `ok`, a valid linearization.
+    """
 
     answer: Answer
     keys: tuple[str, ...]
@@ -44,18 +48,21 @@ class Verdict:
 
 
 def check(history: History, *, steps_max: int = STEPS_MAX) -> list[Verdict]:
-    """Every key is in one verdict. Each is looked at alone first: a proof about one key is shorter and soon found, and orders that
-    explain each alone tell much of the order that explains them together."""
+    """Check a history for linearizability, and return verdicts that together cover each key once.
+
+    Each key is first checked alone. A single-key counterexample is shorter and found sooner, and single-key linearizations guide
+    the search for a joint one.
+    """
     timeline = Timeline.of(history)
     operations = _about_keys(history, timeline)
     verdicts = []
-    for keys, mine in _groups(history.keys(), operations):
-        inferences = inferred(keys, mine)
-        alone = [_judge(Model((key,), mine, inferences, timeline), steps_max) for key in keys]
+    for keys, on_keys in _groups(history.keys(), operations):
+        inferences = inferred(keys, on_keys)
+        alone = [_judge(Model((key,), on_keys, inferences, timeline), steps_max) for key in keys]
         if len(keys) == 1 or any(each.answer == "illegal" for each in alone):
             verdicts += alone
         else:
-            together = Model(keys, mine, inferences, timeline)
+            together = Model(keys, on_keys, inferences, timeline)
             verdicts.append(_judge(together, steps_max, [each.order for each in alone]))
     return verdicts
 
@@ -63,14 +70,14 @@ def check(history: History, *, steps_max: int = STEPS_MAX) -> list[Verdict]:
 def check_together(
     history: History, keys: tuple[str, ...], *, steps_max: int = STEPS_MAX
 ) -> Verdict:
-    """Of these keys, whatever else was asked for together with them."""
+    """Check the linearizability of exactly these keys as one group, ignoring other keys of multi-key requests."""
     timeline = Timeline.of(history)
     operations = [each for each in _about_keys(history, timeline) if set(keys) & set(each.keys)]
     return _judge(Model(keys, operations, inferred(keys, operations), timeline), steps_max)
 
 
 def _about_keys(history: History, timeline: Timeline) -> list[Operation]:
-    """A release that may be a repeat shows that its hold has ended, and not that it was there."""
+    """Return the operations on keys. A release that may be a repeat becomes `not_held`, as it proves only that its hold ended."""
     return [
         replace(each, result="not_held") if id(each) in timeline.repeats else each
         for each in history.operations
@@ -81,14 +88,14 @@ def _about_keys(history: History, timeline: Timeline) -> list[Operation]:
 def _groups(
     keys: Sequence[str], operations: Sequence[Operation]
 ) -> Iterator[tuple[tuple[str, ...], list[Operation]]]:
-    """Keys that requests join, directly or over others, and all that asks for any of them."""
+    """Yield each group of keys that multi-key requests connect, directly or transitively, with all operations on the group."""
     groups = {key: [key] for key in keys}
     for operation in operations:
-        mine = groups[operation.keys[0]]
+        merged = groups[operation.keys[0]]
         for key in operation.keys[1:]:
-            if (other := groups[key]) is not mine:
-                mine += other
-                groups.update(dict.fromkeys(other, mine))
+            if (other := groups[key]) is not merged:
+                merged += other
+                groups.update(dict.fromkeys(other, merged))
     asked: dict[str, list[Operation]] = {group[0]: [] for group in groups.values()}
     for operation in operations:
         asked[groups[operation.keys[0]][0]].append(operation)

@@ -1,7 +1,6 @@
-"""Checks that need no search: tokens against real time over all keys, the order of those who wait, refusals, how long
-sessions last, and beliefs of clients.
+"""Checkers that need no search: token order, queue fairness, refused acquires, session lifetimes and mutual exclusion at clients.
 
-Rule: pure; each returns sentences, none if all is well.
+Each is a pure function that returns one message per violation.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ SECOND = 1_000_000_000
 
 
 def token_order(history: History) -> list[str]:
-    """A grant that returned before another was asked for has the smaller token, whatever the keys."""
+    """Report grants whose token does not exceed that of a grant, on any key, that returned before they were requested."""
     grants = [
         each
         for each in history.operations
@@ -39,13 +38,13 @@ def token_order(history: History) -> list[str]:
 
 
 def first_come_first_served(history: History) -> list[str]:
-    """Whoever was asked for when another one certainly waited for one of its keys already has the larger token (G5).
+    """Report acquires that overtook a request already queued for one of their keys (guarantee G5).
 
-    Only what is certain is judged: a wait counts from when its place in the log was known until its grant, and an acquire may have
+    Only certain cases count: a request is queued from when its log position was known until its grant, and an acquire may have
     entered the log at any time after its call.
     """
     found = []
-    latest: dict[str, Operation] = {}  # of the grants so far, the one that was asked for last
+    latest: dict[str, Operation] = {}  # by key, the grant so far with the latest call
     grants = [each for each in history.operations if each.kind == "acquire" and each.result == "ok"]
     for grant in sorted(grants, key=lambda each: each.token):
         for key in grant.keys:
@@ -63,8 +62,10 @@ def first_come_first_served(history: History) -> list[str]:
 def nothing_happened(
     history: History, granted: Mapping[int, tuple[str, tuple[str, ...]]]
 ) -> list[str]:
-    """Whoever was told that an acquire took no effect was told the truth (G9): every grant of the log is that of an acquire
-    that was answered with it, or of one whose outcome is unknown. `granted`: by token, the session and the keys."""
+    """Report grants in the Raft log that match neither a successful acquire nor one with an unknown outcome (guarantee G9).
+
+    Such a grant means that a refused acquire took effect. `granted` maps each token in the log to its session and keys.
+    """
     acquires = [each for each in history.operations if each.kind == "acquire"]
     known = {each.token for each in acquires if each.result == "ok"}
     unknown = Counter((each.session, each.keys) for each in acquires if each.result == "unknown")
@@ -80,7 +81,7 @@ def nothing_happened(
 
 
 def sessions_last(history: History) -> list[str]:
-    """No call is refused for a session that has ended before its last acknowledged lease can have (G4), unless it was closed."""
+    """Report sessions that expired before their last acknowledged lease ran out, unless the client closed them (guarantee G4)."""
     ends = Timeline.of(history).by_session
     found = []
     for each in history.operations:
@@ -93,13 +94,13 @@ def sessions_last(history: History) -> list[str]:
 
 
 def beliefs(history: History) -> list[str]:
-    """No two clients trust at one moment that they hold one key, if one of them holds it alone (G3)."""
+    """Report overlaps in which two clients believed that they held the same key, at least one exclusively (guarantee G3)."""
     by_key: dict[str, list[Belief]] = {}
     for belief in history.beliefs:
         by_key.setdefault(belief.key, []).append(belief)
     found = []
     for key in sorted(by_key):
-        longest: dict[bool, Belief] = {}  # the one that lasts longest so far, alone and shared
+        longest: dict[bool, Belief] = {}  # the latest-ending exclusive and shared belief so far
         for belief in sorted(by_key[key], key=lambda each: (each.begun, each.token)):
             rivals = [longest.get(True)] + ([longest.get(False)] if belief.alone else [])
             for last in rivals:
@@ -116,5 +117,5 @@ def beliefs(history: History) -> list[str]:
 
 
 def _one_hold(one: Belief, other: Belief) -> bool:
-    """A store that has lost data grants a token again, to somebody else."""
+    """Return whether two beliefs concern the same hold. The token is not enough: a store that lost data may grant it again."""
     return (one.process, one.token) == (other.process, other.token)

@@ -36,7 +36,7 @@ UNCOVERED: Final = "uncovered late movements"
 
 @dataclass(frozen=True, slots=True)
 class Evidence:
-    """The records of one order at the end of a run."""
+    """The final records of one payment order at the provider, the ledger, the cluster and the callers."""
 
     order: Order
     movements: Sequence[Movement]
@@ -46,21 +46,21 @@ class Evidence:
     closed: str | None
     """How the cluster lists the key: `done` or `in_doubt`."""
     outcomes: Sequence[str]
-    """Of each acknowledged delivery: a reference, `DECLINED`, `IN_DOUBT` or `MISMATCH`."""
+    """The outcome of each acknowledged delivery: a provider reference, `DECLINED`, `IN_DOUBT` or `MISMATCH`."""
     altered_outcomes: Sequence[str] = ()
-    """Of the deliveries with another amount."""
+    """The outcomes of the deliveries whose amount was deliberately changed."""
 
 
 @dataclass(slots=True)
 class Audit:
-    """The violations of a run, and counts of what happened in it."""
+    """The result of the payment checker: violation messages, and counts of the orders' final states."""
 
     violations: list[str] = field(default_factory=list)
     counts: Counter[str] = field(default_factory=Counter)
 
 
 def check(orders: Iterable[Evidence]) -> Audit:
-    """Check every order and count the final states."""
+    """Check that provider, ledger, cluster and callers agree on every payment order, and count the final states."""
     audit = Audit()
     for each in orders:
         found = (*_check_books(each), *_check_backup_invariants(each), *_check_results(each))
@@ -79,7 +79,7 @@ def references(outcomes: Iterable[str]) -> set[str]:
 
 
 def summary(counts: Counter[str]) -> str:
-    """Format the counts of audits as one line."""
+    """Format the payment checker's counts as one line of text."""
     return "payments: " + ", ".join(f"{count} {name}" for name, count in sorted(counts.items()))
 
 

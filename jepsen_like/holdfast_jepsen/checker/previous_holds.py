@@ -1,9 +1,9 @@
-"""What a grant says of the hold before it, which tells its holder whether work was left half done.
+"""A checker for the `previous` field of grants, which tells a new holder whether earlier work was left unfinished.
 
-* An exclusive hold that came before is named, or is at or below the horizon, up to which everything may have been forgotten.
-  This outlives a restore, although the backup does not know what came after it.
-* A grant that was never used hands on the failed or unclean end that it found. Only the reference model knows which were unused.
-* A grant that is asked for again says the same again.
+* A grant reports the preceding exclusive hold, unless that token is at or below the horizon up to which records may be evicted.
+  This also holds after a restore, although the backup lacks the later holds.
+* A grant that was never used passes on the failed or unclean end that it found. Only the reference model knows which were unused.
+* The response to a retried acquire reports the same previous hold as the first response.
 """
 
 from __future__ import annotations
@@ -17,30 +17,30 @@ if TYPE_CHECKING:
 
 
 class Pasts:
-    """Of one cluster and of those that are restored from it."""
+    """Checks that each grant reports its keys' previous holds correctly, in one cluster and those restored from its backups."""
 
     def __init__(self) -> None:
         self._last: dict[str, int] = {}
-        """By key: the newest token, if it was of an exclusive hold."""
+        """The newest token of each key, if that hold was exclusive."""
         self._unfinished: dict[tuple[str, int], int] = {}
-        """By key and token: the failed or unclean hold that this grant found."""
+        """The token of the failed or unclean hold that a grant reported, by the grant's key and token."""
         self._told: dict[int, tuple[Any, ...]] = {}
 
     def record_redis_grant(self, key: str, token: int) -> None:
-        """Note a lock of the Redis port, which is told nothing about its predecessor."""
+        """Record a lock granted through the Redis port, whose response has no previous hold to check."""
         self._last[key] = token
 
     def forget_last_holds(self) -> None:
-        """Start afresh, because some grants were not seen."""
+        """Forget each key's last hold. Call this after the checker has missed some grants."""
         self._last.clear()
 
     def wrong_in(self, grant: Granted) -> str | None:
-        """A sentence; None: it tells the truth. Grants come in the order of the log."""
-        told = grant.previous, grant.previous_horizon, grant.mode, grant.limit
-        before = self._told.setdefault(grant.token, told)
-        if before != told:
-            return f"token {grant.token} was granted with {before}, and again with {told}"
-        wrong = None
+        """Return a violation message if a grant misreports its previous hold, otherwise None. Pass grants in log order."""
+        reported = grant.previous, grant.previous_horizon, grant.mode, grant.limit
+        before = self._told.setdefault(grant.token, reported)
+        if before != reported:
+            return f"token {grant.token} was granted with {before}, and again with {reported}"
+        violation = None
         for key, previous in zip(grant.keys, grant.previous, strict=True):
             last = self._last.get(key, 0)
             found = self._unfinished.get((key, last), last)
@@ -48,9 +48,11 @@ class Pasts:
             if previous is not None and (previous.failed or previous.ended in UNCLEAN):
                 self._unfinished[key, grant.token] = previous.token
             if grant.previous_horizon < found and last < grant.token and not is_named:
-                wrong = f"token {grant.token} of {key} does not say that token {last} was before it"
+                violation = (
+                    f"token {grant.token} of {key} does not say that token {last} was before it"
+                )
             if grant.mode == "exclusive":
                 self._last[key] = max(last, grant.token)
             else:
                 self._last.pop(key, None)
-        return wrong
+        return violation

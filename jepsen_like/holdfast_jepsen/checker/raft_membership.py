@@ -1,14 +1,14 @@
-"""Which nodes decide, as each log says it: so that the other invariants count by the majority that was one at that moment.
+"""A checker for Raft membership changes, which also gives the other invariants the voter set in force at each log position.
 
-The rules of a change of members (Raft's thesis, 4.1 to 4.3), checked when a leader appends it:
+When a leader appends a membership change, these rules are checked (Ongaro's thesis, sections 4.1 to 4.3):
 
-* It adds or removes one vote at most.
-* The change before it is committed, and so is an entry of the leader's own term.
-* The leader keeps its vote.
-* A node that gets a vote has the log up to the entry with which it joined.
-* A majority remains that is not known to be down.
+* The change adds or removes at most one voter.
+* The previous change is committed, and so is an entry of the leader's current term.
+* The leader remains a voter.
+* A node that becomes a voter has replicated the log up to the entry that added it.
+* After a removal, a majority of the voters is not known to be down.
 
-Rule: nothing of the product's own bookkeeping is asked. What a log holds is read from the log.
+Configurations are read from the logs, never from the product's own bookkeeping.
 """
 
 from __future__ import annotations
@@ -24,28 +24,31 @@ if TYPE_CHECKING:
 
 
 class Configurations:
-    """Of one run. `founders` vote until a log says something else."""
+    """Tracks the Raft configurations of one run and checks each membership change.
+
+    `founders` are the voters before the first configuration entry. `violated` is called with a message for each violation.
+    """
 
     def __init__(self, founders: Iterable[str], violated: Callable[[str], None]) -> None:
         self.founders = frozenset(founders)
         self.entries: dict[tuple[int, int], Configuration] = {}
-        """By index and term: every one that anybody appended."""
+        """Every configuration that any node has appended, by log index and term."""
         self.committed: list[Configuration] = []
         self._violated = violated
         self._voters_at: dict[tuple[int, int], frozenset[str]] = {}
-        """By index and term of an entry: who votes after it. Logs that share an entry are the same up to it."""
+        """A cache of the voters after the entry with each index and term. Logs that share an entry are identical up to it."""
 
     @property
     def voters(self) -> frozenset[str]:
-        """By the last configuration that is committed."""
+        """Return the voters of the last committed configuration."""
         return self.committed[-1].voters if self.committed else self.founders
 
     def is_request_acknowledged(self, highest_committed: int) -> bool:
-        """Whether no log can hold a change that is not decided yet."""
+        """Return whether no membership change was appended beyond the highest committed index, so that none is pending."""
         return all(index <= highest_committed for index, _ in self.entries)
 
     def of_log(self, journal: Any) -> frozenset[str]:
-        """Who votes, for a node with this log."""
+        """Return the voters of the latest configuration in a node's log, whether or not it is committed."""
         if not self.entries:
             return self.founders
         last = journal[len(journal) - 1][1:]
@@ -63,11 +66,11 @@ class Configurations:
         return earlier[-1].voters if earlier else self.founders
 
     def on_append(self, index: int, term: int, command: bytes) -> None:
-        """Anybody appends an entry that names the members."""
+        """Record a configuration entry that any node has appended to its log."""
         self.entries.setdefault((index, term), decode_members_entry(index, command))
 
     def on_commit(self, index: int, command: bytes) -> None:
-        """An entry that names the members is committed, for the first time anywhere."""
+        """Record a configuration entry when the first node commits it."""
         self.committed.append(decode_members_entry(index, command))
 
     def on_proposal(
@@ -81,7 +84,7 @@ class Configurations:
         log_matches_up_to: Callable[[str, int], bool],
         is_down: Callable[[str], bool],
     ) -> None:
-        """`leader` has appended one, the last in its log, which is `journal`."""
+        """Check the membership change that `leader` has just appended as the last entry of `journal`, and report violations."""
         command, index, _ = journal[-1]
         after = decode_members_entry(index, command)
         rest = _Without(journal)
@@ -105,7 +108,7 @@ class Configurations:
 
 
 class _Without:
-    """A log without its last entry."""
+    """A read-only view of a Raft log without its last entry."""
 
     def __init__(self, journal: Any) -> None:
         self._journal = journal
@@ -117,5 +120,5 @@ class _Without:
         return self._journal[position]
 
     def behind(self, index: int) -> list[Any]:
-        """The entries after this one."""
+        """Return the log entries whose index is greater than `index`."""
         return [self[position] for position in range(len(self)) if self[position][1] > index]

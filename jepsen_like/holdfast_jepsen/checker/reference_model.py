@@ -1,6 +1,6 @@
-"""The log of a simulated cluster is told to the model, too: whatever the replicas answer and show must be what the model says.
+"""A checker that feeds a simulated cluster's log to the reference model and compares outcomes and state with the replicas.
 
-Rule: every entry once, in the order of the log, at the node that applies it first. The others must give the same outcomes.
+The model applies each entry once, in log order, when the first node applies it. Every other node must produce the same outcomes.
 """
 
 from __future__ import annotations
@@ -19,16 +19,21 @@ if TYPE_CHECKING:
     from holdfast.table import Limits, LockTableStatistics, Machine, Origin, Outcome
 
 SWEEP_EVERY: Final = 16
-"""Entries after which the model drops what nobody asks for any more."""
+"""The number of log entries between removals of finished requests from the reference model."""
 LOOK_EVERY: Final = 8
-"""Entries after which all that is cheap to show is compared."""
+"""The number of log entries between comparisons of the counters, the event log and one key's view with the reference model."""
 EXPLAIN_EVERY: Final = 32
-"""The same of what is dear."""
+"""The number of log entries between comparisons of a key's `explain` output, which is expensive to compute."""
 
 
 class Referee:
-    """Of one cluster, from the beginning of its log. `elapsed_ms_max`: how far an entry can move the time;
-    `finds_circles`: the search for one is not given up early."""
+    """Compares one cluster's lock table with the reference model, entry by entry from the start of the log.
+
+    Args:
+        limits: The initial limits of the lock table.
+        elapsed_ms_max: The most that one log entry can advance cluster time.
+        finds_circles: Whether the table's deadlock search always runs to its end, so that it must find every cycle.
+    """
 
     def __init__(self, limits: Limits, elapsed_ms_max: int, *, finds_circles: bool) -> None:
         self._model = Model(
@@ -39,14 +44,14 @@ class Referee:
         )
         self._finds_circles = finds_circles
         self._outcomes: dict[int, list[tuple[Origin, Outcome]]] = {}
-        """Of each entry, where it was applied first."""
+        """The outcomes of each log index on the node that applied it first."""
         self._told_up_to = 0
         self._keys: dict[str, None] = {}
 
     def judge(
         self, index: int, payload: bytes, outcomes: Sequence[tuple[Origin, Outcome]], table: Machine
     ) -> Iterator[str]:
-        """What is wrong about an entry that was just applied."""
+        """Yield a violation message for each way in which a just-applied entry's outcomes or state differ from the model."""
         found = list(outcomes)
         known = self._outcomes.setdefault(index, found)
         if known is not found:
@@ -56,10 +61,12 @@ class Referee:
         model = self._model
         if not self._finds_circles:
             model.not_searched = frozenset(
-                each for each, said in found if getattr(said, "code", "") != Code.DEADLOCK
+                each for each, outcome in found if getattr(outcome, "code", "") != Code.DEADLOCK
             )
         entry = decode_entry(payload)
-        conflicts = {each for each, said in found if getattr(said, "code", "") == Code.CONFLICT}
+        conflicts = {
+            each for each, outcome in found if getattr(outcome, "code", "") == Code.CONFLICT
+        }
         model.unverifiable = frozenset(
             origin
             for origin, operation in entry.operations
@@ -89,7 +96,7 @@ class Referee:
             yield from self._differences(index, table, number)
 
     def _differences(self, index: int, table: Machine, number: int) -> Iterator[str]:
-        """Of what is shown."""
+        """Yield a message for each counter, limit or view in which the lock table differs from the reference model."""
         model, counted = self._model, views.counted(self._model)
         for what, shown, expected in (
             ("the last token", table.last_token, model.token),
@@ -107,11 +114,11 @@ class Referee:
                 yield f"after entry {index} {what} is {shown} and not {expected}"
 
     def _news(self, table: Machine) -> tuple[Any, Any]:
-        """What was added to the event log since the last look."""
-        log, story = table.event_log, self._model.event_log
+        """Return the events that the lock table and the reference model have each logged since the last comparison."""
+        log, expected = table.event_log, self._model.event_log
         after = max(self._told_up_to, log.first_revision - 1)
-        self._told_up_to = len(story)
-        return log.read(after, len(story)), story[after:]
+        self._told_up_to = len(expected)
+        return log.read(after, len(expected)), expected[after:]
 
     def _of_a_key(self, table: Machine, number: int) -> Iterator[tuple[str, Any, Any]]:
         model, keys = self._model, list(self._keys)

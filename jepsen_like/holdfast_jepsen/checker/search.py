@@ -1,9 +1,7 @@
-"""Is there an order of the claims, each between its call and its return, in which every step is one of the model?
+"""The search for a linearization: an order of the claims that respects their call and return times and that the model accepts.
 
-`replay` tries one order, and an order that fits is a certificate. `search` tries all, as Wing and Gong do, with Lowe's memory of
-(set of placed claims, state), as Porcupine does it: what it does not find is not there.
-
-Rule: both ask the same `Model.step`, and know nothing of locks themselves.
+`search_greedily` tries a single order, which is a proof if it fits. `search` is exhaustive. It uses Wing and Gong's algorithm with
+Lowe's cache of (set of linearized claims, state), as Porcupine does. Both rely on `LockModel.step` and know nothing about locks.
 """
 
 from __future__ import annotations
@@ -23,7 +21,12 @@ Answer = Literal["ok", "illegal", "unknown"]
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """`order`: of all claims, if the answer is ok. `stuck`: what could not be placed in the longest try, if it is illegal."""
+    """The result of a linearization search.
+
+    Attributes:
+        order: For `ok`, all claims in a valid order.
+        stuck: For `illegal`, the claim at which the longest partial linearization was stuck.
+    """
 
     answer: Answer
     steps: int
@@ -32,13 +35,13 @@ class Found:
 
 
 class _Rest:
-    """What is not placed yet. Claims are known by their numbers, in the order of their calls."""
+    """The claims that are not yet linearized. A claim's number is its position in call order."""
 
     def __init__(self, model: Model) -> None:
         self.claims = sorted(model.claims, key=lambda claim: claim.called)
         self.count = len(self.claims)
         self.shown: dict[int, int] = {}
-        """For each token, how many of them find it holding its keys."""
+        """For each token, the number of remaining claims that observe it as a holder."""
         for claim in self.claims:
             for token in claim.shows:
                 self.shown[token] = self.shown.get(token, 0) + 1
@@ -63,23 +66,27 @@ class _Rest:
         self._first = min(self._first, self._ranks[number])
 
     def frontier(self) -> int:
-        """The first return of them all: it cannot be later than that now."""
+        """Return the earliest return time of the remaining claims, which is an upper bound on the next linearization point."""
         while self._is_placed[self._by_return[self._first]]:
             self._first += 1
         return self.claims[self._by_return[self._first]].returned
 
 
 def replay(model: Model, orders: Sequence[Sequence[Operation]] = ()) -> Found:
-    """One order, as the answers suggest it: what changes nothing as early as it fits; of the changes the one that was answered
-    first. Answers leave nearly in the order of the log, so it seldom fails. It takes nothing back, so that a failure is `unknown`.
+    """Try one likely linearization without backtracking, and return `ok` or `unknown`.
 
-    `orders`: one for each key that explains it alone. Then nothing is placed before its turn on each of its keys.
+    Claims that leave the state unchanged are placed as early as they fit. Among the others, the one that returned first goes next.
+    Responses are sent almost in log order, so this rarely fails.
+
+    Args:
+        model: The specification and the claims to order.
+        orders: A linearization of each single key. The result must be consistent with all of them.
     """
     rest, turns = _Rest(model), _Turns(orders)
     claims = rest.claims
     order: list[Claim] = []
     open_now: list[tuple[int, int]] = []
-    """(returned, number) of what has been called and is not placed."""
+    """The (return time, number) of each claim that has been called but is not yet linearized."""
     state, called, steps = model.begin, 0, 0
     while rest.count:
         frontier = rest.frontier()
@@ -111,12 +118,12 @@ def replay(model: Model, orders: Sequence[Sequence[Operation]] = ()) -> Found:
 
 
 class _Turns:
-    """Who is next in each of some orders."""
+    """Cursors into the single-key linearizations, which tell whether an operation is next on all its keys."""
 
     def __init__(self, orders: Sequence[Sequence[Operation]]) -> None:
         self._next = [0] * len(orders)
         self._turns: dict[int, list[tuple[int, int]]] = {}
-        """By the `id` of an operation: in which orders it stands, and where."""
+        """The (linearization number, position) pairs at which each operation occurs, by the operation's `id()`."""
         for number, order in enumerate(orders):
             for turn, operation in enumerate(order):
                 self._turns.setdefault(id(operation), []).append((number, turn))
@@ -132,8 +139,10 @@ class _Turns:
 
 
 Placed = tuple[int, int]
-"""Which claims are placed: all before this number, and of the others those whose bits are set, the first bit being this number's.
-Claims are placed nearly in the order of their calls, so that few bits remain of a long history."""
+"""A compact set of linearized claims, as (n, bits): all claims numbered below n, and claim n + i for each set bit i.
+
+Claims are linearized almost in call order, so the bit set stays small even in a long history.
+"""
 
 
 def _with(placed: Placed, number: int) -> Placed:
@@ -144,7 +153,7 @@ def _with(placed: Placed, number: int) -> Placed:
 
 
 class _LogEntrySchema:
-    """A call or a return in the list of what is not yet placed."""
+    """A call or return event in the doubly linked list of claims that are not yet linearized."""
 
     __slots__ = ("at", "before", "call", "next", "number", "partner")
 
@@ -152,14 +161,14 @@ class _LogEntrySchema:
         self.at = at
         self.number = number
         self.partner = partner
-        """Of a call: its return."""
+        """The matching return event if this is a call, otherwise None."""
         self.call = partner is not None
         self.before: _LogEntrySchema | None = None
         self.next: _LogEntrySchema | None = None
 
 
 def search(model: Model, steps_max: int) -> Found:
-    """Every order, if need be."""
+    """Search exhaustively for a linearization of the model's claims, and return `unknown` after `steps_max` steps."""
     rest = _Rest(model)
     claims = rest.claims
     head = _linked(claims)
@@ -180,14 +189,14 @@ def search(model: Model, steps_max: int) -> Found:
                 entry = entry.next
                 continue
             seen.add((with_it, after))
-            # What changes nothing is placed as early as it can be: no order is lost by it.
+            # A claim that leaves the state unchanged is forced: placing it early rules out no order.
             stack.append((entry, state, placed, after == state))
             state, placed = after, with_it
             rest.place(entry.number)
             _lift(entry)
             entry = head.next
             continue
-        # A return of what could not be placed: take back the last placement that was a choice.
+        # The return of an unplaced claim was reached: backtrack to the last unforced placement.
         if entry is not None and rest.count < best:
             best, stuck = rest.count, entry.number
         is_forced = True
@@ -203,12 +212,12 @@ def search(model: Model, steps_max: int) -> Found:
 
 
 def _linked(claims: list[Claim]) -> _LogEntrySchema:
-    """Calls and returns in the order of time, behind an entry that is neither."""
+    """Link the call and return events of the claims in time order, and return the list's sentinel head."""
     entries = []
     for number, claim in enumerate(claims):
         partner = _LogEntrySchema(claim.returned, number)
         entries += [_LogEntrySchema(claim.called, number, partner), partner]
-    # At the same instant calls stand first: then the two are concurrent.
+    # Calls sort before returns of the same instant, which makes the two operations concurrent.
     entries.sort(key=lambda entry: (entry.at, not entry.call, entry.number))
     head = before = _LogEntrySchema(-1, -1)
     for entry in entries:

@@ -1,7 +1,7 @@
-"""Check that a history of Redis transactions on several keys is linearizable.
+"""The linearizability checker for histories of multi-key Redis transactions.
 
-The search looks for an order of the transactions, within their times, in which each one saw what it reports. A transaction
-without an outcome may take effect at any time after its call, or never.
+It searches for an order of the transactions that respects their call and return times and explains all their reads. A transaction
+with an unknown outcome may take effect at any time after its call, or never.
 """
 
 from __future__ import annotations
@@ -18,17 +18,17 @@ STEPS_MAX = 2_000_000
 
 
 def check(history: Sequence[Transaction], steps_max: int = STEPS_MAX) -> tuple[Answer, str]:
-    """Return the verdict, and a description of the transaction at which the longest order was stuck."""
+    """Check Redis transactions for linearizability, and return the verdict with a reason, which is empty for `ok`."""
     known = sorted((each for each in history if each.seen is not None), key=lambda t: t.returned)
     observed = {number for each in known for number in each.seen or ()}
-    # Without a delete, a write that nobody saw enables nothing, so it may as well never have happened.
+    # Without a delete, an unobserved write enables nothing, so it can be treated as never having happened.
     unknown = [
         each
         for each in history
         if each.seen is None
         and (each.number in observed or any(action == "del" for _, action in each.writes))
     ]
-    # What may come before each transaction's return: the later ones that overlap it, and those without an outcome.
+    # The candidates to precede each transaction's return: later ones that overlap it, and those with an unknown outcome.
     rivals = [
         [other for other in (*known[place:], *unknown) if other.called <= each.returned]
         for place, each in enumerate(known)

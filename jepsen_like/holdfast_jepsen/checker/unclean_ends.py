@@ -1,10 +1,10 @@
-"""What holders asked for in the case that they end uncleanly, against what watchers were told.
+"""A checker that uses the watch events to verify the acquire options for unclean ends (expiry and forced release).
 
-* `refuse`: the key is granted to nobody before an operator has resolved it.
-* `delay`: nor before that time has passed.
-* `require_clean`: this grant is of a key whose last hold ended cleanly, or was resolved, as far as that is remembered.
+* `on_unclean="refuse"`: after an unclean end, the key is not granted until an operator resolves it.
+* `on_unclean="delay"`: after an unclean end, the key is not granted until the delay has passed or an operator resolves it.
+* `require_clean`: the key's previous hold ended cleanly or was resolved, as far as the cluster remembers it.
 
-Rule: pure; returns sentences. Only what lies within a stretch of the story without a gap is judged.
+Only runs of consecutive event revisions are checked.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ if TYPE_CHECKING:
 
 
 def check(history: History, story: Mapping[int, EventRecord]) -> list[str]:
-    """`story`: each revision that a watcher saw."""
+    """Return a message for each grant that violates `on_unclean` or `require_clean`. `story` maps revisions to watch events."""
     asked = {each.token: each for each in history.operations if each.kind == "acquire"}
     found: list[str] = []
     unclean: dict[str, EventRecord] = {}
-    """By key: how its last hold ended, if that was unclean and nobody has resolved it."""
+    """The event that ended each key's last hold, if that end was unclean and is unresolved."""
     before = 0
     for revision in sorted(story):
         if revision != before + 1:

@@ -1,7 +1,6 @@
-"""What people are shown of the locks, against what a plain look at the state says.
+"""Checkers that compare the lock table's listings, top-N queries and explanations with a brute-force scan of its state.
 
-Rule: the product finds these things quickly, in steps, among a million of them; here they are found slowly, all at once. Pure: each
-function returns a sentence, or nothing if all is well.
+The product computes these views incrementally, so that they scale to a million locks. The checkers return violation messages.
 """
 
 from __future__ import annotations
@@ -27,14 +26,14 @@ def all_holds(state: State) -> list[Hold]:
 
 
 def in_use(state: State) -> list[str]:
-    """Every key that is held or waited for, in their order."""
+    """Return all keys that are held or waited for, sorted."""
     held = (key for hold in all_holds(state) for key in hold.keys)
     waited = (key for waiter in state.waiters.values() for key in waiter.keys)
     return sorted({*held, *waited})
 
 
 def wrong_page(state: State, page: KeyPageScan, after: str | None) -> str | None:
-    """A page of a listing, complete in this moment: no key is missing up to where the next one begins."""
+    """Return a violation message unless a just-completed listing page has exactly the keys in use within its range."""
     end = page.following
     expected = [each for each in in_use(state) if each > (after or "") and (not end or each <= end)]
     if page.keys == expected:
@@ -43,13 +42,13 @@ def wrong_page(state: State, page: KeyPageScan, after: str | None) -> str | None
 
 
 def wrong_top(state: State, limit: int, per_step: int) -> Iterator[str]:
-    """The keys and sessions that people look for first."""
+    """Yield a violation message for each top-N query (keys by hold age, keys by waiters, sessions) that a full sort refutes."""
     holds = sorted(all_holds(state), key=lambda each: each.token)
     held: dict[str, tuple[int, int, int]] = {}
     for number, hold in enumerate(holds):
         for key in hold.keys:
             held.setdefault(key, (1, number, 0))
-    # Of one request that waits for two keys, either may come first.
+    # Two keys with the same first waiter rank equally, so either may come first.
     waited = {key: (0, -len(queue), min(queue)) for key, queue in state.queues.items()}
     for by, ranks in (("held", held), ("waiters", {**held, **waited})):
         keys = TopKeysSearch(by, ("",), limit, per_step)  # type: ignore[arg-type]
@@ -76,9 +75,11 @@ def _differs(
 
 
 def wrong_explanation(state: State, key: str) -> Iterator[str]:
-    """Who stands in whose way on a key."""
-    told = explain_key(state, key, None)
-    for waiter, blockers in zip(state.queues.get(key, {}).values(), told.blockers, strict=False):
+    """Yield a violation message for each exclusive waiter on `key` whose blockers `explain` reports incorrectly."""
+    explanation = explain_key(state, key, None)
+    for waiter, blockers in zip(
+        state.queues.get(key, {}).values(), explanation.blockers, strict=False
+    ):
         ways = {(key, hold.token) for key in waiter.keys for hold in _in_the_way(state, key)}
         shown_ways = {(each.key, each.token) for each in blockers}
         if waiter.terms.mode == "exclusive" and shown_ways != ways:

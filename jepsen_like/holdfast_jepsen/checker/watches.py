@@ -1,8 +1,7 @@
-"""What watchers were told, against what clients were answered.
+"""A checker that compares the events that watchers received with the responses that clients received.
 
-Rule: pure; returns sentences, none if all is well. The story may lack what happened last, and what was no longer kept when a
-watcher asked for it; within a stretch that it has whole, every answered grant, release and completion is told once, with its
-keys, and tokens are granted in rising order.
+The events may lack the end of the run, and revisions that were evicted before a watcher requested them. Within a run of consecutive
+revisions, every acknowledged grant, release and completion must appear once, with its keys, and granted tokens must increase.
 """
 
 from __future__ import annotations
@@ -22,8 +21,11 @@ ENDED = {"release": "released", "complete": "completed", "force": "forced"}
 def check(
     history: History, story: Mapping[int, EventRecord], *, has_gaps: bool = True
 ) -> list[str]:
-    """`story`: each revision that a watcher saw. Without gaps, all that happened since the first of them stands in it, though not
-    under numbers that follow each other: it was asked for key by key."""
+    """Compare the watch events with the history, and return a message for each missing, duplicate, misordered or wrong event.
+
+    `story` maps revisions to the events that watchers received. Pass `has_gaps=False` if the events were fetched key by key, and
+    so are complete from the first one on although their revisions are not consecutive.
+    """
     found: list[str] = []
     revisions = sorted(story) if has_gaps else None
     granted: dict[int, EventRecord] = {}
@@ -46,26 +48,26 @@ def check(
         if each.result != "ok":
             continue
         if each.kind == "acquire" and each.token <= highest:
-            told = granted.get(each.token)
-            if told is None and not _grant_may_be_missing(each.token, tokens, granted, revisions):
+            event = granted.get(each.token)
+            if event is None and not _grant_may_be_missing(each.token, tokens, granted, revisions):
                 found.append(f"token {each.token} was granted, and watchers were not told")
-            elif told is not None and told.keys != each.keys:
-                found.append(f"token {each.token} was granted, and watchers were told {told}")
+            elif event is not None and event.keys != each.keys:
+                found.append(f"token {each.token} was granted, and watchers were told {event}")
         how = ENDED.get(each.kind)
         if how is None or each.token not in granted or each.returned is None:
             continue
-        told = ended.get(each.token)
-        if told is None:
+        event = ended.get(each.token)
+        if event is None:
             behind = later.grant_after(each.returned)
             if behind is not None and _is_whole(granted[each.token].revision, behind, revisions):
                 found.append(f"token {each.token} was {how}, and watchers were not told")
-        elif told.ended != how:
-            found.append(f"token {each.token} was {how}, and watchers were told {told.ended}")
+        elif event.ended != how:
+            found.append(f"token {each.token} was {how}, and watchers were told {event.ended}")
     return found
 
 
 def _is_whole(first: int, last: int, revisions: Sequence[int] | None) -> bool:
-    """Whether the story has every revision from one that it has to another. None: it has no gaps."""
+    """Return whether the sorted `revisions` include all from `first` to `last`. None stands for events without gaps."""
     return (
         revisions is None
         or bisect_left(revisions, last) - bisect_left(revisions, first) == last - first
@@ -78,7 +80,7 @@ def _grant_may_be_missing(
     granted: Mapping[int, EventRecord],
     revisions: Sequence[int] | None,
 ) -> bool:
-    """Tokens rise: this grant stands between those of the tokens beside it, where a watcher may have missed something."""
+    """Return whether the grant event of `token` may lie in a gap of the watch events, between its neighbouring grants."""
     place = bisect_left(tokens, token)
     if place == 0:
         return (
@@ -91,7 +93,7 @@ def _grant_may_be_missing(
 
 
 class _Later:
-    """Whoever knows of a grant knows of every end that had been answered when it was asked for."""
+    """An index of grant events by call time, which bounds the revision by which an acknowledged release must be logged."""
 
     def __init__(self, history: History, granted: Mapping[int, EventRecord]) -> None:
         asked = sorted(
@@ -105,6 +107,6 @@ class _Later:
             self._first[place] = min(self._first[place], self._first[place + 1])
 
     def grant_after(self, returned: int) -> int | None:
-        """The first revision of a grant that was asked for after this instant; None: there is none."""
+        """Return the lowest event revision of the grants requested after the time `returned`, or None if there are none."""
         place = bisect_left(self._called, returned + 1)
         return self._first[place] if place < len(self._first) else None

@@ -1,4 +1,4 @@
-"""`holdfast-jepsen live`: its options, its progress line, its files.
+"""The `holdfast-jepsen live` subcommand: its options, progress output and result files.
 
 A run writes its files to one directory; docs/internals/testing.md describes them and the exit codes.
 """
@@ -22,13 +22,13 @@ if TYPE_CHECKING:
 
 NEMESIS: Final = "outages,partition,kill,pause"
 REASONS_MAX: Final = 20
-"""Sentences that are printed: a store without any lock gives hundreds."""
+"""The most violation messages that are printed. A store that does not lock at all produces hundreds."""
 CANNOT: Final = 2
-"""What was asked for cannot be done here: nothing is known of the product."""
+"""The exit code (unknown) of a live run that could not start or was interrupted."""
 
 
 def add_to(commands: Any) -> None:
-    """The sub-command and its options."""
+    """Add the `live` subcommand and its options to the argument parser."""
     live = commands.add_parser(
         "live", help="disturb real processes, and check what their clients saw"
     )
@@ -70,7 +70,7 @@ def add_to(commands: Any) -> None:
 
 
 def run(options: argparse.Namespace) -> int:
-    """Returns the exit code. A run that does not even begin is unknown."""
+    """Run a live test, write its files, and return the exit code. A run that cannot start counts as unknown."""
     from holdfast_coordinator.local_cluster import LocalClusterError
     from holdfast_jepsen.live.network import Unavailable
     from holdfast_jepsen.live.run import Options, run_blocking
@@ -136,7 +136,7 @@ def _tell(outcome: LiveOutcome, directory: Path, command: str) -> None:
 
 
 def say(line: str) -> None:
-    """One line of progress. One that begins with a carriage return is replaced by the next, where somebody watches."""
+    """Print a progress line. One that starts with a carriage return appears only on a terminal, until the next replaces it."""
     is_watched = sys.stdout.isatty()
     if not line.startswith("\r"):
         print(f"\r{line}\x1b[K" if is_watched else line, flush=True)

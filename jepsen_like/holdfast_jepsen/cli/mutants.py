@@ -1,7 +1,6 @@
-"""`holdfast-jepsen mutants`: change the core at random places, and count what the quick tests and the simulator find.
+"""The `holdfast-jepsen mutants` subcommand, which mutates the core at random and counts the mutants that tests and seeds kill.
 
-Results are kept in `.mutants/`, so that a run that was stopped goes on where it was. What survived is tried again when the tree has
-changed since.
+Results are stored in `.mutants/`, so that an interrupted run can resume. Survivors are retried once the source tree has changed.
 """
 
 from __future__ import annotations
@@ -26,25 +25,27 @@ STORE: Final = targets.ROOT / ".mutants"
 EQUIVALENTS: Final = targets.ROOT / "jepsen_like" / "equivalents.toml"
 
 FIRST_SEEDS: Final = 10
-"""They find most of what seeds find. Then the tests are asked for the rest, and all seeds for what is left."""
+"""The number of seeds in the first pass, which makes most of the simulator's kills. Survivors then face the tests and all seeds."""
 
 
 def add_to(commands: Any) -> None:
-    """Its arguments."""
+    """Add the `mutants` subcommand and its options to the argument parser."""
     parser = commands.add_parser(
         "mutants", help="change the core at random, and count what finds it"
     )
     parser.add_argument("--count", type=int, default=60, help="how many mutants (default: 60)")
     parser.add_argument("--sample", type=int, default=1, help="the seed of the choice (default: 1)")
-    parser.add_argument("--seeds", type=int, default=60, help="of the simulator, for each mutant")
+    parser.add_argument("--seeds", type=int, default=60, help="simulator seeds for each mutant")
     parser.add_argument(
         "--jobs", type=int, default=1, help="mutants simulated at once (default: 1)"
     )
     parser.add_argument(
-        "--thorough", action="store_true", help="ask each judge also for what the other has found"
+        "--thorough",
+        action="store_true",
+        help="run both tests and seeds on every mutant, even a killed one",
     )
     parser.add_argument(
-        "--only", default="", help="of files whose path has this in it: table/, raft/kernel"
+        "--only", default="", help="only mutate files whose path contains this, such as table/"
     )
     parser.add_argument(
         "--list", action="store_true", help="show the results that there are, and try nothing"
@@ -52,7 +53,7 @@ def add_to(commands: Any) -> None:
 
 
 def run(options: argparse.Namespace) -> int:
-    """Returns the exit code: 0 if only equivalent mutants survived."""
+    """Run mutation testing, print the score, and return the exit code, which is 0 if only equivalent mutants survived."""
     if not (targets.ROOT / "tests").is_dir():
         print(
             "holdfast-jepsen: mutants are made from a clone: the tests are not installed",
@@ -86,8 +87,10 @@ def run(options: argparse.Namespace) -> int:
 
 
 def _sample(sources: dict[str, str], count: int, seed: int) -> Iterator[tuple[str, Change]]:
-    """`count` different ones, each with its name. The first of a larger sample are those of a smaller one, and a mutant stays in it
-    as long as its line does."""
+    """Yield `count` distinct mutants that compile, each with its name.
+
+    A smaller sample is a prefix of a larger one, and a mutant keeps its relative order as long as its source line is unchanged.
+    """
     named = [
         (_name(change, text), change)
         for path, text in sorted(sources.items())
@@ -103,7 +106,7 @@ def _sample(sources: dict[str, str], count: int, seed: int) -> Iterator[tuple[st
 
 
 def _name(change: Change, source: str) -> str:
-    """The same wherever its line has moved to."""
+    """Return a name for a mutant that stays the same when its source line moves within the file."""
     before, after = change.shown(source)
     line = source[source.rfind("\n", 0, change.start) + 1 : change.end]
     return f"{change.path}#{source.count(line, 0, change.start)}: {before} -> {after}"
@@ -116,7 +119,7 @@ def _new(name: str, change: Change, sources: dict[str, str], book: Book) -> Resu
 
 
 def _equivalents(path: Path) -> dict[tuple[str, str], dict[str, str]]:
-    """(path, line) -> what stands there instead -> why it makes no difference; `*`: whatever does."""
+    """Load the known equivalent mutants as {(path, original line): {mutated line: reason}}. The key `*` matches any mutation."""
     found: dict[tuple[str, str], dict[str, str]] = {}
     for each in tomllib.loads(path.read_text(encoding="utf-8")).get("equivalent", []):
         found.setdefault((each["path"], each["before"]), {})[each.get("after", "*")] = each["why"]
@@ -124,16 +127,16 @@ def _equivalents(path: Path) -> dict[tuple[str, str], dict[str, str]]:
 
 
 def _why(result: Result, reasons: dict[tuple[str, str], dict[str, str]]) -> str:
-    """Why it makes no difference; empty: it does, as far as is known."""
+    """Return the recorded reason why a mutant is equivalent to the original code, or an empty string if there is none."""
     known = reasons.get((result.path, result.before), {})
     return known.get(result.after) or known.get("*", "")
 
 
-# What is printed.
+# Output formatting.
 
 
 def score(results: Sequence[Result], reasons: dict[tuple[str, str], dict[str, str]]) -> list[str]:
-    """The survivors, the most dangerous first, and the figures."""
+    """Format the mutation score as lines of text: the surviving mutants, most dangerous first, and then the kill rates."""
     counted = [each for each in results if each.is_found or not _why(each, reasons)]
     survivors = [each for each in counted if not each.is_found]
     lines = [f"{len(survivors)} survived{':' if survivors else ''}"]

@@ -1,4 +1,4 @@
-"""What clients asked, what they were told, and when."""
+"""The history of a run: each client request, its response, and their times."""
 
 from holdfast_jepsen.history.history import Belief, History, Kind, Lease, Operation, Result, Seen
 

@@ -1,8 +1,8 @@
-"""A history: every operation of every client, with true times that no client can see.
+"""The record types of a history: client operations, leases, and the intervals in which clients relied on a lock.
 
-Rule: an operation lies between its call and its return; one that never got a definite answer has no return,
-and may take effect at any time after its call, or never. Asking again under the same request id is the same
-operation. Times are nanoseconds of true time.
+An operation takes effect between its call and its return. One without a definite response has no return time, and may take effect
+at any time after its call, or never. Retries under one request id count as one operation. All times are nanoseconds on the
+harness's global clock, which clients cannot read.
 """
 
 from __future__ import annotations
@@ -17,17 +17,28 @@ if TYPE_CHECKING:
     from holdfast_jepsen.history.transactions import Transaction
 
 Kind = Literal["acquire", "release", "complete", "cancel", "end", "told over", "read", "force"]
-"""`read`: who holds a key; `force`: an operator ends the hold; `cancel`: of the acquire `request`, which may have been granted;
-`end`: of the session and all that it holds; `told over`: any call that was refused because its session had ended."""
+"""The type of an operation.
+
+* `read` asks who holds a key.
+* `force` is a forced release by an operator.
+* `cancel` cancels the acquire with id `request`, which may already have been granted.
+* `end` closes the session and releases all its holds.
+* `told over` is any call that was refused because its session had ended.
+"""
 
 Result = Literal["ok", "held", "done", "not_held", "refused", "unknown", "pending"]
-"""`held`: refused because others have it; `done`: refused because the work of `done` is remembered; `not_held`: refused because
-the hold has ended; `refused`: any other definite refusal, which says nothing about the lock."""
+"""The result of an operation.
+
+* `held`: refused because other clients hold the key.
+* `done`: refused because the key has a done record, under the token in `Operation.done`.
+* `not_held`: refused because the hold has ended.
+* `refused`: any other definite refusal, which implies nothing about the lock's state.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Seen:
-    """A hold as a refusal shows it."""
+    """A lock holder as reported by a refused acquire or by a read."""
 
     token: int
     session: str
@@ -37,7 +48,7 @@ class Seen:
 
 @dataclass(slots=True)
 class Operation:
-    """One request of one client."""
+    """One client request in a history, with its response and its call and return times in nanoseconds."""
 
     process: str
     kind: Kind
@@ -48,33 +59,33 @@ class Operation:
     result: Result = "pending"
     token: int = 0
     holders: tuple[Seen, ...] = ()
-    """All who have the key, as a refusal or a read says; none: a refusal does not say, and to a read the key is free."""
+    """All holders of the key, as reported by a refusal or a read. Empty means "not reported" in a refusal and "free" in a read."""
     ttl_ns: int = 0
-    """Of an implicit session: the lease that the grant itself begins. Of a completion: how long it is remembered."""
+    """The lease that the grant starts, for an acquire with an implicit session; the retention of the result, for a completion."""
     shared: bool = False
     limit: int = 0
-    """Permits of a semaphore; 0: no limit."""
+    """The number of permits if the lock is a semaphore, otherwise 0."""
     fences: tuple[int, ...] = ()
-    """Of a shared hold without limit: the tokens that opened the phases of `keys`, as the grant says."""
+    """The fencing token for each of `keys` in a shared grant without a limit: the token that opened the key's shared phase."""
     done: int = 0
-    """The token under which the work was completed, as a refusal says."""
+    """The token under which the key's work was completed, as reported by a refusal with result `done`."""
     request: int = 0
-    """The name of an acquire within its session, and what a cancel calls it by; 0: it has none."""
+    """The request id of an acquire within its session, or of the acquire that a cancel targets; 0 if there is none."""
     on_unclean: str = "grant"
     delay_ms: int = 0
     require_clean: bool = False
-    """What an acquire asks for in the case of an unclean end, its own or the last one."""
+    """Whether the acquire must be refused if the key's previous hold ended uncleanly."""
     horizon: int = 0
-    """Of a grant: the token up to which the cluster may have forgotten how holds ended."""
+    """The token up to which the cluster may have forgotten how holds ended, as reported by a grant."""
     queued: int | None = None
-    """Since when it certainly stood in the queues of its keys, until its grant; None: it did not wait, or nobody can say."""
+    """The time from which the acquire was certainly queued until its grant; None if it did not wait or the time is unknown."""
     freed: tuple[str, ...] = ()
     """The keys that a completion releases without marking them done."""
 
 
 @dataclass(frozen=True, slots=True)
 class Lease:
-    """An acknowledged opening or renewal: the session lives at least `ttl_ns` from `sent`, less the drift."""
+    """An acknowledged session open or renewal. The session lasts at least `ttl_ns` from the time `sent`, less the clock drift."""
 
     session: str
     sent: int
@@ -83,7 +94,7 @@ class Lease:
 
 @dataclass(slots=True)
 class Belief:
-    """From when to when a client trusted that it holds a key."""
+    """The interval, in nanoseconds, during which a client believed that it held a key."""
 
     process: str
     key: str
@@ -91,20 +102,20 @@ class Belief:
     begun: int
     ended: int
     alone: bool = True
-    """False: it shares the key with others."""
+    """Whether the hold is exclusive rather than shared."""
 
 
 @dataclass(slots=True)
 class History:
-    """Of one run."""
+    """The operations, leases and other client observations of one run, which the checkers take as input."""
 
     operations: list[Operation] = field(default_factory=list)
     leases: list[Lease] = field(default_factory=list)
     beliefs: list[Belief] = field(default_factory=list)
     checkpoints: dict[int, int] = field(default_factory=dict)
-    """By token: the number of the last that was acknowledged."""
+    """The number of the last acknowledged checkpoint of each token."""
     wrong: list[str] = field(default_factory=list)
-    """What clients saw themselves: sentences."""
+    """Messages for the violations that clients detected themselves during the run."""
     transactions: list[Transaction] = field(default_factory=list)
     """The Redis transactions on several keys that took effect, or may have."""
     transactions_begun: int = 0
@@ -112,23 +123,23 @@ class History:
     """Whether a listing has succeeded, which shows that the cluster is at format level 6."""
 
     def finish(self) -> None:
-        """The run is over: what is still on its way has an unknown outcome."""
+        """Mark all pending operations as having an unknown outcome, at the end of a run."""
         for operation in self.operations:
             if operation.result == "pending":
                 operation.result, operation.returned = "unknown", None
 
     def waits(self, since: Mapping[int, int]) -> None:
-        """Since when each token that was waited for was waited for, as somebody knows who saw the log."""
+        """Set `queued` on each granted acquire. `since` maps a token to the time from which the Raft log showed it as queued."""
         for operation in self.operations:
             if operation.kind == "acquire" and operation.result == "ok":
                 operation.queued = since.get(operation.token)
 
     def keys(self) -> list[str]:
-        """Every key that occurs, sorted."""
+        """Return all lock keys in the history, sorted."""
         return sorted({key for operation in self.operations for key in operation.keys})
 
     def to_json_lines(self) -> str:
-        """One object a line, in the order of the calls."""
+        """Serialize the operations, leases and beliefs as JSON Lines, ordered by start time."""
         rows: list[dict[str, Any]] = []
         rows += (
             {"type": "operation", "at": each.called, **asdict(each)} for each in self.operations

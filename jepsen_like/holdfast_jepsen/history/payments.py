@@ -1,4 +1,4 @@
-"""The records that the payment workloads leave: ledger writes, orders, and the movements at the provider."""
+"""The records of the payment workloads: ledger writes, orders, and money movements at the payment provider."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ Answer = Literal["ok", "stale", "duplicate"]
 
 @dataclass(frozen=True, slots=True)
 class Write:
-    """What the ledger decided, in the order of its decisions. `payment` empty: a floor was raised."""
+    """A fenced write to the ledger and the ledger's response. An empty `payment` means that it only raised the fence floor."""
 
     process: str
     key: str
@@ -25,7 +25,7 @@ class Write:
 
 @dataclass(frozen=True, slots=True)
 class Order:
-    """One movement of money. `customer` is a lock key; `recoverable` selects the handler with `recover`."""
+    """A request to collect or refund a payment. `customer` is a lock key; `recoverable` selects the handler that has `recover`."""
 
     payment: str
     action: str
@@ -41,7 +41,10 @@ class Order:
 
 @dataclass(frozen=True, slots=True)
 class Movement:
-    """A charge or refund. `late`: its request arrived after a successor of its sender had searched for it in vain."""
+    """A charge or refund that the payment provider executed.
+
+    `late` is set if the request arrived after a later lock holder had searched for the movement and not found it.
+    """
 
     reference: str
     amount: int

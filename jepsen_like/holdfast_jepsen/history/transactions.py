@@ -12,12 +12,12 @@ Keyspace = frozenset[tuple[str, int, int]]
 
 @dataclass(slots=True, eq=False)
 class Transaction:
-    """One script or MULTI block, and what became of it.
+    """One Redis script or MULTI block in a history, with its reads, its writes and the results that it observed.
 
     Attributes:
         number: A unique positive number: the value, and the TTL in hours, that its writes set.
-        reads: The value or TTL of some keys. 0 stands for a free key.
-        writes: What it does to some keys.
+        reads: The keys whose value or TTL it reads. A missing key reads as 0.
+        writes: The keys that it writes, each with the command.
         unless_held: A key that must be free for the writes to happen.
         seen: The results of `reads`, or None if the outcome is unknown.
     """
@@ -31,7 +31,7 @@ class Transaction:
     seen: tuple[int, ...] | None = None
 
     def apply(self, keyspace: Keyspace) -> Keyspace | None:
-        """Return the keyspace after this transaction, or None if it would have seen something else."""
+        """Return the keyspace after this transaction, or None if its recorded reads contradict `keyspace`."""
         keys = {key: (value, ttl) for key, value, ttl in keyspace}
         seen = tuple(keys.get(key, (0, 0))[what == "ttl"] for key, what in self.reads)
         if self.seen not in (None, seen):

@@ -1,7 +1,7 @@
-"""From when on each hold may have ended, and each result may have been forgotten, though nobody was told.
+"""The earliest time at which each hold, session and done record may have ended without a client being notified.
 
-Rule: pure, and careful: whatever clients asked for may have happened from its call on, and clocks of nodes may run fast by `DRIFT`.
-It does not know what the locks answered; `model` does.
+The bounds are conservative: any request may take effect from its call on, and node clocks may run fast by `CLOCK_DRIFT_MAX`. The
+module is pure. `model.locks` uses the bounds to check responses.
 """
 
 from __future__ import annotations
@@ -13,28 +13,34 @@ if TYPE_CHECKING:
     from holdfast_jepsen.history import History, Operation
 
 DRIFT = 0.01
-"""Clocks of nodes are trusted to run true within this part; what the client's margin is for."""
+"""The largest assumed rate error of a node's clock, as a fraction. The client's safety margin covers it."""
 NEVER = 1 << 62
+"""A time in nanoseconds that is later than any in a history."""
 
 ENDS = ("end", "cancel", "told over")
-"""What is asked of no key: it may end a hold at any time after its call, answered or not; or says that it has ended."""
+"""The operation kinds that concern a session rather than a key.
+
+Each may end a hold at any time after its call, with or without a response, or reports that the session has ended.
+"""
 
 
 @dataclass(slots=True)
 class Timeline:
-    """From when on each hold may have ended without an answered release."""
+    """The earliest times, in nanoseconds, at which holds and sessions may have ended without an acknowledged release."""
 
     by_token: dict[int, int] = field(default_factory=dict)
     by_session: dict[str, int] = field(default_factory=dict)
     done: dict[int, int] = field(default_factory=dict)
-    """From when on the completed work of each token may be forgotten."""
+    """The earliest time at which the done record of each token may have expired."""
     repeats: set[int] = field(default_factory=set)
-    """Answered releases (by `id`) of holds that a close of their session, or a cancel, may have released already: what is released
-    is acknowledged again, so they do not show that it was held."""
+    """The `id()` of each acknowledged release whose hold a session close or a cancel may already have ended.
+
+    A repeated release is acknowledged too, so these do not prove that the lock was still held.
+    """
 
     @classmethod
     def of(cls, history: History) -> Timeline:
-        """Of a whole history."""
+        """Compute the earliest end of every hold, session and done record in a history."""
         timeline = cls()
         sessions, tokens = timeline.by_session, timeline.by_token
         for lease in history.leases:
@@ -64,31 +70,33 @@ class Timeline:
 
 @dataclass(slots=True)
 class _GivenUp:
-    """What clients themselves have asked to end besides by releases: sessions that they closed, acquires that they cancelled."""
+    """The earliest call times of session closes and acquire cancellations, which end holds without a release."""
 
     closed: dict[str, int] = field(default_factory=dict)
     cancelled: dict[tuple[str, int], int] = field(default_factory=dict)
     any_cancelled: dict[str, int] = field(default_factory=dict)
-    """By session: the first. It may have been that of any hold of which nobody knows under which name it was granted."""
+    """The time of each session's first cancel, which may have ended any of its holds whose request id is unknown."""
     requests: dict[int, int] = field(default_factory=dict)
-    """Under which name each token was granted, where the grant was answered."""
+    """The request id of each token whose grant reached the client."""
 
     @classmethod
     def of(cls, history: History) -> _GivenUp:
-        made = cls()
+        result = cls()
         for each in history.operations:
-            session, about, called = each.session, (each.session, each.request), each.called
+            session, request, called = each.session, (each.session, each.request), each.called
             if each.kind == "end":
-                made.closed[session] = min(made.closed.get(session, NEVER), called)
+                result.closed[session] = min(result.closed.get(session, NEVER), called)
             elif each.kind == "cancel":
-                made.cancelled[about] = min(made.cancelled.get(about, NEVER), called)
-                made.any_cancelled[session] = min(made.any_cancelled.get(session, NEVER), called)
+                result.cancelled[request] = min(result.cancelled.get(request, NEVER), called)
+                result.any_cancelled[session] = min(
+                    result.any_cancelled.get(session, NEVER), called
+                )
             elif each.kind == "acquire" and each.token:
-                made.requests[each.token] = each.request
-        return made
+                result.requests[each.token] = each.request
+        return result
 
     def at(self, operation: Operation) -> int:
-        """From when on the hold of this operation's token may have ended so."""
+        """Return the earliest time at which a session close or a cancel may have ended the hold with this operation's token."""
         session, request = operation.session, self.requests.get(operation.token)
         cancelled = (
             self.any_cancelled.get(session, NEVER)

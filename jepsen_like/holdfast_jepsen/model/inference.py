@@ -1,11 +1,10 @@
-"""What must have happened though nobody was told: grants and completions without an answer that others have seen.
+"""Inference of grants and completions whose response was lost but whose effect other clients observed.
 
-All other unknown acquires may as well never have happened: nobody saw them, and a hold that nobody saw can have ended before
-anything that it would forbid.
+Any other acquire with an unknown outcome is treated as if it never happened: no client observed its hold, so it may have ended
+before any operation that it would conflict with.
 
-Rule: pure, and never more than is certain. Whose a token was, when it was asked for at the earliest, and which keys it holds
-besides those on which it was seen, are bounds that hold for every acquire that it can have been. A reader whom nobody saw at all is
-looked for on each key alone.
+The module is pure and infers only what is certain. The session, earliest call time and further keys of an inferred grant are bounds
+that hold for every acquire that could have produced it. Unobserved shared holders are considered for each key separately.
 """
 
 from __future__ import annotations
@@ -20,20 +19,28 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 UNTOLD = -1
-"""The fence of a shared grant whose answer nobody got."""
+"""The placeholder for the fencing token of a shared grant whose response was lost."""
 NOBODY = "?"
-"""The session of a grant that is known only from those who joined it."""
+"""The placeholder for the session of a shared grant that is known only from the fencing tokens of later readers."""
 
 
 def inferred(keys: Sequence[str], operations: Sequence[Operation]) -> list[Operation]:
-    """As operations that were answered, at the latest when somebody was told of them. `operations`: all that ask for any of
-    `keys`. A grant that nobody can have asked for was called `NEVER`."""
+    """Return the grants and completions that must have happened although their responses were lost.
+
+    Args:
+        keys: The keys that are checked together.
+        operations: All operations on any of `keys`.
+
+    Returns:
+        Successful operations, each returning when its effect was first observed. A grant that no acquire can explain has the call
+        time `NEVER`.
+    """
     grants: dict[int, Operation] = {}
     for key in keys:
-        mine = [each for each in operations if key in each.keys] if len(keys) > 1 else operations
-        known = {each.token for each in mine if each.kind == "acquire" and each.token}
-        named = _named(key, mine, known)
-        for grant in named + _openers(key, mine, known | {each.token for each in named}):
+        on_key = [each for each in operations if key in each.keys] if len(keys) > 1 else operations
+        known = {each.token for each in on_key if each.kind == "acquire" and each.token}
+        named = _named(key, on_key, known)
+        for grant in named + _openers(key, on_key, known | {each.token for each in named}):
             seen = grants.get(grant.token)
             grants[grant.token] = grant if seen is None else _both(seen, grant)
     unknown = [each for each in operations if _is_unknown_acquire(each)]
@@ -48,7 +55,10 @@ def inferred(keys: Sequence[str], operations: Sequence[Operation]) -> list[Opera
 
 
 def unseen_from(key: str, operations: Sequence[Operation], inferences: Sequence[Operation]) -> int:
-    """From when on somebody whom nobody saw may share the key: an unknown acquire that is none of the inferred ones."""
+    """Return the earliest time at which an unobserved reader may hold `key`, or `NEVER`.
+
+    Such a reader is a shared acquire with an unknown outcome that is not among `inferences`.
+    """
     readers = [each for each in operations if _is_unknown_acquire(each) and _is_reader(each)]
     calls = [each.called for each in readers if key in each.keys]
     seen = sum(_is_reader(each) and key in each.keys for each in inferences)
@@ -56,7 +66,7 @@ def unseen_from(key: str, operations: Sequence[Operation], inferences: Sequence[
 
 
 def fence_of(key: str, operation: Operation) -> int:
-    """Of a grant; 0: it has none."""
+    """Return the fencing token that a shared grant reported for `key`, or 0 if it reported none."""
     return operation.fences[operation.keys.index(key)] if operation.fences else 0
 
 
@@ -69,15 +79,17 @@ def _is_reader(each: Operation) -> bool:
 
 
 def _not_before_they_were_called(grants: list[Operation], unknown: list[Operation]) -> None:
-    """Of one key. Tokens rise, so that n acquires had been called when the n-th of their tokens was granted."""
+    """Tighten the call times of one key's inferred shared grants: the n-th token cannot precede the call of the n-th acquire."""
     asked = sorted(each.called for each in unknown if _is_reader(each))
     for number, grant in enumerate(filter(_is_reader, grants)):
         grant.called = max(grant.called, asked[number] if number < len(asked) else NEVER)
 
 
 def _named(key: str, operations: Sequence[Operation], known: set[int]) -> list[Operation]:
-    """Those whose token a refusal names, with the session. The n-th such token of a session lies between the call of its n-th
-    unknown acquire and the first refusal that names it."""
+    """Infer the grants whose token and session appear as a holder in a refusal or a read.
+
+    A session's n-th such token was granted between the call of its n-th unknown acquire and the first response that reports it.
+    """
     asked: dict[str, list[int]] = {}
     for each in operations:
         if _is_unknown_acquire(each):
@@ -105,7 +117,7 @@ def _named(key: str, operations: Sequence[Operation], known: set[int]) -> list[O
 
 
 def _openers(key: str, operations: Sequence[Operation], known: set[int]) -> list[Operation]:
-    """Those that must have begun a phase, because somebody joined it. Whose they were is not told."""
+    """Infer the grants that opened a shared phase from the fencing tokens of readers that joined it. Their sessions are unknown."""
     joined: dict[int, int] = {}
     for each in operations:
         fence = fence_of(key, each)
@@ -120,7 +132,7 @@ def _openers(key: str, operations: Sequence[Operation], known: set[int]) -> list
 
 
 def _both(one: Operation, other: Operation) -> Operation:
-    """One grant that was seen on two keys."""
+    """Merge two inferences of the same grant that were made on different keys."""
     named = other if one.session == NOBODY else one
     return replace(
         named,
@@ -132,7 +144,7 @@ def _both(one: Operation, other: Operation) -> Operation:
 
 
 def _whole(grant: Operation, unknown: Sequence[Operation], keys: Sequence[str]) -> Operation:
-    """With the keys on which nobody saw it, and which every acquire asked for that it can have been."""
+    """Extend an inferred grant by the keys that every acquire that could have produced it also requested."""
     asked = [
         set(each.keys)
         for each in unknown
@@ -146,13 +158,13 @@ def _whole(grant: Operation, unknown: Sequence[Operation], keys: Sequence[str]) 
 
 
 def _completions(operations: Sequence[Operation]) -> list[Operation]:
-    """Of which a refusal tells."""
-    told: dict[int, int] = {}
+    """Infer the completions with an unknown outcome whose done record a later refusal reported."""
+    observed_at: dict[int, int] = {}
     for each in operations:
         if each.result == "done":
-            told[each.done] = min(told.get(each.done, NEVER), each.returned or NEVER)
+            observed_at[each.done] = min(observed_at.get(each.done, NEVER), each.returned or NEVER)
     return [
-        replace(each, returned=told[each.token], result="ok")
+        replace(each, returned=observed_at[each.token], result="ok")
         for each in operations
-        if each.kind == "complete" and each.result == "unknown" and each.token in told
+        if each.kind == "complete" and each.result == "unknown" and each.token in observed_at
     ]

@@ -1,24 +1,24 @@
-"""What locks answer: the specification, as steps from state to state over some keys at once.
+"""The sequential specification of locks for the linearizability checker, as a step function over a group of keys.
 
-Nobody holds a key, or one token alone, or some share it; or its work is done. Tokens rise, whatever the keys.
+A key is free, held exclusively by one token, shared by several, or marked as done. Tokens increase across all keys.
 
-    acquire ok(t)      nobody holds the keys (whoever did may have ended) and their work is not done; t is the next token
-    shared ok(t, f)    f = t: likewise, and a phase of the key begins; otherwise f began the phase that goes on
-    permit ok(t)       fewer than the limit surely hold it, all of them permits of the same limit
-    acquire held(h)    exactly h hold the key (others may have ended); refusals are checked too
-    acquire done(t)    t completed the work
-    release ok(t)      t holds the keys; afterwards it does not; so if an operator ends it by force
-    complete ok(t)     t holds them alone; afterwards the work is done, and not forgotten before its time; keys that it
-                       does not name are only released
-    ... not_held       t does not hold them
-    read               the key is held by exactly the tokens that it tells; by nobody, if it tells none
-    unknown            may take effect at any time after its call, or never: see `inference` and `Timeline`
-    wait ended         says nothing about the lock; nor does a refusal of several keys, which does not say of which
+    acquire ok(t)      the keys are free (earlier holds may have expired) and not done; t is the next token
+    shared ok(t, f)    if f = t, as for acquire, and a shared phase begins; otherwise f opened the current phase
+    permit ok(t)       fewer than `limit` tokens certainly hold the key, all of them permits with the same limit
+    acquire held(h)    exactly the tokens h hold the key (others may have expired); refusals are checked too
+    acquire done(t)    t completed the key's work
+    release ok(t)      t holds the keys before and not after; the same applies to a forced release
+    complete ok(t)     t holds the keys exclusively; afterwards they are done for the retention time, except that keys which
+                       the request does not list are only released
+    ... not_held       t does not hold the keys
+    read               exactly the reported tokens hold the key; it is free if there are none
+    unknown            may take effect at any time after its call, or never: see `inference` and `ExpiryBounds`
+    wait timeout       constrains nothing; nor does the refusal of a multi-key acquire, which does not name the key
 
-An answer about several keys is true of all of them at one moment. A hold may also end by itself: hidden, at most once, on all its
-keys, and from a moment on that `Timeline` computes. It stays in the state until something shows that it has ended.
+A response about several keys is true of all of them at one instant. A hold may also expire unobserved: at most once, on all its
+keys, and no earlier than `ExpiryBounds` allows. It stays in the state until a response shows that it has ended.
 
-Rule: pure. It judges one step; which comes next is for `search` to say.
+The module is pure and checks one step at a time. `checker.search` chooses the order.
 """
 
 from __future__ import annotations
@@ -37,32 +37,37 @@ if TYPE_CHECKING:
     from holdfast_jepsen.model.expiry import Timeline
 
 Lock = tuple[tuple[int, ...], int, int]
-"""One key: (the tokens that hold it, rising; how: 0 alone, the fence of a shared phase, or minus the limit; the token that
-completed its work, or 0)."""
+"""The state of one key, as (holder tokens in ascending order, mode, token that completed the key's work or 0).
+
+The mode is 0 for an exclusive hold, the fencing token for a shared phase, and the negated limit for a semaphore.
+"""
 State = tuple[tuple[Lock, ...], int]
-"""(the lock of each key, in the order of `Model.keys`; the highest token so far)."""
+"""The model state, as (the lock of each key in the order of `LockModel.keys`, the highest token granted so far)."""
 
 FREE: Lock = ((), 0, 0)
 
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """An operation, and what its answer says of the keys of a model. It returned: what has no answer claims nothing."""
+    """A completed operation and what its response asserts about the model's keys. The search orders these claims."""
 
     operation: Operation
     called: int
     returned: int
     places: tuple[int, ...]
-    """Where its keys stand in the state."""
+    """The index of each of the operation's keys in the model state."""
     fences: tuple[int, ...]
-    """For each of them; 0: none."""
+    """The reported fencing token for each key in `key_indexes`, or 0 if there is none."""
     shows: tuple[int, ...]
-    """The tokens that it finds holding its keys."""
+    """The tokens that, according to the response, held the operation's keys."""
 
 
 class Model:
-    """Of `keys`. `operations`: all that ask for any of them, and `inferences` from these; what they ask of other keys is not looked
-    at."""
+    """The sequential lock specification for a group of keys, with the claims that must be linearized against it.
+
+    `operations` are all operations on any of `keys`, and `inferences` those inferred from them. Their effects on other keys
+    are ignored.
+    """
 
     def __init__(
         self,
@@ -76,23 +81,29 @@ class Model:
         self._timeline = timeline
         self._unseen_from = [unseen_from(key, operations, inferences) for key in keys]
         places = {key: place for place, key in enumerate(keys)}
-        told = [each for each in operations if not _says_nothing(each)]
+        informative = [each for each in operations if not _says_nothing(each)]
         self.claims = [
             _claim(each, places)
-            for each in [*told, *inferences]
+            for each in [*informative, *inferences]
             if not places.keys().isdisjoint(each.keys)
         ]
         grants = [each for each in self.claims if _is_grant(each.operation)]
         self._places = {each.operation.token: each.places for each in grants}
-        """Of each hold."""
+        """The state indexes of the keys that each token holds."""
         self.tokens = sorted(each.operation.token for each in grants)
         self._next = dict(pairwise((0, *self.tokens)))
 
     def step(
         self, state: State, claim: Claim, frontier: int, shown: Mapping[int, int]
     ) -> State | None:
-        """The state after it; None: locks would not have answered so. `frontier`: the first return of all that is not placed
-        yet, so that it is not later than that now. `shown`: for each token, how many of them find it holding its keys."""
+        """Apply a claim to a state, and return the next state, or None if a correct lock could not have given that response.
+
+        Args:
+            state: The state before the claim.
+            claim: The operation to linearize next.
+            frontier: The earliest return time of all claims not yet linearized, which is an upper bound on the current time.
+            shown: For each token, the number of claims not yet linearized that observe it as a holder.
+        """
         operation = claim.operation
         if operation.kind == "read":
             return self._seen_held(state, claim, frontier)
@@ -119,8 +130,8 @@ class Model:
             return self._without(locks, (token,)), highest
         after = list(locks)
         for place in claim.places:
-            holders, how, _ = after[place]
-            if holders != (token,) or how != 0:
+            holders, mode, _ = after[place]
+            if holders != (token,) or mode != 0:
                 return None
             after[place] = FREE if self.keys[place] in operation.freed else ((), 0, token)
         return tuple(after), highest
@@ -146,28 +157,28 @@ class Model:
             return None
         gone: set[int] = set()
         for place, fence in zip(claim.places, claim.fences, strict=True):
-            holders, how, done = locks[place]
+            holders, mode, done = locks[place]
             if done and self._timeline.done.get(done, 0) > frontier:
                 return None
-            if holders and not _joins(operation, how, fence):
+            if holders and not _joins(operation, mode, fence):
                 if any(self._lasts(each, frontier, shown) for each in holders):
                     return None
                 gone.update(holders)
         after = list(self._without(locks, gone) if gone else locks)
         for place, fence in zip(claim.places, claim.fences, strict=True):
-            holders, how, _ = after[place]
+            holders, mode, _ = after[place]
             if operation.limit:
                 lasting = sum(self._lasts(each, frontier, shown) for each in holders)
                 if lasting >= operation.limit:
                     return None
                 after[place] = (*holders, token), -operation.limit, 0
-            elif _joins(operation, how, fence) and (
-                # An unknown shared acquire that nobody saw may have joined, and held on when all others had gone.
+            elif _joins(operation, mode, fence) and (
+                # An unobserved reader may have joined the phase and outlasted all known holders.
                 holders or self._unseen_from[place] <= frontier
             ):
-                if fence not in (how, UNTOLD):
+                if fence not in (mode, UNTOLD):
                     return None
-                after[place] = (*holders, token), how, 0
+                after[place] = (*holders, token), mode, 0
             elif fence in (0, token, UNTOLD):
                 after[place] = (token,), token if fence else 0, 0
             else:
@@ -175,37 +186,36 @@ class Model:
         return tuple(after), token
 
     def _without(self, locks: Sequence[Lock], tokens: Iterable[int]) -> tuple[Lock, ...]:
-        """These holds have ended, on all their keys."""
+        """Return the locks with the holds of `tokens` removed from all their keys."""
         after = list(locks)
         for token in tokens:
             for place in self._places[token]:
-                holders, how, done = after[place]
+                holders, mode, done = after[place]
                 left = tuple([each for each in holders if each != token])
-                # A shared phase may go on without anybody whom we know: see `_granted`.
-                after[place] = left, how if left or how > 0 else 0, done
+                # A shared phase may continue without any known holder: see `_granted`.
+                after[place] = left, mode if left or mode > 0 else 0, done
         return tuple(after)
 
     def _lasts(self, token: int, frontier: int, shown: Mapping[int, int]) -> bool:
-        """It cannot have ended yet, or something that is not yet placed shows it alive."""
+        """Return whether a hold must still exist: it cannot have expired yet, or a claim not yet linearized observes it."""
         return shown.get(token, 0) > 0 or self._ends_from(token) > frontier
 
     def _ends_from(self, token: int) -> int:
         return self._timeline.by_token.get(token, 0)
 
 
-def _joins(operation: Operation, how: int, fence: int) -> bool:
-    """Whether this grant is one beside those who hold the key already, if anybody does."""
+def _joins(operation: Operation, mode: int, fence: int) -> bool:
+    """Return whether a grant shares the key with its current holders, as a semaphore permit or as a reader in the same phase."""
     if operation.limit:
-        return how == -operation.limit
-    # Of one that nobody joined it is not told whether it began a phase: it may as well have joined the one before.
-    return operation.shared and how > 0 and fence != operation.token
+        return mode == -operation.limit
+    # An inferred grant with an unknown fence need not have opened a phase, so it counts as joining the current one.
+    return operation.shared and mode > 0 and fence != operation.token
 
 
 def _claim(operation: Operation, places: Mapping[str, int]) -> Claim:
-    mine = [key for key in operation.keys if key in places]
-    looks = operation.kind in ("acquire", "read")
-    """Else it ends a hold, which it found or not."""
-    if looks:
+    keys = [key for key in operation.keys if key in places]
+    reports_holders = operation.kind in ("acquire", "read")
+    if reports_holders:
         shows = tuple(sorted(each.token for each in operation.holders))
     else:
         shows = (operation.token,) if operation.result == "ok" else ()
@@ -213,8 +223,8 @@ def _claim(operation: Operation, places: Mapping[str, int]) -> Claim:
         operation,
         operation.called,
         NEVER if operation.returned is None else operation.returned,
-        tuple([places[key] for key in mine]),
-        tuple([fence_of(key, operation) for key in mine]),
+        tuple([places[key] for key in keys]),
+        tuple([fence_of(key, operation) for key in keys]),
         shows,
     )
 
@@ -224,7 +234,10 @@ def _is_grant(operation: Operation) -> bool:
 
 
 def _says_nothing(operation: Operation) -> bool:
-    """An unknown release is in the timeline; for an unknown acquire see `inference`."""
+    """Return whether an operation's response places no constraint on the lock state.
+
+    `ExpiryBounds` accounts for releases with an unknown outcome, and `inference` for such acquires.
+    """
     if operation.kind == "read":
         return False
     if operation.result in ("held", "done"):

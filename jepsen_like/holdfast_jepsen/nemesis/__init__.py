@@ -1,1 +1,1 @@
-"""What goes wrong, and when: plans drawn from a seed."""
+"""Fault schedules for simulated and live runs, generated from a seed."""

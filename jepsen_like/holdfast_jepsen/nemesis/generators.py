@@ -18,12 +18,12 @@ from holdfast_jepsen.units import MILLISECOND, SECOND
 if TYPE_CHECKING:
     from holdfast_jepsen.rng import Rng
 MEMBERSHIP_GAPS_MS = (300, 1000, 3000)
-"""Between two changes, on average, if the first one takes no longer."""
+"""The mean intervals between membership changes, of which each run picks one. A slow change delays the next."""
 LIMIT_GAPS_MS: Final = (500, 1_500, 3_000)
-"""The mean times between two changes."""
+"""The mean intervals between changes of the lock table's limits, of which each run picks one."""
 LOWERED_MS_MAX: Final = 1_500
 SCRIPT_INTERVAL: Final = 4 * SECOND
-"""The time between the scripts of a steered seed."""
+"""The nanoseconds between the scripted Raft scenarios of a steered run."""
 ALSO_DRAWN: Final = ("isolate-leader", "isolate", "kill-leader", "pause-leader", "pause", "power")
 """The ordinary faults that outage runs also draw, with the duration of an outage."""
 DURATION_MS: Final = (3_000, 20_000)
@@ -35,28 +35,28 @@ MOVE_DURATION: Final = 9 * SECOND
 
 
 def draw_membership_changes(rng: Rng, *, begin: int, end: int, pace: int) -> list[Fault]:
-    """The changes of one run."""
+    """Draw a schedule of member additions and removals between `begin` and `end`, in nanoseconds. `pace` scales the intervals."""
     gap, at = rng.choice(MEMBERSHIP_GAPS_MS) * MILLISECOND * pace, begin
-    plan: list[Fault] = []
+    faults: list[Fault] = []
     while True:
         at += int(gap * (0.2 + 1.6 * rng.random()))
         if at >= end:
-            return plan
-        plan.append(Fault(at, rng.choice(CHANGES), 1, rng.bits()))
+            return faults
+        faults.append(Fault(at, rng.choice(CHANGES), 1, rng.bits()))
 
 
 def draw_limit_changes(rng: Rng, *, begin: int, end: int, pace: int) -> list[Fault]:
-    """Draw the changes of one run."""
+    """Draw a schedule of lock table limit changes between `begin` and `end`, in nanoseconds. `pace` scales all durations."""
     gap, at = rng.choice(LIMIT_GAPS_MS) * MILLISECOND * pace, begin
-    plan: list[Fault] = []
+    faults: list[Fault] = []
     while (at := at + int(gap * (0.2 + 1.6 * rng.random()))) < end:
         duration = 1 + rng.below(LOWERED_MS_MAX * MILLISECOND * pace)
-        plan.append(Fault(at, LIMIT_CHANGE, duration, rng.bits()))
-    return plan
+        faults.append(Fault(at, LIMIT_CHANGE, duration, rng.bits()))
+    return faults
 
 
 def draw_steered(rng: Rng, *, begin: int, end: int, pace: int) -> list[Fault]:
-    """Return the plan of a steered seed: every script in turn, in a random order.
+    """Draw the fault schedule of a steered run, which cycles through the scripted Raft scenarios in a random order.
 
     A connection reset comes first, so that a fault has fired even if every script gives up.
     """
@@ -68,23 +68,26 @@ def draw_steered(rng: Rng, *, begin: int, end: int, pace: int) -> list[Fault]:
 
 
 def draw_outages(rng: Rng, *, begin: int, end: int, kinds: tuple[str, ...] = ()) -> list[Fault]:
-    """Draw a plan of outages, mostly one at a time. Without `kinds`, the seed also chooses a proxy or a move."""
+    """Draw a schedule of outages that last several seconds and rarely overlap.
+
+    If `kinds` is empty, all outage kinds are used, and the seed may add a reverse proxy or a move of the cluster's members.
+    """
     if not kinds:
         kinds = (*OUTAGES, *ALSO_DRAWN)
         if rng.chance(PROXY_SHARE):
             kinds += (rng.choice(PROXY_KINDS),)
         elif rng.chance(MOVE_SHARE / (1 - PROXY_SHARE)):
             kinds += (MOVE,)
-    plan, at = [], begin + rng.below(SECOND)
+    faults, at = [], begin + rng.below(SECOND)
     if proxies := [kind for kind in kinds if kind in PROXY_KINDS]:
-        plan.append(Fault(begin, rng.choice(proxies), end - begin, 0))
+        faults.append(Fault(begin, rng.choice(proxies), end - begin, 0))
     if MOVE in kinds:
-        plan.append(Fault(at, MOVE, MOVE_DURATION, rng.bits()))
+        faults.append(Fault(at, MOVE, MOVE_DURATION, rng.bits()))
         at += MOVE_DURATION
     repeated = [kind for kind in kinds if kind not in (*PROXY_KINDS, MOVE)]
     while repeated and at < end:
         duration = rng.between(*DURATION_MS) * MILLISECOND
-        plan.append(Fault(at, rng.choice(repeated), duration, rng.bits()))
+        faults.append(Fault(at, rng.choice(repeated), duration, rng.bits()))
         overlaps = rng.chance(OVERLAP_SHARE)
         at += rng.below(duration) if overlaps else duration + rng.between(*GAP_MS) * MILLISECOND
-    return plan
+    return faults

@@ -1,8 +1,7 @@
-"""Which faults a live run makes, and when: drawn from its seed, as data.
+"""Fault schedules for live runs, generated from a seed.
 
-Rule: as `nemesis.schedule`, of which it uses the faults; only names and pace are of real processes, which take a second
-to start. It
-knows nothing of how a fault is made.
+They use the `Fault` type of `nemesis.schedule`, with fault kinds and durations that suit real processes, which take about a second
+to start. This module does not inject faults.
 """
 
 from __future__ import annotations
@@ -19,9 +18,9 @@ if TYPE_CHECKING:
 
 DISK_OUTAGES: Final = ("slow-leader-disk", "slow-disks", "hung-leader-disk", "hung-follower-disk")
 OUTAGES: Final = (*DISK_OUTAGES, "silent-leader", "silent-address")
-"""The faults of `live.nemesis.outages`, which come before all others."""
+"""The fault kinds that `live.nemesis.outages` injects before all other faults of a live run."""
 OUTAGE_SECONDS_MAX: Final = 12.0
-"""Longer than the default lease."""
+"""The longest duration of an outage in a live run, chosen to exceed the default lease."""
 GROUPS: Final = {
     "kill": ("kill", "kill-leader", "kill-minority", "kill-majority", "kill-all"),
     "restart": ("rolling-restart",),
@@ -37,30 +36,37 @@ GROUPS: Final = {
     "hand-over": ("hand-over",),
     "outages": OUTAGES,
 }
-"""What `--nemesis` takes, beside the kinds themselves."""
+"""The named groups of fault kinds that `live --nemesis` accepts in addition to single kinds."""
 KINDS: Final = tuple(kind for kinds in GROUPS.values() for kind in kinds)
 ONCE: Final = ("wipe",)
-"""Of a run: with a second lost disk, what a majority had can be gone for good (faults/machines.py)."""
+"""The fault kinds that occur at most once in a run. A second lost disk could destroy data that a majority had stored."""
 GAP_MS: Final = (300, 2_500)
-"""From the end of a fault to the next: long enough now and then for the cluster to recover wholly."""
+"""The range of the pause between two faults. The longer pauses let the cluster recover fully."""
 LENGTH_MS: Final = ((100, 700), (700, 2_000), (2_000, 5_000))
-"""Shorter than an election, about as long, longer than most leases: each as often."""
+"""Three equally likely ranges of fault durations: shorter than an election, about as long, and longer than most leases."""
 OVERLAP: Final = 0.25
-"""How often the next fault begins before the last one has ended."""
+"""The probability that the gap to the next fault is counted from within the current one, so that the two can overlap."""
 
 
 def kinds_of(
     names: Iterable[str], groups: Mapping[str, tuple[str, ...]] = GROUPS
 ) -> tuple[str, ...]:
-    """Groups and kinds, as the command line names them. Raises ValueError that names the unknown one."""
+    """Expand the group and kind names of `live --nemesis` into fault kinds.
+
+    Raises:
+        ValueError: A name is unknown.
+    """
     kinds = tuple(kind for group in groups.values() for kind in group)
     chosen = [kind for name in names for kind in (kinds if name == "all" else (name,))]
     return resolve(chosen, groups, kinds, also="all")
 
 
 def draw(rng: Rng, *, begin: int, end: int, kinds: tuple[str, ...]) -> list[Fault]:
-    """Every kind once before any comes again (`ONCE`: none does), in an order of the seed; in nanoseconds since the run began."""
-    plan: list[Fault] = []
+    """Draw a live fault schedule between `begin` and `end`, in nanoseconds since the start of the run.
+
+    Every kind occurs once, in random order, before any repeats. Those in `ONCE_PER_RUN_KINDS` never repeat.
+    """
+    faults: list[Fault] = []
     left: list[str] = []
     at = begin
     while kinds:
@@ -69,12 +75,12 @@ def draw(rng: Rng, *, begin: int, end: int, kinds: tuple[str, ...]) -> list[Faul
         if at + duration > end:
             break
         kind = left.pop()
-        plan.append(Fault(at, kind, duration, rng.bits()))
+        faults.append(Fault(at, kind, duration, rng.bits()))
         if kind in ONCE:
             kinds = tuple(each for each in kinds if each != kind)
         after = 0.4 * duration if rng.chance(OVERLAP) else duration
         at += int(after) + rng.between(*GAP_MS) * MILLISECOND
-    return plan
+    return faults
 
 
 def draw_outages(rng: Rng, *, seconds: float, kinds: tuple[str, ...]) -> list[Fault]:

@@ -1,6 +1,6 @@
-"""The faults of one run, as data: when, what, to whom, for how long. Drawn from the seed; printed with a verdict.
+"""The simulator's fault kinds, and the generator that draws a run's fault schedule from its seed.
 
-Rule: a plan names faults and decides nothing at run time, so that leaving one out changes only what follows from it.
+A schedule is plain data in which each fault has its own seed, so that removing one fault changes only what depends on it.
 """
 
 from __future__ import annotations
@@ -25,23 +25,23 @@ DRAWN = (
     "skew", "strobe", "skew-client", "strobe-client", "wall-jump",
     "upgrade",
 )  # fmt: skip
-"""Of which each seed has a few."""
+"""The fault kinds from which each seed picks a small subset (swarm testing)."""
 WIDER = {
     "kill": ("kill-minority", "kill-majority", "kill-all"),
     "pause": ("pause-minority", "pause-majority", "pause-all"),
     "pause-client": ("suspend-client",),
     "kill-at-point": ("pause-at-point",),
 }
-"""What comes in place of a drawn kind now and then: by the fault's own draw, so that it changes nothing else of a plan."""
+"""The variants that sometimes replace a scheduled fault kind. The fault's own seed decides, so other faults are unaffected."""
 WIDER_PART = 0.25
 SUSPENSION = 4 * SECOND
-"""A machine that sleeps does so at least so long: longer than its peers keep its connections, and than most leases last."""
+"""The minimum length of a machine suspension in nanoseconds, which exceeds the peers' connection timeout and most leases."""
 SPOILING = ("wipe", "bit-flip", "truncate")
-"""After these a disk is replaced. The others have to be a majority without that node, so there are at least three voters."""
+"""The fault kinds after which a node's disk is replaced. They need three or more voters, so that the others form a majority."""
 CHANGES = ("add-member", "remove-member")
-"""Drawn by `sim.nemesis.membership`."""
+"""The fault kinds that change the Raft membership, which `sim.nemesis.membership` injects."""
 LIMIT_CHANGE = "change-limits"
-"""Drawn by `sim.nemesis.limits`."""
+"""The fault kind that changes the lock table's limits, which `sim.nemesis.limits` injects."""
 KINDS = (*DRAWN, *(kind for kinds in WIDER.values() for kind in kinds), *CHANGES, LIMIT_CHANGE)
 OUTAGES = (
     "slow-leader-disk", "slow-follower-disk", "slow-disks", "hung-leader-disk", "hung-follower-disk",
@@ -50,9 +50,9 @@ OUTAGES = (
 MOVE = "move-members"
 PROXY_KINDS = ("nginx", "haproxy")
 OUTAGE_KINDS = (*OUTAGES, MOVE, *PROXY_KINDS)
-"""Drawn by `sim.nemesis.outages`. Each of them makes a run an outage run."""
+"""The fault kinds that `sim.nemesis.outages` injects. Selecting any of them gives the run a schedule of long outages."""
 STEERED = ("divergent-logs", "figure-8", "truncated-members")
-"""The scripts of `sim.nemesis.steering`."""
+"""The fault kinds for the scripted Raft scenarios in `sim.nemesis.steering`."""
 
 GROUPS = {
     "partition": ("isolate", "isolate-leader", "halves", "bridge", "one-way", "ring", "swizzle"),
@@ -64,15 +64,15 @@ GROUPS = {
     "steered": STEERED,
     "outages": OUTAGES,
 }
-"""What `--nemesis` takes, beside the kinds themselves."""
+"""The named groups of fault kinds that the simulator's `--nemesis` option accepts in addition to single kinds."""
 
 CERTAIN = ("kill", "pause", "isolate", "power", "skew", "slow-links")
-"""Kinds that need nothing to be under way. Every seed has one of them or another: a run that nothing has hit proves nothing."""
+"""The fault kinds that fire in any cluster state. Every seed includes one, because a run without a fault proves nothing."""
 
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """`draw` seeds whatever the fault still has to choose: which node, which side."""
+    """One scheduled fault. `at` and `duration` are nanoseconds; `draw` seeds its remaining choices, such as the target node."""
 
     at: int
     kind: str
@@ -84,8 +84,14 @@ class Fault:
 
 
 def kinds_of(names: str) -> tuple[str, ...] | None:
-    """What `--nemesis` names: groups and kinds, with commas between. Empty: what each seed draws; None: no faults. Raises
-    ValueError that names an unknown one."""
+    """Parse the comma-separated groups and kinds of `--nemesis` into fault kinds.
+
+    Returns:
+        The kinds; an empty tuple for an empty string, which lets each seed choose; or None for "none", which disables faults.
+
+    Raises:
+        ValueError: A name is unknown.
+    """
     if names == "none":
         return None
     return resolve(
@@ -100,8 +106,11 @@ def resolve(
     *,
     also: str,
 ) -> tuple[str, ...]:
-    """The kinds that these names of groups and kinds stand for, each once. Raises ValueError that names an unknown one, and tells
-    what there is, `also` among it."""
+    """Expand names of fault groups and fault kinds into a tuple of distinct kinds.
+
+    Raises:
+        ValueError: A name is unknown. The message lists the groups and the caller's extra keyword `also`.
+    """
     chosen: list[str] = []
     for name in names:
         if name not in groups and name not in kinds:
@@ -114,21 +123,24 @@ def resolve(
 def draw(
     rng: Rng, *, begin: int, end: int, kinds: tuple[str, ...] = (), pace: int = 1
 ) -> list[Fault]:
-    """A swarm: each seed has its own few kinds of faults and its own rate. `kinds`: these, and a high rate."""
+    """Draw a fault schedule between `begin` and `end`, in nanoseconds. `pace` scales all intervals and durations.
+
+    By default the seed picks a few fault kinds and a fault rate (swarm testing). Explicit `kinds` are injected at the highest rate.
+    """
     mean_gap = (300 if kinds else rng.choice((300, 800, 2000))) * MILLISECOND * pace
     is_swarm = not kinds
     if is_swarm:
         kinds = tuple(rng.sample(DRAWN, rng.between(1, 6)))
         if not set(kinds) & set(CERTAIN):
             kinds += (rng.choice(CERTAIN),)
-    plan: list[Fault] = []
+    faults: list[Fault] = []
     at = begin
     while True:
         at += int(mean_gap * (0.2 + 1.6 * rng.random()))
         if at >= end:
-            return [_widened(fault) for fault in plan] if is_swarm else plan
+            return [_widened(fault) for fault in faults] if is_swarm else faults
         longest = rng.choice((50, 400, 1500, 5000)) * MILLISECOND * pace
-        plan.append(Fault(at, rng.choice(kinds), 1 + rng.below(longest), rng.bits()))
+        faults.append(Fault(at, rng.choice(kinds), 1 + rng.below(longest), rng.bits()))
 
 
 def _widened(fault: Fault) -> Fault:

@@ -1,1 +1,1 @@
-"""What a run looked like, as one HTML file."""
+"""The HTML report of a run, with its verdict, its violations and a timeline."""

@@ -1,6 +1,6 @@
-"""Bars that overlap, put beneath each other.
+"""The layout of a timeline row, which stacks overlapping bars into lanes.
 
-Rule: pure. The first lane that is free takes the next bar; there are at most so many, and what finds none is drawn over others.
+Each bar goes into the first free lane. Once `LANES_MAX` lanes are occupied, further bars are drawn over others.
 """
 
 from __future__ import annotations
@@ -12,12 +12,12 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
 LANES_MAX = 12
-"""A picture with more is read by nobody."""
+"""The most lanes in one timeline row. More would be unreadable."""
 
 
 @dataclass(frozen=True, slots=True)
 class Bar:
-    """Something that lasts. `classes`: of the style sheet; `told`: what a pointer that rests on it is told."""
+    """A time interval drawn on the timeline, in nanoseconds, with its CSS classes, tooltip and label."""
 
     begin: int
     end: int
@@ -25,11 +25,11 @@ class Bar:
     told: str
     label: str = ""
     point: int | None = None
-    """When it took effect."""
+    """The operation's linearization point in nanoseconds, if it has one."""
 
 
 def packed(bars: Iterable[Bar], gap: int) -> tuple[list[tuple[Bar, int]], int]:
-    """([(bar, lane)], how many lanes); `gap` between two bars of one lane, in their unit."""
+    """Assign bars to lanes, at least `gap` nanoseconds apart, and return the (bar, lane) pairs and the number of lanes."""
     free: list[int] = []
     placed: list[tuple[Bar, int]] = []
     for bar in sorted(bars, key=lambda each: (each.begin, each.end)):

@@ -1,7 +1,7 @@
-"""Where in time each operation can have taken effect; and, where no order explains some keys, the shortest beginning of their
-history that none explains.
+"""Linearization points and minimal counterexamples for the HTML report.
 
-Rule: pure; every answer is the checker's. An order becomes points: each operation as early as its call and its predecessors allow.
+The functions are pure, and take every verdict from the linearizability checker. An operation's point is the earliest time that its
+call and its predecessors in the linearization allow.
 """
 
 from __future__ import annotations
@@ -20,16 +20,18 @@ if TYPE_CHECKING:
     from holdfast_jepsen.history.history import Operation
 
 STEPS_MAX = 200_000
-"""Of one search for a picture: it is repeated for each bisection, and a picture is not worth more."""
+"""The step limit of a linearization search for the report. It is lower than the checker's, because bisection repeats the search."""
 
 Points = list[tuple["Operation", int]]
-"""(operation, nanoseconds of the run at which it can have taken effect), in that order."""
+"""Operations in linearization order, each with its linearization point in nanoseconds since the start of the run."""
 
 
 @dataclass(frozen=True, slots=True)
 class Prefix:
-    """The shortest beginning of the history of `keys` that no order explains. `points` explain it without the answer of `last`, in
-    which `last` may be anything; with that answer nothing does."""
+    """The shortest prefix of the history of `keys` that is not linearizable.
+
+    The response of `last` makes it illegal. `points` linearizes the prefix with that response treated as unknown.
+    """
 
     keys: tuple[str, ...]
     operations: tuple[Operation, ...]
@@ -38,7 +40,7 @@ class Prefix:
 
 
 def points_of(verdicts: Iterable[Verdict]) -> dict[str, Points]:
-    """By key; keys that no order explains (or for which the search was given up) are missing."""
+    """Return the linearization points of each key's operations. Keys with an `illegal` or `unknown` verdict are omitted."""
     found = {}
     for verdict in verdicts:
         if verdict.answer == "ok":
@@ -49,7 +51,7 @@ def points_of(verdicts: Iterable[Verdict]) -> dict[str, Points]:
 
 
 def spread(order: Sequence[Operation]) -> Points:
-    """As early as possible."""
+    """Assign each operation of a linearization the earliest point that its call time and its predecessors allow."""
     points: Points = []
     at = 0
     for operation in order:
@@ -59,7 +61,11 @@ def spread(order: Sequence[Operation]) -> Points:
 
 
 def smallest_illegal_prefix(history: History, keys: tuple[str, ...]) -> Prefix | None:
-    """`keys`: of a verdict. None: their whole history is not shown to be illegal within the bound."""
+    """Find the shortest non-linearizable prefix of the history of `keys` by bisection.
+
+    Returns:
+        The prefix, or None if the whole history is not proved illegal within the step limit.
+    """
     mine = [each for each in history.operations if each.kind not in ENDS and _is_about(each, keys)]
     answers = sorted(each.returned for each in mine if each.returned is not None)
     if not answers or _judge(history, keys, answers[-1]).answer != "illegal":
@@ -87,7 +93,7 @@ def _is_about(operation: Operation, keys: tuple[str, ...]) -> bool:
 
 
 def _until(history: History, keys: tuple[str, ...], at: int) -> History:
-    """What was known of these keys at this moment: later answers are not there yet."""
+    """Return the history of `keys` as of the time `at`. Operations that returned later have an unknown outcome."""
     known = []
     for each in history.operations:
         if each.called >= at or (each.kind not in ENDS and not _is_about(each, keys)):

@@ -1,7 +1,7 @@
-"""One run as one HTML page that stands alone: no network, no script.
+"""The renderer of a run's HTML report, a self-contained page without scripts or network resources.
 
-Rule: pure functions from a `Run` to strings; every text from the run is escaped. Knows nothing of how a run is made or judged;
-the checker is asked once more, for the points at which operations took effect. Times are nanoseconds since the run began.
+The functions are pure and escape all text from the run. They rerun the linearizability checker to get the linearization points.
+Times are nanoseconds since the start of the run.
 """
 
 from __future__ import annotations
@@ -32,15 +32,15 @@ if TYPE_CHECKING:
     from holdfast_jepsen.report.run_summary import Run
 
 PREFIX_SHOWN: Final = 14
-"""Operations of an illegal prefix in the table and the picture of it: the last ones; what went wrong is among them."""
+"""How many of the last operations of a non-linearizable prefix the report shows before the offending one."""
 PREFIXES_MAX: Final = 3
-"""Verdicts that are explained in full: one is enough to find the cause."""
+"""The most `illegal` verdicts that a report explains in full. One is usually enough to find the cause."""
 REASONS_MAX: Final = 20
 AROUND: Final = 20 * MILLISECOND
 
 
 def page(run: Run) -> str:
-    """The whole file."""
+    """Render the complete HTML report of a run."""
     verdicts = linearizability.check(run.history, steps_max=STEPS_MAX)
     points = points_of(verdicts)
     return (
@@ -55,7 +55,7 @@ def page(run: Run) -> str:
 
 
 def describe(operation: Operation) -> str:
-    """One line: who, what, when, with what answer."""
+    """Format an operation as one line with its client, kind, keys, times and response."""
     until = "no answer" if operation.returned is None else f"{operation.returned / SECOND:.3f}"
     return (
         f"{operation.process} {operation.kind} {','.join(operation.keys)} "
@@ -64,7 +64,7 @@ def describe(operation: Operation) -> str:
 
 
 def answer_of(operation: Operation) -> str:
-    """What it was told, in a few words."""
+    """Format an operation's response in a few words, such as "ok token 7"."""
     words: str = operation.result
     if operation.token:
         words += f" token {operation.token}"
@@ -88,18 +88,18 @@ def _facts(run: Run) -> str:
     )
 
 
-# The violation.
+# The section on violations.
 
 
 def _violations(run: Run, verdicts: Sequence[Verdict]) -> str:
     illegal = [each.keys for each in verdicts if each.answer == "illegal"]
     found = [smallest_illegal_prefix(run.history, keys) for keys in illegal[:PREFIXES_MAX]]
-    told = "".join(_prefix(each, run) for each in found if each is not None)
-    if run.culprits and not told:
-        told = f"<p>No order could place:</p>{_list([describe(each) for each in run.culprits])}"
+    html = "".join(_prefix(each, run) for each in found if each is not None)
+    if run.culprits and not html:
+        html = f"<p>No order could place:</p>{_list([describe(each) for each in run.culprits])}"
     return (
-        f"<section class='violation'><h2>What no lock would have done</h2>{LEGEND}{told}</section>"
-        if told
+        f"<section class='violation'><h2>What no lock would have done</h2>{LEGEND}{html}</section>"
+        if html
         else ""
     )
 
@@ -139,18 +139,18 @@ def _prefix(prefix: Prefix, run: Run) -> str:
 
 
 def _asked(operation: Operation, prefix: Prefix) -> str:
-    """Of which keys, where there are several."""
+    """Format an operation's kind, followed by its keys if the prefix covers several keys."""
     return (
         f"{operation.kind} {', '.join(operation.keys)}" if len(prefix.keys) > 1 else operation.kind
     )
 
 
 def _name(operation: Operation) -> tuple[str, int, str]:
-    """What is the same of an operation and of what was known of it earlier."""
+    """Return an identifier that matches an operation with its copy in a truncated history."""
     return operation.process, operation.called, operation.kind
 
 
-# The whole.
+# The timelines of the whole run.
 
 
 def _by_key(run: Run, points: dict[str, Points]) -> list[Row]:
@@ -183,7 +183,7 @@ def _by_client(run: Run, points: dict[str, Points]) -> list[Row]:
 
 def _bar(operation: Operation, end: int, point: int | None, *, is_culprit: bool) -> Bar:
     token = operation.token if operation.kind == "acquire" and operation.result == "ok" else 0
-    # An operation without an answer may take effect at any later time: it fades out after a second.
+    # An operation without a response may take effect at any later time; its bar is cut off after a second.
     until = operation.returned or min(operation.called + SECOND, end)
     classes = operation.result + (" culprit" if is_culprit else "")
     return Bar(
@@ -193,7 +193,7 @@ def _bar(operation: Operation, end: int, point: int | None, *, is_culprit: bool)
 
 
 def _holds(history: History, key: str, begin: int, end: int) -> list[Bar]:
-    """From each grant to its end as clients know it: a release, the end of its session, or the end of their trust."""
+    """Return a bar for each hold on `key`, from its grant until the client released it or stopped relying on it."""
     ended: dict[int, int] = {}
     for each in history.operations:
         if each.kind in ("release", "complete") and each.token:
@@ -207,21 +207,21 @@ def _holds(history: History, key: str, begin: int, end: int) -> list[Bar]:
         until = min(ended.get(each.token, trusted.get(each.token, returned)), end)
         if until < begin or returned > end:
             continue
-        told = f"token {each.token}, {each.process}: from {returned / SECOND:.3f} s"
+        tooltip = f"token {each.token}, {each.process}: from {returned / SECOND:.3f} s"
         kind = "shared" if each.shared else "alone"
-        bars.append(Bar(returned, max(until, returned), f"hold {kind}", told, str(each.token)))
+        bars.append(Bar(returned, max(until, returned), f"hold {kind}", tooltip, str(each.token)))
     return bars
 
 
 def _leases(history: History, operations: Sequence[Operation], begin: int, end: int) -> list[Bar]:
-    """From each grant to the first moment at which it may have ended without a release that was answered."""
+    """Return a bar for each grant, from its call until the earliest time that it may end without an acknowledged release."""
     ends = Timeline.of(history).by_token
     bars = []
     for each in operations:
         may_end = ends.get(each.token, 0)
         if each.kind == "acquire" and each.result == "ok" and max(each.called, begin) < may_end:
-            told = f"token {each.token} cannot end by itself before {may_end / SECOND:.3f} s"
-            bars.append(Bar(each.called, min(may_end, end), "lease", told, str(each.token)))
+            tooltip = f"token {each.token} cannot end by itself before {may_end / SECOND:.3f} s"
+            bars.append(Bar(each.called, min(may_end, end), "lease", tooltip, str(each.token)))
     return bars
 
 

@@ -1,7 +1,4 @@
-"""What the page needs to know of a run, whichever half it comes from.
-
-Rule: pure. A simulated and a live run become the same thing here, and the page knows only that.
-"""
+"""The input of the HTML report, and the conversions that build it from the result of a simulated or a live run."""
 
 from __future__ import annotations
 
@@ -21,7 +18,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Band:
-    """A fault as the page draws it, as it was planned (simulated) or done (live); nanoseconds of the run."""
+    """A fault's interval on the report's timeline, in nanoseconds: as scheduled in a simulated run, as injected in a live run."""
 
     kind: str
     begin: int
@@ -31,7 +28,13 @@ class Band:
 
 @dataclass(slots=True)
 class Run:
-    """See the module. `shrunk`: lines for people about the faults that the violation takes."""
+    """The data that the HTML report shows about one simulated or live run.
+
+    Attributes:
+        command: The command line that repeats the run.
+        fired: The number of faults of each kind that took effect.
+        shrunk: Lines that describe the minimal fault schedule, if the run was shrunk.
+    """
 
     title: str
     verdict: str
@@ -46,8 +49,10 @@ class Run:
 
 
 def of_simulated(outcome: Outcome, command: str, shrunk: Sequence[str] = ()) -> Run:
-    """Its bands are the plan, whether or not a fault hit something: `fired` says by kind how many did. `shrunk`: the faults that it
-    takes, and how to make them alone."""
+    """Build the report data for a simulated run. The timeline shows every scheduled fault, whether or not it took effect.
+
+    `shrunk` lists the faults of the minimal schedule and the command that replays them.
+    """
     return Run(
         title=f"Seed {outcome.seed}",
         verdict=outcome.verdict,
@@ -68,7 +73,7 @@ def of_simulated(outcome: Outcome, command: str, shrunk: Sequence[str] = ()) -> 
 
 
 def of_live(outcome: LiveOutcome, command: str) -> Run:
-    """Its bands are what was done, not what was planned."""
+    """Build the report data for a live run. The timeline shows the faults as they were injected, not as they were scheduled."""
     before, during, after = outcome.rates
     return Run(
         title=f"Live run, seed {outcome.seed}",

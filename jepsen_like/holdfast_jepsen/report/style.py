@@ -1,4 +1,4 @@
-"""How the page looks, and the legend that says so. Constants only."""
+"""The colours, style sheet and legend of the HTML report."""
 
 from __future__ import annotations
 
@@ -39,8 +39,8 @@ STYLE: Final = (
 LEGEND: Final = (
     "<div class='legend'>"
     + "".join(
-        f"<span><i style='background:{colour}'></i>{told}</span>"
-        for colour, told in COLOURS.values()
+        f"<span><i style='background:{colour}'></i>{label}</span>"
+        for colour, label in COLOURS.values()
     )
     + "<span><i style='background:#14503a;opacity:.35'></i>a hold, as its client knows it, and its token</span>"
     "<span><i style='background:#1f6f9c;opacity:.35'></i>a shared hold</span>"

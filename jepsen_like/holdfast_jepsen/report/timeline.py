@@ -1,6 +1,6 @@
-"""Rows of bars over time, with the faults behind them, as SVG in HTML.
+"""The renderer of the report's timeline: rows of bars over shaded fault intervals, as inline SVG.
 
-Rule: pure. Names stand still while the picture is scrolled. It knows bars and bands, and not what they mean.
+The row names stay fixed while the timeline scrolls. The functions are pure and know nothing about locks.
 """
 
 from __future__ import annotations
@@ -20,20 +20,19 @@ if TYPE_CHECKING:
 LANE: Final = 13
 BAR: Final = 9
 BETWEEN: Final = 7
-"""Pixels: of a lane, of a bar in it, between two rows."""
 PIXELS_PER_SECOND: Final = 120.0
 WIDTH_OF_PART: Final = 1100.0
-"""Of a picture of a part of the time: it is as wide as a window, however short the part."""
+"""The width of a timeline excerpt, which fills a browser window however short its interval is."""
 LABEL: Final = 7.0
-"""Pixels of a character."""
+"""The approximate width of one character of a label."""
 TICKS: Final = (1, 5, 10, 50, 100, 500, 1000, 5000)
-"""Milliseconds between two marks of the time: the first that leaves room."""
+"""The candidate intervals between ticks on the time axis. The smallest that keeps ticks `TICK_PIXELS_MIN` apart is used."""
 TICK_PIXELS_MIN: Final = 70.0
 
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """Its bars are packed into lanes."""
+    """A named row of the timeline. Overlapping bars in it are stacked into lanes."""
 
     name: str
     bars: list[Bar]
@@ -56,7 +55,7 @@ class _Scale:
 def picture(
     rows: Sequence[Row], bands: Sequence[Band], *, begin: int = 0, end: int | None = None
 ) -> str:
-    """From `begin` to `end`, in nanoseconds of the run; without `end`: all of it, at a fixed scale."""
+    """Render a timeline from `begin` to `end`, in nanoseconds, as HTML. Without `end`, render the whole run at a fixed scale."""
     scale = _scale(rows, bands, begin, end)
     seen = [each for each in bands if each.end >= scale.begin and each.begin <= scale.end]
     faults = [
@@ -82,13 +81,13 @@ def _scale(rows: Sequence[Row], bands: Sequence[Band], begin: int, end: int | No
         return _Scale(begin, end, WIDTH_OF_PART / max((end - begin) / SECOND, 1e-6))
     bars = [bar for row in rows for bar in row.bars]
     ends = [each.end for each in bars] + [band.end for band in bands]
-    # Nodes and clients take a while to start: the picture begins with the second of the first operation.
+    # Nodes and clients take a while to start: the timeline begins at the second in which the first operation is called.
     first = min((bar.begin for bar in bars), default=0) // SECOND * SECOND
     return _Scale(max(begin, first), max([*ends, first + SECOND]), PIXELS_PER_SECOND)
 
 
 def _wide(text: str, scale: _Scale) -> int:
-    """Nanoseconds that a label takes."""
+    """Return the nanoseconds of the time axis that a label covers at this scale."""
     return int(len(text) * LABEL / scale.pixels_per_second * SECOND)
 
 
@@ -124,7 +123,7 @@ def _ticks(scale: _Scale, height: int) -> str:
     drawn, at = "", -(-scale.begin // step) * step
     while at <= scale.end:
         x = scale.x(at)
-        told = f"{at / SECOND:.3f}" if step < SECOND else f"{at // SECOND}"
-        drawn += f"<path class='tick' d='M{x:.1f} 0V{height}'/><text class='time' x='{x + 2:.1f}' y='10'>{told} s</text>"
+        label = f"{at / SECOND:.3f}" if step < SECOND else f"{at // SECOND}"
+        drawn += f"<path class='tick' d='M{x:.1f} 0V{height}'/><text class='time' x='{x + 2:.1f}' y='10'>{label} s</text>"
         at += step
     return drawn

@@ -1,6 +1,6 @@
-"""A naive model of the lock table: lists and scans, no index, no heap, no graph that is kept. What it says is what the rules say.
+"""A naive reference model of the lock table, built from lists and scans without any index, heap or cached graph.
 
-`table.py` is who holds what, `model.py` what each operation does, `acquiring.py` the longest of them, `waits.py` who waits for
-whom, `wellformed.py` what may be asked at all, `views.py` what is shown. `tests/table` holds the table to it with invented entries,
-`referee.py` with the log of a simulated cluster. Nothing is taken over from the table but its vocabulary.
+`table` holds the state and the grant rule, `machine` applies log entries, `acquire` handles acquires, `wait_graph` finds deadlocks,
+`validation` checks request fields, and `views` builds the read-only views. `tests/table` compares the real table with the model on
+generated entries, and `checker.reference_model` on the log of a simulated cluster. The two share only their data types.
 """

@@ -1,4 +1,4 @@
-"""Acquire, in the model: the longest of the operations."""
+"""The reference model's rules for the acquire operation."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ if TYPE_CHECKING:
 
 
 def acquire(table: Table, origin: Origin, op: Acquire) -> None:
+    """Apply an acquire to the model: check its session, then handle it as a retry or as a new request."""
     session = table.session(op.session)
     if op.ttl_ms is None and session is None:
         table.say(origin, table.absent(op.session))
@@ -42,6 +43,7 @@ def acquire(table: Table, origin: Origin, op: Acquire) -> None:
 
 
 def named(table: Table, session: str, name: int | str | None) -> ModelRequest | None:
+    """Return the remembered request with this session and request id, or None."""
     for request in table.requests:
         same = request.session == session and request.name == name
         if name is not None and same and not request.forgotten:
@@ -50,10 +52,12 @@ def named(table: Table, session: str, name: int | str | None) -> ModelRequest | 
 
 
 def is_request_acknowledged(session: ModelSession, name: int | str | None) -> bool:
+    """Return whether the client has acknowledged the response to this request id, so that the id cannot be used again."""
     return isinstance(name, int) and name <= session.settled
 
 
 def settle(table: Table, session: ModelSession, settled: int) -> None:
+    """Forget a session's requests with ids up to `settled`, and time out those that are still waiting."""
     session.settled = max(session.settled, settled)
     for request in table.requests:
         ours = request.session == session.name and not request.forgotten
@@ -66,6 +70,7 @@ def settle(table: Table, session: ModelSession, settled: int) -> None:
 
 
 def repeat(table: Table, origin: Origin, op: Acquire, known: ModelRequest, body: object) -> None:
+    """Respond to a retried acquire with the current outcome of the original request, or with a conflict if the bodies differ."""
     if known.body not in (None, body):
         table.say(origin, refused("conflict"))
     elif known.status == "waiting":
@@ -84,6 +89,7 @@ def repeat(table: Table, origin: Origin, op: Acquire, known: ModelRequest, body:
 
 
 def position(keys: tuple[str, ...], among: list[ModelRequest]) -> int:
+    """Return the length of the longest queue that the waiting requests in `among` form on any of `keys`."""
     waiting = [r for r in among if r.status == "waiting"]
     return max(sum(key in r.keys for r in waiting) for key in keys)
 
@@ -91,6 +97,7 @@ def position(keys: tuple[str, ...], among: list[ModelRequest]) -> int:
 def fresh(
     table: Table, origin: Origin, op: Acquire, session: ModelSession | None, body: object
 ) -> None:
+    """Grant, queue or refuse an acquire that is not a retry."""
     request = ModelRequest(op.session, op.request_id, body, op.keys, "refused", op.terms)
     request.owner, request.context, request.since = op.owner, op.context, table.now
     if request.owner is None and session is not None:
@@ -98,12 +105,12 @@ def fresh(
     for key in op.keys:
         table.touch(key)
     queued = any(table.queue(key) for key in op.keys)
-    open_to_it = not queued and all(table.free(key, op.terms) for key in op.keys)
-    if open_to_it:
+    is_grantable = not queued and all(table.free(key, op.terms) for key in op.keys)
+    if is_grantable:
         refusal = table.check_options_allow_grant(request)
     else:
         refusal = not_to_be_had(table, op) or deadlock(table, origin, op, session, request)
-    if refusal is None and (limit := limit_reached(table, request, open_to_it)) is not None:
+    if refusal is None and (limit := limit_reached(table, request, is_grantable)) is not None:
         refusal = refused("limit_reached", limit=limit)
     if refusal is not None:
         request.refused = refusal
@@ -114,7 +121,7 @@ def fresh(
     if session is None:
         assert op.ttl_ms is not None
         table.sessions.append(ModelSession(op.session, op.ttl_ms, True, None, op.owner))
-    if not open_to_it:
+    if not is_grantable:
         request.status, request.origin = "waiting", origin
         request.wait_until = table.now + op.wait_ms
         table.say(origin, Queued(position(op.keys, table.requests)))
@@ -125,6 +132,7 @@ def fresh(
 
 
 def not_to_be_had(table: Table, op: Acquire) -> Refused | None:
+    """Return the refusal for an acquire whose keys are unavailable, or None if it may wait in the queue."""
     for key in op.keys:
         closure = table.closure(key)
         if closure is not None and (refusal := table.check_closed_key_refusal(closure, op.terms)):
@@ -137,18 +145,21 @@ def not_to_be_had(table: Table, op: Acquire) -> Refused | None:
             return refused("conflict")
     if op.wait_ms > 0:
         return None
-    standing = {r.token: table.holder(r) for key in op.keys for r in table.holding(key)}
+    holders = {r.token: table.holder(r) for key in op.keys for r in table.holding(key)}
     delays = [c for key in op.keys if (c := table.closure(key)) and c.by == "delay"]
-    if delays and not standing:
+    if delays and not holders:
         return table.closed(delays[0])
     queue = position(op.keys, table.requests)
-    return refused("held", holders=tuple(standing.values()), queue_length=queue)
+    return refused("held", holders=tuple(holders.values()), queue_length=queue)
 
 
 def deadlock(
     table: Table, origin: Origin, op: Acquire, session: ModelSession | None, asked: ModelRequest
 ) -> Refused | None:
-    """Which of several circles is told is the machine's choice, so the answer is kept with all the waits it may name."""
+    """Return a deadlock refusal if queueing the request would close a cycle in the wait-for graph, otherwise None.
+
+    The real table may report any of several cycles, so the whole graph is saved for checking the one that it reports.
+    """
     if session is None or origin in table.not_searched or not closes_a_circle(table, asked):
         return None
     table.count("deadlocks")
@@ -156,12 +167,13 @@ def deadlock(
     return refused("deadlock")
 
 
-def limit_reached(table: Table, asked: ModelRequest, open_to_it: bool) -> str | None:
+def limit_reached(table: Table, asked: ModelRequest, is_grantable: bool) -> str | None:
+    """Return the name of the limit or quota that granting or queueing the request would exceed, or None."""
     limits = table.limits
     held, waiting = table.held(), table.waiting()
     if table.keys_in_use() + len(asked.keys) > limits.keys_held_max:
         return "keys_held_max"
-    kind, users = ("holds", held) if open_to_it else ("waiters", waiting)
+    kind, users = ("holds", held) if is_grantable else ("waiters", waiting)
     for quota in limits.quotas:
         shares = [
             sum(key.startswith(quota.prefix) for key in r.keys)
@@ -172,7 +184,7 @@ def limit_reached(table: Table, asked: ModelRequest, open_to_it: bool) -> str | 
         maximum = getattr(quota, kind)
         if maximum is not None and shares[-1] and sum(shares) > maximum:
             return f"quota.{kind}:{quota.name}"
-    if open_to_it:
+    if is_grantable:
         return None
     if len(waiting) >= limits.waiters_max:
         return "waiters_max"
@@ -182,9 +194,10 @@ def limit_reached(table: Table, asked: ModelRequest, open_to_it: bool) -> str | 
 
 
 def quota_of_sessions(table: Table, owner: str | None) -> str | None:
+    """Return the name of the quota that another session of `owner` would exceed, or None."""
     for quota in table.limits.quotas:
         used = sum(not s.implicit and s.owner == owner for s in table.sessions)
-        meant = quota.owner is not None and quota.owner == owner
-        if meant and quota.sessions is not None and used >= quota.sessions:
+        applies = quota.owner is not None and quota.owner == owner
+        if applies and quota.sessions is not None and used >= quota.sessions:
             return f"quota.sessions:{quota.name}"
     return None

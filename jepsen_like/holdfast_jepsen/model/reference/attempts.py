@@ -1,4 +1,4 @@
-"""The model's admission rules for attempts."""
+"""The reference model's rules for attempts (the acquires that `once` makes): payload digests and recovery of keys in doubt."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ if TYPE_CHECKING:
 
 
 def digest_for(key: str, terms: Terms) -> str | None:
-    """Return the digest if these terms are an attempt at `key`."""
+    """Return the payload digest if the acquire's terms describe an attempt on `key`, otherwise None."""
     return terms.attempt.digest if terms.attempt and terms.attempt.key == key else None
 
 
 def recovers(closure: ModelClosure, terms: Terms) -> bool:
-    """Return whether a request on these terms may take over the closed key."""
+    """Return whether an acquire with these terms is a recovery attempt that may take over a key in doubt."""
     if terms.attempt is None or not terms.attempt.recover or closure.digest is None:
         return False
     return closure.by == "in_doubt" and closure.digest == digest_for(closure.key, terms)
 
 
 def mismatch(*digests: str | None) -> Refused | None:
-    """Refuse different digests. A missing digest matches any."""
+    """Return a `payload_mismatch` refusal if the payload digests differ, otherwise None. A missing digest matches any."""
     return refused("payload_mismatch") if len(set(digests) - {None}) > 1 else None

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 def set_limits(table: Table, op: SetLimits) -> Outcome:
-    """Set the named limits and replace the quotas, unless another change came first."""
+    """Set the given limits and replace the quotas, or refuse with a conflict if the request's revision is stale."""
     values: dict[str, Any] = dict(op.values)
     names = {each.name for each in fields(Limits)} - {"quotas"}
     has_one_tenant = all([q.prefix, q.owner].count(None) == 1 for q in op.quotas)

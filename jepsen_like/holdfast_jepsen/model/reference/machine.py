@@ -1,4 +1,4 @@
-"""What each operation does, in the model. The order within an entry is that of `Machine`: see its docstring."""
+"""The reference model's state machine, which applies the operations of a log entry in the same order as the real `Machine`."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ ATTEMPTS_LEVEL = 5
 
 
 def level_of(op: Operation) -> int:
-    """Return the lowest format level that knows the operation."""
+    """Return the lowest cluster format level that supports the operation."""
     if isinstance(op, SetLimits):
         return STORE_LEVEL
     if isinstance(op, RedisTransaction):
@@ -73,16 +73,20 @@ def level_of(op: Operation) -> int:
 
 @dataclass
 class Model(Table):
+    """A naive lock table state machine whose outcomes the real `Machine` must match for every log entry."""
+
     term: int | None = None
     origins: dict[str, tuple[int, int]] = field(default_factory=dict)
     elapsed_max: int = 500
     deletions_per_entry: int = 16
+    """The base number of expired done records that a log entry deletes. Each operation in the entry adds one."""
     deletions_per_ms: int = 2
-    """With one for each operation, these give the number of lapsed done records that an entry deletes."""
+    """The further expired done records that a log entry deletes for each millisecond by which it advances cluster time."""
     unverifiable: frozenset[Origin] = frozenset()
-    """Redis transactions of the next entry that were refused, and whose listing is older than the table's event log."""
+    """Redis transactions in the next entry that the real table refused because their key listing predates its event log."""
 
     def apply(self, entry: Entry) -> list[tuple[Origin, Outcome]]:
+        """Apply one log entry, and return the resulting outcomes, each with the origin that receives it."""
         self.out, self.circles = [], {}
         before = self.now
         if entry.term == self.term:
@@ -118,6 +122,7 @@ class Model(Table):
         return self.out
 
     def sequence(self, entry: Entry) -> tuple[list[tuple[Origin, Operation]], dict[str, int]]:
+        """Drop an entry's duplicate and out-of-order operations. Return the rest, and each restarted node's boot number."""
         live, newer = [], {}
         for origin, operation in entry.operations:
             boot, last = self.origins.get(origin.node, (0, 0))
@@ -132,6 +137,7 @@ class Model(Table):
         return live, newer
 
     def expire(self) -> None:
+        """Expire all sessions, waits, key closures and Redis keys whose deadline has passed, earliest first."""
         while True:
             order = {id(r): number for number, r in enumerate(self.requests)}
             everything: list[tuple[int | None, int, Any, Any]] = [
@@ -163,6 +169,7 @@ class Model(Table):
                 self.promote()
 
     def take_out(self, request: ModelRequest) -> None:
+        """Withdraw a waiting request from its queues, and remove its session if that is implicit."""
         request.status, request.forgotten = "withdrawn", True
         self.say(request.origin, Withdrawn(True))
         session = self.session_of(request)
@@ -176,6 +183,7 @@ class Model(Table):
         return isinstance(op, OpenSession) or named(self, op.session, op.request_id) is not None
 
     def act(self, origin: Origin, operation: Operation) -> None:
+        """Validate and apply one operation, then grant the waiting requests that it unblocks."""
         bounds = self.limits
         if (
             self.limits_revision
@@ -241,6 +249,7 @@ class Model(Table):
     # --- sessions -----------------------------------------------------------------------------------------------------
 
     def open(self, name: str, ttl: int, owner: str | None) -> Outcome:
+        """Open a session. Reopening an existing explicit session with the same TTL succeeds as a retry."""
         session = self.session(name)
         if session is not None:
             if session.implicit or session.ttl != ttl:
@@ -256,6 +265,7 @@ class Model(Table):
         return SessionOpened(name, ttl, ttl, True)
 
     def renew(self, name: str) -> Outcome:
+        """Extend a session's lease by its TTL, and report the session's force-released tokens."""
         session = self.session(name)
         if session is None:
             return self.absent(name)
@@ -264,6 +274,7 @@ class Model(Table):
         return Renewed(session.ttl, tuple(session.forced))
 
     def close_session(self, origin: Origin, name: str) -> None:
+        """Close a session and release its holds. Closing it again succeeds."""
         session = self.session(name)
         if session is not None:
             held = tuple(r.token for r in self.held() if r.session == name)
@@ -277,17 +288,19 @@ class Model(Table):
     # --- holds --------------------------------------------------------------------------------------------------------
 
     def hold(self, session: str, token: int) -> ModelRequest | None:
+        """Return the session's current hold with this token, or None."""
         ours = (r for r in self.held() if r.token == token and r.session == session and not r.redis)
         return next(ours, None)
 
     def ending(self, session: str, token: int) -> str | None:
-        """How this session's hold of this token ended, as long as that is remembered."""
+        """Return how the session's hold with this token ended, or None if that is not remembered."""
         for request in self.endings:
             if request.token == token and request.session == session and not request.redis:
                 return request.ended
         return None
 
     def release(self, name: str, token: int, outcome: str | None = None) -> Outcome:
+        """Release a hold. Releasing it again succeeds; a hold that ended in another way is refused with `not_held`."""
         request = self.hold(name, token)
         if request is not None:
             self.end(request, "released", outcome=outcome)
@@ -303,6 +316,7 @@ class Model(Table):
         return refused("not_held", ended)
 
     def complete(self, origin: Origin, op: Complete) -> None:
+        """End an exclusive hold and store its result in a done record on each completed key."""
         request = self.hold(op.session, op.token)
         if request is None:
             self.say(origin, self.completed_before(op))
@@ -325,6 +339,7 @@ class Model(Table):
                 self.close(done)
 
     def completed_before(self, op: Complete) -> Outcome:
+        """Return the outcome of a completion whose hold has already ended: success for a retry, otherwise a refusal."""
         ended = self.ending(op.session, op.token)
         if ended != "completed":
             return refused("not_held", ended)
@@ -336,6 +351,7 @@ class Model(Table):
         return Completed(op.token, 0)
 
     def checkpoint(self, op: Checkpoint) -> Outcome:
+        """Store a checkpoint for an exclusive hold, evicting those of failed holds if a limit requires it."""
         request = self.hold(op.session, op.token)
         if request is None:
             return refused("not_held", self.ending(op.session, op.token))
@@ -358,7 +374,7 @@ class Model(Table):
         return Checkpointed(op.token)
 
     def exceeded_by(self, notes: dict[str, StoredCheckpoint]) -> str | None:
-        """Return the name of the limit that these checkpoints exceed, or None. What does not grow always fits."""
+        """Return the name of the limit that these checkpoints exceed, or None. Usage that does not grow is always allowed."""
         if len(notes) > max(self.limits.checkpoints_max, len(self.notes)):
             return "checkpoints_max"
         size, before = (
@@ -370,6 +386,7 @@ class Model(Table):
     # --- holds that have a session of their own ------------------------------------------------------------------------
 
     def alone(self, name: str, token: int) -> ModelRequest | Refused:
+        """Return the hold if it is exclusive and has an implicit session, otherwise a refusal."""
         request = self.hold(name, token)
         if request is None:
             return refused("not_held", self.ending(name, token))
@@ -378,6 +395,7 @@ class Model(Table):
         return request
 
     def set_lease(self, op: SetLease) -> Outcome:
+        """Restart the lease of a hold's implicit session with a new TTL, if the expected deadline matches."""
         request = self.alone(op.session, op.token)
         if isinstance(request, Refused):
             return request
@@ -390,6 +408,7 @@ class Model(Table):
         return Renewed(op.ttl_ms)
 
     def replace_hold(self, op: ReplaceHold) -> Outcome:
+        """Release a hold and atomically grant its keys to a new implicit session, ahead of any waiters."""
         request = self.alone(op.session, op.token)
         if isinstance(request, Refused):
             return request
@@ -413,6 +432,7 @@ class Model(Table):
     # --- operators ----------------------------------------------------------------------------------------------------
 
     def force(self, origin: Origin, op: ForceRelease) -> None:
+        """Force-release the holds on a key, and allocate a token as the new fence floor."""
         holds = self.holding(op.key)
         named_hold = [r for r in holds if r.token == op.token]
         if op.token is not None:
@@ -437,7 +457,7 @@ class Model(Table):
                 self.remove_if_implicit(request, "forced")
 
     def forced_before(self, op: ForceRelease) -> Outcome:
-        """Only by its token, and only as a hold of this very key."""
+        """Return the outcome of a forced release that finds no hold. It succeeds as a retry only if both token and key match."""
         for request in self.endings:
             if request.token == op.token and op.key in request.keys and request.floor is not None:
                 return ForceReleased((request.token,), request.floor)
@@ -447,6 +467,7 @@ class Model(Table):
     # --- cancelling ---------------------------------------------------------------------------------------------------
 
     def cancel(self, origin: Origin, name: str, request_id: int | str) -> None:
+        """Cancel an acquire: release it if granted, dequeue it if waiting, or block its request id if it has not arrived."""
         session = self.session(name)
         if session is None:
             self.say(origin, self.absent(name))

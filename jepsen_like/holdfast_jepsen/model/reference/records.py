@@ -1,4 +1,4 @@
-"""What the model remembers: one record a session, a request, a closed key."""
+"""The reference model's records of sessions, requests, closed keys and wait-for edges."""
 
 from __future__ import annotations
 
@@ -10,6 +10,8 @@ from holdfast.table import DEFAULT_TERMS, Origin, Previous, Refused, StoredCheck
 
 @dataclass(eq=False)
 class ModelSession:
+    """A live session in the reference model. Times are milliseconds; an implicit session has no deadline until its grant."""
+
     name: str
     ttl: int
     implicit: bool
@@ -21,13 +23,15 @@ class ModelSession:
 
 @dataclass(eq=False)
 class ModelRedisKey:
+    """The expiry deadline, in milliseconds, and the write count of a Redis key in the reference model."""
+
     deadline: int | None
     changes: int = 0
 
 
 @dataclass(eq=False)
 class ModelRequest:
-    """One acquire, whatever became of it: waiting, granted, ended, refused or withdrawn."""
+    """One acquire in the reference model, in any status: waiting, granted, ended, refused or withdrawn."""
 
     session: str
     name: int | str | None
@@ -51,7 +55,7 @@ class ModelRequest:
     notes: tuple[StoredCheckpoint | None, ...] = ()
     forgotten: bool = False
     doubt: ModelClosure | None = None
-    """The closure that this attempt has taken over."""
+    """The in-doubt closure that this recovery attempt took over when it was granted."""
     redis: ModelRedisKey | None = None
     """Set if this is a key of the Redis port, which has no session."""
 
@@ -63,6 +67,8 @@ class ModelRequest:
 
 @dataclass(eq=False)
 class ModelClosure:
+    """A key that is closed to new acquires in the reference model. `by` gives the reason: `delay`, `in_doubt` or `done`."""
+
     key: str
     by: str
     token: int
@@ -73,7 +79,10 @@ class ModelClosure:
 
 
 class Step(NamedTuple):
-    """`who` waits at `key` for the hold `token` (None: for its place in the queue), that is, for `whom`."""
+    """An edge of the wait-for graph: `waiter` is blocked on `key` by `blocker`.
+
+    `token` is the blocker's token if it holds the key, or None if it is ahead in the queue.
+    """
 
     who: ModelRequest
     key: str
@@ -82,4 +91,5 @@ class Step(NamedTuple):
 
 
 def refused(code: str, ended: str | None = None, **more: Any) -> Refused:
+    """Build a refusal with an error code and no message text."""
     return Refused(code, "", ended=ended, **more)

@@ -21,7 +21,7 @@ SESSION_PREFIX = "redis:"
 
 
 def version_of(table: Table, key: str) -> tuple[int, int]:
-    """Return the token of what stands on a key, and its count of writes or its deadline."""
+    """Return a key's version for optimistic reads: the token of its hold or closure, and its write count or deadline."""
     if (closure := table.closure(key)) is not None:
         return closure.token, closure.deadline or 0
     holds = table.holding(key)
@@ -44,7 +44,7 @@ def _is_current(table: Table, read: RedisRead) -> bool:
 
 
 def apply_transaction(table: Table, op: RedisTransaction) -> Outcome:
-    """Apply all writes or none."""
+    """Apply all writes of a Redis transaction, or refuse it if a read is stale, a key is not writable or a limit is exceeded."""
     is_current = op.epoch == 0 and all(_is_current(table, each) for each in op.reads)
     if op.listing is not None:
         changed = (key for each in table.event_log[op.listing.revision :] for key in each.keys)
@@ -95,7 +95,7 @@ def _write(table: Table, write: RedisWrite, owner: str) -> None:
 
 
 def migrate(table: Table) -> None:
-    """Turn each key of a hold that the port took below this level into a Redis key."""
+    """Convert the session-based holds that the Redis port took before format level 6 into Redis keys."""
     for request in table.held():
         if request.session.startswith(SESSION_PREFIX):
             session = table.session_of(request)

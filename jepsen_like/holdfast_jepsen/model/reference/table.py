@@ -1,4 +1,4 @@
-"""The model's table: who holds, who waits, what is closed, what happened; and the one rule of granting, by scanning everything."""
+"""The reference model's state (sessions, holds, queues, closed keys and events) and its rules for granting and ending holds."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ STORE_LEVEL = 7
 
 
 def is_unresolved(end: Previous) -> bool:
-    """Return whether an end is unclean and no operator has resolved it."""
+    """Return whether a hold ended uncleanly and no operator has resolved it."""
     if end.resolved:
         return False
     return end.ended in UNCLEAN if end.unclean is None else end.unclean
@@ -42,6 +42,8 @@ def is_unresolved(end: Previous) -> bool:
 
 @dataclass
 class Table:
+    """The state of the reference lock table, kept in plain lists that every query scans. Times are milliseconds."""
+
     limits: Limits
     limits_revision: int = 0
     level: int = 1
@@ -54,29 +56,31 @@ class Table:
     requests: list[ModelRequest] = field(default_factory=list)
     closures: list[ModelClosure] = field(default_factory=list)
     lapsed: list[ModelClosure] = field(default_factory=list)
-    """Done records past their deadline that are not yet deleted. They close nothing, but take room."""
+    """Expired done records that are not yet deleted. They no longer close their keys, but still count towards the limits."""
     notes: dict[str, StoredCheckpoint] = field(default_factory=dict)
     evictable: list[str] = field(default_factory=list)
     """Keys whose checkpoint a failed hold left, oldest first."""
     last: dict[str, Previous] = field(default_factory=dict)
     crashed: list[str] = field(default_factory=list)
-    """The keys of `last` that count towards `unclean_max` instead of `previous_max`, oldest first."""
+    """The keys in `last_ends` that count towards `unclean_max` instead of `previous_max`, oldest first."""
     endings: list[ModelRequest] = field(default_factory=list)
     event_log: list[EventRecord] = field(default_factory=list)
     totals: dict[str, int] = field(default_factory=dict)
     out: list[tuple[Origin, Outcome]] = field(default_factory=list)
     circles: dict[Origin, tuple[list[Step], ModelRequest]] = field(default_factory=dict)
+    """The wait-for graph and the refused request of each deadlock in the current entry."""
     not_searched: frozenset[Origin] = frozenset()
-    """Requests of the next entry that wait although they may close a circle: the search for one has a bound."""
+    """Requests in the next entry that skip deadlock detection, because the real table's bounded search may have given up."""
 
-    # --- looking ------------------------------------------------------------------------------------------------------
+    # --- queries ------------------------------------------------------------------------------------------------------
 
     def say(self, origin: Origin | None, outcome: Outcome) -> None:
+        """Append an outcome for `origin` to the output of the current log entry."""
         assert origin is not None
         self.out.append((origin, outcome))
 
     def sweep(self) -> None:
-        """Drop requests that no rule asks for any more: a long run makes thousands."""
+        """Drop the finished requests that no retry can refer to, so that scans stay fast in long runs."""
         self.requests = [
             r
             for r in self.requests
@@ -84,51 +88,64 @@ class Table:
         ]
 
     def count(self, what: str) -> None:
+        """Increment the named statistics counter."""
         self.totals[what] = self.totals.get(what, 0) + 1
 
     def session(self, name: str) -> ModelSession | None:
+        """Return the live session with this name, or None."""
         return next((s for s in self.sessions if s.name == name), None)
 
     def absent(self, name: str) -> Refused:
+        """Return the refusal for a session that is not live: `session_expired` if it is remembered, else `no_such_session`."""
         if name in self.gone:
             return refused("session_expired", self.gone[name])
         return refused("no_such_session")
 
     def session_of(self, request: ModelRequest) -> ModelSession:
+        """Return the session of a request, which must be live."""
         session = self.session(request.session)
         assert session is not None
         return session
 
     def waiting(self) -> list[ModelRequest]:
+        """Return all waiting requests in arrival order."""
         return [r for r in self.requests if r.status == "waiting"]
 
     def queue(self, key: str) -> list[ModelRequest]:
+        """Return the requests that wait for `key`, in arrival order."""
         return [r for r in self.waiting() if key in r.keys]
 
     def held(self) -> list[ModelRequest]:
+        """Return all current holds in token order."""
         return sorted((r for r in self.requests if r.status == "granted"), key=lambda r: r.token)
 
     def holding(self, key: str) -> list[ModelRequest]:
+        """Return the current holds on `key` in token order."""
         return [r for r in self.held() if key in r.keys]
 
     def closure(self, key: str) -> ModelClosure | None:
+        """Return the record that closes `key` to new acquires, or None if the key is open."""
         return next((c for c in self.closures if c.key == key), None)
 
     def remaining(self, name: str) -> int:
+        """Return the milliseconds left on the named session's lease."""
         session = self.session(name)
         assert session is not None
         return session.ttl if session.deadline is None else session.deadline - self.now
 
     def lease_left(self, r: ModelRequest) -> int:
+        """Return the milliseconds until a hold expires, or the maximum TTL for a Redis key without expiry."""
         if r.redis is None:
             return self.remaining(r.session)
         return self.limits.ttl_ms_max if r.redis.deadline is None else r.redis.deadline - self.now
 
     def has_deadlines(self) -> bool:
+        """Return whether the table has any session, timed closure, expired done record or Redis key, and so depends on time."""
         timed = any(closure.deadline is not None for closure in self.closures)
         return bool(self.sessions or self.lapsed) or timed or any(r.redis for r in self.held())
 
     def holder(self, r: ModelRequest) -> Holder:
+        """Build the public view of a hold."""
         return Holder(
             r.token,
             r.session,
@@ -141,12 +158,14 @@ class Table:
         )
 
     def build_closed_key_view(self, closure: ModelClosure) -> ClosedView:
+        """Build the public view of a closed key."""
         left = None if closure.deadline is None else closure.deadline - self.now
         by: Any = closure.by
         ended: Any = closure.ended
         return ClosedView(closure.key, by, closure.token, ended, left, closure.result)
 
     def closed(self, closure: ModelClosure) -> Refused:
+        """Build the refusal for an acquire of a closed key."""
         code = {"delay": "closed", "in_doubt": "in_doubt", "done": "already_done"}[closure.by]
         return refused(code, closed=self.build_closed_key_view(closure))
 
@@ -158,20 +177,24 @@ class Table:
         return attempts.mismatch(closure.digest, digest) or self.closed(closure)
 
     def keys_in_use(self) -> int:
+        """Return the number of keys that count towards `keys_held_max`."""
         standing = {key for r in self.held() if r.redis is None for key in r.keys}
         if self.level < STORE_LEVEL:
             standing |= {c.key for c in self.closures}
         return len(standing) + sum(len(r.keys) for r in self.waiting())
 
     def record_sizes(self) -> dict[str, int]:
-        """Return the bytes that each key occupies or reserves among the done records."""
+        """Return the bytes that each key's done record occupies, or that an attempt has reserved for it."""
         closures = [*self.closures, *self.lapsed]
         sizes = {c.key: 0 for c in closures if c.digest is not None}
         sizes |= {c.key: len(c.result.encode()) for c in closures if c.result is not None}
         return sizes | {r.keys[0]: wire.RESULT_BYTES_MAX for r in self.held() if r.terms.attempt}
 
     def check_room(self, keys: tuple[str, ...], size: int) -> Refused | None:
-        """Refuse to give each of `keys` a record of `size` bytes beyond the limits. What does not grow always fits."""
+        """Return a refusal if a done record of `size` bytes on each of `keys` would exceed a limit, otherwise None.
+
+        Usage that does not grow is always allowed.
+        """
         before = self.record_sizes()
         after = before | dict.fromkeys(keys, size)
         if len(after) > max(self.limits.done_max, len(before)):
@@ -181,13 +204,15 @@ class Table:
         return None
 
     def is_unfinished(self, key: str) -> bool:
+        """Return whether the last hold on `key` failed, expired or was force-released."""
         return key in self.last and (self.last[key].failed or self.last[key].ended in UNCLEAN)
 
     def has_unresolved_unclean_end(self, key: str) -> bool:
+        """Return whether the last hold on `key` ended uncleanly and no operator has resolved it."""
         return key in self.last and is_unresolved(self.last[key])
 
     def check_options_allow_grant(self, request: ModelRequest) -> Refused | None:
-        """Return why a request is refused although its keys are open, or None."""
+        """Return the refusal that a limit or `require_clean` causes for a request whose keys are available, or None."""
         may_close = request.terms.attempt or request.terms.on_unclean != "grant"
         is_recovery = self.closure(request.keys[0]) is not None
         is_full = sum(c.by != "done" for c in self.closures) >= self.limits.in_doubt_max
@@ -203,7 +228,7 @@ class Table:
         return None
 
     def free(self, key: str, terms: Terms) -> bool:
-        """Nothing stands on the key that a request on these terms could not stand beside."""
+        """Return whether an acquire with these terms is compatible with the current holds and closure of `key`."""
         if (closure := self.closure(key)) is not None:
             return attempts.recovers(closure, terms)
         holds = self.holding(key)
@@ -216,7 +241,7 @@ class Table:
     # --- granting -----------------------------------------------------------------------------------------------------
 
     def promote(self) -> None:
-        """Everybody who waits is looked at, whatever has changed."""
+        """Scan all waiting requests, and grant or refuse each that is first in its queues and whose keys are available."""
         for request in self.waiting():
             deadline = self.session_of(request).deadline
             if deadline is not None and deadline <= self.now:
@@ -231,6 +256,7 @@ class Table:
                 self.refuse(request, refusal)
 
     def grant(self, request: ModelRequest) -> Granted:
+        """Grant a request under the next token, log the event, and return the response."""
         self.token += 1
         self.count("grants")
         request.doubt = self.closure(request.keys[0])
@@ -253,6 +279,7 @@ class Table:
         return self.granted(request)
 
     def granted(self, r: ModelRequest) -> Granted:
+        """Build the response for a granted request."""
         fence: int | tuple[int, ...] | None = r.token
         if r.terms.limit is not None:
             fence = None
@@ -273,6 +300,7 @@ class Table:
         )
 
     def happened(self, kind: Any, r: ModelRequest, **more: Any) -> None:
+        """Append an event about a hold to the event log."""
         what = (r.token, r.keys, r.owner, r.context, r.terms.mode, r.terms.limit)
         revision = len(self.event_log) + 1
         self.event_log.append(EventRecord(revision, kind, self.now, self.wall, *what, **more))
@@ -289,7 +317,7 @@ class Table:
         done: tuple[str, ...] = (),
         **said: str,
     ) -> None:
-        """End a hold and close its keys as its terms say. `done` lists the keys that it completes."""
+        """End a hold, record how it ended, and close its keys if its terms require that. `done` lists the completed keys."""
         request.status, request.ended, request.floor = "ended", how, floor
         counted = {"expired": "expired", "forced": "forced"}.get(how, "releases")
         self.count(counted)
@@ -325,7 +353,7 @@ class Table:
         self.close_after(request, outcome)
 
     def remember_crash(self, key: str, end: Previous) -> None:
-        """Record an unclean end, which only newer unclean ends can evict."""
+        """Record the unclean end of a key's hold. Only newer unclean ends can evict the record."""
         room = max(self.limits.unclean_max, len(self.crashed))
         self.last[key] = end
         self.crashed = [*(each for each in self.crashed if each != key), key]
@@ -334,7 +362,7 @@ class Table:
             self.horizon = max(self.horizon, self.last.pop(self.crashed.pop(0)).token)
 
     def remember_ends(self, ends: dict[str, Previous]) -> None:
-        """Record ends that count towards `previous_max`, and evict those with the lowest tokens."""
+        """Record how the holds on some keys ended, and evict the records with the lowest tokens beyond `previous_max`."""
         room = max(self.limits.previous_max, len(self.last) - len(self.crashed))
         self.last |= ends
         self.crashed = [key for key in self.crashed if key not in ends]
@@ -353,7 +381,7 @@ class Table:
         )
 
     def touch(self, key: str) -> None:
-        """Delete the lapsed done record of a key that a request wants to use."""
+        """Delete the expired done record of `key`, if any, before a request uses the key."""
         for closure in [each for each in self.lapsed if each.key == key]:
             self.count("lapsed record touched")
             self.delete_done_record(closure)
@@ -373,16 +401,18 @@ class Table:
         return Previous(r.token, how, r.floor, False, failed, None if unclean == lost else unclean)
 
     def keep_note(self, key: str, *, evictable: bool) -> None:
+        """Keep the checkpoint of `key` for its next holder, and set whether it may be evicted."""
         self.evictable = [each for each in self.evictable if each != key]
         if evictable and key in self.notes:
             self.evictable.append(key)
 
     def drop_note(self, key: str) -> None:
+        """Delete the checkpoint of `key`, if any."""
         self.notes.pop(key, None)
         self.evictable = [each for each in self.evictable if each != key]
 
     def close_after(self, request: ModelRequest, outcome: str | None) -> None:
-        """What its terms say becomes of the keys of a hold that has just ended."""
+        """Close the keys of a hold that has just ended, if its attempt or its `on_unclean` option requires that."""
         terms, how = request.terms, request.ended
         if terms.attempt:
             self.count(f"{'recovery' if request.doubt else 'attempt'} {outcome or how}")
@@ -401,6 +431,7 @@ class Table:
                 self.close(ModelClosure(key, "in_doubt", request.token, str(how), None))
 
     def close(self, closure: ModelClosure) -> None:
+        """Close a key, and refuse the waiting requests that cannot wait for it to reopen."""
         self.closures.append(closure)
         if closure.by == "in_doubt":
             self.keep_note(closure.key, evictable=False)
@@ -409,7 +440,7 @@ class Table:
                 self.refuse(request, refusal)
 
     def refuse(self, request: ModelRequest, refusal: Refused) -> None:
-        """A wait ends without a grant; an implicit session that was this wait leaves nothing behind."""
+        """Refuse a waiting request, and remove every trace of its session if that is implicit."""
         request.status, request.refused = "refused", refusal
         self.say(request.origin, refusal)
         session = self.session_of(request)
@@ -418,11 +449,13 @@ class Table:
             self.forget(session.name)
 
     def forget(self, session: str) -> None:
+        """Mark all requests of a session as forgotten, so that retries no longer match them."""
         for request in self.requests:
             if request.session == session:
                 request.forgotten = True
 
     def end_session(self, session: ModelSession, how: str) -> None:
+        """End a session: refuse its waiting requests, end its holds, and grant the freed keys."""
         for request in self.waiting():
             if request.session == session.name:
                 request.status = "refused"
@@ -434,6 +467,7 @@ class Table:
         self.promote()
 
     def remove(self, session: ModelSession, how: str) -> None:
+        """Remove a live session, and remember how it ended, within `ended_sessions_max`."""
         self.sessions.remove(session)
         room = max(self.limits.ended_sessions_max, len(self.gone))
         self.gone[session.name] = how
@@ -442,6 +476,7 @@ class Table:
         self.forget(session.name)
 
     def remove_if_implicit(self, request: ModelRequest, how: str) -> None:
+        """Remove the request's session if it is implicit, that is, created for this acquire alone."""
         session = self.session_of(request)
         if session.implicit:
             self.remove(session, how)

@@ -1,4 +1,4 @@
-"""What may be asked at all: the ranges of docs/guide/http.md, each looked at in full, whatever is usual."""
+"""The reference model's request validation: every range in docs/guide/http.md, checked without fast paths."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ if TYPE_CHECKING:
     from holdfast.table import Limits
 
 NOT_TEXT: Final = ("Cc", "Cs")
-"""Control characters, and halves of surrogate pairs."""
+"""The Unicode categories that text fields must not contain: control characters and surrogates."""
 
 
 def is_wellformed(op: Operation, limits: Limits) -> bool:
-    """Whether every field is within its range, and they go together."""
+    """Return whether every field of an operation is within its range and the fields are consistent."""
     match op:
         case OpenSession():
             return limits.ttl_ms_min <= op.ttl_ms <= limits.ttl_ms_max and is_owner(op.owner)
@@ -63,6 +63,7 @@ def is_wellformed(op: Operation, limits: Limits) -> bool:
 
 
 def is_result_valid(op: Complete | ResolveDone) -> bool:
+    """Return whether a completion's result size and retention time are within their limits."""
     is_retained = wire.RETAIN_MS_MIN <= op.retain_ms <= wire.RETAIN_MS_MAX
     return is_retained and is_value(op.result, wire.RESULT_BYTES_MAX)
 
@@ -77,7 +78,7 @@ def is_attempt_valid(terms: Terms, first_key: str) -> bool:
 
 
 def is_text(text: str, shortest: int, bytes_max: int) -> bool:
-    """Printable, or at least no control character, and neither too short nor too long."""
+    """Return whether `text` has no control characters or surrogates, and a UTF-8 length within the given bounds."""
     return (
         not any(unicodedata.category(each) in NOT_TEXT for each in text)
         and shortest <= len(text.encode()) <= bytes_max
@@ -85,22 +86,24 @@ def is_text(text: str, shortest: int, bytes_max: int) -> bool:
 
 
 def is_value(text: str, bytes_max: int) -> bool:
-    """The caller's own: it may have line breaks."""
+    """Return whether an opaque value fits in `bytes_max` bytes of UTF-8. Control characters are allowed."""
     return len(text.encode("utf-8", "replace")) <= bytes_max
 
 
 def is_owner(owner: str | None) -> bool:
+    """Return whether an owner name is absent or valid."""
     return owner is None or is_text(owner, 0, wire.OWNER_BYTES_MAX)
 
 
 def is_request_id(name: int | str) -> bool:
+    """Return whether an integer or string is a valid request id."""
     if isinstance(name, int):
         return 0 <= name <= wire.INTEGER_MAX
     return is_text(name, 1, wire.INTEGER_MAX) and len(name) <= wire.REQUEST_ID_CHARS_MAX
 
 
 def terms_go_together(terms: Terms) -> bool:
-    """A limit is of a semaphore, and what becomes of an unclean end is of an exclusive hold."""
+    """Return whether an acquire's terms are consistent: `limit` needs shared mode, and `on_unclean` needs exclusive mode."""
     if terms.mode == "exclusive":
         delayed = terms.on_unclean == "delay"
         in_range = 0 < terms.delay_ms <= wire.DELAY_MS_MAX if delayed else terms.delay_ms == 0

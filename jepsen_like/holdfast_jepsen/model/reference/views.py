@@ -1,4 +1,4 @@
-"""What the model shows of itself, in the shapes in which the table shows the same."""
+"""Read-only views of the reference model, in the real lock table's types so that the two can be compared."""
 
 from __future__ import annotations
 
@@ -24,20 +24,23 @@ if TYPE_CHECKING:
 
 
 def told(outcomes: list[tuple[Origin, Outcome]]) -> dict[Origin, list[Outcome]]:
-    """What each origin hears, in order. Wording is for people and is left out; a circle is judged apart, since there can be
-    several."""
+    """Group outcomes by origin, in order, and normalize refusals for comparison.
+
+    Message texts are dropped. So are deadlock cycles, which are checked separately because several may be valid.
+    """
     by_origin: dict[Origin, list[Outcome]] = {}
     for origin, outcome in outcomes:
-        heard = by_origin.setdefault(origin, [])
+        received = by_origin.setdefault(origin, [])
         if isinstance(outcome, Refused):
             plain = {"code": str(outcome.code), "detail": "", "field": None, "cycle": ()}
-            heard.append(msgspec.structs.replace(outcome, **plain))
+            received.append(msgspec.structs.replace(outcome, **plain))
         else:
-            heard.append(outcome)
+            received.append(outcome)
     return by_origin
 
 
 def counted(model: Model) -> dict[str, int]:
+    """Return the statistics that the real lock table must report, by field name."""
     held, totals = model.held(), model.totals
     by = Counter(closure.by for closure in [*model.closures, *model.lapsed])
     records = model.record_sizes()
@@ -66,7 +69,7 @@ def counted(model: Model) -> dict[str, int]:
 
 
 def usage(model: Model) -> dict[str, int]:
-    """Return the usage of the limits that the model knows."""
+    """Return the current usage of each limit that the reference model tracks, by limit name."""
     records = model.record_sizes()
     queues = Counter(key for r in model.waiting() for key in r.keys)
     return {
@@ -85,6 +88,7 @@ def usage(model: Model) -> dict[str, int]:
 
 
 def lock(model: Model, key: str) -> LockView:
+    """Return the expected view of a key: its holders, waiters, closure, checkpoint and previous hold."""
     closure = model.closure(key)
     view: ClosedView | None = None if closure is None else model.build_closed_key_view(closure)
     waiters = tuple(
@@ -111,7 +115,7 @@ def explanation(model: Model, key: str) -> Explanation:
 
 
 def blockers(model: Model, waiter: ModelRequest) -> tuple[Blocker, ...]:
-    """The holds that must end first, through the queue: a reader behind a writer waits for what the writer waits for."""
+    """Return the holds that must end before a waiter is granted. A reader queued behind a writer inherits the writer's blockers."""
     found = []
     for key in waiter.keys:
         queue = model.queue(key)

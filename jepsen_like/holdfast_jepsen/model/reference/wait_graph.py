@@ -1,8 +1,8 @@
-"""Who waits for whom, all of it at once: the whole relation is written down anew for each question and followed to its end.
+"""The reference model's deadlock detection, which rebuilds and searches the whole wait-for graph for each query.
 
-Rule: a request waits for every request ahead of it in a queue of its own; for a hold that it cannot share a key with; and a task
-waits for whatever any of its requests waits for. A task is a session and a context. Permits of a semaphore with more than
-one are nobody's in particular, so its holds are waited for by nobody.
+A request waits for every request ahead of it in its queues, and for every hold with which it cannot share a key. A task, which is
+a session and a context, waits for whatever any of its requests waits for. The holds of a semaphore with several permits create no
+edges, because a waiter depends on none of them in particular.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def steps(table: Table, asked: ModelRequest) -> list[Step]:
-    """Every wait there is, if `asked` stood at the end of its queues."""
+    """Return all edges of the wait-for graph as it would be with `asked` appended to its queues."""
     waiting = [*table.waiting(), asked]
     found = []
     for place, who in enumerate(waiting):
@@ -32,12 +32,12 @@ def steps(table: Table, asked: ModelRequest) -> list[Step]:
 
 
 def closes_a_circle(table: Table, asked: ModelRequest) -> bool:
-    """Whether `asked` would wait, over however many steps, for a hold of its own task."""
+    """Return whether queueing `asked` would make it wait, directly or transitively, for a hold of its own task."""
     if asked.context is None:
         return False
     relation = steps(table, asked)
     reached = [asked]
-    for who in reached:  # grows while it is read
+    for who in reached:  # breadth-first: the list grows during the loop
         for step in relation:
             if step.who is not who:
                 continue
@@ -54,8 +54,10 @@ def closes_a_circle(table: Table, asked: ModelRequest) -> bool:
 
 
 def is_a_circle(relation: list[Step], asked: ModelRequest, cycle: tuple[DeadlockEdge, ...]) -> bool:
-    """Whether this answer tells a true story: each step is a wait that there is, leads to the next, and the last one back. A
-    hold may be named by whoever stands behind the one that waits for it in the queue of the same key."""
+    """Return whether a reported deadlock cycle exists in the wait-for graph `relation`, and starts and ends at the task of `asked`.
+
+    A request may also report a hold that blocks a request ahead of it in the same key's queue.
+    """
     through = [
         Step(behind.who, behind.key, ahead.token, ahead.whom)
         for behind in relation
@@ -68,13 +70,13 @@ def is_a_circle(relation: list[Step], asked: ModelRequest, cycle: tuple[Deadlock
     following = [*((each.session, each.context) for each in cycle[1:]), _task(asked)]
     return all(
         any(
-            _task(step.who) == (told.session, told.context)
-            and step.who.owner == told.owner
-            and (step.key, step.token) == (told.key, told.token)
+            _task(step.who) == (edge.session, edge.context)
+            and step.who.owner == edge.owner
+            and (step.key, step.token) == (edge.key, edge.token)
             and _task(step.whom) == then
             for step in relation
         )
-        for told, then in zip(cycle, following, strict=True)
+        for edge, then in zip(cycle, following, strict=True)
     )
 
 
