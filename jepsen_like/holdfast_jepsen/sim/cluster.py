@@ -59,14 +59,16 @@ class Cluster(Nodes):
         self._seed = seed
         self._client_rates = Rng(seed, "client rates")
         self._clients_made = 0
-        self.payments = SimPayments(self, seed) if mix.name in once.NAMES else None
+        self.payments = (
+            SimPayments(self, seed, self.replace_client) if mix.name in once.NAMES else None
+        )
         self._work = workloads.work if self.payments is None else self.payments.work
         self.health = Health(self)
         self.watch.on_deposed = self.health.on_deposed
         self.leaks = Leaks(self, self._majority)
         self.tcp = TcpNetwork(self.gateway) if on_sockets else None
         self.proxy = Proxy(self.tcp, proxy, lambda: self.names) if self.tcp and proxy else None
-        pace_of_answers = PaceOfAnswers(self)
+        pace_of_answers = PaceOfAnswers(self, self._majority)
         for server in self.servers:
             self._connect_to_clients(server)
             server.on_decided = pace_of_answers.served

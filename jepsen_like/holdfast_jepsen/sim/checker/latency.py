@@ -12,9 +12,11 @@ from holdfast_jepsen.sim.checker.liveness import KEEPS_AFTER
 from holdfast_jepsen.units import MILLISECOND
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from holdfast.table.operations import Operation
-    from holdfast_jepsen.sim.cluster import Cluster
     from holdfast_jepsen.sim.node.server import Server
+    from holdfast_jepsen.sim.nodes import Nodes
 
 SOON_MS: Final = 180
 """At the periods as shipped. A renewal is gathered with others for 50 ms; the timer that finds what was forgotten takes 250."""
@@ -25,8 +27,9 @@ FEW: Final = 4
 class PaceOfAnswers:
     """Of one cluster."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: Nodes, majority: Callable[[int], list[Server]]) -> None:
         self._cluster = cluster
+        self._majority = majority
 
     def served(self, server: Server, operation: Operation, begun: int) -> None:
         """Told by a node of each call that it has decided."""
@@ -45,7 +48,7 @@ class PaceOfAnswers:
             for each in servers
         ):
             return  # also if one stood still for a moment that is too short to disturb an election
-        if len(self._cluster.health.majority((world.now - since) // world.pace)) < len(servers):
+        if len(self._majority((world.now - since) // world.pace)) < len(servers):
             return
         self._cluster.watch.violated(
             f"{server.name} has taken {took / MILLISECOND / world.pace:.0f} ms for {type(operation).__name__}, and all are well"

@@ -11,8 +11,10 @@ from holdfast_jepsen.workload.once.backend import Backend
 from holdfast_jepsen.workload.once.worker import Worker
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from holdfast_jepsen.sim.client import SimClient
-    from holdfast_jepsen.sim.cluster import Cluster
+    from holdfast_jepsen.sim.nodes import Nodes
     from holdfast_jepsen.workload.once.backend import Request
 
 FAULT_RATE: Final = 0.04
@@ -27,12 +29,13 @@ POLL: Final = 100 * MILLISECOND
 class SimPayments:
     """The payment workload of one simulated cluster."""
 
-    def __init__(self, cluster: Cluster, seed: int) -> None:
+    def __init__(self, cluster: Nodes, seed: int, replace_client: Callable[[int], None]) -> None:
         self.backend = Backend(cluster.mix, seed, lambda: cluster.world.now)
         self.audit = Audit()
         self.accepts_resolutions = True
         """Whether the operator may still resolve orders."""
         self._cluster = cluster
+        self._replace_client = replace_client
 
     def schedule_faults(self, begin: int, end: int) -> None:
         """Inject worker faults, and let the operator resolve orders, until `end`."""
@@ -43,7 +46,7 @@ class SimPayments:
 
     async def work(self, client: SimClient) -> None:
         """Run a worker, and replace its process when it exits after SIGTERM."""
-        process = SimProcess(self._cluster, client, self.backend)
+        process = SimProcess(self._cluster, client, self.backend, self._replace_client)
         try:
             await Worker(client, process).run()
         except asyncio.CancelledError:
@@ -54,7 +57,7 @@ class SimPayments:
         """Deliver every order once more through `client`, and audit the books."""
         cluster, world = self._cluster, self._cluster.world
         orders = self.backend.stop_orders()
-        worker = Worker(client, SimProcess(cluster, client, self.backend))
+        worker = Worker(client, SimProcess(cluster, client, self.backend, self._replace_client))
         client.start(lambda _: worker.finish(orders))
         remaining, progressed_at = len(orders), world.now
         while world.now < progressed_at + FINISH_WITHIN * world.pace:
@@ -81,11 +84,18 @@ class SimPayments:
 class SimProcess:
     """Implements `worker.Process` on a simulated client."""
 
-    def __init__(self, cluster: Cluster, client: SimClient, backend: Backend) -> None:
+    def __init__(
+        self,
+        cluster: Nodes,
+        client: SimClient,
+        backend: Backend,
+        replace_client: Callable[[int], None],
+    ) -> None:
         self._cluster = cluster
         self._world = cluster.world
         self._client = client
         self._backend = backend
+        self._replace_client = replace_client
 
     async def send(self, request: Request) -> str:
         response: str = await self._client.ask_elsewhere(lambda: self._handle(request))
@@ -114,4 +124,4 @@ class SimProcess:
 
     def _replace(self) -> None:
         if self._client in self._cluster.clients:
-            self._cluster.replace_client(self._cluster.clients.index(self._client))
+            self._replace_client(self._cluster.clients.index(self._client))
