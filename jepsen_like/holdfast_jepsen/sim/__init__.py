@@ -1,1 +1,1 @@
-"""A whole cluster in one thread: simulated time, network and disk around the real machine, kernel, journal and node."""
+"""The deterministic simulator: runs the real lock table, Raft kernel, journal and node on simulated time, network and disks."""

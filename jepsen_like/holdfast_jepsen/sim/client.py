@@ -1,9 +1,9 @@
-"""A simulated process that uses the client library: an event loop and a clock of its own, and a network that can fail.
+"""A simulated client process: the real client library on its own event loop and clock, over a network that can fail.
 
-The library lives in its own scale of time: one second on its clock is `pace` seconds of the run, so that its constants keep their
-proportions to leases and elections at any pace (see `pace`). Milliseconds in its requests and answers are translated here.
+One second on the library's clock is `pace` seconds of the run, so its constants keep their proportions to leases and elections
+at any pace (see `sim.pace`). This module scales the millisecond fields of requests and responses accordingly.
 
-In a run on sockets (`http_stack`) the pace is 1, and each library client has the shipped transport instead.
+In a run on simulated sockets (`sim.net.http_stack`) the pace is 1, and each library client uses the shipped transport instead.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from holdfast_jepsen.workload.parameters import Mix
 
 STREAMING = 0.75
-"""The share of the processes on sockets that use the stream. The others use plain HTTP."""
+"""The share of the clients on simulated sockets that use the stream. The others use plain HTTP."""
 PROBE = b""
 """A request that a node refuses at once, without a log entry."""
 ASKED_MS = ("ttl_ms", "wait_ms", "retain_ms", "delay_ms")
@@ -54,29 +54,32 @@ TOLD_MS = ("ttl_ms", "remaining_ms", "retry_after_ms")
 
 
 class ClientClock:
-    """`holdfast.runtime.clock.Clock`: the clock of a process, a second of which is `pace` of its seconds."""
+    """The client library's `Clock` for a simulated process, slowed down by the factor `pace`."""
 
     def __init__(self, actor: Actor, pace: int) -> None:
         self._actor = actor
         self._pace = pace
 
     def now(self) -> float:
-        """The present instant."""
+        """Return the current time in the library's seconds."""
         return self._actor.time() / self._pace
 
     async def sleep_until(self, instant: float) -> None:
-        """As `BootClock`: in slices, since the clock may change its rate meanwhile."""
+        """Sleep until `instant`, in slices as `BootClock` does, because the clock's rate may change meanwhile."""
         while (left := instant - self.now()) > 0:  # noqa: ASYNC110 - time is not an event
             await asyncio.sleep(min(left, SLEEP_SLICE_SECONDS) * self._pace)
 
     def timeout(self, seconds: float) -> AbstractAsyncContextManager[object]:
-        """As `BootClock`."""
+        """Return a context manager that times out after `seconds` on this clock, or never if `seconds` is infinite."""
         return asyncio.timeout(None if math.isinf(seconds) else max(seconds, 0.0) * self._pace)
 
 
 class SimTransport:
-    """The port `Transport`. `hangs_up`: a caller that gives up closes the connection, as in a plain call always;
-    else the connection is shared, and nobody tells the node."""
+    """The client library's `Transport` over the simulated gateway, without sockets.
+
+    If `hangs_up` is true, a caller that abandons a request closes its connection, as a plain HTTP caller always does.
+    Otherwise the connection counts as shared, and the node does not learn that the caller has gone.
+    """
 
     def __init__(
         self, actor: Actor, clock: ClientClock, gateway: Gateway, pace: int, *, hangs_up: bool
@@ -88,7 +91,7 @@ class SimTransport:
         self._hangs_up = hangs_up
 
     async def send_once(self, endpoint: str, request: Request, *, seconds: float) -> Response:
-        """One request to one node."""
+        """Send one request to one node and return the response, scaling the durations in both by the pace."""
         body = {
             name: value * self._pace if name in ASKED_MS else value
             for name, value in request_fields(request).items()
@@ -98,20 +101,20 @@ class SimTransport:
             entry.call = NUMBER
         sent_at = self._clock.now()
         packed = json.dumps(body).encode() if entry is None else msgspec.msgpack.encode([entry])
-        told = await self.ask(endpoint, packed, seconds, is_frame=entry is not None)
+        raw = await self.ask(endpoint, packed, seconds, is_frame=entry is not None)
         if entry is None:
-            status, answer = msgspec.json.decode(told)
+            status, fields = msgspec.json.decode(raw)
         else:
-            [answered] = stream_frames.decode_frame(told)
-            decoded = stream_frames.decode_outcome(answered, request, sent_at, endpoint)
+            [response_entry] = stream_frames.decode_frame(raw)
+            decoded = stream_frames.decode_outcome(response_entry, request, sent_at, endpoint)
             if not isinstance(decoded, Response):
-                raise AssertionError(f"{endpoint} sent an unreadable entry: {answered}")
+                raise AssertionError(f"{endpoint} sent an unreadable entry: {response_entry}")
             translated = self._translated(decoded.body)
             return Response(translated, self.sent(sent_at), endpoint, decoded.code)
-        return response_from_http(status, self._translated(answer), self.sent(sent_at), endpoint)
+        return response_from_http(status, self._translated(fields), self.sent(sent_at), endpoint)
 
     async def probe(self, endpoint: str, *, seconds: float) -> bool:
-        """Return whether the node answers an empty request in time."""
+        """Return whether the node responds to an empty request within `seconds`."""
         try:
             await self.ask(endpoint, PROBE, seconds, is_frame=False)
         except (NotSent, NoResponse):
@@ -122,51 +125,62 @@ class SimTransport:
         """Do nothing, because each request has its own connection."""
 
     def sent(self, sent_at: float) -> float:
-        """What the library takes for the instant before the request left."""
+        """Return the send time to report to the library. A mutant overrides this method to report a later time."""
         return sent_at
 
     async def aclose(self) -> None:
-        """Nothing is open."""
+        """Do nothing, because this transport keeps no connection open."""
 
     async def ask(self, endpoint: str, request: bytes, seconds: float, *, is_frame: bool) -> bytes:
-        """The same as bytes."""
+        """Send an encoded request to a node and return the encoded response.
+
+        Args:
+            endpoint: The name of the node.
+            request: The encoded request.
+            seconds: The timeout, on the library's clock.
+            is_frame: Whether the request is a frame of the stream protocol.
+
+        Raises:
+            NotSent: The node cannot be reached.
+            NoResponse: The request timed out, or the connection broke.
+        """
         actor, gateway = self._actor, self._gateway
         future: asyncio.Future[Any] = actor.create_future()
         call = gateway.ask(actor, endpoint, request, future, is_frame=is_frame)
         timer = actor.call_later(seconds * self._pace, _time_out, future)
         try:
-            told = await future
+            raw = await future
         except BaseException:
             self._leave(call, is_frame=is_frame)
             raise
         finally:
             timer.cancel()
-        if told is _SILENCE:
+        if raw is _SILENCE:
             self._leave(call, is_frame=is_frame)
             raise NoResponse(f"{endpoint} did not answer within {seconds:.3g} s")
         gateway.settled(actor.name, call)
-        if told is NOBODY_LISTENS:
+        if raw is NOBODY_LISTENS:
             raise NotSent(f"{endpoint} cannot be reached")
-        if told is None:
+        if raw is None:
             raise NoResponse(f"the connection to {endpoint} broke")
-        answer: bytes = told
-        return answer
+        response: bytes = raw
+        return response
 
     def _leave(self, call: int, *, is_frame: bool) -> None:
         if self._hangs_up or not is_frame:
             self._gateway.hang_up(self._actor.name, call)
 
     def _translated(self, body: Mapping[str, Any]) -> dict[str, Any]:
-        """Rounded down: what remains must not become more."""
-        told = dict(body)
+        """Scale a response's durations to the library's clock, rounding down so that no remaining lease grows."""
+        scaled = dict(body)
         for name in TOLD_MS:
-            if isinstance(value := told.get(name), int):
-                told[name] = value // self._pace
-        return told
+            if isinstance(value := scaled.get(name), int):
+                scaled[name] = value // self._pace
+        return scaled
 
 
 class SimClient(Client):
-    """See the module."""
+    """A simulated client process, with its own event loop and a clock that runs at `rate` times true time."""
 
     transport_class = SimTransport
 
@@ -219,11 +233,11 @@ class SimClient(Client):
         return record_transport(create_transport(settings, ports), self._recorder, is_shared=False)
 
     def clock_ns(self) -> int:
-        """Its own clock."""
+        """Return the reading of this process's clock, in nanoseconds."""
         return self._clock_base + int((self._world.now - self._clock_from) * self.rate)
 
     def set_rate(self, rate: float) -> None:
-        """How fast its clock runs from now on; what it trusts in lasts so much longer or shorter."""
+        """Change the rate of this process's clock, and update how long the client believes that it holds its locks."""
         self.look_at_beliefs()
         self._clock_base, self._clock_from = self.clock_ns(), self._world.now
         self.rate = rate
@@ -231,7 +245,7 @@ class SimClient(Client):
         self.look_at_beliefs()
 
     def is_well_since(self, instant: int) -> bool:
-        """Whether it has run since then, and reached every node."""
+        """Return whether this client has been unpaused and able to reach every node since `instant` (true time, nanoseconds)."""
         return self.actor.stood_still_at <= instant and (
             self._gateway.troubled.get(self.name, 0) <= instant
         )
@@ -241,7 +255,7 @@ class SimClient(Client):
         return self.actor.stood_still_at <= self._world.now - ago
 
     def start(self, work: Callable[[Any], Coroutine[Any, Any, None]]) -> None:
-        """Do this work as this process."""
+        """Run the coroutine `work(self)` on this process's event loop. An exception from it ends the run."""
         self._world.at(self._world.now, self._begin, work, actor=self.actor)
 
     def _begin(self, work: Callable[[Any], Coroutine[Any, Any, None]]) -> None:
@@ -253,7 +267,7 @@ class SimClient(Client):
             raise error
 
     def crash(self) -> None:
-        """The process is gone."""
+        """Kill this client process and close its connections."""
         self.is_gone()
         self.actor.end()
         self._gateway.hang_up_all(self.name)
@@ -263,28 +277,28 @@ class SimClient(Client):
     async def ask_redis_port(
         self, endpoint: str, requests: list[list[bytes]], *, seconds: float
     ) -> list[Any]:
-        """See `Client.ask_redis_port`."""
+        """Send pipelined commands to a node's Redis port, and return the replies."""
         request = b"".join(map(redis_adapter.packed, requests))
         seconds /= self.mix.pace
         if self._tcp is not None:  # the Redis port is not behind the proxy
             host = host_of(endpoint)
             endpoint = self.odds.choice(tuple(self._gateway.servers)) if host == PROXY else host
-        told = await self._transport.ask(endpoint, request, seconds, is_frame=False)
-        return redis_adapter.replies_of(told)
+        raw = await self._transport.ask(endpoint, request, seconds, is_frame=False)
+        return redis_adapter.replies_of(raw)
 
     def session_behind(self, value: str) -> str:
-        """See `Client.session_behind`."""
+        """Return the session reference under which the history records a Redis lock with this value."""
         return self._ref(redis_adapter.session_of(value))
 
     async def ask_elsewhere(self, decide: Callable[[], Any]) -> Any:
-        """See `Client.ask_elsewhere`."""
+        """Call `decide` on a simulated external service, such as the payment provider, and return its result."""
         future: asyncio.Future[Any] = self.actor.create_future()
         self._gateway.elsewhere(self.actor, decide, future)
         return await future
 
 
 class _Silence:
-    """What a future gets when its time is up."""
+    """The result that marks a request's future as timed out."""
 
 
 _SILENCE = _Silence()

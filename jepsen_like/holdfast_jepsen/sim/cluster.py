@@ -1,4 +1,4 @@
-"""A simulated cluster with its clients, and with those who look whether all is well."""
+"""A simulated cluster: its nodes together with the clients, the background workloads and the online checkers."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ if TYPE_CHECKING:
     from holdfast_jepsen.workload.parameters import Mix
 
 WATCHERS = 2
-"""More than one, so that what they are told can differ."""
+"""The number of watchers. With more than one, the events that they receive can be compared."""
 
 
 session_ref = session_refs(SESSION_REF_KEY)
 
 
 class Cluster(Nodes):
-    """See the module."""
+    """The nodes of one simulated run, with their clients, background workloads and online checkers."""
 
     def __init__(
         self,
@@ -54,7 +54,7 @@ class Cluster(Nodes):
     ) -> None:
         super().__init__(world, seed, size=size, settings=settings, mix=mix, carry=carry)
         self.done_before = 0
-        """Operations answered to clients that are gone."""
+        """The number of operations completed by clients that have since crashed."""
         self._client_class = client_class
         self._seed = seed
         self._client_rates = Rng(seed, "client rates")
@@ -68,10 +68,10 @@ class Cluster(Nodes):
         self.leaks = Leaks(self, self._majority)
         self.tcp = TcpNetwork(self.gateway) if on_sockets else None
         self.proxy = Proxy(self.tcp, proxy, lambda: self.names) if self.tcp and proxy else None
-        pace_of_answers = PaceOfAnswers(self, self._majority)
+        latency_checker = PaceOfAnswers(self, self._majority)
         for server in self.servers:
             self._connect_to_clients(server)
-            server.on_decided = pace_of_answers.served
+            server.on_decided = latency_checker.served
 
     def _connect_to_clients(self, server: Server) -> None:
         server.on_orphan = self.leaks.caller_has_gone
@@ -83,15 +83,15 @@ class Cluster(Nodes):
 
     @property
     def done(self) -> int:
-        """Operations that were answered definitely."""
+        """Return the number of client operations that got a definite response so far."""
         return self.done_before + sum(client.done for client in self.clients)
 
     def start(self) -> None:
-        """All nodes and clients."""
+        """Start the nodes, the checkers, the clients, the watchers and the reader."""
         for server in self.servers:
             server.start()
         self.health.start()
-        if not self.mix.crowd:  # which may be more than the drawn nodes can do in time
+        if not self.mix.crowd:  # a crowd of sessions may overload the nodes and delay releases
             self.leaks.start()
         for _ in range(self.mix.clients):
             self.clients.append(self.new_client())
@@ -120,15 +120,18 @@ class Cluster(Nodes):
         )
 
     def replace_client(self, place: int) -> None:
-        """One crashes, and another takes its place."""
+        """Crash the client at index `place` of `clients`, and start a new one in its position."""
         self.clients[place].crash()
         self.done_before += self.clients[place].done
         self.clients[place] = self.new_client()
         self.clients[place].start(self._work)
 
     def may_be_away(self, rng: Rng) -> list[Server]:
-        """A minority without which the others can go on: if a disk was replaced, its node is the one, for its vote may not count
-        yet."""
+        """Choose a minority of the nodes that can stay down while the others keep a quorum.
+
+        A node with a replaced or damaged disk is always the choice, because its vote may not count yet.
+        The list is empty until the cluster has bootstrapped.
+        """
         if not self.health.is_founded:
             return []
         replaced = [each for each in self.servers if each.is_newcomer or each.is_damaged]
@@ -136,7 +139,7 @@ class Cluster(Nodes):
         return replaced or rng.sample(self.servers, rng.between(1, count))
 
     def heal(self, away: Sequence[Server] = ()) -> None:
-        """Undo every fault that can be undone. The nodes `away` are dead, and stay so until somebody starts them."""
+        """Undo every reversible fault and start all nodes, except that the nodes in `away` are killed and stay down."""
         self.network.heal()
         self.gateway.cut.clear()
         self.gateway.slow.clear()

@@ -1,13 +1,12 @@
-"""Runs that are kept: small JSON files, each a seed with its faults, and why somebody keeps it.
+"""The regression corpus: small JSON files that each hold a seed, its faults and the reason to keep it.
 
-Rule: a kept run says all that it needs, so that it changes as little as can be when seeds draw other things: either `kinds`
-(the faults are drawn) or `plan` (they are listed, as Hypothesis shrank them). `make test` replays every file of the corpus.
+An entry specifies as much as it can, so that it changes little when the generators change. It has either `kinds` (the faults are
+drawn from these kinds) or `plan` (an explicit fault schedule, as shrunk by Hypothesis). `make test` replays every entry.
 
     {"seed": 8, "fault_seconds": 8.0, "kinds": ["truncate", "kill-leader"], "why": "..."}
     {"seed": 3, "fault_seconds": 6.0, "plan": [[4000000000, "power", 1500000000, 7]], "why": "..."}
 
-A fault of a plan: when (nanoseconds at the periods as shipped; a stretched run multiplies), its kind, for how long, and what
-seeds the rest of its choices.
+Each fault in `plan` is [start time, kind, duration, seed of its random choices]. Times are nanoseconds at pace 1.
 """
 
 from __future__ import annotations
@@ -25,7 +24,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Kept:
-    """One run. `kinds` or `plan`; neither: the seed's own faults. `workload`, `nodes`, `pace`: empty or 0, as the seed says."""
+    """One run of the regression corpus.
+
+    With neither `kinds` nor `plan`, the faults are drawn from the seed. So are `workload`, `nodes` and `pace` if empty or 0.
+    """
 
     seed: int
     fault_seconds: float
@@ -37,7 +39,7 @@ class Kept:
     why: str = ""
 
     def run(self) -> Outcome:
-        """Run it."""
+        """Replay this corpus entry in the simulator."""
         variant = Variant(
             size=self.nodes,
             workload=self.workload,
@@ -49,7 +51,7 @@ class Kept:
 
 
 def write(kept: Kept, path: Path) -> None:
-    """As one file of the corpus."""
+    """Write a corpus entry to `path` as JSON, creating the directory if necessary."""
     fields: dict[str, object] = {"seed": kept.seed, "fault_seconds": kept.fault_seconds}
     fields |= {
         name: value
@@ -64,7 +66,11 @@ def write(kept: Kept, path: Path) -> None:
 
 
 def read(path: Path) -> Kept:
-    """Raises ValueError for a file that is none of ours."""
+    """Read a corpus entry from a JSON file.
+
+    Raises:
+        ValueError: The file is not JSON, or names an unknown kind of fault.
+    """
     fields = json.loads(path.read_text(encoding="utf-8"))
     plan = fields.pop("plan", None)
     kinds = tuple(fields.pop("kinds", ()))

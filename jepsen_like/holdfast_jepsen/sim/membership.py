@@ -1,9 +1,9 @@
-"""A simulated cluster whose members change: spare machines, and an operator who adds and removes nodes while faults go on.
+"""A simulated cluster with membership changes: spare machines, and an operator who adds and removes nodes during faults.
 
-Rule: the operator makes one change after another, and asks again until the change is seen to be committed. A node that is added is
-started first; a node that was removed is stopped, or forgotten. The operator asks at any time: the product refuses what is unsafe.
+The operator makes one change at a time, and retries until the change is seen to be committed. A new node is started before it is
+added. A removed node is either stopped or left running. Requests come at any time, so the product must refuse the unsafe ones.
 
-Machines that belong, or are on their way in, are in `Cluster.servers`: faults hit those. The others are spare.
+`Cluster.servers` holds the members and the nodes being added, and only those are targets of faults. The other machines are spares.
 """
 
 from __future__ import annotations
@@ -32,19 +32,19 @@ if TYPE_CHECKING:
     from holdfast_jepsen.sim.world import Actor, World
 
 VOTERS_MIN = 2
-"""Three where a disk may be lost (`plan.SPOILING`)."""
+"""The default minimum number of voters. Runs that may lose a disk raise it to three."""
 VOTERS_MAX = 7
 ASK_AGAIN = 50 * MILLISECOND
-"""Often, so that leaders are also asked that were elected a moment ago."""
+"""The operator's retry interval. It is short, so that requests also reach leaders that were just elected."""
 SPARES = 4
 KEPT_DISKS = 0.5
-"""Part of the nodes that were removed whose disk is still theirs when they are added again."""
+"""The share of the removed nodes that still have their old disk when they are added again."""
 STOPPED = 0.7
-"""Part of the nodes that were removed that an operator stops."""
+"""The share of the removed nodes that the operator stops."""
 
 
 class ChangingCluster(Cluster):
-    """See the module."""
+    """A simulated cluster with spare machines, whose members an operator adds and removes one at a time."""
 
     def __init__(self, world: World, seed: int, **options: Any) -> None:
         super().__init__(world, seed, **options)
@@ -60,13 +60,13 @@ class ChangingCluster(Cluster):
             for number in range(len(self.names) + 1, len(self.names) + SPARES + 1)
         ]
         self.changed_at = -(1 << 62)
-        """When the operator last saw that a change is committed."""
+        """The time at which the operator last saw a membership change committed."""
         self.on_changed: Callable[[], None] = lambda: None
-        """Told of it."""
+        """Called when the operator sees a membership change committed."""
         self._change: tuple[Server, bool] | None = None
-        """What the operator is about: whom, and whether it is added."""
+        """The change in progress: the node, and whether it is being added."""
         self._called: tuple[Actor, asyncio.Task[None]] | None = None
-        """The last call: in which process it was made."""
+        """The operator's latest request: the process that handles it, and its task."""
 
     def _spare(self, name: str, settings: Any, rng: Rng, rates: Rng) -> Server:
         server = Server(
@@ -88,17 +88,21 @@ class ChangingCluster(Cluster):
 
     @property
     def is_easily_found(self) -> bool:
+        """Return whether most of the nodes that clients know are voters."""
         return 2 * len(self.watch.configurations.voters) > len(self.gateway.servers)
 
     # The operator.
 
     @property
     def is_request_acknowledged(self) -> bool:
-        """Whether no log can hold a change that is not decided."""
+        """Return whether no node's log can hold an undecided membership change."""
         return self.watch.configurations.is_request_acknowledged(self.watch.highest_committed)
 
     def may_change(self, *, adds: bool) -> bool:
-        """Whether the operator would begin such a change now: not during another one, and not before all nodes run this version."""
+        """Return whether the operator may start to add (or remove) a member now.
+
+        That requires a leader at the highest format level, no change in progress, and a voter count that stays within its bounds.
+        """
         leader = self.leader
         if self._change is not None or leader is None or leader.level < HIGHEST_LEVEL:
             return False
@@ -110,7 +114,7 @@ class ChangingCluster(Cluster):
         )
 
     def begin(self, server: Server, *, adds: bool) -> None:
-        """Add a spare, or remove a member."""
+        """Start to add the spare `server` to the cluster, or to remove the member `server` from it."""
         self._change = server, adds
         if adds:
             self.spares.remove(server)
@@ -125,11 +129,11 @@ class ChangingCluster(Cluster):
         self._ask()
 
     def give_up(self) -> None:
-        """The operator goes home. What is in the log goes on by itself."""
+        """Stop retrying the current membership change. An entry that is already in a log may still commit."""
         self._change = None
 
     def _ask(self) -> None:
-        """Until it is seen to be so."""
+        """Request the current membership change, and retry until it is committed."""
         if self._change is None:
             return
         server, adds = self._change
@@ -144,7 +148,7 @@ class ChangingCluster(Cluster):
         self.world.after(ASK_AGAIN * self.world.pace, self._ask)
 
     def _ask_anybody(self, server: Server, *, adds: bool) -> None:
-        """One call after the other, each at some node. To be removed, a leader gives the leadership away first."""
+        """Send the change to a random node, unless a request is in flight. A leader transfers leadership before its own removal."""
         server.handed_over_at = self.world.now
         asked = self._rng.choice(self.servers)
         engine: Any = asked.engine
@@ -162,7 +166,7 @@ class ChangingCluster(Cluster):
         server, adds = self._change
         kernel = leader.engine.kernel
         if server is leader and not adds:
-            with contextlib.suppress(AdminRefused):  # it has to refuse: another node leads first
+            with contextlib.suppress(AdminRefused):  # a leader must refuse its own removal
                 leader.survives(
                     lambda: kernel.change_members(adds=False, member=place_of(server.name))
                 )
@@ -178,7 +182,7 @@ class ChangingCluster(Cluster):
 
     @staticmethod
     def _ask_for_another(leader: Server, kernel: Kernel) -> None:
-        """A second operator wants to remove a node at the same moment, which has to be refused."""
+        """Request the removal of another node while a change is uncommitted, which the leader must refuse."""
         configuration = kernel.latest_membership
         others = sorted(configuration.voters - {leader.name})
         if others and configuration.index > kernel.commit_index:
@@ -203,7 +207,7 @@ class ChangingCluster(Cluster):
         self.names = tuple([server.name for server in servers])
 
     def may_be_away(self, rng: Rng) -> list[Server]:
-        """Only where no log holds a change that needs one of them."""
+        """Choose a minority that can stay down, or no node while a pending membership change might need its vote."""
         voters = self.watch.configurations.voters
         if not self.is_request_acknowledged or len(voters) < 3 or len(voters) != len(self.servers):
             return []
@@ -211,34 +215,35 @@ class ChangingCluster(Cluster):
 
 
 class ChangingHealth(Health):
-    """What a majority is, is said by every log that may still count: the cluster is well only if it has one by each of them."""
+    """The liveness checker for a cluster with membership changes, where a quorum must satisfy every pending configuration."""
 
     _cluster: ChangingCluster
 
     def majority(self, period: int) -> list[Server]:
+        """Return the largest healthy, connected set of nodes that is a majority in the committed and all pending configurations."""
         cluster = self._cluster
         since = cluster.world.now - period * self._pace
-        well = [each for each in cluster.servers if each.is_well_since(since)]
+        healthy = [each for each in cluster.servers if each.is_well_since(since)]
         configurations = cluster.watch.configurations
         pending = [
             each.voters
             for (index, _), each in configurations.entries.items()
             if index > cluster.watch.highest_committed
         ]
-        for size in range(len(well), 0, -1):
-            for some in combinations(well, size):
-                names = [each.name for each in some]
+        for size in range(len(healthy), 0, -1):
+            for subset in combinations(healthy, size):
+                names = [each.name for each in subset]
                 decides = all(
                     is_majority(names, voters) for voters in (configurations.voters, *pending)
                 )
                 if decides and all(
                     cluster.network.is_well_since(*pair, since) for pair in combinations(names, 2)
                 ):
-                    return list(some)
+                    return list(subset)
         return []
 
     def on_deposed(self, server: Server, led_since: int) -> None:
-        """As ever, where the members do not change."""
+        """Check a leader's loss of leadership, unless a membership change is pending or was committed recently."""
         cluster = self._cluster
         voters = cluster.watch.configurations.voters
         is_old = cluster.changed_at <= cluster.world.now - KEEPS_AFTER * self._pace

@@ -1,4 +1,4 @@
-"""The nodes of a simulated cluster, what connects them and their clients, and the operator who has a replaced disk admitted."""
+"""The nodes of a simulated cluster, their peer network and client gateway, and the operator who admits replaced disks."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ if TYPE_CHECKING:
     from holdfast_jepsen.workload.parameters import Mix
 
 SKEW = 0.004
-"""Clocks run this much too fast or too slow at most: two of them differ by less than the client's margin."""
+"""The largest relative error of a clock's rate. Any two clocks then drift apart by less than the client's safety margin."""
 
 
 class Nodes:
-    """See the module."""
+    """The simulated nodes with their network, client gateway, history and Raft invariant checker, but without workloads."""
 
     def __init__(
         self,
@@ -71,25 +71,25 @@ class Nodes:
         )
         self.mix = mix
         self.story: dict[int, EventRecord] = {}
-        """What each revision was, as watchers were told."""
+        """The events that watchers have received, by revision."""
         self.backups = 0
-        """That were taken, and could be read."""
+        """The number of backups that were taken and restored successfully."""
         self.clients: list[SimClient] = []
         self._is_operated = False
 
     @property
     def is_easily_found(self) -> bool:
-        """Whether most of the nodes that clients know belong to the cluster. Else a release may take some attempts."""
+        """Return whether most of the nodes that clients know are members. If not, a release may take several attempts."""
         return True
 
     @property
     def leader(self) -> Server | None:
-        """Whoever believes to lead in the highest term."""
+        """Return the node that considers itself leader in the highest term, or None if no node does."""
         leaders = [each for each in self.servers if each.engine and each.engine.is_leader]
         return max(leaders, key=lambda each: each.engine.term, default=None)  # type: ignore[union-attr]
 
     def _introduce(self, one: str, other: str) -> bool:
-        """What two nodes tell each other in the handshake, and whether both accept it (D37)."""
+        """Perform the peer handshake between two nodes, and return whether both accept it."""
         by_name = self.gateway.servers
         books = [engine.book for engine in (by_name[one].engine, by_name[other].engine) if engine]
         if len(books) < 2 or books[0] is None or books[1] is None:
@@ -98,7 +98,7 @@ class Nodes:
         dialer, dialed = sorted((one, other))
         kernel = by_name[dialer].engine.kernel  # type: ignore[union-attr]
         if kernel is not None and dialed not in kernel.allowed_peers:
-            return False  # it does not know where the other is
+            return False  # the dialer does not know the peer's address
         theirs, ours = second.build_introduction(), first.build_introduction()
         by_first, by_second = first.check_peer(other, theirs), second.check_peer(one, ours)
         if by_first.code != ACCEPTED or by_second.code != ACCEPTED:
@@ -108,29 +108,29 @@ class Nodes:
         ].survives(second.on_peer_accepted, one, ours, by_first)
 
     def begin_with_old_versions(self, rng: Rng) -> None:
-        """One node at least runs a version that knows only the first format level, or lacks the newest one."""
+        """Give at least one node an old version, whose highest format level is either the first or the second newest."""
         old = rng.sample(self.servers, rng.between(1, len(self.servers)))
         level = rng.choice((LOWEST_LEVEL, HIGHEST_LEVEL - 1))
         for server in old:
             server.begin_old(level)
 
-    # An operator.
+    # Disk replacement.
 
     def replace_disk(self, server: Server) -> None:
-        """A machine that is down gets an empty disk; as long as it is refused, an operator has it admitted."""
+        """Give a stopped node an empty disk, and start the operator who admits nodes that their peers refuse."""
         server.lose_disk()
         if not self._is_operated:
             self._is_operated = True
             self._operate()
 
     def replace_if_refused(self, server: Server) -> None:
-        """It would not start on its damaged files."""
+        """Replace a node's disk and restart the node, if it has failed on damaged files."""
         if server.failure is not None and server.is_damaged:
             self.replace_disk(server)
             server.start()
 
     def _operate(self) -> None:
-        """`holdfast replace-node`, for whoever is refused."""
+        """Admit every node that the leader refuses, as `holdfast replace-node` does, and repeat periodically."""
         leader = self.leader
         if leader is not None and leader.actor is not None and leader.engine is not None:
             engine = leader.engine

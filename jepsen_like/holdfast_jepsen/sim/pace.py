@@ -1,13 +1,12 @@
-"""How slowly a run goes: every period of the product and of the world around it, multiplied by one number.
+"""The pace of a run: one factor that multiplies every period of the product and of the simulated environment.
 
-Rule: all of them or none. Heartbeats, elections, time entries, leases, waits, pauses of clients, latencies, syncs and the
-lengths of faults keep their proportions, so that a run of pace 20 has the same events in the same order of magnitude as one
-of pace 1, over 20 times the virtual time: leases of some ten seconds on a network of some milliseconds, which is nearer to
-what people run. What is not stretched gets relatively smaller, and so stricter: the client's margin of 10 ms, the whole
-milliseconds of the machine. Some seeds run at pace 1, with the product's periods as they are shipped.
+Heartbeats, elections, time entries, leases, waits, client pauses, latencies, fsyncs and fault durations all keep their proportions.
+A run at pace 20 therefore has about as many events as one at pace 1, over 20 times the virtual time. Its leases last about ten
+seconds and its messages take milliseconds, which is closer to production. What is not scaled becomes relatively smaller, and so
+stricter: the client's 10 ms margin and the lock table's whole milliseconds. Some seeds run at pace 1, with the shipped periods.
 
-The nodes read their periods as constants of their modules; they are set for the time of a run, and given back. The client library
-has a clock that is as much slower instead (`client`), so that of it only what is not stretched has to be set.
+The nodes read their periods from module constants, which are patched for the duration of a run. The client library gets a slower
+clock instead (`sim.client`), so only its constants that must not scale are patched.
 """
 
 from __future__ import annotations
@@ -36,7 +35,7 @@ if TYPE_CHECKING:
 
 STRETCH = 20
 PACES = (1, *7 * (STRETCH,))
-"""One seed in eight runs with the periods as shipped."""
+"""The paces that a seed draws from. One seed in eight runs with the shipped periods."""
 PERIODS: tuple[tuple[ModuleType, tuple[str, ...]], ...] = (
     (batcher, ("ELAPSED_MS_MAX", "TICK_INTERVAL_MS")),
     (machine, ("ELAPSED_MS_MAX",)),
@@ -57,17 +56,17 @@ PERIODS: tuple[tuple[ModuleType, tuple[str, ...]], ...] = (
     (admin, ("STEP_DOWN_TIMEOUT_SECONDS", "COMMIT_TIMEOUT_SECONDS", "BACKUP_SYNC_TIMEOUT_SECONDS")),
 )
 NOT_STRETCHED: tuple[tuple[ModuleType, tuple[str, ...]], ...] = ((lease, ("MARGIN_SECONDS",)),)
-"""Of the client library."""
+"""The client library's constants that are divided by the pace, so that they keep their true length on its slower clock."""
 
 
 def draw(rng: Rng) -> int:
-    """The pace of a seed."""
+    """Draw the pace of a run."""
     return rng.choice(PACES)
 
 
 @contextlib.contextmanager
 def stretched(pace: int) -> Iterator[None]:
-    """Every period is `pace` times as long."""
+    """Multiply the product's periods by `pace` for the duration of the context."""
     changed = [(each, pace) for each in PERIODS] + [(each, 1 / pace) for each in NOT_STRETCHED]
     before = [
         (owner, name, getattr(owner, name), factor)
@@ -84,7 +83,7 @@ def stretched(pace: int) -> Iterator[None]:
 
 
 def _times(period: Any, factor: float) -> Any:
-    """A period, or the shortest and the longest one."""
+    """Multiply a period, or both ends of a (shortest, longest) range, by `factor`."""
     if isinstance(period, tuple):
         return tuple([each * factor for each in period])
     return period * factor

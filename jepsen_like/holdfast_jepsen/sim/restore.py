@@ -1,9 +1,8 @@
-"""The end of some runs: everything stops, and a new cluster begins from a backup of the old one.
+"""The restore phase that ends some runs: the cluster is stopped, and a new one starts from its backup.
 
-Rule: the way of `holdfast restore`, with the product's own parts: the state is read back, given the limits of the
-configuration, set to the next incarnation, and seeded into empty directories.
-What happened after the backup is forgotten there, and must not be contradicted: tokens, fences and
-revisions go on above all that there ever were, and the history is linked to the one before.
+The steps are those of `holdfast restore`, and use the product's code: read the state, apply the configured limits, begin the next
+incarnation, and seed empty data directories. The new cluster has lost what happened after the backup, but must not contradict it:
+its tokens, fences and revisions are higher than all earlier ones, and its event log is hash-linked to the old one.
 """
 
 from __future__ import annotations
@@ -41,7 +40,10 @@ CLUSTER: Final = "simulated"
 
 @dataclass(frozen=True, slots=True)
 class Backup:
-    """Of a cluster that goes on. `history`: its export, checked, and the hash that the next block follows."""
+    """A backup of a running cluster: the lock table's snapshot at a log index and term.
+
+    `history` holds the verified export of the event log, and the hash to which the next block must link.
+    """
 
     index: int
     term: int
@@ -50,7 +52,7 @@ class Backup:
 
 
 def taken(cluster: Cluster) -> Backup | None:
-    """Of the first node that runs; None: none does."""
+    """Take a backup from the first running node with a readable lock table, or return None if there is none."""
     for server in cluster.servers:
         node, engine = server.node, server.engine
         if node is not None and engine is not None and node.is_table_readable:
@@ -61,7 +63,10 @@ def taken(cluster: Cluster) -> Backup | None:
 
 
 def restored(old: Cluster, backup: Backup, seed: int, rng: Rng, settings: Settings) -> Cluster:
-    """The new cluster, started. What is wrong with the state is among its violations."""
+    """Stop the `old` cluster, and return a new, started cluster restored from `backup`.
+
+    Errors in the restored state are recorded as violations of the new cluster.
+    """
     for server in old.servers:
         server.kill()
     machine = Machine.restore(backup.state, settings.limits)
@@ -85,7 +90,7 @@ def restored(old: Cluster, backup: Backup, seed: int, rng: Rng, settings: Settin
     _judge(new, machine, backup.history, old.watch.last_token)
     seed_state = seeding.InitialState(CLUSTER, backup.index, backup.term, machine.snapshot())
     small = partial(Journal, segment_bytes=SEGMENT_BYTES, reserve_bytes=RESERVE_BYTES)
-    with mock.patch.object(seeding, "Journal", small):  # as shipped it would be megabytes of zeros
+    with mock.patch.object(seeding, "Journal", small):  # the shipped sizes write megabytes of zeros
         for server in new.servers:
             seeding.seed_data_directories(
                 seed_state,
@@ -99,7 +104,7 @@ def restored(old: Cluster, backup: Backup, seed: int, rng: Rng, settings: Settin
 
 
 def _not_as_before(before: State, after: State, *, keep_holds: bool) -> Iterator[str]:
-    """What the new cluster has to know of the old one, and what not."""
+    """Yield a message for each piece of state that the restore wrongly kept or wrongly dropped."""
     if after.waiters:
         yield "callers wait who have gone"
     if after.holds.keys() != (before.holds.keys() if keep_holds else set()):
@@ -112,22 +117,22 @@ def _not_as_before(before: State, after: State, *, keep_holds: bool) -> Iterator
         if isinstance(record, Closure) and after.records.find_done(key) is None:
             yield f"{key} is no longer done"
     if after.records.counts[UNCLEAN_END] >= after.limits.unclean_max:
-        return  # some may have been dropped
+        return  # records of unclean ends may have been evicted
     ends = {key: each for key, each in stored.items() if not isinstance(each, Closure)}
     if len(after.history.previous) < after.limits.previous_max:
         ends |= before.history.previous
     for key, last in ends.items():
         if isinstance(before.occupants.get(key), RedisKey):
-            continue  # its end replaces this one, and counts towards `previous_max`
+            continue  # the end of the Redis key replaces this record, and counts towards `previous_max`
         known = after.history.last_hold(key)
         if known is not None and known.token in before.holds:
-            continue  # the restore has ended this one, which others had shared
+            continue  # the restore ended a shared hold of this key, which replaces the record
         if last.ended in UNCLEAN and (known is None or known.token < last.token):
             yield f"nobody knows that token {last.token} of {key} was {last.ended}"
 
 
 def _verified(event_log: EventLog) -> tuple[verifying.Verified, str]:
-    """An export of it, checked as its reader does; and the hash that its last block will have if nothing is added."""
+    """Export and verify an event log. Return the result, and the hash that its last block will have if nothing is appended."""
     lines = b"".join(export_event_log(event_log, CLUSTER, 0)).splitlines()
     found = verifying.verify(lines)
     opened = [
@@ -158,14 +163,14 @@ def _judge(
     first = (1 << INCARNATION_BITS) + 1
     if (
         found.first_revision == first and found.before != head
-    ):  # or the first of it is dropped already
+    ):  # the link can be checked only while the first revision is retained
         new.watch.violated("the history of the restored cluster is not linked to the one before")
     if found.first_revision <= old.last_revision:
         new.watch.violated(f"revision {found.first_revision} is told a second time after a restore")
     if machine.last_token <= highest:
         new.watch.violated(f"token {highest} may be granted a second time after a restore")
-    for key, stands in machine.state.occupants.items():
-        if isinstance(stands, SharedHoldGroup) and stands.fence <= highest:
+    for key, occupant in machine.state.occupants.items():
+        if isinstance(occupant, SharedHoldGroup) and occupant.fence <= highest:
             new.watch.violated(
-                f"{key}: fence {stands.fence} is shown a second time after a restore"
+                f"{key}: fence {occupant.fence} is shown a second time after a restore"
             )

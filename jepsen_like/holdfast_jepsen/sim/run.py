@@ -1,8 +1,8 @@
-"""One run: a seed becomes a cluster, a workload and a plan of faults; the run becomes a verdict.
+"""Runs one simulation: derives a cluster, a workload and a fault schedule from a seed, and returns a verdict.
 
-Three phases: faults; then everything is healed; then, within `LAST_WORD`, a new client must get every key (so
-every lease has ended and every node serves again). `valid` needs all checkers, and that the run was worth it:
-planned faults fired, and operations were answered before, during and after them.
+After a warm-up, a run has three phases: the faults, the heal, and the final check. In the final check a new client must acquire
+every key within `FINAL_CHECK_TIMEOUT`, which shows that old leases have ended and the cluster serves again. A run is `valid` only
+if every checker passes and the run was meaningful: faults fired, and operations completed before, during and after them.
 """
 
 from __future__ import annotations
@@ -64,105 +64,108 @@ if TYPE_CHECKING:
 
 
 QUIET = 2 * SECOND
-"""Before the first fault: a leader is elected and clients have begun."""
+"""The time before the first fault, in which a leader is elected and the clients start."""
 FAULT_SECONDS = 20.0
 SETTLE = 3 * SECOND
-"""After the heal: longer than the longest pause of a node that was on its way, and than an election."""
+"""The time between the heal and the final check. It exceeds an election, and the longest node pause still in progress."""
 LAST_WORD = 12 * SECOND
 NEEDS_SNAPSHOTS = ("lost-chunks",)
-"""Faults that hit only what a node gets that lags behind a snapshot: nodes take some, and keep nothing of what is before them."""
+"""The faults that affect only snapshot transfers. In runs with these, nodes take snapshots and compact their logs fully."""
 NEEDS_OLD_VERSIONS = ("upgrade",)
 """Faults that need a node which runs an older version."""
 NEEDS_MESSAGES = ("lost-chunks", "duplicates", *plans.STEERED)
-"""Faults that hit single messages, of which a stream of bytes knows nothing."""
+"""The faults that act on individual messages, and so cannot run on a network of byte streams."""
 NEEDS_CHANGES = (*plans.CHANGES, plans.MOVE, "truncated-members")
 """Faults that need a cluster whose members can change."""
 STEERING = 0.1
-"""Share of the seeds whose faults are the scripts of `sim.nemesis.steering`."""
+"""The share of the seeds whose faults are the scripts of `sim.nemesis.steering`."""
 WIRED = 0.5
-"""Part of the other runs in which nodes have the product's own driver and transport, on streams."""
+"""The share of the runs that use the product's Raft driver and transport on byte streams, if their faults allow it."""
 AWAY = 0.4
-"""Part of the runs in which a minority is still dead when everything else is healed, and a client gets every key without it."""
+"""The share of the runs in which a minority stays down after the heal, until a client has acquired every key without it."""
 LATE_VOTES = 0.3
-"""Part of the runs in which votes may come so late that they meet another round, until everything is healed."""
+"""The share of the runs in which, until the heal, votes may be delayed into a later election round."""
 RESTORED = 0.3
-"""Part of the runs that end with a restore."""
+"""The share of the runs that end with a restore from a backup."""
 FORCING, FORCES = 0.3, 0.1
-"""Part of the runs in which an operator ends holds by force, and of the operator's looks that end one."""
+"""The share of the runs in which an operator force-releases locks, and the chance that it does so at each poll."""
 REFEREED = 0.5
-"""Part of the runs in which the naive model judges every entry. There an event costs a fifth more."""
+"""The share of the runs that check every log entry against the reference model, which makes events about 20 % slower."""
 CHANGING = 0.2
-"""Part of the runs in which the members change."""
+"""The share of the runs with membership changes."""
 LIMITING = 0.25
-"""Share of the runs in which the limits and quotas change. The reference model judges these too."""
+"""The share of the runs in which the limits and quotas change. These runs are also checked against the reference model."""
 OUTAGE_RUNS = 0.125
-"""Share of the seeds that are outage runs (`sim.nemesis.outages`)."""
+"""The share of the seeds that are outage runs (`sim.nemesis.outages`)."""
 OUTAGE_STRETCH = 2
 """The factor by which the fault phase of an outage run is longer."""
 OUTAGE_CLIENTS = 2
-"""The ordinary clients of an outage run, beside those of `sim.checker.availability`."""
+"""The number of workload clients in an outage run, in addition to those of the availability checker."""
 OURS = (SimEngine, WiredEngine)
-"""With the shield: the index of an entry is the same on every node, and what was applied stays."""
+"""The engines with Holdfast's corrections to pysyncobj: an entry has the same index on every node, and applied entries stay."""
 LAST_WORD_TTL_MS = 2_000
 ANSWERED_MIN = 1
-"""Definite answers before the faults; fewer, and the run says nothing."""
+"""The minimum number of operations completed before the first fault. With fewer, the verdict is unknown."""
 DURING_MIN = 2
 AFTER_MIN = 2
-"""As few: a queue of slow clients answers some thirty times in a whole run, and most of its faults stop it. Afterwards: an
-acquire and a release of the last word, if nobody else was quick enough."""
+"""The minimum number of operations completed after the faults: the final check's own acquire and release.
+
+The minimums are low because a queue of slow clients completes only about thirty operations in a run, and most faults stall it.
+"""
 
 
 @dataclass(slots=True)
 class Variant:
-    """What is not as the product has it: mutants and stock parts. Each takes what it changes and gives it back."""
+    """The options of a simulated run: overrides of what the seed would draw, and hooks that install mutants or stock parts."""
 
     settings: Callable[[Settings], Settings] = lambda settings: settings
+    """Transforms the node settings that were drawn from the seed."""
     client_class: type[SimClient] = SimClient
     size: int = 0
-    """Nodes; 0: as the seed says."""
+    """The number of nodes, or 0 to draw it from the seed."""
     workload: str = ""
-    """None: as the seed says."""
+    """The name of the workload, or empty to draw it from the seed."""
     pace: int = 0
-    """What periods are multiplied by; 0: as the seed says."""
+    """The factor on every period, or 0 to draw it from the seed."""
     kinds: tuple[str, ...] = ()
-    """Only these faults, one soon after the other; none: as the seed says."""
+    """The only kinds of fault to inject, in quick succession, or empty to draw them from the seed."""
     only: tuple[int, ...] | None = None
-    """Of the plan only the faults with these numbers; None: all of it."""
+    """The indexes of the scheduled faults to keep, or None to keep all."""
     plan: tuple[plans.Fault, ...] | None = None
-    """These faults, at times of pace 1; None: drawn from the seed."""
+    """An explicit fault schedule with times at pace 1, or None to draw it from the seed."""
     changing: float = CHANGING
-    """Part of the runs, of those with faults as the seed draws them, in which members change."""
+    """The share of the runs with membership changes, unless the faults are given."""
     limiting: float = LIMITING
-    """Likewise the share in which the limits change."""
+    """The share of the runs with changes of the limits, unless the faults are given."""
     steering: float = STEERING
-    """Likewise the share that is steered."""
+    """The share of the runs with scripted faults (`sim.nemesis.steering`), unless the faults are given."""
     around: Callable[[], contextlib.AbstractContextManager[Any]] = contextlib.nullcontext
+    """Creates a context manager that encloses the run, for example to patch in a mutant."""
     refereed: float = REFEREED
-    """Share of the runs that are compared with the reference model."""
+    """The share of the runs that are checked against the reference model."""
     outages: float = OUTAGE_RUNS
-    """Share of the seeds that are outage runs, unless the faults, the pace or the workload are given."""
+    """The share of the seeds that are outage runs, unless the faults, the pace or the workload are given."""
 
     def is_outage_run(self, seed: int) -> bool:
-        """Return whether this seed has the shipped periods and sizes, long faults, and the checker of
-        `sim.checker.availability`."""
+        """Return whether this seed is an outage run: shipped periods and sizes, long faults, and the availability checker."""
         if self.kinds or self.plan is not None:
             named = {*self.kinds, *(fault.kind for fault in self.plan or ())}
             return not named.isdisjoint(plans.OUTAGE_KINDS)
         return not self.pace and not self.workload and Rng(seed, "outage").chance(self.outages)
 
     def under(self, nemesis: str) -> Variant:
-        """With the faults that `--nemesis` names (`plan.kinds_of`)."""
+        """Return a copy of these options with the faults that a value of `--nemesis` selects."""
         kinds = plans.kinds_of(nemesis)
         return replace(self, only=()) if kinds is None else replace(self, kinds=kinds or self.kinds)
 
 
 @dataclass(slots=True)
 class Outcome:
-    """Of one run."""
+    """The result of one simulated run: its verdict, statistics and history."""
 
     seed: int
     verdict: str
-    """valid, invalid or unknown."""
+    """One of "valid", "invalid" and "unknown"."""
     reasons: list[str]
     workload: str
     nodes: int
@@ -170,19 +173,19 @@ class Outcome:
     events: int
     answered: int
     fired: Counter[str]
-    """Faults that had an effect, by kind."""
+    """The number of faults that had an effect, by kind."""
     plan: list[plans.Fault]
     trace_hash: str
     history: History
     culprits: tuple[Operation, ...] = ()
-    """What no order could place, over all keys."""
+    """The operations, on any key, that the linearizability checker could not place in a legal order."""
     trace: list[str] | None = field(default=None, repr=False)
     points: Counter[tuple[str, str]] = field(default_factory=collections.Counter)
-    """By kind of fault, the named points at which it happened."""
+    """The number of fired faults, by kind of fault and crash point."""
     pace: int = 1
-    """What its periods were multiplied by."""
+    """The factor by which the run's periods were multiplied."""
     cpu_seconds: float = 0.0
-    """That it took; 0: nobody measured."""
+    """The CPU time of the run, or 0 if it was not measured."""
     payments: Counter[str] = field(default_factory=collections.Counter)
     """The counts of `checker.payments`, under the `once` workload."""
 
@@ -194,11 +197,18 @@ def run(
     keep_trace: bool = False,
     fault_seconds: float = FAULT_SECONDS,
 ) -> Outcome:
-    """Run a seed. Same seed, same code, same length of the faults: same trace, whatever the process."""
+    """Simulate one seed and check the result. The same arguments and code produce the same trace in any process.
+
+    Args:
+        seed: The source of every random choice in the run.
+        variant: Overrides of what the seed would draw.
+        keep_trace: Whether the result includes the trace lines, and not only their hash.
+        fault_seconds: The length of the fault phase at pace 1.
+    """
     variant = variant or Variant()
     with _quiet(), variant.around():
         gc_was_on = gc.isenabled()
-        gc.disable()  # thousands of small objects, few cycles: collected between runs
+        gc.disable()  # a run makes many small objects but few cycles, so collect between runs
         try:
             return _run(seed, variant, keep_trace, int(fault_seconds * SECOND))
         finally:
@@ -213,7 +223,10 @@ def run_many(
     fault_seconds: float = FAULT_SECONDS,
     jobs: int = 1,
 ) -> Iterator[Outcome]:
-    """In the order of the seeds, whoever was faster. `jobs`: processes, each of which makes its own `variant`."""
+    """Run the seeds in `jobs` processes, and yield their results without histories, in the order of `seeds`.
+
+    `variant` is called for each run, in the process that performs it.
+    """
     one = functools.partial(run_briefly, variant=variant, fault_seconds=fault_seconds)
     if jobs == 1:
         yield from map(one, seeds)
@@ -228,7 +241,7 @@ def run_briefly(
     variant: Callable[[], Variant] = Variant,
     fault_seconds: float = FAULT_SECONDS,
 ) -> Outcome:
-    """A run without its history, which is large: for tables, and for other processes."""
+    """Run one seed, measure its CPU time, and drop the large history, so that the result is cheap to keep or pickle."""
     began = time.process_time()
     outcome = run(seed, variant=variant(), fault_seconds=fault_seconds)
     outcome.cpu_seconds = time.process_time() - began
@@ -259,7 +272,7 @@ def _run_in_new_world(
 def _build_cluster(
     seed: int, variant: Variant, world: World, planned: set[str]
 ) -> tuple[Cluster, Settings]:
-    """Draw the cluster of a seed. Also return its settings as they were before the variant changed them."""
+    """Draw the cluster of a seed. Also return its settings as they were before the run options changed them."""
     rng = Rng(seed, "run")
     pace = world.pace
     mix = (
@@ -356,7 +369,7 @@ def _run_at(seed: int, variant: Variant, world: World, faults: int) -> Outcome:
             _restore(cluster, backup, seed, ending, settings)
     except BrokenPromise as broken:
         cluster.watch.violated(str(broken))
-    except Exception as error:  # noqa: BLE001 - whatever the product raises is a finding
+    except Exception as error:  # noqa: BLE001 - any exception from the product is a violation
         where = traceback.extract_tb(error.__traceback__)[-1]
         cluster.watch.violated(f"{error!r} at {where.filename.rsplit('/', 1)[-1]}:{where.lineno}")
     promise.stop()
@@ -367,7 +380,7 @@ def _run_at(seed: int, variant: Variant, world: World, faults: int) -> Outcome:
 def _restore(
     cluster: Cluster, backup: restore.Backup, seed: int, rng: Rng, settings: Settings
 ) -> None:
-    """A new cluster begins from a backup, and a client gets every key there, under higher tokens than ever."""
+    """Restore a new cluster from `backup`, and check that a client acquires every key there with higher tokens than before."""
     new = restore.restored(cluster, backup, seed, rng, settings)
     _look_after_locks(new, seed)
     last = _LastWord(new)
@@ -388,7 +401,7 @@ def _look_after_locks(cluster: Cluster, seed: int, *, may_force: bool = True) ->
     rng = Rng(seed, "operator of locks")
     Operator(cluster, rng, forces=FORCES if may_force and rng.chance(FORCING) else 0.0).start()
     People(cluster, Rng(seed, "people")).start()
-    is_busy = cluster.mix.crowd > 0  # which is as much as some of the drawn nodes can take
+    is_busy = cluster.mix.crowd > 0  # a crowd of sessions already saturates some drawn settings
     if cluster.watch.referee is not None and not is_busy:
         Stranger(cluster, Rng(seed, "stranger"), Rng(seed, "stranger's Redis keys")).start()
 
@@ -424,7 +437,7 @@ def _judge(
 ) -> Outcome:
     history, watch, world = cluster.history, cluster.watch, cluster.world
     for client in cluster.clients:
-        client.crash()  # it is over for them, too
+        client.crash()  # ends the clients' open operations and holds
     history.finish()
     history.waits(watch.waited_since)
     told_by_fences(history)
@@ -488,7 +501,7 @@ def _judge(
 
 
 def _slow_phases(phases: list[int]) -> list[str]:
-    """Answers during and after the faults, as a part of what there was before them: below a floor, the run proves little."""
+    """Return a message for each phase, during or after the faults, that completed too few operations to prove anything."""
     doubts = []
     for name, answers, floor in (
         ("during", phases[1] - phases[0], DURING_MIN),
@@ -500,7 +513,7 @@ def _slow_phases(phases: list[int]) -> list[str]:
 
 
 class _LastWord:
-    """After the heal, a client gets every key once and gives it back; and the log is at the highest format level."""
+    """The final check after the heal: a new client acquires and releases every key, and the format level reaches the highest."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._keys = list(cluster.mix.keys)
@@ -514,7 +527,7 @@ class _LastWord:
         self._client.start(self._work)
 
     def run(self, is_over: Callable[[], bool]) -> None:
-        """Until that is so, or for as long as it may take, or something is wrong."""
+        """Advance the simulation until `is_over()` is true, a violation is found, or `FINAL_CHECK_TIMEOUT` expires."""
         world, watch = self._cluster.world, self._cluster.watch
         end = world.now + LAST_WORD * world.pace
         while not is_over() and world.now < end and not watch.violations:
@@ -522,18 +535,18 @@ class _LastWord:
 
     @property
     def has_every_key(self) -> bool:
-        """Whether it has had each once."""
+        """Return whether the client has acquired every key once."""
         return not self._keys
 
     @property
     def is_spoken(self) -> bool:
-        """Whether every key was had, and nothing is held back for the sake of an older version. It stays so."""
+        """Return whether every key was acquired and the leader reached the highest format level. Once true, it stays true."""
         self._is_spoken = self._is_spoken or (not self._keys and self._is_raised)
         return self._is_spoken
 
     @property
     def missing(self) -> str:
-        """What is."""
+        """Return a message that says which part of the final check has not passed."""
         if self._keys:
             return f"not every key could be had: {self._keys}"
         return "the format level is still not the highest, though every node knows it"
@@ -549,7 +562,7 @@ class _LastWord:
 
 @contextlib.contextmanager
 def _quiet() -> Iterator[None]:
-    """The logs of nodes and clients would be most of a run's output, and most of its time."""
+    """Silence the logs of nodes and clients, which would otherwise dominate a run's output and CPU time."""
     before = structlog.get_config()
     loggers = [
         logging.getLogger(name) for name in ("holdfast_coordinator", "holdfast", "pysyncobj")

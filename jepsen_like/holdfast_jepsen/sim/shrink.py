@@ -1,9 +1,8 @@
-"""The faults that a violation needs: the plan of an invalid seed, with everything taken away that it is invalid without.
+"""Shrinks the fault schedule of an invalid seed to the faults that its violation needs.
 
-Rule: a fault has its own draw, so that leaving one out changes only what follows from it (`nemesis.schedule`). Parts of
-the plan are
-taken away, large ones first, as long as what is left is invalid (after Zeller's ddmin). Bounded by runs: the result is short, and
-not always the shortest.
+Each fault has its own random seed (`nemesis.schedule`), so removing one does not change the choices of the others. Chunks of the
+schedule are removed, largest first, as long as the run stays invalid (after Zeller's ddmin). The number of runs is bounded, so
+the result is short but not always minimal.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 RUNS_MAX: Final = 80
-"""A run takes a second or two: some minutes at most."""
+"""The default limit on the runs of one shrink. A run takes a second or two, so shrinking takes a few minutes at most."""
 
 
 def shrink(
@@ -28,7 +27,10 @@ def shrink(
     runs_max: int = RUNS_MAX,
     say: Callable[[str], None] = lambda line: None,
 ) -> tuple[int, ...]:
-    """The numbers of the faults that are left, rising; for `Variant.only`. The seed must be invalid with all of them."""
+    """Return the ascending indexes of the faults that keep a seed invalid, for use as `RunOptions.only`.
+
+    The seed must be invalid with its full fault schedule. `say` receives a progress line before each run.
+    """
     variant = variant or Variant()
     kept = tuple(range(len(run(seed, variant=variant, fault_seconds=fault_seconds).plan)))
     runs, part = 0, max(len(kept), 1)

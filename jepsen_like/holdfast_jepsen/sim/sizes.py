@@ -1,10 +1,10 @@
-"""Every threshold of size in the core, drawn by the seed: pieces, batches, what is rebuilt when it is large, what is remembered.
+"""Randomizes the product's size thresholds for each seed: chunks, batches, heap rebuilds and retention limits.
 
-Rule: a simulated state is a few kilobytes, and a simulated batch a few operations, so that at the sizes as shipped every snapshot
-is one piece, every append has all there is, no heap is ever rebuilt and nothing is ever forgotten: what is behind a threshold would
-never run. Each seed draws its sizes, the shipped ones among them. A new threshold of the product belongs in here.
+A simulated state has a few kilobytes, and a batch a few operations. At the shipped sizes no snapshot or append would be split, no
+heap rebuilt and no record evicted, so the code behind those thresholds would never run. Each seed therefore draws its own sizes,
+with the shipped ones among the choices. Add every new threshold of the product to this module.
 
-The product reads its sizes as constants of its modules; they are set for the time of a run, and given back.
+The product reads its sizes from module constants, which are patched for the duration of a run.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ SIZES: Final[tuple[tuple[tuple[ModuleType, ...], str, tuple[int, ...]], ...]] = 
     ((done_records,), "EXPIRIES_PER_ENTRY", (0, SHIPPED)),
     ((done_records,), "EXPIRIES_PER_MS", (0, SHIPPED)),
 )
-"""The modules that read a name, and what it may stand for: zero or one, a few, and as shipped."""
+"""For each threshold: the modules that read it, its name, and the values to draw from (minimal, small and shipped)."""
 REMEMBERED: Final[dict[str, tuple[int, ...]]] = {
     "previous_max": (0, 2, SHIPPED),
     "endings_max": (0, 5, SHIPPED),
@@ -85,11 +85,11 @@ REMEMBERED: Final[dict[str, tuple[int, ...]]] = {
     "waiters_per_key_max": (1, SHIPPED, SHIPPED),
     "unclean_max": (1, SHIPPED, SHIPPED),
 }
-"""Of `Limits`: how much the lock table remembers or tolerates. Part of what nodes agree on, so that all of a run have the same."""
+"""The values to draw from for the lock table's retention and queue limits. All nodes of a run share one draw, as they must."""
 
 
 WITH_QUOTAS: Final = 0.25
-"""Part of the runs in which tenants have quotas."""
+"""The share of the runs in which tenants have quotas."""
 QUOTAS: Final = (
     Quota(prefix="k0", holds=2, waiters=2),
     Quota(owner="c1", sessions=2, holds=2, waiters=1),
@@ -99,12 +99,12 @@ QUOTAS: Final = (
 
 
 def draw(rng: Rng) -> tuple[int, ...]:
-    """One for each of `SIZES`."""
+    """Draw one value for each threshold in `SIZES`."""
     return tuple(rng.choice(choices) for _, _, choices in SIZES)
 
 
 def remembered(rng: Rng) -> dict[str, Any]:
-    """Those limits of the lock table that are not as shipped."""
+    """Draw the lock table's limits and quotas, and return the `Limits` fields that differ from the shipped values."""
     drawn = {name: rng.choice(choices) for name, choices in REMEMBERED.items()}
     limits: dict[str, Any] = {name: value for name, value in drawn.items() if value != SHIPPED}
     if rng.chance(WITH_QUOTAS):
@@ -113,14 +113,14 @@ def remembered(rng: Rng) -> dict[str, Any]:
 
 
 def referee(limits: Limits, pace: int) -> Referee:
-    """Of a table with the present sizes."""
+    """Create the reference model checker for a lock table with these limits and the currently patched thresholds."""
     finds_circles = vars(blocking)["DEADLOCK_STEPS_MAX"] == DEADLOCK_STEPS_MAX
     return Referee(limits, ELAPSED_MS_MAX * pace, finds_circles=finds_circles)
 
 
 @contextlib.contextmanager
 def cut(sizes: tuple[int, ...]) -> Iterator[None]:
-    """The product's own sizes are these."""
+    """Patch the product's thresholds with `sizes`, given in the order of `SIZES`, for the duration of the context."""
     before = [
         (owner, name, getattr(owner, name), size)
         for (owners, name, _), size in zip(SIZES, sizes, strict=True)

@@ -1,7 +1,7 @@
-"""What many runs add up to: their verdict, the seeds, the virtual hours at each pace, and which faults fired under which workload.
+"""Summarizes many runs: the overall verdict, the seeds, the virtual hours at each pace, and fault coverage by workload.
 
-Rule: pure, but for `Book`, which writes the seeds down as they come, so that a run that is killed has told what it did. One seed
-that is unknown, or one fault that was planned often and never fired, and the whole is not valid.
+The verdict is not valid if any seed is unknown, or if a kind of fault was scheduled often but never fired. Only `SummaryWriter`
+does I/O. It records each seed as it finishes, so that a killed batch still leaves its results.
 """
 
 from __future__ import annotations
@@ -19,26 +19,26 @@ if TYPE_CHECKING:
     from holdfast_jepsen.sim.run import Outcome
 
 NEVER_FIRED_MIN: Final = 200
-"""Planned so often, a fault must have had an effect; some need a leader, or a snapshot, at that moment."""
+"""A kind of fault scheduled this often must have fired. The bound is high, as some faults need a leader or a snapshot to fire."""
 TOLD_MAX: Final = 1000
-"""Of the runs that are not valid, in the verdict; `seeds.txt` has all."""
+"""The most runs that the summary lists as not valid. `seeds.txt` lists every run."""
 WEIGHT: Final = {"valid": 0, "unknown": 1, "invalid": 2}
 
 
 @dataclass(slots=True)
 class Tally:
-    """See the module."""
+    """Accumulates the results of many runs into counts and an overall verdict."""
 
     seen: Counter[str] = field(default_factory=Counter)
     planned: Counter[tuple[str, str]] = field(default_factory=Counter)
-    """By kind of fault and workload."""
+    """The number of scheduled faults, by kind of fault and workload."""
     fired: Counter[tuple[str, str]] = field(default_factory=Counter)
     points: Counter[tuple[str, str]] = field(default_factory=Counter)
-    """By kind of fault and named point."""
+    """The number of fired faults, by kind of fault and crash point."""
     runs: Counter[str] = field(default_factory=Counter)
-    """By workload."""
+    """The number of runs, by workload."""
     virtual: Counter[int] = field(default_factory=Counter)
-    """Whole virtual seconds, by pace."""
+    """The simulated time in whole seconds, by pace."""
     payments: Counter[str] = field(default_factory=Counter)
     cpu_seconds: float = 0.0
     first: int | None = None
@@ -46,7 +46,7 @@ class Tally:
     told: list[str] = field(default_factory=list)
 
     def add(self, outcome: Outcome) -> None:
-        """One more run."""
+        """Add the result of one run to the counts."""
         self.seen[outcome.verdict] += 1
         self.runs[outcome.workload] += 1
         for fault in outcome.plan:
@@ -66,11 +66,12 @@ class Tally:
 
     @property
     def virtual_hours(self) -> float:
+        """Return the total simulated time of all runs, in hours."""
         return sum(self.virtual.values()) / 3600
 
     @property
     def blind(self) -> list[str]:
-        """Faults that were planned often enough and never had an effect: at all, or under one workload."""
+        """Return the kinds of fault that were scheduled often but never fired, either overall or under one workload."""
         total = {(kind, ""): self._of(self.planned, kind) for kind in self._kinds}
         return [
             f"{kind} under {workload}" if workload else kind
@@ -81,14 +82,17 @@ class Tally:
 
     @property
     def verdict(self) -> str:
-        """Invalid outweighs unknown, which outweighs valid. Of no run at all nothing is known."""
+        """Return the worst verdict of any run, in the order valid, unknown, invalid.
+
+        The verdict is unknown instead of valid if there were no runs, or if an often scheduled kind of fault never fired.
+        """
         if not self.seen:
             return "unknown"
         worst = max(self.seen, key=WEIGHT.__getitem__)
         return "unknown" if worst == "valid" and self.blind else worst
 
     def lines(self, elapsed: float) -> list[str]:
-        """For people. `elapsed`: seconds of wall time."""
+        """Return the summary as lines of text. `elapsed` is the wall-clock time of all runs, in seconds."""
         found = [*self._coverage(), ""]
         for kind in sorted({kind for kind, _ in self.points}):
             at = (
@@ -120,7 +124,7 @@ class Tally:
         return sum(count for (each, _), count in counter.items() if each == kind)
 
     def _coverage(self) -> list[str]:
-        """How often each kind was planned and fired, and how often it fired under each workload."""
+        """Return table rows that show how often each kind of fault was scheduled and fired, in total and by workload."""
         names = sorted(self.runs)
         heads = "".join(f"{name:>{len(name) + 2}}" for name in names)
         rows = [f"{'fault':17}{'planned':>8}{'fired':>8}{heads}"]
@@ -133,7 +137,7 @@ class Tally:
 
 
 class Book:
-    """`seeds.txt`, a line for each run as it ends, and `verdict.txt`, of a directory."""
+    """Writes `seeds.txt` (one line for each finished run) and `verdict.txt` (the summary) in a directory."""
 
     def __init__(self, directory: Path) -> None:
         directory.mkdir(parents=True, exist_ok=True)
@@ -141,21 +145,21 @@ class Book:
         self._seeds: TextIO = (directory / "seeds.txt").open("w", encoding="utf-8", buffering=1)
 
     def run(self, outcome: Outcome) -> None:
-        """One more has ended."""
+        """Append the line for one finished run to `seeds.txt`."""
         self._seeds.write(
             f"{outcome.seed} {outcome.verdict} {outcome.workload} {outcome.nodes} nodes pace {outcome.pace} "
             f"{outcome.virtual_seconds:.0f} virtual seconds {sum(outcome.fired.values())} faults {outcome.trace_hash}\n"
         )
 
     def total(self, lines: list[str]) -> None:
-        """What they add up to so far."""
+        """Replace `verdict.txt` with the summary of the runs so far."""
         self._verdict.write_text("\n".join(lines) + "\n", encoding="utf-8")
 
     def close(self) -> None:
-        """No more runs."""
+        """Close `seeds.txt`."""
         self._seeds.close()
 
 
 def sentence(outcome: Outcome) -> str:
-    """What to say of a run that is not valid."""
+    """Describe an invalid or unknown run in one line, with its first reason."""
     return f"seed {outcome.seed} is {outcome.verdict} ({outcome.workload}, {outcome.nodes} nodes): {outcome.reasons[0]}"

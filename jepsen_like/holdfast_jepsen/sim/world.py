@@ -1,14 +1,13 @@
-"""Virtual time: one queue of events, and an asyncio event loop for every actor that takes its turns from it.
+"""Virtual time: one event queue, and for each simulated process an asyncio event loop that runs from that queue.
 
-Rules:
-* One thread, one queue, ordered by (time, order of scheduling). Time passes only from event to event.
-* An actor is a process with a clock of its own: it can be paused (its events wait, in order), and killed
-  (they are dropped). Real asyncio code runs on it unchanged.
-* A turn of an actor is one event of the queue. What takes time within it is spent: what follows in this turn happens so much later
-  (`present`), and the next turn comes after it.
-* Whatever an event raises ends the run: nothing is logged and passed over.
+* There is one thread and one queue, ordered by (time, scheduling order). Time advances only between events.
+* An actor is a process with its own clock, and runs real asyncio code unchanged. It can be paused (its events wait, in order)
+  or killed (they are dropped).
+* Each callback of an actor is one event. A blocking call within it advances the actor's local time (`Actor.spend`), which delays
+  both the rest of that callback and the actor's next event.
+* An exception from any event ends the run. None is logged and ignored.
 
-Not known here: nodes, clients, messages.
+This module knows nothing of nodes, clients or messages.
 """
 
 from __future__ import annotations
@@ -34,75 +33,76 @@ else:
 EXECUTOR_SECONDS = 0.05
 LINES_A_HASH = 512
 CLOSINGS_MAX = 100
-"""Of one coroutine, each of which gets it one await further on its way out."""
+"""The most attempts to close one coroutine. Each attempt advances it past one await in its cleanup code."""
 EVENTS_A_MILLISECOND_MAX = 100_000
-"""Hundreds of times as many as the busiest millisecond of an honest run has. Beyond that the product goes in a circle, and virtual
-time would never come to the end of the run."""
+"""The number of events in one virtual millisecond that counts as a livelock. It is hundreds of times a correct run's peak."""
 
 
 class Crashed(BaseException):
-    """The process dies here, in the middle of what it does. Not an Exception: no code may survive it."""
+    """Raised to kill a simulated process in the middle of its code. As a BaseException, it escapes `except Exception`."""
 
 
 class Livelock(Exception):
-    """Things happen without end, and time does not pass."""
+    """Raised when events keep running but virtual time does not advance."""
 
 
 Entry = list[Any]
-"""What is due some time: when, its place in the order of scheduling, callback, arguments, actor. Each event has one, and Python
-makes and compares nothing as quickly as a list. No two in a queue have the same place, so that callbacks are never compared."""
+"""A scheduled event: [time, sequence number, callback, arguments, actor].
+
+It is a list because Python creates and compares lists fastest. Sequence numbers are unique, so callbacks are never compared.
+"""
 CALLBACK, ARGUMENTS = 2, 3
 
 
 def cancel(entry: Entry) -> None:
-    """It will not happen."""
+    """Cancel a scheduled event, so that its callback never runs."""
     entry[CALLBACK], entry[ARGUMENTS] = None, ()
 
 
 class Handle(Entry):
-    """The same for asyncio."""
+    """A scheduled event that also has the `cancel` and `cancelled` methods of an `asyncio.Handle`."""
 
     __slots__ = ()
 
     cancel = cancel
 
     def cancelled(self) -> bool:
-        """Whether it was cancelled."""
+        """Return whether this event was cancelled."""
         return self[CALLBACK] is None
 
 
 class World:
-    """The queue, the time, and the trace of a run."""
+    """The event queue, virtual clock and trace of one simulated run. Times are in nanoseconds."""
 
     def __init__(self, *, keep_trace: bool = False, pace: int = 1) -> None:
         self.pace = pace
-        """What every period is multiplied by; see `pace`."""
+        """The factor on every period of the run (see `sim.pace`)."""
         self.now = 0
-        """Nanoseconds since the beginning: true time, which no actor can see."""
+        """True time, in nanoseconds since the start of the run. Actors see only their own clocks."""
         self.events = 0
         self.trace: list[str] | None = [] if keep_trace else None
         self.running: Actor | None = None
-        """Whoever has had a turn last."""
+        """The actor whose event loop asyncio currently sees as running."""
         self.actors: list[Actor] = []
         self._order = 0
         self._queue: list[Entry] = []
-        """What is due later, by time and order of scheduling."""
+        """The heap of future events, ordered by time and scheduling order."""
         self._present: deque[Entry] = deque()
-        """What is due now: scheduled in this instant, so after all of `_queue` that is due in it."""
+        """The events scheduled during the current instant. They run after the events in `_queue` that are due at this instant."""
         self._lines: list[str] = []
-        """Noted, and not yet in the hash."""
+        """The trace lines that are not yet hashed."""
         self._digest = hashlib.blake2b(digest_size=16)
 
     def at(
         self, when: int, callback: Callable[..., Any], *args: Any, actor: Actor | None = None
     ) -> Entry:
-        """Call `callback` at this true time, in the name of `actor`."""
+        """Schedule `callback(*args)` at true time `when`, in nanoseconds. With an `actor`, it runs on that actor's event loop."""
         entry = [when, 0, callback, args, actor]
         self.put(entry)
         return entry
 
     def put(self, entry: Entry) -> None:
-        """It gets the next place in the order."""
+        """Enqueue an event behind all others that are due at the same time."""
         if entry[0] <= self.now:
             self._present.append(entry)
         else:
@@ -112,13 +112,17 @@ class World:
     def after(
         self, delay: int, callback: Callable[..., Any], *args: Any, actor: Actor | None = None
     ) -> Entry:
-        """Call it after `delay` nanoseconds."""
+        """Schedule `callback(*args)` to run after `delay` nanoseconds."""
         return self.at(self.now + delay, callback, *args, actor=actor)
 
     def run(self, until: int) -> None:
-        """Everything that happens up to this time. Raises Livelock where it would never come there."""
+        """Run every event that is due up to true time `until`, in nanoseconds, and advance the clock to that time.
+
+        Raises:
+            Livelock: Events keep running but virtual time does not advance.
+        """
         queue, present = self._queue, self._present
-        looked_at, look_again = self.now, self.events + EVENTS_A_MILLISECOND_MAX
+        checked_at, next_check = self.now, self.events + EVENTS_A_MILLISECOND_MAX
         try:
             while True:
                 if queue and queue[0][0] <= (self.now if present else until):
@@ -129,12 +133,12 @@ class World:
                     break
                 if callback is None:
                     continue
-                if self.events >= look_again:
-                    if self.now < looked_at + MILLISECOND:
+                if self.events >= next_check:
+                    if self.now < checked_at + MILLISECOND:
                         raise Livelock(
                             f"more than {EVENTS_A_MILLISECOND_MAX} events in one millisecond"
                         )
-                    looked_at, look_again = self.now, self.events + EVENTS_A_MILLISECOND_MAX
+                    checked_at, next_check = self.now, self.events + EVENTS_A_MILLISECOND_MAX
                 if actor is None:
                     self.events += 1
                     callback(*args)
@@ -156,12 +160,12 @@ class World:
         self.now = until
 
     def enter(self, actor: Actor | None) -> None:
-        """From now on it is the event loop that asyncio finds, until another one is. What happens in nobody's name needs none."""
+        """Make `actor` asyncio's running event loop, or clear the running loop if `actor` is None."""
         self.running = actor
         asyncio._set_running_loop(cast("Any", actor))
 
     def perform(self, entry: Entry, actor: Actor) -> None:
-        """Let an actor do one thing now."""
+        """Run one event of `actor` immediately, and handle a crash of the actor during it."""
         _, _, callback, args, _ = entry
         if callback is None:
             return
@@ -174,14 +178,14 @@ class World:
             actor.die()
 
     def close(self) -> None:
-        """End every process, so that no coroutine is left to the garbage collector, which has no event loop."""
+        """Shut down every actor, so that no coroutine is left to the garbage collector, which has no event loop."""
         for actor in self.actors:
             actor.is_dead = True
         for actor in self.actors:
             actor.end()
 
     def note(self, what: str) -> None:
-        """A line of the trace. Two runs are the same run if their traces are."""
+        """Append a timestamped line to the trace. Two runs count as identical if their traces are equal."""
         self._lines.append(f"{self.now} {what}\n")
         if len(self._lines) >= LINES_A_HASH:
             self._hash_lines()
@@ -194,13 +198,16 @@ class World:
 
     @property
     def trace_hash(self) -> str:
-        """Of everything noted so far."""
+        """Return the hexadecimal hash of all trace lines so far."""
         self._hash_lines()
         return self._digest.hexdigest()
 
 
 class Actor(_EventLoop):
-    """One life of one process: the event loop that its code runs on. `rate` is how fast its clock runs."""
+    """The asyncio event loop of one simulated process, from its start to its death.
+
+    `clock` returns the process's own time in nanoseconds, and `rate` is the speed of that clock relative to true time.
+    """
 
     def __init__(self, world: World, name: str, *, clock: Callable[[], int], rate: float) -> None:
         self.world = world
@@ -209,7 +216,7 @@ class Actor(_EventLoop):
         self.is_dead = False
         self._coroutines: list[tuple[Coroutine[Any, Any, Any], contextvars.Context]] = []
         self.has_crashed = False
-        """`Crashed` was raised somewhere in it; whoever swallowed it, the actor dies after this event."""
+        """Whether `Crashed` was raised in this actor. The actor then dies after the current event, even if its code caught it."""
         self.on_crash: Callable[[], None] | None = None
         self.is_paused = False
         self._clock = clock
@@ -222,11 +229,11 @@ class Actor(_EventLoop):
     # Faults.
 
     def set_rate(self, rate: float) -> None:
-        """How fast its clock runs from now on."""
+        """Set the speed of this actor's clock relative to true time, for timers that are scheduled from now on."""
         self._rate = rate
 
     def pause(self, duration: int) -> None:
-        """It does nothing for so long; what is due meanwhile happens afterwards, in order."""
+        """Pause this actor for `duration` nanoseconds. Events that fall due meanwhile run afterwards, in order."""
         until = self.world.now + duration
         if self.is_dead or until <= self._paused_until:
             return
@@ -237,37 +244,39 @@ class Actor(_EventLoop):
 
     @property
     def stood_still_at(self) -> int:
-        """When that was last; later than now while it does."""
+        """Return the true time at which this actor's latest pause ends, which is in the future while it is paused."""
         return self._paused_until
 
     @property
     def present(self) -> int:
-        """True time as far as its code has come: later than that of the world in a turn that takes long."""
+        """Return the true time that this actor's code has reached, which is ahead of `World.now` after a blocking call."""
         now, spent_until = self.world.now, self._spent_until
         return max(spent_until, now)
 
     def spend(self, duration: int) -> int:
-        """What it does now takes so long: a sync of its disk, or it stands still in the middle of its code. Gives the end."""
+        """Block this actor for `duration` nanoseconds in the middle of an event, as an fsync does, and return the end time."""
         until = self._spent_until = self.present + duration
         self.pause(until - self.world.now)
         return until
 
     def die(self) -> None:
-        """Of a crash, unless it is dead already."""
+        """Call `on_crash` to handle a crash of this actor, unless the actor is already dead."""
         if not self.is_dead and self.on_crash is not None:
             self.on_crash()
 
     def kill(self) -> None:
-        """It never does anything again."""
+        """Kill this actor: drop its pending events, and run none of its cleanup code."""
         self.is_dead = True
         self.held.clear()
         for coro, _ in self._coroutines:
             if inspect.getcoroutinestate(coro) == inspect.CORO_CREATED:
-                coro.close()  # or Python would say that it was never awaited
+                coro.close()  # avoids the "never awaited" warning
 
     def end(self) -> None:
-        """The same for a process whose code cleans up behind itself: its coroutines are closed now, in their order, and
-        not by whoever collects them some day. What they begin meanwhile never happens."""
+        """Kill this actor and close its coroutines in creation order, so that their cleanup code runs deterministically.
+
+        Events that the cleanup code schedules never run.
+        """
         self.is_dead = True
         before = asyncio._get_running_loop()
         asyncio._set_running_loop(cast("Any", self))
@@ -298,9 +307,11 @@ class Actor(_EventLoop):
     # asyncio's event loop, as far as futures, tasks, timers and sleeps need it.
 
     def time(self) -> float:
+        """Return the time on this actor's own clock, in seconds."""
         return self._clock() / SECOND
 
     def call_soon(self, callback: Callable[..., Any], *args: Any, context: Any = None) -> Handle:
+        """Schedule `callback(*args)` on this actor in the current instant, after the events that are already due."""
         if context is not None:  # each task has its own variables, such as `current_grant()`
             callback, args = context.run, (callback, *args)
         handle = Handle((self.world.now, 0, callback, args, self))
@@ -312,6 +323,7 @@ class Actor(_EventLoop):
     def call_later(
         self, delay: float, callback: Callable[..., Any], *args: Any, context: Any = None
     ) -> Handle:
+        """Schedule `callback(*args)` after `delay` seconds on this actor's clock. `context` is ignored."""
         del context
         nanoseconds = int(delay * SECOND / self._rate) + 1
         if nanoseconds < 0:
@@ -319,7 +331,7 @@ class Actor(_EventLoop):
         return self.call_when(self.present + nanoseconds, callback, args)
 
     def call_when(self, when: int, callback: Callable[..., Any], args: tuple[Any, ...]) -> Handle:
-        """At this true time."""
+        """Schedule `callback(*args)` on this actor at true time `when`, in nanoseconds."""
         handle = Handle((when, 0, callback, args, self))
         self.world.put(handle)
         return handle
@@ -327,10 +339,11 @@ class Actor(_EventLoop):
     def call_at(
         self, when: float, callback: Callable[..., Any], *args: Any, context: Any = None
     ) -> Handle:
+        """Schedule `callback(*args)` for the time `when`, in seconds on this actor's clock."""
         return self.call_later(when - self.time(), callback, *args, context=context)
 
     def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> Any:
-        """Another thread or process works for a while; its result appears at once, later."""
+        """Simulate a worker thread: call `func` after a fixed delay, and return a future for its result."""
         del executor
         future = self.create_future()
         self.call_later(EXECUTOR_SECONDS * self.world.pace, self._execute, future, func, args)
@@ -344,33 +357,38 @@ class Actor(_EventLoop):
             return
         try:
             future.set_result(func(*args))
-        except Exception as error:  # noqa: BLE001 - it belongs to whoever awaits the future
+        except Exception as error:  # noqa: BLE001 - the future passes it to its awaiter
             future.set_exception(error)
 
     def create_future(self) -> asyncio.Future[Any]:
+        """Create an asyncio future that is bound to this actor."""
         return asyncio.Future(loop=self)  # type: ignore[arg-type]  # it has what futures ask for
 
     def create_task(
         self, coro: Coroutine[Any, Any, Any], *, name: str | None = None, context: Any = None
     ) -> asyncio.Task[Any]:
+        """Run `coro` as an asyncio task of this actor. If the actor is dead, the coroutine is closed without starting."""
         if context is None:
             context = contextvars.copy_context()
         self._coroutines.append((coro, context))
         task = asyncio.Task(coro, loop=cast("Any", self), name=name or "task", context=context)
         task._log_destroy_pending = False  # type: ignore[attr-defined]  # a killed process ends no tasks
         if self.is_dead:
-            coro.close()  # it never begins
+            coro.close()  # a dead actor never starts the task
         return task
 
-    get_debug = staticmethod(bool)  # False, without a call of Python for each future
+    get_debug = staticmethod(bool)  # returns False without a Python-level call for each future
 
     def is_running(self) -> bool:
+        """Return True, because asyncio must always see an actor as a running event loop."""
         return True
 
     def is_closed(self) -> bool:
+        """Return False, because cleanup code may still use the event loop of a dead actor."""
         return False
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
+        """Raise the error that asyncio would only log, so that it ends the run. Errors of a dead actor are ignored."""
         if self.is_dead:
             return
         error = context.get("exception")
@@ -388,5 +406,5 @@ def _close(coro: Coroutine[Any, Any, Any], context: contextvars.Context) -> None
         try:
             return context.run(coro.close)
         except RuntimeError:
-            continue  # it went on to another await, as leaving an `async with` does
+            continue  # the cleanup code awaited again, as the exit of an `async with` does
     raise AssertionError(f"{coro!r} does not end")

@@ -1,1 +1,1 @@
-"""Liveness checkers, which read the state of the simulated machines while a run proceeds."""
+"""Online checkers of safety and liveness, which read the state of the simulated nodes while a run proceeds."""

@@ -1,4 +1,4 @@
-"""The availability promise, checked in outage runs by clients with the library's default settings.
+"""Checks the availability guarantee in outage runs, using clients with the library's default settings.
 
 A node is *working* if its process runs, and its disk is not hung and syncs within `SLOW_SYNC_MAX`. It is *healthy* if
 its disk has not been slow for `RECOVERY` either. A client *reaches a quorum* if a majority of the voters are working and
@@ -14,8 +14,8 @@ The same quorum must meet these conditions throughout a rule's period, and for `
 * Healthy quorum for `TRANSFER_WITHIN`: no slow node leads.
 * Healthy quorum for `FAST_WITHIN`: a client with a direct stream gets fast grants again.
 
-All periods but that of the lost lock start anew when a fault begins. The conditions are read from the state of the
-simulated machines, not from the plan or from the product's own opinion.
+All periods but that of the lost lock restart when a fault begins. The conditions are read from the state of the
+simulated machines, not from the fault schedule or from what the product reports.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ MISROUTED_FREE: Final = 2
 MISROUTED_DELAY: Final = SECOND
 REFUSES_WITHIN: Final = 4 * SECOND
 WAITED_FOR_NODE: Final = 300 * MILLISECOND
-"""The duration from which an acquire and its release must have waited for a node. It is below the client's hedge delay."""
+"""An acquire and release that take longer than this must have waited for a node. It is below the client's hedge delay."""
 TRANSFER_WITHIN: Final = 10 * SECOND
 FAST_WITHIN: Final = 15 * SECOND
 FAST_GRANT: Final = 50 * MILLISECOND
@@ -58,24 +58,24 @@ SLOW_GRANTS_MAX: Final = 5
 
 TTL: Final = int(TTL_SECONDS * SECOND)
 HOLDERS: Final = 4
-"""The long holds of each process. Each has its own library client, and renews at another time."""
+"""The number of long-held locks of each probe. Each has its own library client, and renews at a different time."""
 PROBE_PAUSE_SECONDS: Final = 0.1
 PROBE_WAITS_MS: Final = (0, 5_000)
 NEVER: Final = 1 << 62
 
 
 class BrokenPromise(Exception):
-    """A violation of the promise, which ends the run."""
+    """Raised to end the run when the availability guarantee is violated."""
 
 
 @dataclass(slots=True)
 class Probe:
-    """A client process that holds some locks, and takes another in a loop."""
+    """A client process that measures availability: it keeps several locks held, and acquires further ones in a loop."""
 
     client: SimClient
     granted_at: int = 0
     term: int = 0
-    """The highest term when the present wait for a grant began."""
+    """The highest Raft term at the time when the current wait for a grant began."""
     slow_grants: int = 0
 
     def __str__(self) -> str:
@@ -83,7 +83,7 @@ class Probe:
 
 
 class Promise:
-    """The checker of one outage run."""
+    """Checks that clients keep their locks and get timely grants during an outage, as long as they can reach a quorum."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -98,7 +98,7 @@ class Promise:
         self._is_over = False
 
     def start(self) -> None:
-        """Start one client process for each transport, and the checks."""
+        """Start one probe client for each transport (stream and plain HTTP), and the periodic checks."""
         cluster = self._cluster
         mix = replace(cluster.mix, attempts=1, timeout_ns=int(TIMEOUT_SECONDS * SECOND))
         for uses_stream in (True, False):
@@ -111,13 +111,13 @@ class Promise:
         self._look()
 
     def stop(self) -> None:
-        """End the checks and the client processes."""
+        """Stop the periodic checks, and kill the probe clients."""
         self._is_over = True
         while self._probes:
             self._probes.pop().client.crash()
 
     def on_fault(self) -> None:
-        """Start the periods anew, because a fault begins."""
+        """Restart the time limits of the availability rules, because a new fault begins."""
         self._fault_at = self._world.now
         for probe in self._probes:
             probe.term = self._highest_term()
@@ -256,7 +256,7 @@ class Promise:
         return is_in_rotation and node not in self._cluster.gateway.unreachable
 
     def _reaches_quorum_since(self, probe: Probe, *, healthy: bool) -> int:
-        """Return since when the client has reached one and the same quorum, warm-up included."""
+        """Return the time since which the client has continuously reached the same quorum, not counting the warm-up."""
         return min(self._find_quorums(probe, healthy=healthy).values(), default=NEVER)
 
     def _find_quorums(self, probe: Probe, *, healthy: bool) -> dict[tuple[str, ...], int]:

@@ -1,6 +1,6 @@
-"""How soon a cluster answers that is well and has little to do: what waits for no lock takes a few messages and syncs.
+"""Checks that a healthy, idle cluster responds quickly: a request that waits for no lock takes only a few messages and fsyncs.
 
-Rule: it watches, and changes nothing. Only a late answer is looked at further, so that it costs next to nothing.
+The checker only observes. It examines the cluster only after a slow response, so it costs almost nothing.
 """
 
 from __future__ import annotations
@@ -19,26 +19,29 @@ if TYPE_CHECKING:
     from holdfast_jepsen.sim.nodes import Nodes
 
 SOON_MS: Final = 180
-"""At the periods as shipped. A renewal is gathered with others for 50 ms; the timer that finds what was forgotten takes 250."""
+"""The latency limit at pace 1. It is above the 50 ms batching delay of renewals, and below the 250 ms fallback timer."""
 FEW: Final = 4
-"""Calls at one node that are under way. With more, one waits for the other."""
+"""The most requests in flight at a node that still counts as idle. With more, they wait for each other."""
 
 
 class PaceOfAnswers:
-    """Of one cluster."""
+    """Reports slow responses of a healthy, idle cluster.
+
+    `majority(period)` returns the nodes that have been healthy and connected for `period` nanoseconds at pace 1.
+    """
 
     def __init__(self, cluster: Nodes, majority: Callable[[int], list[Server]]) -> None:
         self._cluster = cluster
         self._majority = majority
 
     def served(self, server: Server, operation: Operation, begun: int) -> None:
-        """Told by a node of each call that it has decided."""
+        """Check the latency of one completed request, which `server` received at true time `begun`."""
         world = self._cluster.world
         took = world.now - begun
         if took <= SOON_MS * MILLISECOND * world.pace:
             return
         if self._cluster.mix.crowd or (isinstance(operation, Acquire) and operation.wait_ms):
-            return  # seventy sessions are renewed at once, and one waits for the other
+            return  # a crowd's renewals queue behind each other, and a waiting acquire may be slow
         servers, since = self._cluster.servers, begun - KEEPS_AFTER * world.pace
         if any(
             len(each.calls) > FEW
@@ -47,7 +50,7 @@ class PaceOfAnswers:
             or (each.actor is not None and each.actor.stood_still_at >= begun)
             for each in servers
         ):
-            return  # also if one stood still for a moment that is too short to disturb an election
+            return  # any pause excuses the delay, even one too short to cause an election
         if len(self._majority((world.now - since) // world.pace)) < len(servers):
             return
         self._cluster.watch.violated(

@@ -1,11 +1,11 @@
-"""Holds that nobody has: their caller has gone, and they would block their keys until a lease ends, or for ever.
+"""Detects leaked holds: locks whose caller has gone, and which would block their keys until a lease ends, or forever.
 
-* A node that was told that a caller has gone, whose acquire nobody can ask for again, gives the lock back `SOON` after both have
-  happened.
-* A lock whose caller is done with it is released `SOON`, if its session goes on being renewed: there is no lease that would end it.
+* If a node learns that a caller has disconnected, and the acquire cannot be retried, it must release the granted lock within
+  `RELEASE_TIMEOUT`.
+* If a caller has finished with a lock but its session is still renewed, the lock must be released within `RELEASE_TIMEOUT`,
+  because no lease expiry would free it.
 
-Rule: both are judged only while the cluster is well (`health`): the leader, the node and the client can do what they have to. It
-watches, and changes nothing.
+Both rules apply only while the leader, the node and the client are healthy (see `sim.checker.liveness`). The checker only observes.
 """
 
 from __future__ import annotations
@@ -25,30 +25,30 @@ if TYPE_CHECKING:
 
 LOOK_EVERY: Final = 250 * MILLISECOND
 SOON: Final = 1500 * MILLISECOND
-"""Longer than a node takes to send again what was lost (`FORWARD_AGAIN_MS`)."""
+"""The time allowed to release a leaked hold, at pace 1. It exceeds the delay before a node resends a lost request."""
 
 LATE_RENEWALS: Final = 1
-"""One may have been on its way when the caller was done."""
+"""The number of renewals tolerated after a caller has finished, because one may already have been in flight."""
 
 
 @dataclass(slots=True)
 class Leaks:
-    """Of one cluster. Times at the periods as shipped."""
+    """Polls the leader's lock table, and reports locks that stay held after their caller has gone."""
 
     cluster: Nodes
     majority: Callable[[int], list[Server]]
-    """See `Health`."""
+    """Returns the nodes that have been healthy and connected for a given period, or an empty list if they are no majority."""
     gone: dict[str, tuple[Server, int, int]] = field(default_factory=dict)
-    """By session of an acquire without a name: the node whose caller went before the answer, in which life, and when."""
+    """For each session whose caller disconnected before the response: the node, its process lifetime number, and the time."""
     seen: dict[int, tuple[int, int, int | None]] = field(default_factory=dict)
-    """By token of a hold that nobody has: since when it was seen, how often it was renewed since, and when its lease ends."""
+    """For the token of each leaked hold: when it was first seen, its renewals since then, and its lease deadline."""
 
     def start(self) -> None:
-        """Look from now on."""
+        """Schedule the next poll for leaked holds. Each poll schedules another."""
         self.cluster.world.after(LOOK_EVERY * self.cluster.world.pace, self._look)
 
     def caller_has_gone(self, server: Server, session: str) -> None:
-        """Told by a node."""
+        """Record that the caller of an acquire in `session` disconnected from `server` before the response."""
         self.gone[session] = server, server.lives, self.cluster.world.now
 
     def _look(self) -> None:
@@ -58,25 +58,29 @@ class Leaks:
         if leader is None or leader.node is None or not leader.node.is_table_readable:
             self.seen.clear()
             return
-        state, still = leader.node.machine.state, {}
+        state, leaked = leader.node.machine.state, {}
         clients = {client.name: client for client in self.cluster.clients}
-        now, soon = self.cluster.world.now, SOON * self.cluster.world.pace
+        now, timeout = self.cluster.world.now, SOON * self.cluster.world.pace
         for token, hold in state.holds.items():
             if not (self._is_orphan(hold, majority) or self._is_left(hold, clients)):
                 continue
             deadline = state.sessions[hold.session].deadline_ms
-            since, renewals, ended_then = self.seen.get(token, (now, 0, deadline))
-            renewals += deadline != ended_then
-            still[token] = since, renewals, deadline
-            if now - since > soon and (hold.session in self.gone or renewals > LATE_RENEWALS):
+            since, renewals, previous_deadline = self.seen.get(token, (now, 0, deadline))
+            renewals += deadline != previous_deadline
+            leaked[token] = since, renewals, deadline
+            if now - since > timeout and (hold.session in self.gone or renewals > LATE_RENEWALS):
                 self.cluster.watch.violated(
                     f"token {token} still holds {', '.join(hold.keys)} {(now - since) / SECOND:.1f} s after its caller had gone"
                 )
-        self.seen = still
+        self.seen = leaked
 
     def _is_orphan(self, hold: Hold, majority: list[Server]) -> bool:
-        told = self.gone.get(hold.session)
-        return told is not None and told[0] in majority and told[0].lives == told[1]
+        disconnect = self.gone.get(hold.session)
+        return (
+            disconnect is not None
+            and disconnect[0] in majority
+            and disconnect[0].lives == disconnect[1]
+        )
 
     def _is_left(self, hold: Hold, clients: dict[str, SimClient]) -> bool:
         client = clients.get(hold.owner or "")

@@ -1,16 +1,15 @@
-"""Availability while some nodes are down: a majority that is well has a leader that serves, and keeps it.
+"""Checks Raft's liveness: a healthy majority elects a leader, commits entries, and keeps that leader.
 
-A node is *well* since it was started, or last stood still for longer than half of the shortest election time; a link is since its
-connection was made, or last lost, held back or damaged something. Both are told by what happens to them (`Server`, `Network`),
-and not by the plan of faults.
+A node is *healthy* since its last start, or its last pause longer than half the minimum election timeout. A link is healthy since
+it was connected, or last dropped, delayed or corrupted a message. Both are read from the simulated nodes and network, not from
+the fault schedule.
 
-* When a majority of nodes and the links between them have been well for `SERVES_WITHIN`, and all other nodes have been dead or
-  cut off for as long, one of the majority leads, an entry of its own term is committed, and so is what was appended
-  `SERVES_WITHIN` ago.
-* A leader that has been well for `KEEPS_AFTER`, with a majority that it reaches, goes on to lead, whatever the others do. Unless
-  it gives the leadership away.
+* If a majority and its links have been healthy for `PROGRESS_TIMEOUT`, and all other nodes have been down or partitioned away for
+  as long, then one of the majority leads. It has committed an entry of its own term, and all that it appended that long ago.
+* A leader that has been healthy and connected to a majority for `STABLE_PERIOD` stays leader, whatever the other nodes do, unless
+  it transfers the leadership.
 
-Rule: it watches, and changes nothing. Nodes on disks that were replaced count for neither side: they may not vote for a while.
+The checker only observes. Nodes with replaced disks count for neither side, because they may not vote for a while.
 """
 
 from __future__ import annotations
@@ -26,35 +25,38 @@ if TYPE_CHECKING:
 
 LOOK_EVERY: Final = 250 * MILLISECOND
 SERVES_WITHIN: Final = 4 * SECOND
-"""Some five elections, of which any may end in a split vote."""
+"""The time a healthy majority has to elect a leader and commit. It allows about five elections, as any may be a split vote."""
 KEEPS_AFTER: Final = 2 * SECOND
 
 
 class Health:
-    """Of one cluster. Times at the periods as shipped."""
+    """Reports a healthy majority that elects no leader, stops committing, or deposes its leader. Periods are given at pace 1."""
 
     def __init__(self, cluster: Nodes) -> None:
         self._cluster = cluster
         self._pace = cluster.world.pace
         self._pending: dict[str, tuple[int, int]] = {}
-        """By node: the last entry when it had committed all, or a part; and when that was."""
+        """For each leader: the log index that it must commit next, and the time at which that was its last index."""
         self.is_founded = False
-        """Whether all nodes have met once: before that, a cluster cannot do without any."""
+        """Whether all nodes have connected once. Until then, the cluster needs every node."""
 
     def start(self) -> None:
-        """Look from now on."""
+        """Schedule the next liveness check. Each check schedules another."""
         self._cluster.world.after(LOOK_EVERY * self._pace, self._look)
 
     def majority(self, period: int) -> list[Server]:
-        """Nodes that have been well for this long, each with each; none, if they are no majority."""
+        """Return the largest set of nodes that have been healthy and fully connected for `period` nanoseconds at pace 1.
+
+        The list is empty if no such set is a majority.
+        """
         world, network = self._cluster.world, self._cluster.network
         since = world.now - period * self._pace
-        well = [each for each in self._cluster.servers if each.is_well_since(since)]
-        for size in range(len(well), len(self._cluster.servers) // 2, -1):
-            for some in combinations(well, size):
-                names = [each.name for each in some]
+        healthy = [each for each in self._cluster.servers if each.is_well_since(since)]
+        for size in range(len(healthy), len(self._cluster.servers) // 2, -1):
+            for subset in combinations(healthy, size):
+                names = [each.name for each in subset]
                 if all(network.is_well_since(*pair, since) for pair in combinations(names, 2)):
-                    return list(some)
+                    return list(subset)
         return []
 
     def _look(self) -> None:
@@ -73,7 +75,7 @@ class Health:
             name for name, kernel in kernels.items() if kernel and kernel.has_own_term_commit
         ]
         if not leaders and any(each.handed_over_at > since for each in self._cluster.servers):
-            return  # one has given the leadership away, and the next one is not elected yet
+            return  # a leadership transfer is in progress
         if not leaders:
             names = ", ".join(kernels)
             self._cluster.watch.violated(
@@ -84,7 +86,7 @@ class Health:
         self._commits(leader, kernels[leader])
 
     def _commits(self, leader: str, kernel: object) -> None:
-        """What stood at the end of the log some time ago is committed."""
+        """Check that the leader commits the entries in its log within `PROGRESS_TIMEOUT`."""
         last, commit = kernel.last_index, kernel.commit_index  # type: ignore[attr-defined]
         now = self._cluster.world.now
         waits_for, since = self._pending.setdefault(leader, (last, now))
@@ -96,26 +98,26 @@ class Health:
             )
 
     def _is_away(self, server: Server, majority: list[Server], since: int) -> bool:
-        """Dead, or cut off from all of them, for so long."""
+        """Return whether `server` has been down, or partitioned from every node of `majority`, since the time `since`."""
         if server.actor is None:
             return server.disturbed_at <= since
         network = self._cluster.network
         return all(network.is_cut_since(server.name, each.name, since) for each in majority)
 
     def on_deposed(self, server: Server, led_since: int) -> None:
-        """It led, and leads no more."""
+        """Report a violation if `server` lost the leadership although it was healthy and connected to a majority."""
         world, network = self._cluster.world, self._cluster.network
         since = world.now - KEEPS_AFTER * self._pace
         if led_since > since or not server.is_well_since(since) or server.handed_over_at > since:
             return
-        with_it = [
+        followers = [
             each.name
             for each in self._cluster.servers
             if each is not server
             and each.is_well_since(since)
             and network.is_well_since(server.name, each.name, since)
         ]
-        if 2 * (len(with_it) + 1) > len(self._cluster.servers):
+        if 2 * (len(followers) + 1) > len(self._cluster.servers):
             self._cluster.watch.violated(
-                f"{server.name} was deposed, though it was well and {', '.join(with_it)} heard it"
+                f"{server.name} was deposed, though it was well and {', '.join(followers)} heard it"
             )

@@ -1,12 +1,13 @@
-"""What Raft promises, checked after every event of a simulated run.
+"""Checks Raft's safety invariants after every event of a simulated run.
 
-One leader a term; log matching; leader completeness; the same state at the same index on every node; term,
-commit and applied index only rise; a committed entry is on a majority of DISKS, and nobody who has it cuts it away; an
-acknowledged entry is on the disk of the node that acknowledged it, and there at its next start; what the journal calls durable is
-what a power loss would leave; one vote a term and node across restarts; tokens rise.
+* Election safety, log matching, leader completeness, and the same state at the same index on every node.
+* The term, the commit index and the applied index never decrease, and fencing tokens increase.
+* A committed entry is on the disks of a majority, and is never truncated.
+* An acknowledged entry is on the disk of the node that acknowledged it, and is still there after a restart.
+* What the journal reports as durable would survive a power loss.
+* A node casts one vote per term, also across restarts.
 
-Rule: it watches through the journal, the host and the messages that leave, and changes nothing. `violations`
-are sentences; an empty list is the only good one.
+The checker only observes: it has hooks in the journal, the host and the outgoing messages. It collects messages in `violations`.
 """
 
 from __future__ import annotations
@@ -42,24 +43,24 @@ if TYPE_CHECKING:
     from holdfast_jepsen.sim.node.interfaces import Engine, Machine
 
 PROMISES = frozenset((Ack, Append, Vote, VoteRequest))
-"""Messages whose term their sender must not forget."""
+"""The message types whose term the sender must remember across a restart."""
 VIOLATIONS_MAX = 20
 KNOWN_WITHIN = 5 * SECOND
-"""Longer than a node takes to give up a connection on which nothing is heard."""
+"""The time after which all peers know that a node is down. It exceeds the idle timeout of a peer connection."""
 FIRST_INDEX = 1
-"""Every log begins with this entry, by construction and not by agreement."""
+"""The index of the initial entry, which every log has by construction and not through replication."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Log:
-    """What a disk has of a log: the terms of the entries from `first` on, and a snapshot of all up to `snapshot`."""
+    """The durable part of a node's log: the terms of the entries from index `first` on, and a snapshot up to index `snapshot`."""
 
     first: int = 0
     terms: Sequence[int] = ()
     snapshot: int = 0
 
     def has(self, index: int, term: int) -> bool:
-        """The entry of this term, or a snapshot in its place."""
+        """Return whether this log has the entry with this index and term, or a snapshot that covers the index."""
         place = index - self.first
         return index <= self.snapshot or (
             0 <= place < len(self.terms) and self.terms[place] == term
@@ -68,90 +69,90 @@ class _Log:
 
 @dataclass(slots=True)
 class _Node:
-    """What is known of one machine, across its lives."""
+    """The checker's record of one node, kept across restarts."""
 
     term: int = 0
     commit: int = 0
     applied: int = 0
     durable: _Log = _Log()
-    """Of its disk, while no process runs on it."""
+    """The log on the node's disk. It is current only while the node is down."""
     lost: _Log = _Log()
-    """Of the disk that it had before, until the present one is admitted."""
+    """The log on the node's previous disk, kept until the replacement disk is admitted."""
     promised_term: int = 0
-    """The highest term that it told anybody."""
+    """The highest term that the node has sent in a message."""
     acknowledged: tuple[int, int] = (0, 0)
-    """(index, term of that entry): said to be on disk in the newest acknowledgement."""
+    """The (index, term) of the newest entry that the node has acknowledged as durable."""
     was_leader_in: int = -1
     counts_in: int = -1
-    """The term of `matches`."""
+    """The term to which `matches` belongs."""
     led_since: int = 0
     replaced: set[str] = field(default_factory=set)
-    """Peers whose disk was lost since it began to lead: it learns of that in its own time (D37)."""
+    """The peers that lost their disk since this node became leader. Its match indexes for them may be stale for a while."""
     matches: dict[str, int] = field(default_factory=dict)
-    """What it counted its peers to have, when it last led."""
+    """The match index of each peer when this node last led."""
     counted: dict[Any, int] = field(default_factory=dict)
-    """The same as the library keeps it: as long as that and `counted_by` have not changed, nothing new can be wrong."""
+    """A copy of pysyncobj's match indexes. They are checked again only when they or the configuration (`counted_by`) change."""
     counted_by: Configuration | None = None
     voters: frozenset[str] = frozenset()
-    """By its log, when it last learnt that something is committed."""
+    """The voters according to the node's log when its commit index last advanced."""
 
 
 class RaftInvariants:
-    """Of one run."""
+    """Checks Raft's safety invariants during one run, and collects the violations that all online checkers report."""
 
     def __init__(self, names: Sequence[str], note: Any) -> None:
         self.violations: list[str] = []
         self.commands: dict[tuple[int, int], tuple[bytes, int]] = {}
         self.leaders: dict[int, str] = {}
         self.votes: dict[tuple[str, int], str] = {}
-        """(node, term) -> for whom, as its present disk knows."""
+        """The candidate that each (node, term) voted for, for votes cast with the node's current disk."""
         self.lost_votes: dict[tuple[str, int], str] = {}
-        """The same of disks that were lost."""
+        """The candidate that each (node, term) voted for, for votes cast with a disk that was lost since."""
         self.admitted_in: dict[str, int] = {}
-        """Node -> the term of the entry that admitted its present disk."""
+        """For each node, the term of the entry that admitted its current disk."""
         self.committed: dict[int, int] = {}
-        """Index -> term, for every entry that any node has called committed."""
+        """The term of every entry that any node has considered committed, by index."""
         self.highest_committed = 0
         self.states: dict[int, tuple[Any, ...]] = {}
-        """Index -> what the first node to apply it had then."""
+        """For each log index, the state of the first node that applied it."""
         self.tokens: dict[int, tuple[str, tuple[str, ...]]] = {}
         self.pasts = Pasts()
         self.last_token = 0
         self.waiting_since: dict[Origin, int] = {}
-        """Who stands in a queue now, and when that was first applied anywhere."""
+        """For each request that is queued for a lock, the time at which a node first applied it."""
         self.waited_since: dict[int, int] = {}
-        """Of each token that was waited for."""
+        """For each token that was granted after a wait, the time at which the wait began."""
         self.servers: dict[str, Machine] = {}
         self.referee: Referee | None = None
-        """Holds the lock table to its model; None: the log does not begin with an empty table."""
+        """The checker that compares the lock table with the reference model, or None. It needs an empty initial table."""
         self.on_deposed: Callable[[Any, int], None] = lambda server, since: None
-        """Told of a node that leads no more, and since when it had led."""
+        """Called with a node that has lost the leadership, and the time at which it became leader."""
         self.on_elected: Callable[[Any], None] = lambda server: None
-        """Told of a node that begins to lead."""
+        """Called with a node that has just become leader."""
         self._nodes = {name: _Node() for name in names}
         self.configurations = Configurations(names, self.violated)
         self._note = note
 
     def add(self, name: str) -> None:
-        """A machine that is no founder."""
+        """Start tracking a node that is not one of the initial members."""
         self._nodes[name] = _Node()
 
     def violated(self, what: str) -> None:
-        """Remember a violation."""
+        """Record a violation and note it in the trace, unless it is a duplicate or `VIOLATIONS_MAX` are already recorded."""
         if len(self.violations) < VIOLATIONS_MAX and what not in self.violations:
             self.violations.append(what)
             self._note(f"VIOLATION {what}")
 
-    # Lives.
+    # Process lifetimes.
 
     def begin_life(self, server: Machine) -> None:
-        """Commit and applied index begin again; the rest does not."""
+        """Reset the volatile state recorded for a node whose process starts. Its votes and acknowledgements stay binding."""
         known = self._nodes[server.name]
         known.term = known.commit = known.applied = 0
         known.was_leader_in = -1
 
     def after_start(self, server: Machine) -> None:
-        """The disk still has what was promised."""
+        """Check that a restarted node still has the term, the vote and the entries that it reported before."""
         assert server.engine is not None
         kernel, journal = server.engine.kernel, server.engine.journal
         if kernel is None or journal is None:
@@ -180,8 +181,11 @@ class RaftInvariants:
                 )
 
     def forget(self, name: str) -> None:
-        """Its disk was lost, and with it what it had promised. Its votes it must not give again all the same, unless in a term
-        after that of its admission, where nobody can win by the lost one any more (docs/internals/engine.md has the proof)."""
+        """Record that a node has lost its disk, and with it the term and the entries that it had acknowledged.
+
+        Its old votes still bind it up to the term of its readmission. In later terms no candidate can win with a lost vote
+        (docs/internals/engine.md has the proof).
+        """
         self._nodes[name] = _Node(lost=self._nodes[name].durable)
         self.admitted_in.pop(name, None)
         for node, term in list(self.votes):
@@ -191,19 +195,19 @@ class RaftInvariants:
             known.replaced.add(name)
 
     def end_life(self, server: Machine) -> None:
-        """Its process dies; what is on its disk is remembered."""
+        """Record the durable log of a node whose process is about to die."""
         engine = server.engine
         if engine is not None and engine.journal is not None and engine.kernel is not None:
             self._nodes[server.name].durable = _on_disk(engine, 0)
 
-    # What happens.
+    # Raft events.
 
     def on_append(
         self, node: str, index: int, term: int, command: bytes, previous: int | None
     ) -> None:
-        """Log matching: one index and term is one command, after the same entry."""
+        """Check log matching for an appended entry: an index and term identify one command and one `previous` term."""
         if previous is None:
-            return  # the first of a log, or what stands there in place of a snapshot
+            return  # the first entry of a log, or the placeholder for a snapshot
         known = self.commands.setdefault((index, term), (command, previous))
         if command[:1] == ENTRY_ADMIT:
             admitted, _ = decode_directory_admission_entry(command)
@@ -235,13 +239,13 @@ class RaftInvariants:
             )
 
     def _has(self, name: str, index: int, term: int) -> bool:
-        """Whether its disk has the log up to this entry of the present leader's, or of one before."""
+        """Return whether a node's durable log or snapshot reaches `index`, whatever the term of that entry."""
         engine = self.servers[name].engine
         log = _on_disk(engine, index) if engine else self._nodes[name].durable
         return index <= log.snapshot or index < log.first + len(log.terms)
 
     def _is_down(self, name: str) -> bool:
-        """Whether it has been dead for so long that everybody knows."""
+        """Return whether a node has been down long enough for all its peers to have noticed."""
         server = self.servers[name]
         return (
             server.actor is None
@@ -249,20 +253,20 @@ class RaftInvariants:
         )
 
     def on_commit_index(self, name: str, journal: Any) -> None:
-        """The commit index of a node is about to rise: by these voters, whatever it appends next."""
+        """Record the voters in a node's log just before its commit index advances, because later appends may change them."""
         self._nodes[name].voters = self.configurations.of_log(journal)
 
     def on_cut(self, node: str, index: int, term: int) -> None:
-        """Somebody drops its entries from this one on, for the sake of a leader that has others."""
+        """Check that a node that truncates its log from this entry on does not remove a committed entry."""
         if self.committed.get(index) == term:
             self.violated(f"{node} cut away entry {index} of term {term}, which was committed")
 
     def not_synced(self, node: str, name: str) -> None:
-        """The journal takes this file for written, and a loss of power now would not leave what the process sees."""
+        """Report that a node's journal considers the file `name` synced, although a power loss would change its contents."""
         self.violated(f"{node} takes {name} for synced, and its disk has something else")
 
     def on_send(self, server: Machine, peer: str, messages: Sequence[Any]) -> None:
-        """What a node promises to others."""
+        """Check and record the terms, votes and acknowledgements in the messages that `server` sends to `peer`."""
         engine = server.engine
         if engine is None or engine.journal is None or engine.kernel is None:
             return
@@ -312,11 +316,11 @@ class RaftInvariants:
             self.violated(f"{before} and {node} lead term {term}")
 
     def after_event(self, server: Machine) -> None:
-        """Everything that can be seen at a node after it did something."""
+        """Check a node's term, indexes, leadership and new commits after it has handled an event."""
         engine = server.engine
         if engine is None or engine.kernel is None or engine.failure is not None:
             return
-        # What the kernel's own properties read: this runs after every event.
+        # Bypass the kernel's properties for speed, because this runs after every event.
         kernel, known = engine.kernel, self._nodes[server.name]
         raft = kernel._raft
         term, commit, applied = raft.term, raft.commit_index, raft.last_applied
@@ -335,7 +339,7 @@ class RaftInvariants:
             known.was_leader_in = term
             known.led_since = server.world.now
             self._on_leader(server.name, term)
-            # A leader that resumes after a failed quorum check keeps its counts.
+            # A leader that resumes after a failed quorum check keeps its match indexes.
             if known.counts_in != term:
                 known.counts_in, known.matches, known.counted, known.replaced = term, {}, {}, set()
             self._leader_was_elected(server, term)
@@ -361,7 +365,7 @@ class RaftInvariants:
             self.violated(f"{name} leads term {term} with {votes} votes of {len(voters)}")
 
     def _matches_are_true(self, server: Machine, known: _Node) -> None:
-        """A leader counts only what its peers have on disk, of its own log."""
+        """Check that a leader's match indexes never decrease, and cover only its own entries that the peers have on disk."""
         assert server.engine is not None
         kernel, journal = server.engine.kernel, server.engine.journal
         assert kernel is not None
@@ -398,7 +402,7 @@ class RaftInvariants:
             return
         expected = self.committed[index]
         if expected > kernel.term:
-            return  # a leader of an older term, which nobody follows any more
+            return  # a leader of an older term, which has no followers left
         if kernel.last_index < index or shield.term_at(journal, index) != expected:
             self.violated(f"{server.name} leads term {kernel.term} without committed entry {index}")
 
@@ -429,8 +433,11 @@ class RaftInvariants:
     def _is_on_a_majority_of_disks(
         self, index: int, term: int, voters: frozenset[str] = frozenset()
     ) -> None:
-        """Or was. time 0: a node acknowledges the entry; time 1: its disk is lost; time 2: the leader hears of the acknowledgement.
-        It counts, rightly: that node votes for nobody before it is admitted, and from then on the old disk counts no more (D37)."""
+        """Check that a committed entry is durable on a majority of the voters, counting lost disks until their readmission.
+
+        Time 0: a node acknowledges the entry. Time 1: its disk is lost. Time 2: the leader receives the acknowledgement.
+        Counting it is safe, because that node does not vote until it is readmitted, and from then on the old disk no longer counts.
+        """
         count, voters = 0, voters or self.configurations.voters
         for name in sorted(voters):
             other, known = self.servers[name], self._nodes[name]
@@ -442,15 +449,15 @@ class RaftInvariants:
         if 2 * count <= len(voters):
             self.violated(f"entry {index} of term {term} was committed with {count} copies on disk")
 
-    # What is applied.
+    # Applied entries.
 
     def on_applied(self, server: Machine, index: int, state: tuple[Any, ...]) -> None:
-        """The same entries and states everywhere."""
+        """Check that all nodes have the same state after applying the entry at `index`."""
         if self.states.setdefault(index, state) != state:
             self.violated(f"{server.name} is in another state after entry {index} than others")
 
     def on_wait(self, origin: Origin, outcome: Outcome, now: int) -> None:
-        """An outcome, where it is applied first: somebody begins to wait, or waits no more."""
+        """Record when a request starts or stops waiting for a lock, given its outcome on the first node that applies it."""
         if isinstance(outcome, Queued):
             self.waiting_since[origin] = now
             return
@@ -459,13 +466,13 @@ class RaftInvariants:
             self.waited_since[outcome.token] = since
 
     def on_grant(self, grant: Granted) -> None:
-        """The first node that applies a grant."""
+        """Check a grant when a node first applies it: its token must be new and higher, and its previous holds must be correct."""
         if (wrong := self.pasts.wrong_in(grant)) is not None:
             self.violated(wrong)
         self._record_token(grant.token, grant.session, grant.keys)
 
     def on_redis_grant(self, event: EventRecord) -> None:
-        """Record a lock of the Redis port, whose value stands for its session."""
+        """Record a lock granted through the Redis port, using the lock's value as its session, and check its token."""
         self.pasts.record_redis_grant(event.keys[0], event.token)
         self._record_token(event.token, f"{SESSION_PREFIX}{event.context}", event.keys)
 
@@ -482,7 +489,7 @@ class RaftInvariants:
 
 
 def _is_on_disk(engine: Engine, index: int, term: int) -> bool:
-    """Whether a power loss would leave this entry, or a snapshot in its place."""
+    """Return whether this entry, or a snapshot that covers it, would survive a power loss."""
     journal = engine.journal
     if not journal:
         return False
@@ -496,7 +503,7 @@ def _is_on_disk(engine: Engine, index: int, term: int) -> bool:
 
 
 def _on_disk(engine: Engine, first: int) -> _Log:
-    """What a power loss would leave of the log from this entry on."""
+    """Return the part of a node's log, from index `first` on, that would survive a power loss."""
     journal = engine.journal
     if journal is None or not len(journal):
         return _Log()

@@ -1,7 +1,7 @@
-"""How the faults of a run go: which had an effect, what happens later, and what is put in place for a while.
+"""The state that all fault injectors of a run share: counts of fired faults, delayed actions and temporary overrides.
 
-Rule: of several faults that overlap on one thing the latest counts, and only the end of the last gives back what was there. Once
-all is over, nothing that was to come happens.
+If several faults override the same setting, the latest one applies, and the normal value returns only when all have ended.
+Delayed actions are dropped once the cluster is healed.
 """
 
 from __future__ import annotations
@@ -20,37 +20,37 @@ if TYPE_CHECKING:
 
 
 class Course:
-    """See the module. `fired` counts, by kind, the faults that had an effect."""
+    """Schedules the delayed actions of faults, and counts in `fired`, by kind, the faults that had an effect."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
         self.fired: Counter[str] = Counter()
         self.points: Counter[tuple[str, str]] = Counter()
-        """By kind, at which of the named points it happened."""
+        """The number of fired faults, by kind of fault and crash point."""
         self.is_over = False
         self.ends_at = 1 << 62
-        """When everything will be healed."""
+        """The true time at which the fault phase ends and the cluster is healed."""
         self.on_fault: Callable[[], None] = lambda: None
         """Called when a fault begins."""
         self._held: dict[Hashable, dict[int, Any]] = {}
-        """What faults put in place for a while, in the order in which they did; see `hold`."""
+        """For each overridden setting, the values of the active overrides, by sequence number."""
         self._holds = 0
 
     def count(self, kind: str) -> None:
-        """It has had an effect now."""
+        """Count one fault of this kind as fired, unless the fault phase is over."""
         if not self.is_over:
             self.fired[kind] += 1
 
     def any_server(self, rng: Rng) -> Server:
-        """One of them."""
+        """Choose a random node, which may be down."""
         return rng.choice(self.cluster.servers)
 
     def later(self, fault: Fault, action: Callable[..., object], *args: object) -> None:
-        """When the fault is over."""
+        """Schedule `action(*args)` to run after the duration of `fault`, unless the fault phase is over by then."""
         self.after(fault.duration, action, *args)
 
     def after(self, delay: int, action: Callable[..., object], *args: object) -> None:
-        """After so many nanoseconds, unless all is over by then."""
+        """Schedule `action(*args)` to run after `delay` nanoseconds, unless the fault phase is over by then."""
         self.cluster.world.after(delay, self._unless_over, action, args)
 
     def hold(
@@ -61,7 +61,15 @@ class Course:
         value: object,
         rest: object,
     ) -> None:
-        """`put(value)` for so many nanoseconds; then `put(rest)`, or what another fault has put on the same `what` meanwhile."""
+        """Override a setting for a limited time.
+
+        Args:
+            duration: How long the override lasts, in nanoseconds.
+            what: The key that identifies the setting among overlapping faults.
+            put: The function that sets the setting.
+            value: The value during the override.
+            rest: The value to restore afterwards. If other overrides are still active, the latest of them applies instead.
+        """
         held = self._held.setdefault(what, {})
         self._holds += 1
         held[self._holds] = value

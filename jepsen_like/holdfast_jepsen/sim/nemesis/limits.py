@@ -1,6 +1,6 @@
-"""Changes of the limits and quotas among the faults: an operator lowers some for a while, through any node.
+"""Limit changes as faults: an operator temporarily lowers some limits and quotas through a random node.
 
-A change counts when it is acknowledged. The runs that have changes are drawn apart from all other faults, which stay the same.
+A change counts as fired when it is acknowledged. Changes are drawn from their own random stream, so they shift no other fault.
 """
 
 from __future__ import annotations
@@ -41,9 +41,9 @@ LOW_VALUES: Final = {
 
 
 class LimitChanges:
-    """Lowers the limits of one cluster, and raises them again.
+    """Lowers the limits of a cluster, and later raises them again.
 
-    The raised limits differ from those that the nodes start with, so a node that falls back to its own is noticed.
+    The raised limits differ from the configured ones, so that a node that falls back to its configuration is detected.
     """
 
     def __init__(self, course: Course) -> None:
@@ -53,7 +53,7 @@ class LimitChanges:
 
     @property
     def actions(self) -> dict[str, Callable[[Fault, Rng], bool | None]]:
-        """The action of each kind of fault."""
+        """Return the function that injects a limit change, keyed by its kind of fault."""
         return {LIMIT_CHANGE: self._lower}
 
     def _lower(self, fault: Fault, rng: Rng) -> bool | None:
@@ -69,7 +69,7 @@ class LimitChanges:
         return None
 
     def _raise_when_due(self, rng: Rng) -> None:
-        """Keep looking, also after the heal: a change with an unknown outcome may still take effect."""
+        """Raise the limits when the fault ends. Keep polling after the heal, as an unacknowledged change may still commit."""
         world, leader = self._course.cluster.world, self._course.cluster.leader
         world.after(RETRY_MS * MILLISECOND * world.pace, self._raise_when_due, rng)
         if leader is not None and (self._course.is_over or world.now >= self._lowered_until):

@@ -1,8 +1,7 @@
-"""Faults of one machine: its disk, its clocks, and the exact point at which its process dies or stands still.
+"""Faults of a single machine: disk errors, clock errors, and kills or pauses at exact points in its code.
 
-Rule: at most one disk of a run is spoilt (replaced, or its files changed), because with a second one what a majority had can be
-gone for good; errors that a call reports may hit any disk. Clocks run wrong within what leases allow for (DESIGN G3); wall clocks
-may show anything.
+At most one disk in a run is wiped or corrupted, because losing a second could destroy committed entries. I/O errors that a system
+call reports may hit any disk. Monotonic clocks drift only within the bound that leases tolerate. Wall clocks may show any time.
 """
 
 from __future__ import annotations
@@ -27,16 +26,16 @@ if TYPE_CHECKING:
 
 STROBES = 12
 MAJORITY_SLEEPS = 0.2
-"""Part of the suspensions that happen although they leave no majority awake."""
+"""The probability that a suspension goes ahead although it leaves no majority running."""
 TRAP_LIES = 4 * SECOND
-"""Some points are never passed, where no snapshots are taken: a trap there must not keep others away for the rest of a run."""
+"""How long a trap stays set at a crash point. Some runs never reach some points, and an unused trap would block all others."""
 LONG_STANDS = 0.25
-"""Part of the processes that stand still at a point for as long as a machine sleeps."""
+"""The share of the pauses at a crash point that last as long as a machine suspension."""
 WALL_JUMP_MS = 7 * 24 * 3600 * 1000
 
 
 class Machines:
-    """See the module. What has an effect only later is counted then, by `Course.fired`."""
+    """Injects the process, disk and clock faults of individual machines."""
 
     def __init__(self, course: Course) -> None:
         self._course = course
@@ -46,7 +45,7 @@ class Machines:
 
     @property
     def actions(self) -> dict[str, Callable[[Fault, Rng], bool | None]]:
-        """By kind; an action returns None if it will be counted when it happens."""
+        """Return the injector of each kind of machine fault. Each returns whether it fired, or None if that is counted later."""
         return {
             "kill-at-point": self._kill_at_point,
             "pause-at-point": self._pause_at_point,
@@ -80,7 +79,7 @@ class Machines:
         return self._at_point(fault, rng, die)
 
     def _pause_at_point(self, fault: Fault, rng: Rng) -> bool | None:
-        """It stands still there: for a moment, or for longer than an election takes and than most leases last."""
+        """Pause a node at a crash point, either briefly or for longer than an election and most leases."""
 
         def stand_still(server: Server) -> None:
             longer = SUSPENSION * self._world.pace if rng.chance(LONG_STANDS) else 0
@@ -89,7 +88,7 @@ class Machines:
         return self._at_point(fault, rng, stand_still)
 
     def _at_point(self, fault: Fault, rng: Rng, happen: Callable[[Server], None]) -> bool | None:
-        """One of the servers will come to one of the points. Counted when it does."""
+        """Set a trap that calls `happen` when a random node reaches a random crash point, and count the fault at that time."""
         server = self._course.any_server(rng)
         if server.actor is None or server.has_step_fault or server.trap is not None:
             return False
@@ -112,8 +111,10 @@ class Machines:
             server.lift_traps()
 
     def _suspend(self, fault: Fault, rng: Rng) -> bool:
-        """The machine sleeps for longer than its peers keep its connections; its clock runs on. Seldom is a majority asleep: it
-        lasts, and many plans would be nothing else."""
+        """Suspend a machine for longer than its peers keep its connections open, while its clock keeps running.
+
+        A suspension that leaves no majority running is usually skipped, because such long outages would dominate many runs.
+        """
         server = self._course.any_server(rng)
         if server.actor is None or server.actor.is_paused:
             return False
@@ -125,7 +126,7 @@ class Machines:
         return True
 
     def _rolling_restart(self, fault: Fault, rng: Rng) -> bool:
-        """Every node in turn, the next one a while after the last has come back."""
+        """Restart every node in random order, each a while after the previous one is back."""
         is_any_up = any(server.actor is not None for server in self._cluster.servers)
         for place, server in enumerate(
             rng.sample(self._cluster.servers, len(self._cluster.servers))
@@ -136,7 +137,7 @@ class Machines:
         return is_any_up
 
     def _upgrade(self, fault: Fault, rng: Rng) -> bool:
-        """A node that runs an older version ends, and the newer one is started in its place."""
+        """Stop a node that runs an old version, and restart it with the current version."""
         old = [server for server in self._cluster.servers if server.is_old]
         if not old:
             return False
@@ -170,7 +171,10 @@ class Machines:
         return server.actor is not None
 
     def _spoil(self, rng: Rng) -> Server | None:
-        """Whose disk may be spoilt: always the same one, once the cluster is founded, and has it back in its ranks."""
+        """Choose the one node of the run whose disk is wiped or corrupted.
+
+        Return None if one was already chosen, a node is down, or some node does not yet know every voter's data directory.
+        """
         servers = self._cluster.servers
         server = next((s for s in servers if s.name == self._spoilt), None) or rng.choice(servers)
         books = [each.engine.book for each in servers if each.engine is not None]
@@ -184,7 +188,7 @@ class Machines:
         return server
 
     def _wipe(self, fault: Fault, rng: Rng) -> bool:
-        """It dies, its disk is replaced, and an operator admits it."""
+        """Kill a node and restart it with an empty disk, which the operator then admits."""
         server = self._spoil(rng)
         if server is None:
             return False
@@ -194,7 +198,7 @@ class Machines:
         return True
 
     def _decay(self, fault: Fault, rng: Rng, *, truncate: bool) -> bool:
-        """It dies, its files change, and it starts. Should it refuse them, its disk is replaced."""
+        """Kill a node, corrupt or truncate its files, and restart it. If it refuses to start, replace its disk."""
         server = self._spoil(rng)
         if server is None:
             return False
@@ -228,7 +232,7 @@ class Machines:
         return True
 
     def _rates_of_a_server(self, fault: Fault, rng: Rng, count: int) -> bool:
-        """One that runs, if any does: nobody looks at the clock of another."""
+        """Skew the clock of a random running node, and return False if every node is down."""
         running = [s for s in self._cluster.servers if s.actor is not None]
         if not running:
             return False
@@ -236,14 +240,14 @@ class Machines:
         return True
 
     def _rates(self, whose: Server | SimClient, fault: Fault, rng: Rng, count: int) -> None:
-        """Its clock runs as wrong as may be; with several: now too fast, now too slow."""
+        """Set a clock to the fastest or slowest allowed rate, at random, `count` times during the fault."""
         whose.set_rate(self._rate(rng))
         for place in range(1, count):
             self._course.after(fault.duration * place // count, whose.set_rate, self._rate(rng))
         self._course.after(fault.duration, whose.set_rate, rng.uniform(1 - SKEW, 1 + SKEW))
 
     def _wall_jump(self, fault: Fault, rng: Rng) -> bool:
-        """The wall clock jumps by up to a week, some times, and back."""
+        """Make a node's wall clock jump several times by up to a week in either direction, and then reset it."""
         server = self._course.any_server(rng)
         for place in range(STROBES):
             jump = rng.below(2 * WALL_JUMP_MS) - WALL_JUMP_MS

@@ -1,7 +1,7 @@
-"""Changes of members among the faults: an operator adds a node or removes one, whatever else goes on.
+"""Membership changes as faults: an operator adds or removes a node while other faults are active.
 
-Rule: a change counts when it is seen to be committed, and not if it is refused or still under way at the end. Which seeds have
-changes is drawn apart from all other faults, so that the others stay the same.
+A change counts as fired when it is seen to be committed, and not if it is refused or still pending at the heal. Changes are drawn
+from their own random stream, so they shift no other fault.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ if TYPE_CHECKING:
 
 
 class Members:
-    """Of a run in which members change; in any other, nothing happens."""
+    """Injects membership changes. They have no effect unless the cluster is a `ChangingCluster`."""
 
     def __init__(self, course: Course) -> None:
         self._course = course
 
     @property
     def actions(self) -> dict[str, Callable[[Fault, Rng], bool | None]]:
-        """By kind."""
+        """Return the functions that add and remove a member, by kind of fault."""
         return {
             "add-member": lambda f, r: self._begin(f, r, adds=True),
             "remove-member": lambda f, r: self._begin(f, r, adds=False),

@@ -1,8 +1,7 @@
-"""Carries out a plan of faults on a simulated cluster, and counts what really happened.
+"""Executes a fault schedule on a simulated cluster, and counts the faults that had an effect.
 
-Rules:
-* `fired` counts a fault when something was hit: a process that ran, a connection that was there, a message, a call of the disk.
-  What is only prepared counts when it happens, and not if its time is over before that.
+A fault counts as fired only if it hits something: a running process, an open connection, a message or a disk operation. A fault
+that waits for its target counts when it hits, and not at all if it expires first.
 """
 
 from __future__ import annotations
@@ -32,18 +31,18 @@ if TYPE_CHECKING:
 Link = tuple[str, str]
 
 OUTAGE_AGAIN = 0.2
-"""Part of the outages of a majority that come although nothing was answered since the one before."""
+"""The probability that a majority fails again although no operation has completed since it last failed."""
 
 
 class Nemesis(Course):
-    """See the module."""
+    """Injects each fault of a schedule into a simulated cluster at its start time."""
 
     def __init__(self, cluster: Cluster, plan: Sequence[Fault]) -> None:
         super().__init__(cluster)
         self._done_at_outage = -1
-        """What had been answered when a majority failed last."""
+        """The number of operations that had completed when a majority last failed."""
         self._waiting: dict[str, set[Fault]] = {}
-        """By kind, faults of messages that have not hit one yet, and are not over."""
+        """The active message faults that have not yet hit a message, by kind."""
         cluster.network.hits = self._hit
         self._actions: dict[str, Callable[[Fault, Rng], bool | None]] = {
             "kill": lambda f, r: self._kill([self.any_server(r)], f),
@@ -87,7 +86,7 @@ class Nemesis(Course):
             cluster.world.at(fault.at, self._act, fault)
 
     def heal(self, away: Sequence[Server] = ()) -> None:
-        """No more faults; everything that can live does, but for these."""
+        """End the fault phase, undo all reversible faults, and start every node except those in `away`."""
         self.is_over = True
         self.cluster.heal(away)
 
@@ -100,13 +99,13 @@ class Nemesis(Course):
             self.fired[fault.kind] += 1
 
     def _wait_for_a_hit(self, fault: Fault, duration: int) -> None:
-        """It will be counted when it hits its first message, if it does before it is over."""
+        """Count `fault` as fired if it hits a message within `duration` nanoseconds."""
         waiting = self._waiting.setdefault(fault.kind, set())
         waiting.add(fault)
         self.after(duration, waiting.discard, fault)
 
     def _hit(self, kind: str) -> None:
-        """A message was hit. Every fault of that kind that is at work has fired."""
+        """Count all waiting faults of this kind as fired, because a message was hit."""
         if waiting := self._waiting.get(kind):
             self.fired[kind] += len(waiting)
             waiting.clear()
@@ -117,12 +116,12 @@ class Nemesis(Course):
         return self.cluster.leader
 
     def _minority(self, rng: Rng) -> list[Server]:
-        """The largest."""
+        """Choose a random minority of the largest possible size."""
         servers = self.cluster.servers
         return rng.sample(servers, (len(servers) - 1) // 2)
 
     def _majority(self, rng: Rng) -> list[Server]:
-        """The smallest; none, if the last outage is too near."""
+        """Choose a random majority of the smallest possible size, or no nodes if the last outage was too recent."""
         servers = self.cluster.servers
         return [] if self._is_too_soon(rng) else rng.sample(servers, len(servers) // 2 + 1)
 
@@ -130,7 +129,10 @@ class Nemesis(Course):
         return [] if self._is_too_soon(rng) else list(self.cluster.servers)
 
     def _is_too_soon(self, rng: Rng) -> bool:
-        """Seldom does a majority fail again before anything was answered: plans of many such faults would be nothing else."""
+        """Return whether to skip a majority outage, which is likely if no operation has completed since the previous one.
+
+        Without this, a schedule with many such faults would keep the cluster down for the whole run.
+        """
         done = self.cluster.done
         if done == self._done_at_outage and not rng.chance(OUTAGE_AGAIN):
             return True
@@ -175,7 +177,7 @@ class Nemesis(Course):
         return bool(hit)
 
     def _hand_over(self, _: Fault, __: Rng) -> bool:
-        """An operator asks the leader to give the leadership away."""
+        """Ask the leader to transfer the leadership, as an operator would."""
         server = self._leader()
         if server is None or server.actor is None:
             return False
@@ -192,7 +194,7 @@ class Nemesis(Course):
         return True
 
     def _suspend_client(self, fault: Fault, rng: Rng) -> bool:
-        """Its machine sleeps for longer than most leases; its clock runs on."""
+        """Suspend a random client's machine for longer than most leases, while its clock keeps running."""
         return self._pause_client(fault.duration + SUSPENSION * self.cluster.world.pace, rng)
 
     def _crash_client(self, _: Fault, rng: Rng) -> bool:
@@ -225,7 +227,7 @@ class Nemesis(Course):
         return any(is_new)
 
     def _block_link(self, link: Link, duration: int) -> bool:
-        """Whether it was open."""
+        """Block one direction of a link for `duration` nanoseconds, and return whether it was open before."""
         network = self.cluster.network
         is_new = not network.is_blocked(*link)
 
@@ -253,7 +255,7 @@ class Nemesis(Course):
         return self._block(self._between(side, [n for n in names if n not in side]), fault)
 
     def _bridge(self, fault: Fault, rng: Rng) -> bool:
-        """Two sides that see each other only through one node."""
+        """Partition the nodes into two sides that are connected only through one bridge node."""
         names = rng.sample(self.cluster.names, len(self.cluster.names))
         middle = len(names) // 2
         return self._block(self._between(names[:middle], names[middle + 1 :]), fault)
@@ -262,7 +264,10 @@ class Nemesis(Course):
         return self._block([rng.choice(links(self.cluster.names))], fault)
 
     def _ring(self, fault: Fault, rng: Rng) -> bool:
-        """Every node sees a majority, no two the same one (of five); of three, one link is missing."""
+        """Connect each node only to its two neighbours in a ring.
+
+        With five nodes, each then reaches a different majority. With three, one link is cut instead.
+        """
         names = rng.sample(self.cluster.names, len(self.cluster.names))
         count = len(names)
         keep = {(i, (i + d) % count) for i in range(count) for d in (1, count - 1)}
@@ -271,7 +276,7 @@ class Nemesis(Course):
         return self._block([(names[i], names[j]) for i, j in cut], fault)
 
     def _slow_links(self, fault: Fault, rng: Rng) -> bool | None:
-        """Half of them. Counted when something is late."""
+        """Delay each link with probability one half. The fault counts as fired when a message is delayed."""
         network = self.cluster.network
         for link in links(self.cluster.names):
             if rng.chance(0.5):
@@ -283,7 +288,7 @@ class Nemesis(Course):
     def _spoil_traffic(
         self, what: str, parts: tuple[float, float], fault: Fault, rng: Rng
     ) -> bool | None:
-        """This part of the messages. Counted when it hits the first one."""
+        """Duplicate, drop or corrupt a share of the messages, chosen from `parts`. The fault counts as fired at its first hit."""
         self._wait_for_a_hit(fault, fault.duration)
         self._put_traffic(what, rng.choice(parts), fault.duration)
         return None
@@ -293,11 +298,13 @@ class Nemesis(Course):
         self.hold(duration, what, put, part, 0.0)
 
     def _lost_chunks(self, fault: Fault, rng: Rng) -> bool | None:
-        """A node comes back after the others have cut their logs: it needs a snapshot, of which pieces are lost on the way."""
+        """Keep a follower down until its peers compact their logs, and then drop chunks of the snapshot that it needs."""
         leader = self._leader()
         followers = [s for s in self.cluster.servers if s.actor is not None and s is not leader]
         if leader is None or 2 * len(followers) <= len(self.cluster.servers):
-            return False  # without it nobody could commit what it will lack
+            return (
+                False  # the other nodes need a quorum to commit entries while the follower is down
+            )
         server = rng.choice(followers)
         second = 1_000 * MILLISECOND * self.cluster.world.pace
         away = max(fault.duration // 2, second)
@@ -311,7 +318,7 @@ class Nemesis(Course):
         return None
 
     def _swizzle(self, fault: Fault, rng: Rng) -> bool:
-        """One node's links stop one by one, and come back in another order."""
+        """Block the links of one node one by one, and unblock them in another random order."""
         name = self.any_server(rng).name
         pairs = [pair for pair in links(self.cluster.names) if name in pair]
         step = fault.duration // len(pairs)

@@ -22,11 +22,11 @@ if TYPE_CHECKING:
 MOVE_STEP: Final = SECOND
 ONE_SLOW_DISK_MS: Final = (50, 100, 200, 350, 500)
 ALL_SLOW_DISKS_MS: Final = (100, 250, 500, 500)
-"""The duration of one sync."""
+"""The durations of one fsync to draw from when every node's disk is slow."""
 
 
 class Outages:
-    """Injects the outages of one run."""
+    """Injects long outages: slow or hung disks, a powered-off or unreachable leader, and a move to new machines."""
 
     def __init__(self, course: Course) -> None:
         self._course = course
@@ -34,7 +34,7 @@ class Outages:
 
     @property
     def actions(self) -> dict[str, Callable[[Fault, Rng], bool | None]]:
-        """The action of each kind. It returns whether it had an effect, or None if that is counted later."""
+        """Return the injector of each kind of outage. Each returns whether it fired, or None if that is counted later."""
         return {
             "slow-leader-disk": lambda f, r: self._slow(self._leader(), ONE_SLOW_DISK_MS, f, r),
             "slow-follower-disk": lambda f, r: self._slow(
@@ -79,7 +79,7 @@ class Outages:
         return bool(leaders)
 
     def _cut_leader_from_clients(self, fault: Fault, _: Rng) -> bool:
-        """Make the leader's address silent for clients and the proxy. Its peers still reach it."""
+        """Drop all packets from clients and the proxy to the leader. Its peers still reach it."""
         leaders, unreachable = self._leader(), self._cluster.gateway.unreachable
 
         def put(name: str, is_cut: bool) -> None:
@@ -91,7 +91,7 @@ class Outages:
         return bool(leaders)
 
     def _count_proxy(self, fault: Fault, _: Rng) -> bool:
-        """Count the proxy, which is there for the whole run, if it has passed on a response."""
+        """Return whether the proxy has forwarded a response. It is present for the whole run, so there is nothing to inject."""
         del fault
         return self._cluster.proxy is not None and self._cluster.proxy.responses > 0
 

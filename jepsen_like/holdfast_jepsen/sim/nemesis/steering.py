@@ -33,13 +33,13 @@ if TYPE_CHECKING:
 
 POLL_INTERVAL: Final = 5 * MILLISECOND
 STEP_TIMEOUT: Final = 4 * SECOND
-"""Time for a reconnect and several elections."""
+"""The timeout of one step of a script. It allows for a reconnect and several elections."""
 RESTART_SHARE: Final = 0.3
 """The share of scripts in which the deposed leader restarts, and so reloads its stale entries from disk."""
 
 
 class Steering:
-    """Runs the scripts on a simulated cluster whose network carries messages, not bytes."""
+    """Runs scripted fault sequences that steer Raft into rare states. It needs a network of messages, not of byte streams."""
 
     def __init__(self, course: Course) -> None:
         self._course = course
@@ -51,7 +51,7 @@ class Steering:
 
     @property
     def actions(self) -> dict[str, Callable[[Fault, Rng], bool | None]]:
-        """The scripts by kind of fault."""
+        """Return the function that starts each script, by kind of fault."""
         return {
             "divergent-logs": lambda _, rng: self._start(self._divergent_logs(rng)),
             "figure-8": lambda _, rng: self._start(self._figure_8(rng)),
@@ -154,7 +154,7 @@ class Steering:
         return None if leader is old else leader
 
     def _witnesses(self, rng: Rng, *rivals: Server) -> list[Server]:
-        """Choose the nodes that make a quorum with either rival."""
+        """Choose just enough other nodes to form a quorum with either of the rival leaders."""
         servers = self._cluster.servers
         others = [each for each in servers if each not in rivals]
         return rng.sample(others, min(len(servers) // 2, len(others)))
@@ -168,7 +168,7 @@ class Steering:
             server.start()
 
     def _connect_only(self, servers: Iterable[Server]) -> None:
-        """Open the links between these nodes, and break all others with the messages in transit."""
+        """Open the links between these nodes, and cut all other links, dropping their messages in transit."""
         names = {server.name for server in servers}
         cut = {link for link in links(self._cluster.names) if not names.issuperset(link)}
         for link in sorted(cut - self._cut):

@@ -1,6 +1,6 @@
-"""What an operator asks of a cluster that is well, at any node: another leader, a backup. It has to be done, and not refused.
+"""Checks that a healthy cluster performs admin requests sent to any node: a leadership transfer and a backup.
 
-Rule: asked at the end of a run, when everything is healed and every key was had. Under faults such a call may fail.
+The requests are sent only after the final check of a run, because they may legitimately fail during faults.
 """
 
 from __future__ import annotations
@@ -17,17 +17,17 @@ if TYPE_CHECKING:
     from holdfast_jepsen.sim.node.server import Server
 
 WITHIN: Final = 12 * SECOND
-"""To be well, and to do all of it."""
+"""The total time, at pace 1, for all nodes to become healthy and for the admin requests to complete."""
 STEP: Final = SECOND // 4
 
 
 def ask_operator_calls(cluster: Cluster, rng: Rng) -> None:
-    """Runs the cluster for as long as it takes. What is wrong is among its violations."""
+    """Run the cluster until it is healthy, send the admin requests to a random node, and record any failure as a violation."""
     world, done = cluster.world, [False]
     end = world.now + WITHIN * world.pace
     while len(cluster.health.majority(KEEPS_AFTER)) < len(cluster.servers):
         if world.now >= end:
-            return  # a machine is away for good, or has not belonged long enough
+            return  # a node is permanently down, or joined too recently
         world.run(world.now + STEP * world.pace)
     server = rng.choice(cluster.servers)
     assert server.actor is not None

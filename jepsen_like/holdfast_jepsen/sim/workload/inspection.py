@@ -1,6 +1,7 @@
-"""People who look at any node: what is locked, what is stuck and why, and how the cluster does; and a program with bad requests.
+"""A workload that checks the diagnostic views of random nodes (key listings, top, explain, status) and sends invalid requests.
 
-Rule: it changes nothing. A page of a listing may be found over some time, as in a busy node; it shows the moment of its last step.
+It never changes the lock table. As on a busy node, scanning one page of a listing may take several steps with other events in
+between. The page must show the state at its last step.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
 PAUSE_MS: Final = (400, 3_000)
 PAGE_PAUSE_MS: Final = (1, 100)
 LONG: Final = "\N{SNOWMAN}"
-"""Three bytes."""
+"""A character that takes three bytes in UTF-8."""
 NEVER_ACCEPTED: Final[tuple[dict[str, Any], ...]] = (
     {"owner": LONG * (wire.OWNER_BYTES_MAX // 3 + 1)},
     {"context": LONG * (wire.CONTEXT_BYTES_MAX // 3 + 1)},
@@ -47,16 +48,16 @@ NEVER_ACCEPTED: Final[tuple[dict[str, Any], ...]] = (
 
 
 class People:
-    """Of one cluster."""
+    """Periodically checks a random node's diagnostic views, compares all status reports, and sends an invalid acquire."""
 
     def __init__(self, cluster: Cluster, rng: Rng) -> None:
         self._cluster = cluster
         self._rng = rng
         self._committed: deque[tuple[int, int]] = deque()
-        """While all are well: when they were looked at, and what was committed then."""
+        """Samples of (time, highest commit index), taken since all nodes have been healthy."""
 
     def start(self) -> None:
-        """Look from now on."""
+        """Schedule the next inspection after a random pause. Each inspection schedules another."""
         self._after(PAUSE_MS, self._look)
 
     def _after(self, pause_ms: tuple[int, int], action: Any, *args: Any) -> None:
@@ -79,7 +80,7 @@ class People:
         self._begin_page(node, None)
         self._ask_badly(server)
 
-    # A listing.
+    # Key listings.
 
     def _begin_page(self, node: Node, after: str | None) -> None:
         scan = KeyPageScan(IN_USE, ("",), after, self._rng.choice((1, 2, 100)))
@@ -93,7 +94,7 @@ class People:
             not any(each.node is node for each in self._cluster.servers)
             or not node.is_table_readable
         ):
-            return  # it has died, or is busy
+            return  # the node has died, or its lock table is not readable
         while not scan.step(node.machine.state):
             pass
         self._end_page(node, scan, after)
@@ -105,10 +106,10 @@ class People:
         elif scan.following is not None:
             self._begin_page(node, scan.following)
 
-    # How the cluster does.
+    # Status reports.
 
     def _compare_reports(self) -> None:
-        """When all have been well for a while, each of them says so, and of the same leader; and none is behind."""
+        """Check that, once all nodes have been healthy for a while, none lags behind and each reports the correct roles."""
         servers, watch, now = self._cluster.servers, self._cluster.watch, self._cluster.world.now
         if len(self._cluster.health.majority(KEEPS_AFTER)) < len(servers):
             self._committed.clear()
@@ -125,10 +126,10 @@ class People:
                 watch.violated(
                     f"{each.name} has applied entry {each.engine.applied_index}, and {committed} was committed long ago"
                 )
-        told = [each.node.status() for each in servers if each.node is not None]
-        if len({(each.leader, each.term) for each in told}) > 1 or told[0].leader is None:
-            return  # a hand-over is under way
-        for status in told:
+        statuses = [each.node.status() for each in servers if each.node is not None]
+        if len({(each.leader, each.term) for each in statuses}) > 1 or statuses[0].leader is None:
+            return  # a leadership transfer is in progress
+        for status in statuses:
             states = {each.name: each.state for each in status.nodes}
             expected = {
                 each.name: "leader" if each.name == status.leader else "follower"

@@ -1,7 +1,7 @@
-"""An operator of the locks: opens what an unclean end has closed, and ends holds by force.
+"""A workload that acts as an operator: it resolves keys that are in doubt after an unclean end, and force-releases locks.
 
-Rule: what is asked goes the way of every operation, through any node. What a forced end means for others stands in the history: the
-hold is over from then on, whatever its client still trusts in.
+Its requests take the normal path through a random node. Each forced release is recorded in the history, because the hold ends at
+that point even if its client still believes that it holds the lock.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ if TYPE_CHECKING:
 NAME: Final = "operator"
 PAUSE_MS: Final = (100, 900)
 RECONCILED: Final = 0.5
-"""Share of the orders in doubt that the operator resolves. The others stay listed."""
+"""The share of the orders in doubt that the operator resolves. The others stay listed."""
 
 
 class Operator:
-    """Of one cluster. `forces`: part of the looks at which it ends a hold."""
+    """Polls random nodes to resolve keys in doubt. If there are none, it force-releases a lock with probability `forces`."""
 
     def __init__(self, cluster: Cluster, rng: Rng, *, forces: float) -> None:
         self._cluster = cluster
@@ -46,7 +46,7 @@ class Operator:
         self._reviewed: set[int] = set()
 
     def start(self) -> None:
-        """Look after the locks from now on."""
+        """Schedule the operator's next poll after a random pause. Each poll schedules another."""
         pause = self._rng.between(*PAUSE_MS) * MILLISECOND * self._cluster.world.pace
         self._cluster.world.after(pause, self._look)
 
@@ -68,7 +68,7 @@ class Operator:
             else:
                 self._ask(server, Resolve(closure.key, closure.token, "looked into", NAME), None)
         elif self._rng.chance(self._forces):
-            # Readers end together, and it would not be told who was among them.
+            # Skip shared holds without a limit: they end together, and the response does not list them.
             holds = [
                 each
                 for each in all_holds(state)
@@ -131,8 +131,11 @@ class Operator:
 
 
 def told_by_fences(history: History) -> None:
-    """Whoever is forced out learns of it with its next renewal. Until then the fence protects the resource, and not its belief. A
-    grant that its caller gets only afterwards is no belief at all."""
+    """End each client's recorded belief that it holds a lock at the time when a forced release of that lock was requested.
+
+    The client learns of a forced release only at its next renewal. Until then the fencing token protects the resource, so an
+    overlap with the next holder is no violation. A belief that began after the forced release is removed.
+    """
     forced = {each.token: each.called for each in history.operations if each.kind == "force"}
     for belief in history.beliefs:
         if belief.token in forced:

@@ -18,16 +18,19 @@ if TYPE_CHECKING:
     from holdfast_jepsen.workload.once.backend import Request
 
 FAULT_RATE: Final = 0.04
-"""At each step. About one attempt in four is hit."""
+"""The probability of a worker fault at each step of a payment. About one attempt in four is hit."""
 GRACE: Final = 2 * SECOND
-"""Between SIGTERM and SIGKILL."""
+"""The time between a worker's SIGTERM and its SIGKILL."""
 FINISH_WITHIN: Final = 12 * SECOND
-"""For one final delivery: longer than any lease of a dead worker."""
+"""The timeout of one final delivery. It is longer than any lease of a dead worker."""
 POLL: Final = 100 * MILLISECOND
 
 
 class SimPayments:
-    """The payment workload of one simulated cluster."""
+    """The payment workload of one simulated cluster.
+
+    `replace_client(index)` must crash the client at that index of `cluster.clients`, and start a new one.
+    """
 
     def __init__(self, cluster: Nodes, seed: int, replace_client: Callable[[int], None]) -> None:
         self.backend = Backend(cluster.mix, seed, lambda: cluster.world.now)
@@ -82,7 +85,7 @@ class SimPayments:
 
 
 class SimProcess:
-    """Implements `worker.Process` on a simulated client."""
+    """A payment worker's `worker.Process` on a simulated client: reaches the backend, and injects kills and stalls."""
 
     def __init__(
         self,
@@ -98,23 +101,27 @@ class SimProcess:
         self._replace_client = replace_client
 
     async def send(self, request: Request) -> str:
+        """Send a request to the simulated payment backend, and return its response."""
         response: str = await self._client.ask_elsewhere(lambda: self._handle(request))
         return response
 
     def count_fault(self, kind: str, step: str) -> None:
+        """Count a worker fault that was injected at `step` of a payment, and note it in the trace."""
         self._world.note(f"{self._client.name} worker fault: {kind} at {step}")
         self._backend.worker_faults[f"worker-{kind}", step] += 1
 
     def terminate(self) -> None:
-        """Cancel every task, as `asyncio.run` does when `SystemExit` ends its loop."""
+        """Simulate SIGTERM: cancel every task, as `asyncio.run` does on `SystemExit`, and later replace the process."""
         actor = self._client.actor
         actor.call_soon(actor.cancel_tasks)
         self._world.after(GRACE * self._world.pace, self._replace)
 
     def kill(self) -> None:
+        """Simulate SIGKILL: crash the worker's process, and start a new one."""
         self._world.after(0, self._replace)
 
     def stall(self, seconds: float) -> None:
+        """Pause the worker's process for `seconds` of true time."""
         self._client.actor.pause(int(seconds * SECOND))
 
     def _handle(self, request: Request) -> str:

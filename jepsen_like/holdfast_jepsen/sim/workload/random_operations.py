@@ -1,7 +1,7 @@
-"""Somebody who asks for everything that the lock table knows, in any order, also what no library asks.
+"""A workload that sends every lock table operation in random order, including sequences that no client library sends.
 
-Rule: it has keys of its own, so that the histories of the clients know nothing of it. What it is answered, and what its requests do
-to the table, is judged by the model (`checker.reference_model`).
+It uses its own keys, so it does not appear in the clients' history. The reference model (`checker.reference_model`) checks its
+responses and its effects on the lock table.
 """
 
 from __future__ import annotations
@@ -48,12 +48,12 @@ PREFIX: Final = "x/"
 KEYS: Final = tuple(f"{PREFIX}{name}" for name in "abcd")
 SESSIONS: Final = 3
 OWNERS: Final = (None, None, "x1", "c1")
-"""The last has a quota, where there are any."""
+"""The owners that requests name. The last one has a quota in runs with quotas."""
 CONTEXTS: Final = (None, "one", "one", "two")
 PAUSE_MS: Final = (50, 500)
 AT_ONCE: Final = 4
 HANGS_UP: Final = 0.1
-"""Part of the requests whose caller has gone soon."""
+"""The share of the requests whose caller disconnects shortly after sending them."""
 REMEMBERED: Final = 12
 SHARED: Final = Terms("shared")
 TERMS: Final = (
@@ -69,11 +69,11 @@ TERMS: Final = (
 )
 VALUES: Final = ("", "x", "psp", "\N{SNOWMAN}")
 ATTEMPTS: Final = 0.3
-"""Share of the acquires that are attempts."""
+"""The share of the acquires that are attempts of a run-once operation."""
 DIGESTS: Final = ("d1", "d1", "d1", "d2")
 OUTCOMES: Final = ("failed", "unclean", "no_effect", "unused")
 REDIS_TRANSACTIONS: Final = 0.1
-"""Share of the requests that write the same keys as the Redis port does."""
+"""The share of the requests that are Redis transactions on this workload's keys."""
 ABOUT_A_HOLD: Final = (
     *("release",) * 4,
     *("release with outcome",) * 4,
@@ -91,7 +91,7 @@ ABOUT_A_HOLD: Final = (
 
 
 class Stranger:
-    """Of one cluster."""
+    """Periodically submits a batch of random lock table operations to a random node."""
 
     def __init__(self, cluster: Cluster, rng: Rng, redis_rng: Rng) -> None:
         self._cluster = cluster
@@ -99,15 +99,15 @@ class Stranger:
         self._redis_rng = redis_rng
         self._pace = cluster.world.pace
         self._holds: deque[Granted] = deque(maxlen=REMEMBERED)
-        """The last that it was granted, whether or not they have ended."""
+        """The most recent grants, including those whose holds have ended."""
         self._asked: deque[Acquire] = deque(maxlen=REMEMBERED)
-        """The last that can be repeated."""
+        """The most recent acquires that have a request id, and so can be retried."""
         self._numbers = SESSIONS
         self._sessions = {f"x-session-{number}": False for number in range(SESSIONS)}
-        """Whether each is open, as far as is known."""
+        """For each session id, whether the session is believed to be open."""
 
     def start(self) -> None:
-        """Ask from now on."""
+        """Schedule the next batch of operations after a random pause. Each batch schedules another."""
         pause = self._rng.between(*PAUSE_MS) * MILLISECOND * self._pace
         self._cluster.world.after(pause, self._look)
 
@@ -143,12 +143,12 @@ class Stranger:
             self._another(getattr(operation, "session", ""))
 
     def _another(self, session: str) -> None:
-        """This one has ended, and its id is not used again soon."""
+        """Replace an expired session with one that has a new id."""
         if self._sessions.pop(session, None) is not None:
             self._numbers += 1
             self._sessions[f"x-session-{self._numbers}"] = False
 
-    # What it asks.
+    # Operation generators.
 
     def _operation(self) -> Operation:
         rng = self._rng
@@ -212,7 +212,7 @@ class Stranger:
         return Terms(terms.mode, terms.limit, terms.on_unclean, terms.delay_ms * self._pace)
 
     def _again(self, asked: Acquire) -> Operation:
-        """The same once more, with another patience; or not at all."""
+        """Return a cancellation of an earlier acquire, or a retry with a new wait time and sometimes different keys."""
         if self._rng.chance(0.3):
             return Cancel(asked.session, cast("Any", asked.request_id))
         keys = asked.keys if self._rng.chance(0.8) else KEYS[:1]

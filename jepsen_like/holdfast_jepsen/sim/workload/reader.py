@@ -1,11 +1,11 @@
-"""Somebody who reads linearizably, at any node: who holds a key, the history of one, where a watch begins, and backups.
+"""A workload of linearizable reads at random nodes: a key's holders, a key's events, and backups.
 
-Rule: a read goes the way of a real one (a read barrier, then the machine of that node). It must show at least what had
-been committed anywhere when it was asked for; what it says of a key stands in the history as an operation, and is judged with those
-of the clients. A read may fail, and a node may die over it; then it has said nothing.
+Each read takes the real path: a read barrier, then the node's lock table. It must reflect everything that was committed before it
+began. A read of a key's holders is recorded in the history, and checked with the clients' operations. A read that fails, or whose
+node dies, is ignored.
 
-A node that only believes to lead is asked more often than others, and whenever another one is elected: it is the one that could
-answer from the past.
+Nodes that consider themselves leader are read more often, especially just after another node is elected, because a deposed leader
+is the most likely source of a stale read.
 """
 
 from __future__ import annotations
@@ -29,18 +29,18 @@ if TYPE_CHECKING:
 
 PAUSE_MS: Final = (100, 700)
 BACKUPS: Final = 0.05
-"""Part of the reads that are backups, where snapshots are taken at all."""
+"""The probability that a read is a backup, in runs that take snapshots."""
 HISTORIES: Final = 0.3
 HOLDERS_MAX: Final = 1_000
-"""Shown of one key: all that a run can have."""
+"""The limit on the holders that a read returns for one key. No run reaches it."""
 LEADERS: Final = 0.5
-"""Part of the reads that go to a node that believes to lead."""
+"""The share of the reads that are directed to a node that considers itself leader."""
 AFTER_ELECTION_MS: Final = (10, 30, 100, 300)
-"""When a leader that was followed by another one is asked: that one has committed something soon."""
+"""The delays after an election at which the deposed leader is read. The new leader commits its first entries in this time."""
 
 
 class Reader:
-    """See the module."""
+    """Periodically performs a linearizable read at a random node, and checks that it is not stale."""
 
     def __init__(self, name: str, cluster: Nodes, rng: Rng) -> None:
         self.name = name
@@ -48,7 +48,7 @@ class Reader:
         self._rng = rng
 
     def start(self) -> None:
-        """Read from now on."""
+        """Schedule the next read after a random pause. Each read schedules another."""
         pause = self._rng.between(*PAUSE_MS) * MILLISECOND * self._cluster.world.pace
         self._cluster.world.after(pause, self._look)
 
@@ -59,7 +59,10 @@ class Reader:
         self.start()
 
     def on_elected(self, leader: Server) -> None:
-        """Ask those that believe to lead still. One that stands still answers when it goes on, before it hears anything."""
+        """Schedule reads at every other node that still considers itself leader.
+
+        A paused node handles such a read when it resumes, before it learns of the new term.
+        """
         world = self._cluster.world
         for other in self._cluster.servers:
             if other is not leader and other.engine is not None and other.engine.is_leader:
@@ -88,7 +91,7 @@ class Reader:
         assert node is not None
         assert front is not None
         committed, called = watch.highest_committed, self._cluster.world.now
-        told = max(self._cluster.story, default=0)
+        watched_revision = max(self._cluster.story, default=0)
         try:
             machine = await front.barrier()
         except Problem:
@@ -97,13 +100,13 @@ class Reader:
             watch.violated(
                 f"{server.name} answers a read with entry {node.engine.applied_index}, and {committed} was committed before"
             )
-        await read(server, machine, key, called, told)
+        await read(server, machine, key, called, watched_revision)
 
     async def _read(
-        self, server: Server, machine: Machine, key: str, called: int, told: int
+        self, server: Server, machine: Machine, key: str, called: int, watched_revision: int
     ) -> None:
-        """Who holds a key: an operation of the history."""
-        del told
+        """Read the holders of a key, and record the read in the history."""
+        del watched_revision
         assert server.node is not None
         state = views.build_lock_state_view(machine.lock(key), server.node.session_ref, HOLDERS_MAX)
         holders = tuple(
@@ -115,17 +118,16 @@ class Reader:
         )
 
     async def _read_history(
-        self, server: Server, machine: Machine, key: str, called: int, told: int
+        self, server: Server, machine: Machine, key: str, called: int, watched_revision: int
     ) -> None:
-        """What happened to a key: all that any watcher was told of it before, as far as this node keeps it. `told`: up to which
-        revision they were."""
+        """Check that a key's events include all that watchers received up to `watched_revision`, unless no longer retained."""
         del called
-        event_log, story = machine.event_log, self._cluster.story
+        event_log, events = machine.event_log, self._cluster.story
         found = {each.revision: each for each in event_log.events_of_key(key, 0)}
         wrong = [
             revision
-            for revision, record in story.items()
-            if event_log.first_revision <= revision <= told
+            for revision, record in events.items()
+            if event_log.first_revision <= revision <= watched_revision
             and key in record.keys
             and found.get(revision) != record
         ]
@@ -135,10 +137,10 @@ class Reader:
             )
 
     async def _back_up(
-        self, server: Server, machine: Machine, key: str, called: int, told: int
+        self, server: Server, machine: Machine, key: str, called: int, watched_revision: int
     ) -> None:
-        """A backup has everything that was acknowledged before, and can be read."""
-        del machine, key, called, told
+        """Take a backup, and check that it can be restored and contains every entry that the node had applied."""
+        del machine, key, called, watched_revision
         engine = server.engine
         assert engine is not None
         wanted = engine.applied_index

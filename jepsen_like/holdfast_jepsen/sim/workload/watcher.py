@@ -1,7 +1,7 @@
-"""Somebody who follows what happens, at whichever node answers.
+"""A workload that follows the event log, polling a random node each time.
 
-Rule: as the real watcher, it remembers only the revision of the last record that it has seen, and asks any node for what
-follows. It may be told that this is no longer kept; it must never be told a gap, another order, or another story than the rest.
+Like a real watcher, it remembers only the last revision that it has seen. A node may respond that the next events are no longer
+retained. It must never return a gap, a different order, or an event that differs from what another watcher received.
 """
 
 from __future__ import annotations
@@ -19,7 +19,10 @@ RECORDS_A_LOOK = 50
 
 
 class Watcher:
-    """See the module. `story` is shared by all watchers of a run: what each revision was."""
+    """Polls random nodes for new events, and checks that they are consecutive and the same for all watchers.
+
+    `events` maps each revision to its event, and is shared by all watchers of a run.
+    """
 
     def __init__(self, name: str, cluster: Nodes, rng: Rng, story: dict[int, EventRecord]) -> None:
         self.name = name
@@ -29,7 +32,7 @@ class Watcher:
         self._story = story
 
     def start(self) -> None:
-        """Look from now on."""
+        """Start polling for events at random intervals."""
         self._cluster.world.after(self._pause(), self._look)
 
     def _pause(self) -> int:
