@@ -28,8 +28,7 @@ def test_a_late_answer_needs_a_reason(took_ms: int, stood_still_at: int, is_wron
         world=SimpleNamespace(now=begun + took_ms * MILLISECOND, pace=1),
         mix=SimpleNamespace(crowd=0),
         servers=[server],
-        health=SimpleNamespace(majority=lambda period: [server]),
         watch=SimpleNamespace(violated=said.append),
     )
-    PaceOfAnswers(cluster).served(server, RenewSession("s"), begun)
+    PaceOfAnswers(cluster, lambda period: [server]).served(server, RenewSession("s"), begun)
     assert bool(said) is is_wrong
