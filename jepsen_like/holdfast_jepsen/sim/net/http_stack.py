@@ -56,7 +56,7 @@ class HttpPort:
     def __init__(self, server: Server, tcp: TcpNetwork) -> None:
         self._server = server
         self._tcp = tcp
-        self.watchdog: Watchdog | None = None
+        self._watchdog: Watchdog | None = None
 
     def open(self) -> None:
         """Start the shipped HTTP server in the process that has just started."""
@@ -80,6 +80,11 @@ class HttpPort:
         """Close the sockets of the dead process. With `silently`, the machine has lost power."""
         self._tcp.end_process(self._server.name, silently=silently)
 
+    def watch_sync(self, begin: int, end: int) -> None:
+        """Let the stall watchdog sample a sync that blocks the process between these times."""
+        if self._watchdog is not None:
+            self._watchdog.watch_sync(begin, end)
+
     def _create_listener(
         self,
         limiter: connections.ConnectionLimiter,
@@ -97,7 +102,7 @@ class HttpPort:
 
         async def listen(*_: Any) -> None:
             listener = self._tcp.listen(cast("Actor", self._server.actor), accept)
-            self.watchdog = Watchdog(self._tcp, listener)
+            self._watchdog = Watchdog(self._tcp, listener)
 
         return SimpleNamespace(open=listen, port=HTTP_PORT)
 

@@ -68,6 +68,19 @@ class Engine(Protocol):
         """A snapshot that has entry `wanted`: up to where it goes, and its content. None: there is none."""
 
 
+class ListeningPort(Protocol):
+    """A machine's HTTP port on simulated TCP, as the machine sees it."""
+
+    def open(self) -> None:
+        """Start serving in the process that has just started."""
+
+    def close(self, *, silently: bool) -> None:
+        """Close the sockets of the dead process. With `silently`, the machine has lost power."""
+
+    def watch_sync(self, begin: int, end: int) -> None:
+        """Let the stall watchdog sample a sync that blocks the process between these times."""
+
+
 class Machine(Protocol):
     """As the invariants see it."""
 

@@ -33,11 +33,10 @@ if TYPE_CHECKING:
     from holdfast.table.operations import Operation
     from holdfast_jepsen.rng import Rng
     from holdfast_jepsen.sim.checker.raft_invariants import RaftInvariants
-    from holdfast_jepsen.sim.net.http_stack import HttpPort
     from holdfast_jepsen.sim.net.messages import Network
     from holdfast_jepsen.sim.node.crash_points import Trap
     from holdfast_jepsen.sim.node.disk_faults import DiskError
-    from holdfast_jepsen.sim.node.interfaces import Engine
+    from holdfast_jepsen.sim.node.interfaces import Engine, ListeningPort
 
 
 HEARTBEAT_SECONDS = 0.1
@@ -107,7 +106,7 @@ class Server:
         self.actor: Actor | None = None
         self.node: Node | None = None
         self.front: Front | None = None
-        self.http_port: HttpPort | None = None
+        self.http_port: ListeningPort | None = None
         """The shipped HTTP server, in runs on sockets."""
         self.engine: Engine | None = None
         self.lives = 0
@@ -398,8 +397,8 @@ class Server:
         if duration > 0:
             self.spend(duration)
             self.disturbed_at = max(self.disturbed_at, self._turn_ends)
-            if self.http_port is not None and self.http_port.watchdog is not None:
-                self.http_port.watchdog.watch_sync(self._turn_ends - duration, self._turn_ends)
+            if self.http_port is not None:
+                self.http_port.watch_sync(self._turn_ends - duration, self._turn_ends)
 
     def lose_disk(self) -> None:
         """Its disk is replaced by an empty one. Only of a machine that is not running."""
