@@ -1,1 +1,1 @@
-"""What clients do while things go wrong."""
+"""Workloads: the operations that clients perform while the nemesis injects faults."""

@@ -1,7 +1,7 @@
-"""Callers that do what nobody should: walk away from a queue, end a session that waits, release what has expired.
+"""A workload of careless callers, which abandon a wait, close a session that is waiting, or release an expired lock.
 
-Rule: each of these is one round of a task, beside rounds that hold the lock for a while, so that there is a queue to walk away
-from. What it must not do to anybody else is judged by the checkers.
+Each behaviour is one round of a task. Other rounds hold the lock normally, so that a queue forms. The checkers verify that other
+callers are unaffected.
 """
 
 from __future__ import annotations
@@ -15,16 +15,17 @@ if TYPE_CHECKING:
     from holdfast_jepsen.workload.client import Client, Hold
 
 CARELESS: Final = "careless"
-"""The workload."""
+"""The name of this workload."""
 LONG_MS: Final = 8_000
-"""At the periods as shipped: longer than the cluster needs to give back what nobody has, shorter than the end of a run."""
+"""The TTL of an abandoned acquire at pace 1: longer than the cluster needs to release it, shorter than a run's last phases."""
 DECIDED_MS: Final = 5
+"""The approximate time that the cluster takes to decide an acquire, at pace 1."""
 LATE: Final = 1.5
-"""Of a lease: when somebody thinks of releasing what it had."""
+"""The delay of a late release, as a multiple of the lock's TTL."""
 
 
 async def one_round(client: Client, library: AsyncClient) -> None:
-    """One of the habits, or an honest hold."""
+    """Run one round: a random careless behaviour, or a normal hold."""
     do = client.rng.choice((_hold, _hold, _walk_away, _end_while_waiting, _release_too_late))
     await do(client, library)
 
@@ -40,14 +41,14 @@ async def _hold(client: Client, library: AsyncClient) -> None:
 
 
 async def _walk_away(client: Client, library: AsyncClient) -> None:
-    """The caller is cancelled: while it waits, or soon after."""
+    """Cancel a caller while it waits for a lock, or soon after the grant."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(client.rng.between(*client.mix.work_ms) / 1000):
             await _hold(client, library)
 
 
 async def _end_while_waiting(client: Client, library: AsyncClient) -> None:
-    """A session is closed under the task that waits in it."""
+    """Close a session while one of its tasks waits for a lock."""
     del library
     mix, rng = client.mix, client.rng
     own = client.connect(rng.between(*mix.ttl_ms))
@@ -58,7 +59,7 @@ async def _end_while_waiting(client: Client, library: AsyncClient) -> None:
 
 
 async def hang_up(client: Client, library: AsyncClient) -> None:
-    """A script asks for a lock with a long lease, and is interrupted before it has an answer: the node has to notice."""
+    """Request a lock with a long lease and disconnect before the response, so that the node must detect it and release the lock."""
     mix, rng = client.mix, client.rng
     held = asyncio.Event()
 
@@ -68,20 +69,20 @@ async def hang_up(client: Client, library: AsyncClient) -> None:
         await hold.release()
 
     key, ttl_ms = rng.choice(mix.keys), LONG_MS * mix.pace
-    asking = asyncio.create_task(
+    acquiring = asyncio.create_task(
         client.hold_unnamed(library, key, body, ttl_ms=ttl_ms, wait_ms=mix.work_ms[1])
     )
-    # In half of the cases while it is decided, which takes a few milliseconds.
+    # Half of the disconnects aim at the few milliseconds in which the acquire is decided.
     longest_ms = rng.choice((DECIDED_MS * mix.pace, mix.work_ms[1]))
     await asyncio.sleep(longest_ms * rng.random() / 1000)
     if not held.is_set():
-        asking.cancel()
+        acquiring.cancel()
     with contextlib.suppress(asyncio.CancelledError):
-        await asking
+        await acquiring
 
 
 async def _release_too_late(client: Client, library: AsyncClient) -> None:
-    """A lock with a lease of its own is released when that has ended, and somebody else may have it."""
+    """Release a lock after its lease has expired, when another client may hold it."""
     mix, rng = client.mix, client.rng
     ttl_ms = rng.between(*mix.ttl_ms)
 

@@ -1,4 +1,4 @@
-"""What the clients of one run do: drawn from the seed, so that runs differ in kind and not only in order."""
+"""The catalog of workloads, and the client loop that runs them. Each seed draws a workload and its parameters."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from holdfast_jepsen.workload.client import Client, Hold
 
     Do = Callable[[Client, AsyncClient], Awaitable[None]]
-    """One round of one task."""
+    """A function that runs one round of a client task."""
 
 NAMES = (
     "hot-key",
@@ -39,10 +39,10 @@ NAMES = (
 )
 
 LEDGER_KEYS = {ledger.FENCED: 3, ledger.UNFENCED: 3}
-"""Customers: few, so that workers meet."""
+"""The number of customer keys in each ledger workload, small enough that workers contend."""
 STORM = "renew-storm"
 SELDOM = (STORM, CARELESS)
-"""Drawn by a stream of their own, and less often: a storm costs several times what another run does."""
+"""The workloads that are drawn rarely, from a separate random stream. A renewal storm costs several normal runs."""
 WORKLOADS = (*NAMES, *SELDOM, REDIS_PORT, *LEDGER_KEYS, *once.NAMES)
 ON_STORES = (
     "hot-key",
@@ -53,22 +53,23 @@ ON_STORES = (
     *LEDGER_KEYS,
     *once.NAMES,
 )
-"""Those that do not need what only a cluster has."""
+"""The workloads that also run on stores other than a cluster."""
 LEDGER_TTL = dict.fromkeys((*LEDGER_KEYS, *once.NAMES), (400, 1200))
 LEDGER_WORK_MS = (60, 400)
-"""Short leases and a slow provider: a worker that stalls stalls there, and for longer than its lease."""
+"""The provider's latency range. With short leases, it makes stalls hit the provider call and outlast the lease."""
 
 
 DELAYS_MS = (100, 1500)
 STRICT = 0.4
+"""The probability that a simulated run has acquires with `on_unclean` or `require_clean`."""
 CHECKPOINTS = 0.4
+"""The probability that a simulated run has holds that store checkpoints."""
 REPORTING, ENTERING_AGAIN = 0.12, 0.1
-"""Parts of the holds, where `options` are used."""
-"""Parts of the simulated runs in which some holds are strict, or store checkpoints."""
+"""The probabilities that a hold reports progress and that it re-enters its lock, if these options are enabled."""
 
 
 def with_rare(mix: Mix, rng: Rng) -> Mix:
-    """The same clients, who use what few do."""
+    """Return a copy of the parameters that enables progress reports and reentry, and by chance strict holds and checkpoints."""
     return replace(
         mix,
         strict=0.3 if rng.chance(STRICT) else 0.0,
@@ -78,19 +79,19 @@ def with_rare(mix: Mix, rng: Rng) -> Mix:
 
 
 LEDGERS = 0.1
-"""Part of the seeds whose clients are workers of a ledger."""
+"""The share of seeds that run the ledger workload."""
 SELDOMS = 0.06
-"""Part of the others that have one of the workloads `SELDOM`."""
+"""The share of the remaining seeds that run one of `RARE_WORKLOADS`."""
 REDIS_PORTS = 0.12
-"""And of the rest those whose clients use the port for Redis."""
+"""The share of the remaining seeds that run the Redis workload."""
 ONCE_SHARE = 0.1
 """Share of the remaining seeds that run payments through `once`."""
 CROWD = 15
-"""Sessions of each process in a storm: some seventy of all, each renewed within every second or two."""
+"""The extra sessions per process in a renewal storm: about seventy in total, each renewed every second or two."""
 
 
 def draw(rng: Rng, ledgers: Rng) -> Mix:
-    """The workload of a seed. `ledgers`: a stream of its own, so that the other seeds stay what they were."""
+    """Draw a seed's workload. `ledgers` is a separate stream for the special workloads, so that they change no other seed."""
     name = rng.choice(NAMES)
     if ledgers.chance(LEDGERS):
         name = ledger.FENCED
@@ -104,7 +105,11 @@ def draw(rng: Rng, ledgers: Rng) -> Mix:
 
 
 def make(name: str, rng: Rng) -> Mix:
-    """A workload by its name. Raises `ValueError`."""
+    """Return the parameters of the named workload, with its variable ones drawn from `rng`.
+
+    Raises:
+        ValueError: No workload has this name.
+    """
     if name not in WORKLOADS:
         raise ValueError(f"no workload {name!r}; there are {', '.join(WORKLOADS)}")
     count = {
@@ -148,14 +153,14 @@ def make(name: str, rng: Rng) -> Mix:
 
 
 async def work(client: Client) -> None:
-    """A client's life, and that of the crowd beside it."""
+    """Run a client's workload and its extra sessions until the process ends."""
     ttl_ms = client.mix.ttl_ms[1]
     crowd = [_stay(client, ttl_ms, f"{client.name}-{n}") for n in range(client.mix.crowd)]
     await asyncio.gather(_live(client), *crowd)
 
 
 async def _stay(client: Client, ttl_ms: int, key: str) -> None:
-    """One of a crowd: a session of its own, with a lock that it holds for as long as it can, and gets again once that was lost."""
+    """Hold an uncontended lock in a separate session forever, and reacquire it after each loss."""
     library = client.connect(ttl_ms)
 
     async def body(hold: Hold) -> None:
@@ -168,7 +173,7 @@ async def _stay(client: Client, ttl_ms: int, key: str) -> None:
 
 
 async def _live(client: Client) -> None:
-    """One after the other it is connected with leases of some length, and does rounds."""
+    """Open one library client after another, each with a random TTL, and run one or two tasks on it."""
     mix, rng = client.mix, client.rng
     do = ROUNDS.get(mix.name, _one_round)
     while True:
@@ -179,7 +184,7 @@ async def _live(client: Client) -> None:
 
 
 async def _rounds(client: Client, library: AsyncClient, do: Do) -> None:
-    """Those of one task: it shares the session with the others of its process."""
+    """Run the rounds of one task, which shares its session with the process's other tasks, until it randomly ends."""
     mix, rng = client.mix, client.rng
     while True:
         await asyncio.sleep(rng.between(*mix.think_ms) / 1000)
@@ -248,7 +253,7 @@ def _strict(client: Client, terms: Terms) -> Terms:
 
 
 async def _unnamed(client: Client, library: AsyncClient) -> None:
-    """A lock with a lease of its own, without a session that is renewed."""
+    """Hold a lock with an implicit session, which is never renewed."""
     mix, rng = client.mix, client.rng
 
     async def body(hold: Hold) -> None:
@@ -271,4 +276,4 @@ ROUNDS: dict[str, Do] = {
     CARELESS: careless_round,
     REDIS_PORT: redis_round,
 }
-"""What a task does under these workloads."""
+"""The round function of each workload that does not use the default one."""

@@ -1,10 +1,9 @@
-"""One process of a workload: it holds locks through the client library, as an application does, and what came of it is recorded.
+"""A workload process that holds locks through the client library, as an application does, and records the outcomes.
 
-Rules:
-* Sessions, renewals, repeats, deadlines and givings-back are the library's (`holdfast.AsyncClient`), none of them ours.
-* The history is written by a transport around the library's (`recorder`); here only what the library's user sees: what it was told,
-  and from when to when it trusted in a hold.
-* Time and network come in. It does not know whether they are simulated.
+* Sessions, renewals, retries, deadlines and releases are all the library's (`holdfast.AsyncClient`).
+* The `recorder` records requests and responses. This module records what the application sees: the library's results, and the
+  interval during which it believed that it held each lock.
+* The clock and the transport are injected, so the same code runs in simulated and live runs.
 """
 
 from __future__ import annotations
@@ -41,32 +40,37 @@ if TYPE_CHECKING:
 
 
 EVERY_KEY_WAIT_SECONDS, EVERY_KEY_PAUSE_SECONDS = 2.0, 0.05
-"""Of the library's clock: in a queue, and after what brought no answer."""
+"""The final check's wait for each key and its pause after an error, on the library's clock."""
 
 
 @dataclass(frozen=True, slots=True)
 class Hold:
-    """A lock that a process has. `trusts`: whether it is good as far as the process knows. `complete`: the work is done (for so
-    many milliseconds), which ends it. `release`: to be called where leaving the body does not give it back."""
+    """A held lock, as a workload's critical section sees it."""
 
     token: int
     trusts: Callable[[], bool]
+    """Returns whether the process still believes that it holds the lock."""
     complete: Callable[[int], Awaitable[None]] | None = None
+    """Ends the hold with a done record that is retained for the given number of milliseconds."""
     release: Callable[[], Awaitable[None]] | None = None
+    """Releases the lock. It is set only if leaving the critical section does not release it."""
     checkpoint: Callable[[], Awaitable[None]] | None = None
-    """Store how far the work has come."""
+    """Stores the next checkpoint of the work."""
     progress: Callable[[], None] = lambda: None
-    """Report that the work goes on."""
+    """Reports progress, which restarts the `progress_within` timeout."""
     enter_again: Callable[[], Awaitable[None]] | None = None
-    """As a function does that is called by one which has the lock."""
+    """Acquires the held lock again, as a nested function would, and checks the library's reentrancy rules."""
 
 
 class Client:
-    """See the module. `clock`, `transport` and `endpoints` are given to the library; a second of `clock` is `mix.pace` seconds of
-    the history. `now`: true time in nanoseconds, for the record only."""
+    """The base class of a workload process, which uses the client library and records its operations in a history.
+
+    `clock`, `transport` and `endpoints` are passed to the library. One second on `clock` is `mix.pace` seconds of the history.
+    `now` returns the true time in nanoseconds, and is used only for recording.
+    """
 
     rate = 1.0
-    """How fast its clock runs."""
+    """The speed of the process's clock relative to true time."""
 
     def __init__(
         self,
@@ -87,10 +91,10 @@ class Client:
         self.mix = mix
         self.rng = rng
         self.shop = shop
-        """What the workers of a ledger share."""
+        """The ledger and message queue shared by the workers, in a ledger workload."""
         self._library_rng = Rng(rng.bits(), name)
         self.odds = Rng(self._library_rng.bits(), "odds")
-        """For what few do with a lock."""
+        """A separate random stream for rarely used lock options."""
         self._history = history
         self.endpoints = endpoints
         self._clock = clock
@@ -99,9 +103,9 @@ class Client:
         self._ref = ref
         self._notes = 0
         self._left: set[str] = set()
-        """Notes of the locks that it is done with, or has given up."""
+        """The contexts of the lock calls that have finished or were abandoned."""
         self._trusted: list[tuple[Belief, Callable[[], float]]] = []
-        """And when, on `clock`, each of them ends."""
+        """The current beliefs, each with a function that returns its deadline on `clock`."""
         self._recorder = Recorder(
             transport,
             history,
@@ -114,16 +118,16 @@ class Client:
 
     @property
     def done(self) -> int:
-        """Operations that were answered definitely."""
+        """Return the number of operations that got a definite response."""
         return self._recorder.done
 
     @property
     def true_time(self) -> int:
-        """For the record; nothing that is done depends on it."""
+        """Return the true time in nanoseconds. It is for the history only, and must not affect what the client does."""
         return self._now()
 
     async def ask_elsewhere(self, decide: Callable[[], Any]) -> Any:
-        """What something beside the cluster decides, once the request is there; in the meantime anything may happen."""
+        """Call a service outside the cluster: run `decide` when the request arrives there, and return its result."""
         raise NotImplementedError
 
     async def ask_redis_port(
@@ -133,11 +137,11 @@ class Client:
         raise NotImplementedError
 
     def session_behind(self, value: str) -> str:
-        """What others see of the session of a lock that was taken through the port for Redis with this value."""
+        """Return the public session reference of the Redis lock that was acquired with this value."""
         raise NotImplementedError
 
     def connect(self, ttl_ms: int) -> AsyncClient:
-        """The library, with sessions of this length."""
+        """Return a new library client whose sessions have a TTL of `ttl_ms`."""
         mix = self.mix
         return AsyncClient(
             Settings(
@@ -162,7 +166,7 @@ class Client:
         return f"{self.name}-{self._library_rng.bits():016x}"
 
     def _seconds(self, ms: float) -> float:
-        """Of the library's clock."""
+        """Convert milliseconds of the history to seconds on the library's clock."""
         return ms / MS_PER_SECOND / self.mix.pace
 
     # Locks.
@@ -178,19 +182,22 @@ class Client:
         max_hold_ms: int | None = None,
         progress_ms: int | None = None,
     ) -> bool:
-        """Whether `body` was begun: `async with library.lock(...)`, with whatever may come of it."""
+        """Run `body` inside `library.lock(keys)`, check the library's guarantees, and return whether the lock was acquired.
+
+        Holdfast errors are not raised, because the history records them.
+        """
         note = self._new_note()
         bounds = {"max_hold": max_hold_ms, "progress_within": progress_ms}
         limits = {name: self._seconds(ms) for name, ms in bounds.items() if ms is not None}
-        promises = Promises(
+        guarantees = Promises(
             self._clock, self._history.wrong, self._ran_since, **cast("Any", limits)
         )
         lock = library.lock(
             keys[0] if len(keys) == 1 else keys,
             context=note,
             wait=self._seconds(wait_ms),
-            on_at_risk=promises.warn,
-            mode=cast("Any", terms.mode),  # which kind of grant comes of it is of no matter here
+            on_at_risk=guarantees.warn,
+            mode=cast("Any", terms.mode),  # The type of the grant does not matter here.
             limit=terms.limit,
             **cast("Any", limits),
             **self._endings(terms),
@@ -199,20 +206,20 @@ class Client:
         try:
             async with lock as grant:
                 is_begun, token = True, grant.token
-                promises.begin()
+                guarantees.begin()
                 self._trust_grant(grant, note)
                 self._look_at_checkpoint(grant)
                 try:
-                    await body(self._of_grant(library, grant, promises))
+                    await body(self._of_grant(library, grant, guarantees))
                 finally:
                     self.trust_no_more(grant.token)
         except Unreachable:
             if not is_begun:
                 self._told_refused(note)
         except LockLost as loss:
-            promises.lost(cast("Grant", grant), loss)
+            guarantees.lost(cast("Grant", grant), loss)
         except HoldfastError:
-            pass  # refused, or unknown: it is in the history
+            pass  # The history already records the rejection or unknown outcome.
         finally:
             self._left.add(note)
             self._recorder.asked.pop(note, None)
@@ -220,7 +227,7 @@ class Client:
         return is_begun
 
     async def get_every_key(self, missing: list[str], ttl_ms: int) -> None:
-        """Acquire each of them and give it back, until that was acknowledged of all; what was is taken from the list."""
+        """Acquire and release each key in `missing`, retrying until both are acknowledged, and then remove it from the list."""
         library = self.connect(ttl_ms)
         while missing:
             key = missing[0]
@@ -234,7 +241,7 @@ class Client:
         await library.aclose()
 
     def observe_requests(self, observer: Callable[[type, str], None]) -> None:
-        """Call `observer(path, phase)` at each request and response of the library."""
+        """Call `observer(request_type, phase)` at each request and response of the library."""
         self._recorder.observer = observer
 
     @contextlib.contextmanager
@@ -248,7 +255,7 @@ class Client:
             self._recorder.asked.pop(note, None)
 
     def has_left(self, context: str | None) -> bool:
-        """Whether the lock that was asked for with this note is of no use to it any more."""
+        """Return whether the lock call with this context has finished or was abandoned."""
         return context is not None and context.partition(" ")[0] in self._left
 
     def _new_note(self) -> str:
@@ -256,11 +263,11 @@ class Client:
         return str(self._notes)
 
     def _ran_since(self, instant: float) -> bool:
-        """Whether this process has run since then, by its clock. A real one does not know."""
+        """Return whether the process is known to have run without a stall since `instant` on its clock. A live one cannot know."""
         del instant
         return False
 
-    def _of_grant(self, library: AsyncClient, grant: Grant, promises: Promises) -> Hold:
+    def _of_grant(self, library: AsyncClient, grant: Grant, guarantees: Promises) -> Hold:
         async def complete(retain_ms: int) -> None:
             self.trust_no_more(grant.token)
             exclusive = cast("AsyncGrant", grant)
@@ -277,22 +284,24 @@ class Client:
             lambda: grant.remaining() > 0.0,
             complete,
             checkpoint=checkpoint,
-            progress=lambda: promises.progress(grant),
-            enter_again=lambda: enter_again(library, grant, self._clock, promises.wrong),
+            progress=lambda: guarantees.progress(grant),
+            enter_again=lambda: enter_again(library, grant, self._clock, guarantees.wrong),
         )
 
     def _endings(self, terms: Terms) -> dict[str, Any]:
-        """What becomes of the keys if the hold does not end cleanly. A store that is no cluster does not know such options."""
-        told: dict[str, Any] = {"require_clean": True} if terms.require_clean else {}
+        """Return the non-default lock options for unclean ends. Stores other than a cluster lack these options."""
+        options: dict[str, Any] = {"require_clean": True} if terms.require_clean else {}
         if terms.on_unclean != "grant":
-            told["on_unclean"] = terms.on_unclean
+            options["on_unclean"] = terms.on_unclean
         if terms.on_unclean == "delay":
-            told["delay"] = self._seconds(terms.delay_ms)
-        return told
+            options["delay"] = self._seconds(terms.delay_ms)
+        return options
 
     def _look_at_checkpoint(self, grant: Grant) -> None:
-        """It is that of the hold before if that failed or ended uncleanly, and none if it ended cleanly. The clean end of a
-        reader says nothing of the work: the checkpoint stays."""
+        """Check that a grant carries the previous hold's checkpoint after a failure or unclean end, and none after a clean end.
+
+        The clean end of a shared hold says nothing about the work, so it keeps the checkpoint.
+        """
         last, found = grant.previous, grant.previous_checkpoint
         if last is None or len(grant.keys) > 1:
             return
@@ -312,7 +321,7 @@ class Client:
             )
 
     def _told_refused(self, note: str) -> None:
-        """The library has said that nothing of this took effect."""
+        """Mark a lock call's pending operations as refused, because the library reported that none took effect."""
         for operation in self._recorder.asked.get(note, ()):
             if operation.result == "pending":
                 operation.result, operation.returned = "refused", self._now()
@@ -337,7 +346,7 @@ class Client:
                 self._history.beliefs.append(belief)
 
     def trust_no_more(self, token: int) -> None:
-        """What it holds under this token is about to be given back, or was lost."""
+        """End the process's belief that it holds `token`, because the lock is lost or about to be released."""
         self.look_at_beliefs()
         for belief, _ in self._trusted:
             if belief.token == token:
@@ -345,24 +354,24 @@ class Client:
         self._trusted = [each for each in self._trusted if each[0].token != token]
 
     def look_at_beliefs(self) -> None:
-        """Until when each lasts, as far as is known now: what is renewed lasts longer."""
+        """Update the end of each current belief from its lease deadline, which renewals extend."""
         now = self._now()
         for belief, ends_at in self._trusted:
             belief.ended = self._true_time_of(ends_at())
         self._trusted = [each for each in self._trusted if each[0].ended > now]
 
     def is_gone(self) -> None:
-        """It believes in nothing and asks for nothing any more."""
+        """Record the death of the process: end all its beliefs, and block further requests."""
         self._recorder.is_over = True
         for token in {belief.token for belief, _ in self._trusted}:
             self.trust_no_more(token)
 
     def _true_time_of(self, instant: float) -> int:
-        """When `clock` will show `instant`, as it runs now."""
+        """Return the true time in nanoseconds at which `clock` will show `instant`, at its current rate."""
         left = (instant - self._clock.now()) * self.mix.pace
         return self._now() + int(left * SECOND / self.rate)
 
-    # What the library does not do: a lock with a lease of its own, that nobody can ask for again.
+    # Raw requests that the library never sends: an implicit session, without a request id.
 
     async def hold_unnamed(
         self,
@@ -374,7 +383,11 @@ class Client:
         wait_ms: int,
         terms: Terms = DEFAULT_TERMS,
     ) -> None:
-        """As a script with curl would: one request. `body` releases it, or does not."""
+        """Acquire a lock with one raw request, as a curl script would, and run `body` if it is granted.
+
+        The request opens an implicit session and has no request id, so it cannot be retried. The lock expires unless `body`
+        releases it.
+        """
         pace = self.mix.pace
         asked: dict[str, Any] = {
             "key": key,
@@ -408,19 +421,19 @@ class Client:
 
         async def release() -> None:
             self.trust_no_more(granted.token)
-            about = {"session": asked["session"], "token": granted.token}
+            fields = {"session": asked["session"], "token": granted.token}
             give_up_at = self._clock.now() + library._settings.timeout
             with contextlib.suppress(Unreachable, UnknownOutcome):
                 await library._requester.send_and_retry(
-                    recorder.RELEASE(**about), give_up_at=give_up_at
+                    recorder.RELEASE(**fields), give_up_at=give_up_at
                 )
 
         await body(Hold(granted.token, lambda: self._clock.now() < ends_at, release=release))
 
 
 def _is_in_no_book(library: AsyncClient, token: int) -> None:
-    """The library has no trace of a lock that is over: it would be renewed, warned of and lost once more."""
+    """Assert that the library has forgotten a finished hold, which it would otherwise renew and report as lost again."""
     core = library._core
     active = [hold.token for each in core.sessions._open for hold in each.active_holds()]
     if token in active or any(hold.token == token for hold in core.holds._holds):
-        raise AssertionError(f"the library still has token {token} in its books, which is over")
+        raise AssertionError(f"the library still tracks token {token} after its hold has ended")

@@ -1,8 +1,6 @@
-"""What the client library promises whoever holds a lock: a warning before it is lost, all the time that was agreed on, and the same
-lock again for the task that has it.
+"""Checks of the client library's guarantees to a lock holder: a warning before a loss, full time limits, and reentrancy.
 
-Rule: it is told by the library's own answers, and compares them with the clock of the process. What it finds is a sentence in
-`History.wrong`.
+The checks compare the library's callbacks and errors with the process's own clock, and append violations to `History.wrong`.
 """
 
 from __future__ import annotations
@@ -22,15 +20,17 @@ if TYPE_CHECKING:
     from holdfast.runtime.clock import Clock
 
 SLACK: Final = 0.98
-"""Of a time that was agreed on."""
+"""The fraction of a time limit that must pass before the library may end a hold because of it."""
 AT_RISK: Final = 1 / 3
-"""Of a TTL: what is left when a holder is warned, because nobody has renewed the lease."""
+"""The fraction of the TTL that remains of an unrenewed lease when the library must warn the holder."""
 
 
 @dataclass(slots=True)
 class Promises:
-    """To the holder of one lock. Times are those of `clock`, in seconds. `ran_since`: whether the process has run from an instant
-    of `clock` until now."""
+    """Checks that the library warns one lock's holder before a loss, and never enforces a time limit early.
+
+    Times are seconds on `clock`. `ran_since` returns whether the process has run without a stall since such a time.
+    """
 
     clock: Clock
     wrong: list[str]
@@ -42,21 +42,21 @@ class Promises:
     is_warned: bool = False
 
     def warn(self, grant: Grant, left: float) -> None:
-        """`on_at_risk`."""
+        """Record that the library has called `on_at_risk`."""
         del grant, left
         self.is_warned = True
 
     def begin(self) -> None:
-        """The lock was granted."""
+        """Record the time at which the lock was granted."""
         self.granted_at = self.progressed_at = self.clock.now()
 
     def progress(self, grant: Grant) -> None:
-        """The work goes on."""
+        """Report progress on the grant, and record the time."""
         grant.progress()
         self.progressed_at = self.clock.now()
 
     def lost(self, grant: Grant, loss: LockLost) -> None:
-        """The holder is told so, and why."""
+        """Check that a lost lock had its full time limit, or that its holder was warned before the lease ran out."""
         now = self.clock.now()
         if loss.code is LossCode.MAX_HOLD:
             self._had(now - self.granted_at, self.max_hold, "max_hold")
@@ -74,8 +74,11 @@ class Promises:
 
 
 async def enter_again(library: AsyncClient, grant: Grant, clock: Clock, wrong: list[str]) -> None:
-    """Whoever holds a lock enters it again, as a function that calls another one does: it gets what it has, if it asks for that;
-    and is refused at once, instead of waiting for itself."""
+    """Acquire a held lock again from the same task, and append any violation of the reentrancy rules to `wrong`.
+
+    A reentrant acquire of the same keys must return the same grant. For an exclusive lock, any other overlapping acquire must
+    fail at once instead of deadlocking.
+    """
     if grant.remaining() <= 0.0:
         return
     asked: Any = grant.keys if len(grant.keys) > 1 else grant.key

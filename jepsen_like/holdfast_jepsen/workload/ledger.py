@@ -1,11 +1,10 @@
-"""What workers that collect payments share: the ledger, the way to it, and a queue of messages, each of which may come twice.
+"""The services that the workers of a ledger workload share: the ledger and an at-least-once message queue.
 
-Rules:
-* The ledger is the real one (`holdfast_ledger`, in a database in memory). A request and its answer take time on the network, so
-  that a write can be late; the answer to a commit is lost now and then, and the worker asks again.
-* `ledger-without-fence` is the control: the same, with neither fence nor unique payment. It MUST show a double capture.
+* The ledger is the product's (`holdfast_ledger`), on an in-memory database. Requests and responses take time on the network, so a
+  write can arrive late. The response to a commit is sometimes lost, and the worker retries.
+* `ledger-without-fence` is the control. It has neither a fence nor unique payments, and must show a double capture.
 
-What workers do is in `payments`; what is right is judged by `checker.ledger`.
+`payments` contains the worker, and `checker.ledger` checks the result.
 """
 
 from __future__ import annotations
@@ -23,37 +22,44 @@ if TYPE_CHECKING:
     from holdfast_jepsen.rng import Rng
 
 FENCED, UNFENCED = "ledger", "ledger-without-fence"
-"""The workload, and its control."""
+"""The names of the ledger workload and of its control."""
 AMOUNT, CURRENCY = 1_200, "EUR"
 OPEN_MAX: Final = 3
-"""Messages that wait at once: few, so that a duplicate is taken while its twin is worked on."""
+"""The queue depth below which new messages are published. It is small, so that duplicates are processed concurrently."""
 TWICE: Final = 0.6
-"""How often a message comes twice."""
+"""The probability that a message is published twice."""
 LOST: Final = 0.03
-"""How often the answer to a commit is lost."""
+"""The probability that the response to a commit is lost."""
 ASK_AGAIN: Final = 3
 
 
 class Books(Protocol):
-    """What a ledger can be asked. Each call is one transaction."""
+    """The ledger operations that a worker needs. Each call is one transaction."""
 
-    def raise_floor(self, key: str, fence: int) -> Answer: ...
-    def is_captured(self, payment: str) -> bool: ...
-    def capture(self, key: str, payment: str, fence: int) -> Answer: ...
+    def raise_floor(self, key: str, fence: int) -> Answer:
+        """Reject later writes to `key` with a lower fence. Return `stale` if this fence is already too low."""
+
+    def is_captured(self, payment: str) -> bool:
+        """Return whether a payment has been captured."""
+
+    def capture(self, key: str, payment: str, fence: int) -> Answer:
+        """Capture a payment under a fence, and return `ok`, `stale` or `duplicate`."""
+
     def close(self) -> list[str]:
-        """The last question: sentences about books that do not balance."""
+        """Close the ledger, and return a violation message for each imbalance."""
         ...
 
 
 class GuardedBooks:
-    """The real ledger, in memory unless another address is given."""
+    """The product's fenced ledger, on an in-memory SQLite database unless `address` names another."""
 
     def __init__(self, address: str = "sqlite://") -> None:
-        from holdfast_ledger import Ledger  # SQLAlchemy takes a while, and few runs need it
+        from holdfast_ledger import Ledger  # SQLAlchemy is slow to import, and few runs need it
 
         self._get_or_open_ledger = Ledger(address)
 
     def raise_floor(self, key: str, fence: int) -> Answer:
+        """Reject later writes to `key` with a lower fence. Return `stale` if this fence is already too low."""
         from holdfast.fencing import Stale
 
         try:
@@ -63,9 +69,11 @@ class GuardedBooks:
         return "ok"
 
     def is_captured(self, payment: str) -> bool:
+        """Return whether a payment has been captured."""
         return self._get_or_open_ledger.payment(payment) is not None
 
     def capture(self, key: str, payment: str, fence: int) -> Answer:
+        """Capture a payment under a fence, and return `ok`, `stale` or `duplicate`."""
         from holdfast.fencing import Stale
         from holdfast_ledger import Duplicate
 
@@ -80,6 +88,7 @@ class GuardedBooks:
         return "ok"
 
     def close(self) -> list[str]:
+        """Close the ledger, and return a violation message for each imbalance."""
         from holdfast_ledger import Unbalanced
 
         try:
@@ -89,50 +98,54 @@ class GuardedBooks:
             return [str(error)]
         finally:
             self._get_or_open_ledger.close()
-        left = sum(balances.values())
-        found = [f"the accounts sum to {left}, not to nothing"] if left else []
+        total = sum(balances.values())
+        violations = [f"the accounts sum to {total} instead of zero"] if total else []
         turnover = books.turnover.get(CURRENCY, 0)
         if turnover != books.captures * AMOUNT:
-            found.append(f"{books.captures} captures of {AMOUNT} make {turnover}")
-        return found
+            violations.append(f"{books.captures} captures of {AMOUNT} make {turnover}")
+        return violations
 
 
 class UnguardedBooks:
-    """A table to which rows are added: what a status column that is read before it is written amounts to."""
+    """The control ledger, without fences or unique payments. It behaves like a status column that is read and then written."""
 
     def __init__(self) -> None:
         self._captured: list[str] = []
 
     def raise_floor(self, key: str, fence: int) -> Answer:
+        """Return `ok` for any fence, because this ledger has no floor."""
         del key, fence
         return "ok"
 
     def is_captured(self, payment: str) -> bool:
+        """Return whether a payment has been captured at least once."""
         return payment in self._captured
 
     def capture(self, key: str, payment: str, fence: int) -> Answer:
+        """Record a capture, even if it is stale or a duplicate."""
         del key, fence
         self._captured.append(payment)
         return "ok"
 
     def close(self) -> list[str]:
+        """Return no violations, because this ledger has no balances."""
         return []
 
 
 @dataclass(frozen=True, slots=True)
 class Message:
-    """Collect this payment from the customer of this key."""
+    """A request to collect a payment from the customer whose lock key is `key`."""
 
     payment: str
     key: str
 
 
 class Messages:
-    """A queue that delivers at least once: what is not settled in time comes again, and many a message was sent twice."""
+    """An at-least-once queue, which publishes many messages twice and redelivers those not acknowledged in time."""
 
     def __init__(self, keys: tuple[str, ...], rng: Rng, *, visible_again_ns: int) -> None:
         self.settled: set[str] = set()
-        """Payments whose message a worker has settled: they must have been captured."""
+        """The payments whose message was acknowledged. Each of them must have been captured."""
         self._keys = keys
         self._rng = rng
         self._visible_again = visible_again_ns
@@ -141,7 +154,7 @@ class Messages:
         self._sent = 0
 
     def take(self, now: int) -> Message:
-        """The next delivery, or one that is due again."""
+        """Deliver a random waiting message, which may be a redelivery, and hide it until its visibility timeout."""
         due = [entry for entry in self._taken if entry[0] <= now]
         for entry in due:
             self._taken.remove(entry)
@@ -156,7 +169,7 @@ class Messages:
         return message
 
     def settle(self, message: Message) -> None:
-        """This delivery is done with."""
+        """Acknowledge one delivery of a message."""
         self.settled.add(message.payment)
         taken = next((entry for entry in self._taken if entry[1] == message), None)
         if taken is not None:
@@ -164,18 +177,20 @@ class Messages:
 
 
 class Asker(Protocol):
-    """Whoever asks the ledger."""
+    """A workload process that sends requests to the ledger."""
 
     name: str
 
     @property
-    def true_time(self) -> int: ...
+    def true_time(self) -> int:
+        """Return the true time in nanoseconds, for the history."""
 
-    async def ask_elsewhere(self, decide: Callable[[], Any]) -> Any: ...
+    async def ask_elsewhere(self, decide: Callable[[], Any]) -> Any:
+        """Run `decide` when the request reaches the ledger, and return its result after the network delay."""
 
 
 class Shop:
-    """What the workers of a run share: the messages, the ledger, and the way to it."""
+    """The message queue and the ledger that a run's workers share, with a record of every ledger write."""
 
     def __init__(self, books: Books, messages: Messages, rng: Rng) -> None:
         self.books = books
@@ -184,7 +199,7 @@ class Shop:
         self.rng = rng
 
     async def raise_floor(self, client: Asker, key: str, fence: int) -> Answer:
-        """Close the door on older holders."""
+        """Raise the ledger's floor for `key` over the network, so that it rejects earlier holders."""
 
         def decide() -> Answer:
             return self._write(client, key, "", fence, self.books.raise_floor(key, fence))
@@ -193,12 +208,12 @@ class Shop:
         return answer
 
     async def is_captured(self, client: Asker, payment: str) -> bool:
-        """Whether somebody has collected it."""
+        """Ask the ledger over the network whether a payment has been captured."""
         captured: bool = await client.ask_elsewhere(lambda: self.books.is_captured(payment))
         return captured
 
     async def capture(self, client: Asker, message: Message, fence: int) -> Answer:
-        """Collect it. Where the answer is lost it is asked for again, with the same words."""
+        """Capture a message's payment over the network, and repeat the same request if the response is lost."""
 
         def decide() -> Answer:
             answer = self.books.capture(message.key, message.payment, fence)
@@ -217,7 +232,10 @@ class Shop:
 
 
 def shop_for(name: str, keys: tuple[str, ...], rng: Rng, *, ttl_ms: int) -> Shop | None:
-    """Where the workload `name` is one of a ledger. `ttl_ms`: the shortest lease; a message comes again a little later."""
+    """Return the shared services of a ledger workload, or None if `name` is another workload.
+
+    `ttl_ms` is the shortest lease. An unacknowledged message is redelivered after twice that time.
+    """
     if name not in (FENCED, UNFENCED):
         return None
     books = GuardedBooks() if name == FENCED else UnguardedBooks()

@@ -1,4 +1,4 @@
-"""What distinguishes one workload from another: how many clients, which locks, for how long, and how often what."""
+"""The parameters of a workload: its clients, keys and durations, and the probability of each operation."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ TIMES = ("ttl_ms", "waits_ms", "retain_ms", "think_ms", "work_ms")
 
 @dataclass(frozen=True, slots=True)
 class Mix:
-    """One workload. Probabilities are of one round of a client."""
+    """The parameters of one workload. A probability applies to one round of a client, and a pair is a range to draw from."""
 
     name: str
     clients: int
@@ -20,49 +20,52 @@ class Mix:
     ttl_ms: tuple[int, int]
     waits_ms: tuple[int, ...]
     several: float = 0.0
-    """An acquire of two keys at once."""
+    """The probability that an acquire takes two keys at once."""
     implicit: float = 0.0
+    """The probability that a lock is acquired with an implicit session, which is never renewed."""
     shared: float = 0.0
+    """The probability that a lock is acquired in shared mode."""
     limit: int = 0
-    """Permits of every key of a semaphore workload; 0: no semaphores."""
+    """The number of permits of each key in a semaphore workload, or 0 for no semaphores."""
     complete: float = 0.0
-    """A hold is not released: its work is done."""
+    """The probability that a hold ends with a done record instead of a release."""
     retain_ms: tuple[int, int] = (1000, 2500)
     forget: float = 0.05
-    """A hold with a lease of its own is not released, but left to it."""
+    """The probability that a hold with its own lease is left to expire instead of being released."""
     overstay: float = 0.1
-    """Work goes on for longer than the lease."""
+    """The probability that the work takes longer than the lease."""
     bounded: float = 0.15
-    """A lock is asked for with `max_hold`, of the length of a lease: it has a session of its own, which is not renewed, and left to
-    its lease, if the work goes on for longer."""
+    """The probability that a lock has a `max_hold` of one TTL. Its own session is not renewed, and expires if the work overruns."""
     strict: float = 0.0
-    """A hold that says what becomes of its keys if it ends uncleanly, or that wants the last one to have ended cleanly. Only where
-    an operator looks after the locks."""
+    """The probability that an acquire sets `on_unclean` or `require_clean`. It needs an operator who resolves closed keys."""
     checkpoints: float = 0.0
-    """A hold that stores how far its work has come, some times."""
+    """The probability that an exclusive hold stores a checkpoint, and then each further one."""
     pairs: float = 0.3
-    """A process has two tasks, which share a session."""
+    """The probability that a process runs two tasks that share a session."""
     crowd: int = 0
-    """Sessions that each process has besides, each with a lock that nobody else wants. All are opened at once and have leases of
-    one length, so that they are renewed at once, and together after a pause or an election."""
+    """The number of extra sessions per process, each of which holds an uncontended lock.
+
+    They open together with the same TTL, so their renewals coincide, also after a pause or an election.
+    """
     hang_up: float = 0.04
-    """A caller is gone before its lock is granted, or while it waits; nobody can ask again for it."""
+    """The probability that a caller without a request id disconnects while its acquire is being decided or is queued."""
     close: float = 0.05
+    """The probability that a task ends. Its process then opens a new session, once all its tasks have ended."""
     think_ms: tuple[int, int] = (5, 150)
     work_ms: tuple[int, int] = (5, 120)
     options: bool = False
-    """Some report their progress, and some enter a lock again that they have."""
+    """Whether some holds report progress, and some re-enter their lock."""
     attempts: int = 4
     timeout_ns: int = 1 * SECOND
     pace: int = 1
-    """All times are multiplied already; for what is not in here."""
+    """The factor by which the durations in these parameters are already multiplied. Other durations need it too."""
 
     def stretched(self, pace: int) -> Mix:
-        """The same at another pace."""
+        """Return a copy with every duration multiplied by `pace`."""
         times = {name: tuple(each * pace for each in getattr(self, name)) for name in TIMES}
         return replace(self, **times, timeout_ns=self.timeout_ns * pace, pace=pace)  # type: ignore[arg-type]
 
     def on_store(self) -> Mix:
-        """What every other store has too: one holder of a lock, in a session as long as the library allows."""
+        """Return a copy for stores other than a cluster: no shared locks, no implicit sessions, and at least the minimum TTL."""
         low, high = (max(each, wire.TTL_MS_MIN) for each in self.ttl_ms)
         return replace(self, ttl_ms=(low, high), implicit=0.0, shared=0.0)

@@ -1,10 +1,10 @@
-"""Workers that collect payments: what the lock is for. Each message may come twice, and names a customer whose key is locked.
+"""The payment worker of the ledger workloads. A message may be delivered twice, and names the customer key to lock.
 
-    take a message, acquire the customer's key, raise the ledger's floor, look whether the payment is captured,
-    ask the provider (time passes), capture, release, settle the message
+    take a message, acquire the customer's key, raise the ledger's floor, check whether the payment is captured,
+    call the provider (time passes), capture, release, acknowledge the message
 
-Rule: a worker looks at its deadline before it asks the provider, and never between that and the capture: a process can be stopped
-after any look. So the fence has to do what the lock cannot.
+A worker checks its lease before it calls the provider, and deliberately not again before the capture. A process can stall after
+any check, so only the fence can reject a late write.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 async def one_message(client: Client, library: AsyncClient) -> None:
-    """Take a message, and collect what it says."""
+    """Take one message from the queue, collect its payment, and acknowledge it if that succeeded."""
     shop = cast("Shop", client.shop)
     message = shop.messages.take(client.true_time)
     if await _collect(client, library, shop, message):
@@ -27,7 +27,7 @@ async def one_message(client: Client, library: AsyncClient) -> None:
 
 
 async def _collect(client: Client, library: AsyncClient, shop: Shop, message: Message) -> bool:
-    """Whether the message is done with. If not, the queue brings it again."""
+    """Capture a payment under its customer's lock, and return whether the message can be acknowledged."""
     mix, rng = client.mix, client.rng
     is_done = False
 
@@ -38,7 +38,7 @@ async def _collect(client: Client, library: AsyncClient, shop: Shop, message: Me
         is_done = await shop.is_captured(client, message.payment)
         if not is_done and hold.trusts():
             work_ms = rng.between(*mix.work_ms)
-            await asyncio.sleep(work_ms / 1000)  # the provider; no look afterwards
+            await asyncio.sleep(work_ms / 1000)  # The provider call, with no lease check after it.
             is_done = await shop.capture(client, message, hold.token) != "stale"
 
     await client.hold(library, (message.key,), body, wait_ms=rng.choice(mix.waits_ms))

@@ -1,12 +1,11 @@
-"""What a client asks and is answered, written down as history: a transport around the one that the client library would use.
+"""Records a client's requests and responses as a history, by wrapping the client library's transport.
 
-Rules:
-* The library decides everything: when to ask again, where, and what to tell its user. Here it is only looked at.
-* All attempts under one request id (or about one token) are one operation, from the first call to the first definite answer.
-  An answer that says nothing definite leaves the operation open; it may have taken effect.
-* What no attempt could decide is decided by what the library told its user (`asked`): whoever is told that nothing happened is held
-  to that.
-* Sessions are known by what others see of them, `session_ref`, in the simulator as in a live run.
+* The recorder only observes. The library decides when and where to retry, and what to report to the application.
+* All attempts with one request id or token form one operation, from the first request to the first definite response. After an
+  indefinite response the operation stays open, because it may have taken effect.
+* If no response decides an operation, the library's report to the application does (`operations_by_context`): an operation that
+  the library reports as having had no effect is checked as such.
+* The history identifies a session by its public `session_ref`, in simulated and live runs alike.
 """
 
 from __future__ import annotations
@@ -38,8 +37,10 @@ RELEASE, COMPLETE = bodies.ReleaseBody, bodies.CompleteBody
 
 NANOSECONDS_A_MS = 1_000_000
 DECIDED_AFTER_ALL = frozenset({Code.HELD, Code.ALREADY_DONE, Code.WAIT_TIMEOUT})
-"""Refusals of an acquire that are remembered under its request id: they speak of every attempt. What an earlier attempt did before
-any other refusal may have ended since, and nobody remembers it."""
+"""The rejections of an acquire that the cluster remembers by request id, and that therefore cover all of its attempts.
+
+After any other rejection, an earlier attempt may have been granted a hold that has since ended and been forgotten.
+"""
 
 ANSWERED_ONCE = ("acquire", "release", "complete", "cancel")
 IN_VAIN_MAX = 5
@@ -49,24 +50,31 @@ IN_VAIN_MAX = 5
 class _Record:
     operation: Operation
     open: int = 0
-    """Attempts that have neither been answered nor given up."""
+    """The number of attempts in flight."""
     again: int = 0
-    """Attempts that began after a definite answer, and got a response. A client that missed the answer may try many dead nodes."""
+    """The number of attempts that began after a definite response and got a response. Attempts on dead nodes do not count."""
     may_have: bool = False
-    """An attempt that brought no answer may have taken effect."""
+    """Whether an attempt without a definite response may have taken effect."""
 
 
 def session_refs(cluster_key: bytes) -> Callable[[str], str]:
-    """What the nodes of a cluster with this key show of a session: as `Node.session_ref`."""
+    """Return a function that maps a session id to its public reference, as `Node.session_ref` does with this cluster key."""
     key = hashlib.blake2b(cluster_key, digest_size=32).digest()
     return lambda session: hashlib.blake2b(session.encode(), key=key, digest_size=8).hexdigest()
 
 
 class Recorder:
-    """The recorder of one process, whose own transport is `inner`.
+    """Records the requests of one client process, and their outcomes, in a history.
 
-    `now` is true time in nanoseconds, `ref` what others see of a session, and `millisecond_ns` the length of one of the
-    library's milliseconds. `before_sending` is called when the history is as it must be if the process then dies.
+    Args:
+        inner: The transport that `send_once` uses.
+        history: The history to append to.
+        process: The name of the client process.
+        now: Returns the true time in nanoseconds.
+        ref: Maps a session id to its public reference.
+        millisecond_ns: The true duration of one millisecond on the library's clock.
+        before_sending: Called after a request is recorded and before it is sent, so that the history can be saved in case
+            the process dies.
     """
 
     def __init__(
@@ -81,13 +89,13 @@ class Recorder:
         before_sending: Callable[[], None] = lambda: None,
     ) -> None:
         self.is_over = False
-        """The process is gone: nothing is sent any more, whatever its code would do behind itself."""
+        """Whether the process has died. No request is sent afterwards, even by its cleanup code."""
         self.done = 0
-        """Operations that were answered definitely."""
+        """The number of operations that got a definite response."""
         self.asked: dict[str, list[Operation]] = {}
-        """By the user's note (`context=`), the first word of it: what the library asked for the sake of one acquire."""
+        """The acquire operations that the library sent for each lock call, keyed by the first word of its `context`."""
         self.observer: Callable[[type, str], None] = lambda call, phase: None
-        """Called with `request` before each attempt, and with `response` after its answer."""
+        """Called with the request type and `request` before each attempt, and with `response` after its response."""
         self._inner = inner
         self._history = history
         self._process = process
@@ -97,9 +105,9 @@ class Recorder:
         self._before_sending = before_sending
         self._records: dict[tuple[object, ...], _Record] = {}
         self._keys: dict[int, tuple[str, ...]] = {}
-        """Of each token that was granted."""
+        """The keys of each granted token."""
         self._attempts: set[int] = set()
-        """The tokens of attempts, which complete only their first key."""
+        """The tokens of `once` attempts, whose completion closes only their first key."""
 
     async def send_once(self, endpoint: str, request: Request, *, seconds: float) -> Response:
         """Send one attempt through the transport of the process, and record it."""
@@ -140,15 +148,15 @@ class Recorder:
 
         return finish
 
-    # What is asked.
+    # Requests.
 
     def _is_asked_in_vain(self, record: _Record) -> None:
-        """The library may be late to learn that there is an answer, and does not go on for ever."""
+        """Count a retry of an operation that already has its response, and report a violation if the library keeps retrying."""
         operation = record.operation
         record.again += operation.kind in ANSWERED_ONCE
         if record.again == IN_VAIN_MAX:
             self._history.wrong.append(
-                f"{self._process} goes on to ask for {operation.kind} {operation.token}, which was answered"
+                f"{self._process} keeps retrying {operation.kind} {operation.token} after its response"
             )
 
     def _record_of(self, request: Request) -> _Record:
@@ -156,49 +164,55 @@ class Recorder:
         call, session = type(request), body.get("session")
         name = body.get("request_id", body.get("token"))
         if call is ACQUIRE and name is None:
-            name = object()  # nobody can ask again for what this acquires
-        about = call, session, name
-        record = self._records.get(about)
+            name = object()  # Without a request id, each attempt is a separate operation.
+        identity = call, session, name
+        record = self._records.get(identity)
         if record is None:
-            record = self._records[about] = _Record(self._operation(call, body))
+            record = self._records[identity] = _Record(self._operation(call, body))
         return record
 
     def _operation(self, call: type, body: Mapping[str, Any]) -> Operation:
-        """A new one. Renewals and readings are none; they are not kept."""
-        made = Operation(self._process, "end", (), self._ref(str(body.get("session"))), self._now())
+        """Create the operation for a new request, and add it to the history unless it is a session opening, renewal or read."""
+        operation = Operation(
+            self._process, "end", (), self._ref(str(body.get("session"))), self._now()
+        )
         match call:
             case _ if call is ACQUIRE:
-                made.kind = "acquire"
-                made.keys = (body["key"],) if "key" in body else tuple(body["keys"])
-                made.request = body.get("request_id", 0)
-                made.ttl_ns = body.get("ttl_ms", 0) * self._millisecond_ns
-                made.shared = body.get("mode") == "shared"
-                made.limit = body.get("limit") or 0
-                made.on_unclean = body.get("on_unclean", "grant")
-                made.delay_ms = body.get("delay_ms", 0) * self._millisecond_ns // NANOSECONDS_A_MS
-                made.require_clean = body.get("require_clean", False)
+                operation.kind = "acquire"
+                operation.keys = (body["key"],) if "key" in body else tuple(body["keys"])
+                operation.request = body.get("request_id", 0)
+                operation.ttl_ns = body.get("ttl_ms", 0) * self._millisecond_ns
+                operation.shared = body.get("mode") == "shared"
+                operation.limit = body.get("limit") or 0
+                operation.on_unclean = body.get("on_unclean", "grant")
+                operation.delay_ms = (
+                    body.get("delay_ms", 0) * self._millisecond_ns // NANOSECONDS_A_MS
+                )
+                operation.require_clean = body.get("require_clean", False)
                 note = str(body.get("context", "")).partition(" ")[0]
-                self.asked.setdefault(note, []).append(made)
+                self.asked.setdefault(note, []).append(operation)
             case _ if call in (RELEASE, COMPLETE):
-                made.kind = "release" if call is RELEASE else "complete"
-                made.token = body["token"]
-                made.keys = self._keys.get(made.token, ())
+                operation.kind = "release" if call is RELEASE else "complete"
+                operation.token = body["token"]
+                operation.keys = self._keys.get(operation.token, ())
                 if call is COMPLETE:
-                    closed = made.keys[:1] if made.token in self._attempts else made.keys
+                    closed = (
+                        operation.keys[:1] if operation.token in self._attempts else operation.keys
+                    )
                     closed = body.get("keys", closed)
-                    made.freed = tuple(key for key in made.keys if key not in closed)
-                made.ttl_ns = body.get("retain_ms", 0) * self._millisecond_ns
+                    operation.freed = tuple(key for key in operation.keys if key not in closed)
+                operation.ttl_ns = body.get("retain_ms", 0) * self._millisecond_ns
             case _ if call is CANCEL:
-                made.kind = "cancel"
-                made.request = body["request_id"]
+                operation.kind = "cancel"
+                operation.request = body["request_id"]
             case _ if call is CLOSE:
                 pass
             case _:
-                return made
-        self._history.operations.append(made)
-        return made
+                return operation
+        self._history.operations.append(operation)
+        return operation
 
-    # What is answered.
+    # Responses.
 
     def _answered(self, record: _Record, request: Request, answer: Response, sent: int) -> None:
         code = answer.body.get("code")
@@ -229,9 +243,9 @@ class Recorder:
     def _leased(self, request: Request, answer: Response, sent: int) -> None:
         if answer.code is None:
             body = request_fields(request)
-            # An old session may have been found: what it says remains is all that can be relied on.
-            lasts = min(answer.body["remaining_ms"], body.get("ttl_ms", wire.TTL_MS_MAX))
-            lease = Lease(self._ref(body["session"]), sent, lasts * self._millisecond_ns)
+            # The session may have existed already, so only its reported remaining time is guaranteed.
+            lease_ms = min(answer.body["remaining_ms"], body.get("ttl_ms", wire.TTL_MS_MAX))
+            lease = Lease(self._ref(body["session"]), sent, lease_ms * self._millisecond_ns)
             self._history.leases.append(lease)
             self.done += 1
 
@@ -268,11 +282,11 @@ class Recorder:
                     describe_holder(each, self._ref) for each in body.get("holders") or ()
                 )
         elif code == Code.ALREADY_DONE and body.get("closed"):
-            # Of several keys only one is told of; what it says is of that one.
+            # The response describes only one key, so it is ambiguous for several.
             operation.result = "done" if len(operation.keys) == 1 else "refused"
             operation.done = body["closed"]["token"]
         elif code == Code.NOT_HELD:
-            # It had been granted under this name, and its hold has ended since.
+            # This request id was granted earlier, and its hold has since ended.
             operation.result, operation.returned = "unknown", None
         may_have = record.may_have or record.open > 0
         if may_have and code not in DECIDED_AFTER_ALL:

@@ -1,11 +1,9 @@
-"""Clients that have their locks through the port for Redis, beside others that use the library: all take the same keys.
+"""A workload in which Redis clients and library clients compete for the same keys.
 
-Rules:
-* What is sent is what lock clients of Redis send: SET NX PX, and scripts that extend or release a lock if it has the caller's
-  value. Each lock has a value of its own.
-* Whoever got no answer knows nothing and asks for nothing again. The value is released, as Redlock libraries do, or left to its
-  time.
-* A client trusts in a lock for its time, counted from when it was asked for, less the margin that the library takes.
+* Redis clients send the usual lock commands: SET NX PX with a unique value, and scripts that extend or release the lock if it
+  still has that value.
+* A request without a response is not retried. The client releases the value, as Redlock libraries do, or lets it expire.
+* A client believes that it holds a lock for its TTL from when it sent the request, less the library's safety margin.
 """
 
 from __future__ import annotations
@@ -26,15 +24,15 @@ if TYPE_CHECKING:
     from holdfast_jepsen.workload.client import Client, Hold
 
 REDIS_PORT: Final = "redis-port"
-"""The workload."""
+"""The name of this workload."""
 BY_LIBRARY: Final = 0.3
-"""Part of the rounds in which the library of Holdfast takes the lock."""
+"""The probability that a round acquires its lock through the Holdfast library."""
 LOOKS: Final = 0.2
-"""Part of the others in which somebody asks who has it."""
+"""The probability that a Redis round reads the lock's holder instead of acquiring it."""
 TRANSACTIONS_PER_ROUND_MAX: Final = 3
 EXTENDED: Final = 0.4
 RELEASED_UNSEEN: Final = 0.5
-"""Part of the requests without an answer whose lock is released all the same."""
+"""The probability that a client releases a lock whose SET got no response."""
 AGAIN_MS: Final = 20
 
 RELEASE: Final = """
@@ -46,17 +44,17 @@ if redis.call("get", KEYS[1]) == ARGV[1] then return redis.call("pexpire", KEYS[
 LOOK: Final = 'return {redis.call("get", KEYS[1]), redis.call("fence", KEYS[1])}'
 
 NOTHING_DONE: Final = ("LOADING", "TRYAGAIN", "ERR this operation is unavailable until every node")
-"""With these the port says that a request took no effect: there is no leader, others change the lock, an upgrade is under way."""
+"""The prefixes of the errors after which a request had no effect: no leader, a concurrent change, or an upgrade in progress."""
 UNKNOWN: Final = "ERR the outcome is unknown"
 OF_ANOTHER_KIND: Final = b"(held by a Holdfast client)"
 
 
 class PortError(Exception):
-    """What the port answered instead. `str()` begins with its code."""
+    """An error reply from the Redis port. Its message starts with the Redis error code."""
 
 
 async def one_round(client: Client, library: AsyncClient) -> None:
-    """Some transactions on other keys; then one lock, or a look at who has it."""
+    """Run one round: a few transactions on separate keys, and then one lock acquisition or one read of a lock's holder."""
     mix, rng = client.mix, client.rng
     key = rng.choice(mix.keys)
     for _ in range(rng.below(TRANSACTIONS_PER_ROUND_MAX + 1)):
@@ -79,7 +77,12 @@ async def _ask(client: Client, *words: str | int) -> Any:
 
 
 async def _ask_together(client: Client, requests: list[redis_transactions.Request]) -> list[Any]:
-    """Any node. Raises `NotSent` if the last request has done nothing, and `NoResponse` if nobody knows."""
+    """Send pipelined commands to a random node, and return the replies.
+
+    Raises:
+        NotSent: The last command definitely had no effect.
+        NoResponse: The outcome is unknown.
+    """
     endpoint = client.rng.choice(client.endpoints)
     sent = [[str(word).encode() for word in words] for words in requests]
     replies = await client.ask_redis_port(endpoint, sent, seconds=client.mix.timeout_ns / SECOND)
@@ -89,13 +92,13 @@ async def _ask_together(client: Client, requests: list[redis_transactions.Reques
             raise error
     if errors and errors[-1] is replies[-1] and str(errors[-1]).startswith(NOTHING_DONE):
         raise NotSent(str(errors[-1]))
-    if errors:  # also if a WATCH or a read has failed and the transaction after it has not
+    if errors:  # This includes a failed WATCH or read before a successful transaction.
         raise NoResponse(str(errors[-1]))
     return replies
 
 
 async def _run_transaction(client: Client) -> None:
-    """One script or MULTI block on several keys. It stays in the history unless it has definitely done nothing."""
+    """Run a random script or MULTI block on several keys, and keep it in the history unless it definitely had no effect."""
     history = client._history
     history.transactions_begun += 1
     made, form = redis_transactions.draw(
@@ -117,7 +120,7 @@ async def _run_transaction(client: Client) -> None:
 
 
 async def _look(client: Client, key: str) -> None:
-    """Whom a read names stands in the history, unless it is a client of the other kind, whose name is not told."""
+    """Read a lock's holder and record it in the history, unless it is a library client, whose session Redis does not show."""
     called = client.true_time
     try:
         value, fence = await _ask(client, "EVAL", LOOK, 1, key)
@@ -133,13 +136,13 @@ async def _look(client: Client, key: str) -> None:
 
 
 def _answered(client: Client, made: Operation, result: Result) -> None:
-    """Definitely."""
+    """Record the definite result of an operation."""
     made.result, made.returned = result, client.true_time
     client._recorder.done += 1
 
 
 class _Lock:
-    """One lock of one client, from SET to its end."""
+    """One Redis lock of one client, from its SET to its release or expiry."""
 
     def __init__(self, client: Client, key: str, ttl_ms: int) -> None:
         self._client = client
@@ -151,7 +154,7 @@ class _Lock:
         self._ends_at = 0.0
 
     async def use(self) -> None:
-        """Take it, work, and give it back or leave it."""
+        """Acquire the lock, work, possibly extend it, and then release it or let it expire."""
         client, mix, rng = self._client, self._client.mix, self._client.rng
         granted = await self._take()
         if granted is None:
@@ -172,7 +175,7 @@ class _Lock:
         made = self._operation("acquire")
         sent_at = client._clock.now()
         try:
-            told = await _ask(client, "SET", self._key, self._value, "NX", "PX", self._ttl_ms)
+            reply = await _ask(client, "SET", self._key, self._value, "NX", "PX", self._ttl_ms)
         except NotSent:
             _answered(client, made, "refused")
             return None
@@ -180,12 +183,14 @@ class _Lock:
             if client.rng.chance(RELEASED_UNSEEN):
                 await self._raise_retries_exhausted()
             return None
-        if told is None:
+        if reply is None:
             _answered(client, made, "held")
             return None
         self._ends_at = self._deadline(sent_at)
         self._token = await self._fence()
-        if not self._token:  # it has ended before anybody could say: as if there had been no answer
+        if (
+            not self._token
+        ):  # The lock ended before its token was read, so the outcome stays unknown.
             return None
         made.token = self._token
         _answered(client, made, "ok")
@@ -193,7 +198,7 @@ class _Lock:
         return made
 
     async def _fence(self) -> int:
-        """0: it is not held any more."""
+        """Return the lock's fencing token, or 0 if the lock is no longer held."""
         client = self._client
         while client._clock.now() < self._ends_at:
             try:
@@ -203,29 +208,29 @@ class _Lock:
         return 0
 
     async def _extend(self) -> None:
-        """By its whole time from now."""
+        """Extend the lock by a full TTL from now."""
         client, called, sent_at = self._client, self._client.true_time, self._client._clock.now()
         try:
-            told = await _ask(client, "EVAL", EXTEND, 1, self._key, self._value, self._ttl_ms)
+            reply = await _ask(client, "EVAL", EXTEND, 1, self._key, self._value, self._ttl_ms)
         except (NotSent, NoResponse):
             return
-        if told:
+        if reply:
             self._ends_at = self._deadline(sent_at)
             self._lasts_from(called)
 
     async def _release(self) -> None:
         client, made = self._client, self._operation("release")
         try:
-            told = await _ask(client, "EVAL", RELEASE, 1, self._key, self._value)
+            reply = await _ask(client, "EVAL", RELEASE, 1, self._key, self._value)
         except NotSent:
             _answered(client, made, "refused")
         except NoResponse:
             pass
         else:
-            _answered(client, made, "ok" if told else "not_held")
+            _answered(client, made, "ok" if reply else "not_held")
 
     async def _raise_retries_exhausted(self) -> None:
-        """Release what may have been granted."""
+        """Release a lock whose SET had an unknown outcome, and record this as a cancellation."""
         made = self._operation("cancel")
         try:
             await _ask(self._client, "EVAL", RELEASE, 1, self._key, self._value)
@@ -234,7 +239,7 @@ class _Lock:
         _answered(self._client, made, "ok")
 
     def _operation(self, kind: Kind) -> Operation:
-        """It is in the history before it is sent."""
+        """Create an operation and add it to the history, before its request is sent."""
         client = self._client
         keys: tuple[str, ...] = () if kind == "cancel" else (self._key,)
         made = Operation(client.name, kind, keys, self._session, client.true_time)

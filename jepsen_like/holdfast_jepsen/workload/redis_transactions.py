@@ -1,6 +1,6 @@
-"""Random Redis scripts and transactions that read some keys and write others. `checker.transactions` judges them.
+"""Random Redis scripts and transactions that read some keys and write others, for `checker.transactions` to check.
 
-TTLs are whole hours and no run takes one, so a TTL read tells which write set it.
+Each write sets a unique TTL of whole hours. No run lasts an hour, so reading a TTL identifies the write that set it.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ def encode(transaction: Transaction, form: Form) -> list[Request]:
         ]
     lines = ["local listed = {}"]
     seen = [_call(each) for each in reads]
-    if form == "listing":  # only the listing tells that a key is free
+    if form == "listing":  # Only the KEYS listing shows that a key is absent.
         lines.append(f"for _, k in ipairs(redis.call('keys', '{PREFIX}*')) do listed[k] = true end")
         seen = [f"listed['{read[1]}'] and {_call(read)} or false" for read in reads]
     lines.append(f"local seen = {{{', '.join(seen)}}}")
@@ -68,7 +68,7 @@ def _call(request: Request) -> str:
 
 
 def decode(transaction: Transaction, form: Form, replies: Sequence[Any]) -> tuple[int, ...]:
-    """Return what a committed transaction has seen."""
+    """Return, for each read of a committed transaction, the number of the transaction that it observed, or 0."""
     found = replies[1 : 1 + len(transaction.reads)] if form == "multi" else replies[0]
     return tuple(
         -(-max(0, reply or 0) // HOUR_SECONDS) if what == "ttl" else int(reply or 0)

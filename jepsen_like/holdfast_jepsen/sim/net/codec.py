@@ -1,7 +1,7 @@
-"""What becomes of messages between two nodes on their way: the product's own codec, and bad wires.
+"""Round trips of peer messages through the product's codec, with or without corruption on the wire.
 
-Rule: nothing is decided here. A frame that is damaged is packed, opened and decoded by the code of both sides (`raft.frames`), with
-a key as a connection has one; what that accepts is what arrives, however wrong.
+The product's own code (`raft.transport.frames`) packs, authenticates and decodes a corrupted frame. Whatever that code accepts is
+delivered, even if it is wrong.
 """
 
 from __future__ import annotations
@@ -19,17 +19,17 @@ if TYPE_CHECKING:
 KEY: Final = b"of one connection"
 ENTRY_BYTES_MAX: Final = 512 * 1024
 PIECE_BYTES_MAX: Final = 16
-"""Of what is cut out, swapped or repeated."""
+"""The maximum length of the byte range that corruption removes, swaps or repeats."""
 
 
 def through_the_codec(message: Any) -> Any:
-    """A raft message as its receiver reads it."""
+    """Encode and decode a Raft message, and return it as its receiver would see it."""
     raw = msgpack.unpackb(msgpack.packb(messages.encode(message)))
     return messages.decode(raw, entry_bytes_max=ENTRY_BYTES_MAX)
 
 
 def through_damage(kind: str, content: Any, rng: Rng) -> Any | None:
-    """What arrives of raft messages, or of a payload of the application. None: the receiver refuses the frame, and hangs up."""
+    """Frame, corrupt and decode Raft messages or an application payload. Return None if the receiver rejects the frame."""
     if kind == "raft":
         packed = [msgpack.packb(messages.encode(message)) for message in content]
         body = frames.pack_body(frames.KIND_RAFT, packed)
@@ -45,10 +45,10 @@ def through_damage(kind: str, content: Any, rng: Rng) -> Any | None:
 
 
 def damaged(frame: bytes, rng: Rng) -> bytes:
-    """Other bytes: a bit has flipped, a piece is missing, has changed places with the next one, or is there twice."""
+    """Return a frame that differs from `frame` by a flipped bit, or by a removed, swapped or repeated byte range."""
     at, size = rng.below(len(frame)), 1 + rng.below(PIECE_BYTES_MAX)
     before, piece, after = frame[:at], frame[at : at + size], frame[at + size :]
-    found = rng.choice(
+    corrupted = rng.choice(
         (
             before + bytes([piece[0] ^ 1 << rng.below(8)]) + piece[1:] + after,
             before + after,
@@ -56,4 +56,4 @@ def damaged(frame: bytes, rng: Rng) -> bytes:
             before + piece + piece + after,
         )
     )
-    return damaged(frame, rng) if found == frame else found
+    return damaged(frame, rng) if corrupted == frame else corrupted

@@ -1,4 +1,4 @@
-"""The way from clients to nodes: one request, one answer, or silence."""
+"""The message-level network between clients and nodes, on which each request gets one response or none."""
 
 from __future__ import annotations
 
@@ -15,30 +15,30 @@ if TYPE_CHECKING:
     from holdfast_jepsen.workload.ledger import Shop
 
 NOBODY_LISTENS = "nobody listens"
-"""What comes in the place of an answer: the connection was refused. None: it broke."""
+"""The result of a request whose connection was refused. A broken connection gives None instead."""
 
 
 class Gateway:
-    """See the module. Answers are bytes."""
+    """Carries encoded requests and responses between clients and nodes, with latency, slow clients and partitions."""
 
     def __init__(self, world: World, network: Network, servers: list[Server], rng: Rng) -> None:
         self.world = world
         self.servers = {server.name: server for server in servers}
         self.cut: set[tuple[str, str]] = set()
-        """(client, server): nothing gets through, in both directions."""
+        """The (client, server) pairs that are partitioned, in both directions."""
         self.unreachable: set[str] = set()
-        """The nodes whose address is silent for all clients on sockets."""
+        """The nodes that drop the packets of all clients on simulated TCP."""
         self.slow: dict[str, int] = {}
-        """By client: answers may take up to so many nanoseconds more."""
+        """The maximum extra latency of each slow client, in nanoseconds."""
         self.troubled: dict[str, int] = {}
-        """By client: when something of its traffic was last lost or late."""
+        """The time at which each client's traffic was last dropped or delayed."""
         self.shop: Shop | None = None
-        """What the workers of a ledger share."""
+        """The ledger and message queue shared by the workers, in a ledger workload."""
         self._network = network
         self._rng = rng
         self._calls = 0
         self._open: dict[str, dict[int, Server]] = {}
-        """By client: the requests that it waits for."""
+        """The outstanding requests of each client, as the target server by request id."""
 
     def ask(
         self,
@@ -49,24 +49,28 @@ class Gateway:
         *,
         is_frame: bool,
     ) -> int:
-        """Send a request. The future gets the answer, or what comes in its place. Returns its number."""
+        """Send a request to node `to`, and return the request's id.
+
+        `future` receives the response bytes, `CONNECTION_REFUSED`, or None for a broken connection. It stays pending if a
+        partition drops the request or the response.
+        """
         self._calls += 1
         call, server = self._calls, self.servers[to]
         pair = client.name, to
         self._open.setdefault(client.name, {})[call] = server
 
-        def answer(told: bytes | str | None) -> None:
+        def answer(response: bytes | str | None) -> None:
             if pair in self.cut:
                 self.troubled[client.name] = self.world.now
                 return
             delay = self.draw_latency_to(client.name) + server.late
-            self.world.after(delay, receive, told, actor=client)
+            self.world.after(delay, receive, response, actor=client)
 
-        def receive(told: bytes | str | None) -> None:
-            size = len(told) if isinstance(told, bytes) else told
+        def receive(response: bytes | str | None) -> None:
+            size = len(response) if isinstance(response, bytes) else response
             self.world.note(f"{client.name} gets {size} for {call}")
             if not future.done():
-                future.set_result(told)
+                future.set_result(response)
 
         def arrive() -> None:
             if pair in self.cut:
@@ -75,10 +79,10 @@ class Gateway:
             if server.actor is None:
                 answer(NOBODY_LISTENS)
             else:
-                # The process of the server takes it when it has time.
-                life = server.actor
+                # A stalled process handles the request when it resumes.
+                process = server.actor
                 self.world.at(
-                    self.world.now, server.serve, call, request, answer, is_frame, actor=life
+                    self.world.now, server.serve, call, request, answer, is_frame, actor=process
                 )
 
         self.world.after(self._network.one_way(), arrive)
@@ -93,19 +97,19 @@ class Gateway:
         return delay
 
     def settled(self, client: str, call: int) -> None:
-        """The client waits for this one no more."""
+        """Forget a request for which the client no longer waits."""
         self._open[client].pop(call, None)
 
     def elsewhere(
         self, client: Actor, decide: Callable[[], Any], future: asyncio.Future[Any]
     ) -> None:
-        """The same to something that is no node, has no faults, and decides at once when the request arrives."""
+        """Call a fault-free service outside the cluster: run `decide` on arrival, and deliver its result to `future`."""
 
         def arrive() -> None:
             self.world.after(self._way(client), receive, decide(), actor=client)
 
         def receive(decided: Any) -> None:
-            if not future.done():  # whoever lost the lock waits for it no more
+            if not future.done():  # A caller that lost its lock was cancelled.
                 future.set_result(decided)
 
         self.world.after(self._way(client), arrive)
@@ -115,7 +119,7 @@ class Gateway:
         return self._network.one_way() + (self._rng.below(slow) if slow else 0)
 
     def hang_up(self, client: str, call: int) -> None:
-        """The client closes the connection of this request."""
+        """Close the client's connection of one request, and notify the node unless they are partitioned."""
         server = self._open[client].pop(call, None)
         if (
             server is not None
@@ -125,6 +129,6 @@ class Gateway:
             self.world.after(self._network.one_way(), server.hang_up, call, actor=server.actor)
 
     def hang_up_all(self, client: str) -> None:
-        """The client's process is gone, and its system closes its connections."""
+        """Close all connections of a client, as its operating system does when the process dies."""
         for call in list(self._open.get(client, ())):
             self.hang_up(client, call)

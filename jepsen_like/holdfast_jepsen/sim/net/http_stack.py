@@ -51,7 +51,7 @@ class ClientProcess(Actor):
 
 
 class HttpPort:
-    """The HTTP port of one simulated machine, across the lives of its process."""
+    """The HTTP port of one simulated machine, which persists across restarts of its process."""
 
     def __init__(self, server: Server, tcp: TcpNetwork) -> None:
         self._server = server

@@ -1,11 +1,12 @@
-"""The simulated network between nodes: connections that keep order, break, stall, and are superseded.
+"""The message-level network between nodes: ordered connections that can break, stall or be superseded.
 
-Rules (what the real transport promises, and no more):
-* One connection for each pair; what is sent on it arrives in order, or the connection breaks.
-* The newest connection wins: what is still on its way on an older one is never delivered.
-* A blocked direction stalls what is sent (TCP would repeat it); after `SILENCE` the connection breaks.
+The network guarantees only what the product's transport does:
 
-Not known here: what a message means.
+* Each pair of nodes has one connection. Messages arrive in order, or the connection breaks.
+* The newest connection wins: messages in flight on an older one are never delivered.
+* A blocked direction stalls its messages, as TCP would retransmit them. After `SILENCE_TIMEOUT_NS` the connection breaks.
+
+The network looks at a message's type only to aim a fault. All times are in nanoseconds.
 """
 
 from __future__ import annotations
@@ -29,24 +30,29 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
 SILENCE = 3 * SECOND
-"""As in the transport: a peer that sends nothing for so long is taken for gone."""
+"""The time without traffic after which a connection breaks, as in the product's transport."""
 RETRANSMISSION = 200 * MILLISECOND
-"""After which TCP repeats what was not acknowledged."""
+"""TCP's retransmission timeout, which is the delay that each packet loss adds."""
 REDIAL = (50 * MILLISECOND, 250 * MILLISECOND)
 LATE_VOTES = 0.3
-"""Part of the messages of an election that are late, in a run where some are."""
+"""The probability that an election message is delayed, in a run that delays them."""
 OF_ELECTIONS = frozenset((PreVoteRequest, PreVote, VoteRequest, Vote))
 
 
 class Endpoint(Protocol):
-    """One machine on the network."""
+    """A machine as the network sees it. An `epoch` is the serial number of a connection."""
 
     name: str
     actor: Actor | None
 
-    def on_connected(self, peer: str, epoch: int) -> None: ...
-    def on_disconnected(self, peer: str, epoch: int) -> None: ...
-    def on_delivery(self, peer: str, epoch: int, kind: str, content: Any) -> None: ...
+    def on_connected(self, peer: str, epoch: int) -> None:
+        """Handle a new connection to a peer."""
+
+    def on_disconnected(self, peer: str, epoch: int) -> None:
+        """Handle the end of a connection to a peer."""
+
+    def on_delivery(self, peer: str, epoch: int, kind: str, content: Any) -> None:
+        """Handle Raft messages or an application payload from a peer, as `kind` indicates."""
 
 
 @dataclass(slots=True)
@@ -57,16 +63,19 @@ class _Connection:
 
 
 class Network:
-    """See the module. `carry` is what happens to each raft message on its way (a run through the codec)."""
+    """A network that carries message objects between nodes, with methods and rates to inject faults.
+
+    `carry`, if given, transforms each Raft message in transit, for example by a round trip through the codec.
+    """
 
     def __init__(
         self, world: World, rng: Rng, *, carry: Callable[[Any], Any] | None = None
     ) -> None:
         self.world = world
         self.latency = (200_000 * world.pace, 800_000 * world.pace)
-        """Of one way, in nanoseconds: smallest, largest."""
+        """The minimum and maximum one-way latency, in nanoseconds."""
         self.duplicates = 0.0
-        """Part of the raft messages that arrive twice: no TCP does it, but the kernel must not mind."""
+        """The probability that Raft messages arrive twice. TCP never duplicates, but the kernel must tolerate it."""
         self._rng = rng
         self._carry = carry
         self._ends: dict[str, Endpoint] = {}
@@ -75,27 +84,27 @@ class Network:
         self._delays: dict[tuple[str, str], int] = {}
         self._epoch = 0
         self.build_introduction: Callable[[str, str], bool] = lambda one, other: True
-        """Whether two machines that meet accept each other; whoever builds the cluster knows how they do."""
+        """Runs the handshake of two nodes, and returns whether they accept each other. The cluster sets it."""
         self.losses = 0.0
-        """Part of what is sent that is lost and comes later, in its place: TCP repeats it."""
+        """The probability that a transmission is lost, and so delayed by a retransmission."""
         self.corruption = 0.0
-        """Part of what is sent that arrives damaged. Where the receiver refuses that, the connection ends."""
+        """The probability that a transmission is corrupted. If the receiver rejects it, the connection breaks."""
         self.lost_chunks = 0.0
-        """Part of the pieces of snapshots that never arrive."""
+        """The probability that a snapshot chunk is dropped."""
         self.votes_late_by = 0
-        """What belongs to an election may be late by so much, with all behind it: it comes when the next one is under way."""
+        """The maximum delay of an election message and all that follow it, which makes it arrive during the next election."""
         self.rewrite: Callable[[str, Sequence[Any]], list[Any]] | None = None
         """Given a sender and its Raft messages, returns those that arrive."""
         self.hits: Callable[[str], None] = lambda kind: None
-        """Told of each message that one of these has hit."""
+        """Called with the fault kind each time a fault affects a message."""
         self._silence = SILENCE * world.pace
         self._disturbed: dict[tuple[str, str], int] = {}
-        """By pair: when its connection was last made or lost, or held back or damaged something; later than now while it does."""
+        """The time of each pair's last connect, disconnect, delay or corruption. During a delay it lies in the future."""
         self._cut_from: dict[tuple[str, str], int] = {}
-        """By direction that is blocked: since when."""
+        """The time at which each direction was last blocked."""
 
     def add(self, end: Endpoint) -> None:
-        """A machine is plugged in; all pairs begin to dial."""
+        """Attach a machine to the network, and start connecting it to all others."""
         for other in sorted(self._ends):
             self._redial(_pair(end.name, other))
         self._ends[end.name] = end
@@ -103,7 +112,7 @@ class Network:
     # Faults.
 
     def block(self, sender: str, receiver: str) -> None:
-        """Nothing arrives in this direction until `unblock`."""
+        """Stall all traffic from `sender` to `receiver` until `unblock` is called."""
         self._blocked.add((sender, receiver))
         self._cut_from[sender, receiver] = self.world.now
         self._disturb(_pair(sender, receiver))
@@ -114,7 +123,7 @@ class Network:
             )
 
     def unblock(self, sender: str, receiver: str) -> None:
-        """What was stalled arrives, in order."""
+        """Reopen the direction from `sender` to `receiver`, and deliver its stalled messages in order."""
         if (sender, receiver) not in self._blocked:
             return
         self._blocked.discard((sender, receiver))
@@ -125,7 +134,7 @@ class Network:
                 self._deliver_later(connection, sender, receiver, kind, content, 0)
 
     def heal(self) -> None:
-        """Every direction is open, nothing is slow."""
+        """Unblock all links, and end all delays and message faults."""
         for sender, receiver in sorted(self._blocked):
             self.unblock(sender, receiver)
         self._delays.clear()
@@ -136,28 +145,28 @@ class Network:
         self._disturbed[pair] = max(self._disturbed.get(pair, 0), self.world.now, until)
 
     def is_well_since(self, one: str, other: str, instant: int) -> bool:
-        """Whether these two have had one good connection since then."""
+        """Return whether two nodes have had one undisturbed connection since `instant`."""
         pair = _pair(one, other)
         is_open = not (pair in self._blocked or (pair[1], pair[0]) in self._blocked)
         return pair in self._connections and is_open and self._disturbed.get(pair, 0) <= instant
 
     def is_cut_since(self, one: str, other: str, instant: int) -> bool:
-        """Whether nothing has come through since then, in either direction."""
+        """Return whether both directions between two nodes have been blocked since `instant`."""
         return all(
             link in self._blocked and self._cut_from[link] <= instant
             for link in ((one, other), (other, one))
         )
 
     def is_blocked(self, sender: str, receiver: str) -> bool:
-        """Whether this direction is."""
+        """Return whether traffic from `sender` to `receiver` is blocked."""
         return (sender, receiver) in self._blocked
 
     def delay(self, sender: str, receiver: str, nanoseconds: int) -> None:
-        """Up to so much longer on the way, until `heal`; 0: as before."""
+        """Add a random latency of up to `nanoseconds` to one direction until `heal` is called. 0 removes it."""
         self._delays[sender, receiver] = nanoseconds
 
     def reset(self, one: str, other: str) -> bool:
-        """The connection breaks now, with what is on its way; both ends see it. False: there is none."""
+        """Break the connection between two nodes and notify both ends. Return False if they are not connected."""
         pair = _pair(one, other)
         connection = self._connections.pop(pair, None)
         if connection is None:
@@ -168,7 +177,7 @@ class Network:
         return True
 
     def supersede(self, one: str, other: str) -> bool:
-        """A new connection replaces one that its ends still think to be alive. False: there is none, or none can be had."""
+        """Replace a connection that both ends consider alive. Return False if there is none, or the new handshake fails."""
         pair = _pair(one, other)
         if pair not in self._connections or not self.build_introduction(*pair):
             return False
@@ -177,7 +186,7 @@ class Network:
         return True
 
     def machine_gone(self, name: str, *, silently: bool) -> None:
-        """A process has died. Silently: with its machine, so that nobody is told."""
+        """Break the connections of a dead process. With `silently`, its machine lost power and the peers must time out."""
         for pair in sorted(self._connections):
             if name not in pair:
                 continue
@@ -192,7 +201,7 @@ class Network:
                 self._lost(pair)
 
     def silence(self, name: str, duration: int) -> None:
-        """A machine is paused for so long: its peers may take it for gone."""
+        """Let a node's connections time out if it stalls for a `duration` longer than `SILENCE_TIMEOUT_NS`."""
         if duration > self._silence:
             for pair in sorted(self._connections):
                 if name in pair:
@@ -203,7 +212,7 @@ class Network:
     # Traffic.
 
     def send(self, sender: str, receiver: str, kind: str, content: Any, *, after: int = 0) -> bool:
-        """On the present connection; False: there is none."""
+        """Send Raft messages or a payload, `after` nanoseconds from now. Return False if the nodes are not connected."""
         pair = (sender, receiver) if sender < receiver else (receiver, sender)
         connection = self._connections.get(pair)
         if connection is None:
@@ -211,7 +220,7 @@ class Network:
         if self.corruption and self._rng.chance(self.corruption):
             self.hits("corrupt")
             self._disturb(_pair(sender, receiver))
-            # Damage has a stream of its own, so that it changes nothing but this message.
+            # Corruption has its own random stream, so that it affects only this message.
             content = codec.through_damage(kind, content, Rng(self.world.now, "damage"))
             if content is None:
                 self.reset(sender, receiver)
@@ -230,10 +239,10 @@ class Network:
         return True
 
     def one_way(self) -> int:
-        """A latency."""
+        """Return a random one-way latency in nanoseconds."""
         return self._rng.between(*self.latency)
 
-    # Leaves.
+    # Delivery and connection management.
 
     def _without_chunks(self, content: list[Any]) -> list[Any]:
         left = [m for m in content if not (_is_chunk(m) and self._rng.chance(self.lost_chunks))]
@@ -282,7 +291,7 @@ class Network:
         if connection is not None and connection.epoch == epoch:
             self.reset(*pair)
         else:
-            for name in pair:  # an end that never heard of its successor
+            for name in pair:  # An end may have missed the newer connection.
                 self._tell_disconnected(name, pair, epoch)
 
     def _break_if_blocked(self, sender: str, receiver: str, epoch: int) -> None:
@@ -309,7 +318,7 @@ class Network:
             self._redial(pair)
 
     def _connect(self, pair: tuple[str, str]) -> None:
-        """The dialer is ready one way before the acceptor, which hears the proof first."""
+        """Establish a connection. As in the product's handshake, one end is ready before the other."""
         self._epoch += 1
         connection = self._connections[pair] = _Connection(self._epoch)
         self._disturb(pair)
@@ -330,5 +339,5 @@ def _pair(one: str, other: str) -> tuple[str, str]:
 
 
 def links(names: Sequence[str]) -> list[tuple[str, str]]:
-    """Every ordered pair."""
+    """Return every ordered pair of distinct node names."""
     return [(one, other) for one in names for other in names if one != other]

@@ -29,8 +29,9 @@ BAD_GATEWAY: Final = (
 )
 ROUTES_KEPT: Final = 2_000
 CHECK_SECONDS: Final = 2.0
+"""The interval and the timeout of HAProxy's TCP health check."""
 CHECKS_TO_FALL, CHECKS_TO_RISE = 3, 2
-"""HAProxy's TCP health check: its interval and timeout, and the results in a row that change a node's state."""
+"""The numbers of consecutive health check results after which HAProxy marks a node as down, and as up again."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,12 +1,13 @@
-"""Byte streams between nodes, for the product's own transport: sockets as asyncio offers them, without an operating system.
+"""Simulated byte streams between nodes, behind asyncio's socket interface, for the product's peer transport.
 
-Rules (what TCP promises, and no more):
-* Bytes arrive once and in order, in pieces of any length, or the connection breaks. What is lost comes later, in its place.
-* A direction that is blocked stalls what is sent. Nobody is told: it is the transport that has to notice.
-* The system of a process that dies tells the other ends; a machine without power tells nobody, until it is asked again.
+The streams guarantee only what TCP does:
 
-Handshake, frames, pings, and which connection counts are the product's (`raft.transport`). The faults are those of `Network`, but
-for three that need to know messages: duplicates, lost pieces of snapshots, late votes.
+* Bytes arrive once and in order, in chunks of any size, or the connection breaks. Lost data is retransmitted.
+* A blocked direction stalls its data without an error, so the transport must detect it.
+* When a process dies, its kernel resets its connections. After a power loss a peer gets no reset until it sends again.
+
+The handshake, framing, pings and choice among connections are the product's (`raft.transport`). The faults are those of `Network`,
+except for three that depend on message boundaries: duplicates, lost snapshot chunks and delayed votes.
 """
 
 from __future__ import annotations
@@ -29,32 +30,36 @@ if TYPE_CHECKING:
     Factory = Callable[[], asyncio.BaseProtocol]
 
 TURN: Final = 1_000
-"""Nanoseconds that a turn of the event loop takes at least: a driver that goes round until a deadline has passed gets there."""
+"""The minimum duration of an event loop turn, so that a driver that spins until a deadline reaches it."""
 IN_PIECES: Final = 0.1
-"""Part of what is written that arrives in two pieces."""
+"""The probability that a write arrives in two chunks."""
 SOCKET_BYTES: Final = 2_000
-"""Of what is on its way, that the system keeps; the rest waits in the buffer of the process."""
+"""The size of the kernel's send buffer. Further bytes in flight count towards the transport's write buffer."""
 
 
 class Process(Actor):
-    """One life of a process that listens and dials. `streams` is plugged in before it does."""
+    """The event loop of a node process that uses simulated streams. Set `streams` before it listens or connects."""
 
     streams: StreamNetwork
 
     def call_soon(self, callback: Callable[..., Any], *args: Any, context: Any = None) -> Any:
-        """Time passes from turn to turn."""
+        """Schedule a callback for the next event loop turn, `TURN_NS` later."""
         del context
         return self.call_when(self.present + TURN, callback, args)
 
     call_soon_threadsafe = call_soon
 
     async def create_server(self, factory: Factory, host: str, port: int, **_: Any) -> Listener:
-        """See asyncio."""
+        """Listen for connections to `host`, like asyncio's `create_server`. The port is ignored."""
         del port
         return self.streams.listen(host, Listener(self, factory))
 
     async def create_connection(self, factory: Factory, host: str, port: int) -> Any:
-        """See asyncio. Raises `OSError`."""
+        """Connect to `host` and return the transport and protocol, like asyncio's `create_connection`. The port is ignored.
+
+        Raises:
+            OSError: The connection is refused.
+        """
         del port
         return await self.streams.dial(self, factory, host)
 
@@ -67,15 +72,15 @@ class Listener:
         self.factory = factory
 
     def close(self) -> None:
-        """Nobody is accepted any more."""
+        """Stop accepting connections."""
         self.process.streams.listeners.pop(self.process.name, None)
 
     async def wait_closed(self) -> None:
-        """It is."""
+        """Return immediately, because `close` takes effect at once."""
 
 
 class Half(asyncio.Transport):
-    """One end of a stream."""
+    """One end of a simulated byte stream between two nodes, as an asyncio transport."""
 
     def __init__(self, network: StreamNetwork, process: Process, peer: str) -> None:
         super().__init__()
@@ -86,37 +91,42 @@ class Half(asyncio.Transport):
         self.protocol: Any = None
         self.is_open = True
         self.arrives_at = 0
-        """The last piece that was sent."""
+        """The arrival time of the last chunk sent. Later chunks must not overtake it."""
         self.under_way = 0
-        """Bytes that were sent and have not arrived."""
+        """The number of bytes that were sent and have not arrived."""
         self.said: deque[Any] = deque()
-        """Messages that were sent here and have not arrived: for the invariants."""
+        """The Raft messages sent from this end and not yet received, to check what the peer decodes."""
         self.stalled: list[bytes | None] = []
-        """Sent while the direction is blocked. None: the end of the stream."""
+        """The chunks sent while the direction is blocked. None marks the end of the stream."""
         self._high = 1 << 62
         self._is_full = False
 
     @property
     def pair(self) -> tuple[str, str]:
-        """Between whom."""
+        """Return the names of the two connected nodes, sorted."""
         return _pair(self.process.name, self.peer)
 
-    # What asyncio offers.
+    # The interface of `asyncio.Transport`.
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        """Set the high-water mark of the write buffer. The low-water mark is always a quarter of it."""
         del low
         self._high = self._high if high is None else high
 
     def get_write_buffer_size(self) -> int:
+        """Return the number of bytes in flight that exceed the kernel's send buffer."""
         return max(0, self.under_way - SOCKET_BYTES)
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
+        """Return the peer's address for `peername`, and `default` for any other name."""
         return (self.peer, 1) if name == "peername" else default
 
     def is_closing(self) -> bool:
+        """Return whether this end is closed."""
         return not self.is_open
 
     def write(self, data: Any) -> None:
+        """Send data to the peer, and pause the protocol if the write buffer exceeds its high-water mark."""
         if not self.is_open or not data:
             return
         self.under_way += len(data)
@@ -126,27 +136,29 @@ class Half(asyncio.Transport):
             self.protocol.pause_writing()
 
     def write_eof(self) -> None:
+        """Send the end of the stream to the peer."""
         if self.is_open:
             self.network.transmit(self, None)
 
     def abort(self) -> None:
+        """Close this end, reset the peer's end, and schedule the protocol's `connection_lost`."""
         if self.is_open:
             self.network.hang_up(self)
             self.process.call_soon(self.lose, None)
 
     close = abort
 
-    # What happens to it.
+    # Network events.
 
     def lose(self, error: OSError | None) -> None:
-        """The process learns that the stream is over, once."""
+        """Mark this end as closed, and call the protocol's `connection_lost` at most once."""
         self.is_open = False
         protocol, self.protocol = self.protocol, None
         if protocol is not None:
             protocol.connection_lost(error)
 
     def receive(self, data: bytes | None) -> None:
-        """Something has arrived."""
+        """Deliver received bytes to the protocol, or the end of the stream if `data` is None."""
         if not self.is_open or self.protocol is None:
             return
         if data is not None:
@@ -155,7 +167,7 @@ class Half(asyncio.Transport):
             self.abort()
 
     def has_arrived(self, size: int) -> None:
-        """So many bytes of it."""
+        """Record that `size` sent bytes have reached the peer, and resume writing if the buffer has drained."""
         self.under_way -= size
         if self._is_full and self.get_write_buffer_size() <= self._high // 4:
             self._is_full = False
@@ -164,27 +176,31 @@ class Half(asyncio.Transport):
 
 
 class StreamNetwork(Network):
-    """See the module."""
+    """A network between nodes that carries TCP-like byte streams instead of message objects."""
 
     def __init__(
         self, world: World, rng: Rng, *, carry: Callable[[Any], Any] | None = None
     ) -> None:
-        del carry  # what arrives went through the codec
+        del carry  # The product's transport already encodes every message.
         super().__init__(world, rng)
         self.listeners: dict[str, Listener] = {}
         self._halves: list[Half] = []
 
     def add(self, end: Endpoint) -> None:
-        """A machine is plugged in. Its process dials by itself."""
+        """Attach a machine to the network. Its process opens its own connections."""
         self._ends[end.name] = end
 
     def listen(self, host: str, listener: Listener) -> Listener:
-        """On its only port."""
+        """Register and return the listener of a host, which has only one port."""
         self.listeners[host] = listener
         return listener
 
     async def dial(self, process: Process, factory: Factory, host: str) -> Any:
-        """A first packet, and an answer to it; or silence, which the caller ends."""
+        """Connect to `host`, and return the transport and protocol. A blocked link never responds, so the caller needs a timeout.
+
+        Raises:
+            ConnectionRefusedError: No process listens on the host.
+        """
         answer: asyncio.Future[Half | None] = process.create_future()
         self.world.after(self.one_way(), self._knock, process, host, answer)
         accepted = await answer
@@ -221,7 +237,7 @@ class StreamNetwork(Network):
     # Traffic.
 
     def transmit(self, half: Half, data: bytes | None) -> None:
-        """These bytes, or the end of them."""
+        """Send bytes from one end of a stream, or the end of the stream if `data` is None, subject to the active faults."""
         link = half.process.name, half.peer
         if link in self._blocked:
             half.stalled.append(data)
@@ -263,7 +279,7 @@ class StreamNetwork(Network):
             self.world.at(self.world.now, half.has_arrived, len(data), actor=half.process)
 
     def hang_up(self, half: Half) -> None:
-        """This end is closed, with what it had not sent. The other one hears of it, if anything comes through."""
+        """Close one end of a stream and discard its stalled data. The peer gets a reset unless the direction is blocked."""
         half.is_open = False
         self._disturb(half.pair)
         if half in self._halves:
@@ -274,7 +290,7 @@ class StreamNetwork(Network):
         self.world.at(at, self._tell, half.other, ConnectionResetError("the other end is gone"))
 
     def _tell(self, half: Half, error: OSError) -> None:
-        """Its system knows that it is over."""
+        """Deliver a connection error to the process at this end, if it is alive and the end is open."""
         if half.is_open and not half.process.is_dead:
             self._disturb(half.pair)
             if half in self._halves:
@@ -284,7 +300,7 @@ class StreamNetwork(Network):
     # Faults.
 
     def unblock(self, sender: str, receiver: str) -> None:
-        """What was stalled arrives, in order."""
+        """Reopen the direction from `sender` to `receiver`, and deliver its stalled data in order."""
         if (sender, receiver) not in self._blocked:
             return
         self._blocked.discard((sender, receiver))
@@ -300,21 +316,25 @@ class StreamNetwork(Network):
         return [each for each in self._halves if each.pair == pair]
 
     def reset(self, one: str, other: str) -> bool:
-        """Whatever connects them breaks, and both see it."""
+        """Reset every connection between two nodes at both ends, and return whether there was one."""
         halves = self._between(one, other)
         for half in halves:
             self._tell(half, ConnectionResetError("reset"))
         return bool(halves)
 
     def supersede(self, one: str, other: str) -> bool:
-        """One end sees that its connection is gone, and makes another. The other end still thinks that the old one is alive."""
+        """Reset only the dialing end of a connection, so that it reconnects while its peer still has the old one.
+
+        Returns:
+            Whether there was a connection to reset.
+        """
         dialers = [each for each in self._between(one, other) if each.process.name < each.peer]
         for half in dialers[:1]:
             self._tell(half, ConnectionResetError("reset"))
         return bool(dialers)
 
     def machine_gone(self, name: str, *, silently: bool) -> None:
-        """A process has died. Silently: with its machine, so that nobody is told."""
+        """Close the streams of a dead process. With `silently`, its machine lost power and the peers get no reset."""
         self.listeners.pop(name, None)
         for half in [each for each in self._halves if each.process.name == name]:
             self._halves.remove(half)
@@ -323,13 +343,13 @@ class StreamNetwork(Network):
                 self.hang_up(half)
 
     def silence(self, name: str, duration: int) -> None:
-        """The transport notices by itself."""
+        """Mark a node's links as disturbed if it stalls for long. The peers' transports detect the stall themselves."""
         if duration > SECOND * self.world.pace:
             for half in [each for each in self._halves if each.process.name == name]:
                 self._disturb(half.pair, self.world.now + duration)
 
     def is_well_since(self, one: str, other: str, instant: int) -> bool:
-        """Whether these two have had one good connection since then."""
+        """Return whether two nodes have had exactly one connection, undisturbed, since `instant`."""
         pair = _pair(one, other)
         is_open = not (pair in self._blocked or pair[::-1] in self._blocked)
         return (
@@ -346,4 +366,4 @@ def _answer(answer: asyncio.Future[Half | None], accepted: Half | None) -> None:
     if not answer.done():
         answer.set_result(accepted)
     elif accepted is not None:
-        accepted.other.abort()  # nobody waits for it any more
+        accepted.other.abort()  # The dialer has given up.

@@ -36,7 +36,7 @@ class Listener:
     on_accepted: Callable[[Socket], None]
     backlog: deque[Socket] = field(default_factory=deque)
     intercept: Callable[[Socket], None] | None = None
-    """Another thread of the process that takes new connections for now."""
+    """A callback that takes new connections instead of the backlog, as the watchdog thread does during a stall."""
 
     def accept_all(self) -> None:
         """Hand the waiting connections to the process."""
@@ -45,7 +45,7 @@ class Listener:
 
 
 class Socket(asyncio.Transport):
-    """One end of a connection. Its send buffer never fills."""
+    """One end of a simulated TCP connection, as an asyncio transport whose send buffer never fills."""
 
     def __init__(self, network: TcpNetwork, process: Actor, peer: str) -> None:
         super().__init__()
@@ -60,7 +60,7 @@ class Socket(asyncio.Transport):
         """Whether the kernel has forgotten the connection."""
         self._is_reading = True
         self._written: deque[tuple[int, bytes]] = deque()
-        """The data of a slow turn of the process, each piece with the time at which it is written."""
+        """The data written during a blocking event loop turn, each piece with the time of its write."""
         self._arrives_at = 0
         self._lost: list[bytes] = []
         """The data that waits for its retransmission."""
@@ -75,10 +75,12 @@ class Socket(asyncio.Transport):
     # The interface of `asyncio.Transport`.
 
     def write(self, data: Any) -> None:
+        """Send data to the peer, unless the socket is closing."""
         if data and not self._is_closing:
             self._send(bytes(data))
 
     def close(self) -> None:
+        """Send the end of the stream, and schedule the protocol's `connection_lost`."""
         if not self._is_closing:
             self._is_closing = True
             self._send(END_OF_STREAM)
@@ -87,18 +89,23 @@ class Socket(asyncio.Transport):
     abort = close
 
     def is_closing(self) -> bool:
+        """Return whether the socket is closing or closed."""
         return self._is_closing
 
     def get_write_buffer_size(self) -> int:
+        """Return 0, because the send buffer never fills."""
         return 0
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
+        """Return the peer's address for `peername`, and `default` for any other name."""
         return (self.peer, 1) if name == "peername" else default
 
     def pause_reading(self) -> None:
+        """Stop delivering received data to the protocol."""
         self._is_reading = False
 
     def resume_reading(self) -> None:
+        """Resume delivering received data to the protocol."""
         self._is_reading = True
         if self._received:
             self.process.call_soon(self._deliver)
@@ -106,14 +113,14 @@ class Socket(asyncio.Transport):
     # The kernel, which also works while the process is stalled.
 
     def shut_down(self) -> None:
-        """End the connection now. Unread data is discarded, and the process then reads the end."""
+        """Close the connection in the kernel. Unread data is discarded, and the process then reads the end of the stream."""
         if not self._is_shut_down:
             self._transmit(END_OF_STREAM)
             self._received.clear()
             self._queue_for_process(END_OF_STREAM)
 
     def vanish(self) -> None:
-        """Forget the connection without telling the peer."""
+        """Drop the kernel's connection state without notifying the peer, as a power loss does."""
         self._is_shut_down = True
         self._network.sockets[self.process.name].pop(self, None)
 
@@ -189,7 +196,7 @@ class Socket(asyncio.Transport):
 
 
 class TcpNetwork:
-    """The network in front of the nodes. Cut and slow clients are those of the gateway."""
+    """The TCP network between clients, the proxy and the nodes. It takes client partitions and delays from the gateway."""
 
     def __init__(self, gateway: Gateway) -> None:
         self.world = gateway.world

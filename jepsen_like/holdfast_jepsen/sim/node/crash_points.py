@@ -1,7 +1,7 @@
-"""The named points at which something can happen to a process: where what is done and what is promised part company.
+"""Named crash points: the places where a node's durable state and its acknowledgements can diverge.
 
-Rule: it happens exactly there, in the middle of a turn. The process dies as by SIGKILL or a power loss (`Server.crash`), or it
-stands still as by SIGSTOP (`Server.spend`); nobody else learns of it.
+A fault fires exactly at its point, in the middle of an event loop turn. The process dies as by SIGKILL or a power loss
+(`Server.crash`), or stalls as by SIGSTOP (`Server.block_for`). Other processes are not notified.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ POINTS = (
 
 @dataclass(slots=True)
 class Trap:
-    """Set for one point of one server: the `count`-th time that it passes there, `spring` is called."""
+    """A fault armed at one crash point of one server. `fire` is called the `count`-th time that the process passes `point`."""
 
     point: str
     count: int
     spring: Callable[[], None]
 
     def is_sprung(self, point: str) -> bool:
-        """It has come there."""
+        """Count a pass through `point`, and return whether the trap must fire now."""
         if point != self.point:
             return False
         self.count -= 1

@@ -1,7 +1,7 @@
-"""What disks do wrong, on the memory disk of one server: errors of single calls, a full disk, and decay.
+"""Faults of a server's in-memory disk: failed calls, a full disk, lost unsynced writes, and corruption at rest.
 
-Rule: an error is what the call answers, and it is counted when it was answered; decay happens while nobody runs. What the
-product has to do is in DESIGN (it stops itself, with a sentence); who starts it again is the nemesis.
+An error counts as fired only when a call has raised it. Corruption happens while the process is down. The product must stop
+itself with an error message, and the nemesis restarts it.
 """
 
 from __future__ import annotations
@@ -24,7 +24,15 @@ STEPS = (*WRITES, *SYNCS, "rename", "remove")
 
 
 class DiskError:
-    """One call of these kinds fails, or every one until it is lifted (a full disk). `on_fire`: told of the first that did."""
+    """A fault that makes disk calls of the given kinds raise `OSError`.
+
+    Args:
+        calls: The kinds of disk operation that fail.
+        error_number: The errno to raise.
+        once: Whether only one call fails. Otherwise all fail until the fault is removed.
+        on_fire: Called just before the first failure.
+        successes_first: The number of matching calls that succeed first.
+    """
 
     def __init__(
         self,
@@ -37,14 +45,13 @@ class DiskError:
     ) -> None:
         self._calls = calls
         self._spares = spares
-        """So many calls go well before that."""
         self._number = number
         self._once = once
         self._on_fire = on_fire
         self._has_fired = False
 
     def before(self, step: DiskOperation) -> None:
-        """Ahead of a step on the disk. Raises OSError."""
+        """Raise `OSError` if the fault applies to this disk operation, which is about to run."""
         if step.call not in self._calls or (self._once and self._has_fired):
             return
         if self._spares:
@@ -57,31 +64,31 @@ class DiskError:
 
 
 def full(on_fire: Callable[[], None]) -> DiskError:
-    """No space is left, until some is made."""
+    """Return a fault that fails every write with ENOSPC until it is removed."""
     return DiskError(WRITES, errno.ENOSPC, once=False, on_fire=on_fire)
 
 
 def failing_write(on_fire: Callable[[], None]) -> DiskError:
-    """The next write fails."""
+    """Return a fault that fails the next write with EIO."""
     return DiskError(("write",), errno.EIO, once=True, on_fire=on_fire)
 
 
 def failing_sync(on_fire: Callable[[], None]) -> DiskError:
-    """The next sync fails, and what it should have written is lost."""
+    """Return a fault that fails the next sync with EIO, which loses the data that it should have persisted."""
     return DiskError(SYNCS, errno.EIO, once=True, on_fire=on_fire)
 
 
 def crash(step: int, die: Callable[[], None]) -> DiskError:
-    """No error, but an end: ahead of its so manieth step from now the process comes to `die`, which raises Crashed."""
+    """Return a fault that calls `die` before the `step`-th disk operation from now. `die` must raise `Crashed`."""
     return DiskError(STEPS, errno.EIO, once=True, on_fire=die, spares=step - 1)
 
 
 def survivors(unsynced: list[Effect], rng: Rng) -> list[Effect]:
-    """What a power loss leaves of what was not synced: any subset; of some files nothing; some writes torn."""
+    """Return the unsynced changes that survive a power loss: a random subset by change or by file, with some writes torn."""
     keep = rng.choice((0.0, 0.5, 0.9))
     spared: dict[int, bool] = {}
     by_file = rng.chance(0.3)
-    left: list[Effect] = []
+    surviving: list[Effect] = []
     for effect in unsynced:
         inode = getattr(effect, "inode", 0)
         if by_file and not spared.setdefault(inode, rng.chance(0.5)):
@@ -91,12 +98,12 @@ def survivors(unsynced: list[Effect], rng: Rng) -> list[Effect]:
         if isinstance(effect, Write) and len(effect.data) > 1 and rng.chance(0.2):
             cut = 1 + rng.below(len(effect.data) - 1)
             effect = Write(effect.inode, effect.offset, effect.data[:cut])  # noqa: PLW2901 - torn
-        left.append(effect)
-    return left
+        surviving.append(effect)
+    return surviving
 
 
 def decay(disk: MemoryDisk, rng: Rng, *, truncate: bool) -> str:
-    """One bit of one file flips, or a file ends early. What was hit, or nothing where there is nothing to hit."""
+    """Flip one bit of a random file, or truncate it. Return the file and offset as text, or "" if all files are empty."""
     files = [
         (path, name)
         for path, names in sorted(disk._seen.names.items())

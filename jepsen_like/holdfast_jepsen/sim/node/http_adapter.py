@@ -1,7 +1,7 @@
-"""What stands between a client and a simulated node where there is HTTP in front of a real one: the same bytes, without a socket.
+"""An adapter that gives a simulated node the request and response bytes of the HTTP API, without a socket.
 
-Rule: nothing is made up here. Requests and answers are encoded and checked by the code of both sides of the stream
-(`connection.stream_frames`, `http.stream_frames`); what has no place in a frame, by that of the plain call.
+All encoding and validation is the product's: that of the stream (`connection.stream_frames`, `http.stream.frames`), or that of
+plain HTTP for a request that does not fit a stream frame.
 """
 
 from __future__ import annotations
@@ -26,24 +26,32 @@ if TYPE_CHECKING:
     from holdfast_coordinator.node.types import Unknown
 
 NUMBER = 1
-"""Of the call in its frame: each frame has one."""
+"""The call id in every stream frame, because a simulated frame carries only one call."""
 HTTP_OK = 200
 
 
 class Front:
-    """Of one life of one node."""
+    """Decodes client requests and encodes responses for one node process, with the product's HTTP code."""
 
     def __init__(self, node: Node, limits: Limits) -> None:
-        nothing = cast("Any", None)  # neither metrics nor bounds of a server are asked for here
-        self._calls = HandlerContext(node, nothing, limits, nothing, _no_new_session)
+        unused = cast("Any", None)  # The calls made here use neither metrics nor server limits.
+        self._calls = HandlerContext(node, unused, limits, unused, _no_new_session)
         self._limits = limits
 
     async def barrier(self) -> Machine:
-        """As every linearizable read: what may be read before the next `await`. Raises `Problem`."""
+        """Wait for a linearizable read, and return the state machine, which may be read until the next `await`.
+
+        Raises:
+            Problem: The node cannot serve a linearizable read.
+        """
         return await self._calls.wait_for_linearizable_read()
 
     def operation_of(self, request: bytes, *, is_frame: bool) -> Operation:
-        """What the node is asked. Raises `Problem`."""
+        """Decode a stream frame, or the JSON body of an acquire, into a lock table operation.
+
+        Raises:
+            Problem: The request is invalid.
+        """
         if not is_frame:
             body = bodies.decode_acquire(request, msgpack=False)
             return requests.parse_acquire_request(body, _no_new_session, self._limits)
@@ -53,7 +61,7 @@ class Front:
         return stream_frames.build_operation(cast("Any", entry), self._limits)
 
     def answer_of(self, outcome: Outcome | Unknown, *, is_frame: bool) -> bytes:
-        """The frame that tells the outcome; or, of a plain call, the JSON of [status, body]."""
+        """Encode an outcome as a stream frame, or for plain HTTP as the JSON array `[status, body]`."""
         if is_frame:
             entry = stream_frames.build_success_response(NUMBER, outcome)
             if entry is not None:
@@ -67,11 +75,11 @@ class Front:
 
 
 def refused(problem: Problem, *, is_frame: bool) -> bytes:
-    """The same for what a node does not do."""
+    """Encode an error response as a stream frame, or for plain HTTP as the JSON array `[status, body]`."""
     if is_frame:
         return stream_frames.encode_frame([stream_frames.build_error_entry(NUMBER, problem)])
     return msgspec.json.encode([problem.status, problem.body()])
 
 
 def _no_new_session() -> str:
-    raise AssertionError("a request brings its session")
+    raise AssertionError("a simulated request has no session id; the workload must set one")

@@ -1,7 +1,7 @@
-"""What parts of the simulator see of each other where each needs the other: the engine of a node, and the machine that it runs on.
+"""Protocols that keep the simulated machine, its engine, its HTTP port and the invariant checker free of import cycles.
 
-Rule: an engine knows its machine (`Server`). The machine and the invariants know any engine that has this: one that is driven by
-virtual time, the product's own, or the unchanged pysyncobj.
+An engine depends on its `Server`. The server and the checker depend only on `Engine`, which `MessageEngine`, `StreamEngine` and
+`StockEngine` implement.
 """
 
 from __future__ import annotations
@@ -20,52 +20,61 @@ if TYPE_CHECKING:
 
 
 class Engine(Protocol):
-    """Of one life of a node, beside what the node itself asks of it (`raft.ports.EnginePort`)."""
+    """What the simulator needs from a node's Raft engine, in addition to the node's own `raft.ports.EnginePort`."""
 
     process_class: ClassVar[type[Actor]]
+    """The event loop class on which the engine runs."""
     network_class: ClassVar[type[Network]]
-    """Of the event loop that it runs on, and of what connects it."""
+    """The network class that connects engines of this kind."""
     failure: EngineFailure | None
 
     def __init__(self, server: Any, host: Host) -> None: ...
 
     @property
-    def kernel(self) -> Kernel | None: ...
+    def kernel(self) -> Kernel | None:
+        """Return the product's Raft kernel, or None if the engine has none running."""
 
     @property
-    def journal(self) -> Journal | None: ...
+    def journal(self) -> Journal | None:
+        """Return the product's journal, or None if the engine has none open."""
 
     @property
-    def store(self) -> SnapshotStore | None: ...
+    def store(self) -> SnapshotStore | None:
+        """Return the snapshot store, or None if the engine has none open."""
 
     @property
-    def book(self) -> PeerRegistry | None: ...
+    def book(self) -> PeerRegistry | None:
+        """Return the registry of the peers' data directories, or None before the start."""
 
     @property
-    def is_leader(self) -> bool: ...
+    def is_leader(self) -> bool:
+        """Return whether this node considers itself the leader."""
 
     @property
-    def term(self) -> int: ...
+    def term(self) -> int:
+        """Return the node's current Raft term."""
 
     @property
-    def applied_index(self) -> int: ...
+    def applied_index(self) -> int:
+        """Return the index of the last applied log entry."""
 
-    def request_round(self) -> None: ...
+    def request_round(self) -> None:
+        """Schedule an engine round: a tick, a journal sync, and the sending of messages."""
 
     def fail(self, error: Exception) -> None:
-        """The node stops, and this is why."""
+        """Stop the node because of `error`."""
 
     def hand_over(self) -> None:
-        """If this node leads, another is to lead."""
+        """Transfer leadership to another node, if this node is the leader."""
 
     def admit(self, name: str, directory: str) -> None:
-        """An operator wants a node to belong with the disk that it has come with."""
+        """Admit node `name` with its new data directory, as an operator does after a disk replacement."""
 
     def begin_snapshot(self) -> None:
-        """Of everything applied so far, and cut the log to it, if this node takes snapshots at all."""
+        """Start a snapshot of the applied state and compact the log, if compaction is enabled."""
 
     async def backup(self, wanted: int) -> tuple[int, bytes] | None:
-        """A snapshot that has entry `wanted`: up to where it goes, and its content. None: there is none."""
+        """Return the last index and the payload of a snapshot that includes entry `wanted`, or None if there is none."""
 
 
 class ListeningPort(Protocol):
@@ -82,7 +91,7 @@ class ListeningPort(Protocol):
 
 
 class Machine(Protocol):
-    """As the invariants see it."""
+    """A simulated machine, as the invariant checker sees it."""
 
     name: str
     world: World
@@ -90,7 +99,8 @@ class Machine(Protocol):
     disturbed_at: int
 
     @property
-    def engine(self) -> Engine | None: ...
+    def engine(self) -> Engine | None:
+        """Return the engine of the running process, or None."""
 
     def pass_point(self, point: str) -> None:
-        """It comes past one of the named points."""
+        """Report that the process has reached a named crash point."""

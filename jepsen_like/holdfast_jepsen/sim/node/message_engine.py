@@ -1,9 +1,9 @@
-"""The engine of one life of a simulated node: the real kernel and journal, driven by virtual time.
+"""A Raft engine that drives the product's kernel and journal in virtual time, and exchanges messages as objects.
 
-Rule: as the real driver does: what has arrived is with the kernel; tick; entries leave; sync; answers leave;
-wait for a message, a `wake`, or the kernel's next deadline. A sync takes time (`Server.spend`).
+A round follows the product's driver: with all received messages in the kernel, it ticks, sends entries, syncs, and sends
+responses. It then waits for a message, a `request_round` or the kernel's next deadline. A sync takes virtual time.
 
-It fulfils `raft.ports.EnginePort`, so that the real node runs on it unchanged.
+The engine implements `raft.ports.EnginePort`, so the product's node runs on it unchanged.
 """
 
 from __future__ import annotations
@@ -39,33 +39,32 @@ if TYPE_CHECKING:
 
 DATA_DIR = Path("/simulated")
 SEGMENT_BYTES = 32 * 1024
-"""Small, so that a run has several segments."""
+"""The size of a journal segment, small enough that a run fills several."""
 RESERVE_BYTES = 4 * 1024
 HOUSEKEEPING_SECONDS = 1.0
 BACKUP_ATTEMPTS = 3
 NEVER = 1 << 62
 TIMER_SLACK = 2_000
-"""Nanoseconds after a deadline; the library compares with "later than"."""
+"""The delay of a timer after its deadline, because pysyncobj compares times with a strict "greater than"."""
 
 
 def place_of(name: str) -> Member:
-    """Where cluster.yml says that a node is."""
+    """Return the member entry, with its addresses, that cluster.yml would give a node."""
     return Member(name, (name, 1), url_of(name))
 
 
 class InlineCompactor(Compactor):
-    """The compactor's work is done in this process, at once, some time after it was asked for."""
+    """A compactor that builds snapshots in the simulator's own process, instead of a subprocess."""
 
     def _run_subprocess(self, job: SnapshotJob) -> SnapshotInfo:
         return compactor.build_snapshot(self._directory.files, job, compaction.LockTableReplayer)
 
 
 class SimEngine:
-    """See the module. One object a life; `server` outlives it."""
+    """The Raft engine of one node process on the message-level network. Each restart of `server` creates a new one."""
 
     process_class: ClassVar[type[Actor]] = Actor
     network_class: ClassVar[type[Network]] = Network
-    """Of the event loop that it runs on, and of what connects it."""
 
     def __init__(self, server: Server, host: Host) -> None:
         self.server = server
@@ -81,71 +80,89 @@ class SimEngine:
         self._is_scheduled = False
         self._timer: Entry | None = None
         self._due = NEVER
-        """True time of the next round, unless something wakes it before."""
+        """The true time of the next round in nanoseconds, unless an event requests one earlier."""
         self._housekeeping_at = 0.0
 
-    # What the node sees.
+    # The `EnginePort` protocol.
 
     @property
     def boot_number(self) -> int:
+        """Return the number that distinguishes this process from the node's earlier ones."""
         return 0 if self.book is None else self.book.boot_id(self._opened)
 
     @property
     def is_leader(self) -> bool:
+        """Return whether this node is running and considers itself the leader."""
         return self.kernel is not None and self.failure is None and self.kernel.is_leader
 
     @property
     def term(self) -> int:
+        """Return the node's current Raft term."""
         return 0 if self.kernel is None else self.kernel.term
 
     @property
     def last_index(self) -> int:
+        """Return the index of the last log entry."""
         return 0 if self.kernel is None else self.kernel.last_index
 
     @property
     def commit_index(self) -> int:
+        """Return the node's commit index."""
         return 0 if self.kernel is None else self.kernel.commit_index
 
     @property
     def applied_index(self) -> int:
+        """Return the index of the last applied log entry."""
         return 0 if self.kernel is None else self.kernel.applied_index
 
     @property
     def leader_commit_index(self) -> int | None:
+        """Return the leader's commit index as this node knows it, or None."""
         if self.kernel is None or self.failure is not None:
             return None
         return self.kernel.leader_commit_index
 
     @property
     def match_index(self) -> dict[str, int]:
+        """Return the highest log index that each peer has acknowledged."""
         return {} if self.kernel is None else self.kernel.match_index
 
     @property
     def members(self) -> tuple[Member, ...]:
+        """Return the members of the cluster."""
         return () if self.kernel is None else self.kernel.members
 
     @property
     def members_index(self) -> int:
+        """Return the log index of the latest membership entry."""
         return 0 if self.kernel is None else self.kernel.latest_membership.index
 
     @property
     def connected_peers(self) -> frozenset[str]:
+        """Return the names of the peers with an open connection."""
         return frozenset(self.epochs)
 
     @property
     def rejection_counts(self) -> Counter[str]:
+        """Return the number of messages that the kernel has dropped, by reason."""
         return Counter() if self.kernel is None else self.kernel.stats.dropped
 
     @property
     def storage_status(self) -> StorageStatus:
+        """Return an empty storage status, because this engine collects no storage statistics."""
         return StorageStatus()
 
     @property
     def timing(self) -> TimingStatus:
+        """Return the kernel's timing status."""
         return TimingStatus() if self.kernel is None else self.kernel.timing
 
     async def start(self) -> None:
-        """Open the disk as a process does that starts. Raises EngineFailure."""
+        """Open the data directory, journal and snapshots, and start the kernel.
+
+        Raises:
+            EngineFailure: The files on the disk cannot be used.
+        """
         server = self.server
         directory = DataDirectory.open(
             DATA_DIR,
@@ -205,37 +222,42 @@ class SimEngine:
         self.request_round()
 
     async def stop(self) -> None:
-        """Simulated processes are killed; none stops."""
+        """Do nothing, because simulated processes are killed and never shut down."""
 
     def request_round(self) -> None:
+        """Schedule an engine round, unless one is already scheduled."""
         if not self._is_scheduled and self.server.actor is not None:
             self._is_scheduled = True
             self.server.world.at(self.server.world.now, self._round, actor=self.server.actor)
 
     def send_to_peer(self, peer: str, payload: bytes) -> bool:
+        """Send an application payload to a peer, and return False if it is not connected."""
         if peer not in self.epochs:
             return False
         return self._transmit(peer, "application", payload)
 
     def hand_over(self) -> None:
-        """If this node leads, another is to lead."""
+        """Transfer leadership to another node, if this node is the leader."""
         if self.kernel is not None:
             self.kernel.transfer_leadership()
 
     def admit(self, name: str, directory: str) -> None:
-        """An operator wants a node to belong with the disk that it has come with."""
+        """Propose to admit node `name` with its new data directory, as an operator does after a disk replacement."""
         if self.kernel is not None:
             self.server.survives(self.kernel.propose_directory_admission, name, directory)
             self.request_round()
 
     def begin_snapshot(self) -> None:
-        """Of everything applied so far, and cut the log to it, if this node takes snapshots at all."""
+        """Start a snapshot of the applied state and compact the log, if compaction is enabled."""
         actor = self.server.actor
         if self._compactor is not None and self.failure is None and actor is not None:
             actor.create_task(self._compactor.take_snapshot_now())
 
     async def backup(self, wanted: int) -> tuple[int, bytes] | None:
-        """As the real driver: the newest snapshot, taken anew if it has less than entry `wanted`. None: there is none."""
+        """Return the last index and the payload of a snapshot that includes entry `wanted`, or None if none can be taken.
+
+        Like the product's driver, this takes a new snapshot only if the newest one is too old.
+        """
         store, compactor = self.store, self._compactor
         if store is None or compactor is None:
             return None
@@ -245,12 +267,13 @@ class SimEngine:
             await compactor.take_snapshot_now()
         newest = store.newest
         if newest is None or newest.index < wanted:
-            return None  # entries were applied that are not on the disk yet; the real driver refuses, too
+            return None  # Applied entries are not durable yet. The product's driver refuses too.
         return newest.index, store.load(newest.index)[1]
 
-    # What the network tells.
+    # Network events.
 
     def on_connected(self, peer: str, epoch: int) -> None:
+        """Adopt connection number `epoch` to a peer, unless a newer one exists."""
         if self.kernel is None or self.failure is not None or epoch < self.epochs.get(peer, 0):
             return
         self.epochs[peer] = epoch
@@ -259,12 +282,14 @@ class SimEngine:
         self.request_round()
 
     def on_disconnected(self, peer: str, epoch: int) -> None:
+        """Mark a peer as disconnected, if `epoch` is its current connection."""
         if self.kernel is not None and self.epochs.get(peer) == epoch:
             del self.epochs[peer]
             self._guarded(self.kernel.on_peer_disconnected, peer)
             self.request_round()
 
     def on_delivery(self, peer: str, epoch: int, kind: str, content: Any) -> None:
+        """Pass Raft messages to the kernel, or a payload to the node. Drop what arrives on a superseded connection."""
         if self.kernel is None or self.failure is not None or self.epochs.get(peer) != epoch:
             return
         if kind == "application":
@@ -346,7 +371,7 @@ class SimEngine:
         delay = int((deadline - server.clock_seconds()) * SECOND / server.rate)
         self._due = world.now + server.late + max(delay, 0) + TIMER_SLACK
         timer = self._timer
-        # Nearly every round moves the deadline on: a timer that comes too early sets itself again, and few are cancelled.
+        # Most rounds postpone the deadline, so an early timer rearms itself instead of being cancelled.
         if timer is not None and timer[0] > self._due:
             cancel(timer)
             timer = None
@@ -362,6 +387,7 @@ class SimEngine:
             self._timer = world.at(self._due, self._on_timer, actor=self.server.actor)
 
     def fail(self, error: Exception) -> None:
+        """Stop the engine because of `error`, and report its first failure to the server."""
         if self.failure is None:
             failure = error if isinstance(error, EngineFailure) else EngineFailure(repr(error))
             self.failure = failure

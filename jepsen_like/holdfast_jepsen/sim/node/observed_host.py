@@ -1,6 +1,6 @@
-"""A node as its engine sees it, with everything that it applies also told to the invariants, and named points.
+"""A wrapper between an engine and its node that adds crash points and reports applied entries to the invariant checker.
 
-Rule: it changes nothing. It knows one node; what others applied, the invariants know.
+The wrapper never changes the node's behaviour. It observes one node; the checker compares the nodes with each other.
 """
 
 from __future__ import annotations
@@ -22,12 +22,15 @@ if TYPE_CHECKING:
     from holdfast_jepsen.sim.node.interfaces import Machine
 
 STATE_HASH_EVERY = 64
-"""The whole state is hashed at every so manieth index; the entry, the last token, the time and the limits are compared at each.
-What the state must be in itself is checked where it is reached first: on the others it is the same."""
+"""The number of log entries between hashes of the whole state.
+
+The payload, last token, cluster time and limits are compared after every entry. The lock table's own invariants are checked only
+on the first node that reaches a hashed index, because the other nodes must have the same hash.
+"""
 
 
 class WatchedHost:
-    """See the module."""
+    """A `raft.ports.Host` that forwards to a node and reports each applied entry to the invariant checker."""
 
     def __init__(self, watch: RaftInvariants, server: Machine, node: Node) -> None:
         self._watch = watch
@@ -37,7 +40,7 @@ class WatchedHost:
         self._payload = b""
         self._revision = 0
         self._unfinished = 0
-        """The entry that the node has begun and not finished; 0: none."""
+        """The index of the entry that the node has partly applied, or 0."""
         node.outcomes_observer = self._look
         self.next_entry_payload = node.next_entry_payload
         self.on_message = node.on_message
@@ -45,6 +48,7 @@ class WatchedHost:
         self.on_leader_change = node.on_leader_change
 
     def apply(self, index: int, term: int, payload: bytes) -> Collection[str] | PartlyAppliedMarker:
+        """Apply a committed entry to the node between two crash points, and check that no entry is applied twice."""
         if index != self._unfinished:
             if index <= self._expected:
                 self._watch.violated(f"{self._server.name} applied entry {index} twice")
@@ -68,13 +72,13 @@ class WatchedHost:
         self._watch.on_applied(self._server, index, state)
 
     def _look(self, outcomes: Sequence[tuple[Origin, Outcome]]) -> None:
-        """All that an entry brought about; of each entry once, at the node that applies it first, who is granted and who waits."""
+        """Check an entry's outcomes against the reference model. On the first node to apply it, report its grants and waits."""
         if self._watch.referee is not None:
             machine = self._node.machine
-            for wrong in self._watch.referee.judge(
+            for violation in self._watch.referee.judge(
                 self._expected, self._payload, outcomes, machine
             ):
-                self._watch.violated(f"{self._server.name}: {wrong}")
+                self._watch.violated(f"{self._server.name}: {violation}")
         after, self._revision = self._revision, self._node.machine.event_log.last_revision
         if self._expected in self._watch.states:
             return
@@ -95,9 +99,11 @@ class WatchedHost:
             return []
         if after + 1 < log.first_revision:
             return None
-        told = {outcome.token for _, outcome in outcomes if isinstance(outcome, Granted)}
+        reported_tokens = {outcome.token for _, outcome in outcomes if isinstance(outcome, Granted)}
         events = log.read(after, log.last_revision - after)
-        return [each for each in events if each.kind == "granted" and each.token not in told]
+        return [
+            each for each in events if each.kind == "granted" and each.token not in reported_tokens
+        ]
 
     def _report_redis_grants(self, events: list[EventRecord] | None, below_token: float) -> None:
         if events is None:
@@ -106,5 +112,6 @@ class WatchedHost:
             self._watch.on_redis_grant(events.pop(0))
 
     def load_snapshot(self, index: int, term: int, payload: bytes) -> Generator[None, None, None]:
+        """Load a snapshot into the node step by step, and continue observing from its index."""
         yield from self._node.load_snapshot(index, term, payload)
         self._expected, self._revision = index, self._node.machine.event_log.last_revision

@@ -1,6 +1,6 @@
-"""The real journal, with everything that it is told also told to the invariants, and named points. A sync takes time.
+"""The product's journal, instrumented with invariant checks, crash points and the virtual duration of a sync.
 
-Rule: it changes nothing, and it syncs nothing: whoever forgets a sync has to be found.
+The instrumentation never changes data or adds a sync, so that a missing sync in the product is detected.
 """
 
 from __future__ import annotations
@@ -14,20 +14,21 @@ if TYPE_CHECKING:
 
 
 class WatchedJournal(Journal):
-    """See the module."""
+    """A journal that reports appends, truncations and commits to the invariant checker, and verifies each sync."""
 
     def __init__(self, directory: Any, *, server: Server, **options: Any) -> None:
         self._watch = server.watch
         self._server = server
         disk, path = server.disk, directory.files.path
         self._named = disk._seen.names[path], disk._safe.names[path]
-        """Its directory, as the process sees it and as it is on the platter."""
+        """The directory's entries as the process sees them, and as they are durably stored."""
         self._is_trimming = False
-        """What it has dropped in front is still on the disk: a trim is over with the next sync."""
+        """Whether a dropped log prefix is still on the disk. The next sync completes the trim."""
         super().__init__(directory, **options)
         self._compare(0)
 
     def add(self, command: bytes, idx: int, term: int) -> None:
+        """Append an entry between two crash points, and report it to the checker."""
         self._server.pass_point("before append")
         super().add(command, idx, term)
         previous = self[-2][2] if len(self) > 1 else None
@@ -35,16 +36,19 @@ class WatchedJournal(Journal):
         self._server.pass_point("after append")
 
     def setRaftCommitIndex(self, raftCommitIndex: int) -> None:
+        """Set the commit index, and report a change to the checker first."""
         if raftCommitIndex != self._commit_index:
             self._watch.on_commit_index(self._server.name, self)
         super().setRaftCommitIndex(raftCommitIndex)
 
     def deleteEntriesFrom(self, entryFrom: int) -> None:
+        """Truncate the log from position `entryFrom`, and report each removed entry to the checker."""
         for _, index, term in self[entryFrom:]:
             self._watch.on_cut(self._server.name, index, term)
         super().deleteEntriesFrom(entryFrom)
 
     def deleteEntriesTo(self, entryTo: int) -> None:
+        """Drop the log prefix before position `entryTo`, after a crash point."""
         self._server.pass_point("before journal trim")
         super().deleteEntriesTo(entryTo)
         self._is_trimming = True
@@ -61,7 +65,7 @@ class WatchedJournal(Journal):
             self._server.pass_point("after journal trim")
 
     def _compare(self, begin: int) -> None:
-        """What was written from here on, the vote, and the names of both files are on the disk, and not in its cache alone."""
+        """Report a violation unless the segment from offset `begin`, the vote file and both directory entries are durable."""
         seen, safe = self._server.disk._seen.bytes, self._server.disk._safe.bytes
         names, safe_names = self._named
         for file, first, last in (

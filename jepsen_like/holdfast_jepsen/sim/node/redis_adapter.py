@@ -1,8 +1,8 @@
-"""What stands between a client of Redis and a simulated node where there is a socket in front of a real one.
+"""An adapter that serves Redis requests on a simulated node, without a socket.
 
-Rule: nothing is made up here. Requests are read and answered by the code of the port (`holdfast_coordinator.redis`). Only the
-session of a lock below format level 6 is named after its value, where a real node draws one: so the harness knows
-whose it was, whoever was answered.
+The product's Redis port (`holdfast_coordinator.redis`) parses and handles every request. There is one difference: below format
+level 6 a lock's session is named after its value, where a real node draws a random id. The harness therefore knows a lock's owner
+even if the response is lost.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ if TYPE_CHECKING:
     from holdfast_coordinator.node import Node
 
 BEGINS: bytes = b"*"
-"""What only a request of such a client begins with."""
+"""The first byte of a Redis request, which distinguishes it from JSON and from stream frames."""
 PLACE_OF_VALUE = 2
-"""Of SET, which alone makes a session."""
+"""The position of the value in a SET command, the only command that creates a session."""
 
 
 class _NoMetrics:
@@ -38,17 +38,17 @@ class _NoMetrics:
 
 
 def session_of(value: str) -> str:
-    """The session of the lock that was taken with this value."""
+    """Return the session id of the Redis lock that was acquired with this value."""
     return SESSION_PREFIX + value
 
 
 def packed(words: list[bytes]) -> bytes:
-    """A request."""
+    """Encode a Redis command as a RESP array of bulk strings."""
     return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%b\r\n" % (len(w), w) for w in words)
 
 
 class _Answered:
-    """In the place of a socket. The answer is all that the port writes before it closes the connection."""
+    """A fake socket that collects what the Redis port writes, and resolves a future with it on close."""
 
     def __init__(self) -> None:
         self.answer: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
@@ -73,15 +73,15 @@ _SCRIPTS = ScriptRunner()
 
 
 async def answer(node: Node, requests: bytes) -> bytes:
-    """What the port of this node says to some requests on a new connection."""
+    """Send encoded commands to a node's Redis port on a new connection, and return its encoded replies."""
     reader = RequestReader()
     reader.feed(requests)
-    words, nothing = reader.next() or [], cast("Any", None)
+    words, unused = reader.next() or [], cast("Any", None)
     databases = DatabaseMode(node, None)
     services = SharedRequestServices(
         node,
         cast("Any", _NoMetrics()),
-        nothing,
+        unused,
         databases,
         lambda: str(words[PLACE_OF_VALUE], "ascii"),
         int,
@@ -91,7 +91,7 @@ async def answer(node: Node, requests: bytes) -> bytes:
     def begin(stream: RedisConnectionProtocol) -> CommandDispatcher:
         handshake = ClientConnectionState(None, None, "client", 1, 1)
         return CommandDispatcher(
-            services, nothing, handshake, stream.disconnected, stream.respond, stream.send
+            services, unused, handshake, stream.disconnected, stream.respond, stream.send
         )
 
     stream, socket = RedisConnectionProtocol(begin), _Answered()
@@ -108,7 +108,7 @@ async def answer(node: Node, requests: bytes) -> bytes:
 
 
 def replies_of(data: bytes) -> list[Any]:
-    """As a client reads them; an error is a `PortError`."""
+    """Decode RESP replies. An error reply becomes a `RedisErrorReply` in the list."""
     replies = []
     while data:
         reply, data = _read(data)
@@ -118,12 +118,12 @@ def replies_of(data: bytes) -> list[Any]:
 
 def _read(data: bytes) -> tuple[Any, bytes]:
     line, _, rest = data.partition(b"\r\n")
-    kind, said = line[:1], line[1:]
+    kind, value = line[:1], line[1:]
     if kind == b"-":
-        return PortError(said.decode()), rest
+        return PortError(value.decode()), rest
     if kind == b"+":
-        return said, rest
-    count = int(said)
+        return value, rest
+    count = int(value)
     if kind == b":":
         return count, rest
     if count < 0:

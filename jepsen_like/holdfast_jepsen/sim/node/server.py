@@ -1,7 +1,7 @@
-"""One simulated machine: a disk, a clock, and the process of a node that lives and dies on it.
+"""A simulated machine: a disk, a clock, and a node process that crashes and restarts.
 
-Rule: the disk outlives the process; the clock (CLOCK_BOOTTIME) outlives the process but not a power loss; the
-process is a new `Node` each time. Faults act here; nothing here decides when.
+The disk outlives the process. The clock (CLOCK_BOOTTIME) outlives the process, but not a power loss. Each start creates a
+new `Node`. This module applies faults, and the nemesis decides when. Times are in nanoseconds unless a name gives a unit.
 """
 
 from __future__ import annotations
@@ -43,12 +43,12 @@ HEARTBEAT_SECONDS = 0.1
 ELECTION_SECONDS = (0.4, 0.8)
 SESSION_REF_KEY = b"simulated"
 WALL_MS = 1_800_000_000_000
-"""Unix time at the beginning."""
+"""The Unix time at which a run starts."""
 
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """Of every node of a run."""
+    """The configuration shared by all nodes of a run."""
 
     engine_class: type[Engine]
     heartbeat_s: float = HEARTBEAT_SECONDS
@@ -56,17 +56,23 @@ class Settings:
     uncommitted_max: int = 1024
     sync_ns: int = 300_000
     compact_after: int = 0
-    """Entries between snapshots; 0: none are taken."""
+    """The number of log entries between snapshots, or 0 for no snapshots."""
     compact_keep: int = 20
     steps_per_turn: int = 512
-    """Of one log entry, that a node applies before it looks at what else there is."""
+    """The number of steps of one log entry that a node applies before it yields to its event loop."""
     limits: Limits = field(default_factory=lambda: Limits(ttl_ms_min=100))
     kernel_class: type[Kernel] = Kernel
     node_class: type[Node] = Node
 
     @classmethod
     def at_pace(cls, pace: int, *, remembered: dict[str, Any], **other: Any) -> Settings:
-        """With the product's heartbeat and election times, `pace` times as long. `remembered`: limits that are not as shipped."""
+        """Return settings whose heartbeat interval, election timeout and maximum wait are multiplied by `pace`.
+
+        Args:
+            pace: The factor on every period of the run.
+            remembered: Overrides for the lock table's default `Limits`.
+            **other: Values for the other fields.
+        """
         shortest, longest = ELECTION_SECONDS
         return cls(
             heartbeat_s=HEARTBEAT_SECONDS * pace,
@@ -77,7 +83,7 @@ class Settings:
 
 
 class Server:
-    """See the module."""
+    """A simulated machine that runs one node process at a time, with methods to inject faults into it."""
 
     def __init__(
         self,
@@ -94,7 +100,7 @@ class Server:
         self.name = name
         self.peers = tuple(other for other in names if other != name)
         self.levels = SUPPORTED_LEVELS
-        """Of the version that it runs, or will run when it is started next."""
+        """The format levels supported by the installed version, which runs now or at the next start."""
         self._names = names
         self.world = world
         self.network = network
@@ -107,7 +113,7 @@ class Server:
         self.node: Node | None = None
         self.front: Front | None = None
         self.http_port: ListeningPort | None = None
-        """The shipped HTTP server, in runs on sockets."""
+        """The product's HTTP server, in runs on simulated TCP."""
         self.engine: Engine | None = None
         self.lives = 0
         self.failure: EngineFailure | None = None
@@ -115,21 +121,20 @@ class Server:
         self.calls: dict[
             int, tuple[asyncio.Task[Any], Callable[[Any], None], Operation | None]
         ] = {}
-        """Requests of clients that are being worked on: the task, how to hang up on the client, and what it asks for (None: it is a
-        client of Redis)."""
+        """The client requests in progress by id: the task, the response callback, and the operation (None for Redis)."""
         self.on_orphan: Callable[[Server, str], None] = lambda server, session: None
-        """Told of a caller that has gone before it was answered, and cannot ask again for the lock: of its session."""
+        """Called with the session of an acquire whose client disconnected before the response and has no request id to retry."""
         self.on_decided: Callable[[Server, Operation, int], None] = lambda server, operation, at: (
             None
         )
-        """Told of each operation of a client that was decided, and when it had come."""
+        """Called with each completed client operation and the time at which it arrived."""
         self.trap: Trap | None = None
         self.has_disk_error = False
-        """A call of this life was answered with an error."""
+        """Whether a disk call of the current process has failed."""
         self.is_damaged = False
-        """Its files are not as it left them; it may refuse to start."""
+        """Whether the node's files were corrupted, so that it may refuse to start."""
         self.is_newcomer = False
-        """It has to be admitted by the others."""
+        """Whether the node joins with an empty disk, and must be admitted by the cluster."""
         self.wall_offset_ms = 0
         self.sync_slowdown = 1
         self.sync_delay = 0
@@ -137,40 +142,40 @@ class Server:
         self.disk_hung_until = 0
         self.paused_until = 0
         self.disturbed_at = 0
-        """When it last began, ended, or went on after it had stood still for long; later than now while it does."""
+        """The time of the last start, exit or end of a long stall. During a stall it lies in the future."""
         self.handed_over_at = -SECOND * world.pace * 1_000
-        """When it was last asked to give the leadership away."""
+        """The time at which the node was last asked to transfer leadership."""
         self._renamed_snapshot = False
         self._disk_errors: list[DiskError] = []
         self._clock_from = world.now
         self._turn_ends = 0
-        """The last turn that took time, also of a life that is over: nobody starts on its disk sooner."""
+        """The end of the last blocking event loop turn, even of a dead process. No new process starts before it."""
         self._read_at, self._reading_ns, self._reading = -1, 0, 0.0
         self._clock_base = rng.between(10, 100_000) * SECOND
 
     @property
     def is_old(self) -> bool:
-        """It runs a version that lacks the newest format level."""
+        """Return whether the installed version lacks the newest format level."""
         return self.levels != SUPPORTED_LEVELS
 
     @property
     def level(self) -> int:
-        """The format level of the log, as far as it is applied here; 0: it is not running."""
+        """Return the format level that the node has applied, or 0 if it is not running."""
         return 0 if self.node is None else self.node._table.level
 
     def begin_old(self, level: int) -> None:
-        """Whatever is started here is of the older version, until it is upgraded."""
+        """Install an older version that supports format levels up to `level`, until `upgrade` is called."""
         self.levels = FormatLevelRange(LOWEST_LEVEL, level)
 
     def upgrade(self) -> None:
-        """The older version ends; what is started next is the newer one."""
+        """Install the current version and kill the process, so that the next start runs it."""
         self.levels = SUPPORTED_LEVELS
         self.kill()
 
-    # Its clock.
+    # Clock.
 
     def clock_ns(self) -> int:
-        """CLOCK_BOOTTIME of this machine, as its process reads it: dozens of times in one instant."""
+        """Return the machine's CLOCK_BOOTTIME. The value is cached, because a process reads it dozens of times per instant."""
         now = self.world.now
         if now != self._read_at:
             present = self._turn_ends
@@ -183,13 +188,16 @@ class Server:
 
     @property
     def late(self) -> int:
-        """How long its process has taken in its present turn: what it says now leaves so much later."""
+        """Return the nanoseconds for which the current event loop turn has blocked, which delay whatever it sends."""
         late = self._turn_ends - self.world.now
         return late if late > 0 and self.actor is not None else 0
 
     def spend(self, duration: int) -> None:
-        """What its process does now takes so long. Peers that hear nothing meanwhile may take it for gone. Should it be killed
-        meanwhile, the turn has left its traces on the disk all the same: so the next life begins after it."""
+        """Block the process for `duration` nanoseconds within its current event loop turn.
+
+        Peers may time out its connections meanwhile. The turn's disk writes happen even if the process is killed while it
+        is blocked, so the next process starts only after the turn's end.
+        """
         if self.actor is not None:
             self._turn_ends = self.actor.spend(duration)
             self.network.silence(self.name, duration)
@@ -202,12 +210,12 @@ class Server:
 
     @property
     def is_founded(self) -> bool:
-        """Whether it runs, and has met all others."""
+        """Return whether the node is running and has finished bootstrapping with all other voters."""
         book = None if self.engine is None else self.engine.book
         return book is not None and book.knows_all_voter_directories and not book.founding
 
     def is_well_since(self, instant: int) -> bool:
-        """Whether it has run since then without standing still, on the disk that it was founded with."""
+        """Return whether the node has run without a stall or failure since `instant`, on its original, undamaged disk."""
         return (
             self.disturbed_at <= instant
             and self.is_founded
@@ -218,7 +226,7 @@ class Server:
         )
 
     def set_rate(self, rate: float) -> None:
-        """How fast its clock runs from now on, or from the end of its present turn."""
+        """Set the clock's speed relative to true time, from the end of the current event loop turn."""
         present = max(self.world.now, self._turn_ends)
         self._clock_base, self._clock_from, self._read_at = self.clock_ns(), present, -1
         self.rate = rate
@@ -226,23 +234,23 @@ class Server:
             self.actor.set_rate(rate)
 
     def wall_ms(self) -> int:
-        """What it shows people. It may be anything, and nothing may depend on it."""
+        """Return the machine's wall clock time. Faults make it jump, so the node may use it for display only."""
         return WALL_MS + (self.world.now + self.late) // MILLISECOND + self.wall_offset_ms
 
     def clock_seconds(self) -> float:
-        """The same, as the kernel asks for it."""
+        """Return `clock_ns` in seconds, as the Raft kernel expects it."""
         if self.world.now != self._read_at:
             self.clock_ns()
         return self._reading
 
     def new_id(self, size: int) -> str:
-        """The id of a data directory."""
+        """Return a seeded random id of `size` bytes in hexadecimal, for a data directory or a session."""
         return "".join(f"{self.rng.below(256):02x}" for _ in range(size))
 
-    # Life and death.
+    # Process lifetime and faults.
 
     def start(self) -> None:
-        """A new process, on the disk as it is."""
+        """Start a node process on the existing disk, unless one is running or the node has failed permanently."""
         if self.actor is not None or self.failure is not None:
             return
         if self.world.now < self._turn_ends:
@@ -288,13 +296,13 @@ class Server:
             self.on_failure(failure)
 
     def kill(self) -> None:
-        """SIGKILL: what was written is in the page cache."""
+        """Kill the process as SIGKILL does. Unsynced writes survive in the page cache."""
         if self._die("is killed"):
             self.disk = self.disk.copy_after_process_kill()
             self._leave_networks(silently=False)
 
     def lose_power(self, rng: Rng) -> None:
-        """Any subset of what was not synced is lost, and the clock starts again."""
+        """Cut the machine's power: kill the process, lose a random subset of the unsynced writes, and reset the clock."""
         if self._die("loses power"):
             self.disk = self.disk.copy_after_power_cut(
                 disk_faults.survivors(self.disk.unsynced, rng)
@@ -320,37 +328,41 @@ class Server:
         self._watch_the_disk()
 
     def set_trap(self, trap: Trap) -> None:
-        """Something happens to it at a named point."""
+        """Arm a crash or stall at a named crash point."""
         self.trap = trap
         self._watch_the_disk()
 
     def set_disk_error(self, error: DiskError) -> None:
-        """Its disk fails from now on."""
+        """Inject a disk fault into the following disk operations."""
         self._disk_errors.append(error)
         self._watch_the_disk()
 
     def lift_disk_errors(self) -> None:
-        """Space was made; the disk is mended."""
+        """Remove all injected disk faults, including a full disk."""
         self._disk_errors.clear()
 
     def lift_traps(self) -> None:
-        """Nothing happens to it at the point that was planned."""
+        """Disarm the crash point trap, if one is set."""
         self.trap = None
 
     @property
     def has_step_fault(self) -> bool:
-        """Whether something is to happen at one of its next steps on the disk already."""
+        """Return whether a disk fault is installed."""
         return bool(self._disk_errors)
 
     def pass_point(self, point: str) -> None:
-        """It comes past one of the named points. Raises Crashed if it is to die there."""
+        """Report that the process has reached a named crash point, and fire the trap if it is due.
+
+        Raises:
+            Crashed: The trap kills the process here.
+        """
         trap = self.trap
         if trap is not None and self.actor is not None and trap.is_sprung(point):
             self.trap = None
             trap.spring()
 
     def survives(self, call: Callable[..., object], *args: Any) -> bool:
-        """Do this in its name, outside of its own turns; False if it died of it, or stopped itself."""
+        """Run `call` for the process from outside its event loop, and return False if the process crashed or the engine failed."""
         try:
             call(*args)
         except Crashed:
@@ -363,14 +375,14 @@ class Server:
         return True
 
     def crash(self, *, loses_power: bool) -> None:
-        """Its process dies here, in the middle of what it does. Raises Crashed."""
+        """Crash the process in the middle of its current event loop turn, by raising `Crashed`."""
         self.crash_loses_power = loses_power
         if self.actor is not None:
             self.actor.has_crashed = True
         raise Crashed
 
     def _watch_the_disk(self) -> None:
-        """From when something is to happen at a step on it: there are thousands."""
+        """Install the disk hook only while a fault needs it, because a run has thousands of disk operations."""
         is_slow = self.sync_delay or self.disk_hung_until > self.world.now
         self.disk.before = self._before_step if self.trap or self._disk_errors or is_slow else None
 
@@ -401,7 +413,7 @@ class Server:
                 self.http_port.watch_sync(self._turn_ends - duration, self._turn_ends)
 
     def lose_disk(self) -> None:
-        """Its disk is replaced by an empty one. Only of a machine that is not running."""
+        """Replace the disk with an empty one. The process must not be running."""
         self.disk = MemoryDisk()
         self.is_newcomer = True
         self.is_damaged = False
@@ -410,7 +422,7 @@ class Server:
         self.watch.forget(self.name)
 
     def pause(self, duration: int) -> None:
-        """SIGSTOP, or a virtual machine that is moved."""
+        """Pause the process for `duration` nanoseconds, as SIGSTOP or a virtual machine migration does."""
         if self.actor is not None:
             self.actor.pause(duration)
             self.paused_until = max(self.paused_until, self.world.now + duration)
@@ -418,19 +430,19 @@ class Server:
             self._stands_still(self.world.now + duration, duration)
 
     def take_snapshot(self) -> None:
-        """Of all that it has applied, without a reason of its own."""
+        """Make the node snapshot its applied state now, whatever its compaction threshold."""
         if self.actor is not None and self.engine is not None:
             self.world.at(self.world.now, self.engine.begin_snapshot, actor=self.actor)
 
     def hand_over(self) -> None:
-        """If it leads, another is to lead."""
+        """Ask the node to transfer leadership, if it is the leader."""
         if self.engine is not None:
             self.handed_over_at = self.world.now
             self.engine.hand_over()
             self.engine.request_round()
 
     def on_failure(self, failure: EngineFailure) -> None:
-        """The product stopped itself. Only a disk that failed, or was damaged, is a reason."""
+        """End the process after an engine failure, and report a violation unless a disk error or corruption explains it."""
         self.world.note(f"{self.name} fails: {failure}")
         if self.is_damaged:
             self.failure = failure
@@ -439,8 +451,8 @@ class Server:
             self.watch.violated(f"{self.name} stopped itself: {failure}")
         self.world.at(self.world.now, self._exit, self.lives)
 
-    def _exit(self, life: int) -> None:
-        if life == self.lives and self._die("ends"):
+    def _exit(self, incarnation: int) -> None:
+        if incarnation == self.lives and self._die("ends"):
             self.disk = self.disk.copy_after_process_kill()
             self._leave_networks(silently=False)
 
@@ -467,20 +479,23 @@ class Server:
             hang_up(None)
         return True
 
-    # The network's end. Only an engine that has no transport of its own is told (`SimEngine`).
+    # The `Endpoint` protocol, used only by engines without their own transport (`MessageEngine`).
 
     def on_connected(self, peer: str, epoch: int) -> None:
+        """Tell the engine that connection number `epoch` to a peer is established."""
         engine: Any = self.engine
         if engine is not None:
             self.world.note(f"{self.name} connected {peer} {epoch}")
             engine.on_connected(peer, epoch)
 
     def on_disconnected(self, peer: str, epoch: int) -> None:
+        """Tell the engine that connection number `epoch` to a peer has closed."""
         engine: Any = self.engine
         if engine is not None:
             engine.on_disconnected(peer, epoch)
 
     def on_delivery(self, peer: str, epoch: int, kind: str, content: Any) -> None:
+        """Pass the engine what a peer sent on connection number `epoch`."""
         engine: Any = self.engine
         if engine is not None:
             self.world.note(f"{self.name} {peer} {kind} {len(content)}")
@@ -491,15 +506,22 @@ class Server:
     def serve(
         self, call: int, request: bytes, answer: Callable[[bytes | None], None], is_frame: bool
     ) -> None:
-        """A request has arrived at this process."""
+        """Start handling a client request that has reached the process.
+
+        Args:
+            call: The request's id, for `on_client_disconnected`.
+            request: A stream frame, the JSON body of an acquire, or Redis commands.
+            answer: Called with the encoded response, or with None if the connection breaks.
+            is_frame: Whether `request` is a stream frame.
+        """
         node, actor, front = self.node, self.actor, self.front
         if not (node and actor and front) or (self.engine and self.engine.failure):
             answer(None)
             return
         if request.startswith(redis_adapter.BEGINS):
-            asked = actor.create_task(redis_adapter.answer(node, request))
-            self.calls[call] = asked, answer, None
-            asked.add_done_callback(lambda done: self._answered(call, bytes, done))
+            redis_task = actor.create_task(redis_adapter.answer(node, request))
+            self.calls[call] = redis_task, answer, None
+            redis_task.add_done_callback(lambda done: self._answered(call, bytes, done))
             return
         try:
             operation = front.operation_of(request, is_frame=is_frame)
@@ -508,11 +530,11 @@ class Server:
             return
         task = actor.create_task(node.submit(operation))
         self.calls[call] = task, answer, operation
-        answer_of, begun = partial(front.answer_of, is_frame=is_frame), self.world.now
+        answer_of, arrived_at = partial(front.answer_of, is_frame=is_frame), self.world.now
 
         def answered(done: asyncio.Task[Any]) -> None:
             if call in self.calls:
-                self.on_decided(self, operation, begun)
+                self.on_decided(self, operation, arrived_at)
             self._answered(call, answer_of, done)
 
         task.add_done_callback(answered)
@@ -522,18 +544,20 @@ class Server:
     ) -> None:
         entry = self.calls.pop(call, None)
         if entry is not None and not task.cancelled():
-            told = answer_of(task.result())
+            response = answer_of(task.result())
             self.pass_point("before answer")
-            entry[1](told)
+            entry[1](response)
             self.pass_point("after answer")
 
     def hang_up(self, call: int) -> None:
-        """The client has closed its connection. What is decided already is written to it all the same: in a real node the same task
-        does both, and nothing comes in between."""
+        """Cancel a request whose client has closed its connection.
+
+        A request that is already decided still gets its response: a real node decides and responds in one task, without yielding.
+        """
         if call in self.calls and not self.calls[call][0].done():
             task, _, operation = self.calls.pop(call)
             if operation is None:
-                return  # what a client of Redis has asked for is done all the same
+                return  # A Redis command runs even if its client has disconnected.
             if isinstance(operation, Acquire) and operation.request_id is None:
                 self.on_orphan(self, operation.session)
             task.cancel()

@@ -1,22 +1,21 @@
-"""The same cluster on pysyncobj as it is shipped: what the shield is compared with, on the same seeds.
+"""A Raft engine on unmodified pysyncobj, as the baseline for Holdfast's corrections on the same seeds.
 
-Rule: nobody shall be able to say that we made it fail. Everything of Raft is the library's own: elections, votes, appends,
-acknowledgements, what counts as committed, the order in which it writes and sends, its journal and that journal's format.
-`Replica` is a user's class, in the way of the library's manual. Ours is what it stands on:
+For a fair comparison, all Raft logic is the library's own: elections, replication, the commit rule, the order of writes and
+sends, and the journal with its format. `Replica` uses the library as its manual describes. Only the environment is simulated:
 
-* the network: its own messages over simulated connections that keep order, arrive once, and end with their successor, which is more
-  than its own sockets promise (D4);
-* the disk: two files in which its journal writes as into its mapped one. Like that one they are never synced (D5), but the
-  operating system writes everything back after a while, and in order: a loss of power takes the last moments and tears nothing;
-* the clock, the dice, and a tick whenever something has arrived, or after the period of its own thread;
-* the application: the product's node, which gives the leader its batches and applies what is committed.
+* Network: connections deliver in order and once, and end when superseded. The library's own sockets promise less (D4).
+* Disk: the journal writes to two files that are never synced, like its memory-mapped one (D5). The operating system writes them
+  back periodically and in order, so a power loss drops the latest writes and tears none.
+* Time and randomness: both are simulated. A tick runs after each received message, or after the library's own tick period.
+* Application: the product's node, which gives the leader its batches and applies committed entries.
 
-Where there was a choice it is the kinder one. It never compacts its log (D1, D8, D10, D11); no callback and no method raises (D12,
-D13); commands are put into its queue right before it takes them, so that none is forwarded (D15, D35); its leader gives up after an
-election time, not after 30 seconds (D20); and its user counts his lives on something that no fault reaches.
+Every choice favours the library. It never compacts its log (D1, D8, D10, D11), and no callback or method raises (D12, D13).
+Commands are queued just before it takes them, so none is forwarded (D15, D35). An isolated leader steps down after an election
+timeout instead of 30 seconds (D20), and the boot number is kept where no fault reaches it. docs/internals/engine.md describes
+these numbered deviations from Raft.
 
-The invariants that watch disks and acknowledgements look at the kernel and the journal of the product. Here are none, so this
-cluster is judged by what its clients saw, and by whether its replicas are in the same state.
+The invariants on disks and acknowledgements need the product's kernel and journal. This cluster has neither, so only its client
+history and the equality of its replicas' states are checked.
 """
 
 from __future__ import annotations
@@ -53,15 +52,15 @@ if TYPE_CHECKING:
     from holdfast_jepsen.sim.node.server import Server, Settings
 
 MESSAGE: Final = "pysyncobj"
-"""Its messages on the simulated network, which delivers twice, and re-encodes, those of the product's kernel alone."""
+"""The network message kind of pysyncobj. The network duplicates and re-encodes only the product's kind, `raft`."""
 TICK: Final = SECOND // 20
-"""`autoTickPeriod` of the library: how long its own thread waits for something to arrive."""
+"""pysyncobj's `autoTickPeriod`: the longest time that its thread waits for a message."""
 WRITEBACK: Final = 30 * SECOND
-"""So old can something be that Linux has not written back yet (`vm.dirty_expire_centisecs`), whatever the pace of the run."""
+"""The maximum age of dirty pages on Linux (`vm.dirty_expire_centisecs`). The pace does not scale it."""
 
 
 class StockEngine(SimEngine):
-    """See the module. To the node it is an engine as the product's; it has no kernel and no journal of the product's."""
+    """An engine that runs the product's node on unmodified pysyncobj, without the product's kernel and journal."""
 
     def __init__(self, server: Server, host: Host) -> None:
         super().__init__(server, host)
@@ -73,30 +72,36 @@ class StockEngine(SimEngine):
 
     @property
     def boot_number(self) -> int:
+        """Return the number of process starts, which the simulator counts outside the faulty disk."""
         return self.server.lives
 
     @property
     def is_leader(self) -> bool:
+        """Return whether this node is running and considers itself the leader."""
         return self._replica is not None and self.failure is None and self._replica._isLeader()
 
     @property
     def term(self) -> int:
+        """Return the node's current Raft term."""
         return 0 if self._replica is None else self._replica.raftCurrentTerm
 
     @property
     def last_index(self) -> int:
+        """Return the index of the last log entry."""
         return 0 if self._replica is None else self._replica._SyncObj__raftLog[-1][1]
 
     @property
     def commit_index(self) -> int:
+        """Return the node's commit index."""
         return 0 if self._replica is None else self._replica.raftCommitIndex
 
     @property
     def applied_index(self) -> int:
+        """Return the index of the last applied log entry."""
         return 0 if self._replica is None else self._replica.raftLastApplied
 
     async def start(self) -> None:
-        """Open what is on the disk."""
+        """Start pysyncobj on the journal that is on the disk."""
         server = self.server
         files = server.disk.open_directory(DATA_DIR)
         self.book = Anybody(files, node=server.name, directory="", members=self._nodes)
@@ -109,17 +114,19 @@ class StockEngine(SimEngine):
                 conf=configuration(server.settings, Place(files, "journal")),
                 transport=Wire(server),
             )
-        except Exception as error:  # noqa: BLE001 - its journal may be one that it cannot read (D9)
+        except Exception as error:  # noqa: BLE001 - the journal may be unreadable (D9)
             self.fail(error)
         self.request_round()
 
     def hand_over(self) -> None:
+        """Ask pysyncobj to transfer leadership to another node."""
         if self._replica is not None:
             self._tell(self._replica.transferLeadership)
 
-    # What the network tells.
+    # Network events.
 
     def on_connected(self, peer: str, epoch: int) -> None:
+        """Adopt connection number `epoch` to a peer, unless a newer one exists."""
         if self._replica is None or self.failure is not None or epoch < self.epochs.get(peer, 0):
             return
         self.epochs[peer] = epoch
@@ -128,12 +135,14 @@ class StockEngine(SimEngine):
         self.request_round()
 
     def on_disconnected(self, peer: str, epoch: int) -> None:
+        """Mark a peer as disconnected, if `epoch` is its current connection."""
         if self._replica is not None and self.epochs.get(peer) == epoch:
             del self.epochs[peer]
             self._tell(self._replica.wire._onNodeDisconnected, self._nodes[peer])
             self.request_round()
 
     def on_delivery(self, peer: str, epoch: int, kind: str, content: Any) -> None:
+        """Pass a Raft message to pysyncobj, or a payload to the node. Drop what arrives on a superseded connection."""
         if self._replica is None or self.failure is not None or self.epochs.get(peer) != epoch:
             return
         if kind == MESSAGE:
@@ -142,10 +151,10 @@ class StockEngine(SimEngine):
         else:
             self._tell(self._host.on_message, peer, content)
 
-    # What the library does, and asks for.
+    # Calls between pysyncobj and the node.
 
     def next_batch(self) -> bytes | None:
-        """What its user has to say, if this node leads."""
+        """Return the node's next entry payload, or None if it has none, is not the leader, or has too many uncommitted entries."""
         self._publish()
         uncommitted = self.last_index - self.commit_index
         if not self.is_leader or uncommitted >= self.server.settings.uncommitted_max:
@@ -153,7 +162,7 @@ class StockEngine(SimEngine):
         return self._host.next_entry_payload(self.term)
 
     def apply(self, term: int, payload: bytes) -> None:
-        """The next committed entry."""
+        """Apply the next committed entry to the node."""
         self._host.apply(self.applied_index + 1, term, payload)
 
     def _round(self) -> None:
@@ -170,24 +179,26 @@ class StockEngine(SimEngine):
         self._timer = world.after(TICK * world.pace, self.request_round, actor=self.server.actor)
 
     def _tell(self, call: Any, *args: Any) -> None:
-        """Whatever the library raises, its own thread would log, and go on with the next tick."""
+        """Call into pysyncobj. Like its own thread, log an unexpected exception and continue; a disk error stops the node."""
         self._enter()
         try:
             call(*args)
             self._publish()
         except (EngineFailure, OSError) as error:
             self.fail(error)
-        except Exception as error:  # noqa: BLE001 - see above
+        except Exception as error:  # noqa: BLE001 - pysyncobj's own thread catches everything
             self.server.world.note(f"{self.server.name} goes on after {error!r}")
 
     def fail(self, error: Exception) -> None:
-        """Where the disk reported no error, it has lost something, and an operator will see to it. That a node stops is not held
-        against it; what clients see then is."""
+        """Stop the node without reporting a violation, because only the effects on clients count against pysyncobj.
+
+        A failure without a disk error means that data was lost, so the disk is marked as damaged for the operator to replace.
+        """
         self.server.is_damaged = self.server.is_damaged or not self.server.has_disk_error
         super().fail(error)
 
     def _enter(self) -> None:
-        """The library reads time and chance through names of its module, which all nodes of a simulation share."""
+        """Point pysyncobj's module-level clock and random source, which all simulated nodes share, at this node's."""
         syncobj.monotonicTime, syncobj.random = self.server.clock_seconds, self.server.rng
 
     def _publish(self) -> None:
@@ -201,7 +212,7 @@ class StockEngine(SimEngine):
 
 
 class Replica(SyncObj):  # type: ignore[misc]  # pysyncobj ships no types
-    """What a user of the library writes: a class with one replicated method."""
+    """A pysyncobj application as a user would write it: a class with one replicated method."""
 
     def __init__(self, engine: StockEngine, *args: Any, transport: Wire, **options: Any) -> None:
         self._engine = engine
@@ -210,23 +221,25 @@ class Replica(SyncObj):  # type: ignore[misc]  # pysyncobj ships no types
 
     @replicated  # type: ignore[untyped-decorator]
     def apply(self, term: int, payload: bytes) -> None:
+        """Replicate a payload, and apply it to each node once it is committed."""
         self._engine.apply(term, payload)
 
     def _checkCommandsToApply(self) -> None:
-        """The library takes commands from its queue here; each is put there right before."""
+        """Queue each of the node's batches just before pysyncobj drains its command queue."""
         while (payload := self._engine.next_batch()) is not None:
             self.apply(self.raftCurrentTerm, payload)
             super()._checkCommandsToApply()
 
 
 class Wire(Transport):  # type: ignore[misc]  # pysyncobj ships no types
-    """Its transport: what it says leaves at once, on the present connection."""
+    """A pysyncobj transport that sends each message immediately on the simulated network."""
 
     def __init__(self, server: Server) -> None:
         super().__init__(None, None, [])
         self._server = server
 
     def send(self, node: Peer, message: dict[str, Any]) -> bool:
+        """Send a message between two crash points, and return False if the peer is not connected."""
         server = self._server
         server.pass_point("before send")
         is_sent = server.network.send(server.name, node.id, MESSAGE, [message])
@@ -235,19 +248,20 @@ class Wire(Transport):  # type: ignore[misc]  # pysyncobj ships no types
 
 
 class Anybody(PeerRegistry):
-    """The library does not know disks: whoever has the name of a node is taken for it (D37)."""
+    """A peer registry that accepts any peer by its name, because pysyncobj does not identify data directories (D37)."""
 
     knows_all_voter_directories = True
 
     def check_peer(self, *_: object) -> HandshakeVerdict:
+        """Accept the peer unconditionally."""
         return HandshakeVerdict()
 
     def on_peer_accepted(self, *_: object) -> None:
-        """There is nothing to remember."""
+        """Do nothing, because this registry stores no peer identities."""
 
 
 def configuration(settings: Settings, place: Place) -> Any:
-    """As behind the shield, where the two have the same options; otherwise as shipped."""
+    """Return a pysyncobj configuration with Holdfast's values for the options that both have, and defaults for the rest."""
     shortest, longest = settings.election_s
     return SyncObjConf(
         autoTick=False,
@@ -263,12 +277,12 @@ def configuration(settings: Settings, place: Place) -> Any:
     )
 
 
-# What the library's journal writes to.
+# The files of pysyncobj's journal.
 
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """A path to the library, which only ever adds an ending."""
+    """A path on the simulated disk. It supports only `+ suffix`, which is all that pysyncobj does with a path."""
 
     files: Directory
     name: str
@@ -278,7 +292,7 @@ class Place:
 
 
 class MappedFile:
-    """In place of `pysyncobj.journal.ResizableFile`: what is written is in the page cache, and nobody syncs it."""
+    """A replacement for `pysyncobj.journal.ResizableFile` that writes to the simulated page cache and never syncs."""
 
     def __init__(self, place: Place, defaultContent: bytes) -> None:
         is_new = place.name not in place.files.list_files()
@@ -288,47 +302,52 @@ class MappedFile:
         self._file.preallocate(1024)
 
     def write(self, offset: int, values: bytes) -> None:
+        """Write bytes at an offset, and grow the file if necessary."""
         end = offset + len(values)
         if end > self._file.size():
             self._file.preallocate(max(2 * self._file.size(), end))
         self._file.write(offset, values)
 
     def read(self, offset: int, size: int) -> bytes:
+        """Return `size` bytes from an offset."""
         return self._file.read(offset, size)
 
 
 class MetaFile:
-    """In place of `pysyncobj.journal.MetaStorer`: term, vote and commit index, renamed into place without a sync."""
+    """A replacement for `pysyncobj.journal.MetaStorer`, which stores the term, vote and commit index without a sync."""
 
     def __init__(self, place: Place) -> None:
         self._place = place
 
     def getMeta(self) -> Any:
+        """Return the stored metadata, or an empty dictionary if the file is missing or unreadable."""
         try:
             return loads(read_file(self._place.files, self._place.name))
-        except Exception:  # noqa: BLE001 - as the library does: whatever is wrong with it, it begins anew (D6)
+        except Exception:  # noqa: BLE001 - pysyncobj also starts afresh after any error (D6)
             return {}
 
     def storeMeta(self, meta: Any) -> None:
+        """Write the metadata to a temporary file, and rename it into place."""
         files, name = self._place.files, self._place.name
         files.create(name + TEMPORARY_SUFFIX).write(0, dumps(meta))
         files.rename(name + TEMPORARY_SUFFIX, name)
 
 
 def earliest(unsynced: list[Effect], rng: Rng) -> list[Effect]:
-    """In place of `disks.survivors`: what a loss of power leaves of what was not written back yet."""
+    """Return a random prefix of the unsynced writes as those that survive a power loss. Replaces `disk_faults.survivors`."""
     return unsynced[: rng.below(len(unsynced) + 1)]
 
 
 class NoPoller:
-    """What has arrived is told; nobody looks for it."""
+    """A pysyncobj poller that does nothing, because the simulated network pushes messages to the engine."""
 
-    def poll(self, _timeout: float) -> None: ...
+    def poll(self, _timeout: float) -> None:
+        """Return immediately."""
 
 
 @contextlib.contextmanager
 def _on_simulated_machines() -> Iterator[None]:
-    """The names that stand for the machine below; `StockEngine` sets two of them for each node."""
+    """Patch pysyncobj's files, poller, clock and random source. `StockEngine` sets the last two for each node."""
     with (
         mock.patch.object(disk_faults, "survivors", earliest),
         mock.patch.multiple(journal, ResizableFile=MappedFile, MetaStorer=MetaFile),
@@ -344,12 +363,13 @@ def _on_simulated_machines() -> Iterator[None]:
 
 
 def variant(**more: Any) -> Variant:
-    """Runs of the stock library; `more`: as in `Variant`."""
+    """Return the options of a run on unmodified pysyncobj. `more` sets other fields of `Variant`."""
     return Variant(
         outages=0.0,
         settings=lambda settings: replace(settings, engine_class=StockEngine),
         around=_on_simulated_machines,
-        changing=0.0,  # the library lets a newcomer vote at once, and its nodes know each other from the beginning
+        # No membership changes: pysyncobj lets a new node vote at once, and these nodes have a fixed peer list.
+        changing=0.0,
         limiting=0.0,
         **more,
     )

@@ -1,7 +1,7 @@
-"""The product's own driver (`raft.engine`) in one life of a simulated node, with its transport, on simulated streams.
+"""The product's Raft driver (`raft.engine`) and peer transport, running unchanged on simulated byte streams.
 
-Rule: it runs unchanged. Three things come from outside: the disk, the journal and the process that makes snapshots are those that
-every simulated node has. What leaves and what has happened is told to the invariants.
+Only the disk, the journal and the compactor are replaced, by those that every simulated node uses. Each outgoing message and
+each event is reported to the invariant checker.
 """
 
 from __future__ import annotations
@@ -44,14 +44,14 @@ SECRET: Final = b"of the simulated cluster"
 
 
 class WiredEngine(Engine):
-    """See the module. To the rest of the simulator it is a `SimEngine`."""
+    """The product's Raft engine, extended with the simulator's `interfaces.Engine` protocol and invariant checks."""
 
     process_class: ClassVar[type[Actor]] = Process
     network_class: ClassVar[type[Network]] = StreamNetwork
 
     def __init__(self, server: Server, host: Host) -> None:
         settings, names = server.settings, (server.name, *server.peers)
-        compacts = CompactionConfig(
+        compaction_config = CompactionConfig(
             (),
             compaction.serialize_limits(settings.limits),
             after_entries=settings.compact_after,
@@ -73,7 +73,7 @@ class WiredEngine(Engine):
                 ),
                 bootstrap=not server.is_newcomer,
                 max_uncommitted_entries=settings.uncommitted_max,
-                compaction=compacts if settings.compact_after else None,
+                compaction=compaction_config if settings.compact_after else None,
             ),
             host,
             clock=server.clock_seconds,
@@ -91,28 +91,32 @@ class WiredEngine(Engine):
             :size
         ]
 
-    # As the simulator names what it looks at.
+    # The components that the simulator inspects.
 
     @property
     def kernel(self) -> Any:
+        """Return the Raft kernel, or None before the start."""
         return self._resources.kernel
 
     @property
     def journal(self) -> Any:
+        """Return the journal, or None before the start."""
         return self._resources.journal
 
     @property
     def store(self) -> Any:
+        """Return the snapshot store, or None before the start."""
         return self._resources.snapshots
 
     @property
     def book(self) -> Any:
+        """Return the registry of the peers' data directories, or None before the start."""
         return self._resources.book
 
-    # Its life.
+    # Startup, failure and instrumentation.
 
     async def start(self) -> None:
-        """See `Engine`. It comes to its end without a pause."""
+        """Start the engine on the simulated disk and network, without ever suspending."""
         process = cast("Process", self.server.actor)
         process.streams = cast("StreamNetwork", self.server.network)
         with self._parts_from_outside():
@@ -146,7 +150,7 @@ class WiredEngine(Engine):
             yield
 
     async def _close(self) -> None:
-        """A process that has died closes nothing."""
+        """Close the engine's resources, unless the process has died and so cannot close anything."""
         if self.server.actor is not None and not self.server.actor.has_crashed:
             await self._close_resources()
 
@@ -175,17 +179,17 @@ class WiredEngine(Engine):
             server.pass_point("after send")
 
     def begin_snapshot(self) -> None:
-        """See `SimEngine`."""
+        """Start a snapshot of the applied state and compact the log, if compaction is enabled."""
         self._ask(self.take_snapshot)
 
     def half_to(self, peer: str) -> Half | None:
-        """This end of the stream that connects it with a peer."""
+        """Return this node's end of the stream to a peer, or None if they are not connected."""
         network = cast("Any", self._resources.network)
         connection = None if network is None else network._connections.get(peer)
         return None if connection is None else connection._transport
 
     def _sends_news(self, peer: str, messages: Sequence[Message]) -> None:
-        """A leader sends no entry again to a peer that has acknowledged it."""
+        """Report a violation if the leader resends entries that the peer has already acknowledged."""
         for message in messages:
             if type(message) is not Append or not message.entries or not self.is_leader:
                 continue
@@ -195,23 +199,23 @@ class WiredEngine(Engine):
                     f"{self.node} sends entry {last} to {peer}, which has acknowledged {known}"
                 )
 
-    # What an operator asks.
+    # Operator requests.
 
     def hand_over(self) -> None:
-        """The leadership is to be given away."""
+        """Transfer leadership to another node, if this node is the leader."""
         self._ask(self.step_down)
 
     def admit(self, name: str, directory: str) -> None:
-        """See `SimEngine`."""
-        del directory  # it knows which one that is
+        """Admit node `name` with its new data directory, as an operator does after a disk replacement."""
+        del directory  # The product's engine learns the directory from the peer.
         self._ask(partial(self.replace_node, name))
 
     def change(self, member: Member, *, adds: bool) -> asyncio.Task[None]:
-        """It is to belong, or no more. Whoever asks is told the truth."""
+        """Start a task that adds or removes a member, and reports a violation if an acknowledged change is not in effect."""
         server, node = self.server, self.server.node
         assert node is not None
 
-        async def asking() -> None:
+        async def run_request() -> None:
             if adds:
                 await node.add_member(member.name, member.raft, member.http)
             else:
@@ -222,19 +226,19 @@ class WiredEngine(Engine):
                     f"{server.name} says that {member.name} {what}, and it is not so"
                 )
 
-        return self._ask(asking)
+        return self._ask(run_request)
 
     def _ask(self, call: Callable[[], Awaitable[object]]) -> asyncio.Task[None]:
-        async def asking() -> None:
+        async def run_request() -> None:
             with contextlib.suppress(AdminRefused):
                 await call()
 
         assert self.server.actor is not None
-        return self.server.actor.create_task(asking())
+        return self.server.actor.create_task(run_request())
 
     async def backup(self, wanted: int) -> tuple[int, bytes] | None:
-        """See `SimEngine`."""
-        del wanted  # it knows what that is
+        """Return the last index and the payload of a backup snapshot, or None if the engine refuses the backup."""
+        del wanted  # The product's engine chooses the index itself.
         try:
             _, reader = await self.open_backup()
         except AdminRefused:
@@ -245,7 +249,7 @@ class WiredEngine(Engine):
 
 
 class _Ears:
-    """What the network tells the driver; after each messages the invariants look."""
+    """A wrapper of the transport's receiver that checks the invariants after each batch of Raft messages."""
 
     def __init__(self, ears: Any, server: Server) -> None:
         self._ears = ears
@@ -257,11 +261,11 @@ class _Ears:
         self.on_send_buffer_drained = ears.on_send_buffer_drained
 
     def on_messages(self, peer: str, messages: Sequence[Message]) -> None:
-        """What was said on the other end arrives, all of it, in order."""
+        """Check that the messages are exactly those that the peer sent next, and pass them to the driver."""
         half = cast("WiredEngine", self._server.engine).half_to(peer)
         if half is not None:
-            said = half.other.said
-            if list(messages) != [said.popleft() for _ in messages if said]:
+            sent = half.other.said
+            if list(messages) != [sent.popleft() for _ in messages if sent]:
                 self._server.watch.violated(
                     f"{self._server.name} hears {messages} from {peer}, which has said something else"
                 )

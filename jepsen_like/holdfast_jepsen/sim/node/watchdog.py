@@ -22,7 +22,7 @@ SYNC: Final = BlockingCall(StallCause.DISK, "sync")
 
 
 class Watchdog:
-    """The watchdog of one life of a node."""
+    """The stall watchdog of one node process."""
 
     def __init__(self, tcp: TcpNetwork, listener: Listener) -> None:
         self._tcp = tcp

@@ -58,7 +58,7 @@ class Backend:
         self.provider = Provider(Behaviour((0, lease_ns, math.inf)), Rng(seed, "provider"))
         self.fault_rate = 0.0
         self.worker_faults: Counter[tuple[str, str]] = Counter()
-        """By kind and step."""
+        """The number of injected worker faults, by kind and step."""
         self._now = now
         self._get_or_open_ledger = Ledger("sqlite://")
         self._outcomes: dict[str, list[str]] = {}
@@ -98,7 +98,10 @@ class Backend:
         return list(self.queue.orders.values())
 
     def audit(self, closed: Mapping[str, str]) -> checker.Audit:
-        """Compare the books. `closed` maps each key that the cluster lists as closed to `done` or `in_doubt`."""
+        """Check the provider's records against the ledger, the workers' outcomes and the cluster's closed keys.
+
+        `closed` maps each key that the cluster lists as closed to `done` or `in_doubt`.
+        """
         from holdfast_ledger import Unbalanced
 
         audit = checker.check(

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
 RETAIN_SECONDS: Final = 24 * 3600
-"""Longer than any run, and within the maximum at any pace."""
+"""The retention of done records: longer than any run, and within the allowed maximum at any pace."""
 
 
 class Declined(Exception):

@@ -13,8 +13,9 @@ if TYPE_CHECKING:
 REFUNDS: Final = ("refund-1", "refund-2")
 """Two partial refunds of the same amount, which only their ids distinguish."""
 WINDOW: Final = 3
-"""A delivery is one of the first few visible messages, so that duplicates run concurrently."""
+"""The number of visible messages from which a delivery is drawn. It is small, so that duplicates run concurrently."""
 RECOVERABLE: Final = 0.7
+"""The share of orders whose handler has a `recover` function."""
 ALTERED: Final = 0.3
 """Share of the finished orders that are sent again with another amount."""
 

@@ -1,4 +1,4 @@
-"""A payment provider with its own books. It declines, times out, and forgets idempotency keys.
+"""A simulated payment provider with its own records, which declines, times out, and forgets idempotency keys.
 
 Tokens are recorded for the checker only: like a real provider, this one accepts a request from any worker, however late.
 """

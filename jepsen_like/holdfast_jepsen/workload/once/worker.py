@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 INTERRUPTIONS: Final = ("cancel", "sigterm", "kill", "stall")
 FAULTS: Final = ("raise", *INTERRUPTIONS)
-"""Only the application's own code raises; the other faults also hit inside the library."""
+"""The faults injected between handler steps. All except `raise` are also injected inside the library."""
 LIBRARY_CALLS: Final = {
     recorder.ACQUIRE: "acquire",
     recorder.COMPLETE: "complete",
@@ -42,7 +42,7 @@ RETRIED: Final = (
 """Errors after which the queue redelivers the message. Any other error fails the run."""
 STALL_LEASES: Final = 2
 FINAL_TTL_MS: Final = 5_000
-"""The final deliveries must not lose their lease on a busy machine."""
+"""The TTL of the final deliveries, long enough that they keep their lease on a busy machine."""
 
 
 class Process(Protocol):
