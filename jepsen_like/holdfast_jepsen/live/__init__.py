@@ -1,1 +1,1 @@
-"""The same workloads, histories and checkers, against real processes."""
+"""Live runs: the simulator's workloads, histories and checkers, applied to real node and client processes."""

@@ -1,11 +1,9 @@
-"""The client of the workloads over real connections, and the file in which its history survives whatever happens to it.
+"""The workload client over real connections, and the history file that survives a crash of its process.
 
-Rules:
-* It is the simulator's client: the same library does the same work. Only time and transport are real, and the rate of its clock may
-  be wrong, as there.
-* What is about to be sent is in the file before it is sent, in one write. A client that is killed leaves operations without an
-  answer, which are unknown, and beliefs that last until their deadline.
-* Times are CLOCK_BOOTTIME, one clock for all processes of the run, in nanoseconds since it began.
+* The client is the simulator's, and its clock may be skewed as there. Only time and transport are real.
+* Each request is recorded in the file, in one write, before it is sent. A killed client leaves operations without a response,
+  whose outcome is unknown, and beliefs that last until their deadline.
+* Timestamps are nanoseconds since the start of the run on CLOCK_BOOTTIME, which all processes share.
 """
 
 from __future__ import annotations
@@ -37,39 +35,39 @@ if TYPE_CHECKING:
     from holdfast_jepsen.workload.parameters import Mix
 
 OPEN_MAX = 1_000
-"""Things of one kind that a client still has to do with; it has a handful. What nobody answered would stay for ever."""
+"""The number of recent records of each kind that are watched for changes. Without it, requests with no response would pile up."""
 KINDS: dict[str, Any] = {"operation": Operation, "lease": Lease, "belief": Belief}
 
 
 class RealWorld:
-    """What a client knows of the world: what time it is."""
+    """The clock of a live run, which all its processes share."""
 
     def __init__(self, began_ns: int) -> None:
         self.began_ns = began_ns
 
     @property
     def now(self) -> int:
-        """Nanoseconds since the run began."""
+        """Return the nanoseconds since the run began."""
         return time.clock_gettime_ns(time.CLOCK_BOOTTIME) - self.began_ns
 
 
 class KeptHistory(History):
-    """A history with a file. `keep` writes whatever is new or has changed."""
+    """A history that appends its new and changed records to a JSON Lines file on each `flush`."""
 
     def __init__(self, path: Path) -> None:
         super().__init__()
         self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
         self._open: dict[str, dict[int, dict[str, Any]]] = {kind: {} for kind in KINDS}
-        """By kind and number: what may still change, as it was written last."""
+        """The last written form of each record that may still change, by record kind and index."""
         self._known = dict.fromkeys(KINDS, 0)
 
     def close(self, now: int) -> None:
-        """Nothing changes any more."""
+        """Flush the history a last time, and close its file."""
         self.keep(now)
         os.close(self._file)
 
     def keep(self, now: int) -> None:
-        """See the class. `now`: a belief that ended before it changes no more."""
+        """Append the new and changed records to the file in one write. Beliefs that ended before `now` (ns) become final."""
         lines = ""
         for kind, items in (
             ("operation", self.operations), ("lease", self.leases), ("belief", self.beliefs),
@@ -90,12 +88,12 @@ class KeptHistory(History):
 
 def _is_permanent_failure(item: Any, now: int) -> bool:
     if isinstance(item, Operation):
-        return item.returned is not None  # what was unknown may be answered after all
+        return item.returned is not None  # a late response may still resolve an unknown outcome
     return isinstance(item, Lease) or item.ended < now
 
 
 def read_histories(paths: Iterable[Path]) -> History:
-    """One history of many files: the last line about each thing counts."""
+    """Merge the history files of several clients into one history, using the last line written for each record."""
     history = History()
     for path in paths:
         rows: dict[tuple[str, int], dict[str, Any]] = {}
@@ -117,7 +115,10 @@ def read_histories(paths: Iterable[Path]) -> History:
 
 
 class LiveClient(Client):
-    """See the module. To a cluster half of them speak over a stream, half of them by plain calls. To be closed by `aclose`."""
+    """A workload client that calls real nodes or a store, and records each request in a file before sending it.
+
+    Against a cluster, a client uses the stream transport or plain HTTP with equal probability. Close it with `aclose`.
+    """
 
     def __init__(
         self,
@@ -157,15 +158,15 @@ class LiveClient(Client):
         )
 
     def keep(self) -> None:
-        """What is known so far is in the file."""
+        """Update the client's beliefs about its locks, and write all history changes to the file."""
         self.look_at_beliefs()
         self._kept.keep(self._world.now)
 
     async def ask_elsewhere(self, decide: Callable[[], Any]) -> Any:
-        """As `Client.ask_elsewhere`: what is decided, in a thread, since it waits for a disk."""
+        """Flush the history, then run the blocking ledger call `decide` in a thread and return its result."""
         self.keep()
         return await asyncio.to_thread(decide)
 
     async def aclose(self) -> None:
-        """Its connections."""
+        """Close the client's connections."""
         await self._transport.aclose()

@@ -1,4 +1,4 @@
-"""The client processes of a live run: started, paused, killed and replaced, and ended with it."""
+"""The client processes of a live run, which the nemesis can pause, kill and replace."""
 
 from __future__ import annotations
 
@@ -23,15 +23,18 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 END_SECONDS = 10.0
-"""For a client to write its last line; then it is killed, and that line is missing."""
+"""The time for a client to finish its history after SIGTERM. It is then killed, and its last records are missing."""
 WORK_SECONDS = 60.0
-"""For all of them to get a first answer: as many interpreters start at once on a small machine."""
+"""The time for all clients to get a first response. It allows for many interpreters starting at once on a small machine."""
 LOOK_SECONDS = 0.1
 ANSWERED = re.compile(rb'"result": "(ok|held|done)"')
 
 
 class Clients:
-    """See the module. Whoever replaces another has a new name, and, if they run `skewed`, a clock with another rate."""
+    """A fixed number of slots that each run one client process.
+
+    A replacement process has a new client name and, if `skewed` is set, a new clock rate.
+    """
 
     def __init__(
         self,
@@ -60,10 +63,10 @@ class Clients:
         self._made = 0
         self._files: list[Path] = []
         self.broken: list[str] = []
-        """What clients said that ended by themselves: faults of the harness."""
+        """Messages about clients that exited unexpectedly or did not stop. They indicate bugs in the harness."""
 
     async def start(self) -> None:
-        """All of them. Returns when each has been answered. Raises `Unavailable` if one is not."""
+        """Start all client processes, and wait until each has had a response. Raise `Unavailable` on timeout."""
         for _ in range(self._count):
             self._places.append(await self._new())
         for _ in range(int(WORK_SECONDS / LOOK_SECONDS)):
@@ -76,32 +79,32 @@ class Clients:
 
     @property
     def count(self) -> int:
-        """Places, each with one client."""
+        """Return the number of client slots."""
         return len(self._places)
 
     def pause(self, place: int) -> int:
-        """Stop it in the middle of what it does. Returns its process id."""
+        """Send SIGSTOP to the client in `slot`, and return its process id."""
         with contextlib.suppress(ProcessLookupError):
             self._places[place].send_signal(SIGSTOP)
         return self._places[place].pid
 
     def resume(self, place: int) -> None:
-        """Let it go on, if it is still there."""
+        """Send SIGCONT to the client in `slot`, if its process still exists."""
         with contextlib.suppress(ProcessLookupError):
             self._places[place].send_signal(SIGCONT)
 
     async def replace(self, place: int) -> bool:
-        """kill -9, and another takes its place. False: it was gone already."""
+        """Kill the client in `slot` with SIGKILL and start a new one. Return False if the old one had already exited."""
         async with self._replacing:
             process = self._places[place]
-            was_there = process.returncode is None
-            if was_there:
+            was_running = process.returncode is None
+            if was_running:
                 process.send_signal(SIGKILL)
                 await process.wait()
             else:
                 self._ended_by_itself(process.returncode)
             self._places[place] = await self._new()
-        return was_there
+        return was_running
 
     async def restart_exited(self) -> None:
         """Replace the workers that an injected signal has ended."""
@@ -111,7 +114,7 @@ class Clients:
                     self._places[place] = await self._new()
 
     async def end(self) -> History:
-        """End all; what they were told."""
+        """Stop all client processes, and return their merged history."""
         for process in self._places:
             with contextlib.suppress(ProcessLookupError):
                 process.send_signal(SIGCONT)
@@ -124,7 +127,7 @@ class Clients:
                 process.kill()
                 await process.wait()
             else:
-                if status not in (0, -SIGTERM):  # the latter: it had only just been started
+                if status not in (0, -SIGTERM):  # -SIGTERM: its handler was not installed yet
                     self._ended_by_itself(status)
         self._places = []
         return read_histories(self._files)

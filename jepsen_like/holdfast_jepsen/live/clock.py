@@ -1,7 +1,7 @@
-"""Clocks that are not that of the machine, for the processes of a live run.
+"""Skewed clocks for the node and client processes of a live run.
 
-Rule: a rate differs from 1 by at most `SKEW`, which leases allow for (DESIGN G3). Only what the product counts leases by runs
-wrong: the event loop's own timers stay true, since they are some milliseconds long. A clock cannot be changed while a process runs.
+A clock's rate differs from 1 by at most `RATE_ERROR_MAX`, which leases tolerate (guarantee G3). Only the clocks that measure
+leases are skewed; the event loop's timers last milliseconds and stay accurate. A process keeps its skew until it exits.
 """
 
 from __future__ import annotations
@@ -17,30 +17,35 @@ if TYPE_CHECKING:
     from holdfast_jepsen.rng import Rng
 
 SKEW = 0.004
-"""Clocks run up to so much wrong, as in the simulator; the client's margin is 1 %."""
+"""The largest relative error of a clock's rate, as in the simulator. The client's safety margin is 1 %."""
 
 
 def draw_rate(rng: Rng) -> float:
-    """How many of its seconds such a clock shows in a true one."""
+    """Return a random clock rate, in skewed seconds per real second."""
     return rng.uniform(1 - SKEW, 1 + SKEW)
 
 
 class ClientClock(BootClock):
-    """The clock that a client gives to its library."""
+    """A clock for the client library that runs at `rate` times the speed of real time."""
 
     def __init__(self, rate: float) -> None:
         true, begun = BootClock.now, BootClock.now()
         self.now = lambda: begun + (true() - begun) * rate
 
     async def sleep_until(self, instant: float) -> None:
-        """As the real one."""
+        """Sleep until the skewed clock reaches `instant`, in seconds."""
         while (left := instant - self.now()) > 0:  # noqa: ASYNC110 - time is not an event
             await asyncio.sleep(min(left, SLEEP_SLICE_SECONDS))
 
 
 def disturb(rate: float, boot_seconds: float, wall_seconds: float) -> None:
-    """From now on, in this process, a node: what it reads as CLOCK_BOOTTIME runs `rate` times as fast and stands `boot_seconds`
-    further on (as after a reboot, which begins anew), and its wall clock is `wall_seconds` wrong."""
+    """Skew the clocks of the current node process by patching the `time` module.
+
+    Args:
+        rate: The speed of CLOCK_BOOTTIME relative to real time.
+        boot_seconds: The offset added to CLOCK_BOOTTIME, to simulate the jump of a reboot.
+        wall_seconds: The offset added to the wall clock.
+    """
     now, now_ns, wall_ns = time.clock_gettime, time.clock_gettime_ns, time.time_ns
     begun = now_ns(time.CLOCK_BOOTTIME)
 

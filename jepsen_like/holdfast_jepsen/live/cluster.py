@@ -1,7 +1,7 @@
-"""Real node processes, each in its place of a `Network`, with a configuration file and a disk of its own.
+"""A cluster of real node processes on a `Network`, each with its own configuration file and data directory.
 
-Rule: what runs is `holdfast serve`, as anybody starts it. Only what is around it is ours: the addresses, the place, and, where a
-run asks for it, a port (`live.node`). A process that was started here is ended here.
+Each node runs the ordinary `holdfast serve`. The harness sets only its addresses, its network namespace and, if the run needs
+them, the overrides of `live.node`. The cluster stops every process that it starts.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ timing: {heartbeat_ms: 100, election_ms_min: 400, election_ms_max: 800}
 snapshots: {after_entries: 200, keep_entries: 50}
 limits: {ttl_ms_min: 100}
 """
-"""Snapshots all the time, and leases as short as those of the simulator."""
+"""Node settings for frequent snapshots, and for leases as short as the simulator's."""
 
 
 class LiveCluster(LocalCluster):
-    """`LocalCluster` over a network that can be disturbed. `around`: what is replaced around each node at its next start."""
+    """A `LocalCluster` on a network that can inject faults. `overrides` holds each node's patches for its next start."""
 
     def __init__(
         self, directory: Path, network: Network, *, nodes: int, around: Around | None = None
@@ -51,7 +51,7 @@ class LiveCluster(LocalCluster):
     def _config_for(self, reader: str) -> str:
         addresses = self.network.addresses(reader)
         lines = [f"cluster: {CLUSTER}", "data_dir: ./data", f"secret: {json.dumps(SECRET)}"]
-        # Everybody in the run's own namespaces may call: versions that ask for this sentence know it by this name.
+        # The run's private network needs no authentication. Versions that require an opt-out define it as `INSECURE`.
         if (sentence := getattr(config, "INSECURE", None)) is not None:
             lines.append(f"insecure: {json.dumps(sentence)}")
         lines.append("nodes:")
@@ -86,12 +86,12 @@ class LiveCluster(LocalCluster):
             )
 
     def is_running(self, name: str) -> bool:
-        """Whether its process is there, paused or not."""
+        """Return whether the node's process is alive, even if it is paused."""
         process = self._processes.get(name)
         return process is not None and process.returncode is None
 
     def forget_ended(self, name: str) -> int | None:
-        """The exit code of a node that has ended by itself, once; None: it has not."""
+        """Return the exit code of a node that exited by itself and forget its process, or return None if it has not exited."""
         process = self._processes.get(name)
         if process is None or process.returncode is None:
             return None
@@ -101,13 +101,13 @@ class LiveCluster(LocalCluster):
     async def status(
         self, name: str, http: aiohttp.ClientSession, **query: str
     ) -> dict[str, Any] | None:
-        """What `/v1/cluster` says there; None: it does not answer."""
+        """Return the node's response to `GET /v1/cluster`, or None if the request fails."""
         return await self.get(name, http, "/v1/cluster", **query)
 
     async def get(
         self, name: str, http: aiohttp.ClientSession, path: str, **query: str
     ) -> dict[str, Any] | None:
-        """An answer of this node; None: it gives none."""
+        """Send a GET request to the node, and return the JSON body, or None unless the status is 200."""
         from aiohttp import ClientError
 
         try:
@@ -120,7 +120,7 @@ class LiveCluster(LocalCluster):
     async def post(
         self, name: str, http: aiohttp.ClientSession, path: str, body: dict[str, Any] | None = None
     ) -> bool:
-        """Whether this node did what it was asked to."""
+        """Send a POST request to the node, and return whether it responded with status 200."""
         from aiohttp import ClientError
 
         try:
@@ -130,11 +130,11 @@ class LiveCluster(LocalCluster):
             return False
 
     async def leader(self, http: aiohttp.ClientSession) -> str | None:
-        """Whoever leads in the highest term, as the nodes that answer say."""
-        told = await asyncio.gather(
+        """Return the leader that the responding node with the highest term reports, or None if no node knows a leader."""
+        statuses = await asyncio.gather(
             *(self.status(name, http) for name in self.names if self.is_running(name))
         )
-        known = [each for each in told if each is not None and each["leader"] is not None]
+        known = [each for each in statuses if each is not None and each["leader"] is not None]
         if not known:
             return None
         leader: str = max(known, key=lambda each: each["term"])["leader"]
@@ -142,7 +142,7 @@ class LiveCluster(LocalCluster):
 
 
 def ends_with_us() -> tuple[str, ...]:
-    """What stands before a command so that the kernel kills it when this process is killed (and can end nothing any more)."""
+    """Return a command prefix that makes the kernel kill the child when this process dies; it is empty without `setpriv`."""
     return ("setpriv", "--pdeathsig", "KILL") if shutil.which("setpriv") is not None else ()
 
 

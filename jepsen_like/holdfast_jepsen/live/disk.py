@@ -1,4 +1,4 @@
-"""A file system of its own for the data of one node, so small that it can be filled. Needs root (a tmpfs is mounted)."""
+"""A small tmpfs for one node's data directory, which the `disk-full` fault fills. Mounting it needs root."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 DISK_MIB: Final = 48
-"""Room for some reservations of the journal (4 MiB) and for snapshots: enough for a run, and filled in a moment."""
+"""The disk's size: enough for snapshots and several 4 MiB journal preallocations, and quick to fill."""
 PIECE: Final = bytes(1 << 20)
 
 
 def cannot() -> dict[str, str]:
-    """As `Network.cannot`."""
+    """Return `disk-full` with the reason if this process cannot mount a tmpfs, otherwise an empty mapping."""
     return {} if os.geteuid() == 0 else {"disk-full": "a disk that can be filled takes root"}
 
 
 class SmallDisk:
-    """`async with SmallDisk(directory)` mounts it there."""
+    """A tmpfs of `DISK_MIB` MiB that is mounted on a directory during an `async with` block."""
 
     def __init__(self, where: Path) -> None:
         self.where = where
@@ -38,25 +38,25 @@ class SmallDisk:
 
     @property
     def is_full(self) -> bool:
-        """Whether the disk was filled and no room has been made since."""
+        """Return whether the disk has been filled and not freed since."""
         return (self.where / "ballast").exists()
 
     def fill(self) -> None:
-        """Not a byte is left."""
+        """Use up all free space on the disk with a ballast file."""
         with (self.where / "ballast").open("ab", buffering=0) as ballast:
             try:
                 while ballast.write(PIECE) == len(PIECE):
                     pass
             except OSError:
-                return  # that it is full is what was asked for
+                return  # the disk is full, as intended
 
     def make_room(self) -> None:
-        """As before."""
+        """Free the disk's space by deleting the ballast file."""
         (self.where / "ballast").unlink(missing_ok=True)
 
 
 async def _run(*words: str) -> None:
     process = await asyncio.create_subprocess_exec(*words, stderr=asyncio.subprocess.PIPE)
-    _, said = await process.communicate()
+    _, stderr = await process.communicate()
     if process.returncode != 0:
-        raise Unavailable(f"`{' '.join(words)}`: {said.decode().strip()}")
+        raise Unavailable(f"`{' '.join(words)}`: {stderr.decode().strip()}")

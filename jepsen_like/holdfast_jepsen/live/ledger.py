@@ -1,8 +1,8 @@
-"""The ledger of a live run: the real one, in a file that all client processes share; and what it has decided, read back at the end.
+"""The ledger of a live run: a SQLite file that all client processes share, and that the checker reads at the end.
 
-Rule: a worker's process has the messages in the same order as every other one, so that each payment comes to all of them; what one
-has captured the others find captured. The control (`ledger-without-fence`) is a table to which rows are added. The order of
-decisions is that of the rows, which the database counts inside its transactions.
+Every worker process receives the same payment messages in the same order, so all compete to capture each payment. The control
+workload `ledger-without-fence` uses a plain append-only table. Rows are numbered inside transactions, so their order is the
+order in which the ledger accepted the writes.
 """
 
 from __future__ import annotations
@@ -23,29 +23,33 @@ if TYPE_CHECKING:
 
 FILE = "ledger.db"
 BUSY_SECONDS = 10.0
-"""A writer waits so long for another process's transaction."""
+"""How long a writer waits for another process's transaction."""
 VISIBLE_AGAIN_NS = 2_000_000_000
 
 
 class UnguardedFile:
-    """As `UnguardedBooks`, shared by processes."""
+    """A ledger without fencing in a SQLite file: the multi-process counterpart of `UnguardedBooks`."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
         self._run("CREATE TABLE IF NOT EXISTS captures (payment TEXT, key TEXT, fence INTEGER)")
 
     def raise_floor(self, key: str, fence: int) -> Answer:
+        """Accept any fencing token without recording it."""
         del key, fence
         return "ok"
 
     def is_captured(self, payment: str) -> bool:
+        """Return whether the payment has been captured at least once."""
         return bool(self._run("SELECT 1 FROM captures WHERE payment = ?", payment))
 
     def capture(self, key: str, payment: str, fence: int) -> Answer:
+        """Record a capture of the payment, even if it is a duplicate or its fencing token is stale."""
         self._run("INSERT INTO captures VALUES (?, ?, ?)", payment, key, fence)
         return "ok"
 
     def close(self) -> list[str]:
+        """Return no violations, because this ledger has no balances to audit."""
         return []
 
     def _run(self, statement: str, *values: object) -> list[tuple[object, ...]]:
@@ -54,19 +58,19 @@ class UnguardedFile:
 
 
 def shop_for(mix: Mix, directory: Path, seed: int) -> Shop | None:
-    """Of one client process; None: the workload has no ledger."""
+    """Create one client process's ledger and message queue, or return None if the workload has no ledger."""
     if mix.name not in (FENCED, UNFENCED):
         return None
     path = directory / FILE
     books = GuardedBooks(f"sqlite:///{path}") if mix.name == FENCED else UnguardedFile(path)
-    # One stream for all of them: the same messages in the same order, and nearly at the same time. Answers are lost by another
-    # one: how often a process asks changes nothing of the order.
+    # All processes share one random stream, so they get the same messages in the same order at nearly the same time. Lost
+    # responses use a separate stream, so that a process's number of requests does not change that order.
     messages = Messages(mix.keys, Rng(seed, "messages"), visible_again_ns=VISIBLE_AGAIN_NS)
     return Shop(books, messages, Rng(seed, "lost answers"))
 
 
 def decided(mix: Mix, directory: Path, history: History) -> tuple[list[Write], list[str]]:
-    """(what the ledger accepted, in the order of its decisions; sentences about books that do not balance)"""
+    """Read the ledger file, and return its accepted writes in commit order and a message for each balance violation."""
     path = directory / FILE
     if mix.name not in (FENCED, UNFENCED) or not path.exists():
         return [], []

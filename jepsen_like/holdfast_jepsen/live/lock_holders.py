@@ -1,4 +1,4 @@
-"""Healthy users of the shipped client, with its default settings: some hold a lock throughout, and one takes lock after lock."""
+"""Healthy clients with default settings, for outage tests: some hold a lock throughout, and one acquires new locks in a loop."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ GRANT_PAUSE_SECONDS: Final = 0.02
 
 
 class Holders:
-    """The clients of one set of endpoints, created by `holding`."""
+    """The grants and grant times of the healthy clients that `run_holders` starts on one set of endpoints."""
 
     def __init__(self) -> None:
         self.grants: list[holdfast.Grant] = []

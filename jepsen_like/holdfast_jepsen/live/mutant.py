@@ -1,7 +1,7 @@
-"""Nodes with a guarantee taken away: the control of the live half. A run on such nodes has to be invalid.
+"""Mutants for real node processes: the negative control of live runs, which must be invalid on such nodes.
 
-Mutants are those of the scoreboard that change a decision from outside; those that put another class in place of a part belong to
-the simulator. The disk of a live node is another one than there, so what spoils it is here.
+Scoreboard mutants that patch an attribute work here; those that substitute a class work only in the simulator. A live node has a
+different disk adapter than a simulated one, so its disk mutant is defined here.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
 BEFORE_SYNC = "answers-before-sync"
-"""Its nodes need a power that can be taken away: no other fault shows it."""
+"""The mutant that responds before its journal is durable. Only power faults expose it."""
 OF_THE_MEMORY_DISK = "sync-does-nothing"
-"""No real node has one: it would be as it is."""
+"""The mutant that patches the simulator's in-memory disk, and so has no effect on a real node."""
 
 
 def is_available(name: str, kinds: Iterable[str]) -> bool:
-    """Whether it can be had in a real process, under these faults."""
+    """Return whether the named mutant can run in a real node under the given fault kinds."""
     if name == BEFORE_SYNC:
         return any(kind in live_schedule.GROUPS["power"] for kind in kinds)
     mutant = mutants.BY_NAME.get(name)
@@ -35,13 +35,13 @@ def is_available(name: str, kinds: Iterable[str]) -> bool:
 
 
 def changed(name: str) -> contextlib.AbstractContextManager[None]:
-    """For as long as the node runs."""
+    """Return a context manager that applies the named mutant to the current node process."""
     return _syncs_late() if name == BEFORE_SYNC else mutants.BY_NAME[name].variant().around()
 
 
 @contextlib.contextmanager
 def _syncs_late() -> Iterator[None]:
-    """A sync of the journal leaves the last write to the next one: what is answered is answered before it is safe."""
+    """Make each journal sync defer its last write to the next sync, so that the node responds before the write is durable."""
     sync = VolatileFile.sync
 
     def late(file: VolatileFile) -> None:

@@ -1,14 +1,13 @@
-"""Nodes in network namespaces of their own, joined by a bridge in another one; the kernel's own TCP, cut below it.
+"""A `Network` of Linux network namespaces joined by a bridge, which injects faults below the kernel's TCP.
 
     hub (this process, the clients)   10.199.0.1   bridge br0
     n1, n2, ...                       10.199.0.11, .12, ...   eth0, a veth into the bridge
 
-Rules:
-* Nothing is done to the network of the machine: all addresses are in namespaces that this run made, and they end with it. What a
-  killed run has left behind is removed by the next one.
-* Every neighbour is a fixed entry. A link a -> b is cut by giving b a hardware address in a's table that nobody has: what a
-  sends to b is then lost without a word, in that direction only, open connections included. It takes iproute2 and nothing else.
-* Delay is `tc netem`; where the kernel has none, a link that is narrow (`tc tbf`). Loss is netem, or iptables.
+* The host's network is untouched: all addresses are in namespaces that the run creates and deletes. The next run removes the
+  namespaces of a killed run.
+* Neighbour table entries are static. To cut the link a -> b, a's entry for b is set to an unused MAC address. Packets are then
+  dropped silently in that direction only, also on open connections. This needs only iproute2.
+* Delay uses `tc netem`, or a bandwidth limit (`tc tbf`) if the kernel lacks netem. Packet loss uses netem or iptables.
 
 Needs root, `ip` and `tc`.
 """
@@ -32,22 +31,22 @@ if TYPE_CHECKING:
     from types import TracebackType
 
 PREFIX: Final = "holdfast-jepsen-"
-"""Of the names of namespaces; the process id of the run follows."""
+"""The prefix of namespace names, which the run's process id follows."""
 NETWORK: Final = "10.199.0."
 HTTP_PORT, RAFT_PORT, PROBE_PORT = 7601, 7701, 7801
 CLONE_NEWNET: Final = 0x40000000
 NOBODY: Final = "02:00:00:00:ff:ff"
 LOST_SECONDS: Final = 0.3
-"""What has not arrived after so long does not."""
+"""The time after which a probe counts as dropped."""
 NARROW: Final = ("tbf", "rate", "24kbit", "burst", "1600", "limit", "30000")
-"""A heartbeat or two fill such a link; what waits longest is late by seconds."""
+"""The `tc` bandwidth limit that replaces netem's delay. One or two heartbeats saturate it, and delays reach seconds."""
 NARROW_LINK: Final = "sent over a link of 24 kbit/s"
-"""What `NARROW` is, for people."""
+"""The description of `BANDWIDTH_LIMIT` in reports."""
 RUN_NETNS: Final = Path("/run/netns")
 
 
 class Namespaces:
-    """See the module."""
+    """A `Network` with one network namespace for each node and one for the clients."""
 
     kind = "namespaces"
 
@@ -112,17 +111,17 @@ class Namespaces:
             _remove(self._namespace(name))
 
     def _enter(self, name: str) -> None:
-        """This thread, and the processes that it starts, are there from now on."""
+        """Move this thread, and the processes that it starts later, into the namespace of `name`."""
         inside = os.open(RUN_NETNS / self._namespace(name), os.O_RDONLY)
         try:
             _set_namespace(inside)
         finally:
             os.close(inside)
 
-    # What the run asks.
+    # The Network interface.
 
     def addresses(self, reader: str) -> Mapping[str, tuple[str, str]]:
-        """The same for every reader."""
+        """Return each node's (HTTP, Raft) addresses, which are the same for every `reader`."""
         del reader
         return {
             name: (f"{self._host(name)}:{HTTP_PORT}", f"{self._host(name)}:{RAFT_PORT}")
@@ -130,24 +129,30 @@ class Namespaces:
         }
 
     def http(self, node: str) -> str:
+        """Return the host:port at which clients reach `node`."""
         return f"{self._host(node)}:{HTTP_PORT}"
 
     def inside(self, node: str) -> Sequence[str]:
+        """Return the command prefix that runs a program in the node's namespace."""
         return "ip", "netns", "exec", self._namespace(node)
 
     def cannot(self) -> dict[str, str]:
+        """Return the fault kinds that this kernel cannot inject, each with the reason."""
         if self._has_netem or shutil.which("iptables") is not None:
             return {}
         return {"loss": "loss needs tc netem in the kernel, or iptables; here is neither"}
 
     async def cut(self, links: Sequence[Link]) -> None:
+        """Silently drop all packets on the given directed links."""
         self._neighbours(links, NOBODY)
 
     async def mend(self, links: Sequence[Link]) -> None:
+        """Restore packet delivery on the given links."""
         self._neighbours(links, None)
 
     async def slow(self, node: str, milliseconds: int) -> str:
-        inside, told = self._namespace(node), f"sent {milliseconds} ms late"
+        """Delay the node's outgoing packets by about `milliseconds` (0 ends the delay), and return a description for the report."""
+        inside, description = self._namespace(node), f"sent {milliseconds} ms late"
         if milliseconds == 0:
             _tc(inside, "del", "eth0")
         elif self._has_netem:
@@ -155,21 +160,23 @@ class Namespaces:
             _tc(inside, "replace", "eth0", "netem", "delay", f"{milliseconds}ms", spread)
         else:
             _tc(inside, "replace", "eth0", *NARROW)
-            told = NARROW_LINK
-        return told
+            description = NARROW_LINK
+        return description
 
     async def lose(self, node: str, percent: int) -> str:
-        inside, told = self._namespace(node), f"{percent} % of what is sent is lost"
+        """Drop `percent` of the node's outgoing packets (0 ends the loss), and return a description for the report."""
+        inside, description = self._namespace(node), f"{percent} % of what is sent is lost"
         if self._has_netem:
             changed = ("replace", "eth0", "netem", "loss", f"{percent}%")
             _tc(inside, *(changed if percent else ("del", "eth0")))
-            return told
+            return description
         rule = ["-m", "statistic", "--mode", "random", "--probability", f"{percent / 100:.2f}"]
         change = ["-A", "OUTPUT", *rule, "-j", "DROP"] if percent else ["-F", "OUTPUT"]
         _run("ip", "netns", "exec", inside, "iptables", "-w", *change)
-        return told
+        return description
 
     async def passes(self, link: Link) -> bool:
+        """Send a UDP probe over the link, and return whether it arrives in time."""
         sender, receiver = link
         _drain(self._probes[receiver])
         self._probes[sender].sendto(sender.encode(), (self._host(receiver), PROBE_PORT))
@@ -181,19 +188,20 @@ class Namespaces:
         return False
 
     async def disturbed(self, node: str) -> int:
+        """Return the number of the node's packets that the current queueing discipline or iptables rule delayed or dropped."""
         inside = self._namespace(node)
-        told = json.loads(_run("tc", "-n", inside, "-s", "-j", "qdisc", "show", "dev", "eth0"))
-        queues = [each for each in told if each["kind"] in ("netem", "tbf")]
+        qdiscs = json.loads(_run("tc", "-n", inside, "-s", "-j", "qdisc", "show", "dev", "eth0"))
+        queues = [each for each in qdiscs if each["kind"] in ("netem", "tbf")]
         count = sum(each[_proof(each)] for each in queues)
         if not queues and shutil.which("iptables") is not None:
             listed = _run("ip", "netns", "exec", inside, "iptables", "-w", "-nvxL", "OUTPUT")
             count = sum(int(line.split()[0]) for line in listed.splitlines() if " DROP " in line)
         return int(count)
 
-    # Leaves.
+    # Helpers.
 
     def _neighbours(self, links: Sequence[Link], hardware: str | None) -> None:
-        """`hardware` None: the true one."""
+        """Set each sender's neighbour entry for its receiver to the MAC address `hardware`, or to the real one if None."""
         for sender, receiver in links:
             _ip("-n", self._namespace(sender), "neigh", "replace", self._host(receiver),
                 "lladdr", hardware or self._hardware(receiver),
@@ -214,7 +222,7 @@ class Namespaces:
 
 
 def why_not() -> str | None:
-    """Why this machine cannot have such namespaces; None: it can."""
+    """Return why this machine cannot create network namespaces, or None if it can."""
     if os.geteuid() != 0:
         return "not root"
     for tool in ("ip", "tc"):
@@ -233,14 +241,14 @@ def why_not() -> str | None:
 
 
 def _proof(queue: Mapping[str, Any]) -> str:
-    """Which counter of a queue, as `tc -s -j` tells of it, counts what was delayed or lost there."""
+    """Return the name of the counter of delayed or dropped packets for a queueing discipline in `tc -s -j` output."""
     if queue["kind"] == "tbf":
         return "overlimits"
     return "drops" if "loss-random" in queue["options"] else "packets"
 
 
 def _remove_leftovers() -> None:
-    """Of runs whose process is gone."""
+    """Delete the namespaces of earlier runs whose process no longer exists."""
     for path in RUN_NETNS.glob(f"{PREFIX}*"):
         owner = path.name.removeprefix(PREFIX).split("-")[0]
         if owner.isdigit() and not Path("/proc", owner).exists():
@@ -272,7 +280,7 @@ def _ip(*words: str) -> None:
 
 
 def _tc(namespace: str, change: str, device: str, *queue: str) -> bool:
-    """Change the queue of a device; False: this kernel does not know that kind, or there is none to delete."""
+    """Change a device's queueing discipline. Return False if the kernel lacks that discipline, or there is none to delete."""
     words = ("tc", "-n", namespace, "qdisc", change, "dev", device, "root", *queue)
     return subprocess.run(words, capture_output=True, check=False).returncode == 0  # noqa: S603
 

@@ -1,7 +1,7 @@
-"""What a live run asks of a network: addresses for the nodes, links that can be cut and slowed, and proof that they were.
+"""The network interface of live runs: node addresses, link faults, and probes that confirm the faults.
 
-Rule: a link has a direction. A cut is silent, as a lost cable is: nobody is told, and what is sent stays unanswered. Two ways to
-have one: `namespaces` (root, the kernel's own network) and `proxies` (anybody, TCP through this process).
+Links are directed. A cut is silent, like an unplugged cable: the sender gets neither an error nor a response. The implementations
+are `namespaces` (the kernel's network; needs root) and `proxies` (TCP through this process; needs no privileges).
 """
 
 from __future__ import annotations
@@ -12,57 +12,57 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
 Link = tuple[str, str]
-"""(sender, receiver): names of nodes, or `CLIENTS`."""
+"""A directed link as (sender, receiver). Each is a node name or `CLIENTS`."""
 CLIENTS = "clients"
-"""Where every client is: one end of the links to the nodes."""
+"""The name that stands for all clients at one end of a link."""
 
 
 class Unavailable(Exception):
-    """This machine cannot do it; the message says what is missing."""
+    """A live run cannot be set up as requested on this machine. The message says what is missing."""
 
 
 class Network(Protocol):
-    """See the module. `async with` sets it up and takes it down, whatever happens in between."""
+    """A network between nodes and clients that can inject link faults. `async with` sets it up and tears it down."""
 
     kind: str
-    """For people: `namespaces`, `proxies`."""
+    """The implementation's name in options and reports: `namespaces` or `proxies`."""
 
     def addresses(self, reader: str) -> Mapping[str, tuple[str, str]]:
-        """Node to (http, raft), as the node `reader` has to know them: its own are where it listens."""
+        """Return each node's (HTTP, Raft) addresses for the configuration of node `reader`, whose own are its listen addresses."""
         ...
 
     def http(self, node: str) -> str:
-        """Where clients find a node: host:port."""
+        """Return the host:port at which clients reach `node`."""
         ...
 
     def inside(self, node: str) -> Sequence[str]:
-        """What stands before the command of a node, so that it runs in its own place."""
+        """Return the command prefix that runs a program at the node's place in the network."""
         ...
 
     def cannot(self) -> dict[str, str]:
-        """Kinds of faults that cannot be made here, each with what is missing. Known once it is set up."""
+        """Return the fault kinds that this network cannot inject, each with the reason. Call this after setup."""
         ...
 
     async def cut(self, links: Sequence[Link]) -> None:
-        """Nothing arrives over these any more."""
+        """Silently block all traffic on the given directed links."""
         ...
 
     async def mend(self, links: Sequence[Link]) -> None:
-        """Something does again."""
+        """Restore traffic on the given links."""
         ...
 
     async def slow(self, node: str, milliseconds: int) -> str:
-        """What this node sends arrives about so much later, or in another way late; 0: as before. What was done, for people."""
+        """Delay the node's outgoing traffic by about `milliseconds` (0 ends the delay), and return a description for the report."""
         ...
 
     async def lose(self, node: str, percent: int) -> str:
-        """So much of what this node sends is lost; 0: as before. What was done, for people."""
+        """Drop `percent` of the node's outgoing packets (0 ends the loss), and return a description for the report."""
         ...
 
     async def passes(self, link: Link) -> bool:
-        """Whether something that is sent now arrives. The proof that a fault is there, and that it is gone."""
+        """Send a probe over the link and return whether it arrives, to confirm that a cut is in effect or healed."""
         ...
 
     async def disturbed(self, node: str) -> int:
-        """How many pieces of what this node sent were delayed or lost since `slow` or `lose`."""
+        """Return how many of the node's packets or chunks were delayed or dropped since the last `set_delay` or `set_loss`."""
         ...

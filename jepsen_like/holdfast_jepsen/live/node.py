@@ -1,7 +1,7 @@
-"""A node with something around it replaced: `python -m holdfast_jepsen.live.node AROUND serve ...`, AROUND being a JSON object.
+"""Starts a node with a skewed clock, a volatile disk or a mutant: `python -m holdfast_jepsen.live.node OVERRIDES serve ...`.
 
-Rule: a port is replaced, or a guarantee taken away, and nothing else; the program is the one that anybody runs. A run that asks for
-nothing of it starts `holdfast` itself.
+OVERRIDES is a JSON object. Apart from those patches, the process is the ordinary `holdfast` command, which a run without
+overrides starts directly.
 """
 
 from __future__ import annotations
@@ -14,20 +14,25 @@ from dataclasses import asdict, dataclass
 
 @dataclass(frozen=True, slots=True)
 class Around:
-    """`clock`: (rate, CLOCK_BOOTTIME ahead, wall clock ahead), in seconds (live/clock.py). `has_power`: it can be taken away
-    (live/power.py). `mutant`: which guarantee is (live/mutant.py)."""
+    """The patches that the harness applies to a node process at startup.
+
+    Attributes:
+        clock: (rate, CLOCK_BOOTTIME offset, wall clock offset), with offsets in seconds; see live/clock.py.
+        has_power: Whether SIGKILL loses unsynced writes like a power cut; see live/power.py.
+        mutant: The name of a mutant to apply; see live/mutant.py.
+    """
 
     clock: tuple[float, float, float] | None = None
     has_power: bool = False
     mutant: str = ""
 
     def to_json(self) -> str:
-        """For the command line of the process."""
+        """Return the overrides as the JSON argument of the node process."""
         return json.dumps(asdict(self))
 
 
 def serve(around: Around) -> None:
-    """The process."""
+    """Apply the overrides to this process, and run the `holdfast` command line."""
     from holdfast.cli.app import command
 
     changed: contextlib.AbstractContextManager[object] = contextlib.nullcontext()
@@ -45,7 +50,7 @@ def serve(around: Around) -> None:
         vars(compaction)["snapshot_subprocess_command"] = store_power.snapshot_subprocess_command
         store_power.log_store_syncs()
     if around.mutant:
-        from holdfast_jepsen.live import mutant  # with half of the simulator behind it
+        from holdfast_jepsen.live import mutant  # imported late: it loads much of the simulator
 
         changed = mutant.changed(around.mutant)
     with changed:
@@ -53,6 +58,6 @@ def serve(around: Around) -> None:
 
 
 if __name__ == "__main__":
-    asked = Around(**json.loads(sys.argv[1]))
+    overrides = Around(**json.loads(sys.argv[1]))
     sys.argv[1:] = sys.argv[2:]
-    serve(asked)
+    serve(overrides)

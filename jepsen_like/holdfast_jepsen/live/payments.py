@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from holdfast_jepsen.workload.client import Client
 
 FAULT_RATE: Final = 0.02
-"""At each step. Lower than in the simulator, because a new process takes a second to start."""
+"""The probability of a fault at each worker step. It is lower than in the simulator, because a restart takes a second."""
 FAULTS_FILE: Final = "worker-faults.txt"
 FINISH_SECONDS: Final = 60.0
 FINISH_SECONDS_PER_ORDER: Final = 0.1
@@ -98,6 +98,7 @@ class LiveProcess:
         self._faults = directory / FAULTS_FILE
 
     async def send(self, request: Request) -> str:
+        """Send a request to the payment backend over a new Unix socket connection, and return the response."""
         with socket.socket(socket.AF_UNIX) as connection:
             # No await before the write: a worker that wakes from a stall sends before it notices its lost lease.
             connection.connect(self._address)
@@ -108,6 +109,7 @@ class LiveProcess:
             return (await reader.read()).decode()
 
     def count_fault(self, kind: str, step: str) -> None:
+        """Append an injected fault and its step to the fault log that all workers share."""
         with self._faults.open("a") as file:
             file.write(f"{kind} {step}\n")
 
@@ -118,7 +120,9 @@ class LiveProcess:
         signal.raise_signal(signal.SIGTERM)
 
     def kill(self) -> None:
+        """Kill the current process with SIGKILL."""
         signal.raise_signal(signal.SIGKILL)
 
     def stall(self, seconds: float) -> None:
+        """Block the worker's event loop for `seconds`, so that it cannot renew its lease."""
         time.sleep(seconds)

@@ -1,12 +1,11 @@
-"""A disk that kill -9 can take the power from: what a node writes stays in its process until the node has synced it.
+"""A disk adapter that turns SIGKILL into a power cut, by buffering a node's writes in memory until they are synced.
 
-Rules:
-* It is an adapter of the product's own port (raft/storage/disk.py) over real files. Bytes and sizes reach a file when that file is
-  synced, names reach the directory when that is: only then come the real writes and the real sync. So a killed process loses
-  what was never synced, and all of it. Any subset of it, torn writes and syncs that fail are for the simulator.
-* What is held back is counted beside the directory, so that whoever ended the process knows what was lost.
-* The process that takes snapshots has the real disk. Its file is nothing until the node has named it, which goes through here.
-  The contents of a store are left to `store_power.py`.
+* The adapter implements the product's disk port (raft/storage/disk.py) over real files. Data and sizes reach a file when the file
+  is synced, and names when the directory is synced. A killed process therefore loses all unsynced changes. Partial loss, torn
+  writes and failed syncs are left to the simulator.
+* The number of buffered writes is kept in a file beside the directory, so that the nemesis can tell what a kill lost.
+* The snapshot process uses the real disk, but its file counts only after the node renames it through this adapter.
+  `store_power.py` handles the contents of stores.
 """
 
 from __future__ import annotations
@@ -25,15 +24,15 @@ if TYPE_CHECKING:
     from holdfast_coordinator.raft.storage.disk import OsDirectory, OsFile
 
 SYNC_SECONDS: Final = 0.005
-"""A sync takes so long, as on a hard disk: long enough for the power to go in the middle of one."""
+"""The duration of a sync, as on a hard disk. It is long enough for a power cut to interrupt one."""
 UNNAMED: Final = ".unnamed"
-"""Ends the name of a file that has none yet, as far as a loss of power is concerned."""
+"""The suffix of a new file whose directory entry has not been synced yet."""
 Write = tuple[int, bytes]
-"""(offset, data); without data: the file is so long at least."""
+"""A buffered write as (offset, data). Empty data extends the file to at least `offset` bytes."""
 
 
 def unsynced(path: Path) -> int:
-    """How many writes to files of this directory are held back, or were when the process ended."""
+    """Return the number of buffered writes in the data directory `path`; after a kill, the number that were lost."""
     try:
         return int.from_bytes(_counter(path).read_bytes(), "little")
     except FileNotFoundError:
@@ -45,32 +44,35 @@ def _counter(path: Path) -> Path:
 
 
 class VolatileDisk:
-    """Fulfils `disk.Disk`."""
+    """A `disk.Disk` that loses all unsynced changes when its process is killed."""
 
     def open_directory(self, path: Path) -> VolatileDirectory:
+        """Open the real directory at `path`, wrapped so that its changes are buffered until synced."""
         return VolatileDirectory(OsDisk().open_directory(path))
 
 
 class VolatileDirectory:
-    """Fulfils `disk.Directory`."""
+    """A `disk.Directory` that buffers file creations, renames and removals in memory until `sync`."""
 
     def __init__(self, real: OsDirectory) -> None:
         self.path = real.path
         self._real = real
         self._changes: list[tuple[str, str | None]] = []
-        """(a name, what it was changed to; None: removed), since the last sync."""
+        """The renames since the last sync, as (old name, new name). A new name of None is a removal."""
         self._writes: dict[int, list[Write]] = {}
-        """By inode: what is held back."""
+        """The buffered writes of each file, by inode."""
         self._made = 0
         self._counter = os.open(_counter(self.path), os.O_RDWR | os.O_CREAT, 0o600)
         self.count()
 
     def list_files(self) -> list[str]:
+        """Return the sorted file names, including the effects of unsynced changes."""
         real = self._real.list_files()
         known = {*real, *(new for _, new in self._changes if new is not None)}
         return sorted(n for n in known if not n.endswith(UNNAMED) and self._on_disk(n) in real)
 
     def create(self, name: str) -> VolatileFile:
+        """Create an empty file, which has a temporary name on the real disk until the directory is synced."""
         self._made += 1
         unnamed = f"{self._made}{UNNAMED}"
         real = self._real.create(unnamed)
@@ -79,18 +81,22 @@ class VolatileDirectory:
         return self._file(name, unnamed, real)
 
     def open(self, name: str) -> VolatileFile:
-        there = self._found(name)
-        return self._file(name, there, self._real.open(there))
+        """Open an existing file, or raise FileNotFoundError."""
+        real_name = self._found(name)
+        return self._file(name, real_name, self._real.open(real_name))
 
     def rename(self, old: str, new: str) -> None:
+        """Buffer the rename of a file until the next directory sync."""
         self._found(old)
         self._changes.append((old, new))
 
     def remove(self, name: str) -> None:
+        """Buffer the removal of a file until the next directory sync."""
         self._found(name)
         self._changes.append((name, None))
 
     def sync(self) -> None:
+        """Apply the buffered name changes to the real directory, and fsync it."""
         for old, new in self._changes:
             if new is None:
                 self._real.remove(old)
@@ -100,7 +106,7 @@ class VolatileDirectory:
         self._real.sync()
 
     def lock(self, name: str, holder: str) -> None:
-        """The lock itself is no data, and real."""
+        """Take the real directory lock, and discard the files that the previous process left unsynced."""
         self._real.lock(name, holder)
         for left in self._real.list_files():
             if left.endswith(UNNAMED):
@@ -108,16 +114,17 @@ class VolatileDirectory:
         lose_unsynced_store_files(self.path)
 
     def close(self) -> None:
+        """Close the directory without syncing it."""
         os.close(self._counter)
         self._real.close()
 
     def count(self) -> None:
-        """Tell how much is held back; to be called whenever that changes."""
+        """Write the number of buffered writes to the counter file. Call this whenever the number changes."""
         held = sum(map(len, self._writes.values()))
         os.pwrite(self._counter, held.to_bytes(8, "little"), 0)
 
     def _on_disk(self, name: str) -> str | None:
-        """The name that a loss of power would leave to this file; None: there is no such file any more."""
+        """Return the file's name on the real disk, before the unsynced renames, or None if it was removed or renamed away."""
         for old, new in reversed(self._changes):
             if name == new:
                 name = old
@@ -126,20 +133,20 @@ class VolatileDirectory:
         return name
 
     def _found(self, name: str) -> str:
-        there = self._on_disk(name)
-        if there is None or not (self.path / there).exists():
+        real_name = self._on_disk(name)
+        if real_name is None or not (self.path / real_name).exists():
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(self.path / name))
-        return there
+        return real_name
 
     def _inode(self, name: str) -> int:
         return (self.path / name).stat().st_ino
 
-    def _file(self, name: str, there: str, real: OsFile) -> VolatileFile:
-        return VolatileFile(name, real, self, self._writes.setdefault(self._inode(there), []))
+    def _file(self, name: str, real_name: str, real: OsFile) -> VolatileFile:
+        return VolatileFile(name, real, self, self._writes.setdefault(self._inode(real_name), []))
 
 
 class VolatileFile:
-    """Fulfils `disk.File`. `writes` are those that are held back, in their order; whoever opens the file again sees them too."""
+    """A `disk.File` that buffers writes in memory until `sync`. All handles of one file share the ordered list `writes`."""
 
     def __init__(
         self, name: str, real: OsFile, directory: VolatileDirectory, writes: list[Write]
@@ -150,9 +157,11 @@ class VolatileFile:
         self._directory = directory
 
     def size(self) -> int:
+        """Return the file's size in bytes, including buffered writes."""
         return max([self._real.size(), *(offset + len(data) for offset, data in self.writes)])
 
     def read(self, offset: int, length: int) -> bytes:
+        """Return up to `length` bytes from `offset`, including buffered writes."""
         end = min(offset + length, self.size())
         found = bytearray(self._real.read(offset, length)).ljust(end - offset, b"\0")
         for begin, data in self.writes:
@@ -162,18 +171,21 @@ class VolatileFile:
         return bytes(found)
 
     def write(self, offset: int, data: bytes) -> None:
+        """Buffer a write of `data` at `offset` until the next sync."""
         self.writes.append((offset, bytes(data)))
         self._directory.count()
 
     def preallocate(self, size: int) -> None:
+        """Buffer an extension of the file to at least `size` bytes."""
         if size > self.size():
             self.write(size, b"")
 
     def sync(self) -> None:
+        """Wait `SYNC_SECONDS`, then apply the buffered writes to the real file and fsync it."""
         time.sleep(SYNC_SECONDS)
         writes = self.writes.copy()
         self.writes.clear()
-        self._directory.count()  # before any of it is real: what was counted when the process ended is lost
+        self._directory.count()  # before the real writes, so that every counted write is lost in a kill
         for offset, data in writes:
             if data:
                 self._real.write(offset, data)
@@ -182,5 +194,5 @@ class VolatileFile:
         self._real.sync()
 
     def close(self) -> None:
-        """Closing syncs nothing."""
+        """Close the file without syncing it."""
         self._real.close()

@@ -1,10 +1,8 @@
-"""Nodes on loopback, every connection between two of them through a proxy in this process: for who is not root.
+"""A `Network` of in-process TCP proxies on loopback, for live runs without root.
 
-Rules: the bytes of one direction of a connection arrive in order, late, or not at all; a cut direction holds them back, and new
-connections over it are accepted by nobody who answers, as behind a firewall that drops. Clients have proxies too, of the node
-that they ask. What waits in a proxy is bounded: it reads no further than what it can pass on.
-
-It cannot lose single packets, since it sees none.
+Every connection to a node, from a peer or from a client, passes through a proxy. The bytes of each direction may be delayed but
+stay in order. A cut link holds them back, and new connections over it hang, as behind a firewall that drops packets. Buffers are
+bounded, because a proxy reads only what it can forward. Proxies see no packets, so they cannot inject packet loss.
 """
 
 from __future__ import annotations
@@ -23,42 +21,42 @@ if TYPE_CHECKING:
 
 PIECE_BYTES = 65536
 LOST_SECONDS = 1.0
-"""What has not arrived after so long is held back: longer than the longest delay."""
+"""The time after which a probe counts as blocked. It exceeds the longest injected delay."""
 
 
 class _Sink:
-    """Where a probe arrives."""
+    """A stand-in for a stream writer that collects the bytes of a probe."""
 
     def __init__(self) -> None:
         self.got = b""
 
-    def write(self, piece: bytes) -> None:
-        self.got += piece
+    def write(self, chunk: bytes) -> None:
+        self.got += chunk
 
     async def drain(self) -> None:
-        """There is always room."""
+        """Return immediately, because the sink has no buffer limit."""
 
 
 class Proxies:
-    """See the module."""
+    """A `Network` that cuts and delays links with one TCP proxy for each pair of sender and receiver."""
 
     kind = "proxies"
 
     def __init__(self, names: Sequence[str], *, one_port: bool = False) -> None:
-        """`one_port`: a server of another kind listens for its clients where it listens for its peers."""
+        """Choose the nodes' ports. With `one_port`, each server has a single port for clients and peers, as Redis does."""
         self._names = tuple(names)
         ports = find_free_ports(2 * len(names))
         self._http = {name: ports.pop() for name in names}
         self._raft = self._http if one_port else {name: ports.pop() for name in names}
         self._led: dict[str, str] = {}
-        """Whom clients find who ask for another."""
+        """Redirections of client connections, from the requested node to the node that receives them."""
         self._doors: dict[Link, int] = {}
-        """(who connects, to whom): the port of loopback that stands for it."""
+        """The loopback port of each link's proxy."""
         self._servers: list[asyncio.Server] = []
         self._tasks: set[asyncio.Task[None]] = set()
         self._cut: set[Link] = set()
         self._mended = asyncio.Event()
-        """Of the next `mend`: whoever waits looks again."""
+        """Set and replaced by each `heal`, to wake the connections that wait on a cut link."""
         self._late: dict[str, float] = {}
         self._delayed: Counter[str] = Counter()
 
@@ -87,7 +85,7 @@ class Proxies:
             assert task is not None
             self._tasks.add(task)
             try:
-                # Only the end of the run cancels it, and the streams of Python 3.11 take that for a fault.
+                # Only the end of the run cancels this task, which the streams of Python 3.11 would log as an error.
                 with contextlib.suppress(asyncio.CancelledError):
                     await self._join(sender, receiver, reader, writer)
             finally:
@@ -112,7 +110,7 @@ class Proxies:
         try:
             upstream, up = await asyncio.open_connection("127.0.0.1", port)
         except OSError:
-            return  # nobody listens: the caller's connection ends, as if refused
+            return  # the node is down: close the caller's connection, as if refused
         both = [
             asyncio.ensure_future(self._pass_on((sender, receiver), reader, up)),
             asyncio.ensure_future(self._pass_on((receiver, sender), upstream, writer)),
@@ -129,22 +127,22 @@ class Proxies:
         self, link: Link, reader: asyncio.StreamReader, writer: asyncio.StreamWriter | _Sink
     ) -> None:
         with contextlib.suppress(ConnectionError):
-            while piece := await reader.read(PIECE_BYTES):
+            while chunk := await reader.read(PIECE_BYTES):
                 if late := self._late.get(link[0], 0.0):
                     self._delayed[link[0]] += 1
                     await asyncio.sleep(late)
                 await self._until_open(link)
-                writer.write(piece)
+                writer.write(chunk)
                 await writer.drain()
 
     async def _until_open(self, link: Link) -> None:
         while link in self._cut:
             await self._mended.wait()
 
-    # What the run asks.
+    # The Network interface.
 
     def addresses(self, reader: str) -> Mapping[str, tuple[str, str]]:
-        """Its own are where it listens; the others' are its doors to them."""
+        """Return each node's (HTTP, Raft) addresses as node `reader` sees them; the Raft addresses of its peers are proxies."""
         return {
             name: (
                 f"127.0.0.1:{self._http[name]}",
@@ -154,37 +152,44 @@ class Proxies:
         }
 
     def http(self, node: str) -> str:
+        """Return the host:port of the proxy through which clients reach `node`."""
         return f"127.0.0.1:{self._doors[CLIENTS, node]}"
 
     def lead(self, asked: str, found: str) -> None:
-        """Clients that connect to `asked` find another one from now on, as after a change of a name or of a floating address."""
+        """Route new client connections for node `requested` to node `target`, like a DNS change or a floating IP address."""
         self._led[asked] = found
 
     def inside(self, node: str) -> Sequence[str]:
+        """Return an empty command prefix, because all nodes share the host's network namespace."""
         del node
         return ()
 
     def cannot(self) -> dict[str, str]:
+        """Return the fault kinds that proxies cannot inject, each with the reason."""
         return {"loss": "loss of packets needs network namespaces: a proxy sees no packets"}
 
     async def cut(self, links: Sequence[Link]) -> None:
+        """Hold back all traffic on the given directed links."""
         self._cut.update(links)
 
     async def mend(self, links: Sequence[Link]) -> None:
+        """Restore the given links, and forward the traffic that they held back."""
         self._cut.difference_update(links)
         mended, self._mended = self._mended, asyncio.Event()
         mended.set()
 
     async def slow(self, node: str, milliseconds: int) -> str:
+        """Delay the node's outgoing traffic by `milliseconds` (0 ends the delay), and return a description for the report."""
         self._delayed[node] = 0
         self._late[node] = milliseconds / 1000
         return f"sent {milliseconds} ms late"
 
     async def lose(self, node: str, percent: int) -> str:
+        """Raise `Unavailable`, because a TCP proxy cannot drop single packets."""
         raise Unavailable("a proxy sees no packets")
 
     async def passes(self, link: Link) -> bool:
-        """A probe goes the way of every piece of this direction, whether or not anybody speaks over it at the moment."""
+        """Send a probe through the link's forwarding code, and return whether it arrives in time."""
         probe, sink = asyncio.StreamReader(), _Sink()
         probe.feed_data(b"probe")
         probe.feed_eof()
@@ -196,4 +201,5 @@ class Proxies:
         return sink.got == b"probe"
 
     async def disturbed(self, node: str) -> int:
+        """Return the number of the node's outgoing chunks that were delayed since the last `set_delay`."""
         return self._delayed[node]

@@ -1,14 +1,14 @@
-"""One live run: nodes (or another store), clients and a plan of faults, and then a verdict.
+"""One live run: a cluster or another store, client processes, a fault schedule, and a verdict.
 
-    start      nodes elect, every client is answered once
-    quiet      so that there is a throughput to compare with
-    outages    one after the other, each with holders that must lose no lock
-    faults     the plan
-    healed     everything is mended; the clients go on
-    last word  a new client gets every key and gives it back; the nodes must agree, to the hash of their states
+    start        the nodes elect a leader, and every client gets a response
+    baseline     no faults, to measure the normal throughput
+    outages      one at a time, each with holders that must lose no lock
+    faults       the fault schedule
+    recovery     all faults are healed, and the clients continue
+    final check  a new client acquires and releases every key; all nodes must have the same state hash
 
-`valid` needs all checkers, and that the run was worth it: every planned kind of fault was seen to fire, and operations were
-answered before, during and after the faults. Otherwise it is `unknown`, which is a failure.
+A run is `valid` if all checkers pass, every scheduled fault kind had an effect, and operations completed before, during and after
+the faults. A run that finds no violation but misses one of these conditions is `unknown`, which also counts as a failure.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from holdfast_jepsen.checker import ledger as checker
 from holdfast_jepsen.checker.payments import Audit
 from holdfast_jepsen.history import History
 from holdfast_jepsen.live import disk, ledger, mutant, namespaces, payments, stores
-from holdfast_jepsen.live import verdict as judge
+from holdfast_jepsen.live import verdict as verdicts
 from holdfast_jepsen.live.client import KeptHistory, LiveClient, RealWorld, read_histories
 from holdfast_jepsen.live.clients import Clients
 from holdfast_jepsen.live.cluster import LiveCluster
@@ -58,9 +58,9 @@ if TYPE_CHECKING:
     from holdfast_jepsen.workload.parameters import Mix
 
 AROUND_SECONDS = (1.5, 5.0)
-"""Before the faults, and after them: a fifth of their time, within these."""
+"""The bounds of the fault-free phases before and after the faults, which each last a fifth of the fault phase."""
 LAST_WORD_SECONDS = 60.0
-"""For every lease to end (seconds) and the nodes to serve; more than that and the cluster does not recover."""
+"""The time for all leases to expire and the nodes to grant every key. A cluster that needs longer has failed to recover."""
 LAST_WORD_TTL_MS = 5_000
 LOOK_SECONDS = 0.2
 HTTP_SECONDS = 2.0
@@ -68,7 +68,7 @@ HTTP_SECONDS = 2.0
 
 @dataclass(frozen=True, slots=True)
 class Options:
-    """What is asked for. `network`: namespaces, proxies or auto."""
+    """The settings of one live run. `network` is `namespaces`, `proxies` or `auto`."""
 
     directory: Path
     seed: int
@@ -78,14 +78,14 @@ class Options:
     workload: str = "many-keys"
     network: str = "auto"
     mutant: str = ""
-    """Of the scoreboard: the nodes lack a guarantee, and the run has to be invalid."""
+    """The name of a scoreboard mutant to apply to the nodes, under which the run must be invalid."""
     store: str = ""
-    """Not a cluster, but this (`live.stores`): `nodes`, `network` and `mutant` mean nothing then."""
+    """The kind or address of a store to test instead of a cluster (`live.stores`). `nodes`, `network` and `mutant` are ignored."""
 
 
 @dataclass(slots=True)
 class LiveOutcome:
-    """Of one run. `rates`: answers a second before, during and after the faults."""
+    """The verdict, history and faults of one live run. `rates` are responses per second before, during and after the faults."""
 
     seed: int
     verdict: str
@@ -100,21 +100,29 @@ class LiveOutcome:
     culprits: tuple[Operation, ...] = ()
     illegal_keys: tuple[str, ...] = ()
     phases: tuple[int, int, int] = (0, 0, 0)
-    """When the faults began, when they were healed, and when the last word was begun: nanoseconds since the run began."""
+    """When the faults, the healing and the final check began, in nanoseconds since the run began."""
     payments: Counter[str] = field(default_factory=Counter)
     """The counts of `checker.payments`, under the `once` workload."""
 
 
 async def _nothing_more(keys: Sequence[str]) -> Afterwards:
-    """Of a store that tells nothing of what has happened."""
+    """Return no findings, for a store that exposes neither a state hash nor an event log."""
     del keys
     return Afterwards()
 
 
 @dataclass(frozen=True, slots=True)
 class Subject:
-    """What the clients ask: `shown` to people, named by the options `again`. `urls`: of its nodes, or the address of a store;
-    `promises`: of another store, in a sentence; `look_back`: what it says in the end of itself and of these keys."""
+    """The cluster or store that the clients of a live run call.
+
+    Attributes:
+        shown: A description for reports.
+        again: The command-line options that select this system.
+        urls: The URLs of the nodes, or the address of the store.
+        promises: A summary of a store's guarantees; empty for a cluster.
+        tokens_rise: Whether fencing tokens must increase across keys.
+        look_back: Checks the system's final state, and reads its events for the given keys.
+    """
 
     shown: str
     again: str
@@ -125,7 +133,7 @@ class Subject:
 
 
 def network_for(options: Options, say: Callable[[str], None]) -> Network:
-    """Namespaces where they can be had. Raises `Unavailable`."""
+    """Choose the run's network, preferring namespaces. Raise `Unavailable` if they are required and cannot be created."""
     names = [f"n{number}" for number in range(1, options.nodes + 1)]
     reason = None if options.network == "proxies" else namespaces.why_not()
     if options.network == "namespaces" and reason is not None:
@@ -139,7 +147,7 @@ def network_for(options: Options, say: Callable[[str], None]) -> Network:
 
 @dataclass(frozen=True, slots=True)
 class _Stage:
-    """Where a run takes place. `directory`: of the processes."""
+    """The state that all phases of a live run share. `directory` holds the files of its processes."""
 
     options: Options
     directory: Path
@@ -154,7 +162,7 @@ class _Stage:
             self.payments.backend.fault_rate = rate
 
     def clients(self, urls: list[str], *, skewed: bool = False) -> Clients:
-        """Not started yet."""
+        """Create the run's pool of client processes, without starting it."""
         return Clients(
             self.directory,
             count=self.mix.clients,
@@ -170,8 +178,11 @@ class _Stage:
 def possible(
     nemesis: Sequence[str], cannot: Mapping[str, str], say: Callable[[str], None]
 ) -> tuple[str, ...]:
-    """The kinds that are asked for. `all` are those that can be made here, and the others are told of; one that was asked for by
-    its name, or that of its group, must be possible. Raises `Unavailable`."""
+    """Return the requested fault kinds that this machine can inject, and report those that `all` has to skip.
+
+    Raises:
+        Unavailable: A kind that was requested by its name or its group cannot be injected.
+    """
     named = plan.kinds_of(name for name in nemesis if name != "all")
     if missing := [cannot[kind] for kind in named if kind in cannot]:
         raise Unavailable(missing[0])
@@ -183,8 +194,12 @@ def possible(
 
 
 async def run(options: Options, say: Callable[[str], None]) -> LiveOutcome:
-    """Everything that was started is ended, and everything that was changed is undone, whatever happens. Raises `Unavailable`, and
-    `ValueError` for a kind of fault that there is not."""
+    """Execute one live run and return its result. All processes are stopped and all system changes undone, also on errors.
+
+    Raises:
+        Unavailable: The requested network, store, mutant or fault cannot be set up here.
+        ValueError: A fault kind is unknown.
+    """
     world = RealWorld(time.clock_gettime_ns(time.CLOCK_BOOTTIME))
     mix = mix_of(options.workload, options.seed, on_store=bool(options.store))
     directory = options.directory / "cluster"
@@ -206,7 +221,7 @@ def _empty(directory: Path) -> None:
 
 
 async def _on_store(stage: _Stage) -> LiveOutcome:
-    """Everything but the nodes: the same clients, histories and checkers."""
+    """Run the clients and checkers against another store instead of a Holdfast cluster."""
     options, say = stage.options, stage.say
     kinds = plan.kinds_of(options.nemesis, stores.groups_of(options.store))
     if options.workload not in ON_STORES:
@@ -263,7 +278,7 @@ async def _on_cluster(stage: _Stage) -> LiveOutcome:
         subject = Subject(
             shown, f"--nodes {options.nodes} --network {network.kind}",
             [cluster.url(name) for name in cluster.names],
-            look_back=lambda keys: judge.look_back(cluster, http, keys),
+            look_back=lambda keys: verdicts.look_back(cluster, http, keys),
         )  # fmt: skip
         clients = stage.clients(subject.urls, skewed="clock" in kinds)
         stack.push_async_callback(clients.end)
@@ -284,8 +299,8 @@ async def _play(
     say("ready; clients start")
     await clients.start()
     say("every client has been answered")
-    around = min(max(options.seconds / 5, AROUND_SECONDS[0]), AROUND_SECONDS[1])
-    await asyncio.sleep(around)
+    quiet_seconds = min(max(options.seconds / 5, AROUND_SECONDS[0]), AROUND_SECONDS[1])
+    await asyncio.sleep(quiet_seconds)
     begin = world.now
     faults = []
     for drawn in plan.draw_outages(
@@ -305,7 +320,7 @@ async def _play(
     say("healing")
     await nemesis.heal()
     await clients.restart_exited()
-    await asyncio.sleep(around)
+    await asyncio.sleep(quiet_seconds)
     phases = (begin, healing, world.now)
     history = await clients.end()
     say("last word")
@@ -319,7 +334,7 @@ async def _play(
         nemesis.fired.update(stage.payments.worker_faults())
     say(f"checking {len(history.operations)} operations")
     verdict = await asyncio.to_thread(
-        judge.judge,
+        verdicts.judge,
         history,
         told=afterwards.told,
         failures=[
@@ -358,7 +373,7 @@ async def _faults(
     nemesis: ClientNemesis,
     clients: Clients,
 ) -> None:
-    """Begin each at its time, and wait until the last has ended."""
+    """Start each fault at its scheduled time, and wait until all have ended."""
     world, say = stage.world, stage.say
     acting: list[asyncio.Task[None]] = []
     left = list(faults)
@@ -379,7 +394,7 @@ async def _faults(
 async def _last_word(
     stage: _Stage, subject: Subject, history: History
 ) -> tuple[History, list[str]]:
-    """A new client gets every key once and gives it back. (The history with its part, the keys that it did not get)"""
+    """Acquire and release every key with a new client, and return the extended history and the keys that it could not acquire."""
     mix, world = stage.mix, stage.world
     path = stage.directory / "last-word.jsonl"
     kept = KeptHistory(path)
@@ -400,17 +415,17 @@ async def _last_word(
     client.keep()
     kept.close(world.now)
     await client.aclose()
-    spoken = read_histories([path])
+    final = read_histories([path])
     merged = History(
-        [*history.operations, *spoken.operations],
-        [*history.leases, *spoken.leases],
-        [*history.beliefs, *spoken.beliefs],
+        [*history.operations, *final.operations],
+        [*history.leases, *final.leases],
+        [*history.beliefs, *final.beliefs],
     )
     return merged, missing
 
 
 def run_blocking(options: Options, say: Callable[[str], None]) -> LiveOutcome:
-    """`run`, for a command: an interrupt or SIGTERM takes everything down first."""
+    """Execute a live run from synchronous code. SIGINT and SIGTERM cancel it after a full cleanup."""
 
     async def main() -> LiveOutcome:
         import signal

@@ -45,7 +45,7 @@ _LOAD_WORD, _JUMP_IF_EQUAL, _RETURN = 0x20, 0x15, 0x06
 
 
 class SlowDisk:
-    """The control of one program's disk, through a file that is not on that disk."""
+    """Sets the fsync delay of one program, through a control file that the delay does not affect."""
 
     def __init__(self, control: Path) -> None:
         self._control = control
@@ -53,16 +53,16 @@ class SlowDisk:
 
     @property
     def launcher(self) -> tuple[str, ...]:
-        """The words to put before the program's command."""
+        """Return the command prefix that runs a program with delayed syncs."""
         return sys.executable, "-I", "-S", __file__, str(self._control)
 
     @property
     def delayed_syncs(self) -> int:
-        """The number of syncs that were held back since the delay was last set."""
+        """Return the number of syncs that were delayed since the last `set_delay`."""
         return _tally_of(self._control).stat().st_size
 
     def set_delay(self, seconds: float) -> None:
-        """Make each sync take so much longer, including those in progress."""
+        """Delay each fsync by `seconds`, including those in progress."""
         _tally_of(self._control).write_bytes(b"")
         draft = self._control.with_suffix(".new")
         draft.write_text(str(seconds))
@@ -125,7 +125,7 @@ def _supervise(listener: int, control: Path, parent: int) -> None:
                     tally.write(b".")
         for call in [call for call, since in waiting_since.items() if now >= since + delay]:
             del waiting_since[call]
-            with suppress(FileNotFoundError):  # likewise
+            with suppress(FileNotFoundError):  # a signal has interrupted the call
                 fcntl.ioctl(listener, _IOCTL_SEND, struct.pack("QqiI", call, 0, 0, _FLAG_CONTINUE))
 
 

@@ -1,10 +1,9 @@
-"""The other stores that a live run can be about: one that it starts itself, with what can be done to it; or one that a user names.
+"""Redis, PostgreSQL and SQLite as targets of a live run: started by the run with their faults, or given by address.
 
-Rules:
-* A server that is started here is on loopback and ends with the run. To one that a user names nothing is done, but that the locks
-  of the workload (`k0`, `k1`, ...) are taken there.
-* A store is held to what it promises (`holdfast.stores.capabilities`), and to what every lock has to do. That it does not promise
-  the latter either is no excuse: it is what the run shows.
+* A server that the run starts listens on loopback and stops with the run. A server given by address gets no faults; the run only
+  takes the workload's locks (`k0`, `k1`, ...) there.
+* A store is checked against its declared guarantees (`holdfast.stores.capabilities`) and against the basic properties of a lock.
+  A violation of those properties is reported even if the store does not promise them.
 """
 
 from __future__ import annotations
@@ -33,48 +32,50 @@ if TYPE_CHECKING:
     from holdfast_jepsen.servers.redis import RedisServer
 
     ServerFault = Callable[[Fault, Callable[[str], None]], Awaitable[bool]]
-    """From its beginning to its end; it is told whom to tell what was done, and says whether that had an effect."""
+    """Injects a server fault for its whole duration, reports its actions to the callback, and returns whether it had an effect."""
 
 GROUPS: Final[dict[str, tuple[str, ...]]] = {"clients": ("pause-client", "crash-client")}
-"""What `--nemesis` takes for every store; `KINDS` has what a store of the run's own takes besides."""
+"""The `--nemesis` groups that every store supports. `STORE_KINDS` adds the faults of servers that the run starts."""
 TOLD: Final = ("fencing", "durability", "failover")
-"""The promises that such a run is about; the last of them above all."""
+"""The capabilities that a report lists. The store's note on the last one is printed too."""
 GRANT_SECONDS: Final = 30.0
-"""For a key to be free when somebody looks, and for its next grant. One that many want is free for some milliseconds at a time, and
-a look takes longer than that on a busy machine: five seconds were too short now and then."""
+"""The time to observe a free key and then its next grant.
+
+A contended key is free for only milliseconds, less than one poll takes on a busy machine, so five seconds are not always enough.
+"""
 SYNC_SECONDS: Final = 30.0
-"""For a replica to have a copy of a few kilobytes, on a busy machine too."""
+"""The time for a Redis replica to copy a few kilobytes from its primary, on a busy machine."""
 LOOK_SECONDS: Final = 0.01
 NO_POWER_CUT: Final = ("fsync=off",)
-"""Of PostgreSQL: its processes die, and what they wrote stays with the kernel; a recovery would first sync the whole directory."""
+"""PostgreSQL settings without fsync. A process crash keeps the page cache, and with fsync a recovery syncs the whole directory."""
 
 
 @dataclass(frozen=True, slots=True)
 class Store:
-    """One that is there. `about`: what it is, for people; `faults`: what can be done to its server, by kind."""
+    """A running store under test, with a description for reports and the injector of each fault kind of its server."""
 
     address: StoreAddress
     about: str
     faults: Mapping[str, ServerFault] = field(default_factory=dict)
     loses_data: bool = False
-    """By its faults, as it says that it may."""
+    """Whether the store's faults may lose acknowledged writes, as its capabilities declare."""
 
     @property
     def tokens_rise(self) -> bool:
-        """Whether it promises so over all keys, whatever is done to it here."""
+        """Return whether the store guarantees increasing fencing tokens across keys under this run's faults."""
         least = Fencing.GLOBAL if self.loses_data else Fencing.UNTIL_LOSS
         return self.address.capabilities.fencing.strength >= least.strength
 
     @property
     def promises(self) -> str:
-        """In a sentence or two."""
+        """Return a short summary of the store's fencing, durability and failover guarantees."""
         has = self.address.capabilities
         values = ", ".join(f"{name}={has.values()[name].value}" for name in TOLD)
         return f"{has.store} promises {values}. {has.notes.get(TOLD[-1], '')}".strip()
 
 
 def groups_of(asked: str) -> dict[str, tuple[str, ...]]:
-    """What `--nemesis` takes for this store. Raises `Unavailable` if there is no such store."""
+    """Return the `--nemesis` groups for a store kind or address. Raise `Unavailable` if the kind is unknown."""
     if "://" in asked:
         return GROUPS
     if asked not in KINDS:
@@ -86,7 +87,7 @@ def groups_of(asked: str) -> dict[str, tuple[str, ...]]:
 
 @asynccontextmanager
 async def running(asked: str, directory: Path) -> AsyncIterator[Store]:
-    """The store of this kind or address, as long as the block lasts. Raises `Unavailable`, with what is missing."""
+    """Yield the store of the given kind or address, and run its server if it is a kind. Raise `Unavailable` if that fails."""
     if "://" in asked:
         address = _parsed(asked)
         yield Store(address, f"{address.shown}, whose server is left alone")
@@ -109,7 +110,7 @@ def _parsed(address: str) -> StoreAddress:
 
 @asynccontextmanager
 async def _started(server: AbstractContextManager[object]) -> AsyncIterator[None]:
-    """On threads: the connections of this process go on meanwhile. Raises `Unavailable`."""
+    """Start and stop a server in threads, so that the proxies keep forwarding. Raise `Unavailable` if it cannot start."""
     try:
         await asyncio.to_thread(server.__enter__)
     except (CannotStart, OSError) as error:
@@ -120,7 +121,7 @@ async def _started(server: AbstractContextManager[object]) -> AsyncIterator[None
         await asyncio.to_thread(server.__exit__, None, None, None)
 
 
-# A file.
+# SQLite: one file.
 
 
 @asynccontextmanager
@@ -128,12 +129,12 @@ async def _sqlite(directory: Path) -> AsyncIterator[Store]:
     yield Store(_parsed(f"sqlite:///{directory / 'locks.db'}"), "a file")
 
 
-# One server, which comes back with what it had.
+# PostgreSQL: one server that recovers its data after a crash.
 
 
 @asynccontextmanager
 async def _postgresql(directory: Path) -> AsyncIterator[Store]:
-    del directory  # its own must be one that another user can enter
+    del directory  # the server needs a directory that an unprivileged user can enter
     _parsed("postgresql://127.0.0.1/")
     from holdfast_jepsen.servers.postgres import PostgresServer
 
@@ -151,11 +152,11 @@ async def _postgresql(directory: Path) -> AsyncIterator[Store]:
         yield Store(_parsed(server.url()), "one server", {"kill": kill})
 
 
-# A primary and a replica that takes over.
+# Redis: a primary, and a replica that takes over.
 
 
 class RedisPair:
-    """Clients have one address, which leads to whoever is the primary. What goes from it to the replica can be held back."""
+    """A Redis primary and replica behind one client address, with a replication link that can be cut to force a lossy failover."""
 
     def __init__(self, network: Proxies, servers: Mapping[str, RedisServer]) -> None:
         self._network = network
@@ -166,11 +167,11 @@ class RedisPair:
 
     @property
     def url(self) -> str:
-        """For clients, whoever is the primary."""
+        """Return the URL that always leads clients to the current primary."""
         return f"redis://{self._network.http(self._address)}/0"
 
     async def follow(self) -> None:
-        """The replica copies the primary, and goes on doing so."""
+        """Make the replica replicate from the primary, and wait until its initial sync is complete."""
         host, _, port = self._network.addresses(self._replica)[self._primary][1].partition(":")
         await self._ask(self._replica, "REPLICAOF", host, port)
         for _ in range(int(SYNC_SECONDS / LOOK_SECONDS)):
@@ -181,10 +182,10 @@ class RedisPair:
         raise Unavailable(f"no copy of the primary within {SYNC_SECONDS:g} s")
 
     async def fail_over(self, fault: Fault, note: Callable[[str], None]) -> bool:
-        """The primary dies with a grant that the replica lacks, and the replica takes over. False: nobody wants a lock; it lives.
+        """Kill the primary after a grant that the replica lacks, promote the replica, and return whether the grant was lost.
 
-        time 0: a key is free, and the replica falls behind; time 1: the primary grants the key; time 2: it is killed; time 3:
-        clients find the replica, for which the key is free. No luck is in it: each step waits for the one before.
+        Time 0: a key is free, and replication is cut. Time 1: the primary grants the key. Time 2: the primary is killed. Time 3:
+        clients reach the replica, on which the key is free. Each step waits for the previous one. Without a grant, the primary lives.
         """
         async with self._turn:
             old, new = self._primary, self._replica
@@ -205,7 +206,7 @@ class RedisPair:
         return is_lost
 
     async def _granted_behind(self, old: str, new: str) -> str | None:
-        """Cut the replica off while it has a key as free, and wait until the primary grants that; None: nobody wants one."""
+        """Cut replication while a key is free on the replica, and return that key once the primary grants it; None on timeout."""
         free: set[str] = set()
         for _ in range(int(GRANT_SECONDS / LOOK_SECONDS)):
             if taken := free - await self._free_keys(old):
@@ -219,7 +220,7 @@ class RedisPair:
         return None
 
     async def _free_keys(self, name: str) -> set[str]:
-        """Those that were held once, as this server knows it."""
+        """Return the keys that are free on the named server and have been held before."""
         from holdfast.stores.redis.scripts import PREFIX
 
         return set(await self._ask(name, "ZRANGE", f"{PREFIX}ended", "0", "-1"))
@@ -234,7 +235,7 @@ class RedisPair:
 
 @asynccontextmanager
 async def _redis(directory: Path) -> AsyncIterator[Store]:
-    del directory  # it keeps nothing
+    del directory  # Redis persists nothing here
     _parsed("redis://127.0.0.1/")
     from holdfast_jepsen.servers.redis import RedisServer
 
@@ -259,4 +260,4 @@ KINDS: Final[
     "postgresql": (_postgresql, ("kill",)),
     "sqlite": (_sqlite, ()),
 }
-"""What `--store` takes beside addresses: how to start it, and the kinds of faults of its server."""
+"""The store kinds that `--store` accepts, each with the function that starts it and the fault kinds of its server."""

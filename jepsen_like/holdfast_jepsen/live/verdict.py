@@ -1,7 +1,7 @@
-"""What a live run is worth: the checkers of the simulator over its history, and what the nodes say of themselves afterwards.
+"""The verdict of a live run, from the simulator's history checkers and a final comparison of the nodes.
 
-Rule: a sentence about the product makes the run `invalid`; a doubt about the run itself makes it `unknown`; only without either
-is it `valid`.
+A violation by the product makes the run `invalid`. Otherwise, a doubt about the run itself, such as a fault without effect, makes
+it `unknown`. A run with neither is `valid`.
 """
 
 from __future__ import annotations
@@ -26,16 +26,16 @@ if TYPE_CHECKING:
     from holdfast_jepsen.live.cluster import LiveCluster
 
 ANSWERS_PER_SECOND_MIN = 1.0
-"""Before, during and after the faults; fewer, and the run says nothing. An idle machine gives hundreds, a busy one tens."""
+"""The throughput below which a phase makes the run `unknown`. An idle machine reaches hundreds, a busy one tens."""
 AGREE_SECONDS = 30.0
-"""For all nodes to come to one applied index, once nobody asks any more."""
+"""The time for all nodes to reach the same applied index after the last request."""
 LOOK_SECONDS = 0.2
 PAGE = 1_000
 
 
 @dataclass(frozen=True, slots=True)
 class Afterwards:
-    """Once nobody asks any more: what is wrong, what could not be compared, and what is told to have happened, by revision."""
+    """The findings from the nodes after the workload: violations, comparisons that were impossible, and events by revision."""
 
     failures: Sequence[str] = ()
     doubts: Sequence[str] = ()
@@ -44,7 +44,7 @@ class Afterwards:
 
 @dataclass(slots=True)
 class Judgement:
-    """`answer`: valid, invalid or unknown. `illegal_keys`: those whose history no order explains."""
+    """The verdict of a live run (valid, invalid or unknown) with its reasons. `illegal_keys` have non-linearizable histories."""
 
     answer: str
     reasons: list[str]
@@ -65,8 +65,19 @@ def judge(
     broken: Sequence[str],
     tokens_rise: bool = True,
 ) -> Judgement:
-    """Of one run. `phases`: when the faults began, when they were healed, and when the clients ended. `tokens_rise`: over all keys,
-    as is promised; what is asked of each key is asked in any case."""
+    """Run all checkers on the history of a live run, and return the verdict.
+
+    Args:
+        history: The merged history of all clients.
+        told: The events that the nodes report, by revision.
+        failures: The violations that other checks have already found.
+        missing: The keys that the final check could not acquire.
+        planned: The number of scheduled faults of each kind.
+        fired: The number of faults of each kind that had an effect.
+        phases: When the faults began, the healing began and the clients stopped, in nanoseconds since the run began.
+        broken: Problems of the harness, which make the run `unknown`.
+        tokens_rise: Whether fencing tokens must increase across keys. The order within each key is always checked.
+    """
     found = [*failures, *ordering.beliefs(history)]
     found += ordering.token_order(history) if tokens_rise else []
     found += ordering.sessions_last(history)
@@ -95,13 +106,13 @@ def judge(
 
 
 def _since(history: History, told: Mapping[int, EventRecord]) -> History:
-    """Without what is older than the event log: it is bounded, and a long run fills it."""
+    """Return the operations that the event log still covers. The log is bounded, so a long run evicts its oldest events."""
     first = min((each.token for each in told.values() if each.kind == "granted"), default=0)
     return History([each for each in history.operations if each.token >= first])
 
 
 def rates_of(history: History, phases: tuple[int, int, int]) -> tuple[float, float, float]:
-    """Answers a second before, during and after the faults."""
+    """Return the responses per second before, during and after the faults."""
     answered = sorted(
         each.returned
         for each in history.operations
@@ -119,16 +130,16 @@ def rates_of(history: History, phases: tuple[int, int, int]) -> tuple[float, flo
 async def look_back(
     cluster: LiveCluster, http: aiohttp.ClientSession, keys: Sequence[str]
 ) -> Afterwards:
-    """Whether the nodes agree on their state, and on what has happened."""
-    wrong, doubts = await agreement(cluster, http)
-    told, lies = await story_of(cluster, http, keys)
-    return Afterwards([*wrong, *lies], doubts, told)
+    """Check that all nodes have the same state, and report the same events for `keys`."""
+    violations, doubts = await agreement(cluster, http)
+    events, mismatches = await story_of(cluster, http, keys)
+    return Afterwards([*violations, *mismatches], doubts, events)
 
 
 async def agreement(
     cluster: LiveCluster, http: aiohttp.ClientSession
 ) -> tuple[list[str], list[str]]:
-    """Nobody asks any more: all nodes come to one applied index, with one state. (What is wrong, what could not be compared)"""
+    """Wait for the idle nodes to reach the same applied index and state hash, and return (violations, doubts)."""
     loop = asyncio.get_running_loop()
     end = loop.time() + AGREE_SECONDS
     seen: list[Any] = []
@@ -144,7 +155,7 @@ async def agreement(
         await asyncio.sleep(LOOK_SECONDS)
     seen = [await cluster.status(name, http) for name in cluster.names]
     if None not in seen and len({each["applied_index"] for each in seen}) == 1:
-        # A node refuses to hash a state of tens of thousands of things: it would stand still meanwhile.
+        # A node refuses to hash a state with tens of thousands of records, because that would stall it.
         return [], ["the nodes are at one index, and would not say the hash of their states"]
     shown = [each and (each["node"], each["applied_index"], each["leader"]) for each in seen]
     return [f"{AGREE_SECONDS:g} s after the last request the nodes do not agree: {shown}"], []
@@ -153,8 +164,8 @@ async def agreement(
 async def story_of(
     cluster: LiveCluster, http: aiohttp.ClientSession, keys: Sequence[str]
 ) -> tuple[dict[int, EventRecord], list[str]]:
-    """(what each node tells that has happened, by revision; sentences, where two tell different stories)"""
-    told: dict[int, EventRecord] = {}
+    """Read the events of `keys` from every node, and return them by revision, with a message for each mismatch or failed read."""
+    events: dict[int, EventRecord] = {}
     found: list[str] = []
     for name in cluster.names:
         for key in keys:
@@ -169,7 +180,7 @@ async def story_of(
                     break
                 for row in page["records"]:
                     record = EventRecord(**{**row, "keys": tuple(row["keys"])})
-                    known = told.setdefault(record.revision, record)
+                    known = events.setdefault(record.revision, record)
                     if known != record:
                         found.append(
                             f"{name} says that {record.revision} was {record}, not {known}"
@@ -177,4 +188,4 @@ async def story_of(
                 if page["next"] is None:
                     break
                 after = page["next"]
-    return told, found
+    return events, found

@@ -1,6 +1,6 @@
-"""One client of a live run as a process: `python -m holdfast_jepsen.live.worker SPECIFICATION`, a JSON object.
+"""A client process of a live run: `python -m holdfast_jepsen.live.worker SPECIFICATION`, where the argument is a JSON object.
 
-It works until it is told to end (SIGTERM), or killed. It knows its workload, the nodes, and the file of its history.
+The process runs its workload and writes its history to a file until it receives SIGTERM or is killed.
 """
 
 from __future__ import annotations
@@ -29,8 +29,14 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Specification:
-    """`urls`: of the nodes, or of one store. `began_ns`: when the run began, on CLOCK_BOOTTIME. `rate`: how fast the clock of the
-    client runs."""
+    """The parameters of one client process, passed as JSON on its command line.
+
+    Attributes:
+        urls: The URLs of the nodes, or the address of one store.
+        began_ns: The start of the run, on CLOCK_BOOTTIME.
+        history: The path of the client's history file.
+        rate: The speed of the client's clock relative to real time.
+    """
 
     name: str
     seed: int
@@ -43,22 +49,22 @@ class Specification:
     """The socket of the payment backend, under the `once` workload."""
 
     def to_json(self) -> str:
-        """For the command line of the process."""
+        """Return the specification as the JSON argument of the client process."""
         return json.dumps(asdict(self))
 
 
 PACE_MS = (5, 100)
-"""Thinking and working: real time is dear, so every client is a busy one."""
+"""The range of think times and work times. They are short, so that a run does many operations in little real time."""
 OVERSTAY = 0.03
-"""Fewer than in the simulator, where it costs nothing to wait for a lease."""
+"""The probability that a holder outlasts its lease. It is lower than in the simulator, where waiting for an expiry is free."""
 
 
 LONG_WORK_MS = (400, 1000)
-"""With the one lock of another store: longer than it takes a replica to take over, so that whoever held it is still at work."""
+"""The work times of `hot-key` on a store. They exceed a failover, so the old holder still works when the replica takes over."""
 
 
 def mix_of(workload: str, seed: int, *, on_store: bool) -> Mix:
-    """The same for every process of a run."""
+    """Return the workload parameters for a live run, which every process derives identically from the seed."""
     mix = workloads.make(workload, Rng(seed, "live workload"))
     mix = replace(mix, think_ms=PACE_MS, overstay=OVERSTAY)
     if workload not in workloads.LEDGER_KEYS:
@@ -68,8 +74,10 @@ def mix_of(workload: str, seed: int, *, on_store: bool) -> Mix:
 
 
 async def work(specification: Specification) -> NoReturn:
-    """Until the process is told to end. It ends here, at once: a task that is cancelled gives its hold back, and what is sent after
-    the last line of the history would be in none."""
+    """Run the workload until SIGTERM, then close the history and exit the process.
+
+    The exit skips all cleanup: a cancelled task would release its lock, and that request would be missing from the history.
+    """
     ended = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, ended.set)
     world = RealWorld(specification.began_ns)
@@ -101,14 +109,14 @@ async def work(specification: Specification) -> NoReturn:
         raise
     client.keep()
     history.close(world.now)
-    broken = working.exception() if working.done() else None
-    if broken is not None:  # a fault of the harness
-        traceback.print_exception(broken)
-    os._exit(broken is not None)
+    error = working.exception() if working.done() else None
+    if error is not None:  # a bug in the harness
+        traceback.print_exception(error)
+    os._exit(error is not None)
 
 
 def main() -> None:
-    """Of the process."""
+    """Run the client process that the first command-line argument specifies."""
     asyncio.run(work(Specification(**json.loads(sys.argv[1]))))
 
 

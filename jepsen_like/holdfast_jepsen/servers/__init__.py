@@ -1,4 +1,4 @@
-"""Real servers of other stores on loopback: for `live --store`, and for the tests of the client's back ends."""
+"""Real PostgreSQL and Redis servers on loopback, for `live --store` and the tests of the client's store back ends."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ STOP_WITHIN_SECONDS: Final = 10.0
 
 
 class CannotStart(Exception):
-    """The server did not start; the message says what is missing, or ends with what it wrote last."""
+    """A server did not start. The message names what is missing, or ends with the server's last output."""
 
 
 def stop(process: subprocess.Popen[bytes] | None, directory: Path, how: Signals) -> None:
-    """End a server, if it was started: in order by this signal, or else by force. What it wrote goes with it."""
+    """Stop a server with the signal `how`, kill it after a timeout, and delete its directory. `process` is None if never started."""
     if process is not None:
         process.send_signal(how)
         try:

@@ -1,7 +1,6 @@
-"""A real PostgreSQL on a free port of loopback, in a directory of its own.
+"""A real PostgreSQL server on a free loopback port, with a temporary data directory.
 
-Rules: it is ended by its process id, with the block that started it. PostgreSQL refuses to run as root, so for root it runs as
-`nobody`.
+The server is stopped by its process id when its `with` block ends. PostgreSQL refuses to run as root, so root runs it as `nobody`.
 """
 
 from __future__ import annotations
@@ -32,8 +31,12 @@ SUPERUSER: Final = "holdfast"
 
 
 class PostgresServer:
-    """`with PostgresServer() as server:` runs one, as durable as PostgreSQL is by default. `settings`: lines such as `"fsync=off"`;
-    `before`: what stands before its command."""
+    """A temporary PostgreSQL server with default durability, which runs during a `with` block.
+
+    Args:
+        settings: Server settings such as `"fsync=off"`.
+        before: A prefix for the server's command line.
+    """
 
     def __init__(self, settings: Sequence[str] = (), *, before: Sequence[str] = ()) -> None:
         self.port: Final = find_free_ports(1)[0]
@@ -59,11 +62,11 @@ class PostgresServer:
         self._stop()
 
     def url(self, database: str = "postgres") -> str:
-        """The SQLAlchemy URL of a database."""
+        """Return the SQLAlchemy URL of a database on this server."""
         return f"postgresql+psycopg://{SUPERUSER}@127.0.0.1:{self.port}/{database}"
 
     def new_database(self) -> str:
-        """The URL of an empty database, which lives as long as the server."""
+        """Create an empty database on this server, and return its URL."""
         self._databases += 1
         name = f"test_{self._databases}"
         with self._connected() as connection:
@@ -71,7 +74,7 @@ class PostgresServer:
         return self.url(name)
 
     def drop_database(self, url: str) -> None:
-        """Drop one, whoever is still connected."""
+        """Drop the database at `url`, terminating its open connections."""
         name = url.rpartition("/")[2]
         with self._connected() as connection:
             connection.execute(f"DROP DATABASE {name} WITH (FORCE)".encode())
@@ -101,7 +104,7 @@ class PostgresServer:
             raise CannotStart(f"initdb: {made.stdout[-300:]}{made.stderr[-700:]}")
 
     def start(self) -> None:
-        """Again after `crash`, with what was committed."""
+        """Start the server and wait until it accepts connections. After `crash`, it recovers the committed data."""
         options = (f"port={self.port}", "listen_addresses=127.0.0.1", "unix_socket_directories=")
         log = self._directory / "log"
         with log.open("wb") as output:
@@ -113,7 +116,7 @@ class PostgresServer:
         self._wait_ready(log)
 
     def crash(self) -> None:
-        """All its processes end at once and write nothing more ("immediate shutdown"): the next start recovers from the log."""
+        """Stop all server processes with an immediate shutdown, so that the next start must recover from the write-ahead log."""
         assert self._process is not None
         self._process.send_signal(SIGQUIT)
         self._process.wait()
@@ -143,7 +146,7 @@ def _each(option: str, values: tuple[str, ...]) -> list[str]:
 
 
 def _unprivileged() -> dict[str, Any]:
-    """Arguments of `subprocess` that give up root; none if there is nothing to give up."""
+    """Return the `subprocess` arguments that drop root privileges, or none if this process is not root."""
     if os.geteuid() != 0:
         return {}
     nobody = pwd.getpwnam(UNPRIVILEGED)
@@ -151,7 +154,7 @@ def _unprivileged() -> dict[str, Any]:
 
 
 def _binaries(who: dict[str, Any], directory: Path) -> Path:
-    """The folder with `initdb` and `postgres`, where the unprivileged user can run them."""
+    """Return a directory from which the unprivileged user can run `initdb` and `postgres`, or raise `CannotStart`."""
     found = list(programs.places("initdb"))
     for initdb in found:
         with contextlib.suppress(PermissionError, subprocess.CalledProcessError):
@@ -170,8 +173,10 @@ def _binaries(who: dict[str, Any], directory: Path) -> Path:
 
 
 def _copied(package: Path, directory: Path) -> Path:
-    """The Python package in `directory`, readable for everybody, beside the libraries that its wheel brings: the programs look for
-    them at the same distance. Those of others cannot be moved."""
+    """Copy a Python package's PostgreSQL into `directory`, make it world-readable, and return the package's new path.
+
+    The wheel's shared libraries are copied too, because the programs find them by relative path. Other builds cannot be moved.
+    """
     for source in (package, package.with_name(f"{package.name}.libs")):
         if source.exists():
             shutil.copytree(source, directory / source.name, symlinks=True)

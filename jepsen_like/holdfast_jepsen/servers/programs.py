@@ -1,7 +1,7 @@
-"""Where the programs of other servers are: PostgreSQL's and Redis'.
+"""Locates the PostgreSQL and Redis executables.
 
-Rule: the first that is found counts: what `tools/get_servers.sh` has put beside this Python, what is in PATH, what Debian keeps out
-of PATH, and what a Python package brings.
+The search order is: the directory that `tools/get_servers.sh` fills in this Python environment, PATH, Debian's PostgreSQL
+directories, and Python packages that bundle a server.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ _OF_PACKAGES: Final = {
 
 
 def find(*names: str) -> Path | None:
-    """The program with one of these names. None: there is none."""
+    """Return the first executable with one of these names, or None if none is installed."""
     return next((found for name in names for found in places(name)), None)
 
 
 def places(name: str) -> Iterator[Path]:
-    """All of this name."""
+    """Yield the path of every installed executable with this name, in search order."""
     if (beside := SERVERS / "bin" / name).exists():
         yield beside
     if (found := shutil.which(name)) is not None:

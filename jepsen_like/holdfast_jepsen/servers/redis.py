@@ -1,6 +1,6 @@
-"""A real Redis on a free port of loopback, which keeps nothing on disk.
+"""A real Redis server on a free loopback port, without persistence by default.
 
-Rule: it is ended by its process id, with the block that started it.
+The server is stopped by its process id when its `with` block ends.
 """
 
 from __future__ import annotations
@@ -25,21 +25,27 @@ POLL_SECONDS: Final = 0.02
 
 
 class RedisServer:
-    """`with RedisServer() as server:` runs one. `before`: what stands before its command; `settings`: what stands behind it."""
+    """A temporary Redis server that runs during a `with` block.
+
+    Args:
+        port: The port to listen on, or 0 for a free one.
+        before: A prefix for the server's command line.
+        settings: Additional arguments for `redis-server`.
+    """
 
     def __init__(
         self, *, port: int = 0, before: Sequence[str] = (), settings: Sequence[str] = ()
     ) -> None:
         self.port: Final = port or find_free_ports(1)[0]
         self.settings: Final = list(settings)
-        """As of the next start."""
+        """The additional `redis-server` arguments. Changes apply at the next start."""
         self._before = tuple(before)
         self._process: subprocess.Popen[bytes] | None = None
         self._directory = Path()
 
     @property
     def url(self) -> str:
-        """The address of its database."""
+        """Return the URL of the server's database 0."""
         return f"redis://127.0.0.1:{self.port}/0"
 
     def __enter__(self) -> Self:
@@ -55,16 +61,16 @@ class RedisServer:
         self._stop()
 
     def client(self) -> redis.Redis:
-        """To be closed. It asks once."""
+        """Return a new Redis client that does not retry. The caller must close it."""
         return redis.Redis.from_url(self.url, retry=None, decode_responses=True)
 
     def empty(self) -> None:
-        """Forget everything."""
+        """Delete all keys on the server."""
         with self.client() as client:
             client.flushall()
 
     def start(self, *, until_loaded: bool = True) -> None:
-        """Again after `kill`, with what was saved last, or with nothing in it."""
+        """Start the server from its last saved data, if any, and wait until it responds; with `until_loaded`, until it has loaded."""
         log = self._directory / "log"
         with log.open("wb") as output:
             self._process = subprocess.Popen(  # noqa: S603 - a fixed command
@@ -90,7 +96,7 @@ class RedisServer:
         raise CannotStart(log.read_text(errors="replace")[-1000:])
 
     def kill(self) -> None:
-        """kill -9: what it knew is gone."""
+        """Kill the server with SIGKILL, losing all unsaved data."""
         assert self._process is not None
         self._process.kill()
         self._process.wait()

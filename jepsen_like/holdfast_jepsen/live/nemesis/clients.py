@@ -1,6 +1,6 @@
-"""Carries out a plan of faults, and knows by itself only what can be done to clients; what they ask may be anybody's.
+"""The base nemesis of live runs, which pauses and kills client processes and delegates server faults to the given functions.
 
-Rule: `fired` counts a fault only when there is proof that it hit something, such as the kernel's word that a process is stopped.
+`fired` counts a fault only with evidence of its effect, such as the kernel reporting the process as stopped.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ if TYPE_CHECKING:
     from holdfast_jepsen.nemesis.schedule import Fault
 
     Action = Callable[[Fault, Rng], Awaitable[bool]]
-    """From the beginning of a fault to its end; whether it had an effect."""
+    """Injects a fault for its whole duration, and returns whether it had an effect."""
 
 STOPPED_SECONDS = 1.0
-"""For a signal to arrive."""
+"""The time for SIGSTOP to take effect."""
 NO_SERVERS: Mapping[str, ServerFault] = MappingProxyType({})
 
 
 class ClientNemesis:
-    """See the module."""
+    """A nemesis that injects client faults, and records which faults had an effect."""
 
     def __init__(
         self,
@@ -40,12 +40,12 @@ class ClientNemesis:
         now: Callable[[], int],
         servers: Mapping[str, ServerFault] = NO_SERVERS,
     ) -> None:
-        """`servers`: what can be done to what they ask, by kind."""
+        """Create the nemesis. `servers` maps additional fault kinds to the functions that inject them into a store's server."""
         self.fired: Counter[str] = Counter()
         self.failures: list[str] = []
-        """Sentences about servers that did what no fault explains."""
+        """Violations that the nemesis observed: server behaviour that no injected fault explains."""
         self.acts: list[tuple[Fault, int, str]] = []
-        """(fault, nanoseconds since the run began, what was done to whom then): for the report."""
+        """The nemesis's actions for the report, as (fault, nanoseconds since the run began, description)."""
         self._clients = clients
         self._say = say
         self._now = now
@@ -59,7 +59,7 @@ class ClientNemesis:
         return lambda fault, _: disturb(fault, functools.partial(self.note, fault))
 
     async def act(self, fault: Fault) -> None:
-        """From its beginning to its end."""
+        """Inject one fault, wait until it has ended, and record whether it had an effect."""
         self._say(f"{fault.kind} for {fault.duration / SECOND:.1f} s")
         begun = self._now()
         if await self._actions[fault.kind](fault, Rng(fault.draw)):
@@ -68,14 +68,14 @@ class ClientNemesis:
             self.acts.append((fault, begun, "without effect"))
 
     def note(self, fault: Fault, what: str) -> None:
-        """What is done to whom at this moment."""
+        """Record a timestamped description of one action of a fault, for the report."""
         self.acts.append((fault, self._now(), what))
 
     async def heal(self) -> None:
-        """No more faults. Those of clients end with themselves."""
+        """Undo all remaining faults. This base class has none, because client faults end by themselves."""
 
     def look_around(self) -> None:
-        """Whether something has ended by itself; `Clients` looks after the clients."""
+        """Record servers that exited unexpectedly. This base class has none to watch; `ClientPool` watches the clients."""
 
     async def _pause_client(self, fault: Fault, rng: Rng) -> bool:
         place = rng.below(self._clients.count)
@@ -92,7 +92,7 @@ class ClientNemesis:
 
 
 async def is_stopped(pid: int) -> bool:
-    """Whether the kernel says so, within a moment."""
+    """Return whether the kernel reports the process as stopped within `SIGSTOP_TIMEOUT_SECONDS`."""
     loop = asyncio.get_running_loop()
     end = loop.time() + STOPPED_SECONDS
     while loop.time() < end:
@@ -103,7 +103,7 @@ async def is_stopped(pid: int) -> bool:
 
 
 def _state(pid: int) -> str:
-    """One letter, as proc(5) has it; none: there is no such process."""
+    """Return the process's state letter from proc(5), or an empty string if the process does not exist."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
     except OSError:

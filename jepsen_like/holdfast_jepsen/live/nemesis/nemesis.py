@@ -1,12 +1,11 @@
-"""Carries out a plan of faults on real nodes and clients, and believes in none that it has not seen.
+"""The nemesis for a real cluster, which injects process, network, clock and disk faults and verifies their effects.
 
-Rules:
-* `fired` counts a fault only when there is proof: the process ended by SIGKILL; the kernel says that it is stopped; a probe over
-  the link did not arrive; the queue delayed or dropped something; not a byte of the disk was free; writes were lost with the
-  power; whoever lost its disk was refused, admitted, and has caught up.
-* Whatever a fault does is undone at its end, but for a clock that it set: that stays as it is. `heal` comes when all have ended; it
-  gives room to every disk, mends every cut, and starts and wakes every node, whatever the faults have left.
-* Which node is hit follows from the fault's own draw, and where the kind says so from who leads at that moment.
+* `fired` counts a fault only with evidence: the process died of SIGKILL, the kernel reports it as stopped, a probe did not arrive,
+  packets were delayed or dropped, the disk had no free block, a power cut lost writes, or a wiped node was refused, readmitted
+  and caught up.
+* Each fault is undone when it ends, except that a skewed clock stays. After the last fault, `heal` frees every disk, restores
+  every link, and restarts or resumes every node.
+* The target node follows from the fault's own seed or, for leader faults, from the current leader.
 """
 
 from __future__ import annotations
@@ -40,25 +39,25 @@ if TYPE_CHECKING:
     from holdfast_jepsen.nemesis.schedule import Fault
 
 END_SECONDS = 30.0
-"""For a node that is asked to end: it hands over, answers its callers and closes its files, on a busy machine too."""
+"""The time for a node to transfer leadership, finish its requests and close its files after SIGTERM, on a busy machine."""
 LEADER_SECONDS = 15.0
-"""For an election to end, and on a busy machine for the interpreters that take part in it to start."""
+"""The time for an election to finish, including the startup of restarted nodes on a busy machine."""
 WORK_SECONDS = 1.0
-"""With a leader, before the next node is killed."""
+"""How long the cluster works under a leader before the next node is killed."""
 LOG_LOOKS = 100
-"""A tenth of a second apart: an interpreter starts within, on a busy machine too."""
+"""The number of polls, 0.1 s apart, of a restarted node's log. They cover its startup on a busy machine."""
 PROOF_SECONDS = 0.25
-"""Between two looks whether a cut link holds something back, and the like."""
+"""The interval between polls for a leader, a blocked link or a readmitted node."""
 WRITE_LOOKS = 5_000
-"""A millisecond apart: for nodes that lead or follow to write something, which they do all the time."""
+"""The number of polls, 1 ms apart, for an unsynced write before a power cut. Nodes under load write continuously."""
 ADMIT_SECONDS = 60.0
-"""From the start of a node on an empty disk until it has caught up: other faults may hit the cluster meanwhile."""
+"""The time for a wiped node to be readmitted and catch up. Other faults may hit the cluster meanwhile."""
 REFUSED = "refuses this node"
-"""What a node writes that came with another disk than the others know."""
+"""The text that a node logs when its peers refuse it because its disk was replaced."""
 
 
 class Nemesis(ClientNemesis):
-    """See the module."""
+    """A nemesis that injects faults into the nodes, links, clocks and disks of a live cluster, as well as into its clients."""
 
     def __init__(
         self,
@@ -74,13 +73,13 @@ class Nemesis(ClientNemesis):
         self._http = http
         self._disks = disks
         self._cut: Counter[Link] = Counter()
-        """By how many faults a link is cut now."""
+        """The number of active faults that cut each link."""
         self._queues = asyncio.Lock()
-        """Held by the fault that slows what nodes send, or loses it."""
+        """Held during a delay or packet loss fault."""
         self._turn = asyncio.Lock()
-        """Held by whoever waits to kill somebody."""
+        """Held while a kill fault waits for the cluster to make progress."""
         self._full: set[str] = set()
-        """Nodes whose disk is full, or was since their last start: they may stop themselves."""
+        """The nodes whose disk has been full since their last start, and which may therefore exit."""
         self._actions |= {
             "kill": lambda f, r: self._kill([r.choice(cluster.names)], f),
             "kill-leader": self._kill_leader,
@@ -112,7 +111,7 @@ class Nemesis(ClientNemesis):
         }
 
     async def heal(self) -> None:
-        """No more faults; everything that can live does."""
+        """Free all disks, restore all links, resume or restart all nodes, and wait until the nodes are ready."""
         cluster = self._cluster
         for disk in self._disks.values():
             disk.make_room()
@@ -125,26 +124,26 @@ class Nemesis(ClientNemesis):
         for name in cluster.names:
             with contextlib.suppress(
                 LocalClusterError
-            ):  # that it has ended is told by `look_around`
+            ):  # `check_exits` reports a node that has exited
                 await cluster.wait_ready(name)
 
     def look_around(self) -> None:
-        """Nodes that have ended by themselves. Only a full disk is a reason."""
+        """Record a violation for each node that exited by itself, unless its disk was full."""
         for name in self._cluster.names:
             status = self._cluster.forget_ended(name)
             if status is None:
                 continue
-            said = self._cluster.log(name).strip()[-300:]
-            could_not_start = status == 2 and os.strerror(errno.ENOSPC) in said
+            log_tail = self._cluster.log(name).strip()[-300:]
+            could_not_start = status == 2 and os.strerror(errno.ENOSPC) in log_tail
             if name in self._full and (status == 1 or could_not_start):
                 self._say(f"{name} stopped itself: its disk is full")
             else:
-                self.failures.append(f"{name} ended by itself with {status}: {said}")
+                self.failures.append(f"{name} ended by itself with {status}: {log_tail}")
 
     # Processes.
 
     async def _leader(self) -> str | None:
-        """Whoever leads now, or as soon as somebody does; None: nobody does for a while."""
+        """Wait for a running leader and return its name, or None after `LEADER_TIMEOUT_SECONDS`."""
         end = asyncio.get_running_loop().time() + LEADER_SECONDS
         while asyncio.get_running_loop().time() < end:
             leader = await self._cluster.leader(self._http)
@@ -154,17 +153,17 @@ class Nemesis(ClientNemesis):
         return None
 
     def _minority(self, rng: Rng) -> list[str]:
-        """The largest."""
+        """Return a random minority of the nodes, of the largest possible size."""
         names = self._cluster.names
         return rng.sample(names, (len(names) - 1) // 2)
 
     def _majority(self, rng: Rng) -> list[str]:
-        """The smallest."""
+        """Return a random majority of the nodes, of the smallest possible size."""
         names = self._cluster.names
         return rng.sample(names, len(names) // 2 + 1)
 
     async def _end(self, names: Sequence[str], fault: Fault) -> list[str]:
-        """kill -9, of all at one moment. Those that it has hit: another one, if all that were drawn are down already."""
+        """Kill the named nodes simultaneously, or one other node if all are already down, and return the killed nodes."""
         cluster = self._cluster
         self.look_around()
         running = [name for name in cluster.names if cluster.is_running(name)]
@@ -175,8 +174,7 @@ class Nemesis(ClientNemesis):
         return victims
 
     async def _work(self) -> None:
-        """Let the cluster do something between two kills: where an interpreter takes seconds to start, a run would otherwise be one
-        long outage."""
+        """Let the cluster work under a leader between two kills, so that slow restarts do not make the run one long outage."""
         async with self._turn:
             await self._leader()
             await asyncio.sleep(WORK_SECONDS)
@@ -197,7 +195,7 @@ class Nemesis(ClientNemesis):
         return leader is not None and await self._kill_now([leader], fault)
 
     async def _power(self, names: Sequence[str], fault: Fault) -> bool:
-        """It goes when one of them has something on its way to its disk, and counts if that was lost."""
+        """Cut the nodes' power while one has unsynced writes, restart them later, and return whether writes were lost."""
         await self._work()
         cluster, where = self._cluster, self._cluster.data_dir
         for _ in range(WRITE_LOOKS):
@@ -206,14 +204,14 @@ class Nemesis(ClientNemesis):
             await asyncio.sleep(0.001)
         victims = await self._end(names, fault)
         lost = {name: count for name in victims if (count := unsynced(where(name)))}
-        told = ", ".join(f"{count} of {name}" for name, count in lost.items())
-        self.note(fault, f"writes that were lost with the power: {told or 'none'}")
+        counts = ", ".join(f"{count} of {name}" for name, count in lost.items())
+        self.note(fault, f"writes that were lost with the power: {counts or 'none'}")
         await asyncio.sleep(fault.duration / SECOND)
         await self._restart(victims)
         return bool(lost)
 
     async def _wipe(self, fault: Fault, rng: Rng) -> bool:
-        """Its disk is replaced by an empty one. The others refuse it, until an operator has it admitted."""
+        """Restart a random node with an empty data directory, and return whether its peers refused and then readmitted it."""
         await self._work()
         for name in await self._end([rng.choice(self._cluster.names)], fault):
             for each in self._cluster.data_dir(name).iterdir():
@@ -225,7 +223,7 @@ class Nemesis(ClientNemesis):
         return False
 
     async def _is_admitted(self, name: str) -> bool:
-        """As an operator would: ask until it is back in its ranks."""
+        """Request the wiped node's replacement, as an operator would, until it is ready. Return whether it was refused first."""
         cluster, loop = self._cluster, asyncio.get_running_loop()
         end = loop.time() + ADMIT_SECONDS
         while loop.time() < end:
@@ -249,14 +247,14 @@ class Nemesis(ClientNemesis):
                 await self._cluster.start_without_waiting(name)
 
     async def _rolling_restart(self, fault: Fault, rng: Rng) -> bool:
-        """Every node in turn is asked to end, and is started again; the next one once that one is ready."""
+        """Restart each node gracefully with SIGTERM, waiting until it is ready before stopping the next."""
         cluster, ended = self._cluster, 0
         for name in rng.sample(cluster.names, len(cluster.names)):
             self.look_around()
             if not cluster.is_running(name):
                 continue
             self.note(fault, f"SIGTERM {name}")
-            cluster.signal(name, SIGCONT)  # whoever stands still cannot end
+            cluster.signal(name, SIGCONT)  # a stopped process cannot handle SIGTERM
             late = asyncio.get_running_loop().call_later(
                 END_SECONDS, self._does_not_end, name, cluster.pid(name)
             )
@@ -292,7 +290,7 @@ class Nemesis(ClientNemesis):
         return leader is not None and await self._pause([leader], fault)
 
     async def _clock(self, fault: Fault, rng: Rng) -> bool:
-        """As after a reboot: CLOCK_BOOTTIME stands elsewhere and runs at another rate, and the wall clock is a day wrong."""
+        """Restart a random node with a new offset and rate of CLOCK_BOOTTIME, as after a reboot, and a wall clock one day off."""
         name = rng.choice(self._cluster.names)
         rate = draw_rate(rng)
         days = rng.choice((-1, 1))
@@ -351,13 +349,13 @@ class Nemesis(ClientNemesis):
         return await self._cut_for(between(side, [n for n in names if n not in side]), fault)
 
     async def _bridge(self, fault: Fault, rng: Rng) -> bool:
-        """Two sides that see each other only through one node."""
+        """Partition the cluster into two sides that are connected only through one node."""
         names = rng.sample(self._cluster.names, len(self._cluster.names))
         middle = len(names) // 2
         return await self._cut_for(between(names[:middle], names[middle + 1 :]), fault)
 
     async def _one_way(self, fault: Fault, rng: Rng) -> bool:
-        """One node hears the others, and they do not hear it; or the other way round."""
+        """Cut either all outgoing or all incoming peer links of a random node."""
         name = rng.choice(self._cluster.names)
         links = [(name, other) for other in self._others(name)]
         if rng.chance(0.5):
@@ -365,7 +363,7 @@ class Nemesis(ClientNemesis):
         return await self._cut_for(links, fault)
 
     async def _ring(self, fault: Fault, rng: Rng) -> bool:
-        """Every node sees a majority, no two the same one (of five); of three, one link is missing."""
+        """Connect each node only to its ring neighbours, so that five nodes see different majorities. With three, cut one pair."""
         names = rng.sample(self._cluster.names, len(self._cluster.names))
         count = len(names)
         pairs = [(i, j) for i in range(count) for j in range(i + 2, count) if (j + 1) % count != i]
@@ -374,7 +372,7 @@ class Nemesis(ClientNemesis):
         )
 
     async def _swizzle(self, fault: Fault, rng: Rng) -> bool:
-        """One node's links stop one by one, and come back in another order."""
+        """Cut a random node's links one at a time, and restore them in another random order."""
         name = rng.choice(self._cluster.names)
         links = between([name], self._others(name))
         step = fault.duration // len(links)
@@ -406,7 +404,10 @@ class Nemesis(ClientNemesis):
         impair: Callable[[str, int], Awaitable[str]],
         much: int,
     ) -> bool:
-        """One after the other: a node has one queue, and what it did says nothing if two faults share it."""
+        """Apply a delay or packet loss to random nodes, and return whether it affected any traffic.
+
+        These faults run one at a time: a node has one queueing discipline, whose counters cannot tell two faults apart.
+        """
         names = rng.sample(self._cluster.names, rng.between(1, len(self._cluster.names)))
         async with self._queues:
             how = {await impair(name, much) for name in names}
@@ -436,5 +437,5 @@ class Nemesis(ClientNemesis):
 
 
 def between(one: Sequence[str], other: Sequence[str]) -> list[Link]:
-    """Every link from one side to the other, in both directions."""
+    """Return all links between two groups of endpoints, in both directions."""
     return [pair for a in one for b in other for pair in ((a, b), (b, a))]

@@ -38,13 +38,13 @@ RECOVERY_SECONDS: Final = 2.0
 
 
 def cannot() -> dict[str, str]:
-    """Return the outages that this machine cannot make, each with the reason."""
+    """Return the outage kinds that this machine cannot inject, each with the reason."""
     reason = slow_disk.why_not()
     return {} if reason is None else dict.fromkeys(DISK_OUTAGES, reason)
 
 
 class OutageNemesis(Nemesis):
-    """A nemesis that also makes the outages."""
+    """A cluster nemesis that also injects slow disks, hung disks and silent leaders while healthy clients hold locks."""
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
