@@ -39,7 +39,7 @@ class MemoryJournal:
 
     @property
     def durable_index(self) -> int:
-        """The index of the last current log entry that would survive a crash."""
+        """Return the index of the last current log entry that would survive a crash."""
         durable = self._durable[0]
         if not self._dirty:
             return durable[-1][1] if durable else 0

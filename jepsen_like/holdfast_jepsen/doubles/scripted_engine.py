@@ -34,47 +34,47 @@ class ScriptedEngine:
 
     @property
     def is_leader(self) -> bool:
-        """Whether the test has made this node the leader."""
+        """Return whether the test has made this node the leader."""
         return self.log.leader == self.name
 
     @property
     def term(self) -> int:
-        """The current term of the shared log."""
+        """Return the current term of the shared log."""
         return self.log.term
 
     @property
     def last_index(self) -> int:
-        """The index of the last log entry."""
+        """Return the index of the last log entry."""
         return len(self.log.entries)
 
     @property
     def commit_index(self) -> int:
-        """The index of the last committed log entry."""
+        """Return the index of the last committed log entry."""
         return self.log.committed
 
     @property
     def match_index(self) -> Mapping[str, int]:
-        """The peers' replication progress, which is always empty in this fake."""
+        """Return the peers' replication progress, which is always empty in this fake."""
         return {}
 
     @property
     def connected_peers(self) -> frozenset[str]:
-        """The names of all other nodes attached to the shared log."""
+        """Return the names of all other nodes attached to the shared log."""
         return frozenset(self.log.engines) - {self.name}
 
     @property
     def rejection_counts(self) -> Mapping[str, int]:
-        """Counts of rejected peer messages, which are always empty in this fake."""
+        """Return counts of rejected peer messages, which are always empty in this fake."""
         return {}
 
     @property
     def storage_status(self) -> StorageStatus:
-        """Journal and snapshot statistics, which are always zero in this fake."""
+        """Return the journal and snapshot statistics, which are always zero in this fake."""
         return StorageStatus()
 
     @property
     def members_index(self) -> int:
-        """The log index of the membership entry, which is always 0 in this fake."""
+        """Return the log index of the membership entry, which is always 0 in this fake."""
         return 0
 
     async def start(self) -> None:
@@ -122,8 +122,8 @@ class ScriptedEngine:
 class ScriptedLog:
     """A shared fake log whose elections, deliveries and commits a test triggers explicitly.
 
-    Call `attach` for each host, `elect` a leader, then `step` until nothing changes. Nodes in `frozen` neither receive
-    messages nor apply entries.
+    Call `attach_host` for each host, `elect` a leader, then `deliver_append_and_apply` until nothing changes. Nodes in `frozen`
+    neither receive messages nor apply entries.
     """
 
     def __init__(self) -> None:

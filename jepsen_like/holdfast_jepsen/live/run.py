@@ -116,12 +116,12 @@ class Subject:
     """The cluster or store that the clients of a live run call.
 
     Attributes:
-        shown: A description for reports.
-        again: The command-line options that select this system.
+        description: A description for reports.
+        command_options: The command-line options that select this system.
         urls: The URLs of the nodes, or the address of the store.
-        promises: A summary of a store's guarantees; empty for a cluster.
+        guarantees: A summary of a store's guarantees; empty for a cluster.
         tokens_rise: Whether fencing tokens must increase across keys.
-        look_back: Checks the system's final state, and reads its events for the given keys.
+        check_final_state: Checks the system's final state, and reads its events for the given keys.
     """
 
     shown: str

@@ -185,7 +185,7 @@ class RedisPair:
         """Kill the primary after a grant that the replica lacks, promote the replica, and return whether the grant was lost.
 
         Time 0: a key is free, and replication is cut. Time 1: the primary grants the key. Time 2: the primary is killed. Time 3:
-        clients reach the replica, on which the key is free. Each step waits for the previous one. Without a grant, the primary lives.
+        clients reach the replica, where the key is free. Each step awaits the previous one. Without a grant, nothing is killed.
         """
         async with self._turn:
             old, new = self._primary, self._replica

@@ -69,13 +69,13 @@ def judge(
 
     Args:
         history: The merged history of all clients.
-        told: The events that the nodes report, by revision.
+        events: The events that the nodes report, by revision.
         failures: The violations that other checks have already found.
         missing: The keys that the final check could not acquire.
         planned: The number of scheduled faults of each kind.
         fired: The number of faults of each kind that had an effect.
         phases: When the faults began, the healing began and the clients stopped, in nanoseconds since the run began.
-        broken: Problems of the harness, which make the run `unknown`.
+        harness_errors: Problems of the harness, which make the run `unknown`.
         tokens_rise: Whether fencing tokens must increase across keys. The order within each key is always checked.
     """
     found = [*failures, *ordering.beliefs(history)]

@@ -1,6 +1,6 @@
-"""Mutation testing of the core: random small changes, each run under the quick tests and under seeds of the simulator.
+"""Mutation testing of the core: small source changes, each run against the quick tests and against simulator seeds.
 
-`mutmut` and `cosmic-ray` were looked at first. mutmut changes functions only and asks pytest only; cosmic-ray starts one command
-for each mutant, with neither tests chosen by line nor a second judge. A mutant here is judged by two suites in a forked process
-that has everything loaded but Holdfast, which takes a second or so.
+Existing tools do not fit. mutmut mutates only functions and runs only pytest. cosmic-ray starts one command per mutant, with
+neither test selection by line nor a second detector. Here each mutant runs in a forked process that has everything but Holdfast
+already imported, which takes about a second.
 """

@@ -1,7 +1,7 @@
-"""Which branches of the core simulated runs reach: `holdfast-jepsen branches`. What none reaches, no seed can judge.
+"""`holdfast-jepsen branches`: the branch coverage of the core under simulated runs. No seed can find a bug in an unreached branch.
 
-A branch is a body of `if`, `else`, `for`, `while`, `except` or `case` within a function. Each says once that it was reached, so
-that looking costs next to nothing (`switches`).
+A branch is the body of an `if`, `else`, `for`, `while`, `except` or `case` inside a function. Each reports only its first
+execution (see `switches`), so the instrumentation is cheap.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ BRANCHING: Final = (ast.If, ast.For, ast.While, ast.ExceptHandler, ast.match_cas
 
 
 def add_to(commands: Any) -> None:
-    """Its arguments."""
+    """Add the `branches` subcommand and its options to the argument parser."""
     parser = commands.add_parser("branches", help="show which branches of the core seeds reach")
     parser.add_argument("--seeds", type=int, default=60, help="how many (default: 60)")
     parser.add_argument("--start", type=int, default=0, help="the first (default: 0)")
@@ -29,7 +29,7 @@ def add_to(commands: Any) -> None:
 
 
 def run(options: argparse.Namespace) -> int:
-    """Print the branches that are not reached, and how many are."""
+    """Simulate the seeds, print each unreached branch and the coverage, and return the exit code."""
     switches, changed, places = Switches(), [], dict[int, tuple[str, int]]()
     for path, source in targets.sources().items():
         if options.only in path and path not in targets.SOCKETS_AND_FILES:
@@ -46,7 +46,7 @@ def run(options: argparse.Namespace) -> int:
     asked = switches, set(places), seeds
     for message in child_process.messages_of(_simulate, *asked, changed=changed, is_limited=False):
         if isinstance(message, str):
-            raise RuntimeError(f"cannot simulate: {message}")  # noqa: TRY004 - a sentence
+            raise RuntimeError(f"cannot simulate: {message}")  # noqa: TRY004 - the str is an error message
         left -= message
     for number in sorted(left, key=lambda number: places[number]):
         print("{}:{}".format(*places[number]))
@@ -68,7 +68,7 @@ class _Marked(ast.NodeTransformer):
         self._depth -= is_function
         for part in PARTS if self._depth and isinstance(node, BRANCHING) else ():
             body = getattr(node, part, None)
-            if body and not isinstance(body[0], ast.Raise):  # what must never happen
+            if body and not isinstance(body[0], ast.Raise):  # error paths are not counted
                 number = len(self._places) + 1
                 self._places[number] = self._path, body[0].lineno
                 body.insert(0, reached(number, body[0]))

@@ -1,4 +1,4 @@
-"""Mutants before both judges: who is asked for which, and what is written down."""
+"""Runs a set of mutants against the quick tests and the simulator, skipping work whose results are already recorded."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 class Trial:
-    """Of some mutants, by name."""
+    """A mutation testing campaign that runs a set of named mutants against the detectors and records the results."""
 
     def __init__(
         self,
@@ -33,7 +33,7 @@ class Trial:
         self._say = say
         self._switches = switches.Switches()
         self._placed: set[int] = set()
-        """Mutants that can be switched on. The others are made at the import."""
+        """The mutants that can be switched on at run time. The others need a fresh import."""
         self._program = list(self._programs())
         child_process.load_outside()
 
@@ -55,7 +55,7 @@ class Trial:
                 )
 
     def _left(self, judge: str, asked: int, is_thorough: bool) -> list[int]:
-        """Those that it has to judge still. `is_thorough`: also if the other one has found them."""
+        """Return the mutants that the detector still has to run; with `is_thorough`, also those that the other one killed."""
         self._book.read()
         left = []
         for number, name in self._names.items():
@@ -72,7 +72,7 @@ class Trial:
         self._say(f"{judge}: {found[:100] or 'nothing finds'} | {name[:200]}")
 
     def by_tests(self, *, is_thorough: bool) -> None:
-        """The quick tests."""
+        """Run the quick tests against the pending mutants; with `is_thorough`, also against those that a seed killed."""
         left = self._left(TESTS, 0, is_thorough)
         if not left:
             return
@@ -88,7 +88,7 @@ class Trial:
             detectors.ask_tests, *asked, changed=self._program, is_limited=False
         ):
             if isinstance(message, str):
-                raise RuntimeError(f"cannot run the quick tests: {message}")  # noqa: TRY004 - a sentence
+                raise RuntimeError(f"cannot run the quick tests: {message}")  # noqa: TRY004 - the str is an error message
             if isinstance(message, dict):
                 known = message
                 path.parent.mkdir(exist_ok=True)
@@ -106,7 +106,7 @@ class Trial:
             self._add(number, TESTS, failed, len(known), len(chosen))
 
     def _anew(self, number: int, work: Any, *arguments: Any) -> Any:
-        """In a process that has imported the mutant."""
+        """Run `work` in a child process that imports the mutated source, and return an iterator over its messages."""
         change = self._changes[number]
         text = change.apply(self._sources[change.path])
         path = str(targets.ROOT / change.path)
@@ -114,14 +114,14 @@ class Trial:
         return child_process.messages_of(work, *arguments, changed=changed)
 
     def by_seeds(self, count: int, at_once: int, *, is_thorough: bool) -> None:
-        """The simulator. A run that was stopped begins with the seed at which it was."""
+        """Run `count` simulator seeds against the pending mutants, in up to `at_once` forks. An interrupted campaign resumes."""
         left = self._left(SEEDS, count, is_thorough)
         seeds = detectors.in_order(range(count))
         path = self._book.store / f"seeds-{self._book.state}.json"
         known: dict[str, dict[str, int]] = (
             json.loads(path.read_text(encoding="utf-8")) if path.exists() else {}
         )
-        """By seed: mutants that it did not find, and whether it met them."""
+        """For each seed, the mutants that survived it, and whether it reached each."""
         placed = {number for number in left if number in self._placed}
         plan = []
         for seed in seeds:
@@ -139,25 +139,25 @@ class Trial:
         )
         for message in work if plan else ():
             if isinstance(message, str):
-                raise RuntimeError(f"cannot simulate: {message}")  # noqa: TRY004 - a sentence
-            seed, told = message
-            for number in [each for each in told if told[each]]:
-                self._add(number, SEEDS, f"seed {seed} is {told[number]}", count, 1)
+                raise RuntimeError(f"cannot simulate: {message}")  # noqa: TRY004 - the str is an error message
+            seed, results = message
+            for number in [each for each in results if results[each]]:
+                self._add(number, SEEDS, f"seed {seed} is {results[number]}", count, 1)
                 placed.discard(number)
             done = known.setdefault(str(seed), {})
             for number in dict(plan)[seed]:
                 if number in placed:
-                    done[self._names[number]] = int(number in told)
+                    done[self._names[number]] = int(number in results)
             path.parent.mkdir(exist_ok=True)
             path.write_text(json.dumps(known), encoding="utf-8")
-            self._say(f"seed {seed}: {len(told)} met, {len(placed)} left")
+            self._say(f"seed {seed}: {len(results)} met, {len(placed)} left")
         for number in placed:
             met = sum(known[str(seed)].get(self._names[number], 0) for seed in seeds)
             self._add(number, SEEDS, "", count, met)
         for number in set(left) - self._placed:
             found, tried = "", 0
             for message in self._anew(number, detectors.simulate_one, seeds):
-                seed, wrong = message if isinstance(message, tuple) else ("of them", message)
+                seed, violation = message if isinstance(message, tuple) else ("of them", message)
                 tried += 1
-                found = wrong and f"seed {seed} is {wrong}"
+                found = violation and f"seed {seed} is {violation}"
             self._add(number, SEEDS, found, count, tried)

@@ -1,7 +1,7 @@
-"""Work in a process of its own, in which Holdfast is imported anew, one file of it changed.
+"""Runs a function in a forked child process that imports Holdfast afresh, with mutated modules.
 
-Rule: the parent has everything else loaded (pytest, hypothesis, the library under the engine), so a child begins within a second.
-It has limits of memory and of processor time; whatever a mutant does ends with it. The parent ends only children that it began.
+The parent preloads the dependencies (pytest, Hypothesis, pysyncobj), so a child starts within a second. The child has memory and
+CPU limits, which contain whatever a mutant does. The parent kills only children that it started.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
 OURS: Final = ("holdfast", "holdfast_coordinator", "holdfast_ledger", "holdfast_jepsen", "tests")
-"""Imported anew in the child. Tests that the parent has run still know the unchanged Holdfast."""
+"""The packages that the child imports afresh, because the parent's copies refer to the unmutated Holdfast."""
 OUTSIDE: Final = (
     "pytest",
     "hypothesis",
@@ -37,20 +37,22 @@ OUTSIDE: Final = (
     "coverage",
     "asyncio",
 )
-"""What is loaded once, in the parent."""
+"""The dependencies that the parent imports once for all children."""
 PR_SET_PDEATHSIG: Final = 1
 MEMORY_BYTES_MAX: Final = 4 * 2**30
 STEP_SECONDS: Final = 60
-"""Of processor time, from one message of the child to the next."""
+"""The CPU time that a child may use between two messages."""
 LOOK_SECONDS: Final = 5.0
 ENDLESS: Final = "it waits without end"
 ASLEEP_LOOKS: Final = 6
-"""A child that was asleep at so many looks, and has used no processor time in between, waits for what never comes. One on a busy
-machine is only slow, and not asleep."""
+"""The number of consecutive polls after which a sleeping child that uses no CPU time counts as hung.
+
+A child that is only slow on a busy machine is runnable, not sleeping.
+"""
 
 
 class Changed(importlib.machinery.SourceFileLoader):
-    """Imports one module from another program than that of its file. `known`: names that it has from the start."""
+    """An import hook that loads one module from `program` instead of its file, with `known` as predefined globals."""
 
     def __init__(
         self, module: str, path: str, program: str | ast.Module, known: dict[str, Any] | None = None
@@ -62,25 +64,25 @@ class Changed(importlib.machinery.SourceFileLoader):
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: types.ModuleType | None = None
     ) -> importlib.machinery.ModuleSpec | None:
-        """See `MetaPathFinder`."""
+        """Return the import spec of the replaced module, or None for any other module."""
         del path, target
         if fullname != self.name:
             return None
         return importlib.util.spec_from_file_location(fullname, self.path, loader=self)
 
     def get_code(self, fullname: str) -> types.CodeType:
-        """See `SourceLoader`; nothing is cached."""
+        """Compile the replacement program, bypassing the bytecode cache."""
         del fullname
         return compile(self._program, self.path, "exec", dont_inherit=True)
 
     def exec_module(self, module: types.ModuleType) -> None:
-        """See `SourceLoader`."""
+        """Add the predefined globals to the module, and execute it."""
         vars(module).update(self._known)
         super().exec_module(module)
 
 
 def load_outside() -> None:
-    """Before the first child."""
+    """Import the dependencies in the parent process. Call this before starting the first child."""
     for name in OUTSIDE:
         importlib.import_module(name)
 
@@ -91,8 +93,11 @@ def messages_of(
     changed: Sequence[Changed] = (),
     is_limited: bool = True,
 ) -> Iterator[Any]:
-    """What `work` says in a child: it is called with a function for that, and the arguments. Ends early, with a `str` that says
-    why, if the child dies or is ended for taking too long; for that only if `is_limited`."""
+    """Run `work(send, *arguments)` in a child process with the `changed` modules, and yield each message that it sends.
+
+    If the child raises or dies, the last item is a `str` with the reason. With `is_limited`, a child that hangs or exceeds its CPU
+    limit is killed and reported in the same way.
+    """
     context = multiprocessing.get_context("fork")
     ours, theirs = context.Pipe(duplex=False)
     child = context.Process(target=_child, args=(theirs, changed, work, arguments, is_limited))
@@ -121,7 +126,7 @@ def messages_of(
 
 
 class Sleep:
-    """Of a process, from look to look."""
+    """Detects a hung process by polling the states and CPU times of its threads in /proc."""
 
     def __init__(self, pid: int) -> None:
         self._tasks = Path(f"/proc/{pid}/task")
@@ -129,7 +134,7 @@ class Sleep:
         self._used = -1
 
     def is_endless(self) -> bool:
-        """Look once more. Never where the system does not tell."""
+        """Poll the process, and return whether it has been idle for `IDLE_POLLS_MAX` polls. Always False without /proc."""
         states, used = set(), 0
         for task in self._tasks.glob("*/stat"):
             with contextlib.suppress(OSError):
@@ -166,7 +171,7 @@ def _child(
 
     try:
         for each in changed:
-            # Now: pytest imports whatever belongs to a plugin by itself, from the file, and Holdfast has one.
+            # Import now: Holdfast has a pytest plugin, and pytest would load a plugin's package from the unmutated files.
             importlib.import_module(each.name)
         work(say, *arguments)
         pipe.send(None)
@@ -180,12 +185,12 @@ def _child(
 
 
 def end_with_parent() -> None:
-    """This process ends when the one ends that forked it, however that ends. Elsewhere than on Linux it has to end by itself."""
+    """Make the kernel kill this process when its parent exits. This has no effect outside Linux."""
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
 
 
 def _allow_step() -> None:
-    """The kernel ends the process when this is used up."""
+    """Grant this process another `STEP_CPU_SECONDS_MAX` of CPU time, after which the kernel kills it."""
     seconds = int(time.process_time()) + STEP_SECONDS
     resource.setrlimit(resource.RLIMIT_CPU, (seconds, resource.RLIM_INFINITY))

@@ -1,11 +1,10 @@
-"""The two judges of mutants: the quick tests, and seeds of the simulator. Each works in a process in which all mutants are present
-(`switches`), and says what it sees as it goes.
+"""The two detectors that kill mutants: the quick tests and simulator seeds.
 
-Rule: a judge asks only what meets a mutant. The tests are collected once, and each mutant is a fork of the process that has them
-loaded. A seed is run once for all mutants: each is a fork of that run at the moment in which it is met, and ends with the first
-violation.
+Each detector works in a process that contains all mutants behind `switches`, streams its results to the parent, and runs only
+the tests or seeds that reach a mutant. Tests are collected once, and each mutant is a fork of that process. A seed runs once for
+all mutants: each forks from the run where it is first reached, and stops at the first violation.
 
-`quick`: tests of the folders `TESTS` that are marked neither `slow` nor `cluster`. Those of the harness itself are not among them.
+The quick tests are those in `TEST_FOLDERS` that are marked neither `slow` nor `cluster`. The harness's own tests are excluded.
 """
 
 from __future__ import annotations
@@ -45,28 +44,28 @@ OPTIONS: Final = (
     "-q", "-p", "no:cacheprovider", "-p", "no:xdist", "--capture=sys", "--timeout=0", "--tb=no",
     f"--rootdir={targets.ROOT}", "-m", "not slow and not cluster", "-W", "ignore",
 )  # fmt: skip
-"""Without a limit of wall time: on a busy machine it would say nothing of a mutant. `child` and `forks` see what hangs."""
+"""The pytest options. Wall-clock timeouts are off, as a busy machine would trip them; `child_process` and `forks` detect hangs."""
 TEST_SECONDS_MAX: Final = 2.0
-"""Of processor time. One that takes longer is not quick: it is broken off, and not asked."""
+"""The CPU time limit of a quick test. A slower test is aborted and not used against mutants."""
 TESTS_SECONDS_MAX: Final = 5.0
-"""Of processor time, of all tests for one mutant, as long as they take without it."""
+"""The CPU time budget of all tests for one mutant, measured on unmutated code."""
 SLACK: Final = (5, 10)
-"""A test of so many times its usual time, and seconds more, does not end."""
+"""(factor, seconds): a test counts as hung after `factor` times its usual CPU time plus `seconds`."""
 SEED_SECONDS_MAX: Final = 8
-"""Of processor time, for what is left of a run when it meets a mutant. Most take one."""
+"""The CPU time limit for the rest of a simulated run after it reaches a mutant. Most runs need one second."""
 STORM_SECONDS_MAX: Final = 60
 
 MEASURING_SECONDS_MAX: Final = 3_000
 
 Met = dict[str, tuple[float, list[int]]]
-"""By test: its seconds of processor time, and the mutants that it meets."""
+"""For each test id, the test's CPU seconds and the numbers of the mutants that it reaches."""
 
 
 # Seeds.
 
 
 def in_order(seeds: Iterable[int]) -> list[int]:
-    """Those that cost several times what others do come last: most mutants are found before."""
+    """Sort the seeds so that the expensive storm workloads come last, when most mutants are already killed."""
     return sorted(seeds, key=_is_storm)
 
 
@@ -80,8 +79,17 @@ def simulate(
     plan: Sequence[tuple[int, Iterable[int]]],
     at_once: int,
 ) -> None:
-    """`plan`: seeds, each with the mutants that are tried there, as long as nothing has found them. Says after each which were met,
-    and what gave them away; empty: nothing did."""
+    """Simulate each seed once, and fork the run for every surviving mutant that it reaches.
+
+    Args:
+        say: Called after each seed with (seed, the violation of each reached mutant). The violation is empty for a survivor.
+        switches: The switches of the mutants in this process.
+        plan: The seeds, each with the mutants to try unless an earlier seed has killed them.
+        at_once: The maximum number of concurrent forks.
+
+    Raises:
+        RuntimeError: A seed is not valid on unmutated code.
+    """
     from holdfast_jepsen.sim.checker.raft_invariants import RaftInvariants
     from holdfast_jepsen.sim.run import run
 
@@ -111,28 +119,27 @@ def simulate(
         outcome = run(seed)
         if switches.active:
             forks.tell(_wrong(outcome))
-        told = forks.finish()
+        results = forks.finish()
         if outcome.verdict != "valid":
             raise RuntimeError(f"seed {seed} without a mutant is {_wrong(outcome)}")
-        found |= {number for number, what in told.items() if what}
-        say((seed, told))
+        found |= {number for number, what in results.items() if what}
+        say((seed, results))
 
 
 def _hide_forks() -> None:
-    """The client library notices that its process was forked, and gives up what it has. Simulated clients are not: the fork is that
-    of their whole world."""
+    """Freeze `os.getpid`, so that simulated clients do not detect the fork of the whole simulation and drop their sessions."""
     pid = os.getpid()
     os.getpid = lambda: pid
 
 
 def simulate_one(say: Callable[[tuple[int, str]], None], seeds: Sequence[int]) -> None:
-    """The same for a mutant that was there at the import."""
+    """Simulate seeds under a mutant applied at import time, reporting (seed, violation) for each until one kills it."""
     from holdfast_jepsen.sim.run import run
 
     for seed in seeds:
-        wrong = _wrong(run(seed))
-        say((seed, wrong))
-        if wrong:
+        violation = _wrong(run(seed))
+        say((seed, violation))
+        if violation:
             return
 
 
@@ -149,8 +156,11 @@ def ask_tests(
     left: Sequence[int],
     known: Met,
 ) -> None:
-    """Says which tests meet which mutants, as `known` afterwards, if that is empty; then for each mutant that is left: its number,
-    the test that fails, or nothing, and how many were asked."""
+    """Run the quick tests against each mutant in `pending`, and report the results through `say`.
+
+    If `known` is empty, the first message is the measured `ReachByTest`. Each further message is (mutant number, id of the failed
+    test or "", number of selected tests).
+    """
     import pytest
 
     with tempfile.TemporaryDirectory(prefix="mutants-") as directory:
@@ -160,26 +170,26 @@ def ask_tests(
 
 
 def try_tests(say: Callable[[str], None], files: Sequence[str], chosen: Sequence[str]) -> None:
-    """The first of the `chosen` tests that fails, if any does, for a mutant that was there at the import."""
+    """Run the `chosen` tests under a mutant applied at import time, and report the first failure through `say`."""
     import pytest
 
-    judge = _Chosen(chosen)
-    code = pytest.main([*OPTIONS, "-x", *files], plugins=[judge])
-    if judge.failed or code not in (0, 5):
-        say(judge.failed or f"pytest ends with {code}")
+    plugin = _Chosen(chosen)
+    code = pytest.main([*OPTIONS, "-x", *files], plugins=[plugin])
+    if plugin.failed or code not in (0, 5):
+        say(plugin.failed or f"pytest ends with {code}")
 
 
 class TooSlow(BaseException):
-    """A test that is not quick. Not an Exception: nothing is to survive it."""
+    """Aborts a test that exceeds its CPU time limit. It is a BaseException, so that `except Exception` does not catch it."""
 
 
 class _Reports:
-    """Of the test that runs."""
+    """A pytest plugin that records the id of the first failed test."""
 
     failed = ""
 
     def pytest_configure(self) -> None:
-        """Every run of a test draws the same examples, and is over as soon as one fails."""
+        """Make Hypothesis deterministic, and stop it at the first failing example without shrinking."""
         from hypothesis import HealthCheck, Phase, settings
 
         phases = (Phase.explicit, Phase.generate)
@@ -190,7 +200,7 @@ class _Reports:
         settings.load_profile("mutants")
 
     def pytest_runtest_logreport(self, report: Any) -> None:
-        """A test that fails, or that breaks: on the product as it is it does neither."""
+        """Record the first test that fails or errors, which no test does on unmutated code."""
         if report.failed and not self.failed:
             self.failed = report.nodeid
 
@@ -200,20 +210,20 @@ class _Chosen(_Reports):
         self._order = {name: number for number, name in enumerate(chosen)}
 
     def pytest_collection_modifyitems(self, items: list[Any]) -> None:
-        """Only these, the cheapest first."""
+        """Keep only the chosen tests, in their given order (cheapest first)."""
         items[:] = sorted(
             (each for each in items if each.nodeid in self._order),
             key=lambda each: self._order[each.nodeid],
         )
 
     def pytest_collectreport(self, report: Any) -> None:
-        """A file that cannot be imported any more."""
+        """Record a test file that fails to import as a failure."""
         if report.failed and not self.failed:
             self.failed = f"{report.nodeid} (its import)"
 
 
 class _Judge(_Reports):
-    """All tests are collected; each mutant is a fork in which those run that meet it."""
+    """A pytest plugin that collects all tests once, and forks for each mutant to run the tests that reach it."""
 
     def __init__(
         self,
@@ -231,7 +241,7 @@ class _Judge(_Reports):
         self._forks = Forks(1)
 
     def pytest_runtestloop(self, session: Any) -> bool:
-        """Instead of running them one after the other."""
+        """Replace pytest's main loop: measure which tests reach which mutants if unknown, then test each pending mutant."""
         items = {each.nodeid: each for each in session.items}
         if not self._known:
             path = self._directory / "met.json"
@@ -247,14 +257,14 @@ class _Judge(_Reports):
             chosen = self._chosen(number, items)
             failed = self._failed(number, chosen)
             while failed in items and self._failed(0, [items[failed]]):
-                # It fails without the mutant too: the machine is busy, or it is a matter of chance.
+                # The test also fails without the mutant: it is flaky, or the machine is busy.
                 chosen.remove(items[failed])
                 failed = self._failed(number, chosen)
             self._say((number, failed, len(chosen)))
         return True
 
     def _measured(self, items: Sequence[Any]) -> Met:
-        """Which mutants each test meets."""
+        """Run every test on unmutated code, and return the CPU time and reached mutants of each that passes in time."""
         every = set(self._switches.awaited)
         met: set[int] = set()
 
@@ -274,7 +284,7 @@ class _Judge(_Reports):
             met.clear()
             began = time.process_time()
             signal.setitimer(signal.ITIMER_PROF, TEST_SECONDS_MAX, 0.2)
-            with contextlib.suppress(BaseException):  # what is broken off in pytest breaks that
+            with contextlib.suppress(BaseException):  # TooSlow may be raised inside pytest itself
                 item.config.hook.pytest_runtest_protocol(item=item, nextitem=following)
             signal.setitimer(signal.ITIMER_PROF, 0)
             if not self.failed:
@@ -282,7 +292,7 @@ class _Judge(_Reports):
         return found
 
     def _chosen(self, number: int, items: dict[str, Any]) -> list[Any]:
-        """Those that meet it: first the cheap ones, and those that meet few others and so are about this place."""
+        """Select tests that reach the mutant within the time budget, preferring cheap tests that reach few other mutants."""
         chosen, left = [], TESTS_SECONDS_MAX
         in_order = sorted(self._known.items(), key=lambda each: each[1][0] * len(each[1][1]))
         for name, (seconds, met) in in_order:
@@ -292,7 +302,7 @@ class _Judge(_Reports):
         return chosen
 
     def _failed(self, number: int, chosen: Sequence[Any]) -> str:
-        """The first test that fails under it."""
+        """Run the chosen tests in a fork with the mutant active, and return the id of the first failure, or "" if all pass."""
         if not chosen:
             return ""
         if self._forks.fork(number, MEASURING_SECONDS_MAX):
@@ -310,6 +320,6 @@ class _Judge(_Reports):
                 item.config.hook.pytest_runtest_protocol(item=item, nextitem=following)
                 if self.failed:
                     break
-        except BaseException as error:  # noqa: BLE001 - this process has nobody to tell it to
+        except BaseException as error:  # noqa: BLE001 - reported to the parent as the result
             self.failed = f"pytest breaks: {error!r}"
         self._forks.tell(self.failed)

@@ -1,7 +1,7 @@
-"""Mutants that go on from where they are met: the process is forked there, and its child is the mutant.
+"""Forks the process where a mutant is first reached, so that the child continues as the mutant.
 
-Rule: a child says one thing, what found the mutant or nothing, and ends. It has a limit of processor time. What it
-began ends with it.
+A child sends one result, the failure that killed the mutant or an empty string, and exits. It has a CPU time limit, and its
+process group is killed with it.
 """
 
 from __future__ import annotations
@@ -20,68 +20,70 @@ BYTES_MAX: Final = 4_000
 
 
 class Forks:
-    """The children of one process."""
+    """A bounded pool of forked child processes, each of which runs one mutant and reports one result."""
 
     def __init__(self, at_once: int) -> None:
         self._told: dict[int, str] = {}
         self._at_once = at_once
         self._pipes: dict[int, tuple[int, int]] = {}
-        """What a child says -> its number, its process."""
+        """The mutant number and process id of each running child, by the read end of its result pipe."""
         self._mouth = -1
 
     def fork(self, number: int, seconds_max: int) -> bool:
-        """Whether this is the child from now on. `seconds_max`: of processor time."""
+        """Fork a child for mutant `number` with a CPU limit of `seconds_max`. Return True in the child and False in the parent."""
         while len(self._pipes) >= self._at_once:
             self._wait()
-        ear, mouth = os.pipe()
+        read_end, write_end = os.pipe()
         loop = asyncio._get_running_loop()
         pid = os.fork()
         if pid:
-            os.close(mouth)
-            self._pipes[ear] = number, pid
+            os.close(write_end)
+            self._pipes[read_end] = number, pid
             return False
-        asyncio._set_running_loop(
-            loop
-        )  # which asyncio knows for the process alone in which it was set
+        # asyncio forgets the running loop in a forked child.
+        asyncio._set_running_loop(loop)
         os.setsid()
         child_process.end_with_parent()
-        os.close(ear)
-        self._mouth = mouth
+        os.close(read_end)
+        self._mouth = write_end
         resource.setrlimit(resource.RLIMIT_CPU, (seconds_max, resource.RLIM_INFINITY))
         return True
 
     def tell(self, what: str) -> NoReturn:
-        """The last that a child does."""
+        """Send the child's result to the parent, and exit the child process."""
         os.write(self._mouth, what.encode()[:BYTES_MAX] or b"\0")
         os._exit(0)
 
     def finish(self) -> dict[int, str]:
-        """All have ended: by number, what found the mutant; empty: nothing did."""
+        """Wait for all children, and return the failure that killed each mutant, by number; it is empty for a survivor."""
         while self._pipes:
             self._wait()
-        told, self._told = self._told, {}
-        return told
+        results, self._told = self._told, {}
+        return results
 
     def _wait(self) -> None:
-        """Until one has ended."""
-        sleeps = {ear: child_process.Sleep(pid) for ear, (_, pid) in self._pipes.items()}
+        """Wait until at least one child has finished or hung, and record its result."""
+        detectors = {
+            read_end: child_process.Sleep(pid) for read_end, (_, pid) in self._pipes.items()
+        }
         while True:
             ready, _, _ = select.select(list(self._pipes), [], [], child_process.LOOK_SECONDS)
-            for ear in ready:
+            for read_end in ready:
                 self._end(
-                    ear, os.read(ear, BYTES_MAX).decode(errors="replace") or "its process died"
+                    read_end,
+                    os.read(read_end, BYTES_MAX).decode(errors="replace") or "its process died",
                 )
-            for ear in [
-                each for each in sleeps if each in self._pipes and sleeps[each].is_endless()
+            for read_end in [
+                each for each in detectors if each in self._pipes and detectors[each].is_endless()
             ]:
-                self._end(ear, child_process.ENDLESS)
-            if len(self._pipes) < len(sleeps):
+                self._end(read_end, child_process.ENDLESS)
+            if len(self._pipes) < len(detectors):
                 return
 
-    def _end(self, ear: int, told: str) -> None:
-        number, pid = self._pipes.pop(ear)
-        os.close(ear)
+    def _end(self, read_end: int, result: str) -> None:
+        number, pid = self._pipes.pop(read_end)
+        os.close(read_end)
         with contextlib.suppress(ProcessLookupError):
             os.killpg(pid, signal.SIGKILL)
         os.waitpid(pid, 0)
-        self._told[number] = told.strip("\0")
+        self._told[number] = result.strip("\0")

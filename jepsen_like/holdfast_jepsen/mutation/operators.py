@@ -1,11 +1,10 @@
-"""Every small change that can be made to a source file: comparisons, conditions, numbers, operators, order, and statements left
-out.
+"""The mutation operators, which change comparisons, conditions, constants, arithmetic and order, or delete statements.
 
-Rule: pure. A change is text for a piece of text, so that what is shown is what is run. What cannot change behaviour is not offered:
-annotations, docstrings, log lines, messages of errors, assertions.
+The functions are pure. A mutation replaces a span of source text, so the reported change is exactly the one that runs.
+Annotations, docstrings, log calls, error messages and assertions are not mutated.
 
-Numbers of ten or more that a module or a class only names are left alone as well: they are bounds and periods, and another value is
-another choice. That a threshold may have any value is what the simulator checks by drawing them (`sim/sizes.py`).
+Module and class constants of ten or more are also skipped: they are limits and periods, for which another value is equally valid.
+The simulator checks that by drawing thresholds at random (`sim/sizes.py`).
 """
 
 from __future__ import annotations
@@ -38,14 +37,20 @@ OPERATORS: Final[dict[type[ast.operator], type[ast.operator]]] = {
 CALLS: Final = {"min": "max", "max": "min", "any": "all", "all": "any", "sorted": "list"}
 METHODS: Final = {"popleft": "pop", "appendleft": "append", "setdefault": "get"}
 NAMED_MAX: Final = 10
-"""See the module."""
+"""The smallest integer that counts as a tuning parameter: skipped in a named constant, and doubled or halved elsewhere."""
 LOGGERS: Final = frozenset({"log", "logger", "logging", "warnings"})
 
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """`start` and `end` are places in the text of the file; `lines`, first and last, are those of the statement, without its body.
-    `name`: what it defines for others, where it runs at the import alone."""
+    """One mutation: the replacement of a span of a source file by `text`.
+
+    Attributes:
+        start: The character offset at which the span begins.
+        end: The character offset after the span.
+        lines: The first and last line of the enclosing statement, without its body.
+        name: The name that the statement defines if it runs only at import time, otherwise empty.
+    """
 
     path: str
     line: int
@@ -57,11 +62,11 @@ class Change:
     name: str = ""
 
     def apply(self, source: str) -> str:
-        """The file with the change."""
+        """Return the source text with this mutation applied."""
         return source[: self.start] + self.text + source[self.end :]
 
     def shown(self, source: str) -> tuple[str, str]:
-        """The lines that it touches, before and after, without indentation or line ends."""
+        """Return the affected source lines before and after the mutation, each collapsed into one line."""
         first = source.rfind("\n", 0, self.start) + 1
         last = source.find("\n", self.end)
         last = len(source) if last < 0 else last
@@ -74,7 +79,7 @@ def _one_line(text: str) -> str:
 
 
 def changes_of(path: str, source: str) -> list[Change]:
-    """All that this file offers, in their order. A few of them do not compile (`compiles`)."""
+    """Return all mutations of a source file, ordered by position. A few may not compile; filter them with `compiles`."""
     offered = sorted(
         _Finder(path, source).found, key=lambda each: (each.start, each.end, each.text)
     )
@@ -82,7 +87,7 @@ def changes_of(path: str, source: str) -> list[Change]:
 
 
 def compiles(source: str) -> bool:
-    """Whether this is Python still."""
+    """Return whether the source text is syntactically valid Python."""
     try:
         compile(source, "changed", "exec", dont_inherit=True)
     except SyntaxError:
@@ -108,10 +113,10 @@ class _Finder(ast.NodeVisitor):
         self._functions = {each.name for each in ast.walk(tree) if isinstance(each, functions)}
         self.visit(tree)
 
-    # Places.
+    # Source positions.
 
     def _place(self, line: int, column: int) -> int:
-        """`column` counts bytes."""
+        """Convert a line number and a UTF-8 byte column to a character offset in the source."""
         text = self._lines[line - 1]
         if not text.isascii():
             column = len(text.encode()[:column].decode())
@@ -129,7 +134,7 @@ class _Finder(ast.NodeVisitor):
     def _instead(self, node: ast.expr, other: ast.expr, kind: str) -> None:
         self._offer(node, f"({ast.unparse(other)})", kind)
 
-    # What is passed over.
+    # Code that is not mutated.
 
     def visit_If(self, node: ast.If) -> None:
         if isinstance(node.test, ast.Name) and node.test.id == "TYPE_CHECKING":
@@ -243,7 +248,7 @@ class _Finder(ast.NodeVisitor):
         self._add(one.lineno, begin, end, text, "order")
 
     def _stored(self, statement: ast.stmt) -> str:
-        """The attribute of `self` into which a plain value is put; empty: the statement does something else."""
+        """Return the attribute name if the statement assigns a plain value to an attribute of `self`, otherwise an empty string."""
         match statement:
             case ast.Assign([ast.Attribute(ast.Name("self"), attribute)], value) if (
                 attribute not in self._functions and _is_plain(value)
@@ -286,7 +291,7 @@ class _Finder(ast.NodeVisitor):
             self._instead(node, node.operand, "condition")
         is_negative = isinstance(node.op, ast.USub) and isinstance(node.operand, ast.Constant)
         if is_negative and not self._is_position:
-            # It stands for no term and no index, as any other number below zero would.
+            # A negative constant is a sentinel for "no term" or "no index", so only 0 changes its meaning.
             self._offer(node, "(0)", "constant")
         else:
             self.generic_visit(node)
@@ -328,7 +333,7 @@ def _header(statement: ast.stmt) -> tuple[int, int]:
 
 
 def _name_of(statement: ast.stmt) -> str:
-    """What a statement of a module or a class defines; of several names, the first."""
+    """Return the first name that a module-level or class-level statement defines, or an empty string."""
     if isinstance(statement, ast.Assign):
         first = statement.targets[0]
         while isinstance(first, ast.Tuple):
@@ -340,7 +345,7 @@ def _name_of(statement: ast.stmt) -> str:
 
 
 def _acts(statement: ast.stmt) -> bool:
-    """It changes something beside a local name."""
+    """Return whether the statement has an effect other than binding a local name or logging."""
     if isinstance(statement, ast.Expr):
         value = statement.value
         return isinstance(value, ast.Call | ast.Await) and not (
@@ -352,7 +357,7 @@ def _acts(statement: ast.stmt) -> bool:
 
 
 def _is_plain(value: ast.expr) -> bool:
-    """Names, constants, and displays of them: nothing runs for it."""
+    """Return whether the expression consists only of names, constants and container literals, and so calls no code."""
     allowed = ast.Name | ast.Constant | ast.List | ast.Dict | ast.Set | ast.Tuple | ast.expr_context
     return all(isinstance(each, allowed) for each in ast.walk(value))
 
@@ -377,7 +382,7 @@ def _is_text(node: ast.expr) -> bool:
 
 
 def _is_a_choice(value: ast.expr) -> bool:
-    """A number that a name stands for: see the module. So is what is computed of such numbers alone."""
+    """Return whether the expression has only literals, and contains a float or an integer of `TUNING_VALUE_MIN` or more."""
     numbers = [each for each in ast.walk(value) if isinstance(each, ast.Constant)]
     is_computed = all(
         isinstance(each, ast.Constant | ast.BinOp | ast.operator | ast.Tuple | ast.Load)

@@ -1,6 +1,6 @@
-"""What each judge has said of each mutant, in a file that grows by a line with every judgement.
+"""The results of mutation testing, in an append-only file with one line for each mutant and detector.
 
-Rule: a finding stands. That nothing was found is true of one state of the tree, and forgotten with it.
+A kill stays valid when the sources change. A survival holds only for the source hash under which it was recorded.
 """
 
 from __future__ import annotations
@@ -19,7 +19,13 @@ JUDGES: Final = (TESTS, SEEDS)
 
 @dataclass(frozen=True, slots=True)
 class Judgement:
-    """`found`: what gave the mutant away; empty: nothing did. `asked`: tests or seeds; `met`: those of them that came to it."""
+    """The result of one detector for one mutant.
+
+    Attributes:
+        found: The failed test or the violation that killed the mutant; empty if it survived.
+        asked: The number of tests or seeds that the detector had.
+        met: The number of those that reached the mutant.
+    """
 
     found: str = ""
     asked: int = 0
@@ -28,7 +34,7 @@ class Judgement:
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """Of one mutant."""
+    """One mutant's location, source change and severity, with the result of each detector that has run."""
 
     name: str
     path: str
@@ -39,20 +45,21 @@ class Result:
     judged: dict[str, Judgement] = field(default_factory=dict)
 
     def found(self, judge: str) -> str:
-        """What gave it away there; empty: nothing did."""
+        """Return the failure with which the detector killed the mutant, or an empty string if it did not."""
         return self.judged.get(judge, Judgement()).found
 
     @property
     def is_found(self) -> bool:
+        """Return whether any detector killed the mutant."""
         return any(each.found for each in self.judged.values())
 
     @property
     def is_judged(self) -> bool:
-        """It is found, or both judges were asked."""
+        """Return whether the mutant's result is final: it was killed, or it survived both detectors."""
         return self.is_found or self.judged.keys() >= set(JUDGES)
 
     def said(self, judge: str) -> str:
-        """For people."""
+        """Return a readable summary of one detector's result for the mutant."""
         judgement = self.judged.get(judge)
         if judgement is None:
             return f"{judge}: not asked"
@@ -63,7 +70,7 @@ class Result:
 
 
 class Book:
-    """See the module. Two processes may write into it."""
+    """The results file of mutation testing, to which two processes may append concurrently."""
 
     def __init__(self, store: Path, state: str) -> None:
         self.store = store
@@ -72,7 +79,7 @@ class Book:
         self._rows: dict[tuple[str, str], Judgement] = {}
 
     def read(self) -> None:
-        """What stands there by now."""
+        """Reload the results from the file, ignoring survivals that were recorded for other sources."""
         self._rows.clear()
         if self._path.exists():
             for line in self._path.read_text(encoding="utf-8").splitlines():
@@ -82,11 +89,11 @@ class Book:
                     self._rows[row["name"], row["judge"]] = judgement
 
     def of(self, name: str) -> dict[str, Judgement]:
-        """By judge."""
+        """Return the named mutant's results, by detector."""
         return {judge: self._rows[name, judge] for judge in JUDGES if (name, judge) in self._rows}
 
     def add(self, name: str, judge: str, judgement: Judgement) -> None:
-        """Write it down."""
+        """Record one detector's result for a mutant, and append it to the file."""
         self._rows[name, judge] = judgement
         row = {"name": name, "judge": judge, "state": self.state, **asdict(judgement)}
         self.store.mkdir(exist_ok=True)

@@ -1,10 +1,10 @@
-"""The core with many mutants in it at once, each of which can be switched on: whoever runs the code comes to know which mutants
-it meets, and may go on as one of them.
+"""Mutant schemata: compiles many mutants into one program, each behind a run-time switch.
 
-Rule: as long as no mutant acts, the code does what it did. A change of an expression without side effects is met when both forms
-first differ, any other when it is first reached. So what never meets a mutant cannot find it, and is not run for it.
+While no mutant is active, the code behaves as the original and reports which mutants it reaches. A mutated expression without side
+effects counts as reached when its value first differs from the original's; any other mutant, when it is first executed. A test or
+seed that never reaches a mutant cannot kill it, and is not run for it.
 
-Changes of what runs at the import alone cannot be switched on. They are met where the name is used that they define.
+Mutants of import-time code cannot be switched. They count as reached where the name that they define is used.
 """
 
 from __future__ import annotations
@@ -20,33 +20,33 @@ if TYPE_CHECKING:
     from holdfast_jepsen.mutation.operators import Change
 
 NAME: Final = "_mutants_"
-"""Under which changed modules know their `Switches`."""
+"""The global name under which instrumented modules find their `Switches`."""
 HARMLESS: Final = frozenset({"len", "min", "max", "any", "all", "isinstance", "int", "bool", "sum", "sorted", "abs", "tuple", "set",
                              "get", "items", "keys", "values", "startswith", "endswith", "is_on", "either"})  # fmt: skip
 PREDICATES: Final = ("is_", "has_", "may_", "can_")
-"""Functions that may be called once more, or less, than the product calls them: these, and whose names begin so."""
+"""The name prefixes of functions that, like `PURE_FUNCTIONS`, are assumed to have no side effects and may be called again."""
 
 
 class Switches:
-    """Those of one process."""
+    """The run-time state of a process's mutants: which one is active, and which have not been reached yet."""
 
     def __init__(self) -> None:
         self.active = 0
-        """The number of the mutant that acts; 0: none does."""
+        """The number of the active mutant, or 0 for none."""
         self.awaited: set[int] = set()
-        """Not met yet, and looked for."""
+        """The watched mutants that have not been reached yet."""
         self.on_met: Callable[[int], bool] = lambda number: False
-        """Told of each of them once. Returns whether it acts from now on, in this process."""
+        """Called when a watched mutant is first reached. Returns whether the mutant is now active in this process."""
 
     def is_on(self, number: int) -> bool:
-        """The code has reached it."""
+        """Record that execution has reached the mutant, and return whether it is active."""
         if number in self.awaited:
             self.awaited.discard(number)
             return self.on_met(number)
         return number == self.active
 
     def either(self, number: int, value: Any, other: Callable[[], Any]) -> Any:
-        """`value`, or that of the mutant if it differs and acts."""
+        """Return the original `value`, or the mutant's `other()` if this is their first difference and it activates the mutant."""
         if number in self.awaited and _differs(value, other):
             self.awaited.discard(number)
             if self.on_met(number):
@@ -57,15 +57,20 @@ class Switches:
 def _differs(value: Any, other: Callable[[], Any]) -> bool:
     try:
         return bool(other() != value)
-    except Exception:  # noqa: BLE001 - the mutant breaks here
+    except Exception:  # noqa: BLE001 - the mutant raises here
         return True
 
 
 def with_switches(
     source: str, changes: dict[int, Change], used: dict[int, re.Pattern[str]]
 ) -> tuple[ast.Module, set[int]]:
-    """The program of a file with these changes, by number, and which of them are in it. `used`: by number, names that
-    mutants define."""
+    """Instrument a source file with switchable mutants, and return its syntax tree and the numbers of the inserted mutants.
+
+    Args:
+        source: The text of the file.
+        changes: The file's mutants, by number.
+        used: For each import-time mutant, a pattern that matches uses of the name that it defines.
+    """
     builder = _Builder(source, changes, used)
     tree = ast.fix_missing_locations(builder.visit(ast.parse(source)))
     return tree, builder.placed
@@ -97,7 +102,7 @@ class _Builder(ast.NodeTransformer):
         )
 
     def visit(self, node: ast.AST) -> Any:
-        """Inner changes first: a mutant has none of the others in it."""
+        """Instrument a node after its children, so that a mutant's replacement expression contains no other switch."""
         is_function = isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
         found = self._at.get(self._span(node, node), []) if isinstance(node, ast.expr) else []
         self._depth += is_function
@@ -110,7 +115,7 @@ class _Builder(ast.NodeTransformer):
         for number, change in found:
             if change.text != "pass":
                 other = ast.parse(f"({change.text})", mode="eval").body
-                is_test = change.text in ("True", "False")  # only what decides is replaced by one
+                is_test = change.text in ("True", "False")  # only conditions are replaced by these
                 result = _switched(number, result, _placed_at(other, node), is_test=is_test)
                 self.placed.add(number)
         return result
@@ -154,7 +159,7 @@ class _Builder(ast.NodeTransformer):
 
 
 def reached(number: int, at: ast.stmt) -> ast.stmt:
-    """A statement that says so."""
+    """Return a statement, located at `at`, that reports `number` as reached when it executes."""
     return ast.copy_location(ast.Expr(_call("is_on", ast.Constant(number))), at)
 
 
@@ -202,7 +207,7 @@ def _placed_at(node: ast.expr, where: ast.AST) -> ast.expr:
 
 
 def names_of(changes: Iterable[tuple[int, Change]]) -> dict[int, re.Pattern[str]]:
-    """What mutants define that run at the import alone."""
+    """Return, for each import-time mutant, a pattern that matches the name that it defines."""
     return {
         number: re.compile(rf"\b{re.escape(each.name)}\b") for number, each in changes if each.name
     }

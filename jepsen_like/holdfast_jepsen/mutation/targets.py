@@ -1,6 +1,6 @@
-"""What the core is, how dangerous a fault in each part of it is, and what of it is left out.
+"""The source files that mutation testing covers, and the severity of a bug in each.
 
-Danger: 0 can lose or double a grant, 1 can keep somebody from one, 2 is told to people or checks what comes in.
+Severity 0 can lose or duplicate a grant, 1 can prevent a grant, and 2 affects only reporting or input validation.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 ROOT: Final = Path(__file__).parents[3]
-"""Of the source tree: mutants are made from a clone."""
+"""The root of the source tree. Mutation testing needs a checkout."""
 TABLE, SESSIONS, NODE, RAFT = (
     "client/holdfast/table",
     "client/holdfast/sessions",
@@ -39,7 +39,7 @@ FILES: Final = (
 LEFT_OUT: Final = {
     f"{TABLE}/invariants.py": "checks the table in tests, and runs in no product",
 }
-"""With why."""
+"""The files that are not mutated, each with the reason."""
 SOCKETS_AND_FILES: Final = frozenset(
     f"{RAFT}/{name}.py"
     for name in (
@@ -50,7 +50,7 @@ SOCKETS_AND_FILES: Final = frozenset(
         "storage/verification",
     )
 )
-"""What calls the operating system, or runs while no node does. The simulator has others in its place; `live` runs it."""
+"""The files that simulated runs cannot reach: operating system adapters, which only live runs use, and offline tools."""
 DANGER: Final = {
     f"{TABLE}/views.py": 2,
     f"{TABLE}/closed_views.py": 2,
@@ -65,11 +65,11 @@ DANGER: Final = {
     f"{RAFT}/engine.py": 1,
     f"{RAFT}/transport/peer_network.py": 1,
 }
-"""All others: 0."""
+"""The severity of a bug in each file. Unlisted files have the highest severity, 0."""
 
 
 def sources() -> dict[str, str]:
-    """Path from the root -> text, of every file of the core."""
+    """Return the source text of every file to mutate, by its path relative to the repository root."""
     paths = {
         str(each.relative_to(ROOT)) for folder in FOLDERS for each in (ROOT / folder).rglob("*.py")
     }
@@ -78,7 +78,7 @@ def sources() -> dict[str, str]:
 
 
 def state() -> str:
-    """Of all that can make a difference to a mutant."""
+    """Return a hash of all product, harness and test sources, which determine whether a mutant survives."""
     digest = hashlib.blake2b(digest_size=8)
     for folder in ("client", "coordinator", "jepsen_like", "tests"):
         for path in sorted((ROOT / folder).rglob("*.py")):
@@ -87,6 +87,6 @@ def state() -> str:
 
 
 def module_of(path: str) -> str:
-    """The name under which it is imported."""
+    """Return the import name of the module at a repository-relative path."""
     parts = Path(path).with_suffix("").parts[1:]
     return ".".join(parts[:-1] if parts[-1] == "__init__" else parts)

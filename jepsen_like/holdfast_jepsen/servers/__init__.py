@@ -18,7 +18,7 @@ class CannotStart(Exception):
 
 
 def stop(process: subprocess.Popen[bytes] | None, directory: Path, how: Signals) -> None:
-    """Stop a server with the signal `how`, kill it after a timeout, and delete its directory. `process` is None if never started."""
+    """Stop a server with the signal `how`, kill it after a timeout, and delete its directory. `process` may be None."""
     if process is not None:
         process.send_signal(how)
         try:

@@ -70,7 +70,7 @@ class RedisServer:
             client.flushall()
 
     def start(self, *, until_loaded: bool = True) -> None:
-        """Start the server from its last saved data, if any, and wait until it responds; with `until_loaded`, until it has loaded."""
+        """Start the server from any saved data, and wait until it responds or, with `until_loaded`, has loaded that data."""
         log = self._directory / "log"
         with log.open("wb") as output:
             self._process = subprocess.Popen(  # noqa: S603 - a fixed command

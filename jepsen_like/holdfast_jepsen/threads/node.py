@@ -44,9 +44,11 @@ class ObservedNode(MemoryNode):
         super().__init__(cast("Clock", _NodeClock(self, scheduler)), wall_ms=lambda: 0)
 
     def held_tokens(self) -> set[int]:
+        """Return the fencing tokens of all current holds."""
         return self.query_table(lambda machine: set(machine.state.holds))
 
     def submit(self, operation: Operation) -> Any:
+        """Apply an operation to the lock table, report the holds that it ended, and return its outcome."""
         before = self.held_tokens()
         outcome = super().submit(operation)
         self._on_freed(before - self.held_tokens(), operation)
@@ -76,6 +78,7 @@ class DelayingTransport(MemoryTransport):
         self._latency = partial(rng.choice, rng.choice(LATENCIES_SECONDS))
 
     async def send_once(self, endpoint: str, request: Request, *, seconds: float) -> Response:
+        """Send a request to the in-memory node, with a random delay before the request and before the response."""
         await self._delay()
         response = await super().send_once(endpoint, request, seconds=seconds)
         await self._delay()
@@ -100,10 +103,12 @@ class StreamSocket(socket.socket):
         self._protocol = ServerProtocol()
 
     def close(self) -> None:
+        """Close both ends of the socket pair."""
         self._peer.close()
         super().close()
 
     def recv(self, size: int, flags: int = 0, /) -> bytes:
+        """Serve the pending requests after random delays and return the response bytes. Raise TimeoutError for a lost response."""
         self._protocol.receive_data(self._peer.recv(size))
         for event in self._protocol.events_received():
             if isinstance(event, HandshakeRequest):

@@ -38,7 +38,7 @@ class Actor:
 
 
 class Scheduler:
-    """Switches between the thread that creates it and those of `new_thread`. It is also the clock of the client."""
+    """A seeded scheduler for its creating thread and the threads of `new_thread`, which is also the client's virtual clock."""
 
     def __init__(self, rng: random.Random, is_traced: Callable[[str], bool]) -> None:
         self.time = 1000.0
@@ -56,13 +56,16 @@ class Scheduler:
         self._is_atomic = False
 
     def now(self) -> float:
+        """Return the virtual time in seconds."""
         return self.time
 
     async def sleep_until(self, instant: float) -> None:
+        """Suspend the current task until the virtual time reaches `instant`, in seconds."""
         if instant > self.time:
             await asyncio.sleep(instant - self.time + 1e-6)  # rounding must not end the sleep early
 
     def timeout(self, seconds: float) -> AbstractAsyncContextManager[object]:
+        """Return a context manager that times out after `seconds` of virtual time, or never if `seconds` is infinite."""
         return asyncio.timeout(None if math.isinf(seconds) else max(seconds, 0.0))
 
     def wait(self, is_ready: Callable[[], object] = bool, seconds: float = math.inf) -> bool:
@@ -74,13 +77,13 @@ class Scheduler:
         return bool(is_ready())
 
     def suspend_current(self, lines: int) -> None:
-        """Hold up the running thread for so many lines of the others, or until they all wait."""
+        """Suspend the running thread until the others have executed `lines` traced lines, or are all blocked."""
         self._current.suspended_until = self.lines + lines
         self.wait(lambda: True)
 
     @contextmanager
     def atomic(self) -> Iterator[None]:
-        """Run a block without a switch, so that a checker can read the client."""
+        """Run a block without thread switches, so that a checker can read the client's state consistently."""
         self._is_atomic = True
         try:
             yield
@@ -88,7 +91,7 @@ class Scheduler:
             self._is_atomic = False
 
     def new_thread(self, target: Callable[[], object], **options: Any) -> threading.Thread:
-        """Create a thread that runs only in its turns."""
+        """Create a daemon thread that runs only when this scheduler selects it."""
         scheduler, actor = self, Actor()
 
         class ScheduledThread(threading.Thread):
@@ -146,9 +149,11 @@ class ScheduledQueue:
         self._items: deque[object] = deque()
 
     def put(self, item: object) -> None:
+        """Append an item to the queue without blocking."""
         self._items.append(item)
 
     def get(self) -> object:
+        """Let other threads run until the queue has an item, then remove and return the oldest."""
         self._scheduler.wait(self._items.__len__)
         return self._items.popleft()
 
@@ -186,8 +191,10 @@ class ScheduledLoop(asyncio.SelectorEventLoop):
         super().__init__(Selector())
 
     def time(self) -> float:
+        """Return the scheduler's virtual time in seconds."""
         return self._scheduler.time
 
     def call_soon_threadsafe(self, callback: Any, *args: Any, context: Any = None) -> Any:  # type: ignore[override]  # untyped
+        """Schedule a callback from another thread, and mark the loop's thread as ready to run."""
         self._wakeups.append(None)
         return super().call_soon_threadsafe(callback, *args, context=context)

@@ -1,6 +1,6 @@
-"""Threads that lock and pay through one blocking client, the faults that meet them at random lines, and the invariants.
+"""A workload of threads that share one blocking client, with faults injected at random source lines, and its invariants.
 
-* No request of the client frees a key under a running body.
+* No request of the client frees a key while a critical section (a body) runs under it.
 * No body starts under a lost grant, and no body of `once` runs twice.
 * No lock is stranded: at the end only holds that were reported lost remain, to expire.
 """
@@ -50,9 +50,9 @@ HANG_SECONDS: Final = 600.0
 DIRECT_STREAMS_CHANCE: Final = 0.6
 CALLS_PER_THREAD: Final = 3
 LINES_PER_THREAD: Final = 700
-"""About the traced lines of a thread's calls, over which the faults are spread."""
+"""The approximate number of traced lines that one thread executes, over which the faults are spread."""
 EVENTS_PER_THREAD: Final = 300
-"""About the places in a thread's calls at which a signal handler can run."""
+"""The approximate number of points in one thread's calls at which a signal handler can run."""
 BLIND_LINES_MAX: Final = 15
 """The lines between the client's last check and a body. A loss within them is the same as one in the body's first line."""
 
@@ -65,7 +65,7 @@ _PACKAGE: Final = Path(holdfast.__file__).parent
 
 @dataclass
 class Report:
-    """The broken invariants of a run, and the count of each situation that it met."""
+    """The invariant violations of one simulated run, and how often each fault and outcome occurred in it."""
 
     violations: list[str] = field(default_factory=list)
     reached: Counter[str] = field(default_factory=Counter)

@@ -1,1 +1,1 @@
-"""Known ways of breaking Holdfast, and whether the harness finds them."""
+"""The scoreboard: named mutants that each plant a known bug in Holdfast, and how quickly the harness kills them."""

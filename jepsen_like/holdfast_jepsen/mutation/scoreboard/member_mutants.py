@@ -1,6 +1,6 @@
-"""Mutants of the rules by which members change (`raft.membership`): each takes one of them away.
+"""Mutants that each remove one safety rule of Raft membership changes (`raft.membership`).
 
-Rule: as in `mutants`, which puts them in place: a single decision is changed from outside, for the time of a run.
+Each patches one attribute for the duration of a run. The `mutants` module applies them.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Rule:
-    """`owner.attribute` is `value` instead. `beside`: faults that go with the changes of members."""
+    """A membership mutant that sets `owner.attribute` to `value`. `extra_faults` are injected along with membership changes."""
 
     name: str
     story: str
@@ -32,7 +32,7 @@ class Rule:
 
     @property
     def kinds(self) -> tuple[str, ...]:
-        """Half of the faults are changes, or nearly."""
+        """Return the fault kinds for the mutant's runs, weighted so that about half are membership changes."""
         return (*CHANGES, *CHANGES, *self.beside)
 
 

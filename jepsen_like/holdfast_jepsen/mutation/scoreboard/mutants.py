@@ -1,7 +1,7 @@
-"""Mutants: the product with one cure, or one guarantee, taken away. The harness has to find every one.
+"""The named mutants that simulated runs must kill. Each removes one correction to pysyncobj or one guarantee from the product.
 
-Rule: a mutant changes a single decision, from outside, for the time of a run, and gives it back. D numbers are those
-of the audit of pysyncobj (docs/internals/engine.md), G numbers the guarantees of ARCHITECTURE.md.
+A mutant patches a single decision for the duration of a run. D numbers are the pysyncobj deviations of docs/internals/engine.md,
+and G numbers are the guarantees of ARCHITECTURE.md. Mutants that seeds do not expose are in `unit_tested_mutants`.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from holdfast.table.event_log import EventLog
 from holdfast.table.machine import Machine
 from holdfast.table.records import Closure, SharedHoldGroup
 from holdfast_coordinator.node.peer_levels import FormatLevelTracker
-from holdfast_coordinator.raft.core import message_filter as shield
+from holdfast_coordinator.raft.core import message_filter
 from holdfast_coordinator.raft.core.election import Election
 from holdfast_coordinator.raft.core.kernel import Kernel
 from holdfast_coordinator.raft.membership.peers import HandshakeVerdict, PeerRegistry
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Mutant:
-    """`weakens`: the deviation or guarantee. `story`: what is wrong with it. What seeds do not show: see `by_test`."""
+    """A named bug for simulated runs: the deviation or guarantee that it `weakens`, and a factory of run options that apply it."""
 
     name: str
     weakens: str
@@ -76,24 +76,29 @@ def _client(client_class: type[SimClient], **more: Any) -> Callable[[], Variant]
 
 # The engine.
 
-_normalise = shield.compare_append_with_log
+_normalise = message_filter.compare_append_with_log
 
 
 def _truncating(append: Any, log: Any, commit_index: int) -> Any:
     plan = _normalise(append, log, commit_index)
-    if isinstance(plan, shield.LogMismatch) or append.prev_index < log[0][1] or not append.entries:
+    if (
+        isinstance(plan, message_filter.LogMismatch)
+        or append.prev_index < log[0][1]
+        or not append.entries
+    ):
         return plan
     entries = [
         (command, append.prev_index + 1 + place, term)
         for place, (term, command) in enumerate(append.entries)
     ]
-    return shield.NewEntries(append.prev_index, append.prev_term, entries, plan.verified)
+    return message_filter.NewEntries(append.prev_index, append.prev_term, entries, plan.verified)
 
 
 class AnswersBeforeSync(Kernel):
-    """Promises leave, and then the journal is synced."""
+    """A mutant Raft kernel that sends its votes and acknowledgements before it syncs the journal."""
 
     def sync_and_send(self, deliver: Callable[[str, Sequence[Any]], None]) -> None:
+        """Send the queued messages first, and sync the journal afterwards."""
         waiting, self._replica.outbox = self._replica.outbox, []
         for peer, message in waiting:
             deliver(peer, [message])
@@ -108,6 +113,13 @@ def _forgetting_votes(journal: Journal) -> None:
     journal._vote = None
 
 
+def _count_votes(voters: message_filter.VoteTally, term: int, name: str) -> bool:
+    if term != voters._term:
+        voters._term, voters._names = term, set()
+    voters._names.add(name)
+    return True
+
+
 _replay_segment = Journal._replay_segment
 
 
@@ -117,7 +129,7 @@ def _trusting_the_cache(journal: Journal, number: int, replay: Any, *, is_last: 
 
 
 def _clearing(journal: Any, store: Any) -> Any:
-    """As the library: a journal that was not cut to its snapshot yet is not believed."""
+    """Recover like stock pysyncobj, which discards a journal that has not been compacted up to its snapshot."""
     restored = _recover(journal, store)
     if restored is not None and journal[0][1] != restored.info.index:
         recovery.reset_log_to_snapshot(journal, restored.info)
@@ -131,17 +143,17 @@ _election_timeout = Election.random_timeout
 
 
 def _elects_nobody_later(election: Election) -> float:
-    """After some terms nobody stands any more."""
+    """Return an effectively infinite election timeout from term 3 on, so that no node becomes a candidate."""
     replica = election._replica
     is_late = (
         hasattr(replica, "raft") and replica.raft.term >= 3
-    )  # the library asks once while it is made
+    )  # pysyncobj calls this once in its constructor, before `replica.raft` exists
     return 1e9 if is_late else _election_timeout(election)
 
 
 @contextlib.contextmanager
 def _trusting() -> Iterator[None]:
-    """Whoever comes under a name is taken for it."""
+    """Disable the disk identity checks, so that any peer with a known name may vote and acknowledge entries."""
     with contextlib.ExitStack() as stack:
         for name, value in (
             ("check_peer", lambda *_: HandshakeVerdict()),
@@ -152,7 +164,7 @@ def _trusting() -> Iterator[None]:
         yield
 
 
-# The machine.
+# The lock table.
 
 
 _link_waiter = table.index_waiter
@@ -241,7 +253,7 @@ _append = EventLog.append
 
 
 def _forgetful(event_log: EventLog, record: Any, keys: int) -> None:
-    if record[3] % 7:  # its token
+    if record[3] % 7:  # record[3] is the fencing token
         _append(event_log, record, keys)
 
 
@@ -253,21 +265,22 @@ def _looks_at_one_key(state: Any, keys: Any, terms: Any) -> bool:
 
 
 class ReceiptIsSending(SimTransport):
-    """What the library takes for the time at which it asked is that at which it was answered."""
+    """A mutant transport that reports the arrival time of a response as the send time of its request."""
 
     def sent(self, sent_at: float) -> float:
+        """Return the current time instead of the request's send time."""
         del sent_at
         return self._clock.now()
 
 
 class DeadlineFromReceipt(SimClient):
-    """The lease counts from when the answer arrived."""
+    """A mutant client that counts its lease from the response's arrival instead of from the request's send time."""
 
     transport_class = ReceiptIsSending
 
 
 def _renewed_in_hope(keeper: LeaseKeeper, told: str) -> None:
-    """A renewal that was sent is taken for one that was made."""
+    """Extend the local lease deadline after a failed renewal, as if the renewal had succeeded."""
     _record_renewal_failure(keeper, told)
     keeper.lease.extend_deadline(keeper._clock.now(), keeper.lease.ttl)
 
@@ -276,12 +289,12 @@ _record_renewal_failure = LeaseKeeper._record_renewal_failure
 
 
 def _never_acted(tries: RetryState) -> Unreachable:
-    """What got no answer took no effect, it says."""
+    """Report a request without a response as having had no effect, although its outcome is unknown."""
     return Unreachable(tries.last_error)
 
 
 class ClockStopsInSuspend(SimClient):
-    """Its clock does not run while its machine sleeps, and it believes that no time has passed."""
+    """A mutant client whose clock stops while it is suspended, so that it misses the expiry of its lease."""
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
@@ -303,7 +316,7 @@ STALLS = ("pause-client", "slow-client", "cut-client", "crash-client")
 
 MUTANTS: tuple[Mutant, ...] = (
     Mutant("truncation", "D2", "an append cuts away what stands behind it",
-           _patch(shield, "compare_append_with_log", _truncating, kinds=REORDERING)),
+           _patch(message_filter, "compare_append_with_log", _truncating, kinds=REORDERING)),
     Mutant("journal-cleared", "D1", "a journal that is longer than its snapshot is cleared at a start",
            lambda: Variant(settings=lambda s: replace(s, compact_after=50), around=lambda: _patched(
                recovery, "recover_from_snapshot", _clearing),
@@ -322,7 +335,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant("votes-forgotten", "D6", "a restart forgets for whom it voted",
            _patch(Journal, "_open_and_replay", _forgetting_votes, size=5, kinds=ELECTIONS)),
     Mutant("votes-counted", "D17", "votes are counted, not voters",
-           lambda: Variant(size=5, kinds=ELECTIONS, around=lambda: _patched(shield.VoteTally, "record_vote", _count_votes))),
+           _patch(message_filter.VoteTally, "record_vote", _count_votes, size=5, kinds=ELECTIONS)),
     Mutant("grants-twice", "G1", "a held key is sometimes taken away",
            _patch(rules, "are_keys_available", _takes_away)),
     Mutant("one-permit-too-many", "G1", "a semaphore grants one more than its limit",
@@ -368,13 +381,6 @@ MUTANTS: tuple[Mutant, ...] = (
       for each in store_mutants.SIMULATED],
     *[Mutant(each.name, "outages", each.story, each.variant) for each in REVERSIONS],
 )  # fmt: skip
-
-
-def _count_votes(voters: shield.VoteTally, term: int, name: str) -> bool:
-    if term != voters._term:
-        voters._term, voters._names = term, set()
-    voters._names.add(name)
-    return True
 
 
 BY_NAME = {mutant.name: mutant for mutant in MUTANTS}

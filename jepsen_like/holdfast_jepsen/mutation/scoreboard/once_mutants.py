@@ -12,7 +12,7 @@ from holdfast.table import rules
 
 
 class Change(NamedTuple):
-    """Replaces `owner.attribute` with `value`."""
+    """A named mutant that replaces `owner.attribute` with `value`."""
 
     name: str
     story: str

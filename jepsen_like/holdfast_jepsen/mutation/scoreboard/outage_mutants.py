@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Reversion:
-    """A defence, the attributes that disable it, and the faults under which it is missed."""
+    """A mutant that disables one defence against outages through `patches`, with the fault `kinds` that expose it."""
 
     name: str
     story: str
@@ -32,7 +32,7 @@ class Reversion:
     size: int = 0
 
     def variant(self) -> Variant:
-        """Return runs under these faults without the defence."""
+        """Return the run options that apply the patches and inject the mutant's faults."""
         return Variant(kinds=self.kinds, size=self.size, around=self._applied)
 
     @contextlib.contextmanager

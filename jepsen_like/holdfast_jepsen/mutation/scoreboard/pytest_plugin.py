@@ -1,6 +1,6 @@
-"""A plugin of pytest: the tests of this process run under the mutant that an environment variable names; none, if it is empty.
+"""A pytest plugin that runs the tests under the mutant named by the environment variable `HOLDFAST_MUTANT`, if it is set.
 
-A test that breaks proves nothing of what it tests: what ends it must be an assertion, or an error that the mutant's row names.
+Only a failed assertion, or an exception that the mutant lists, kills the mutant. Any other error means that the test is broken.
 """
 
 from __future__ import annotations
@@ -23,25 +23,25 @@ if TYPE_CHECKING:
 ASSERTIONS = (AssertionError, pytest.fail.Exception)
 name = os.environ.get(MUTANT_VARIABLE, "")
 if name:
-    undo = enter(name)  # kept: with it would go what is in place
+    undo = enter(name)  # keep the reference: garbage collection would undo the patches
 broken: list[str] = []
 
 
 def is_verdict(error: BaseException, errors: Sequence[str] = ()) -> bool:
-    """Whether this says that the product is wrong. `errors`: names of types that say so too. A group says what all of it says."""
+    """Return whether a test's exception kills the mutant: an assertion, a type named in `errors`, or a group of only those."""
     if isinstance(error, BaseExceptionGroup):
         return all(is_verdict(each, errors) for each in error.exceptions)
     return isinstance(error, ASSERTIONS) or type(error).__name__ in errors
 
 
 def pytest_exception_interact(call: pytest.CallInfo[Any]) -> None:
-    """A test has failed."""
+    """Record a test that failed with an exception that does not count as killing the mutant."""
     errors = by_name()[name].errors if name else ()
     if call.excinfo is not None and not is_verdict(call.excinfo.value, errors):
         broken.append(repr(call.excinfo.value))
 
 
 def pytest_sessionfinish(session: pytest.Session) -> None:
-    """Say so to whoever reads the status."""
+    """Set pytest's exit status to `BROKEN_STATUS` if any test failed with an unexpected exception."""
     if broken:
         session.exitstatus = BROKEN_STATUS

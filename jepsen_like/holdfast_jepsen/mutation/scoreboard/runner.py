@@ -1,7 +1,7 @@
-"""The scoreboard: how many seeds, and seconds of one core, it takes to find each mutant; and what stock pysyncobj does.
+"""Runs the scoreboard, which measures the seeds and CPU seconds that the harness needs to kill each named mutant.
 
-Rule: every mutant has to be found, by an invalid run or by the test that it names; one that survives is a bug of the harness.
-`stock` is a test that shows the unchanged library failing in the same way, under the schedule of the audit: it is run as well.
+Every mutant must be killed, by an invalid run or by the test that it names; a survivor is a bug in the harness. The `stock` column
+comes from running a test that shows the same failure in unmodified pysyncobj.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 STARTS = (0, 10_000, 20_000)
-"""Each hunt begins at several seeds: how soon a mutant is found is a matter of luck."""
+"""The first seeds of the independent searches for each mutant. Several are used, because the time to a kill is random."""
 BROKEN = ("TypeError(", "AttributeError(", "NameError(", "UnboundLocalError(", "ImportError(")
-"""A reason that names one of these, also as the cause of a stopped node, means that the mutant no longer fits the product."""
+"""Exceptions that show that a mutant no longer fits the product's code, when a violation or a node's crash names one."""
 REASON_CHARS_MAX = 160
-"""Of a sentence in the page."""
+"""The maximum length of a violation message in the Markdown table."""
 SECONDS_MAX = 600.0
-"""Of one core for one hunt."""
+"""The CPU time limit of one search for a killing seed."""
 
 
 HEAD = """\
@@ -52,7 +52,7 @@ COLUMNS = (
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """Of one mutant: medians over the starts."""
+    """One mutant's row in the scoreboard. `seeds` and CPU `seconds` are medians over its searches."""
 
     name: str
     weakens: str
@@ -63,14 +63,18 @@ class Row:
     seconds: float
     slowest: float
     why: str
-    """What gave it away, or the test that did."""
+    """The violation or the test that killed the mutant."""
     stock: str = ""
 
 
 def hunt(
     mutant: Mutant, seeds: int, *, start: int = 0, fault_seconds: float = 20.0
 ) -> tuple[int | None, str]:
-    """(the first seed that is invalid under this mutant, why); (None, "") if none of so many is, (None, why) if it is broken."""
+    """Simulate up to `seeds` seeds from `start` under a mutant, until a run is invalid.
+
+    Returns:
+        (seed, violation) for a kill, (None, "") if the mutant survives, or (None, reason) if it no longer fits the product.
+    """
     began = time.process_time()
     for seed in range(start, start + seeds):
         outcome = run(seed, variant=mutant.variant(), fault_seconds=fault_seconds)
@@ -84,7 +88,7 @@ def hunt(
 
 
 def simulated(mutant: Mutant, seeds: int, starts: Sequence[int]) -> Row:
-    """Hunt from every start."""
+    """Search for a killing seed from each of `starts`, and return the mutant's scoreboard row."""
     tried, seconds, why, is_found = [], [], "", True
     for start in starts:
         began = time.process_time()
@@ -107,7 +111,7 @@ def simulated(mutant: Mutant, seeds: int, starts: Sequence[int]) -> Row:
 
 
 def tested(mutant: ByTest, passes_without: bool | None) -> Row:
-    """Run its test with it, and without it unless that is known."""
+    """Run a mutant's test, and return its scoreboard row. If `passes_without` is None, also run the test on unmutated code."""
     began, why = _seconds_of_children(), mutant.test
     try:
         is_found = unit_tested_mutants.is_found(mutant, passes_without=passes_without)
@@ -120,7 +124,7 @@ def tested(mutant: ByTest, passes_without: bool | None) -> Row:
 
 
 def _seconds_of_children() -> float:
-    """Of one core, by the processes that were started and have ended."""
+    """Return the total CPU seconds of this process's finished children."""
     times = os.times()
     return times.children_user + times.children_system
 
@@ -133,8 +137,11 @@ def show(
     with_stock: bool = True,
     table: Path | None = None,
 ) -> int:
-    """Print the table, and write it to the file `table` as a page. Returns the exit code: 1 if a mutant survived, 2 if one of
-    `names` is none."""
+    """Run the named mutants, or all, and print the scoreboard. Also write it as Markdown to `table`, if given.
+
+    Returns:
+        The exit code: 0 if all mutants were killed, 1 if one survived, 2 if a name is unknown.
+    """
     mutants: tuple[Mutant | ByTest, ...] = (*MUTANTS, *BY_TEST)
     if unknown := set(names) - {each.name for each in mutants}:
         print(f"there is no mutant {', '.join(sorted(unknown))}", file=sys.stderr)
@@ -144,7 +151,7 @@ def show(
         f"{'mutant':24}{'weakens':9}{'found':7}{'by':8}{'seeds':>6}{'seconds':>9}{'slowest':>9}  {'stock':7}why, or the test"
     )
     rows = []
-    # All at once: most of the time of one test is the start of its process.
+    # Run all tests in one process, because startup dominates the time of a single test.
     tests = sorted({each.test for each in chosen if isinstance(each, ByTest)})
     product_passes = True if not tests or unit_tested_mutants.passes(*tests) else None
     weakened = [each.weakens.split(",")[0] for each in chosen]
@@ -186,13 +193,13 @@ def _total(rows: Sequence[Row]) -> list[str]:
 
 
 def page(rows: Sequence[Row], starts: int, total: Sequence[str]) -> str:
-    """The table for readers (Markdown)."""
+    """Render the scoreboard as a Markdown page."""
     head = [*HEAD.format(starts=starts).splitlines(), "", f"{'; '.join(total)}.", ""]
     return "\n".join([*head, *COLUMNS, *map(_line, rows)]) + "\n"
 
 
 def _line(row: Row) -> str:
-    """Of the page."""
+    """Render one scoreboard row as a line of a Markdown table."""
     by_run = row.by == "run"
     how = {"run": "yes", "test": "yes, by test", "absent": "impossible, watched by test"}[row.by]
     why = (
@@ -209,7 +216,7 @@ def _order(mutant: Mutant | ByTest) -> tuple[str, int, str]:
 
 
 def _stock(weakens: str, *, all_fail: bool) -> str:
-    """What the unchanged library does: `fails` if the test that shows it failing passes; nothing to show: empty."""
+    """Return the `stock` cell: "fails" if a test confirms the bug in unmodified pysyncobj, "?" if not, and "" without a test."""
     test = STOCK.get(weakens.split(",")[0])
     if test is None:
         return ""

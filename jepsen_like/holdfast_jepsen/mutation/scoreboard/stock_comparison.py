@@ -1,8 +1,8 @@
-"""`holdfast-jepsen stock`: the same seeds with the shield and without it, side by side.
+"""`holdfast-jepsen stock`: runs the same seeds on Holdfast's corrected engine and on unmodified (stock) pysyncobj.
 
-Rule: both have the same clients, workloads, plans of faults, network and checkers; `sim.node.stock_engine` says what is
-the library's and what
-is ours. With the shield nothing may be invalid; without it, the table says how often something was, and how to see it.
+Both sides have the same clients, workloads, fault schedules, network and checkers; `sim.node.stock_engine` lists which parts are
+the library's. No run of the corrected engine may be invalid. For stock pysyncobj, the table counts the invalid runs and gives a
+command to replay the first.
 """
 
 from __future__ import annotations
@@ -20,20 +20,20 @@ if TYPE_CHECKING:
     from holdfast_jepsen.sim.run import Outcome, Variant
 
 MIXES: Final = ("none", "partition,slow,pause", "partition,kill", "partition,power", "")
-"""As `--nemesis` takes them, from mild to whatever the seeds draw. In the first three every disk keeps what was written."""
+"""The `--nemesis` values to compare, from no faults to those that each seed draws. The first three lose no disk writes."""
 
 
 @dataclass(slots=True)
 class Side:
-    """Of one mix, with the shield or without it."""
+    """The counts of all runs and of invalid runs for one engine under one set of faults."""
 
     seeds: int = 0
     invalid: int = 0
     first: Outcome | None = None
-    """The first that was invalid."""
+    """The result of the first invalid run."""
 
     def add(self, outcome: Outcome) -> None:
-        """One more run."""
+        """Count one run, and keep its result if it is the first invalid one."""
         self.seeds += 1
         if outcome.verdict == "invalid":
             self.invalid += 1
@@ -41,7 +41,7 @@ class Side:
 
 
 def add_to(commands: Any) -> argparse.ArgumentParser:
-    """The sub-command and its own options."""
+    """Add the `stock` subcommand and its options to the argument parser, and return its subparser."""
     parser: argparse.ArgumentParser = commands.add_parser(
         "stock", help="the same seeds with the shield, and on the unchanged pysyncobj"
     )
@@ -51,7 +51,7 @@ def add_to(commands: Any) -> argparse.ArgumentParser:
 
 
 def add_options(parser: Any, group: Any) -> None:
-    """For a command that runs seeds. `group`: what `--stock` cannot be combined with, or the parser itself."""
+    """Add `--nemesis` to a command's parser, and `--stock` to `group`: a mutually exclusive group or the parser itself."""
     group.add_argument(
         "--stock", action="store_true", help="on the unchanged pysyncobj, without the shield"
     )
@@ -64,7 +64,7 @@ def add_options(parser: Any, group: Any) -> None:
 
 
 def _known(names: str) -> str:
-    """Refuse unknown faults where the command line is read."""
+    """Validate a `--nemesis` argument, so that argparse reports unknown fault kinds."""
     from holdfast_jepsen.nemesis import schedule
 
     try:
@@ -75,15 +75,18 @@ def _known(names: str) -> str:
 
 
 def run(options: argparse.Namespace) -> int:
-    """Print the table, a line as soon as it is known. The exit code is that of the side with the shield; unknown, if the other one
-    was never invalid either: then the seeds have shown nothing."""
+    """Run both engines under each set of faults, print each table row as it completes, and return the exit code.
+
+    The code is that of `invalid` if the corrected engine had a violation, and of `unknown` if neither engine had one, because the
+    seeds then show no difference.
+    """
     from holdfast_jepsen.sim.run import run_many
 
     print(
         f"{'faults':28}{'seeds':>6}{'shield':>8}{'stock':>7}  first invalid seed without the shield"
     )
     seeds = range(options.start, options.start + options.seeds)
-    shielded = bare = 0
+    corrected_invalid = stock_invalid = 0
     for nemesis in MIXES:
         sides = Side(), Side()
         for is_stock, side in enumerate(sides):
@@ -92,40 +95,43 @@ def run(options: argparse.Namespace) -> int:
                 seeds, variant=variant, fault_seconds=options.fault_seconds, jobs=options.jobs
             ):
                 side.add(outcome)
-        shielded, bare = shielded + sides[0].invalid, bare + sides[1].invalid
+        corrected_invalid, stock_invalid = (
+            corrected_invalid + sides[0].invalid,
+            stock_invalid + sides[1].invalid,
+        )
         print("\n".join(lines(nemesis, *sides, fault_seconds=options.fault_seconds)), flush=True)
-    verdict = "invalid" if shielded else "valid" if bare else "unknown"
+    verdict = "invalid" if corrected_invalid else "valid" if stock_invalid else "unknown"
     print(f"with the shield: {verdict}")
     return EXIT_CODES[verdict]
 
 
 def lines(nemesis: str, shield: Side, stock: Side, *, fault_seconds: float) -> list[str]:
-    """A row, and below it how to see what is invalid."""
+    """Format the table row for one set of faults, followed by the command that replays each engine's first invalid run."""
     why = "" if stock.first is None else f"{stock.first.seed}: {_most_telling(stock.first.reasons)}"
-    told = [
+    output = [
         f"{nemesis or 'as drawn':28}{stock.seeds:6}{shield.invalid:8}{stock.invalid:7}  {why}".rstrip()
     ]
     for side, is_stock in ((shield, False), (stock, True)):
         if side.first is not None:
             again = replay(side.first.seed, nemesis, is_stock=is_stock, fault_seconds=fault_seconds)
-            told.append(f"  {again}")
-    return told
+            output.append(f"  {again}")
+    return output
 
 
 def _most_telling(reasons: Sequence[str]) -> str:
-    """What clients were told says more than the state of a replica: a sentence about a key, if there is one."""
+    """Return a violation about a key, which clients can observe, or else the first violation."""
     return next((reason for reason in reasons if reason.startswith("key ")), reasons[0])
 
 
 def replay(seed: int, nemesis: str, *, is_stock: bool, fault_seconds: float) -> str:
-    """The command that runs one of them again."""
+    """Return the command line that replays one seed with the given faults and engine."""
     command = f"holdfast-jepsen replay {seed} --fault-seconds {fault_seconds:g}"
     command += " --stock" if is_stock else ""
     return command + (f" --nemesis {nemesis}" if nemesis else "")
 
 
 def variant_of(nemesis: str, *, is_stock: bool, workload: str = "") -> Callable[[], Variant]:
-    """What makes the variant, in whichever process it is to run."""
+    """Return a picklable factory of run options for the given faults, engine and workload."""
     return functools.partial(_make, nemesis, is_stock=is_stock, workload=workload)
 
 

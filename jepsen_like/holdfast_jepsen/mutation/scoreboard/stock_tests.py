@@ -48,4 +48,4 @@ STOCK: Final = {
     "D35": f"{_DEVIATIONS}::TestD35StaleStamps::test_stock_forwards_it_as_it_is",
     "D36": f"{_ELECTIONS}::test_d36_stock_does_not_hand_over_while_anything_is_unacknowledged",
 }
-"""D37, a disk that is lost, is not the library's to see: it has no identity of a disk at all."""
+"""The test id for each deviation. D37, a lost disk, has none, because pysyncobj has no notion of a disk's identity."""

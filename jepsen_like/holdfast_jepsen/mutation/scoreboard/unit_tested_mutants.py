@@ -1,10 +1,10 @@
-"""Mutants that no history shows soon: each is found by a test of the product that is named here, and run by the scoreboard.
+"""The named mutants that simulated runs do not expose quickly, each with the product test that must kill it.
 
-Rule: the test passes on the product as it is, and fails while the mutant is in place; both are tried, in processes of their own. A
-test that breaks, of a TypeError for instance, has found nothing: the mutant does not fit the product any more.
-What is impossible in our use (docs/internals/engine.md says why) has no mutant: its test watches that it stays so.
+The test must pass on unmutated code and fail under the mutant; both are run in separate processes. An unexpected exception such as
+a TypeError is not a kill: it means that the mutant no longer fits the product. A deviation that cannot occur in Holdfast
+(docs/internals/engine.md says why) has no patch, and its test checks that it stays impossible.
 
-The mutation is put in place by `under_mutant`, a plugin of pytest, before the test is imported.
+`pytest_plugin` applies the mutant before the test is imported.
 """
 
 from __future__ import annotations
@@ -20,8 +20,7 @@ from typing import TYPE_CHECKING, Any
 from holdfast.errors import NotAcquired
 from holdfast.lock import Lock
 from holdfast_coordinator.node.forwarding import OperationForwarder
-from holdfast_coordinator.raft.core import message_filter as shield
-from holdfast_coordinator.raft.core import messages
+from holdfast_coordinator.raft.core import message_filter, messages
 from holdfast_coordinator.raft.core import pysyncobj_adapter as library
 from holdfast_coordinator.raft.core.apply import EntryApplier
 from holdfast_coordinator.raft.core.election import Election
@@ -42,17 +41,17 @@ if TYPE_CHECKING:
     from holdfast_coordinator.raft.core.messages import VoteRequest
 
 ROOT = Path(__file__).parents[4]
-"""Of the source tree: the tests are not part of an installation."""
+"""The root of the source tree. The tests are not part of an installed package."""
 MUTANT_VARIABLE = "HOLDFAST_MUTANT"
 TEST_SECONDS_MAX = 900
-"""Of one process; on a busy machine most of it is the start of an interpreter."""
+"""The timeout of one pytest process. On a busy machine, interpreter startup takes most of the time."""
 BROKEN_STATUS = 70
-"""What pytest ends with, by `under_mutant`, when a test ended of something that is no verdict. Its own end at 5."""
+"""The exit status that `pytest_plugin` sets when a test raises an unexpected exception. pytest's own statuses are 0 to 5."""
 
 
 @dataclass(frozen=True, slots=True)
 class ByTest:
-    """`change`: (owner, name, what stands there instead); none: nothing can be changed, see the module."""
+    """A named mutant with the test that must kill it. `patch` is (owner, attribute, value), or None if the bug is impossible."""
 
     name: str
     weakens: str
@@ -60,13 +59,13 @@ class ByTest:
     test: str
     change: tuple[Any, str, Any] | None = None
     also: tuple[tuple[Any, str, Any], ...] = ()
-    """Further changes, where two cures stand behind each other."""
+    """Additional patches, for a bug that two independent defences prevent."""
     errors: tuple[str, ...] = ()
     """Names of exceptions that mean the mutant was found, beside a failed assertion."""
 
     @contextlib.contextmanager
     def in_place(self) -> Iterator[None]:
-        """The product is so."""
+        """Apply the mutant's patches for the duration of a `with` block."""
         changes = ([] if self.change is None else [self.change]) + list(self.also)
         before = [(owner, name, owner.__dict__[name]) for owner, name, _ in changes]
         for owner, name, value in changes:
@@ -79,7 +78,7 @@ class ByTest:
 
 
 def passes(*tests: str, mutant: str = "") -> bool:
-    """Whether all the tests do, under this mutant. Raises RuntimeError if they cannot be run, or break."""
+    """Run the tests in a subprocess, under `mutant` if given, and return whether all pass. Raise RuntimeError if one is broken."""
     command = [
         sys.executable,
         "-m",
@@ -107,7 +106,7 @@ def passes(*tests: str, mutant: str = "") -> bool:
 
 
 def is_found(mutant: ByTest, *, passes_without: bool | None = None) -> bool:
-    """Whether its test passes without it (None: that is tried), and fails with it."""
+    """Return whether the mutant's test passes without it and fails with it. A known `passes_without` saves the first run."""
     if passes_without is None:
         passes_without = passes(mutant.test)
     return passes_without and (mutant.change is None or not passes(mutant.test, mutant=mutant.name))
@@ -128,7 +127,7 @@ def _any_term(self: Replication, peer: str, ack: Ack) -> None:
 
 
 def _fresh(self: Replication, peer: str, ack: Ack) -> None:
-    """Whatever arrives is news of now."""
+    """Handle an acknowledgement as if it responded to a request sent just now."""
     stamp = self._replica.next_timestamp()
     _on_ack(self, peer, Ack(ack.term, ack.next_index, ack.success, ack.reset, stamp))
 
@@ -138,7 +137,7 @@ def _no_exemption(self: Election, peer: str, request: VoteRequest) -> None:
 
 
 def _applies_again(self: EntryApplier) -> None:
-    """As the library: an entry counts as applied only after its apply."""
+    """Apply entries like stock pysyncobj, which retries an entry whose apply raised."""
     try:
         _apply_committed(self)
     except Exception:
@@ -147,7 +146,7 @@ def _applies_again(self: EntryApplier) -> None:
 
 
 def _goes_on(self: EntryApplier) -> None:
-    with contextlib.suppress(Exception):  # that is the mutant
+    with contextlib.suppress(Exception):  # the planted bug
         _apply_committed(self)
 
 
@@ -163,7 +162,7 @@ def _unverified(self: SnapshotWriter) -> None:
 
 
 def _ignores_damage(journal: Any, store: SnapshotStore) -> Any:
-    """As the library: what cannot be read is passed over, and the state is empty."""
+    """Recover like stock pysyncobj, which skips unreadable snapshots and starts with an empty state."""
     for index in store.snapshot_indices():
         with contextlib.suppress(Exception):
             header, payload = store.load(index)
@@ -212,13 +211,13 @@ _leave_block = Lock.__aexit__
 
 
 async def _leaves_anyway(self: Any, *error: Any) -> None:
-    """Whoever had no lock has none to give back; what happened in the block comes out."""
+    """Exit a lock block, skipping the release if no lock was acquired, so that the block's own exception propagates."""
     if self._hold is not None:
         await _leave_block(self, *error)
 
 
 def _rewriting(journal: Journal, count: int) -> None:
-    """As the library: cleared, and what is left is added again."""
+    """Compact the journal like stock pysyncobj, which clears it and appends the remaining entries again."""
     rest = journal[count:]
     journal.clear()
     journal.sync()
@@ -241,14 +240,14 @@ BY_TEST = (
            f"{DEVIATIONS}::TestD3AcknowledgementsWithoutATerm::test_ours_drops_it", (Replication, "on_ack", _any_term)),
     ByTest("older-connection", "D4", "what a superseded connection delivers cuts the log",
            f"{DEVIATIONS}::TestD4SupersededSocketsDeliver::test_ours_would_not_be_harmed_even_then",
-           (shield, "compare_append_with_log", lambda append, log, commit_index: shield.NewEntries(
+           (message_filter, "compare_append_with_log", lambda append, log, commit_index: message_filter.NewEntries(
                append.prev_index, append.prev_term, [], append.prev_index + len(append.entries)))),
     ByTest("commit-beyond-log", "D7", "a commit index may lie behind the end of the log",
            f"{JOURNAL}/test_stock.py::test_d7_ours_ends_the_commit_index_with_the_log",
            (Journal, "getRaftCommitIndex", _beyond_the_end)),
     ByTest("rewritten-in-place", "D8", "cutting the log clears it, and writes the rest again",
            f"{JOURNAL}/test_stock.py::test_d8_ours_keeps_the_end_of_the_log_wherever_compaction_is_interrupted",
-           (Journal, "deleteEntriesTo", _rewriting), errors=("IndexError",)),  # it looks for the end of an empty log
+           (Journal, "deleteEntriesTo", _rewriting), errors=("IndexError",)),  # the test reads the end of an empty log
     ByTest("no-checksums", "D9", "the checksums of the journal are not looked at",
            f"{JOURNAL}/test_damage.py::test_a_flipped_bit_anywhere_in_the_log_is_refused",
            (segments, "crc32c", lambda data, value=0: 0)),
@@ -260,7 +259,7 @@ BY_TEST = (
            (SnapshotWriter, "verify_and_close", _unverified)),
     ByTest("applies-again", "D12", "an entry whose apply raised is applied again",
            f"{DEVIATIONS}::TestD12CallbackThatRaises::test_ours_never_does", (EntryApplier, "apply_committed", _applies_again),
-           errors=("RuntimeError",)),  # what its entry raises, a second time
+           errors=("RuntimeError",)),  # the entry raises a second time
     ByTest("poison", "D13", "an apply that raised is passed over",
            f"{DEVIATIONS}::TestD13PoisonPill::test_ours_stops_at_the_first", (EntryApplier, "apply_committed", _goes_on)),
     ByTest("versions", "D14", "entries of the library's own types are taken",
@@ -280,7 +279,7 @@ BY_TEST = (
            (OperationForwarder, "resend_if_stalled", lambda self, now_ns: None), errors=("InvalidStateError",)),  # no response yet
     ByTest("one-by-one", "D22", "a follower names one entry before the conflict, not its term",
            f"{DEVIATIONS}::TestD22BacktrackingOneIndexAProbe::test_ours_is_corrected_in_two_answers",
-           (shield, "_first_uncommitted_index_of_term", _first_only)),
+           (message_filter, "_first_uncommitted_index_of_term", _first_only)),
     ByTest("forks", "D23", "impossible here: a new interpreter compacts; its test watches that it ends with its parent",
            f"{SNAPSHOTS}/test_compactor.py::test_d23_the_process_ends_with_its_parent"),
     ByTest("sync-again", "D24", "after an error of the disk the journal goes on",
@@ -289,13 +288,13 @@ BY_TEST = (
     ByTest("decides-first", "D25", "after a stall the deadline is looked at before the sockets",
            "tests/raft/test_engine.py::test_d25_after_a_stall_sockets_are_read_before_an_election",
            (RoundScheduler, "_must_read_sockets_first", _decides_at_once),
-           errors=("TimeoutError",)),  # what it waits for does not come
+           errors=("TimeoutError",)),  # the test's wait times out
     ByTest("library-queue", "D26", "the library's queue takes commands",
            "tests/raft/test_engine_page.py::test_d26_stock_fails_a_command_that_it_has_queued_and_ours_has_no_queue",
            (library.Raft, "_applyCommand", _takes_into_its_queue)),
     ByTest("beyond-the-end", "D27", "a leader goes on behind the end of its own log",
            "tests/raft/test_engine_page.py::test_d27_a_leader_never_goes_beyond_the_end_of_its_log",
-           (shield, "next_index_after_rejection", _never_beyond_its_own_end)),
+           (message_filter, "next_index_after_rejection", _never_beyond_its_own_end)),
     ByTest("members-in-the-log", "D28", "the log may change the members",
            f"{DEVIATIONS}::TestD34PickleInTheLog::test_ours_refuses_every_other_type_of_entry_from_a_peer", ACCEPTS),
     ByTest("change-never-undone", "members", "members whose entry was cut away still count",
@@ -329,12 +328,12 @@ BY_TEST = (
 
 
 def by_name() -> dict[str, ByTest]:
-    """All of them."""
+    """Return all unit-tested mutants, by name."""
     return {mutant.name: mutant for mutant in BY_TEST}
 
 
 def enter(name: str) -> Callable[[], None]:
-    """Put a mutant in place for the rest of this process; the result takes it away."""
+    """Apply the named mutant to this process, and return a function that removes it."""
     stack = contextlib.ExitStack()
     stack.enter_context(by_name()[name].in_place())
     return stack.close
