@@ -16,7 +16,7 @@ from collections import Counter
 from dataclasses import replace
 
 from holdfast_jepsen.checker import linearizability
-from holdfast_jepsen.history import History, Lease, Operation, Seen
+from holdfast_jepsen.history import History, Lease, ObservedHolder, Operation
 from holdfast_jepsen.rng import Rng
 
 LATENCY = 1_000
@@ -115,7 +115,7 @@ def clients_of(
             if not is_lost:
                 operation.result = "held"
                 if len(wanted) == 1:
-                    operation.holders = (Seen(*in_the_way[0][:2]),)
+                    operation.holders = (ObservedHolder(*in_the_way[0][:2]),)
         elif not is_lost or rng.chance(0.5):
             token += step
             ends = acts + (LATENCY * 3 if is_lost else LEASE)

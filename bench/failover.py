@@ -251,7 +251,7 @@ def main() -> int:
     options.add_argument("--only", choices=list(LABELS), action="append")
     options.add_argument("--peers", default="etcd", help="etcd, or '' for none")
     arguments = options.parse_args()
-    if (reason := slow_disk.why_not()) is not None:
+    if (reason := slow_disk.unavailable_reason()) is not None:
         options.error(reason)
     arguments.directory.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="run-", dir=arguments.directory) as directory:

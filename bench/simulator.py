@@ -15,15 +15,15 @@ import time
 from typing import TYPE_CHECKING, Any
 from unittest import mock
 
-from holdfast_jepsen.checker.reference_model import Referee
+from holdfast_jepsen.checker.reference_model import ReferenceModelChecker
 from holdfast_jepsen.doubles.memory_disk import MemoryDisk
 from holdfast_jepsen.sim import run as runs
 from holdfast_jepsen.sim.checker.raft_invariants import RaftInvariants
-from holdfast_jepsen.sim.node.observed_host import WatchedHost
-from holdfast_jepsen.sim.node.observed_journal import WatchedJournal
+from holdfast_jepsen.sim.node.observed_host import ObservedHost
+from holdfast_jepsen.sim.node.observed_journal import ObservedJournal
 from holdfast_jepsen.sim.pace import STRETCH
 from holdfast_jepsen.sim.workload.reader import Reader
-from holdfast_jepsen.workload.catalog import NAMES
+from holdfast_jepsen.workload.catalog import BASIC_WORKLOADS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -50,7 +50,7 @@ def speed(seeds: int, pace: int) -> None:
         f"{'workload':14}{'virtual h/core h':>17}{'us/event':>10}{'events/s':>10}{'ops':>7}{'faults':>8}"
     )
     virtual = cpu = 0.0
-    for name in NAMES:
+    for name in BASIC_WORKLOADS:
         results = [measured(name, seed, pace) for seed in range(seeds)]
         outcomes, seconds = [each for each, _ in results], sum(each for _, each in results)
         hours = sum(each.virtual_seconds for each in outcomes)
@@ -86,13 +86,13 @@ def parts(seeds: int, pace: int) -> None:
         print(f"hot-key without {name}: {100 * part:.1f} % less CPU time")
 
 
-def measured(workload: str, seed: int, pace: int) -> tuple[runs.Outcome, float]:
+def measured(workload: str, seed: int, pace: int) -> tuple[runs.RunResult, float]:
     """The outcome, and the CPU seconds. Raises SystemExit if the run broke a promise, or broke off."""
-    variant = runs.Variant(size=3, workload=workload, kinds=KINDS, pace=pace)
+    run_options = runs.RunOptions(size=3, workload=workload, kinds=KINDS, pace=pace)
     began = time.process_time()
     # The invariants tell readers of an election: without them these would not read, and the run would be another one.
     with mock.patch.object(Reader, "on_elected", does_nothing):
-        outcome = runs.run(seed, variant=variant)
+        outcome = runs.run(seed, run_options=run_options)
     took = time.process_time() - began
     if outcome.verdict == "invalid":
         raise SystemExit(f"{workload}, seed {seed}: {'; '.join(outcome.reasons)}")
@@ -110,30 +110,30 @@ def does_nothing(*_: Any, **__: Any) -> None: ...
 def without_checkers() -> Iterator[None]:
     with (
         mock.patch.object(runs.linearizability, "check", finds_nothing),
-        mock.patch.object(runs.orders, "token_order", finds_nothing),
-        mock.patch.object(runs.orders, "beliefs", finds_nothing),
-        mock.patch.object(runs.orders, "first_come_first_served", finds_nothing),
-        mock.patch.object(runs.orders, "nothing_happened", finds_nothing),
-        mock.patch.object(runs.orders, "sessions_last", finds_nothing),
-        mock.patch.object(runs.story, "check", finds_nothing),
+        mock.patch.object(runs.ordering, "check_token_order", finds_nothing),
+        mock.patch.object(runs.ordering, "check_mutual_exclusion", finds_nothing),
+        mock.patch.object(runs.ordering, "check_queue_order", finds_nothing),
+        mock.patch.object(runs.ordering, "check_refusals_had_no_effect", finds_nothing),
+        mock.patch.object(runs.ordering, "check_session_lifetimes", finds_nothing),
+        mock.patch.object(runs.watches, "check", finds_nothing),
     ):
         yield
 
 
 @contextlib.contextmanager
 def without_invariants() -> Iterator[None]:
-    def apply(host: WatchedHost, index: int, term: int, payload: bytes) -> bool:
+    def apply(host: ObservedHost, index: int, term: int, payload: bytes) -> bool:
         return host._node.apply(index, term, payload)
 
     with (
         mock.patch.object(RaftInvariants, "after_event", does_nothing),
         mock.patch.object(RaftInvariants, "on_send", does_nothing),
         mock.patch.object(RaftInvariants, "on_append", does_nothing),
-        mock.patch.object(RaftInvariants, "on_cut", does_nothing),
+        mock.patch.object(RaftInvariants, "on_truncate", does_nothing),
         mock.patch.object(RaftInvariants, "after_start", does_nothing),
-        mock.patch.object(WatchedJournal, "_compare", does_nothing),
-        mock.patch.object(WatchedHost, "apply", apply),
-        mock.patch.object(Referee, "judge", finds_nothing),
+        mock.patch.object(ObservedJournal, "_check_durable", does_nothing),
+        mock.patch.object(ObservedHost, "apply", apply),
+        mock.patch.object(ReferenceModelChecker, "check_entry", finds_nothing),
     ):
         yield
 

@@ -42,7 +42,7 @@ import holdfast
 from holdfast.errors import HoldfastError
 from holdfast.fencing import Stale
 from holdfast.table.levels import HIGHEST_LEVEL
-from holdfast_jepsen.live.namespaces import Namespaces, why_not
+from holdfast_jepsen.live.namespaces import NamespaceNetwork, unavailable_reason
 from holdfast_ledger import Duplicate, Ledger
 
 if TYPE_CHECKING:
@@ -91,7 +91,7 @@ async def until(what: str, true: Callable[[], Awaitable[bool]]) -> None:
 class Day:
     """Two clusters, their papers, and what happens to them."""
 
-    def __init__(self, directory: Path, network: Namespaces) -> None:
+    def __init__(self, directory: Path, network: NamespaceNetwork) -> None:
         self.directory = directory
         self.network = network
         self.places = {name: name for name in NODES}
@@ -124,7 +124,7 @@ class Day:
             "nodes:",
         ]
         for name, place in self.places.items():
-            host = self.network.http(place).rpartition(":")[0]
+            host = self.network.client_address(place).rpartition(":")[0]
             lines.append(f"  - {{name: {name}, http: '{host}:7601', raft: '{host}:7701'}}")
         lines += [
             "raft_tls: {ca: raft-ca.pem, certificate: raft.pem, key: raft.key}",
@@ -158,7 +158,7 @@ class Day:
     def certify(self, node: str) -> None:
         """New certificates for both sides of a node, in the place of the old ones."""
         home = self.home(self.places[node])
-        host = self.network.http(self.places[node]).rpartition(":")[0]
+        host = self.network.client_address(self.places[node]).rpartition(":")[0]
         for name, leaf in (
             ("raft", self.nodes_ca.issue_cert(node)),
             ("http", self.http_ca.issue_cert(host)),
@@ -190,7 +190,7 @@ class Day:
         as_user = (
             ("--reuid", str(user), "--regid", str(user), "--clear-groups") if self.has_users else ()
         )
-        command = (*self.network.inside(machine), "setpriv", "--pdeathsig", "KILL", *as_user,
+        command = (*self.network.command_prefix(machine), "setpriv", "--pdeathsig", "KILL", *as_user,
                    sys.executable, "-m", "holdfast", "serve", "--node", node,
                    "--config", str(self.home(machine) / "cluster.yml"), *options)  # fmt: skip
         with (self.directory / f"{node}.log").open("ab") as log:
@@ -253,7 +253,7 @@ class Day:
     # -- asking ------------------------------------------------------------------------------------------------------------
 
     def url(self, node: str) -> str:
-        return f"https://{self.network.http(self.places[node])}"
+        return f"https://{self.network.client_address(self.places[node])}"
 
     @property
     def endpoints(self) -> str:
@@ -296,7 +296,7 @@ class Day:
 
     async def serial(self, node: str) -> bytes:
         """A hash of the certificate that a new connection to this node gets."""
-        host, _, port = self.network.http(self.places[node]).rpartition(":")
+        host, _, port = self.network.client_address(self.places[node]).rpartition(":")
         _, writer = await asyncio.open_connection(host, int(port), ssl=self.tls)
         transport: Any = writer.transport
         shown: ssl.SSLObject = transport.get_extra_info("ssl_object")
@@ -633,7 +633,7 @@ async def main(keep: Path | None) -> int:
         )
         directory.mkdir(parents=True, exist_ok=True)
         directory.chmod(0o755)
-        network = await stack.enter_async_context(Namespaces(MACHINES))
+        network = await stack.enter_async_context(NamespaceNetwork(MACHINES))
         day = Day(directory, network)
         stack.push_async_callback(day.stop)
         ledger = Ledger(directory / "ledger.db")
@@ -659,7 +659,7 @@ if __name__ == "__main__":
         "--keep", type=Path, metavar="DIR", help="leave everything that was written there"
     )
     given = parser.parse_args()
-    if (reason := why_not()) is not None:
+    if (reason := unavailable_reason()) is not None:
         sys.stderr.write(f"day: this machine has no network namespaces for it: {reason}\n")
         sys.exit(2)
     sys.exit(asyncio.run(main(given.keep)))

@@ -25,8 +25,8 @@ from holdfast_jepsen.workload.catalog import WORKLOADS
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from holdfast_jepsen.sim.run import Outcome, Variant
-    from holdfast_jepsen.sim.summary import Tally
+    from holdfast_jepsen.sim.run import RunOptions, RunResult
+    from holdfast_jepsen.sim.summary import RunSummary
 
 EXAMPLES: Final = """\
 examples:
@@ -38,7 +38,7 @@ examples:
   holdfast-jepsen stock --seeds 20
 docs/internals/testing.md explains what is checked and every file that is written.
 """
-LINE_SECONDS = 2.0
+PROGRESS_INTERVAL_SECONDS = 2.0
 """The time between progress lines when stdout is not a terminal."""
 REPORTS_MAX: Final = 20
 """The most HTML reports that one `sim` command writes. A broken build fails every seed, and a report takes a few hundred kB."""
@@ -129,7 +129,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def _run(options: argparse.Namespace) -> int:
     if options.command == "sim":
-        return _sim(options)
+        return _run_sim(options)
     if options.command == "live":
         return live_command.run(options)
     if options.command == "branches":
@@ -139,74 +139,83 @@ def _run(options: argparse.Namespace) -> int:
     if options.command == "stock":
         return stock_comparison.run(options)
     if options.command == "replay":
-        return _replay(options)
-    return _scoreboard(options)
+        return _run_replay(options)
+    return _run_scoreboard(options)
 
 
-def _sim(options: argparse.Namespace) -> int:
+def _run_sim(options: argparse.Namespace) -> int:
     from holdfast_jepsen.sim.run import run_many
-    from holdfast_jepsen.sim.summary import Book, Tally
+    from holdfast_jepsen.sim.summary import RunSummary, SummaryWriter
 
-    began, last_line, tally = _now(), 0.0, Tally()
-    book = Book(options.reports) if options.reports else None
+    began, last_line, tally = _now(), 0.0, RunSummary()
+    book = SummaryWriter(options.reports) if options.reports else None
     try:
         seeds = range(options.start, options.start + options.seeds)
         for outcome in run_many(
-            seeds, variant=_variant(options), fault_seconds=options.fault_seconds, jobs=options.jobs
+            seeds,
+            run_options=_make_options_factory(options),
+            fault_seconds=options.fault_seconds,
+            jobs=options.jobs,
         ):
             tally.add(outcome)
             elapsed = _now() - began
             if book is not None:
-                book.run(outcome)
+                book.write_run(outcome)
             if outcome.verdict != "valid":
-                _not_valid(outcome, options, tally)
-            if elapsed - last_line >= (0.2 if sys.stdout.isatty() else LINE_SECONDS):
+                _report_failure(outcome, options, tally)
+            if elapsed - last_line >= (0.2 if sys.stdout.isatty() else PROGRESS_INTERVAL_SECONDS):
                 last_line = elapsed
-                _progress(tally, options.seeds, elapsed)
+                _print_progress(tally, options.seeds, elapsed)
                 if book is not None:
-                    book.total(tally.lines(elapsed))
+                    book.write_summary(tally.format_lines(elapsed))
             if outcome.verdict == "invalid" and not options.keep_going:
                 break
             if options.minutes is not None and elapsed >= options.minutes * 60:
                 break
     except KeyboardInterrupt:
         pass  # Ctrl-C still prints the verdict on the seeds that have finished
-    _end_line()
-    lines = tally.lines(_now() - began)
+    _clear_progress_line()
+    lines = tally.format_lines(_now() - began)
     print("\n".join(lines))
     if book is not None:
-        book.total(lines)
+        book.write_summary(lines)
         book.close()
     return EXIT_CODES[tally.verdict]
 
 
-def _not_valid(outcome: Outcome, options: argparse.Namespace, tally: Tally) -> None:
+def _report_failure(outcome: RunResult, options: argparse.Namespace, tally: RunSummary) -> None:
     """Print an invalid or unknown result at once, and write an HTML report for an invalid one if `--reports` is set."""
-    from holdfast_jepsen.sim.summary import sentence
+    from holdfast_jepsen.sim.summary import describe_failure
 
-    _end_line()
-    print(sentence(outcome), flush=True)
-    if outcome.verdict == "invalid" and options.reports and tally.seen["invalid"] <= REPORTS_MAX:
-        _report(outcome.seed, options)
+    _clear_progress_line()
+    print(describe_failure(outcome), flush=True)
+    if (
+        outcome.verdict == "invalid"
+        and options.reports
+        and tally.verdicts["invalid"] <= REPORTS_MAX
+    ):
+        _write_report(outcome.seed, options)
 
 
-def _report(seed: int, options: argparse.Namespace) -> None:
+def _write_report(seed: int, options: argparse.Namespace) -> None:
     """Rerun a seed and write its HTML report. The rerun is needed because the results of a sweep carry no history."""
-    from holdfast_jepsen.report.page import page
-    from holdfast_jepsen.report.run_summary import of_simulated
+    from holdfast_jepsen.report.page import render_page
+    from holdfast_jepsen.report.run_summary import summarize_simulated_run
     from holdfast_jepsen.sim.run import run
 
     options.reports.mkdir(parents=True, exist_ok=True)
-    outcome = run(seed, variant=_variant(options)(), fault_seconds=options.fault_seconds)
-    text = page(of_simulated(outcome, _again(seed, options)))
+    outcome = run(
+        seed, run_options=_make_options_factory(options)(), fault_seconds=options.fault_seconds
+    )
+    text = render_page(summarize_simulated_run(outcome, _format_replay_command(seed, options)))
     (options.reports / f"seed-{seed}.html").write_text(text, encoding="utf-8")
 
 
-def _progress(tally: Tally, of: int, elapsed: float) -> None:
+def _print_progress(tally: RunSummary, of: int, elapsed: float) -> None:
     virtual = tally.virtual_hours
     text = (
-        f"{sum(tally.seen.values())}/{of} seeds  {virtual:.2f} virtual hours  {virtual * 3600 / elapsed:.0f}x  "
-        f"{tally.seen['invalid']} invalid  {tally.seen['unknown']} unknown"
+        f"{sum(tally.verdicts.values())}/{of} seeds  {virtual:.2f} virtual hours  {virtual * 3600 / elapsed:.0f}x  "
+        f"{tally.verdicts['invalid']} invalid  {tally.verdicts['unknown']} unknown"
     )
     print(
         f"\r{text}\x1b[K" if sys.stdout.isatty() else text, end="" if sys.stdout.isatty() else "\n"
@@ -214,27 +223,27 @@ def _progress(tally: Tally, of: int, elapsed: float) -> None:
     sys.stdout.flush()
 
 
-def _end_line() -> None:
+def _clear_progress_line() -> None:
     if sys.stdout.isatty():
         print("\r\x1b[K", end="")
 
 
-def _replay(options: argparse.Namespace) -> int:
+def _run_replay(options: argparse.Namespace) -> int:
     from holdfast_jepsen.mutation.scoreboard import mutants
-    from holdfast_jepsen.report.page import page
-    from holdfast_jepsen.report.run_summary import of_simulated
+    from holdfast_jepsen.report.page import render_page
+    from holdfast_jepsen.report.run_summary import summarize_simulated_run
     from holdfast_jepsen.sim.run import run
 
-    variant = _variant(options)()
+    run_options = _make_options_factory(options)()
     if options.mutant:
-        variant = mutants.BY_NAME[options.mutant].variant().under(options.nemesis)
-        variant.workload = options.workload or variant.workload
+        run_options = mutants.BY_NAME[options.mutant].run_options().with_nemesis(options.nemesis)
+        run_options.workload = options.workload or run_options.workload
     if options.only is not None:
         numbers = tuple(int(each) for each in options.only.split(",") if each.isdigit())
-        variant = replace(variant, only=numbers)
+        run_options = replace(run_options, only=numbers)
     outcome = run(
         options.seed,
-        variant=variant,
+        run_options=run_options,
         keep_trace=options.out is not None,
         fault_seconds=options.fault_seconds,
     )
@@ -242,23 +251,23 @@ def _replay(options: argparse.Namespace) -> int:
         f"seed {outcome.seed}: {outcome.workload} on {outcome.nodes} nodes, {len(outcome.plan)} faults"
     )
     for number, fault in enumerate(outcome.plan):
-        print(f"{number if variant.only is None else variant.only[number]:4} {fault}")
+        print(f"{number if run_options.only is None else run_options.only[number]:4} {fault}")
     print(
         f"{outcome.virtual_seconds:.1f} virtual seconds, {outcome.events} events, "
         f"{len(outcome.history.operations)} operations, {outcome.answered} answered"
     )
     if outcome.payments:
-        print(payments.summary(outcome.payments))
+        print(payments.format_counts(outcome.payments))
     print(f"trace {outcome.trace_hash}")
-    command = _again(options.seed, options)
+    command = _format_replay_command(options.seed, options)
     command += f" --mutant {options.mutant}" if options.mutant else ""
-    shrunk = _shrunk(outcome, options, variant, command) if options.shrink else []
+    shrunk = _shrink_and_print(outcome, options, run_options, command) if options.shrink else []
     command += f" --only {options.only}" if options.only is not None else ""
     if options.out is not None:
         options.out.mkdir(parents=True, exist_ok=True)
         (options.out / "trace.txt").write_text("".join(outcome.trace or []))
         (options.out / "history.jsonl").write_text(outcome.history.to_json_lines())
-        text = page(of_simulated(outcome, command, shrunk))
+        text = render_page(summarize_simulated_run(outcome, command, shrunk))
         (options.out / "report.html").write_text(text, encoding="utf-8")
         print(f"written: {options.out}: report.html, trace.txt, history.jsonl")
     for reason in outcome.reasons:
@@ -267,8 +276,8 @@ def _replay(options: argparse.Namespace) -> int:
     return EXIT_CODES[outcome.verdict]
 
 
-def _shrunk(
-    outcome: Outcome, options: argparse.Namespace, variant: Variant, command: str
+def _shrink_and_print(
+    outcome: RunResult, options: argparse.Namespace, run_options: RunOptions, command: str
 ) -> list[str]:
     """Shrink the fault schedule of an invalid run, and print the remaining faults with the command that replays them.
 
@@ -277,10 +286,12 @@ def _shrunk(
     """
     from holdfast_jepsen.sim.shrink import shrink
 
-    if outcome.verdict != "invalid" or variant.only is not None:
+    if outcome.verdict != "invalid" or run_options.only is not None:
         return []
-    kept = shrink(options.seed, variant, fault_seconds=options.fault_seconds, say=_passing)
-    _end_line()
+    kept = shrink(
+        options.seed, run_options, fault_seconds=options.fault_seconds, say=_print_transient
+    )
+    _clear_progress_line()
     lines = [str(outcome.plan[number]) for number in kept] or ["none: it is invalid without faults"]
     lines.append(f"{command} --only {','.join(map(str, kept)) or 'none'}")
     print(f"the faults that it takes: {len(kept)} of {len(outcome.plan)}")
@@ -289,15 +300,15 @@ def _shrunk(
     return lines
 
 
-def _passing(line: str) -> None:
+def _print_transient(line: str) -> None:
     if sys.stdout.isatty():
         print(f"\r{line}\x1b[K", end="", flush=True)
 
 
-def _scoreboard(options: argparse.Namespace) -> int:
+def _run_scoreboard(options: argparse.Namespace) -> int:
     from holdfast_jepsen.mutation.scoreboard import runner
 
-    return runner.show(
+    return runner.run_scoreboard(
         options.names,
         options.seeds,
         options.starts,
@@ -306,16 +317,16 @@ def _scoreboard(options: argparse.Namespace) -> int:
     )
 
 
-def _variant(options: argparse.Namespace) -> Callable[[], Variant]:
+def _make_options_factory(options: argparse.Namespace) -> Callable[[], RunOptions]:
     """Return a factory for the run options that `--stock`, `--nemesis` and `--workload` select."""
-    return stock_comparison.variant_of(
+    return stock_comparison.run_options_factory(
         options.nemesis, is_stock=options.stock, workload=options.workload
     )
 
 
-def _again(seed: int, options: argparse.Namespace) -> str:
+def _format_replay_command(seed: int, options: argparse.Namespace) -> str:
     """Return the command line that replays a seed with the current options."""
-    command = stock_comparison.replay(
+    command = stock_comparison.replay_command(
         seed, options.nemesis, is_stock=options.stock, fault_seconds=options.fault_seconds
     )
     return f"{command} --workload {options.workload}" if options.workload else command

@@ -32,6 +32,8 @@ def test_a_circle_is_found() -> None:
 
 def test_no_modules_import_each_other() -> None:
     """Imports for type checkers count too."""
-    graph = grimp.build_graph("holdfast", "holdfast_coordinator", "holdfast_ledger", cache_dir=None)
+    graph = grimp.build_graph(
+        "holdfast", "holdfast_coordinator", "holdfast_ledger", "holdfast_jepsen", cache_dir=None
+    )
     imports = {each: set(graph.find_modules_directly_imported_by(each)) for each in graph.modules}
     assert circles(imports) == []

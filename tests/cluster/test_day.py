@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from holdfast_jepsen.live.namespaces import why_not
+from holdfast_jepsen.live.namespaces import unavailable_reason
 from kit.absent import cannot_run
 
 DAY = Path(__file__).parents[2] / "tools" / "day.py"
@@ -21,7 +21,7 @@ STEPS = 12
 @pytest.mark.timeout(400)
 def test_no_lock_is_lost_and_no_payment_doubled_in_a_day(tmp_path: Path) -> None:
     """With HTTPS, mutual TLS between the nodes, identities and rights, each node in a namespace of its own."""
-    if (reason := why_not()) is not None:
+    if (reason := unavailable_reason()) is not None:
         cannot_run("namespaces", reason)
     command = [sys.executable, str(DAY), "--keep", str(tmp_path / "day")]
     done = subprocess.run(command, capture_output=True, text=True, timeout=390, check=False)  # noqa: S603 - our own program

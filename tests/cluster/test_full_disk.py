@@ -13,7 +13,7 @@ import pytest
 
 import holdfast
 from holdfast_coordinator.local_cluster import LocalCluster
-from holdfast_jepsen.live.disk import SmallDisk
+from holdfast_jepsen.live.small_disk import SmallDisk
 from kit.waiting import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
@@ -115,7 +115,7 @@ async def test_a_disk_that_fills_up_under_the_store_loses_no_done_record(tmp_pat
         disk.fill()
         await pay_until(has_snapshot_failed)
         await cluster.kill("n1")
-        disk.make_room()
+        disk.free_space()
         before = stores()
         await cluster.start("n1")
         await pay_until(lambda: stores() - before)

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Literal
 
-from holdfast_jepsen.history import History, Operation, Seen
+from holdfast_jepsen.history import History, ObservedHolder, Operation
 
 LATER = 10**18
 """Than everything in these histories: when what need not happen has happened at the latest."""
@@ -109,7 +109,7 @@ class _Orders:
     def __init__(self, history: History) -> None:
         self._history = history
         granted = {o.token for o in history.operations if o.kind == "acquire" and o.token}
-        self._named: dict[int, Seen] = {
+        self._named: dict[int, ObservedHolder] = {
             seen.token: seen
             for o in history.operations
             for seen in o.holders

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, replace
 
 from brute_force import Held, grants
 
-from holdfast_jepsen.history import History, Lease, Operation, Seen
+from holdfast_jepsen.history import History, Lease, ObservedHolder, Operation
 from holdfast_jepsen.rng import Rng
 
 KEY = "k"
@@ -32,7 +32,7 @@ def honest(rng: Rng, count: int) -> History:
         elif holder:
             history.operations.append(
                 Operation(session, "acquire", (KEY,), session, called, returned, "held",
-                          holders=(Seen(holder, holder_session),))
+                          holders=(ObservedHolder(holder, holder_session),))
             )  # fmt: skip
         else:
             token += 1
@@ -50,7 +50,7 @@ def honest(rng: Rng, count: int) -> History:
                     now += 10
                     history.operations.append(
                         Operation("see", "acquire", (KEY,), "see", now - rng.below(25),
-                                  now + rng.below(25), "held", holders=(Seen(token, session),))
+                                  now + rng.below(25), "held", holders=(ObservedHolder(token, session),))
                     )  # fmt: skip
                 holder = 0
             elif lease.ttl_ns == 20:  # so short that it may have ended before anything else happens
@@ -173,11 +173,11 @@ class Table:
         ):  # or it holds on for a while, and perhaps nobody sees it
             self.gone(token)
 
-    def seen(self, key: str) -> tuple[Seen, ...]:
+    def seen(self, key: str) -> tuple[ObservedHolder, ...]:
         """As a refusal shows it."""
         held = self.locks[key]
         return tuple(
-            Seen(token, self.asked[token].session, held.way != "alone", held.limit)
+            ObservedHolder(token, self.asked[token].session, held.way != "alone", held.limit)
             for token in sorted(held.holders)
         )
 

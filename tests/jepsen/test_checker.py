@@ -9,10 +9,10 @@ from brute_force import brute_force
 from lock_histories import KEY, honest, honest_of_kinds, tampered
 
 from holdfast_jepsen.checker import linearizability, ordering
-from holdfast_jepsen.checker.search import Found
-from holdfast_jepsen.history import Belief, History, Lease, Operation, Seen
+from holdfast_jepsen.checker.search import SearchResult
+from holdfast_jepsen.history import Belief, History, Lease, ObservedHolder, Operation
 from holdfast_jepsen.rng import Rng
-from holdfast_jepsen.sim.workload.operator import told_by_fences
+from holdfast_jepsen.sim.workload.operator import end_force_released_beliefs
 
 
 def answer(history: History) -> str:
@@ -22,7 +22,9 @@ def answer(history: History) -> str:
 
 def answer_of_search(history: History) -> str:
     """Without the order that is tried first."""
-    with mock.patch.object(linearizability, "replay", return_value=Found("unknown", 0)):
+    with mock.patch.object(
+        linearizability, "search_greedily", return_value=SearchResult("unknown", 0)
+    ):
         return answer(history)
 
 
@@ -33,7 +35,7 @@ def acquire(session: str, called: int, returned: int | None, token: int = 0) -> 
 
 def held(called: int, returned: int, holder: int, session: str) -> Operation:
     return Operation("c", "acquire", (KEY,), "c", called, returned, "held",
-                     holders=(Seen(holder, session),))  # fmt: skip
+                     holders=(ObservedHolder(holder, session),))  # fmt: skip
 
 
 def release(session: str, called: int, returned: int | None, token: int, result="ok") -> Operation:
@@ -166,7 +168,7 @@ def test_what_each_key_would_explain_and_no_moment_does_is_rejected(name: str) -
 def test_an_operator_who_finds_a_hold_gone_does_not_show_it_alive() -> None:
     """He saw it at a node that was behind; since then its lease has ended, and others have had the key."""
     force = Operation("operator", "force", (KEY,), "a", 90, 95, "not_held", token=1)
-    force.holders = (Seen(1, "a"),)
+    force.holders = (ObservedHolder(1, "a"),)
     asked = [acquire("a", 0, 1, 1), acquire("b", 50, 51, 2), release("b", 60, 61, 2), force]
     assert answer(History(asked, [Lease("a", 0, 20), Lease("b", 50, 1_000_000)])) == "ok"
 
@@ -265,17 +267,17 @@ def test_tokens_are_compared_over_all_keys() -> None:
     """A grant that was known before another was asked for has the smaller token."""
     one = Operation("a", "acquire", ("x",), "a", 0, 1, "ok", token=5)
     other = Operation("b", "acquire", ("y",), "b", 2, 3, "ok", token=4)
-    assert ordering.token_order(History([one, other]))
+    assert ordering.check_token_order(History([one, other]))
     other.called = 1
-    assert not ordering.token_order(History([one, other]))
+    assert not ordering.check_token_order(History([one, other]))
 
 
 def test_two_beliefs_in_one_key_are_a_violation() -> None:
     """Clients must not trust a hold at the same moment, whatever the log says."""
     one, other = Belief("a", "k", 1, 0, 100), Belief("b", "k", 2, 100, 200)
-    assert not ordering.beliefs(History(beliefs=[one, other]))
+    assert not ordering.check_mutual_exclusion(History(beliefs=[one, other]))
     other.begun = 99
-    assert len(ordering.beliefs(History(beliefs=[one, other]))) == 1
+    assert len(ordering.check_mutual_exclusion(History(beliefs=[one, other]))) == 1
 
 
 def test_a_grant_that_arrives_after_an_operator_ended_it_is_no_belief() -> None:
@@ -283,12 +285,12 @@ def test_a_grant_that_arrives_after_an_operator_ended_it_is_no_belief() -> None:
     late, next_one = Belief("a", "k", 1, 50, 90), Belief("b", "k", 2, 20, 95)
     force = Operation("operator", "force", ("k",), "a", 10, 15, "ok", token=1)
     history = History([force], beliefs=[late, next_one])
-    told_by_fences(history)
+    end_force_released_beliefs(history)
     assert history.beliefs == [next_one]
     force.called = 60
     history.beliefs.append(Belief("a", "k", 1, 50, 90))
-    told_by_fences(history)
-    assert len(ordering.beliefs(history)) == 1
+    end_force_released_beliefs(history)
+    assert len(ordering.check_mutual_exclusion(history)) == 1
 
 
 def test_a_long_history_of_one_hot_key_is_decided_quickly() -> None:
@@ -309,7 +311,7 @@ def test_whoever_came_later_must_not_be_granted_first() -> None:
     """b asked when a certainly waited already, and got the smaller token, whether or not b waited itself."""
     for other in (waited("b", 21, None, 4), waited("b", 21, 30, 4)):
         history = History([waited("a", 10, 20, 5), other])
-        assert len(ordering.first_come_first_served(history)) == 1
+        assert len(ordering.check_queue_order(history)) == 1
 
 
 def test_a_race_of_two_waiters_may_end_either_way() -> None:
@@ -318,13 +320,13 @@ def test_a_race_of_two_waiters_may_end_either_way() -> None:
     elsewhere = waited("b", 21, 30, 4)
     elsewhere.keys = ("another",)
     for other in (waited("b", 5, 30, 4), waited("b", 20, 25, 4), waited("b", 21, 30, 6), elsewhere):
-        assert ordering.first_come_first_served(History([waited("a", 10, 20, 5), other])) == []
+        assert ordering.check_queue_order(History([waited("a", 10, 20, 5), other])) == []
     nobody_knows = History([waited("a", 10, None, 5), waited("b", 21, 30, 4)])
-    assert ordering.first_come_first_served(nobody_knows) == []
+    assert ordering.check_queue_order(nobody_knows) == []
 
 
 def test_a_request_for_several_keys_waits_in_every_queue() -> None:
     """b overtakes a on the second of its keys."""
     several = waited("a", 10, 20, 5)
     several.keys = ("first", KEY)
-    assert ordering.first_come_first_served(History([several, waited("b", 21, 30, 4)]))
+    assert ordering.check_queue_order(History([several, waited("b", 21, 30, 4)]))

@@ -10,8 +10,8 @@ from holdfast_coordinator.raft.snapshot import snapshot_transfer
 from holdfast_jepsen.nemesis.schedule import KINDS
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.sim import sizes
-from holdfast_jepsen.sim.run import Outcome, Variant, run
-from holdfast_jepsen.workload.catalog import NAMES, SELDOM
+from holdfast_jepsen.sim.run import RunOptions, RunResult, run
+from holdfast_jepsen.workload.catalog import BASIC_WORKLOADS, RARE_WORKLOADS
 from holdfast_jepsen.workload.redis_port import REDIS_PORT
 
 pytestmark = pytest.mark.timeout(300)
@@ -21,8 +21,8 @@ TOGETHER = 7
 """Kinds of one run: few enough that each has its turn."""
 
 
-def run_with(kinds: tuple[str, ...], seed: int, workload: str = "") -> Outcome:
-    return run(seed, variant=Variant(kinds=kinds, workload=workload), fault_seconds=8.0)
+def run_with(kinds: tuple[str, ...], seed: int, workload: str = "") -> RunResult:
+    return run(seed, run_options=RunOptions(kinds=kinds, workload=workload), fault_seconds=8.0)
 
 
 def fires(kinds: tuple[str, ...], workload: str = "") -> set[str]:
@@ -46,7 +46,7 @@ def test_every_kind_has_an_effect_within_a_few_seeds(group: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("workload", [*NAMES, *SELDOM, REDIS_PORT])
+@pytest.mark.parametrize("workload", [*BASIC_WORKLOADS, *RARE_WORKLOADS, REDIS_PORT])
 def test_pieces_of_snapshots_are_lost_under_every_workload(workload: str) -> None:
     """Whatever clients do, a node that comes back needs a snapshot, and loses some of its pieces on the way."""
     assert fires(("lost-chunks",), workload) == {"lost-chunks"}
@@ -60,7 +60,7 @@ def test_a_cluster_of_two_versions_is_upgraded_node_by_node() -> None:
 
 def test_sizes_are_drawn_and_given_back() -> None:
     """Within a run the product's own sizes are those of the seed; after it they are as shipped."""
-    with sizes.cut(tuple(choices[0] for _, _, choices in sizes.SIZES)):
+    with sizes.patch_thresholds(tuple(choices[0] for _, _, choices in sizes.SIZES)):
         assert snapshot_transfer.SNAPSHOT_CHUNK_BYTES == 128
         assert batcher.OPERATIONS_PER_ENTRY_MAX == 1
     assert snapshot_transfer.SNAPSHOT_CHUNK_BYTES == messages.SNAPSHOT_CHUNK_BYTES

@@ -13,8 +13,8 @@ from holdfast_coordinator.raft.core.messages import ENTRY_ADMIT, ENTRY_APPLICATI
 from holdfast_coordinator.raft.storage.journal import Journal
 from holdfast_jepsen.doubles.memory_disk import MemoryFile
 from holdfast_jepsen.nemesis.schedule import Fault
-from holdfast_jepsen.sim.checker.raft_invariants import RaftInvariants, _Log
-from holdfast_jepsen.sim.run import Outcome, Variant, run
+from holdfast_jepsen.sim.checker.raft_invariants import RaftInvariants, _DurableLog
+from holdfast_jepsen.sim.run import RunOptions, RunResult, run
 from holdfast_jepsen.units import SECOND
 
 NAMES = ("n1", "n2", "n3")
@@ -32,10 +32,10 @@ def patched(owner: type, name: str, value: Any) -> AbstractContextManager[None]:
     return _patched(owner, name, value)
 
 
-def run_with(owner: type, name: str, value: Any) -> Outcome:
+def run_with(owner: type, name: str, value: Any) -> RunResult:
     """A short run without anything that loses power."""
     around = lambda: patched(owner, name, value)  # noqa: E731 - as the scoreboard's
-    return run(1, variant=Variant(plan=QUIET_RUN, around=around, pace=1), fault_seconds=2.0)
+    return run(1, run_options=RunOptions(plan=QUIET_RUN, around=around, pace=1), fault_seconds=2.0)
 
 
 @pytest.mark.parametrize(
@@ -66,8 +66,8 @@ def test_a_node_may_die_while_a_snapshot_takes_the_place_of_its_log() -> None:
     seen = watch()
     engine = SimpleNamespace(journal=[], kernel=object(), store=None)
     server: Any = SimpleNamespace(name="n1", engine=engine)
-    seen.end_life(server)
-    assert seen._nodes["n1"].durable == _Log()
+    seen.on_process_end(server)
+    assert seen._nodes["n1"].durable == _DurableLog()
     assert seen.violations == []
 
 
@@ -75,9 +75,9 @@ def test_a_committed_entry_is_not_cut_away() -> None:
     """Whoever has it never drops it for the sake of a leader; another entry of its index goes."""
     seen = watch()
     seen.committed[7] = 3
-    seen.on_cut("n1", 7, 2)
+    seen.on_truncate("n1", 7, 2)
     assert seen.violations == []
-    seen.on_cut("n1", 7, 3)
+    seen.on_truncate("n1", 7, 3)
     assert seen.violations == ["n1 cut away entry 7 of term 3, which was committed"]
 
 
@@ -93,11 +93,11 @@ def test_a_longer_log_with_another_entry_is_no_copy() -> None:
     """Two disks that go on behind the entry count only if that entry is the committed one."""
     seen = watch()
     seen.servers = {"n1": disk_with(1, 2), "n2": disk_with(1, 1, 3), "n3": disk_with(1)}
-    seen._is_on_a_majority_of_disks(6, 2)
+    seen._check_durable_majority(6, 2)
     assert seen.violations == ["entry 6 of term 2 was committed with 1 copies on disk"]
     seen = watch()
     seen.servers = {"n1": disk_with(1, 2), "n2": disk_with(1, 2, 3), "n3": disk_with(1)}
-    seen._is_on_a_majority_of_disks(6, 2)
+    seen._check_durable_majority(6, 2)
     assert seen.violations == []
 
 
@@ -105,12 +105,12 @@ def test_a_disk_that_was_lost_counts_until_its_successor_is_admitted() -> None:
     """Its acknowledgement was true, and may be on its way to the leader still; once the leader knows better, it is not counted."""
     seen = watch()
     seen.servers = {"n1": disk_with(1, 2), "n2": disk_with(), "n3": disk_with(1)}
-    seen._nodes["n2"].durable = _Log(5, (1, 2))
-    seen.forget("n2")
-    seen._is_on_a_majority_of_disks(6, 2)
+    seen._nodes["n2"].durable = _DurableLog(5, (1, 2))
+    seen.on_disk_lost("n2")
+    seen._check_durable_majority(6, 2)
     assert seen.violations == []
     seen.on_append("n1", 7, 2, ENTRY_ADMIT + bytes(16) + b"n2", 2)
-    seen._is_on_a_majority_of_disks(6, 2)
+    seen._check_durable_majority(6, 2)
     assert seen.violations == ["entry 6 of term 2 was committed with 1 copies on disk"]
 
 
@@ -139,5 +139,5 @@ def test_the_harness_syncs_nothing_in_place_of_the_product(monkeypatch: pytest.M
 
     monkeypatch.setattr(Kernel, "compact_log", looking)
     plan = (Fault(3 * SECOND, "lost-chunks", SECOND, 1),)
-    run(1, variant=Variant(plan=plan, pace=1), fault_seconds=4.0)
+    run(1, run_options=RunOptions(plan=plan, pace=1), fault_seconds=4.0)
     assert any(is_dirty)

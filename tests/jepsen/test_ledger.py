@@ -12,9 +12,9 @@ from holdfast_jepsen.history.history import Operation
 from holdfast_jepsen.history.payments import Write
 from holdfast_jepsen.live import ledger as live
 from holdfast_jepsen.rng import Rng
-from holdfast_jepsen.sim.run import Variant, run
+from holdfast_jepsen.sim.run import RunOptions, run
 from holdfast_jepsen.workload import catalog as mixes
-from holdfast_jepsen.workload.ledger import FENCED, UNFENCED, Messages
+from holdfast_jepsen.workload.ledger import FENCED, UNFENCED, MessageQueue
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -37,7 +37,9 @@ def granted(process: str, token: int) -> Operation:
 def test_payments_are_captured_once_through_the_fence() -> None:
     """Workers stall for longer than their lease, writes are late, messages come twice: the books are right."""
     for seed in (0, 1):
-        outcome = run(seed, variant=Variant(workload=FENCED, kinds=STALLS), fault_seconds=SECONDS)
+        outcome = run(
+            seed, run_options=RunOptions(workload=FENCED, kinds=STALLS), fault_seconds=SECONDS
+        )
         assert outcome.verdict == "valid", (seed, outcome.reasons)
 
 
@@ -46,7 +48,9 @@ def test_payments_are_captured_once_through_the_fence() -> None:
 def test_without_the_fence_a_payment_is_captured_twice() -> None:
     """The control. If no seed shows two workers that capture one payment, under two tokens, then the harness is blind."""
     for seed in range(SEEDS_MAX):
-        outcome = run(seed, variant=Variant(workload=UNFENCED, kinds=STALLS), fault_seconds=SECONDS)
+        outcome = run(
+            seed, run_options=RunOptions(workload=UNFENCED, kinds=STALLS), fault_seconds=SECONDS
+        )
         for reason in outcome.reasons:
             _, _, tokens = reason.partition("times: under tokens ")
             if len(set(tokens.split(", "))) > 1:
@@ -84,7 +88,7 @@ def test_a_settled_payment_must_have_been_captured() -> None:
 
 def test_a_message_that_nobody_settles_comes_again() -> None:
     """The queue delivers at least once: after its time the same message is delivered to the next who asks."""
-    messages = Messages(("k",), Rng(1, "messages"), visible_again_ns=10)
+    messages = MessageQueue(("k",), Rng(1, "messages"), redelivery_ns=10)
     first = messages.take(0)
     assert first in [messages.take(11) for _ in range(30)]
 
@@ -93,8 +97,8 @@ def test_what_the_ledger_of_a_live_run_decided_is_read_back_in_its_order(tmp_pat
     """Two workers share one file: captures in the order of the transactions with whoever had the token, then the floors; and the
     control takes a payment twice."""
     mix = mixes.make(FENCED, Rng(1, "mix"))
-    shops = [live.shop_for(mix, tmp_path, 7), live.shop_for(mix, tmp_path, 7)]
-    one, other = (shop.books for shop in shops if shop is not None)
+    shops = [live.create_shop(mix, tmp_path, 7), live.create_shop(mix, tmp_path, 7)]
+    one, other = (shop.ledger for shop in shops if shop is not None)
     assert one.capture("k", "p1", 1) == "ok"
     assert other.capture("k", "p1", 2) == "duplicate"
     assert other.raise_floor("k", 2) == "ok"
@@ -102,7 +106,7 @@ def test_what_the_ledger_of_a_live_run_decided_is_read_back_in_its_order(tmp_pat
     assert other.is_captured("p1")
     assert one.close() == other.close() == []
     history = History([granted("a", 1), granted("b", 2)])
-    writes, unbalanced = live.decided(mix, tmp_path, history)
+    writes, unbalanced = live.read_accepted_writes(mix, tmp_path, history)
     assert [(each.process, each.payment, each.fence) for each in writes] == [
         ("a", "p1", 1),
         ("b", "", 2),
@@ -113,9 +117,9 @@ def test_what_the_ledger_of_a_live_run_decided_is_read_back_in_its_order(tmp_pat
     control = mixes.make(UNFENCED, Rng(1, "mix"))
     apart = tmp_path / "control"
     apart.mkdir()
-    shop = live.shop_for(control, apart, 7)
+    shop = live.create_shop(control, apart, 7)
     assert shop is not None
     for fence in (1, 2):
-        assert shop.books.capture("k", "p1", fence) == "ok"
-    writes, _ = live.decided(control, apart, history)
+        assert shop.ledger.capture("k", "p1", fence) == "ok"
+    writes, _ = live.read_accepted_writes(control, apart, history)
     assert "captured 2 times" in checker.check(history, writes, ())[0]

@@ -20,15 +20,15 @@ from holdfast_coordinator.local_cluster import LocalCluster
 from holdfast_jepsen.history import Belief, History, Lease, Operation
 from holdfast_jepsen.live import mutant, namespaces
 from holdfast_jepsen.live import verdict as judge
-from holdfast_jepsen.live.client import KeptHistory, read_histories
-from holdfast_jepsen.live.clients import Clients
-from holdfast_jepsen.live.clock import SKEW, ClientClock, draw_rate
+from holdfast_jepsen.live.client import PersistentHistory, read_histories
+from holdfast_jepsen.live.client_pool import ClientPool
+from holdfast_jepsen.live.clock import RATE_ERROR_MAX, SkewedClock, draw_rate
 from holdfast_jepsen.live.cluster import session_ref
-from holdfast_jepsen.live.namespaces import Namespaces
-from holdfast_jepsen.live.nemesis.nemesis import Nemesis
+from holdfast_jepsen.live.namespaces import NamespaceNetwork
+from holdfast_jepsen.live.nemesis.nemesis import ClusterNemesis
 from holdfast_jepsen.live.network import CLIENTS, Unavailable
-from holdfast_jepsen.live.proxies import Proxies
-from holdfast_jepsen.live.run import possible
+from holdfast_jepsen.live.proxies import ProxyNetwork
+from holdfast_jepsen.live.run import select_fault_kinds
 from holdfast_jepsen.nemesis import live_schedule
 from holdfast_jepsen.nemesis.schedule import Fault
 from holdfast_jepsen.rng import Rng
@@ -41,7 +41,7 @@ ARRIVES_SECONDS = 30.0
 
 def test_a_plan_makes_every_kind_before_any_comes_again() -> None:
     """The same seed draws the same faults, each within its time, and none is left out by chance."""
-    kinds = live_schedule.kinds_of(["kill", "partition"])
+    kinds = live_schedule.parse_kinds(["kill", "partition"])
     faults = live_schedule.draw(Rng(3, "live faults"), begin=0, end=120 * SECOND, kinds=kinds)
     assert faults == live_schedule.draw(
         Rng(3, "live faults"), begin=0, end=120 * SECOND, kinds=kinds
@@ -53,16 +53,16 @@ def test_a_plan_makes_every_kind_before_any_comes_again() -> None:
 def test_all_faults_are_those_that_can_be_made_here() -> None:
     """What this machine lacks is left out of `all`, and told; asked for by its name it is refused."""
     said: list[str] = []
-    kinds = possible(["all"], {"loss": "no netem"}, said.append)
+    kinds = select_fault_kinds(["all"], {"loss": "no netem"}, said.append)
     assert set(live_schedule.KINDS) - set(kinds) == {"loss"}
     assert said == ["without loss: no netem"]
     with pytest.raises(Unavailable, match="no netem"):
-        possible(["all", "loss"], {"loss": "no netem"}, said.append)
+        select_fault_kinds(["all", "loss"], {"loss": "no netem"}, said.append)
 
 
 def test_at_most_one_disk_of_a_run_is_lost() -> None:
     """A second one could take what the first one had shared with a majority."""
-    kinds = live_schedule.kinds_of(["wipe", "power"])
+    kinds = live_schedule.parse_kinds(["wipe", "power"])
     faults = live_schedule.draw(Rng(3, "live faults"), begin=0, end=120 * SECOND, kinds=kinds)
     assert Counter(fault.kind for fault in faults)["wipe"] == 1
     assert len(faults) > 10
@@ -72,8 +72,8 @@ def test_each_life_of_a_client_has_a_clock_of_its_own() -> None:
     """It runs wrong by as much as leases allow for, and its sleeps are on it."""
     rates = [draw_rate(Rng(seed)) for seed in range(100)]
     assert len(set(rates)) == 100
-    assert all(abs(rate - 1) <= SKEW for rate in rates)
-    clock = ClientClock(1_000_000.0)
+    assert all(abs(rate - 1) <= RATE_ERROR_MAX for rate in rates)
+    clock = SkewedClock(1_000_000.0)
     began = clock.now()
     asyncio.run(clock.sleep_until(began + 60.0))
     assert clock.now() >= began + 60.0
@@ -81,32 +81,32 @@ def test_each_life_of_a_client_has_a_clock_of_its_own() -> None:
 
 def test_a_nemesis_is_a_group_or_a_kind_and_anything_else_is_refused() -> None:
     """`pause-client` is one kind; `clients` are three; a name that nobody knows says what there is."""
-    assert live_schedule.kinds_of(["pause-client"]) == ("pause-client",)
-    assert live_schedule.kinds_of(["clients"]) == live_schedule.GROUPS["clients"]
-    assert live_schedule.kinds_of(["all"]) == live_schedule.KINDS
+    assert live_schedule.parse_kinds(["pause-client"]) == ("pause-client",)
+    assert live_schedule.parse_kinds(["clients"]) == live_schedule.GROUPS["clients"]
+    assert live_schedule.parse_kinds(["all"]) == live_schedule.KINDS
     with pytest.raises(ValueError, match="no nemesis 'earthquake'; there are kill, restart, pause"):
-        live_schedule.kinds_of(["earthquake"])
+        live_schedule.parse_kinds(["earthquake"])
 
 
 async def test_a_link_of_namespaces_is_cut_in_one_direction_and_mended() -> None:
     """n1 no longer reaches n2, which still reaches n1; afterwards as before, and no namespace is left. (Root only.)"""
-    if (reason := namespaces.why_not()) is not None:
+    if (reason := namespaces.unavailable_reason()) is not None:
         assert reason  # then `auto` takes proxies, and says why: see the smoke
         return
-    async with Namespaces(NAMES) as network:
-        assert await network.passes(("n1", "n2"))
+    async with NamespaceNetwork(NAMES) as network:
+        assert await network.probe_link(("n1", "n2"))
         await network.cut([("n1", "n2")])
-        assert not await network.passes(("n1", "n2"))
-        assert await network.passes(("n2", "n1"))
-        assert await network.passes((CLIENTS, "n2"))
-        await network.mend([("n1", "n2")])
-        assert await network.passes(("n1", "n2"))
+        assert not await network.probe_link(("n1", "n2"))
+        assert await network.probe_link(("n2", "n1"))
+        assert await network.probe_link((CLIENTS, "n2"))
+        await network.heal([("n1", "n2")])
+        assert await network.probe_link(("n1", "n2"))
     assert list(namespaces.RUN_NETNS.glob(f"{namespaces.PREFIX}{os.getpid()}-*")) == []
 
 
 async def test_a_cut_proxy_holds_back_what_is_sent_until_it_is_mended() -> None:
     """Nothing arrives over a cut link, in that direction only; what was held back arrives in order when it is mended."""
-    async with Proxies(NAMES) as network:
+    async with ProxyNetwork(NAMES) as network:
         got: asyncio.Queue[bytes] = asyncio.Queue(maxsize=100)
 
         async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -124,11 +124,11 @@ async def test_a_cut_proxy_holds_back_what_is_sent_until_it_is_mended() -> None:
             assert await reader.read(5) == b"hello"
             await network.cut([("n1", "n2")])
             writer.write(b"one")
-            assert not await network.passes(("n1", "n2"))
+            assert not await network.probe_link(("n1", "n2"))
             assert got.empty()
-            assert await network.passes(("n2", "n1"))
+            assert await network.probe_link(("n2", "n1"))
             writer.write(b"two")
-            await network.mend([("n1", "n2")])
+            await network.heal([("n1", "n2")])
             arrived = b""
             while arrived != b"onetwo":
                 arrived += await got.get()
@@ -140,16 +140,16 @@ async def test_a_cut_proxy_holds_back_what_is_sent_until_it_is_mended() -> None:
 
 def test_what_a_killed_client_had_asked_for_is_unknown(tmp_path: Path) -> None:
     """time 0: it asks; time 1: it is killed. The file has the request, and the last word about each thing."""
-    kept = KeptHistory(tmp_path / "c1.jsonl")
+    kept = PersistentHistory(tmp_path / "c1.jsonl")
     session = session_ref("c1-0123456789abcdef")
     first = Operation("c1", "acquire", ("k",), session, 1)
     kept.operations.append(first)
-    kept.keep(1)
+    kept.flush(1)
     first.result, first.returned, first.token = "ok", 2, 7
     kept.leases.append(Lease(session, 1, 100))
     kept.beliefs.append(Belief(session, "k", 7, 2, 90))
     kept.operations.append(Operation("c1", "release", ("k",), session, 5, token=7))
-    kept.keep(5)
+    kept.flush(5)
     history = read_histories([tmp_path / "c1.jsonl"])
     assert [(each.kind, each.result, each.token) for each in history.operations] == [
         ("acquire", "ok", 7),
@@ -165,13 +165,13 @@ async def test_each_act_has_its_own_time() -> None:
     """Of two faults that overlap, the one that ends first says nothing of when the other began; one without effect says so."""
     now = 0
     ended = asyncio.Event()
-    nemesis = Nemesis(
+    nemesis = ClusterNemesis(
         SimpleNamespace(names=NAMES), SimpleNamespace(count=1, pause=lambda place: 0),  # type: ignore[arg-type]
         None, {}, lambda line: None, lambda: now,  # type: ignore[arg-type]
     )  # fmt: skip
 
     async def long(fault: Fault, rng: Rng) -> bool:
-        nemesis.note(fault, "long")
+        nemesis.record_action(fault, "long")
         await ended.wait()
         return True
 
@@ -181,10 +181,10 @@ async def test_each_act_has_its_own_time() -> None:
     nemesis._actions |= {"kill": long, "pause": short}
     first, second = Fault(0, "kill", SECOND, 1), Fault(1, "pause", SECOND, 2)
     now = 10
-    acting = asyncio.ensure_future(nemesis.act(first))
+    acting = asyncio.ensure_future(nemesis.inject(first))
     await asyncio.sleep(0)
     now = 20
-    await nemesis.act(second)
+    await nemesis.inject(second)
     now = 30
     ended.set()
     await acting
@@ -200,13 +200,13 @@ async def test_who_is_down_already_is_not_killed_again_but_another() -> None:
         running.remove(name)
 
     cluster = SimpleNamespace(
-        names=NAMES, is_running=running.__contains__, forget_ended=lambda name: None, kill=kill
+        names=NAMES, is_running=running.__contains__, reap_exited=lambda name: None, kill=kill
     )
-    nemesis = Nemesis(cluster, None, None, {}, lambda line: None, lambda: 0)  # type: ignore[arg-type]
+    nemesis = ClusterNemesis(cluster, None, None, {}, lambda line: None, lambda: 0)  # type: ignore[arg-type]
     fault = Fault(0, "wipe", SECOND, 1)
-    assert await nemesis._end(["n1"], fault) == ["n2"]
-    assert await nemesis._end(NAMES, fault) == ["n3"]
-    assert await nemesis._end(NAMES, fault) == []
+    assert await nemesis._send_sigkill(["n1"], fault) == ["n2"]
+    assert await nemesis._send_sigkill(NAMES, fault) == ["n3"]
+    assert await nemesis._send_sigkill(NAMES, fault) == []
 
 
 async def test_a_node_has_one_fault_of_its_queue_at_a_time() -> None:
@@ -224,11 +224,11 @@ async def test_a_node_has_one_fault_of_its_queue_at_a_time() -> None:
     async def disturbed(name: str) -> int:
         return 1
 
-    network = SimpleNamespace(slow=slow, lose=lose, disturbed=disturbed)
+    network = SimpleNamespace(slow=slow, set_loss=lose, count_impaired=disturbed)
     cluster = SimpleNamespace(names=("n1",), network=network)
-    nemesis = Nemesis(cluster, None, None, {}, lambda line: None, lambda: 0)  # type: ignore[arg-type]
+    nemesis = ClusterNemesis(cluster, None, None, {}, lambda line: None, lambda: 0)  # type: ignore[arg-type]
     faults = [Fault(0, kind, 1, 1) for kind in ("slow-links", "loss")]
-    await asyncio.gather(*map(nemesis.act, faults))
+    await asyncio.gather(*map(nemesis.inject, faults))
     assert [kind for kind, _ in seen] == ["slow", "slow", "lose", "lose"]
     assert seen[1][1] == seen[3][1] == 0
     assert nemesis.acts[0][2] == "n1: sent over a narrow link"
@@ -240,9 +240,9 @@ def test_lost_packets_are_proved_by_those_that_were_dropped() -> None:
     netem = {**counts, "kind": "netem"}
     loss = {"loss-random": {"loss": 0.05, "correlation": 0}}
     delay = {"delay": {"delay": 0.02, "jitter": 0.01, "correlation": 0}}
-    assert netem[namespaces._proof({**netem, "options": loss})] == 0
-    assert netem[namespaces._proof({**netem, "options": delay})] == 9
-    assert netem[namespaces._proof({**netem, "kind": "tbf", "options": {}})] == 3
+    assert netem[namespaces._impairment_counter({**netem, "options": loss})] == 0
+    assert netem[namespaces._impairment_counter({**netem, "options": delay})] == 9
+    assert netem[namespaces._impairment_counter({**netem, "kind": "tbf", "options": {}})] == 3
 
 
 async def test_a_client_that_ended_by_itself_is_told_of(tmp_path: Path) -> None:
@@ -255,22 +255,22 @@ async def test_a_client_that_ended_by_itself_is_told_of(tmp_path: Path) -> None:
         await process.wait()
         return process
 
-    clients = Clients(tmp_path, count=1, workload="", seed=1, urls=[], began=0)
-    clients._places = [await ends(3)]
-    clients._new = lambda: ends(0)  # type: ignore[method-assign]
+    clients = ClientPool(tmp_path, count=1, workload="", seed=1, urls=[], began=0)
+    clients._slots = [await ends(3)]
+    clients._spawn = lambda: ends(0)  # type: ignore[method-assign]
     assert not await clients.replace(0)
-    await clients.end()
-    assert clients.broken == ["a client ended with 3: see clients.log"]
+    await clients.stop()
+    assert clients.harness_errors == ["a client ended with 3: see clients.log"]
 
 
 async def test_a_client_that_had_only_just_been_started_is_no_fault(tmp_path: Path) -> None:
     """A fault replaced one at the end of the run: it is told to end before it listens for that."""
-    clients = Clients(tmp_path, count=1, workload="", seed=1, urls=[], began=0)
-    clients._places = [
+    clients = ClientPool(tmp_path, count=1, workload="", seed=1, urls=[], began=0)
+    clients._slots = [
         await asyncio.create_subprocess_exec(sys.executable, "-c", "import signal; signal.pause()")
     ]
-    await clients.end()
-    assert clients.broken == []
+    await clients.stop()
+    assert clients.harness_errors == []
 
 
 @pytest.mark.cluster
@@ -278,11 +278,11 @@ async def test_a_client_that_ends_sends_nothing_that_is_not_in_its_history(tmp_p
     """Told to end in the middle of its work it is gone at once, and leaves its holds to their leases. What it gave back after the
     end of its history looked like a lease that ended early. (A grant that it was not told of is given back by the node.)"""
     async with LocalCluster(tmp_path, nodes=1) as cluster, aiohttp.ClientSession() as http:
-        clients = Clients(
+        clients = ClientPool(
             tmp_path, count=4, workload="many-keys", seed=1, urls=[cluster.url("n1")], began=0
         )
         await clients.start()
-        history = await clients.end()
+        history = await clients.stop()
         told, given_back = (
             {each.token for each in history.operations if each.kind == kind}
             for kind in ("acquire", "release")
@@ -294,7 +294,7 @@ async def test_a_client_that_ends_sends_nothing_that_is_not_in_its_history(tmp_p
             async with http.get(url, params={"key": key, "limit": "1000"}) as answer:
                 records = (await answer.json())["records"]
             released |= {each["token"] for each in records if each.get("ended") == "released"}
-    assert clients.broken == []
+    assert clients.harness_errors == []
     assert released & told <= given_back
     assert (tmp_path / "clients.log").read_text() == ""
 
@@ -319,12 +319,12 @@ def busy_history() -> History:
     return history
 
 
-def verdict_of(history: History, **changes: object) -> judge.Judgement:
+def verdict_of(history: History, **changes: object) -> judge.LiveVerdict:
     asked: dict[str, object] = {
         "told": {}, "failures": [], "missing": [], "planned": Counter(kill=1), "fired": Counter(kill=1),
         "phases": (2 * SECOND, 8 * SECOND, 10 * SECOND), "broken": [], **changes,
     }  # fmt: skip
-    return judge.judge(history, **asked)  # type: ignore[arg-type]
+    return judge.check_run(history, **asked)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(
@@ -344,7 +344,7 @@ def test_a_run_that_proves_nothing_is_not_valid(
 ) -> None:
     """What is wrong with the product is invalid; a doubt about the run is unknown; only without either it is valid."""
     verdict = verdict_of(busy_history(), **changes)
-    assert verdict.answer == answer
+    assert verdict.verdict == answer
     assert told in " ".join(verdict.reasons)
 
 
@@ -352,7 +352,7 @@ def test_what_is_older_than_the_trail_is_not_asked_of_it() -> None:
     """The event log keeps the last grants only: that it lacks the older ones is no lie, that it lacks a newer one is."""
     history = busy_history()
     told = story_of(range(11, 21))
-    assert verdict_of(history, told=told).answer == "valid"
+    assert verdict_of(history, told=told).verdict == "valid"
     del told[2 * 15]
     assert (
         "token 15 was granted, and watchers were not told" in verdict_of(history, told=told).reasons
@@ -363,7 +363,7 @@ def test_an_end_that_watchers_were_not_told_is_found() -> None:
     """A release that was answered before somebody asked for what was granted next is told too; only the last may be missing."""
     told = story_of(range(11, 21))
     del told[2 * 20 + 1]
-    assert verdict_of(busy_history(), told=told).answer == "valid"
+    assert verdict_of(busy_history(), told=told).verdict == "valid"
     del told[2 * 15 + 1]
     assert verdict_of(busy_history(), told=told).reasons == [
         "token 15 was released, and watchers were not told"
@@ -386,7 +386,7 @@ def test_a_double_grant_is_found_in_a_live_history() -> None:
     history = busy_history()
     history.operations.append(Operation("b", "acquire", ("k",), "b", 1, 2, "ok", token=1))
     verdict = verdict_of(history)
-    assert verdict.answer == "invalid"
+    assert verdict.verdict == "invalid"
     assert verdict.illegal_keys == ("k",)
 
 
@@ -401,7 +401,7 @@ def test_a_short_run_on_real_processes_is_valid(
     faults = ("--nemesis", "kill-leader,pause,isolate")
     done = live(*faults, "--time", "6", "--seed", "7", out=tmp_path)
     assert done.returncode == 0, done.stdout + done.stderr
-    expected = "proxies" if namespaces.why_not() is not None else "namespaces"
+    expected = "proxies" if namespaces.unavailable_reason() is not None else "namespaces"
     assert f"network: {expected}" in done.stdout
     with capsys.disabled():
         print(f"\nlive smoke: network {expected}")  # noqa: T201 - whoever runs the tests is told

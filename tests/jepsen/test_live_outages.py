@@ -31,7 +31,7 @@ BOUND_SECONDS = 60.0
 
 def test_each_outage_is_planned_once_and_outlasts_the_default_lease() -> None:
     faults = live_schedule.draw_outages(
-        Rng(1), seconds=60.0, kinds=live_schedule.kinds_of(["outages", "kill"])
+        Rng(1), seconds=60.0, kinds=live_schedule.parse_kinds(["outages", "kill"])
     )
     assert sorted(fault.kind for fault in faults) == sorted(live_schedule.OUTAGES)
     assert all(fault.duration > holdfast.client.TTL_SECONDS * SECOND for fault in faults)
@@ -39,8 +39,8 @@ def test_each_outage_is_planned_once_and_outlasts_the_default_lease() -> None:
 
 async def test_a_hung_disk_holds_a_sync_until_it_recovers(tmp_path: Path) -> None:
     """Where the kernel cannot do it, the outages that need it are left out with the reason."""
-    if (reason := slow_disk.why_not()) is not None:
-        assert outages.cannot() == dict.fromkeys(live_schedule.DISK_OUTAGES, reason)
+    if (reason := slow_disk.unavailable_reason()) is not None:
+        assert outages.unsupported_faults() == dict.fromkeys(live_schedule.DISK_OUTAGES, reason)
         return
     disk = slow_disk.SlowDisk(tmp_path / "control")
     disk.set_delay(slow_disk.HUNG)

@@ -11,10 +11,10 @@ import pytest
 
 from holdfast_jepsen.cli import mutants as command
 from holdfast_jepsen.mutation import child_process, detectors, targets
-from holdfast_jepsen.mutation.campaign import Trial
-from holdfast_jepsen.mutation.operators import changes_of, compiles
-from holdfast_jepsen.mutation.results import SEEDS, TESTS, Book, Judgement, Result
-from holdfast_jepsen.mutation.switches import NAME, Switches, with_switches
+from holdfast_jepsen.mutation.campaign import Campaign
+from holdfast_jepsen.mutation.operators import compiles, find_mutations
+from holdfast_jepsen.mutation.results import SEEDS, TESTS, DetectorResult, MutantResult, ResultLog
+from holdfast_jepsen.mutation.switches import SWITCHES_GLOBAL, Switches, instrument
 
 LIMITS = "client/holdfast/table/limits.py"
 FORKS = pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
@@ -22,7 +22,7 @@ FORKS = pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:Dep
 
 def texts(source: str) -> set[str]:
     """What the changed line is, for each change."""
-    return {each.shown(source)[1] for each in changes_of("a.py", source)}
+    return {each.before_and_after(source)[1] for each in find_mutations("a.py", source)}
 
 
 def test_it_changes_what_decides() -> None:
@@ -65,7 +65,7 @@ class C:
 """
 
     def swaps(name: str, value: str) -> int:
-        found = changes_of("a.py", source.format(name, value))
+        found = find_mutations("a.py", source.format(name, value))
         return sum(each.kind == "order" for each in found)
 
     assert swaps("four", "a") == 0
@@ -90,8 +90,8 @@ def test_a_bound_is_a_choice() -> None:
 def test_every_change_of_the_core_is_where_it_says() -> None:
     """Of one file, all of them: the rest of it stays as it is, and nearly all can be compiled."""
     path = "client/holdfast/table/repeats.py"
-    source = targets.sources()[path]
-    changes = changes_of(path, source)
+    source = targets.read_sources()[path]
+    changes = find_mutations(path, source)
     assert len(changes) > 50
     changed = [each.apply(source) for each in changes]
     assert source not in changed
@@ -110,12 +110,12 @@ def f(a, b, into):
 
 def f_with(switches: Switches, *wanted: str) -> tuple[Any, dict[str, int]]:
     """The function with these mutants in it, and their numbers."""
-    offered = {each.shown(SOURCE)[1]: each for each in changes_of("a.py", SOURCE)}
+    offered = {each.before_and_after(SOURCE)[1]: each for each in find_mutations("a.py", SOURCE)}
     changes = {number: offered[after] for number, after in enumerate(wanted, 1)}
     used = {9: re.compile(r"\bFIRST\b")}
-    tree, placed = with_switches(SOURCE, changes, used)
+    tree, placed = instrument(SOURCE, changes, used)
     assert placed == set(changes)
-    known: dict[str, Any] = {NAME: switches, "FIRST": 1}
+    known: dict[str, Any] = {SWITCHES_GLOBAL: switches, "FIRST": 1}
     exec(compile(tree, "a.py", "exec"), known)  # noqa: S102 - what the test is about
     return known["f"], {after: number for number, after in enumerate(wanted, 1)}
 
@@ -123,9 +123,9 @@ def f_with(switches: Switches, *wanted: str) -> tuple[Any, dict[str, int]]:
 def test_a_mutant_is_met_when_it_first_makes_a_difference() -> None:
     """A comparison not before both forms differ; a statement when it is reached; a name where it is used."""
     switches, met = Switches(), []
-    switches.on_met = lambda number: met.append(number) is not None
+    switches.on_reached = lambda number: met.append(number) is not None
     f, numbers = f_with(switches, "if (a <= b):", "pass", "into.sort() into.append(a)")
-    switches.awaited = {1, 2, 3, 9}
+    switches.unreached = {1, 2, 3, 9}
     f(0, 5, [])
     assert sorted(met) == [numbers["pass"], numbers["into.sort() into.append(a)"], 9]
     assert f(5, 5, []) == 1
@@ -145,12 +145,12 @@ def test_one_mutant_acts_at_a_time() -> None:
 
 def test_the_core_with_switches_does_what_it_did() -> None:
     """A simulated run is the same run, event for event."""
-    chosen = dict(command._sample(targets.sources(), 60, 1))
-    trial = Trial(chosen, targets.sources(), Book(Path("nowhere"), ""), print)
-    assert len(trial._placed) > 50
+    chosen = dict(command._sample(targets.read_sources(), 60, 1))
+    trial = Campaign(chosen, targets.read_sources(), ResultLog(Path("nowhere"), ""), print)
+    assert len(trial._switchable) > 50
     program = trial._program
     [changed], [as_ever] = (
-        list(child_process.messages_of(traces, changed=each)) for each in (program, ())
+        list(child_process.run_in_child(traces, changed=each)) for each in (program, ())
     )
     assert changed == as_ever
 
@@ -177,12 +177,14 @@ def breaks(say: Callable[[int], None]) -> None:
 @FORKS
 def test_a_mutant_lives_in_a_process_of_its_own() -> None:
     """Holdfast is imported anew there, with the change in it; here everything stays as it was."""
-    source = targets.sources()[LIMITS]
+    source = targets.read_sources()[LIMITS]
     text = source.replace("INCARNATION_BITS: Final = 40", "INCARNATION_BITS: Final = 39")
     assert text != source
-    changed = child_process.Changed(targets.module_of(LIMITS), str(targets.ROOT / LIMITS), text)
-    assert list(child_process.messages_of(what_it_sees, changed=[changed])) == [39]
-    assert list(child_process.messages_of(what_it_sees)) == [40]
+    changed = child_process.MutatedModuleLoader(
+        targets.module_of(LIMITS), str(targets.ROOT / LIMITS), text
+    )
+    assert list(child_process.run_in_child(what_it_sees, changed=[changed])) == [39]
+    assert list(child_process.run_in_child(what_it_sees)) == [40]
 
 
 @FORKS
@@ -190,18 +192,24 @@ def test_the_quick_tests_run_under_the_mutant() -> None:
     """Pytest would import Holdfast from its files by itself: it has a plugin, whose whole package pytest rewrites."""
     path, test = "client/holdfast/table/swept_heap.py", "tests/table/test_swept_heap.py"
     name = f"{test}::test_no_change_looks_at_more_than_a_few_left_overs"
-    source = targets.sources()[path]
+    source = targets.read_sources()[path]
     text = source.replace("heappush(self.items, item)", "raise OSError", 1)
     assert text != source
-    changed = child_process.Changed(targets.module_of(path), str(targets.ROOT / path), text)
+    changed = child_process.MutatedModuleLoader(
+        targets.module_of(path), str(targets.ROOT / path), text
+    )
     asked = [str(targets.ROOT / test)], [name]
-    assert list(child_process.messages_of(detectors.try_tests, *asked, changed=[changed])) == [name]
+    assert list(
+        child_process.run_in_child(
+            detectors.run_tests_on_imported_mutant, *asked, changed=[changed]
+        )
+    ) == [name]
 
 
 @FORKS
 def test_a_mutant_that_breaks_says_why() -> None:
     """It is found by that; it is not taken for one that survived."""
-    assert list(child_process.messages_of(breaks)) == ["it breaks: OSError('no')"]
+    assert list(child_process.run_in_child(breaks)) == ["it breaks: OSError('no')"]
 
 
 @FORKS
@@ -213,26 +221,28 @@ def test_seeds_judge_a_mutant_from_where_they_meet_it(tmp_path: Path) -> None:
     }
     mutants = {}
     for after, path in wanted.items():
-        source = targets.sources()[path]
-        change = next(c for c in changes_of(path, source) if c.shown(source)[1] == after)
+        source = targets.read_sources()[path]
+        change = next(
+            c for c in find_mutations(path, source) if c.before_and_after(source)[1] == after
+        )
         mutants[after] = change
-    book = Book(tmp_path, "now")
-    Trial(mutants, targets.sources(), book, print).by_seeds(1, 1, is_thorough=False)
-    grants_twice, harmless = (book.of(name)[SEEDS] for name in mutants)
+    book = ResultLog(tmp_path, "now")
+    Campaign(mutants, targets.read_sources(), book, print).run_seeds(1, 1, is_thorough=False)
+    grants_twice, harmless = (book.results_for(name)[SEEDS] for name in mutants)
     assert grants_twice.found.startswith("seed 0 is invalid")
-    assert harmless == Judgement("", 1, 1)
+    assert harmless == DetectorResult("", 1, 1)
 
 
-def result(path: str, **found: str) -> Result:
-    judged = {judge: Judgement(found.get(judge, "")) for judge in (TESTS, SEEDS)}
-    return Result(path, path, 1, "1", "2", targets.DANGER.get(path, 0), judged)
+def result(path: str, **found: str) -> MutantResult:
+    judged = {judge: DetectorResult(found.get(judge, "")) for judge in (TESTS, SEEDS)}
+    return MutantResult(path, path, 1, "1", "2", targets.SEVERITY.get(path, 0), judged)
 
 
 def test_the_score_names_the_most_dangerous_first_and_counts_equivalents_apart() -> None:
     """What made no difference is in no percentage."""
     views, table, same = (f"client/holdfast/table/{name}.py" for name in ("views", "table", "same"))
     results = [result(views), result(table), result(same), result("found", tests="a test")]
-    lines = command.score(results, {(same, "1"): {"*": "why"}})
+    lines = command.format_score(results, {(same, "1"): {"*": "why"}})
     assert lines[0] == "2 survived:"
     assert [line.split()[1] for line in lines[1:3]] == [f"{table}:1", f"{views}:1"]
     assert lines[3].startswith("3 mutants, and 1 that make no difference")
@@ -241,8 +251,8 @@ def test_the_score_names_the_most_dangerous_first_and_counts_equivalents_apart()
 
 def test_every_equivalent_is_of_a_line_that_exists() -> None:
     """And has its reason: a line that was changed is judged anew."""
-    sources = targets.sources()
-    for (path, before), reasons in command._equivalents(command.EQUIVALENTS).items():
+    sources = targets.read_sources()
+    for (path, before), reasons in command._load_equivalents(command.EQUIVALENTS).items():
         lines = " ".join(sources[path].split())
         assert before in lines, f"{path}: {before}"
         assert all(reasons.values())

@@ -15,7 +15,7 @@ from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.sim.nemesis.nemesis import Nemesis
 from holdfast_jepsen.sim.net.messages import Network
 from holdfast_jepsen.sim.node import disk_faults
-from holdfast_jepsen.sim.run import Outcome, Variant, run
+from holdfast_jepsen.sim.run import RunOptions, RunResult, run
 from holdfast_jepsen.sim.world import Actor, World
 from holdfast_jepsen.units import MILLISECOND, SECOND
 
@@ -57,12 +57,17 @@ def nemesis_of(*faults: Fault, connects: bool = False) -> tuple[Nemesis, Any]:
     """On three machines that run; those that `connects` have connections by the first second."""
     world = World()
     network = Network(world, Rng(1, "network"))
-    network.build_introduction = lambda one, other: connects
+    network.handshake = lambda one, other: connects
     servers = [Machine(name, world) for name in NAMES]
     for server in servers:
         network.add(server)
     cluster = SimpleNamespace(
-        world=world, network=network, servers=servers, names=NAMES, leader=None, done=0
+        world=world,
+        network=network,
+        servers=servers,
+        names=NAMES,
+        leader=None,
+        completed_operations=0,
     )
     return Nemesis(cluster, faults), cluster  # type: ignore[arg-type]
 
@@ -135,7 +140,7 @@ def test_wider_faults_come_in_place_of_narrow_ones() -> None:
         each for seed in range(99) for each in schedule.draw(Rng(seed), begin=0, end=SECOND * 20)
     ]
     assert {each.kind for each in drawn} == set(schedule.KINDS) - {
-        *schedule.CHANGES,
+        *schedule.MEMBERSHIP_KINDS,
         schedule.LIMIT_CHANGE,
     }
     given = schedule.draw(Rng(1), begin=0, end=SECOND * 200, kinds=("kill", "pause"))
@@ -173,7 +178,7 @@ def test_a_trap_that_has_not_sprung_stays_for_a_while() -> None:
 def test_a_full_disk_counts_once() -> None:
     """However many calls it refuses."""
     told: list[None] = []
-    error = disk_faults.full(lambda: told.append(None))
+    error = disk_faults.full_disk(lambda: told.append(None))
     for _ in range(3):
         with pytest.raises(OSError, match="No space"):
             error.before(DiskOperation("write", "a"))
@@ -190,7 +195,7 @@ def test_a_file_decays_whether_or_not_it_is_on_the_platter_yet(*, is_synced: boo
         file.sync()
         disk.open_directory(path).sync()
     disk = disk.copy_after_process_kill()
-    assert disk_faults.decay(disk, Rng(1, "decay"), truncate=True)
+    assert disk_faults.corrupt_random_file(disk, Rng(1, "decay"), truncate=True)
     left = disk.file_contents(path, "a")
     assert b"whole".startswith(left)
     assert left != b"whole"
@@ -201,16 +206,16 @@ def test_a_file_decays_whether_or_not_it_is_on_the_platter_yet(*, is_synced: boo
 def test_a_crash_at_a_step_counts_when_it_comes_to_that_step() -> None:
     """Planned for a node that has nothing to write any more, it has not fired; among nodes at work it has."""
     told: list[None] = []
-    crash = disk_faults.crash(2, lambda: told.append(None))
+    crash = disk_faults.crash_before_operation(2, lambda: told.append(None))
     crash.before(DiskOperation("write", "a"))
     assert not told
     with pytest.raises(OSError, match="error"):
         crash.before(DiskOperation("sync", "a"))
     assert told
 
-    def run_with(at_ms: int) -> Outcome:
+    def run_with(at_ms: int) -> RunResult:
         faults = (Fault(at_ms * MILLISECOND, "crash-at-step", SECOND // 5, 1),)
-        return run(1, variant=Variant(plan=faults, pace=1), fault_seconds=3.0)
+        return run(1, run_options=RunOptions(plan=faults, pace=1), fault_seconds=3.0)
 
     assert run_with(3000).fired == {"crash-at-step": 1}
     assert run_with(4999).fired == {}

@@ -16,7 +16,7 @@ from holdfast_jepsen.command import main
 from holdfast_jepsen.history.payments import COLLECT, DECLINED, Movement, Order
 from holdfast_jepsen.mutation.scoreboard.mutants import BY_NAME
 from holdfast_jepsen.rng import Rng
-from holdfast_jepsen.sim.run import Variant, run
+from holdfast_jepsen.sim.run import RunOptions, run
 from holdfast_jepsen.workload.once import CONTROL, ONCE
 from holdfast_jepsen.workload.once.provider import Behaviour, Provider
 from holdfast_jepsen.workload.once.worker import FAULTS
@@ -90,15 +90,15 @@ def test_only_a_request_that_arrives_after_an_empty_search_is_uncovered(
 @pytest.mark.slow
 def test_the_books_agree_under_worker_provider_and_node_faults() -> None:
     """Seeds run until every kind of fault and every final state has occurred."""
-    variant = Variant(workload=ONCE, kinds=("kill-leader", "halves", "slow-client"))
+    run_options = RunOptions(workload=ONCE, kinds=("kill-leader", "halves", "slow-client"))
     expected = {
-        *(f"worker-{kind}" for kind in FAULTS), *variant.kinds,
+        *(f"worker-{kind}" for kind in FAULTS), *run_options.kinds,
         "collects done", "refunds done", "collects declined", "collects in doubt", "payload mismatches",
         "timeouts after processing", "keys forgotten", "searches with a result", "searches without a result",
     }  # fmt: skip
     seen: Counter[str] = Counter()
     for seed in range(SEEDS_MAX):
-        outcome = run(seed, variant=variant, fault_seconds=8.0)
+        outcome = run(seed, run_options=run_options, fault_seconds=8.0)
         assert outcome.verdict == "valid", (seed, outcome.reasons)
         seen += outcome.payments + outcome.fired + Counter(kind for kind, _ in outcome.points)
         if expected <= seen.keys():
@@ -109,7 +109,9 @@ def test_the_books_agree_under_worker_provider_and_node_faults() -> None:
 @pytest.mark.slow
 def test_a_seed_replays_with_the_same_worker_faults() -> None:
     """Signals and cancellations keep a run deterministic."""
-    first, second = (run(1, variant=Variant(workload=ONCE), fault_seconds=3.0) for _ in range(2))
+    first, second = (
+        run(1, run_options=RunOptions(workload=ONCE), fault_seconds=3.0) for _ in range(2)
+    )
     assert any(kind.startswith("worker-") for kind, _ in first.points)
     assert (first.trace_hash, first.payments) == (second.trace_hash, second.payments)
 
@@ -136,8 +138,8 @@ def test_the_handler_made_of_lock_and_complete_charges_twice(
 )
 def test_the_books_expose_a_mutant(mutant: str, violation: str) -> None:
     """The payment checker itself finds it. The slower mutants are left to the scoreboard."""
-    variant = BY_NAME[mutant].variant()
-    outcomes = (run(seed, variant=variant, fault_seconds=3.0) for seed in range(SEEDS_MAX))
+    run_options = BY_NAME[mutant].run_options()
+    outcomes = (run(seed, run_options=run_options, fault_seconds=3.0) for seed in range(SEEDS_MAX))
     assert any(violation in reason for outcome in outcomes for reason in outcome.reasons)
 
 

@@ -14,7 +14,7 @@ from holdfast_jepsen.nemesis.generators import draw_outages
 from holdfast_jepsen.nemesis.schedule import Fault
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.sim.nemesis import outages
-from holdfast_jepsen.sim.run import OUTAGE_STRETCH, QUIET, Outcome, Variant, run
+from holdfast_jepsen.sim.run import OUTAGE_STRETCH, WARM_UP, RunOptions, RunResult, run
 from holdfast_jepsen.units import SECOND
 
 pytestmark = pytest.mark.timeout(300)
@@ -53,12 +53,17 @@ SCENARIOS = {
 }
 
 
-def run_faults(faults: tuple[Fault, ...], variant: Variant | None = None) -> Outcome:
-    variant = replace(
-        variant or Variant(), kinds=(), plan=faults, size=3, workload="hot-key", steering=0.0
+def run_faults(faults: tuple[Fault, ...], run_options: RunOptions | None = None) -> RunResult:
+    run_options = replace(
+        run_options or RunOptions(),
+        kinds=(),
+        plan=faults,
+        size=3,
+        workload="hot-key",
+        steered_share=0.0,
     )
     end = max(each.at + each.duration for each in faults)
-    return run(1, variant=variant, fault_seconds=(end - QUIET) / SECOND / OUTAGE_STRETCH)
+    return run(1, run_options=run_options, fault_seconds=(end - WARM_UP) / SECOND / OUTAGE_STRETCH)
 
 
 @pytest.mark.slow
@@ -68,7 +73,7 @@ def test_the_promise_holds_and_breaks_without_its_defence(mutant: str) -> None:
     shipped = run_faults(faults)
     assert shipped.verdict == "valid", shipped.reasons
     assert set(shipped.fired) == {each.kind for each in faults}
-    reverted = run_faults(faults, BY_NAME[mutant].variant())
+    reverted = run_faults(faults, BY_NAME[mutant].run_options())
     assert reverted.verdict == "invalid"
     assert re.search(violation, reverted.reasons[0]), reverted.reasons
 

@@ -14,7 +14,7 @@ from holdfast_coordinator.raft.snapshot.attachments import seal_directory
 from holdfast_coordinator.raft.storage.disk import Directory, OsDirectory, replace_file
 from holdfast_jepsen.doubles.memory_disk import MemoryDisk
 from holdfast_jepsen.live import power, store_power
-from holdfast_jepsen.live.power import VolatileDisk, unsynced
+from holdfast_jepsen.live.power import VolatileDisk, count_unsynced_writes
 
 NAMES = st.sampled_from("abc")
 STEPS = st.lists(
@@ -92,12 +92,12 @@ def test_whoever_ends_the_process_knows_what_was_lost(tmp_path: Path) -> None:
     """Writes that are held back are counted beside the directory; of an older life nothing is."""
     directory = VolatileDisk().open_directory(tmp_path / "n1")
     replace_file(directory, "vote", b"for n2")
-    assert unsynced(tmp_path / "n1") == 0
+    assert count_unsynced_writes(tmp_path / "n1") == 0
     directory.open("vote").write(4, b"n3")
-    assert unsynced(tmp_path / "n1") == 1
+    assert count_unsynced_writes(tmp_path / "n1") == 1
     assert (tmp_path / "n1" / "vote").read_bytes() == b"for n2"
     VolatileDisk().open_directory(tmp_path / "n1")
-    assert unsynced(tmp_path / "n1") == 0
+    assert count_unsynced_writes(tmp_path / "n1") == 0
 
 
 def test_a_store_keeps_only_what_was_synced(

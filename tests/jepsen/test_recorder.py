@@ -11,7 +11,7 @@ from holdfast.connection.http import response_from_http
 from holdfast.connection.transport import NoResponse, NotSent, Response
 from holdfast.protocol.requests import Request
 from holdfast_jepsen.checker import linearizability, ordering
-from holdfast_jepsen.history import History, Lease, Operation, Seen
+from holdfast_jepsen.history import History, Lease, ObservedHolder, Operation
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.workload.catalog import make
 from holdfast_jepsen.workload.recorder import ACQUIRE, CANCEL, CLOSE, OPEN, RELEASE, RENEW, Recorder
@@ -80,7 +80,7 @@ async def test_only_answered_retries_count_as_needless(later: Any, reports: int)
     recorder = made(history, Script(HELD, *[later] * 6))
     for _ in range(7):
         await attempt(recorder, ACQUIRE, ACQUIRING)
-    assert len(history.wrong) == reports
+    assert len(history.client_violations) == reports
 
 
 async def test_all_attempts_under_one_name_are_one_operation() -> None:
@@ -107,7 +107,7 @@ async def test_a_refusal_after_silence_is_definite_only_if_it_is_remembered_unde
 ):
     """`held` is the outcome of the request itself. A limit may have been reached after the first attempt was granted and ended."""
     held = await recorded(ACQUIRE, ACQUIRING, SILENCE, HELD)
-    assert (held.result, held.holders) == ("held", (Seen(5, "s"),))
+    assert (held.result, held.holders) == ("held", (ObservedHolder(5, "s"),))
     assert (await recorded(ACQUIRE, ACQUIRING, SILENCE, LIMIT)).result == "unknown"
     assert (await recorded(ACQUIRE, ACQUIRING, LIMIT)).result == "refused"
     assert (await recorded(ACQUIRE, ACQUIRING, BUSY, LIMIT)).result == "refused"
@@ -147,7 +147,7 @@ async def test_nothing_is_sent_or_written_down_for_a_process_that_is_gone() -> N
     """Its code may still clean up behind itself; a killed process releases nothing."""
     history, script = History(), Script()
     recorder = made(history, script)
-    recorder.is_over = True
+    recorder.is_dead = True
     await attempt(recorder, RELEASE, RELEASING)
     assert (history.operations, script.now) == ([], 0)
 
@@ -200,10 +200,13 @@ def test_a_grant_in_the_log_that_nobody_was_told_of_is_found() -> None:
     refused.result = "refused"
     history = History([grant(1, 5, "a", 1), unknown, refused])
     log = {1: ("a", ("k",)), 2: ("a", ("k",))}
-    assert ordering.nothing_happened(history, log) == []
-    [found] = ordering.nothing_happened(history, log | {3: ("a", ("k",))})
+    assert ordering.check_refusals_had_no_effect(history, log) == []
+    [found] = ordering.check_refusals_had_no_effect(history, log | {3: ("a", ("k",))})
     assert "token 3 was granted to session a on k" in found
-    assert len(ordering.nothing_happened(history, {1: ("a", ("k",)), 2: ("a", ("j",))})) == 1
+    assert (
+        len(ordering.check_refusals_had_no_effect(history, {1: ("a", ("k",)), 2: ("a", ("j",))}))
+        == 1
+    )
 
 
 async def test_a_session_that_is_called_over_before_its_lease_can_have_ended_is_found() -> None:
@@ -215,10 +218,10 @@ async def test_a_session_that_is_called_over_before_its_lease_can_have_ended_is_
     recorder = made(history, script)
     await attempt(recorder, OPEN, {"session": SESSION, "ttl_ms": 60_000})
     await attempt(recorder, RENEW, {"session": SESSION})
-    [found] = ordering.sessions_last(history)
+    [found] = ordering.check_session_lifetimes(history)
     assert "was told at 2.000 s that its session was over, 57.400 s early" in found
     history.operations.append(Operation("c1", "end", (), f"ref of {SESSION}", SECOND))
-    assert ordering.sessions_last(history) == []
+    assert ordering.check_session_lifetimes(history) == []
 
 
 def test_a_workload_that_does_not_exist_is_refused_by_name() -> None:

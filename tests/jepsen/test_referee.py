@@ -15,7 +15,7 @@ from holdfast.table import (
     Release,
     encode_entry,
 )
-from holdfast_jepsen.checker.reference_model import Referee
+from holdfast_jepsen.checker.reference_model import ReferenceModelChecker
 
 Answers = list[tuple[Origin, Outcome]]
 
@@ -26,7 +26,7 @@ class Log:
     def __init__(self) -> None:
         limits = Limits()
         self.machine = Machine(limits)
-        self.referee = Referee(limits, 500, finds_circles=True)
+        self.referee = ReferenceModelChecker(limits, 500, finds_circles=True)
         self.index = 0
 
     def apply(self, operation: Acquire | Release) -> tuple[bytes, Answers]:
@@ -35,7 +35,7 @@ class Log:
         return encode_entry(entry), self.machine.apply(entry)
 
     def judge(self, payload: bytes, outcomes: Answers) -> list[str]:
-        return list(self.referee.judge(self.index, payload, outcomes, self.machine))
+        return list(self.referee.check_entry(self.index, payload, outcomes, self.machine))
 
 
 @pytest.fixture

@@ -19,7 +19,7 @@ from holdfast.table import (
     Release,
     begin_incarnation,
 )
-from holdfast_jepsen.checker.previous_holds import Pasts
+from holdfast_jepsen.checker.previous_holds import PreviousHoldChecker
 from holdfast_jepsen.history import History
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.sim import restore
@@ -28,7 +28,7 @@ from holdfast_jepsen.sim.checker.raft_invariants import RaftInvariants
 from holdfast_jepsen.sim.workload.reader import Reader
 from holdfast_jepsen.sim.world import World
 from holdfast_jepsen.units import SECOND
-from holdfast_jepsen.workload.client import _is_in_no_book
+from holdfast_jepsen.workload.client import _assert_hold_forgotten
 
 NAMES = ("n1", "n2", "n3")
 
@@ -45,27 +45,27 @@ def grant(
 
 def test_a_grant_names_the_hold_before_it_or_says_that_it_may_have_forgotten_it() -> None:
     """Also after a restore, whose backup does not know the last holds."""
-    pasts = Pasts()
-    assert pasts.wrong_in(grant(1)) is None
-    assert pasts.wrong_in(grant(2, 1)) is None
-    assert pasts.wrong_in(grant(5, 1, horizon=4)) is None
-    assert pasts.wrong_in(grant(9, 2)) == "token 9 of k does not say that token 5 was before it"
+    pasts = PreviousHoldChecker()
+    assert pasts.check_grant(grant(1)) is None
+    assert pasts.check_grant(grant(2, 1)) is None
+    assert pasts.check_grant(grant(5, 1, horizon=4)) is None
+    assert pasts.check_grant(grant(9, 2)) == "token 9 of k does not say that token 5 was before it"
 
 
 def test_shared_holds_end_in_any_order() -> None:
     """So the one that ended last may be any of them."""
-    pasts = Pasts()
+    pasts = PreviousHoldChecker()
     for token in (1, 2, 3):
-        assert pasts.wrong_in(grant(token, mode="shared")) is None
-    assert pasts.wrong_in(grant(4, 1)) is None
+        assert pasts.check_grant(grant(token, mode="shared")) is None
+    assert pasts.check_grant(grant(4, 1)) is None
 
 
 def test_a_grant_says_the_same_when_it_is_asked_for_again() -> None:
     """A worker that repeats its request must not be told that nobody was before it."""
-    pasts = Pasts()
-    assert pasts.wrong_in(grant(2, 1)) is None
-    assert pasts.wrong_in(grant(2, 1)) is None
-    assert "and again with" in str(pasts.wrong_in(grant(2)))
+    pasts = PreviousHoldChecker()
+    assert pasts.check_grant(grant(2, 1)) is None
+    assert pasts.check_grant(grant(2, 1)) is None
+    assert "and again with" in str(pasts.check_grant(grant(2)))
 
 
 def test_a_lock_that_is_over_is_in_no_book_of_the_library() -> None:
@@ -75,9 +75,9 @@ def test_a_lock_that_is_over_is_in_no_book_of_the_library() -> None:
         sessions=SimpleNamespace(_open=[session]), holds=SimpleNamespace(_holds={})
     )
     library: Any = SimpleNamespace(_core=core)
-    _is_in_no_book(library, 6)
+    _assert_hold_forgotten(library, 6)
     with pytest.raises(AssertionError, match="token 7"):
-        _is_in_no_book(library, 7)
+        _assert_hold_forgotten(library, 7)
 
 
 # A cluster of which only that is there which the rules look at.
@@ -92,11 +92,11 @@ def cluster(*, leader: str | None, well: tuple[str, ...] = NAMES) -> Any:
             name=name,
             actor=name in well or None,
             disturbed_at=0,
-            handed_over_at=-SECOND,
-            is_founded=True,
-            lives=1,
+            transfer_requested_at=-SECOND,
+            is_bootstrapped=True,
+            start_count=1,
             node=None,
-            is_well_since=lambda instant, name=name: name in well,
+            is_healthy_since=lambda instant, name=name: name in well,
             engine=SimpleNamespace(
                 is_leader=name == leader,
                 kernel=SimpleNamespace(has_own_term_commit=name == leader, **vars(kernel)),
@@ -108,10 +108,10 @@ def cluster(*, leader: str | None, well: tuple[str, ...] = NAMES) -> Any:
         world=world,
         servers=servers,
         clients=[],
-        watch=RaftInvariants(NAMES, lambda what: None),
-        network=SimpleNamespace(is_well_since=lambda *_: True, is_cut_since=lambda *_: False),
+        invariants=RaftInvariants(NAMES, lambda what: None),
+        network=SimpleNamespace(is_healthy_since=lambda *_: True, is_cut_since=lambda *_: False),
     )
-    found.health = liveness.Health(found)
+    found.liveness = liveness.LivenessChecker(found)
     return found
 
 
@@ -119,30 +119,30 @@ def cluster(*, leader: str | None, well: tuple[str, ...] = NAMES) -> Any:
 def test_a_majority_that_is_well_has_a_leader(leader: str | None, says: str | None) -> None:
     """With the third node dead."""
     seen = cluster(leader=leader, well=("n1", "n2"))
-    seen.health.start()
+    seen.liveness.start()
     seen.world.run(6 * SECOND)
-    violations = seen.watch.violations
+    violations = seen.invariants.violations
     assert violations == [] if says is None else says in violations[0]
 
 
 def test_between_two_leaders_there_is_none_if_the_first_gave_it_away() -> None:
     """Whoever looks in that moment has seen nothing wrong; some seconds later there has to be one."""
     seen = cluster(leader=None)
-    seen.servers[0].handed_over_at = 3 * SECOND
-    seen.health.start()
+    seen.servers[0].transfer_requested_at = 3 * SECOND
+    seen.liveness.start()
     seen.world.run(6 * SECOND)
-    assert seen.watch.violations == []
+    assert seen.invariants.violations == []
     seen.world.run(8 * SECOND)
-    assert "have had no leader" in seen.watch.violations[0]
+    assert "have had no leader" in seen.invariants.violations[0]
 
 
 def test_a_leader_of_a_majority_commits() -> None:
     """What stood at the end of its log some seconds ago."""
     seen = cluster(leader="n1")
     seen.servers[0].engine.kernel.last_index = 6
-    seen.health.start()
+    seen.liveness.start()
     seen.world.run(9 * SECOND)
-    assert seen.watch.violations == [
+    assert seen.invariants.violations == [
         "n1 leads a majority that is well, and has not committed entry 6 since"
     ]
 
@@ -152,8 +152,8 @@ def test_a_leader_that_a_majority_hears_is_not_deposed(well: tuple[str, ...], co
     """One that only hears itself is, and should be."""
     seen = cluster(leader="n1", well=well)
     seen.world.run(9 * SECOND)
-    seen.health.on_deposed(seen.servers[0], led_since=SECOND)
-    assert len(seen.watch.violations) == count
+    seen.liveness.on_deposed(seen.servers[0], led_since=SECOND)
+    assert len(seen.invariants.violations) == count
 
 
 def test_a_grant_whose_caller_has_gone_is_released_soon() -> None:
@@ -165,13 +165,13 @@ def test_a_grant_whose_caller_has_gone_is_released_soon() -> None:
     seen.servers[0].node = SimpleNamespace(
         is_table_readable=True, machine=SimpleNamespace(state=state)
     )
-    watched = leaked_holds.Leaks(seen, seen.health.majority)
+    watched = leaked_holds.LeakedHoldChecker(seen, seen.liveness.find_healthy_majority)
     watched.start()
     seen.world.run(4 * SECOND)
-    assert seen.watch.violations == []
-    watched.caller_has_gone(seen.servers[1], "s")
+    assert seen.invariants.violations == []
+    watched.record_disconnect(seen.servers[1], "s")
     seen.world.run(8 * SECOND)
-    assert seen.watch.violations[0].startswith("token 4 still holds k")
+    assert seen.invariants.violations[0].startswith("token 4 still holds k")
 
 
 # Reads.
@@ -185,20 +185,20 @@ def test_a_read_shows_what_was_committed_before_it(applied: int) -> None:
         return Machine(Limits())
 
     seen = cluster(leader="n1")
-    seen.history, seen.story, seen.watch.highest_committed = History(), {}, 7
+    seen.history, seen.watch_events, seen.invariants.highest_committed = History(), {}, 7
     server: Any = SimpleNamespace(
         name="n1",
-        late=0,
-        front=SimpleNamespace(barrier=barrier),
+        blocked_ns=0,
+        http_adapter=SimpleNamespace(read_barrier=barrier),
         node=SimpleNamespace(
             engine=SimpleNamespace(applied_index=applied), session_ref=lambda session: session
         ),
     )
     reader = Reader("r1", seen, Rng(1))
     with pytest.raises(StopIteration):
-        reader._reading(server, reader._read, "k").send(None)
+        reader._read_after_barrier(server, reader._read_holders, "k").send(None)
     assert [each.kind for each in seen.history.operations] == ["read"]
-    assert len(seen.watch.violations) == 7 - applied
+    assert len(seen.invariants.violations) == 7 - applied
 
 
 # Restores.
@@ -221,23 +221,23 @@ def used_machine() -> Machine:
 def test_a_restored_state_contradicts_nothing() -> None:
     """The backup as it is would grant tokens, and tell revisions, a second time."""
     machine = used_machine()
-    before = restore._verified(machine.event_log)
+    before = restore._verify_event_log(machine.event_log)
     seen = cluster(leader="n1")
-    restore._judge(seen, machine, before, 2)
-    assert [each.split()[0] for each in seen.watch.violations] == ["revision", "token"]
+    restore._check_continuity(seen, machine, before, 2)
+    assert [each.split()[0] for each in seen.invariants.violations] == ["revision", "token"]
     seen = cluster(leader="n1")
     begin_incarnation(machine, 1, keep_holds=True)
-    restore._judge(seen, machine, before, 2)
-    assert seen.watch.violations == []
+    restore._check_continuity(seen, machine, before, 2)
+    assert seen.invariants.violations == []
 
 
 def test_the_history_of_a_restored_cluster_is_linked_to_the_one_before() -> None:
     """A block whose predecessor is another one is found."""
     machine = used_machine()
-    before, head = restore._verified(machine.event_log)
+    before, head = restore._verify_event_log(machine.event_log)
     begin_incarnation(machine, 1, keep_holds=True)
     seen = cluster(leader="n1")
-    restore._judge(seen, machine, (before, "0" * len(head)), 2)
-    assert seen.watch.violations == [
+    restore._check_continuity(seen, machine, (before, "0" * len(head)), 2)
+    assert seen.invariants.violations == [
         "the history of the restored cluster is not linked to the one before"
     ]

@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 from holdfast_jepsen.mutation.scoreboard.mutants import BY_NAME
 from holdfast_jepsen.nemesis.schedule import KINDS, Fault
 from holdfast_jepsen.sim import corpus
-from holdfast_jepsen.sim.corpus import Kept
-from holdfast_jepsen.sim.run import Variant, run
+from holdfast_jepsen.sim.corpus import CorpusEntry
+from holdfast_jepsen.sim.run import RunOptions, run
 from holdfast_jepsen.units import MILLISECOND, SECOND
 
 CORPUS = Path(__file__).parent / "corpus"
@@ -43,7 +43,7 @@ def test_a_kept_run_is_valid(path: Path) -> None:
 @given(seed=st.integers(0, 63), schedule=SCHEDULES)
 def test_drawn_schedules_are_valid(seed: int, schedule: list[Fault]) -> None:
     """No drawn schedule of faults breaks a promise. The shortest story that does is written to the corpus."""
-    kept = Kept(seed, SECONDS, plan=tuple(schedule), why="found by Hypothesis")
+    kept = CorpusEntry(seed, SECONDS, plan=tuple(schedule), why="found by Hypothesis")
     outcome = kept.run()
     if outcome.verdict == "invalid":
         corpus.write(kept, FOUND)  # the last one that Hypothesis tries is the shortest
@@ -54,8 +54,8 @@ def test_a_kept_run_is_read_as_it_was_written(tmp_path: Path) -> None:
     """Seed, faults, workload and reason survive; a fault that does not exist is refused."""
     path = tmp_path / "kept.json"
     for kept in (
-        Kept(3, 6.0, plan=(Fault(4 * SECOND, "power", SECOND, 7),), why="power"),
-        Kept(4, 2.0, kinds=("kill", "pause"), workload="queue", nodes=5, pace=1, why="five"),
+        CorpusEntry(3, 6.0, plan=(Fault(4 * SECOND, "power", SECOND, 7),), why="power"),
+        CorpusEntry(4, 2.0, kinds=("kill", "pause"), workload="queue", nodes=5, pace=1, why="five"),
     ):
         corpus.write(kept, path)
         assert corpus.read(path) == kept
@@ -67,7 +67,7 @@ def test_a_kept_run_is_read_as_it_was_written(tmp_path: Path) -> None:
 def test_a_schedule_is_what_the_run_does() -> None:
     """A listed plan takes the place of the drawn one, stretched with everything else."""
     plan = (Fault(2500 * MILLISECOND, "kill-leader", 300 * MILLISECOND, 1),)
-    outcome = run(5, variant=Variant(plan=plan, pace=20), fault_seconds=2.0)
+    outcome = run(5, run_options=RunOptions(plan=plan, pace=20), fault_seconds=2.0)
     assert [(each.kind, each.at) for each in outcome.plan] == [("kill-leader", 50 * SECOND)]
     assert outcome.fired == {"kill-leader": 1}
 
@@ -75,6 +75,6 @@ def test_a_schedule_is_what_the_run_does() -> None:
 def test_a_broken_product_fails_under_a_schedule() -> None:
     """The control of the above: with a disk that syncs nothing, one loss of power of all nodes is found."""
     plan = (Fault(3 * SECOND, "power-all", 200 * MILLISECOND, 1),)
-    around = BY_NAME["sync-does-nothing"].variant().around
-    outcome = run(1, variant=Variant(plan=plan, around=around), fault_seconds=3.0)
+    around = BY_NAME["sync-does-nothing"].run_options().around
+    outcome = run(1, run_options=RunOptions(plan=plan, around=around), fault_seconds=3.0)
     assert outcome.verdict == "invalid"

@@ -13,10 +13,10 @@ import pytest
 from holdfast_jepsen.command import main
 from holdfast_jepsen.mutation.scoreboard import runner, unit_tested_mutants
 from holdfast_jepsen.mutation.scoreboard.mutants import BY_NAME, MUTANTS
-from holdfast_jepsen.mutation.scoreboard.pytest_plugin import is_verdict
-from holdfast_jepsen.mutation.scoreboard.runner import hunt
-from holdfast_jepsen.mutation.scoreboard.stock_tests import STOCK
-from holdfast_jepsen.mutation.scoreboard.unit_tested_mutants import BY_TEST
+from holdfast_jepsen.mutation.scoreboard.pytest_plugin import is_kill
+from holdfast_jepsen.mutation.scoreboard.runner import find_killing_seed
+from holdfast_jepsen.mutation.scoreboard.stock_tests import STOCK_FAILURE_TESTS
+from holdfast_jepsen.mutation.scoreboard.unit_tested_mutants import UNIT_TESTED_MUTANTS
 
 FOUND_WITHIN = {
     "answers-before-sync": 2,
@@ -33,7 +33,7 @@ ROOT = Path(__file__).parents[2]
 @pytest.mark.parametrize("name", FOUND_WITHIN)
 def test_a_mutant_is_found(name: str) -> None:
     """Within so many seeds a run under this mutant is invalid."""
-    seed, why = hunt(BY_NAME[name], FOUND_WITHIN[name], fault_seconds=4.0)
+    seed, why = find_killing_seed(BY_NAME[name], FOUND_WITHIN[name], fault_seconds=4.0)
     assert seed is not None, f"{name} survived"
     assert why
 
@@ -42,7 +42,7 @@ def test_every_simulated_mutant_replaces_something_that_exists() -> None:
     """A rename in the product must not leave the scoreboard broken until its next full run."""
     for mutant in MUTANTS:
         try:
-            with mutant.variant().around():
+            with mutant.run_options().around():
                 pass
         except (AttributeError, KeyError) as error:
             pytest.fail(f"{mutant.name} no longer fits the product: {error!r}")
@@ -50,13 +50,15 @@ def test_every_simulated_mutant_replaces_something_that_exists() -> None:
 
 def test_every_deviation_and_guarantee_has_a_mutant() -> None:
     """Of the audit all but D18, which is about strangers and not about faults; and G1 to G11."""
-    weakened = ",".join(each.weakens for each in (*MUTANTS, *BY_TEST))
+    weakened = ",".join(each.weakens for each in (*MUTANTS, *UNIT_TESTED_MUTANTS))
     found = set(re.findall(r"[DG]\d+", weakened))
     expected = {f"D{number}" for number in range(1, 38)} | {f"G{number}" for number in range(1, 12)}
     assert expected - found == {"D18"}
 
 
-@pytest.mark.parametrize("test", sorted({each.test for each in BY_TEST} | set(STOCK.values())))
+@pytest.mark.parametrize(
+    "test", sorted({each.test for each in UNIT_TESTED_MUTANTS} | set(STOCK_FAILURE_TESTS.values()))
+)
 def test_the_tests_that_the_scoreboard_runs_exist(test: str) -> None:
     """A test that was renamed must not be taken for one that fails."""
     path, *names = test.split("::")
@@ -67,30 +69,30 @@ def test_the_tests_that_the_scoreboard_runs_exist(test: str) -> None:
 
 def test_a_mutant_of_a_test_is_put_in_place_and_taken_away() -> None:
     """What it changes is there for the time of the block, and as before afterwards."""
-    for mutant in BY_TEST:
-        if mutant.change is None:
+    for mutant in UNIT_TESTED_MUTANTS:
+        if mutant.patch is None:
             continue
-        owner, name, value = mutant.change
+        owner, name, value = mutant.patch
         before = owner.__dict__[name]
-        with mutant.in_place():
+        with mutant.applied():
             assert owner.__dict__[name] is value
         assert owner.__dict__[name] is before
 
 
 def test_a_test_that_breaks_has_found_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     """A failed assertion is a verdict, a TypeError is none: the mutant does not fit the product any more."""
-    assert is_verdict(AssertionError())
-    assert is_verdict(pytest.fail.Exception("DID NOT RAISE"))
-    assert is_verdict(IndexError(), ("IndexError",))
-    assert is_verdict(ExceptionGroup("both", [AssertionError(), AssertionError()]))
-    assert not is_verdict(TypeError())
-    assert not is_verdict(ExceptionGroup("one", [AssertionError(), TypeError()]))
+    assert is_kill(AssertionError())
+    assert is_kill(pytest.fail.Exception("DID NOT RAISE"))
+    assert is_kill(IndexError(), ("IndexError",))
+    assert is_kill(ExceptionGroup("both", [AssertionError(), AssertionError()]))
+    assert not is_kill(TypeError())
+    assert not is_kill(ExceptionGroup("one", [AssertionError(), TypeError()]))
 
     def breaks(*tests: str, mutant: str) -> bool:
         raise RuntimeError(f"{tests[0]} cannot be run")
 
     monkeypatch.setattr(unit_tested_mutants, "passes", breaks)
-    row = runner.tested(unit_tested_mutants.by_name()["one-by-one"], passes_without=True)
+    row = runner.score_by_test(unit_tested_mutants.by_name()["one-by-one"], passes_without=True)
     assert not row.found
     assert row.why.endswith(" cannot be run")
 
@@ -105,4 +107,4 @@ def test_a_mutant_that_does_not_exist_is_not_found(capsys: pytest.CaptureFixture
 def test_a_test_finds_its_mutant_and_nothing_else() -> None:
     """One of the quick ones: it passes without the mutant, and fails with it."""
     mutant = unit_tested_mutants.by_name()["one-by-one"]
-    assert unit_tested_mutants.is_found(mutant)
+    assert unit_tested_mutants.is_killed(mutant)

@@ -16,7 +16,7 @@ from holdfast.table.scanning import IN_USE, KeyPageScan
 from holdfast_coordinator.raft.transport.peer_network import PeerNetwork
 from holdfast_jepsen.checker import views
 from holdfast_jepsen.sim import run as runs
-from holdfast_jepsen.workload.client_guarantees import Promises
+from holdfast_jepsen.workload.client_guarantees import GuaranteeChecker
 
 SESSION = "a" * 32
 
@@ -39,25 +39,28 @@ def machine() -> Machine:
 
 def test_what_is_shown_rightly_is_right(machine: Machine) -> None:
     state = machine.state
-    assert [*views.wrong_top(state, 1, 1), *views.wrong_top(state, 100, 1_000)] == []
-    assert [*views.wrong_explanation(state, "k0"), *views.wrong_explanation(state, "k1")] == []
+    assert [
+        *views.check_top_queries(state, 1, 1),
+        *views.check_top_queries(state, 100, 1_000),
+    ] == []
+    assert [*views.check_explanation(state, "k0"), *views.check_explanation(state, "k1")] == []
 
 
 def test_what_is_missing_on_a_page_or_among_the_first_is_seen(machine: Machine) -> None:
     scan = KeyPageScan(IN_USE, ("",), None, 100)
     while not scan.step(machine.state):
         pass
-    assert views.wrong_page(machine.state, scan, None) is None
+    assert views.check_page(machine.state, scan, None) is None
     scan.keys.remove("k1")
-    assert "k1" in (views.wrong_page(machine.state, scan, None) or "")
+    assert "k1" in (views.check_page(machine.state, scan, None) or "")
     with mock.patch.object(product_top.TopSessionsSearch, "_names", return_value=iter(())):
-        [wrong] = views.wrong_top(machine.state, 10, 10)
+        [wrong] = views.check_top_queries(machine.state, 10, 10)
     assert wrong.startswith("the first sessions")
 
 
 def test_a_hold_that_is_in_the_way_and_not_named_is_seen(machine: Machine) -> None:
     with mock.patch.object(product_views, "blocking_holds", return_value=iter(())):
-        [wrong] = views.wrong_explanation(machine.state, "k1")
+        [wrong] = views.check_explanation(machine.state, "k1")
     assert "waits for" in wrong
 
 
@@ -77,16 +80,16 @@ def test_a_holder_has_the_time_that_was_agreed_on_and_a_warning(
 ) -> None:
     clock: Any = SimpleNamespace(now=lambda: 0.0)
     wrong: list[str] = []
-    promises = Promises(clock, wrong, lambda _: True, max_hold=10.0, progress_within=5.0)
-    promises.begin()
+    promises = GuaranteeChecker(clock, wrong, lambda _: True, max_hold=10.0, progress_within=5.0)
+    promises.record_grant()
     clock.now = lambda: had
     hold = SimpleNamespace(lease=SimpleNamespace(deadline=9.0, ttl=9.0))
     grant: Any = SimpleNamespace(token=1, _hold=hold)
-    promises.lost(grant, LockLost("lost", keys=("k",), token=1, reason="", code=code))
+    promises.check_loss(grant, LockLost("lost", keys=("k",), token=1, reason="", code=code))
     assert bool(wrong) == is_wrong
     wrong.clear()
-    promises.warn(grant, 3.0)
-    promises.lost(
+    promises.record_warning(grant, 3.0)
+    promises.check_loss(
         grant, LockLost("lost", keys=("k",), token=1, reason="", code=LossCode.NOT_RENEWED)
     )
     assert wrong == []
@@ -102,7 +105,7 @@ def test_a_transport_that_loses_messages_is_seen() -> None:
             send(self, peer, messages)
 
     with (
-        mock.patch.object(runs, "WIRED", 1.0),
+        mock.patch.object(runs, "STREAM_ENGINE_SHARE", 1.0),
         mock.patch.object(PeerNetwork, "send_messages", losing),
     ):
         outcome = runs.run(0, fault_seconds=1)

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
 from holdfast_jepsen.sim import shrink as shrinking
-from holdfast_jepsen.sim.run import Variant, run
+from holdfast_jepsen.sim.run import RunOptions, run
 from holdfast_jepsen.sim.shrink import shrink
 
 if TYPE_CHECKING:
@@ -20,9 +20,9 @@ def test_what_the_violation_does_not_need_is_taken_away(monkeypatch: pytest.Monk
     """A run that is invalid whenever faults 3 and 17 are in it shrinks to these two, within the bound of runs."""
     tried: list[tuple[int, ...]] = []
 
-    def pretend(seed: int, *, variant: Variant, fault_seconds: float) -> SimpleNamespace:
+    def pretend(seed: int, *, run_options: RunOptions, fault_seconds: float) -> SimpleNamespace:
         del seed, fault_seconds
-        left = tuple(range(COUNT)) if variant.only is None else variant.only
+        left = tuple(range(COUNT)) if run_options.only is None else run_options.only
         tried.append(left)
         return SimpleNamespace(
             plan=list(left), verdict="invalid" if {3, 17} <= set(left) else "valid"
@@ -38,8 +38,8 @@ def test_what_the_violation_does_not_need_is_taken_away(monkeypatch: pytest.Monk
 
 def test_a_run_can_be_made_with_some_of_its_faults_alone() -> None:
     """`only` keeps the faults as the seed drew them, each with its time and its own draw, and makes no others."""
-    paused = Variant(kinds=("pause",))
-    whole = run(11, variant=paused, fault_seconds=3.0).plan
-    part = run(11, variant=replace(paused, only=(1,)), fault_seconds=3.0).plan
+    paused = RunOptions(kinds=("pause",))
+    whole = run(11, run_options=paused, fault_seconds=3.0).plan
+    part = run(11, run_options=replace(paused, only=(1,)), fault_seconds=3.0).plan
     assert part == whole[1:2]
     assert len(whole) > 2

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from holdfast_jepsen.mutation.scoreboard.mutants import BY_NAME
-from holdfast_jepsen.mutation.scoreboard.runner import hunt
+from holdfast_jepsen.mutation.scoreboard.runner import find_killing_seed
 from holdfast_jepsen.mutation.scoreboard.steered_mutants import STEERED_MUTANTS, SteeredMutant
-from holdfast_jepsen.nemesis.schedule import STEERED
-from holdfast_jepsen.sim.run import Variant, run
+from holdfast_jepsen.nemesis.schedule import STEERED_KINDS
+from holdfast_jepsen.sim.run import RunOptions, run
 
 pytestmark = pytest.mark.slow
 SYMPTOMS = {
@@ -20,19 +20,21 @@ SYMPTOMS = {
 
 def test_steered_seeds_reach_every_situation() -> None:
     """A script counts only when the nodes' logs show its situation. One seed is usually enough."""
-    variant = Variant(steering=1.0, size=3, pace=20, workload="hot-key", refereed=0.0)
+    run_options = RunOptions(
+        steered_share=1.0, size=3, pace=20, workload="hot-key", model_checked_share=0.0
+    )
     reached: set[str] = set()
     for seed in range(3):
-        outcome = run(seed, variant=variant, fault_seconds=12.0)
+        outcome = run(seed, run_options=run_options, fault_seconds=12.0)
         assert (outcome.verdict, outcome.reasons) == ("valid", [])
         reached |= outcome.fired.keys()
-        if reached.issuperset(STEERED):
+        if reached.issuperset(STEERED_KINDS):
             break
-    assert reached.issuperset(STEERED)
+    assert reached.issuperset(STEERED_KINDS)
 
 
 @pytest.mark.parametrize("mutant", STEERED_MUTANTS, ids=lambda each: each.name)
 def test_a_matching_mistake_is_found_within_a_few_seeds(mutant: SteeredMutant) -> None:
-    seed, why = hunt(BY_NAME[mutant.name], 5, fault_seconds=5.0)
+    seed, why = find_killing_seed(BY_NAME[mutant.name], 5, fault_seconds=5.0)
     assert seed is not None, f"{mutant.name} survived"
     assert any(symptom in why for symptom in SYMPTOMS[mutant.kind]), why

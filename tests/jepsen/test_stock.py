@@ -7,9 +7,9 @@ from pysyncobj import journal, syncobj
 
 from holdfast_jepsen.command import main
 from holdfast_jepsen.mutation.scoreboard import stock_comparison
-from holdfast_jepsen.nemesis.schedule import Fault, kinds_of
+from holdfast_jepsen.nemesis.schedule import Fault, parse_kinds
 from holdfast_jepsen.sim.node import stock_engine
-from holdfast_jepsen.sim.run import Outcome, Variant, run
+from holdfast_jepsen.sim.run import RunOptions, RunResult, run
 from holdfast_jepsen.units import SECOND
 
 pytestmark = pytest.mark.timeout(120)
@@ -20,25 +20,27 @@ SEED = 2
 
 def test_without_faults_the_stock_library_serves_every_client() -> None:
     """What is invalid later is not the fault of how it is driven."""
-    outcome = run(SEED, variant=stock_engine.variant(plan=()), fault_seconds=3.0)
+    outcome = run(SEED, run_options=stock_engine.stock_run_options(plan=()), fault_seconds=3.0)
     assert outcome.verdict == "valid", outcome.reasons
     assert outcome.answered > 50
 
 
 @pytest.fixture(scope="module")
-def bare() -> Outcome:
+def bare() -> RunResult:
     """The power fails, and there is no shield."""
-    return run(SEED, variant=stock_engine.variant(plan=POWER_FAILS), fault_seconds=3.0)
+    return run(
+        SEED, run_options=stock_engine.stock_run_options(plan=POWER_FAILS), fault_seconds=3.0
+    )
 
 
 @pytest.fixture(scope="module")
-def shielded() -> Outcome:
+def shielded() -> RunResult:
     """The same seed, clients and fault."""
-    return run(SEED, variant=Variant(plan=POWER_FAILS), fault_seconds=3.0)
+    return run(SEED, run_options=RunOptions(plan=POWER_FAILS), fault_seconds=3.0)
 
 
 def test_a_loss_of_power_takes_what_the_stock_library_had_promised_and_nothing_from_ours(
-    bare: Outcome, shielded: Outcome
+    bare: RunResult, shielded: RunResult
 ) -> None:
     """Clients see it: what they were told about a key fits no order of events."""
     assert bare.fired == shielded.fired == {"power-all": 1}
@@ -51,7 +53,8 @@ def test_a_stock_run_is_the_same_each_time_and_leaves_the_library_as_it_was() ->
     """Time, chance and files are names of the library's modules, which the product uses in the same process."""
     names = syncobj.monotonicTime, syncobj.random, syncobj.createPoller, journal.ResizableFile
     hashes = {
-        run(SEED, variant=stock_engine.variant(), fault_seconds=1.0).trace_hash for _ in range(2)
+        run(SEED, run_options=stock_engine.stock_run_options(), fault_seconds=1.0).trace_hash
+        for _ in range(2)
     }
     assert len(hashes) == 1
     assert names == (
@@ -63,13 +66,13 @@ def test_a_stock_run_is_the_same_each_time_and_leaves_the_library_as_it_was() ->
 
 
 def test_a_row_names_the_first_seed_that_was_invalid_and_how_to_see_it(
-    bare: Outcome, shielded: Outcome
+    bare: RunResult, shielded: RunResult
 ) -> None:
     """Where the shield is, nothing is to be seen."""
-    left, right = stock_comparison.Side(), stock_comparison.Side()
+    left, right = stock_comparison.EngineTally(), stock_comparison.EngineTally()
     left.add(shielded)
     right.add(bare)
-    row, command = stock_comparison.lines("power", left, right, fault_seconds=3.0)
+    row, command = stock_comparison.format_row("power", left, right, fault_seconds=3.0)
     assert row.split()[:6] == ["power", "1", "0", "1", f"{SEED}:", "key"]
     assert (
         command.strip()
@@ -81,14 +84,16 @@ def test_a_stock_seed_can_be_replayed(capsys: pytest.CaptureFixture[str]) -> Non
     """With the same options, from the command line; the exit code is that of any replay."""
     options = ["--stock", "--nemesis", "power-all", "--fault-seconds", "2"]
     code = main(["replay", "1", *options])
-    outcome = run(1, variant=stock_engine.variant(kinds=("power-all",)), fault_seconds=2.0)
+    outcome = run(
+        1, run_options=stock_engine.stock_run_options(kinds=("power-all",)), fault_seconds=2.0
+    )
     assert outcome.trace_hash in capsys.readouterr().out
     assert (code, outcome.verdict) == (1, "invalid")
 
 
 def test_a_nemesis_names_groups_and_kinds() -> None:
     """Each once, in the order in which they were asked for."""
-    assert kinds_of("power,power-all,reset") == ("power", "power-all", "reset")
-    assert kinds_of("none") is None
+    assert parse_kinds("power,power-all,reset") == ("power", "power-all", "reset")
+    assert parse_kinds("none") is None
     with pytest.raises(ValueError, match="no nemesis 'storm'"):
-        kinds_of("storm")
+        parse_kinds("storm")

@@ -19,11 +19,11 @@ from holdfast_jepsen.history import Belief, History, Operation
 from holdfast_jepsen.live import stores
 from holdfast_jepsen.live.nemesis.clients import ClientNemesis
 from holdfast_jepsen.live.network import Unavailable
-from holdfast_jepsen.live.proxies import Proxies
-from holdfast_jepsen.live.worker import mix_of
+from holdfast_jepsen.live.proxies import ProxyNetwork
+from holdfast_jepsen.live.worker import live_workload_parameters
 from holdfast_jepsen.nemesis import live_schedule
 from holdfast_jepsen.nemesis.schedule import Fault
-from holdfast_jepsen.workload.catalog import ON_STORES
+from holdfast_jepsen.workload.catalog import STORE_WORKLOADS
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -80,9 +80,9 @@ async def test_a_primary_lives_while_nobody_wants_a_lock(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """Without a grant that the replica lacks a failover would show nothing, and must not count."""
-    monkeypatch.setattr(stores, "GRANT_SECONDS", 0.05)
+    monkeypatch.setattr(stores, "GRANT_TIMEOUT_SECONDS", 0.05)
     noted: list[str] = []
-    async with stores.running("redis", tmp_path) as store:
+    async with stores.run_store("redis", tmp_path) as store:
         assert not await store.faults["failover"](Fault(0, "failover", 1, 1), noted.append)
         client = holdfast.connect(store.address.url)
         assert await client.acquire_lock("k0")
@@ -92,13 +92,13 @@ async def test_a_primary_lives_while_nobody_wants_a_lock(
 
 def test_each_store_has_its_faults_and_an_unknown_one_is_refused() -> None:
     """What cannot be done to a store is no nemesis of it."""
-    assert live_schedule.kinds_of(["all"], stores.groups_of("redis")) == (
+    assert live_schedule.parse_kinds(["all"], stores.fault_groups("redis")) == (
         "failover", "pause-client", "crash-client",
     )  # fmt: skip
     with pytest.raises(ValueError, match="no nemesis 'kill'; there are clients, all"):
-        live_schedule.kinds_of(["kill"], stores.groups_of("redis://somewhere"))
+        live_schedule.parse_kinds(["kill"], stores.fault_groups("redis://somewhere"))
     with pytest.raises(Unavailable, match="no store 'etcd'; there are redis, postgresql, sqlite"):
-        stores.groups_of("etcd")
+        stores.fault_groups("etcd")
 
 
 async def test_what_is_not_installed_is_told_with_how_to_install_it(
@@ -108,7 +108,7 @@ async def test_what_is_not_installed_is_told_with_how_to_install_it(
     monkeypatch.setattr(importlib.util, "find_spec", lambda name: None)
     for store, extra in (("redis", "redis"), ("postgresql", "postgres"), ("sqlite", "sql")):
         with pytest.raises(Unavailable, match=re.escape(install_command(extra))):
-            async with stores.running(store, tmp_path):
+            async with stores.run_store(store, tmp_path):
                 pass
 
 
@@ -125,10 +125,10 @@ def test_a_store_is_held_to_the_order_of_tokens_that_it_promises() -> None:
     assert stores.Store(postgres, "", loses_data=True).tokens_rise
 
 
-@pytest.mark.parametrize("workload", ON_STORES)
+@pytest.mark.parametrize("workload", STORE_WORKLOADS)
 def test_a_workload_asks_a_store_for_nothing_that_only_a_cluster_has(workload: str) -> None:
     """No readers, no permits, no completions, no lock without a session, no lease below the least."""
-    mix = mix_of(workload, 1, on_store=True)
+    mix = live_workload_parameters(workload, 1, on_store=True)
     assert (mix.shared, mix.limit, mix.complete, mix.implicit) == (0, 0, 0, 0)
     assert wire.TTL_MS_MIN <= mix.ttl_ms[0] <= mix.ttl_ms[1]
 
@@ -136,7 +136,7 @@ def test_a_workload_asks_a_store_for_nothing_that_only_a_cluster_has(workload: s
 def test_one_token_of_two_sessions_is_two_holds() -> None:
     """A store that has lost its counter grants a token again: two clients hold the key, and the second grant is shown."""
     one, other = Belief("a", "k", 7, 0, 100), Belief("b", "k", 7, 50, 150)
-    assert len(ordering.beliefs(History(beliefs=[one, other]))) == 1
+    assert len(ordering.check_mutual_exclusion(History(beliefs=[one, other]))) == 1
     first = Operation("a", "acquire", ("k",), "a", 0, 1, "ok", token=7)
     second = Operation("b", "acquire", ("k",), "b", 50, 51, "ok", token=7)
     [verdict] = linearizability.check(History([first, second]))
@@ -145,7 +145,7 @@ def test_one_token_of_two_sessions_is_two_holds() -> None:
 
 async def test_clients_are_led_to_whoever_took_over() -> None:
     """The address stays; who connects to it finds another server."""
-    async with Proxies(("r1", "r2"), one_port=True) as network:
+    async with ProxyNetwork(("r1", "r2"), one_port=True) as network:
 
         async def tell(name: str) -> asyncio.Server:
             def serve(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -159,11 +159,11 @@ async def test_clients_are_led_to_whoever_took_over() -> None:
         found = []
         async with asyncio.timeout(ARRIVES_SECONDS):
             for _ in range(2):
-                host, _, port = network.http("r1").partition(":")
+                host, _, port = network.client_address("r1").partition(":")
                 reader, writer = await asyncio.open_connection(host, int(port))
                 found.append(await reader.read())
                 writer.close()
-                network.lead("r1", "r2")
+                network.redirect_clients("r1", "r2")
         assert found == [b"r1", b"r2"]
         for server in servers:
             server.close()
@@ -181,6 +181,6 @@ async def test_a_fault_of_a_server_is_noted_when_it_is_made() -> None:
 
     nemesis = ClientNemesis(None, lambda line: None, lambda: now, {"kill": kill})  # type: ignore[arg-type]
     fault = Fault(0, "kill", 1, 1)
-    await nemesis.act(fault)
+    await nemesis.inject(fault)
     assert nemesis.acts == [(fault, 5, "killed")]
     assert nemesis.fired == {"kill": 1}

@@ -9,14 +9,14 @@ import pytest
 from holdfast_jepsen.command import main
 from holdfast_jepsen.history import History
 from holdfast_jepsen.nemesis.schedule import Fault
-from holdfast_jepsen.sim.run import Outcome
-from holdfast_jepsen.sim.summary import NEVER_FIRED_MIN, Tally
+from holdfast_jepsen.sim.run import RunResult
+from holdfast_jepsen.sim.summary import NEVER_FIRED_MIN, RunSummary
 
 
 def outcome(
     seed: int, verdict: str = "valid", *, planned: int = 0, fired: int = 0, pace: int = 20
-) -> Outcome:
-    return Outcome(
+) -> RunResult:
+    return RunResult(
         seed=seed,
         verdict=verdict,
         reasons=[] if verdict == "valid" else ["something"],
@@ -34,8 +34,8 @@ def outcome(
     )
 
 
-def total(*outcomes: Outcome) -> Tally:
-    tally = Tally()
+def total(*outcomes: RunResult) -> RunSummary:
+    tally = RunSummary()
     for each in outcomes:
         tally.add(each)
     return tally
@@ -54,14 +54,14 @@ def test_a_fault_that_never_fired_makes_all_unknown() -> None:
     """Planned so often, it must have had an effect once; under each workload, where it was planned so often there."""
     never = outcome(1, planned=NEVER_FIRED_MIN)
     assert total(never).verdict == "unknown"
-    assert total(never).blind == ["kill", "kill under queue"]
+    assert total(never).never_fired == ["kill", "kill under queue"]
     assert total(never, outcome(2, planned=1, fired=1)).verdict == "valid"
     assert total(outcome(1, planned=NEVER_FIRED_MIN - 1)).verdict == "valid"
 
 
 def test_hours_are_told_for_each_pace() -> None:
     """Hours at stretched periods and hours at those as shipped are different things."""
-    lines = total(outcome(5), outcome(6), outcome(7, pace=1)).lines(10.0)
+    lines = total(outcome(5), outcome(6), outcome(7, pace=1)).format_lines(10.0)
     assert "3 seeds, 5 to 7: 3 valid" in lines
     assert "0.50 virtual hours at the periods as shipped" in lines
     assert "1.00 virtual hours at 20 times the periods" in lines
@@ -74,7 +74,7 @@ def test_named_points_are_told_by_kind() -> None:
     other.points = Counter(
         {("pause-at-point", "after send"): 1, ("pause-at-point", "after sync"): 3}
     )
-    lines = total(one, other).lines(10.0)
+    lines = total(one, other).format_lines(10.0)
     assert "kill-at-point: before sync 2" in lines
     assert "pause-at-point: after send 1, after sync 3" in lines
 

@@ -16,15 +16,15 @@ def test_a_damaged_frame_is_refused_and_another_arrives(
     kind: str, content: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Flipped, cut, swapped or repeated, it is never the frame that was sent; and what is accepted is what was sent."""
-    assert all(codec.through_damage(kind, content, Rng(seed)) is None for seed in range(500))
-    monkeypatch.setattr(codec, "damaged", lambda frame, rng: frame)
-    assert codec.through_damage(kind, content, Rng(1)) == content
+    assert all(codec.round_trip_corrupted(kind, content, Rng(seed)) is None for seed in range(500))
+    monkeypatch.setattr(codec, "corrupt_frame", lambda frame, rng: frame)
+    assert codec.round_trip_corrupted(kind, content, Rng(1)) == content
 
 
 def test_damage_is_of_every_sort() -> None:
     """Frames come out shorter, longer, and of the same length with other bytes; none comes out whole."""
     frame = bytes(range(100))
-    found = [codec.damaged(frame, Rng(seed)) for seed in range(200)]
+    found = [codec.corrupt_frame(frame, Rng(seed)) for seed in range(200)]
     assert frame not in found
     assert {(len(each) > 100) - (len(each) < 100) for each in found} == {-1, 0, 1}
     assert any(sorted(each) == sorted(frame) for each in found)

@@ -9,7 +9,7 @@ import pytest
 from holdfast.table import redis_rules
 from holdfast_coordinator.redis.view import KeyspaceView
 from holdfast_jepsen.rng import Rng
-from holdfast_jepsen.sim.run import Variant, run
+from holdfast_jepsen.sim.run import RunOptions, run
 from holdfast_jepsen.workload import catalog
 from holdfast_jepsen.workload.careless import CARELESS
 from holdfast_jepsen.workload.redis_port import REDIS_PORT
@@ -21,27 +21,32 @@ SECONDS = 4.0
 def test_every_workload_is_drawn() -> None:
     """All but the controls, which are invalid by design; those of a stream of their own more seldom."""
     drawn = Counter(catalog.draw(Rng(n, "run"), Rng(n, "ledgers")).name for n in range(3000))
-    seldom = (*catalog.SELDOM, REDIS_PORT)
-    assert set(drawn) == {*catalog.NAMES, *seldom, catalog.ledger.FENCED, catalog.once.ONCE}
-    assert all(0 < drawn[each] < drawn["queue"] / 2 for each in catalog.SELDOM)
+    seldom = (*catalog.RARE_WORKLOADS, REDIS_PORT)
+    assert set(drawn) == {
+        *catalog.BASIC_WORKLOADS,
+        *seldom,
+        catalog.ledger.FENCED,
+        catalog.once.ONCE,
+    }
+    assert all(0 < drawn[each] < drawn["queue"] / 2 for each in catalog.RARE_WORKLOADS)
     assert drawn[REDIS_PORT] > 3000 / 15
 
 
 @pytest.mark.slow
 def test_a_storm_renews_many_sessions_at_once() -> None:
     """Many sessions of a crowd are renewed in one instant, again and again, although faults replace some of them."""
-    variant = Variant(workload=catalog.STORM, kinds=("kill-leader", "pause-client"))
-    outcome = run(1, variant=variant, fault_seconds=SECONDS)
+    run_options = RunOptions(workload=catalog.RENEW_STORM, kinds=("kill-leader", "pause-client"))
+    outcome = run(1, run_options=run_options, fault_seconds=SECONDS)
     assert outcome.verdict == "valid", outcome.reasons
     batcher = Counter(lease.sent for lease in outcome.history.leases)
-    assert sum(count >= catalog.CROWD // 2 for count in batcher.values()) > 3
+    assert sum(count >= catalog.STORM_SESSIONS // 2 for count in batcher.values()) > 3
 
 
 @pytest.mark.slow
 def test_careless_callers_walk_away_end_sessions_and_release_too_late() -> None:
     """Each of it is in the history, and harms nobody."""
-    variant = Variant(workload=CARELESS, kinds=("kill-leader", "pause"))
-    outcome = run(3, variant=variant, fault_seconds=SECONDS)
+    run_options = RunOptions(workload=CARELESS, kinds=("kill-leader", "pause"))
+    outcome = run(3, run_options=run_options, fault_seconds=SECONDS)
     assert outcome.verdict == "valid", outcome.reasons
     results = Counter((each.kind, each.result) for each in outcome.history.operations)
     assert results["cancel", "ok"]
@@ -52,8 +57,8 @@ def test_careless_callers_walk_away_end_sessions_and_release_too_late() -> None:
 @pytest.mark.slow
 def test_redis_clients_and_the_library_take_the_same_locks() -> None:
     """Whoever asks the port is granted, refused, extended and released, and told who has the lock; no two hold it."""
-    variant = Variant(workload=REDIS_PORT, kinds=("kill-leader", "pause-client"))
-    outcome = run(1, variant=variant, fault_seconds=SECONDS)
+    run_options = RunOptions(workload=REDIS_PORT, kinds=("kill-leader", "pause-client"))
+    outcome = run(1, run_options=run_options, fault_seconds=SECONDS)
     assert outcome.verdict == "valid", outcome.reasons
     results = Counter((each.kind, each.result) for each in outcome.history.operations)
     for seen in (("acquire", "ok"), ("acquire", "held"), ("release", "ok"), ("read", "ok")):
@@ -68,8 +73,8 @@ def test_a_redis_port_that_answers_before_the_log_does_is_found(
 ) -> None:
     """Planted: what only reads is answered from the table as applied at this node, however old that is."""
     monkeypatch.setattr(KeyspaceView, "has_read_lock_table", False)
-    variant = Variant(workload=REDIS_PORT, kinds=("isolate-leader",))
-    verdicts = (run(seed, variant=variant, fault_seconds=8.0).verdict for seed in range(5))
+    run_options = RunOptions(workload=REDIS_PORT, kinds=("isolate-leader",))
+    verdicts = (run(seed, run_options=run_options, fault_seconds=8.0).verdict for seed in range(5))
     assert "invalid" in verdicts
 
 
@@ -78,6 +83,6 @@ def test_a_redis_port_that_answers_before_the_log_does_is_found(
 def test_a_redis_transaction_that_skips_a_condition_is_found(monkeypatch, condition) -> None:
     """Planted: the table applies writes although what their script has read is outdated."""
     monkeypatch.setattr(redis_rules, condition, lambda *_: True)
-    variant = Variant(workload=REDIS_PORT, kinds=("pause",), refereed=0.0)
-    outcomes = (run(seed, variant=variant, fault_seconds=SECONDS) for seed in range(20))
+    run_options = RunOptions(workload=REDIS_PORT, kinds=("pause",), model_checked_share=0.0)
+    outcomes = (run(seed, run_options=run_options, fault_seconds=SECONDS) for seed in range(20))
     assert any("no order of the Redis transactions" in str(each.reasons) for each in outcomes)

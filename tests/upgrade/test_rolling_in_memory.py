@@ -16,8 +16,8 @@ from holdfast_jepsen.checker import linearizability, ordering
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.sim.client import SimClient
 from holdfast_jepsen.sim.cluster import Cluster
-from holdfast_jepsen.sim.node.message_engine import SimEngine
-from holdfast_jepsen.sim.node.server import Settings
+from holdfast_jepsen.sim.node.message_engine import MessageEngine
+from holdfast_jepsen.sim.node.server import NodeSettings
 from holdfast_jepsen.sim.world import World
 from holdfast_jepsen.units import MILLISECOND, SECOND
 from holdfast_jepsen.workload import catalog as workloads
@@ -52,8 +52,11 @@ class Upgrade:
             self.world,
             seed,
             size=3,
-            settings=Settings(
-                SimEngine, compact_after=40, compact_keep=5, node_class=node_class(self.versions)
+            settings=NodeSettings(
+                MessageEngine,
+                compact_after=40,
+                compact_keep=5,
+                node_class=node_class(self.versions),
             ),
             mix=workloads.make(workload, Rng(seed, "mix")),
             carry=None,
@@ -104,7 +107,7 @@ class Upgrade:
 
     def check(self, level: int) -> None:
         """No lock was lost, no replica has parted, and each writes what the others read."""
-        assert self.cluster.watch.violations == []
+        assert self.cluster.invariants.violations == []
         assert {node.machine.level for node in self.nodes} == {level}
         for node in self.nodes:
             check_invariants(node.machine)
@@ -113,8 +116,8 @@ class Upgrade:
                 assert [h.token for h in node.machine.lock(KEPT_KEY).holders] == self.held
         history = self.cluster.history
         history.finish()
-        assert ordering.token_order(history) == []
-        assert ordering.beliefs(history) == []
+        assert ordering.check_token_order(history) == []
+        assert ordering.check_mutual_exclusion(history) == []
         assert [v.why for v in linearizability.check(history) if v.answer == "illegal"] == []
 
 
@@ -127,14 +130,14 @@ def test_an_upgrade_under_load_loses_no_lock_and_then_raises_the_level(
     and bring each other up to date with snapshots; then, and not before, the level rises on all."""
     upgrade = Upgrade(seed, workload)
     upgrade.until(lambda: bool(upgrade.held) and upgrade.all_caught_up())
-    done = upgrade.cluster.done
+    done = upgrade.cluster.completed_operations
     for name in upgrade.order():
         assert {node.machine.level for node in upgrade.nodes} == {1}
         upgrade.restart(name, NEW)
-        upgrade.until(lambda done=done: upgrade.cluster.done > done)  # type: ignore[misc]
-        done = upgrade.cluster.done
+        upgrade.until(lambda done=done: upgrade.cluster.completed_operations > done)  # type: ignore[misc]
+        done = upgrade.cluster.completed_operations
     upgrade.until(lambda: {node.machine.level for node in upgrade.nodes} == {2})
-    upgrade.until(lambda: upgrade.cluster.done > done + 20)
+    upgrade.until(lambda: upgrade.cluster.completed_operations > done + 20)
     upgrade.check(2)
     assert upgrade.held
 
@@ -168,5 +171,5 @@ def test_a_node_that_goes_back_after_the_level_was_raised_stops_itself() -> None
     server.start()
     upgrade.until(lambda: server.failure is not None)
     assert "supports levels up to 1; start the newer version" in str(server.failure)
-    done = upgrade.cluster.done
-    upgrade.until(lambda: upgrade.cluster.done > done)
+    done = upgrade.cluster.completed_operations
+    upgrade.until(lambda: upgrade.cluster.completed_operations > done)

@@ -29,10 +29,14 @@ def check(history: History, writes: Sequence[Write], settled: Collection[str]) -
         settled: The payments whose message was removed from the queue.
     """
     accepted = [each for each in writes if each.answer == "ok"]
-    return [*_falling(accepted), *_captured_once(accepted, settled), *_granted(history, accepted)]
+    return [
+        *_check_fence_order(accepted),
+        *_check_captured_once(accepted, settled),
+        *_check_fences_granted(history, accepted),
+    ]
 
 
-def _falling(accepted: Sequence[Write]) -> list[str]:
+def _check_fence_order(accepted: Sequence[Write]) -> list[str]:
     highest: dict[str, int] = {}
     found = []
     for each in accepted:
@@ -44,7 +48,7 @@ def _falling(accepted: Sequence[Write]) -> list[str]:
     return found
 
 
-def _captured_once(accepted: Sequence[Write], settled: Collection[str]) -> list[str]:
+def _check_captured_once(accepted: Sequence[Write], settled: Collection[str]) -> list[str]:
     by_payment: dict[str, list[Write]] = {}
     for each in accepted:
         if each.payment:
@@ -58,7 +62,7 @@ def _captured_once(accepted: Sequence[Write], settled: Collection[str]) -> list[
     return found + [f"payment {each} was settled and never captured" for each in lost]
 
 
-def _granted(history: History, accepted: Sequence[Write]) -> list[str]:
+def _check_fences_granted(history: History, accepted: Sequence[Write]) -> list[str]:
     granted = {
         (each.process, key, each.token)
         for each in history.operations

@@ -13,10 +13,10 @@ from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import TYPE_CHECKING
 
-from holdfast_jepsen.checker.search import Answer, replay, search
-from holdfast_jepsen.model.expiry import ENDS, NEVER, Timeline
-from holdfast_jepsen.model.inference import inferred
-from holdfast_jepsen.model.locks import Model
+from holdfast_jepsen.checker.search import Answer, search, search_greedily
+from holdfast_jepsen.model.expiry import NEVER, SESSION_OPERATION_KINDS, ExpiryBounds
+from holdfast_jepsen.model.inference import infer_operations
+from holdfast_jepsen.model.locks import LockModel
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -53,17 +53,20 @@ def check(history: History, *, steps_max: int = STEPS_MAX) -> list[Verdict]:
     Each key is first checked alone. A single-key counterexample is shorter and found sooner, and single-key linearizations guide
     the search for a joint one.
     """
-    timeline = Timeline.of(history)
-    operations = _about_keys(history, timeline)
+    timeline = ExpiryBounds.from_history(history)
+    operations = _select_key_operations(history, timeline)
     verdicts = []
-    for keys, on_keys in _groups(history.keys(), operations):
-        inferences = inferred(keys, on_keys)
-        alone = [_judge(Model((key,), on_keys, inferences, timeline), steps_max) for key in keys]
+    for keys, on_keys in _group_keys(history.keys(), operations):
+        inferences = infer_operations(keys, on_keys)
+        alone = [
+            _check_model(LockModel((key,), on_keys, inferences, timeline), steps_max)
+            for key in keys
+        ]
         if len(keys) == 1 or any(each.answer == "illegal" for each in alone):
             verdicts += alone
         else:
-            together = Model(keys, on_keys, inferences, timeline)
-            verdicts.append(_judge(together, steps_max, [each.order for each in alone]))
+            together = LockModel(keys, on_keys, inferences, timeline)
+            verdicts.append(_check_model(together, steps_max, [each.order for each in alone]))
     return verdicts
 
 
@@ -71,21 +74,25 @@ def check_together(
     history: History, keys: tuple[str, ...], *, steps_max: int = STEPS_MAX
 ) -> Verdict:
     """Check the linearizability of exactly these keys as one group, ignoring other keys of multi-key requests."""
-    timeline = Timeline.of(history)
-    operations = [each for each in _about_keys(history, timeline) if set(keys) & set(each.keys)]
-    return _judge(Model(keys, operations, inferred(keys, operations), timeline), steps_max)
+    timeline = ExpiryBounds.from_history(history)
+    operations = [
+        each for each in _select_key_operations(history, timeline) if set(keys) & set(each.keys)
+    ]
+    return _check_model(
+        LockModel(keys, operations, infer_operations(keys, operations), timeline), steps_max
+    )
 
 
-def _about_keys(history: History, timeline: Timeline) -> list[Operation]:
+def _select_key_operations(history: History, timeline: ExpiryBounds) -> list[Operation]:
     """Return the operations on keys. A release that may be a repeat becomes `not_held`, as it proves only that its hold ended."""
     return [
-        replace(each, result="not_held") if id(each) in timeline.repeats else each
+        replace(each, result="not_held") if id(each) in timeline.repeated_releases else each
         for each in history.operations
-        if each.keys and each.kind not in ENDS
+        if each.keys and each.kind not in SESSION_OPERATION_KINDS
     ]
 
 
-def _groups(
+def _group_keys(
     keys: Sequence[str], operations: Sequence[Operation]
 ) -> Iterator[tuple[tuple[str, ...], list[Operation]]]:
     """Yield each group of keys that multi-key requests connect, directly or transitively, with all operations on the group."""
@@ -103,7 +110,9 @@ def _groups(
         yield tuple(sorted(groups[first])), each
 
 
-def _judge(model: Model, steps_max: int, orders: Sequence[Sequence[Operation]] = ()) -> Verdict:
+def _check_model(
+    model: LockModel, steps_max: int, orders: Sequence[Sequence[Operation]] = ()
+) -> Verdict:
     keys = model.keys
     for before, token in pairwise(model.tokens):
         if before == token:
@@ -114,7 +123,7 @@ def _judge(model: Model, steps_max: int, orders: Sequence[Sequence[Operation]] =
         if each.called == NEVER:
             why = f"token {each.operation.token} holds it, which nobody had asked for"
             return Verdict("illegal", keys, 0, why, (each.operation,))
-    found = replay(model, orders)
+    found = search_greedily(model, orders)
     if found.answer != "ok":
         found = search(model, steps_max)
     order = tuple([claim.operation for claim in found.order])

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING
 
-from holdfast_jepsen.model.expiry import Timeline
+from holdfast_jepsen.model.expiry import ExpiryBounds
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 SECOND = 1_000_000_000
 
 
-def token_order(history: History) -> list[str]:
+def check_token_order(history: History) -> list[str]:
     """Report grants whose token does not exceed that of a grant, on any key, that returned before they were requested."""
     grants = [
         each
@@ -37,7 +37,7 @@ def token_order(history: History) -> list[str]:
     return found
 
 
-def first_come_first_served(history: History) -> list[str]:
+def check_queue_order(history: History) -> list[str]:
     """Report acquires that overtook a request already queued for one of their keys (guarantee G5).
 
     Only certain cases count: a request is queued from when its log position was known until its grant, and an acquire may have
@@ -59,7 +59,7 @@ def first_come_first_served(history: History) -> list[str]:
     return found
 
 
-def nothing_happened(
+def check_refusals_had_no_effect(
     history: History, granted: Mapping[int, tuple[str, tuple[str, ...]]]
 ) -> list[str]:
     """Report grants in the Raft log that match neither a successful acquire nor one with an unknown outcome (guarantee G9).
@@ -80,9 +80,9 @@ def nothing_happened(
     return found
 
 
-def sessions_last(history: History) -> list[str]:
+def check_session_lifetimes(history: History) -> list[str]:
     """Report sessions that expired before their last acknowledged lease ran out, unless the client closed them (guarantee G4)."""
-    ends = Timeline.of(history).by_session
+    ends = ExpiryBounds.from_history(history).by_session
     found = []
     for each in history.operations:
         if each.kind == "told over" and (end := ends.get(each.session, 0)) > (each.returned or 0):
@@ -93,7 +93,7 @@ def sessions_last(history: History) -> list[str]:
     return found
 
 
-def beliefs(history: History) -> list[str]:
+def check_mutual_exclusion(history: History) -> list[str]:
     """Report overlaps in which two clients believed that they held the same key, at least one exclusively (guarantee G3)."""
     by_key: dict[str, list[Belief]] = {}
     for belief in history.beliefs:
@@ -104,7 +104,7 @@ def beliefs(history: History) -> list[str]:
         for belief in sorted(by_key[key], key=lambda each: (each.begun, each.token)):
             rivals = [longest.get(True)] + ([longest.get(False)] if belief.alone else [])
             for last in rivals:
-                if last is None or belief.begun >= last.ended or _one_hold(last, belief):
+                if last is None or belief.begun >= last.ended or _is_same_hold(last, belief):
                     continue
                 found.append(
                     f"at {belief.begun / SECOND:.3f} s tokens {last.token} and {belief.token} were both "
@@ -116,6 +116,6 @@ def beliefs(history: History) -> list[str]:
     return found
 
 
-def _one_hold(one: Belief, other: Belief) -> bool:
+def _is_same_hold(one: Belief, other: Belief) -> bool:
     """Return whether two beliefs concern the same hold. The token is not enough: a store that lost data may grant it again."""
     return (one.process, one.token) == (other.process, other.token)

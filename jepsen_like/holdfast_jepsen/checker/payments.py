@@ -63,7 +63,7 @@ def check(orders: Iterable[Evidence]) -> Audit:
     """Check that provider, ledger, cluster and callers agree on every payment order, and count the final states."""
     audit = Audit()
     for each in orders:
-        found = (*_check_books(each), *_check_backup_invariants(each), *_check_results(each))
+        found = (*_check_books(each), *_check_final_state(each), *_check_results(each))
         audit.violations += [f"{each.order.key}: {sentence}" for sentence in found]
         kind = "collects" if each.order.action == COLLECT else "refunds"
         audit.counts[f"{kind} {(each.closed or DECLINED).replace('_', ' ')}"] += 1
@@ -78,7 +78,7 @@ def references(outcomes: Iterable[str]) -> set[str]:
     return set(outcomes) - {DECLINED, IN_DOUBT, MISMATCH}
 
 
-def summary(counts: Counter[str]) -> str:
+def format_counts(counts: Counter[str]) -> str:
     """Format the payment checker's counts as one line of text."""
     return "payments: " + ", ".join(f"{count} {name}" for name, count in sorted(counts.items()))
 
@@ -98,7 +98,7 @@ def _check_books(each: Evidence) -> Iterator[str]:
         yield f"its requests carried {len(each.idempotency_keys)} different idempotency keys"
 
 
-def _check_backup_invariants(each: Evidence) -> Iterator[str]:
+def _check_final_state(each: Evidence) -> Iterator[str]:
     if each.closed == "done" and each.booked is None:
         yield "it is listed as done, but is not in the ledger"
     if each.closed != "done" and references(each.outcomes):

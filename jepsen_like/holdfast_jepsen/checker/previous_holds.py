@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from holdfast.table.outcomes import Granted
 
 
-class Pasts:
+class PreviousHoldChecker:
     """Checks that each grant reports its keys' previous holds correctly, in one cluster and those restored from its backups."""
 
     def __init__(self) -> None:
@@ -24,7 +24,7 @@ class Pasts:
         """The newest token of each key, if that hold was exclusive."""
         self._unfinished: dict[tuple[str, int], int] = {}
         """The token of the failed or unclean hold that a grant reported, by the grant's key and token."""
-        self._told: dict[int, tuple[Any, ...]] = {}
+        self._first_responses: dict[int, tuple[Any, ...]] = {}
 
     def record_redis_grant(self, key: str, token: int) -> None:
         """Record a lock granted through the Redis port, whose response has no previous hold to check."""
@@ -34,10 +34,10 @@ class Pasts:
         """Forget each key's last hold. Call this after the checker has missed some grants."""
         self._last.clear()
 
-    def wrong_in(self, grant: Granted) -> str | None:
+    def check_grant(self, grant: Granted) -> str | None:
         """Return a violation message if a grant misreports its previous hold, otherwise None. Pass grants in log order."""
         reported = grant.previous, grant.previous_horizon, grant.mode, grant.limit
-        before = self._told.setdefault(grant.token, reported)
+        before = self._first_responses.setdefault(grant.token, reported)
         if before != reported:
             return f"token {grant.token} was granted with {before}, and again with {reported}"
         violation = None

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from holdfast_coordinator.raft.membership.configuration import Configuration
 
 
-class Configurations:
+class MembershipChecker:
     """Tracks the Raft configurations of one run and checks each membership change.
 
     `founders` are the voters before the first configuration entry. `violated` is called with a message for each violation.
@@ -43,19 +43,19 @@ class Configurations:
         """Return the voters of the last committed configuration."""
         return self.committed[-1].voters if self.committed else self.founders
 
-    def is_request_acknowledged(self, highest_committed: int) -> bool:
+    def are_changes_committed(self, highest_committed: int) -> bool:
         """Return whether no membership change was appended beyond the highest committed index, so that none is pending."""
         return all(index <= highest_committed for index, _ in self.entries)
 
-    def of_log(self, journal: Any) -> frozenset[str]:
+    def voters_in_log(self, journal: Any) -> frozenset[str]:
         """Return the voters of the latest configuration in a node's log, whether or not it is committed."""
         if not self.entries:
             return self.founders
         last = journal[len(journal) - 1][1:]
-        self._voters_at[last] = voters = self._last_in(journal)
+        self._voters_at[last] = voters = self._find_latest_voters(journal)
         return voters
 
-    def _last_in(self, journal: Any) -> frozenset[str]:
+    def _find_latest_voters(self, journal: Any) -> frozenset[str]:
         for command, index, term in reversed(journal):
             if (known := self._voters_at.get((index, term))) is not None:
                 return known
@@ -87,14 +87,16 @@ class Configurations:
         """Check the membership change that `leader` has just appended as the last entry of `journal`, and report violations."""
         command, index, _ = journal[-1]
         after = decode_members_entry(index, command)
-        rest = _Without(journal)
-        before = self.of_log(rest)
+        rest = _LogWithoutLastEntry(journal)
+        before = self.voters_in_log(rest)
         what = f"{leader} changes the members in entry {index} of term {term}"
         if len(before ^ after.voters) > 1:
             self._violated(f"{what}, from {sorted(before)} to {sorted(after.voters)} at once")
         if commit_term != term:
             self._violated(f"{what}, and has committed nothing in this term")
-        pending = [i for command, i, _ in rest.behind(commit_index) if command[:1] == ENTRY_MEMBERS]
+        pending = [
+            i for command, i, _ in rest.entries_after(commit_index) if command[:1] == ENTRY_MEMBERS
+        ]
         if pending:
             self._violated(f"{what}, and entry {pending[0]} before it is not committed")
         if leader not in after.voters:
@@ -107,7 +109,7 @@ class Configurations:
             self._violated(f"{what}, and no majority of {sorted(after.voters)} is there")
 
 
-class _Without:
+class _LogWithoutLastEntry:
     """A read-only view of a Raft log without its last entry."""
 
     def __init__(self, journal: Any) -> None:
@@ -119,6 +121,6 @@ class _Without:
     def __getitem__(self, position: int) -> Any:
         return self._journal[position]
 
-    def behind(self, index: int) -> list[Any]:
+    def entries_after(self, index: int) -> list[Any]:
         """Return the log entries whose index is greater than `index`."""
         return [self[position] for position in range(len(self)) if self[position][1] > index]

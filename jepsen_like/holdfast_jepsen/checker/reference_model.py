@@ -10,23 +10,23 @@ from typing import TYPE_CHECKING, Any, Final
 from holdfast.table import Refused, decode_entry, done_records
 from holdfast.wire import Code
 from holdfast_jepsen.model.reference import views
-from holdfast_jepsen.model.reference.machine import Model
-from holdfast_jepsen.model.reference.wait_graph import is_a_circle
+from holdfast_jepsen.model.reference.machine import ReferenceModel
+from holdfast_jepsen.model.reference.wait_graph import is_valid_cycle
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
     from holdfast.table import Limits, LockTableStatistics, Machine, Origin, Outcome
 
-SWEEP_EVERY: Final = 16
+SWEEP_INTERVAL_ENTRIES: Final = 16
 """The number of log entries between removals of finished requests from the reference model."""
-LOOK_EVERY: Final = 8
+COMPARE_INTERVAL_ENTRIES: Final = 8
 """The number of log entries between comparisons of the counters, the event log and one key's view with the reference model."""
-EXPLAIN_EVERY: Final = 32
+EXPLAIN_INTERVAL_ENTRIES: Final = 32
 """The number of log entries between comparisons of a key's `explain` output, which is expensive to compute."""
 
 
-class Referee:
+class ReferenceModelChecker:
     """Compares one cluster's lock table with the reference model, entry by entry from the start of the log.
 
     Args:
@@ -36,19 +36,19 @@ class Referee:
     """
 
     def __init__(self, limits: Limits, elapsed_ms_max: int, *, finds_circles: bool) -> None:
-        self._model = Model(
+        self._model = ReferenceModel(
             limits,
             elapsed_max=elapsed_ms_max,
             deletions_per_entry=done_records.EXPIRIES_PER_ENTRY,
             deletions_per_ms=done_records.EXPIRIES_PER_MS,
         )
-        self._finds_circles = finds_circles
+        self._finds_all_deadlocks = finds_circles
         self._outcomes: dict[int, list[tuple[Origin, Outcome]]] = {}
         """The outcomes of each log index on the node that applied it first."""
-        self._told_up_to = 0
+        self._compared_revision = 0
         self._keys: dict[str, None] = {}
 
-    def judge(
+    def check_entry(
         self, index: int, payload: bytes, outcomes: Sequence[tuple[Origin, Outcome]], table: Machine
     ) -> Iterator[str]:
         """Yield a violation message for each way in which a just-applied entry's outcomes or state differ from the model."""
@@ -59,7 +59,7 @@ class Referee:
                 yield f"entry {index} has other outcomes here than where it was applied first"
             return
         model = self._model
-        if not self._finds_circles:
+        if not self._finds_all_deadlocks:
             model.not_searched = frozenset(
                 each for each, outcome in found if getattr(outcome, "code", "") != Code.DEADLOCK
             )
@@ -74,7 +74,7 @@ class Referee:
             and (listing := getattr(operation, "listing", None))
             and listing.revision + 1 < table.event_log.first_revision
         )
-        expected, shown = views.told(model.apply(entry)), views.told(found)
+        expected, shown = views.group_outcomes(model.apply(entry)), views.group_outcomes(found)
         if expected != shown:
             origins = dict.fromkeys([*expected, *shown])
             first = next(each for each in origins if expected.get(each) != shown.get(each))
@@ -82,53 +82,53 @@ class Referee:
             yield f"entry {index}: {asked} is answered with {shown.get(first)} and not {expected.get(first)}"
             return
         for origin, outcome in found:
-            if isinstance(outcome, Refused) and origin in model.circles:
-                relation, asker = model.circles[origin]
-                if not is_a_circle(relation, asker, outcome.cycle):
+            if isinstance(outcome, Refused) and origin in model.deadlocks:
+                relation, asker = model.deadlocks[origin]
+                if not is_valid_cycle(relation, asker, outcome.cycle):
                     yield f"entry {index}: {outcome.cycle} is no circle of waits"
         for _, operation in entry.operations:
             self._keys.update(dict.fromkeys(getattr(operation, "keys", ())))
             self._keys.update({write.key: None for write in getattr(operation, "writes", ())})
         number = len(self._outcomes)
-        if number % SWEEP_EVERY == 0:
-            model.sweep()
-        if number % LOOK_EVERY == 0:
-            yield from self._differences(index, table, number)
+        if number % SWEEP_INTERVAL_ENTRIES == 0:
+            model.drop_finished_requests()
+        if number % COMPARE_INTERVAL_ENTRIES == 0:
+            yield from self._compare_state(index, table, number)
 
-    def _differences(self, index: int, table: Machine, number: int) -> Iterator[str]:
+    def _compare_state(self, index: int, table: Machine, number: int) -> Iterator[str]:
         """Yield a message for each counter, limit or view in which the lock table differs from the reference model."""
-        model, counted = self._model, views.counted(self._model)
+        model, counted = self._model, views.compute_statistics(self._model)
         for what, shown, expected in (
             ("the last token", table.last_token, model.token),
             ("the time", table.cluster_time_ms, model.now),
             ("whether time matters", table.has_deadlines, model.has_deadlines()),
             ("the last revision", table.event_log.last_revision, len(model.event_log)),
-            ("the numbers", _of(table.counts(), counted), counted),
+            ("the numbers", _select_counts(table.counts(), counted), counted),
             ("the limits", table.limits, model.limits),
             ("the revision of the limits", table.limits_revision, model.limits_revision),
             ("the usage", table.usage(), table.usage() | views.usage(model)),
-            ("the event log", *self._news(table)),
-            *self._of_a_key(table, number),
+            ("the event log", *self._read_new_events(table)),
+            *self._sample_key_views(table, number),
         ):
             if shown != expected:
                 yield f"after entry {index} {what} is {shown} and not {expected}"
 
-    def _news(self, table: Machine) -> tuple[Any, Any]:
+    def _read_new_events(self, table: Machine) -> tuple[Any, Any]:
         """Return the events that the lock table and the reference model have each logged since the last comparison."""
         log, expected = table.event_log, self._model.event_log
-        after = max(self._told_up_to, log.first_revision - 1)
-        self._told_up_to = len(expected)
+        after = max(self._compared_revision, log.first_revision - 1)
+        self._compared_revision = len(expected)
         return log.read(after, len(expected)), expected[after:]
 
-    def _of_a_key(self, table: Machine, number: int) -> Iterator[tuple[str, Any, Any]]:
+    def _sample_key_views(self, table: Machine, number: int) -> Iterator[tuple[str, Any, Any]]:
         model, keys = self._model, list(self._keys)
         if not keys:
             return
-        key = keys[number // LOOK_EVERY % len(keys)]
+        key = keys[number // COMPARE_INTERVAL_ENTRIES % len(keys)]
         yield f"lock {key}", table.lock(key), views.lock(model, key)
-        if number % EXPLAIN_EVERY == 0:
+        if number % EXPLAIN_INTERVAL_ENTRIES == 0:
             yield f"what is explained of {key}", table.explain(key), views.explanation(model, key)
 
 
-def _of(counts: LockTableStatistics, names: Iterable[str]) -> dict[str, int]:
+def _select_counts(counts: LockTableStatistics, names: Iterable[str]) -> dict[str, int]:
     return {name: getattr(counts, name) for name in names}

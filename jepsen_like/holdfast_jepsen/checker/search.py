@@ -14,13 +14,13 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from holdfast_jepsen.history import Operation
-    from holdfast_jepsen.model.locks import Claim, Model, State
+    from holdfast_jepsen.model.locks import Claim, LockModel, State
 
 Answer = Literal["ok", "illegal", "unknown"]
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class SearchResult:
     """The result of a linearization search.
 
     Attributes:
@@ -34,16 +34,16 @@ class Found:
     stuck: Claim | None = None
 
 
-class _Rest:
+class _RemainingClaims:
     """The claims that are not yet linearized. A claim's number is its position in call order."""
 
-    def __init__(self, model: Model) -> None:
+    def __init__(self, model: LockModel) -> None:
         self.claims = sorted(model.claims, key=lambda claim: claim.called)
         self.count = len(self.claims)
         self.shown: dict[int, int] = {}
         """For each token, the number of remaining claims that observe it as a holder."""
         for claim in self.claims:
-            for token in claim.shows:
+            for token in claim.observed_tokens:
                 self.shown[token] = self.shown.get(token, 0) + 1
         self._by_return = sorted(range(self.count), key=lambda number: self.claims[number].returned)
         self._ranks = [0] * self.count
@@ -55,13 +55,13 @@ class _Rest:
     def place(self, number: int) -> None:
         self._is_placed[number] = 1
         self.count -= 1
-        for token in self.claims[number].shows:
+        for token in self.claims[number].observed_tokens:
             self.shown[token] -= 1
 
     def take_back(self, number: int) -> None:
         self._is_placed[number] = 0
         self.count += 1
-        for token in self.claims[number].shows:
+        for token in self.claims[number].observed_tokens:
             self.shown[token] += 1
         self._first = min(self._first, self._ranks[number])
 
@@ -72,7 +72,7 @@ class _Rest:
         return self.claims[self._by_return[self._first]].returned
 
 
-def replay(model: Model, orders: Sequence[Sequence[Operation]] = ()) -> Found:
+def search_greedily(model: LockModel, orders: Sequence[Sequence[Operation]] = ()) -> SearchResult:
     """Try one likely linearization without backtracking, and return `ok` or `unknown`.
 
     Claims that leave the state unchanged are placed as early as they fit. Among the others, the one that returned first goes next.
@@ -82,12 +82,12 @@ def replay(model: Model, orders: Sequence[Sequence[Operation]] = ()) -> Found:
         model: The specification and the claims to order.
         orders: A linearization of each single key. The result must be consistent with all of them.
     """
-    rest, turns = _Rest(model), _Turns(orders)
+    rest, turns = _RemainingClaims(model), _KeyOrderCursors(orders)
     claims = rest.claims
     order: list[Claim] = []
     open_now: list[tuple[int, int]] = []
     """The (return time, number) of each claim that has been called but is not yet linearized."""
-    state, called, steps = model.begin, 0, 0
+    state, called, steps = model.initial_state, 0, 0
     while rest.count:
         frontier = rest.frontier()
         while called < len(claims) and claims[called].called <= frontier:
@@ -97,7 +97,7 @@ def replay(model: Model, orders: Sequence[Sequence[Operation]] = ()) -> Found:
         fits = []
         for each in open_now:
             claim = claims[each[1]]
-            if not turns.has_come(claim.operation):
+            if not turns.is_next(claim.operation):
                 continue
             steps += 1
             after = model.step(state, claim, frontier, rest.shown)
@@ -107,17 +107,17 @@ def replay(model: Model, orders: Sequence[Sequence[Operation]] = ()) -> Found:
                 change = after, each
         if not fits:
             if change is None:
-                return Found("unknown", steps)
+                return SearchResult("unknown", steps)
             state, fits = change[0], [change[1]]
         for each in fits:
             open_now.remove(each)
             rest.place(each[1])
-            turns.take(claims[each[1]].operation)
+            turns.advance(claims[each[1]].operation)
             order.append(claims[each[1]])
-    return Found("ok", steps, tuple(order))
+    return SearchResult("ok", steps, tuple(order))
 
 
-class _Turns:
+class _KeyOrderCursors:
     """Cursors into the single-key linearizations, which tell whether an operation is next on all its keys."""
 
     def __init__(self, orders: Sequence[Sequence[Operation]]) -> None:
@@ -128,12 +128,12 @@ class _Turns:
             for turn, operation in enumerate(order):
                 self._turns.setdefault(id(operation), []).append((number, turn))
 
-    def has_come(self, operation: Operation) -> bool:
+    def is_next(self, operation: Operation) -> bool:
         return all(
             self._next[number] == turn for number, turn in self._turns.get(id(operation), ())
         )
 
-    def take(self, operation: Operation) -> None:
+    def advance(self, operation: Operation) -> None:
         for number, _ in self._turns.get(id(operation), ()):
             self._next[number] += 1
 
@@ -145,46 +145,46 @@ Claims are linearized almost in call order, so the bit set stays small even in a
 """
 
 
-def _with(placed: Placed, number: int) -> Placed:
+def _add_placed(placed: Placed, number: int) -> Placed:
     before, others = placed
     others |= 1 << (number - before)
     more = (~others & (others + 1)).bit_length() - 1
     return before + more, others >> more
 
 
-class _LogEntrySchema:
+class _Event:
     """A call or return event in the doubly linked list of claims that are not yet linearized."""
 
     __slots__ = ("at", "before", "call", "next", "number", "partner")
 
-    def __init__(self, at: int, number: int, partner: _LogEntrySchema | None = None) -> None:
+    def __init__(self, at: int, number: int, partner: _Event | None = None) -> None:
         self.at = at
         self.number = number
         self.partner = partner
         """The matching return event if this is a call, otherwise None."""
         self.call = partner is not None
-        self.before: _LogEntrySchema | None = None
-        self.next: _LogEntrySchema | None = None
+        self.before: _Event | None = None
+        self.next: _Event | None = None
 
 
-def search(model: Model, steps_max: int) -> Found:
+def search(model: LockModel, steps_max: int) -> SearchResult:
     """Search exhaustively for a linearization of the model's claims, and return `unknown` after `steps_max` steps."""
-    rest = _Rest(model)
+    rest = _RemainingClaims(model)
     claims = rest.claims
-    head = _linked(claims)
-    state, steps = model.begin, 0
+    head = _link_events(claims)
+    state, steps = model.initial_state, 0
     placed: Placed = (0, 0)
     seen: set[tuple[Placed, State]] = set()
-    stack: list[tuple[_LogEntrySchema, State, Placed, bool]] = []
+    stack: list[tuple[_Event, State, Placed, bool]] = []
     best, stuck = rest.count + 1, 0
     entry = head.next
     while rest.count:
         steps += 1
         if steps > steps_max:
-            return Found("unknown", steps)
+            return SearchResult("unknown", steps)
         if entry is not None and entry.call:
             after = model.step(state, claims[entry.number], rest.frontier(), rest.shown)
-            with_it = placed if after is None else _with(placed, entry.number)
+            with_it = placed if after is None else _add_placed(placed, entry.number)
             if after is None or (with_it, after) in seen:
                 entry = entry.next
                 continue
@@ -202,31 +202,31 @@ def search(model: Model, steps_max: int) -> Found:
         is_forced = True
         while is_forced:
             if not stack:
-                return Found("illegal", steps, stuck=claims[stuck])
+                return SearchResult("illegal", steps, stuck=claims[stuck])
             entry, state, placed, is_forced = stack.pop()
             rest.take_back(entry.number)
             _unlift(entry)
         assert entry is not None
         entry = entry.next
-    return Found("ok", steps, tuple(claims[entry.number] for entry, *_ in stack))
+    return SearchResult("ok", steps, tuple(claims[entry.number] for entry, *_ in stack))
 
 
-def _linked(claims: list[Claim]) -> _LogEntrySchema:
+def _link_events(claims: list[Claim]) -> _Event:
     """Link the call and return events of the claims in time order, and return the list's sentinel head."""
     entries = []
     for number, claim in enumerate(claims):
-        partner = _LogEntrySchema(claim.returned, number)
-        entries += [_LogEntrySchema(claim.called, number, partner), partner]
+        partner = _Event(claim.returned, number)
+        entries += [_Event(claim.called, number, partner), partner]
     # Calls sort before returns of the same instant, which makes the two operations concurrent.
     entries.sort(key=lambda entry: (entry.at, not entry.call, entry.number))
-    head = before = _LogEntrySchema(-1, -1)
+    head = before = _Event(-1, -1)
     for entry in entries:
         before.next, entry.before = entry, before
         before = entry
     return head
 
 
-def _lift(call: _LogEntrySchema) -> None:
+def _lift(call: _Event) -> None:
     for each in (call, call.partner):
         assert each is not None
         assert each.before is not None
@@ -235,7 +235,7 @@ def _lift(call: _LogEntrySchema) -> None:
             each.next.before = each.before
 
 
-def _unlift(call: _LogEntrySchema) -> None:
+def _unlift(call: _Event) -> None:
     for each in (call.partner, call):
         assert each is not None
         assert each.before is not None

@@ -20,21 +20,21 @@ if TYPE_CHECKING:
     from holdfast_jepsen.history import History, Operation
 
 
-def check(history: History, story: Mapping[int, EventRecord]) -> list[str]:
+def check(history: History, events: Mapping[int, EventRecord]) -> list[str]:
     """Return a message for each grant that violates `on_unclean` or `require_clean`. `story` maps revisions to watch events."""
     asked = {each.token: each for each in history.operations if each.kind == "acquire"}
     found: list[str] = []
     unclean: dict[str, EventRecord] = {}
     """The event that ended each key's last hold, if that end was unclean and is unresolved."""
     before = 0
-    for revision in sorted(story):
+    for revision in sorted(events):
         if revision != before + 1:
             unclean.clear()
-        before, record = revision, story[revision]
+        before, record = revision, events[revision]
         if record.kind == "granted":
             for key in record.keys:
                 end = unclean.pop(key, None)
-                wrong = end is not None and _wrong(record, end, asked)
+                wrong = end is not None and _describe_violation(record, end, asked)
                 if wrong:
                     found.append(f"token {record.token} was granted on {key}, and {wrong}")
         elif record.kind == "ended" and record.ended in UNCLEAN:
@@ -45,7 +45,9 @@ def check(history: History, story: Mapping[int, EventRecord]) -> list[str]:
     return found
 
 
-def _wrong(grant: EventRecord, end: EventRecord, asked: Mapping[int, Operation]) -> str:
+def _describe_violation(
+    grant: EventRecord, end: EventRecord, asked: Mapping[int, Operation]
+) -> str:
     last, new = asked.get(end.token), asked.get(grant.token)
     if new is not None and new.require_clean and end.token > new.horizon:
         return f"asked for a clean one, and token {end.token} was {end.ended}"

@@ -25,23 +25,27 @@ def all_holds(state: State) -> list[Hold]:
     return [*state.holds.values(), *map(describe_as_hold, state.redis)]
 
 
-def in_use(state: State) -> list[str]:
+def list_keys_in_use(state: State) -> list[str]:
     """Return all keys that are held or waited for, sorted."""
     held = (key for hold in all_holds(state) for key in hold.keys)
     waited = (key for waiter in state.waiters.values() for key in waiter.keys)
     return sorted({*held, *waited})
 
 
-def wrong_page(state: State, page: KeyPageScan, after: str | None) -> str | None:
+def check_page(state: State, page: KeyPageScan, after: str | None) -> str | None:
     """Return a violation message unless a just-completed listing page has exactly the keys in use within its range."""
     end = page.following
-    expected = [each for each in in_use(state) if each > (after or "") and (not end or each <= end)]
+    expected = [
+        each
+        for each in list_keys_in_use(state)
+        if each > (after or "") and (not end or each <= end)
+    ]
     if page.keys == expected:
         return None
     return f"a page after {after!r} lists {page.keys}, and {expected} are in use up to {end!r}"
 
 
-def wrong_top(state: State, limit: int, per_step: int) -> Iterator[str]:
+def check_top_queries(state: State, limit: int, per_step: int) -> Iterator[str]:
     """Yield a violation message for each top-N query (keys by hold age, keys by waiters, sessions) that a full sort refutes."""
     holds = sorted(all_holds(state), key=lambda each: each.token)
     held: dict[str, tuple[int, int, int]] = {}
@@ -54,7 +58,7 @@ def wrong_top(state: State, limit: int, per_step: int) -> Iterator[str]:
         keys = TopKeysSearch(by, ("",), limit, per_step)  # type: ignore[arg-type]
         while not keys.step(state):
             pass
-        yield from _differs(f"the first keys by {by}", keys.keys, ranks, limit)
+        yield from _compare_ranking(f"the first keys by {by}", keys.keys, ranks, limit)
     sessions = TopSessionsSearch(lambda session: session.ttl_ms > 0, limit, per_step)
     while not sessions.step(state):
         pass
@@ -63,10 +67,10 @@ def wrong_top(state: State, limit: int, per_step: int) -> Iterator[str]:
         chain((hold.session for hold in state.holds.values()), waiters, state.sessions)
     )
     ranked = {session: (0, 0, number) for number, session in enumerate(busy)}
-    yield from _differs("the first sessions", list(sessions.found), ranked, limit)
+    yield from _compare_ranking("the first sessions", list(sessions.found), ranked, limit)
 
 
-def _differs(
+def _compare_ranking(
     what: str, found: list[str], ranks: dict[str, tuple[int, int, int]], limit: int
 ) -> Iterator[str]:
     wanted = sorted(ranks, key=lambda each: ranks[each])[:limit]
@@ -74,17 +78,17 @@ def _differs(
         yield f"{what} are {wanted}, and {found} are shown"
 
 
-def wrong_explanation(state: State, key: str) -> Iterator[str]:
+def check_explanation(state: State, key: str) -> Iterator[str]:
     """Yield a violation message for each exclusive waiter on `key` whose blockers `explain` reports incorrectly."""
     explanation = explain_key(state, key, None)
     for waiter, blockers in zip(
         state.queues.get(key, {}).values(), explanation.blockers, strict=False
     ):
-        ways = {(key, hold.token) for key in waiter.keys for hold in _in_the_way(state, key)}
+        ways = {(key, hold.token) for key in waiter.keys for hold in _holds_on_key(state, key)}
         shown_ways = {(each.key, each.token) for each in blockers}
         if waiter.terms.mode == "exclusive" and shown_ways != ways:
             yield f"{waiter.session} waits for {sorted(ways)}, and {sorted(shown_ways)} is shown"
 
 
-def _in_the_way(state: State, key: str) -> Iterator[Hold]:
+def _holds_on_key(state: State, key: str) -> Iterator[Hold]:
     return (hold for hold in all_holds(state) if key in hold.keys)

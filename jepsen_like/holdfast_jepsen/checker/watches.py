@@ -19,7 +19,7 @@ ENDED = {"release": "released", "complete": "completed", "force": "forced"}
 
 
 def check(
-    history: History, story: Mapping[int, EventRecord], *, has_gaps: bool = True
+    history: History, events: Mapping[int, EventRecord], *, has_gaps: bool = True
 ) -> list[str]:
     """Compare the watch events with the history, and return a message for each missing, duplicate, misordered or wrong event.
 
@@ -27,12 +27,12 @@ def check(
     so are complete from the first one on although their revisions are not consecutive.
     """
     found: list[str] = []
-    revisions = sorted(story) if has_gaps else None
+    revisions = sorted(events) if has_gaps else None
     granted: dict[int, EventRecord] = {}
     ended: dict[int, EventRecord] = {}
     highest = 0
-    for revision in sorted(story):
-        record = story[revision]
+    for revision in sorted(events):
+        record = events[revision]
         if record.kind == "granted":
             if record.token <= highest:
                 found.append(f"{revision}: token {record.token} was granted after {highest}")
@@ -43,7 +43,7 @@ def check(
                 found.append(f"{revision}: token {record.token} ended a second time")
             ended[record.token] = record
     tokens = sorted(granted)
-    later = _Later(history, granted)
+    later = _GrantsByCallTime(history, granted)
     for each in history.operations:
         if each.result != "ok":
             continue
@@ -59,14 +59,16 @@ def check(
         event = ended.get(each.token)
         if event is None:
             behind = later.grant_after(each.returned)
-            if behind is not None and _is_whole(granted[each.token].revision, behind, revisions):
+            if behind is not None and _is_contiguous(
+                granted[each.token].revision, behind, revisions
+            ):
                 found.append(f"token {each.token} was {how}, and watchers were not told")
         elif event.ended != how:
             found.append(f"token {each.token} was {how}, and watchers were told {event.ended}")
     return found
 
 
-def _is_whole(first: int, last: int, revisions: Sequence[int] | None) -> bool:
+def _is_contiguous(first: int, last: int, revisions: Sequence[int] | None) -> bool:
     """Return whether the sorted `revisions` include all from `first` to `last`. None stands for events without gaps."""
     return (
         revisions is None
@@ -86,13 +88,13 @@ def _grant_may_be_missing(
         return (
             revisions is None
             or revisions[0] != 1
-            or not _is_whole(1, granted[tokens[0]].revision, revisions)
+            or not _is_contiguous(1, granted[tokens[0]].revision, revisions)
         )
     before, behind = granted[tokens[place - 1]], granted[tokens[place]]
-    return not _is_whole(before.revision, behind.revision, revisions)
+    return not _is_contiguous(before.revision, behind.revision, revisions)
 
 
-class _Later:
+class _GrantsByCallTime:
     """An index of grant events by call time, which bounds the revision by which an acknowledged release must be logged."""
 
     def __init__(self, history: History, granted: Mapping[int, EventRecord]) -> None:

@@ -18,12 +18,12 @@ from holdfast_jepsen.nemesis.live_schedule import GROUPS
 from holdfast_jepsen.workload.catalog import WORKLOADS
 
 if TYPE_CHECKING:
-    from holdfast_jepsen.live.run import LiveOutcome
+    from holdfast_jepsen.live.run import LiveResult
 
-NEMESIS: Final = "outages,partition,kill,pause"
+DEFAULT_NEMESIS: Final = "outages,partition,kill,pause"
 REASONS_MAX: Final = 20
 """The most violation messages that are printed. A store that does not lock at all produces hundreds."""
-CANNOT: Final = 2
+EXIT_CODE_NOT_RUN: Final = 2
 """The exit code (unknown) of a live run that could not start or was interrupted."""
 
 
@@ -39,7 +39,8 @@ def add_to(commands: Any) -> None:
     )
     live.add_argument(
         "--nemesis",
-        help=f"kinds of faults, or groups of them: {', '.join(GROUPS)}, all; {NEMESIS} if not given, and all that there are for "
+        help=f"kinds of faults, or groups of them: {', '.join(GROUPS)}, all; {DEFAULT_NEMESIS} if not given, "
+        "and all that there are for "
         "a store",
     )
     live.add_argument(
@@ -73,52 +74,54 @@ def run(options: argparse.Namespace) -> int:
     """Run a live test, write its files, and return the exit code. A run that cannot start counts as unknown."""
     from holdfast_coordinator.local_cluster import LocalClusterError
     from holdfast_jepsen.live.network import Unavailable
-    from holdfast_jepsen.live.run import Options, run_blocking
+    from holdfast_jepsen.live.run import LiveOptions, run_blocking
 
     seed = int.from_bytes(os.urandom(4), "little") if options.seed is None else options.seed
     directory = (options.out or Path("live-runs") / str(seed)).resolve()
-    nemesis = options.nemesis or ("all" if options.store else NEMESIS)
+    nemesis = options.nemesis or ("all" if options.store else DEFAULT_NEMESIS)
     workload = options.workload or ("hot-key" if options.store else "many-keys")
-    asked = Options(
+    asked = LiveOptions(
         directory=directory, seed=seed, nemesis=tuple(nemesis.split(",")), seconds=options.time,
         nodes=options.nodes, workload=workload, network=options.network,
         mutant=options.mutant, store=options.store,
     )  # fmt: skip
     try:
-        outcome = run_blocking(asked, say)
+        outcome = run_blocking(asked, print_progress)
     except (Unavailable, LocalClusterError, ValueError) as error:
         print(f"holdfast-jepsen: {error}", file=sys.stderr)
-        return CANNOT
+        return EXIT_CODE_NOT_RUN
     except (KeyboardInterrupt, asyncio.CancelledError):
         print("holdfast-jepsen: interrupted; everything that ran is ended", file=sys.stderr)
-        return CANNOT
+        return EXIT_CODE_NOT_RUN
     command = (
-        f"holdfast-jepsen live {outcome.subject.again} --seed {seed} --nemesis {nemesis} --time {options.time:g} "
+        f"holdfast-jepsen live {outcome.subject.command_options} --seed {seed} --nemesis {nemesis} --time {options.time:g} "
         f"--workload {workload}"
     )
     command += f" --mutant {options.mutant}" if options.mutant else ""
-    _write(outcome, directory, command)
-    _tell(outcome, directory, command)
+    _write_files(outcome, directory, command)
+    _print_result(outcome, directory, command)
     return EXIT_CODES[outcome.verdict]
 
 
-def _write(outcome: LiveOutcome, directory: Path, command: str) -> None:
-    from holdfast_jepsen.report.page import page
-    from holdfast_jepsen.report.run_summary import of_live
+def _write_files(outcome: LiveResult, directory: Path, command: str) -> None:
+    from holdfast_jepsen.report.page import render_page
+    from holdfast_jepsen.report.run_summary import summarize_live_run
 
     (directory / "history.jsonl").write_text(outcome.history.to_json_lines())
     (directory / "faults.txt").write_text(
         "".join(f"{at / 1e9:8.3f} s  {fault.kind}: {what}\n" for fault, at, what in outcome.acts)
     )
-    (directory / "report.html").write_text(page(of_live(outcome, command)), encoding="utf-8")
+    (directory / "report.html").write_text(
+        render_page(summarize_live_run(outcome, command)), encoding="utf-8"
+    )
 
 
-def _tell(outcome: LiveOutcome, directory: Path, command: str) -> None:
+def _print_result(outcome: LiveResult, directory: Path, command: str) -> None:
     faults = ", ".join(f"{kind} {count}" for kind, count in sorted(outcome.fired.items()))
     before, during, after = outcome.rates
     print(f"faults that fired: {faults or 'none'}")
     if outcome.payments:
-        print(payments.summary(outcome.payments))
+        print(payments.format_counts(outcome.payments))
     print(
         f"answers a second: {before:.0f} before, {during:.0f} during, {after:.0f} after the faults"
     )
@@ -126,8 +129,8 @@ def _tell(outcome: LiveOutcome, directory: Path, command: str) -> None:
         f"written: {directory}: report.html, history.jsonl, faults.txt, and what each process wrote in cluster/"
     )
     print(f"the same schedule again: {command}")
-    if outcome.subject.promises:
-        print(outcome.subject.promises)
+    if outcome.subject.guarantees:
+        print(outcome.subject.guarantees)
     for reason in outcome.reasons[:REASONS_MAX]:
         print(f"  {reason}")
     if len(outcome.reasons) > REASONS_MAX:
@@ -135,7 +138,7 @@ def _tell(outcome: LiveOutcome, directory: Path, command: str) -> None:
     print(outcome.verdict)
 
 
-def say(line: str) -> None:
+def print_progress(line: str) -> None:
     """Print a progress line. One that starts with a carriage return appears only on a terminal, until the next replaces it."""
     is_watched = sys.stdout.isatty()
     if not line.startswith("\r"):

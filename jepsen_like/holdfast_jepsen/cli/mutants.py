@@ -12,16 +12,16 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from holdfast_jepsen.mutation import targets
-from holdfast_jepsen.mutation.campaign import Trial
-from holdfast_jepsen.mutation.operators import Change, changes_of, compiles
-from holdfast_jepsen.mutation.results import SEEDS, TESTS, Book, Result
+from holdfast_jepsen.mutation.campaign import Campaign
+from holdfast_jepsen.mutation.operators import Mutation, compiles, find_mutations
+from holdfast_jepsen.mutation.results import SEEDS, TESTS, MutantResult, ResultLog
 
 if TYPE_CHECKING:
     import argparse
     from collections.abc import Iterator, Sequence
     from pathlib import Path
 
-STORE: Final = targets.ROOT / ".mutants"
+RESULTS_DIRECTORY: Final = targets.ROOT / ".mutants"
 EQUIVALENTS: Final = targets.ROOT / "jepsen_like" / "equivalents.toml"
 
 FIRST_SEEDS: Final = 10
@@ -60,41 +60,45 @@ def run(options: argparse.Namespace) -> int:
             file=sys.stderr,
         )
         return 2
-    sources = targets.sources()
+    sources = targets.read_sources()
     chosen = dict(_sample(sources, options.count, options.sample))
-    reasons = _equivalents(EQUIVALENTS)
-    book = Book(STORE, targets.state())
+    reasons = _load_equivalents(EQUIVALENTS)
+    book = ResultLog(RESULTS_DIRECTORY, targets.hash_sources())
     book.read()
-    results = {name: _new(name, change, sources, book) for name, change in chosen.items()}
+    results = {name: _build_result(name, change, sources, book) for name, change in chosen.items()}
     if not options.list:
         wanted = {
             name: change
             for name, change in chosen.items()
-            if options.only in change.path and not _why(results[name], reasons)
+            if options.only in change.path and not _find_equivalence_reason(results[name], reasons)
         }
-        trial = Trial(wanted, sources, book, partial(print, flush=True))
+        trial = Campaign(wanted, sources, book, partial(print, flush=True))
         try:
             few = min(options.seeds, FIRST_SEEDS)
-            trial.by_seeds(few, options.jobs, is_thorough=options.thorough)
-            trial.by_tests(is_thorough=options.thorough)
-            trial.by_seeds(options.seeds, options.jobs, is_thorough=options.thorough)
+            trial.run_seeds(few, options.jobs, is_thorough=options.thorough)
+            trial.run_tests(is_thorough=options.thorough)
+            trial.run_seeds(options.seeds, options.jobs, is_thorough=options.thorough)
         except KeyboardInterrupt:
             print("stopped; the same command goes on from here")
-        results = {name: _new(name, change, sources, book) for name, change in chosen.items()}
-    done = [each for each in results.values() if each.is_judged]
-    print("\n".join(score(done, reasons)))
-    return int(any(not each.is_found and not _why(each, reasons) for each in done))
+        results = {
+            name: _build_result(name, change, sources, book) for name, change in chosen.items()
+        }
+    done = [each for each in results.values() if each.is_final]
+    print("\n".join(format_score(done, reasons)))
+    return int(
+        any(not each.is_killed and not _find_equivalence_reason(each, reasons) for each in done)
+    )
 
 
-def _sample(sources: dict[str, str], count: int, seed: int) -> Iterator[tuple[str, Change]]:
+def _sample(sources: dict[str, str], count: int, seed: int) -> Iterator[tuple[str, Mutation]]:
     """Yield `count` distinct mutants that compile, each with its name.
 
     A smaller sample is a prefix of a larger one, and a mutant keeps its relative order as long as its source line is unchanged.
     """
     named = [
-        (_name(change, text), change)
+        (_name_mutant(change, text), change)
         for path, text in sorted(sources.items())
-        for change in changes_of(path, text)
+        for change in find_mutations(path, text)
     ]
     named.sort(key=lambda each: hashlib.blake2b(f"{seed} {each[0]}".encode()).digest())
     for name, change in named:
@@ -105,20 +109,24 @@ def _sample(sources: dict[str, str], count: int, seed: int) -> Iterator[tuple[st
             yield name, change
 
 
-def _name(change: Change, source: str) -> str:
+def _name_mutant(change: Mutation, source: str) -> str:
     """Return a name for a mutant that stays the same when its source line moves within the file."""
-    before, after = change.shown(source)
+    before, after = change.before_and_after(source)
     line = source[source.rfind("\n", 0, change.start) + 1 : change.end]
     return f"{change.path}#{source.count(line, 0, change.start)}: {before} -> {after}"
 
 
-def _new(name: str, change: Change, sources: dict[str, str], book: Book) -> Result:
-    before, after = change.shown(sources[change.path])
-    danger = targets.DANGER.get(change.path, 0)
-    return Result(name, change.path, change.line, before, after, danger, book.of(name))
+def _build_result(
+    name: str, change: Mutation, sources: dict[str, str], book: ResultLog
+) -> MutantResult:
+    before, after = change.before_and_after(sources[change.path])
+    danger = targets.SEVERITY.get(change.path, 0)
+    return MutantResult(
+        name, change.path, change.line, before, after, danger, book.results_for(name)
+    )
 
 
-def _equivalents(path: Path) -> dict[tuple[str, str], dict[str, str]]:
+def _load_equivalents(path: Path) -> dict[tuple[str, str], dict[str, str]]:
     """Load the known equivalent mutants as {(path, original line): {mutated line: reason}}. The key `*` matches any mutation."""
     found: dict[tuple[str, str], dict[str, str]] = {}
     for each in tomllib.loads(path.read_text(encoding="utf-8")).get("equivalent", []):
@@ -126,7 +134,9 @@ def _equivalents(path: Path) -> dict[tuple[str, str], dict[str, str]]:
     return found
 
 
-def _why(result: Result, reasons: dict[tuple[str, str], dict[str, str]]) -> str:
+def _find_equivalence_reason(
+    result: MutantResult, reasons: dict[tuple[str, str], dict[str, str]]
+) -> str:
     """Return the recorded reason why a mutant is equivalent to the original code, or an empty string if there is none."""
     known = reasons.get((result.path, result.before), {})
     return known.get(result.after) or known.get("*", "")
@@ -135,36 +145,44 @@ def _why(result: Result, reasons: dict[tuple[str, str], dict[str, str]]) -> str:
 # Output formatting.
 
 
-def score(results: Sequence[Result], reasons: dict[tuple[str, str], dict[str, str]]) -> list[str]:
+def format_score(
+    results: Sequence[MutantResult], reasons: dict[tuple[str, str], dict[str, str]]
+) -> list[str]:
     """Format the mutation score as lines of text: the surviving mutants, most dangerous first, and then the kill rates."""
-    counted = [each for each in results if each.is_found or not _why(each, reasons)]
-    survivors = [each for each in counted if not each.is_found]
+    counted = [
+        each for each in results if each.is_killed or not _find_equivalence_reason(each, reasons)
+    ]
+    survivors = [each for each in counted if not each.is_killed]
     lines = [f"{len(survivors)} survived{':' if survivors else ''}"]
     lines += [
-        _line(each)
+        _format_result(each)
         for each in sorted(survivors, key=lambda each: (each.danger, each.path, each.line))
     ]
-    inside = [each for each in counted if each.path not in targets.SOCKETS_AND_FILES]
+    inside = [each for each in counted if each.path not in targets.NOT_SIMULATED_FILES]
     lines += [
         f"{len(counted)} mutants, and {len(results) - len(counted)} that make no difference (jepsen_like/equivalents.toml)",
-        _part("found", counted, [each for each in counted if each.is_found]),
-        _part("found by the quick tests", counted, [each for each in counted if each.found(TESTS)]),
-        _part("found by the simulator", counted, [each for each in counted if each.found(SEEDS)]),
-        _part(
+        _format_rate("found", counted, [each for each in counted if each.is_killed]),
+        _format_rate(
+            "found by the quick tests", counted, [each for each in counted if each.killed_by(TESTS)]
+        ),
+        _format_rate(
+            "found by the simulator", counted, [each for each in counted if each.killed_by(SEEDS)]
+        ),
+        _format_rate(
             "found by the simulator, of the code that it runs",
             inside,
-            [each for each in inside if each.found(SEEDS)],
+            [each for each in inside if each.killed_by(SEEDS)],
         ),
     ]
     return lines
 
 
-def _part(what: str, of: Sequence[Result], found: Sequence[Result]) -> str:
+def _format_rate(what: str, of: Sequence[MutantResult], found: Sequence[MutantResult]) -> str:
     return f"{what}: {len(found)} of {len(of)} ({100 * len(found) / max(len(of), 1):.1f} %)"
 
 
-def _line(result: Result) -> str:
+def _format_result(result: MutantResult) -> str:
     return (
-        f"{'found   ' if result.is_found else 'SURVIVED'} {result.path}:{result.line} {result.before}  ->  {result.after}\n"
-        f"         {result.said(TESTS)[:150]}; {result.said(SEEDS)[:150]}"
+        f"{'found   ' if result.is_killed else 'SURVIVED'} {result.path}:{result.line} {result.before}  ->  {result.after}\n"
+        f"         {result.describe(TESTS)[:150]}; {result.describe(SEEDS)[:150]}"
     )

@@ -1,5 +1,13 @@
 """The history of a run: each client request, its response, and their times."""
 
-from holdfast_jepsen.history.history import Belief, History, Kind, Lease, Operation, Result, Seen
+from holdfast_jepsen.history.history import (
+    Belief,
+    History,
+    Kind,
+    Lease,
+    ObservedHolder,
+    Operation,
+    Result,
+)
 
-__all__ = ["Belief", "History", "Kind", "Lease", "Operation", "Result", "Seen"]
+__all__ = ["Belief", "History", "Kind", "Lease", "ObservedHolder", "Operation", "Result"]

@@ -37,7 +37,7 @@ Result = Literal["ok", "held", "done", "not_held", "refused", "unknown", "pendin
 
 
 @dataclass(frozen=True, slots=True)
-class Seen:
+class ObservedHolder:
     """A lock holder as reported by a refused acquire or by a read."""
 
     token: int
@@ -58,7 +58,7 @@ class Operation:
     returned: int | None = None
     result: Result = "pending"
     token: int = 0
-    holders: tuple[Seen, ...] = ()
+    holders: tuple[ObservedHolder, ...] = ()
     """All holders of the key, as reported by a refusal or a read. Empty means "not reported" in a refusal and "free" in a read."""
     ttl_ns: int = 0
     """The lease that the grant starts, for an acquire with an implicit session; the retention of the result, for a completion."""
@@ -114,7 +114,7 @@ class History:
     beliefs: list[Belief] = field(default_factory=list)
     checkpoints: dict[int, int] = field(default_factory=dict)
     """The number of the last acknowledged checkpoint of each token."""
-    wrong: list[str] = field(default_factory=list)
+    client_violations: list[str] = field(default_factory=list)
     """Messages for the violations that clients detected themselves during the run."""
     transactions: list[Transaction] = field(default_factory=list)
     """The Redis transactions on several keys that took effect, or may have."""
@@ -128,7 +128,7 @@ class History:
             if operation.result == "pending":
                 operation.result, operation.returned = "unknown", None
 
-    def waits(self, since: Mapping[int, int]) -> None:
+    def set_queue_times(self, since: Mapping[int, int]) -> None:
         """Set `queued` on each granted acquire. `since` maps a token to the time from which the Raft log showed it as queued."""
         for operation in self.operations:
             if operation.kind == "acquire" and operation.result == "ok":

@@ -20,8 +20,8 @@ from holdfast.connection.stream_transport import StreamTransport
 from holdfast.runtime.clock import BootClock
 from holdfast.stores import base as stores
 from holdfast.stores.address import create_store_transport, parse_store_address
-from holdfast_jepsen.history import Belief, History, Lease, Operation, Seen
-from holdfast_jepsen.live.clock import ClientClock
+from holdfast_jepsen.history import Belief, History, Lease, ObservedHolder, Operation
+from holdfast_jepsen.live.clock import SkewedClock
 from holdfast_jepsen.live.cluster import session_ref
 from holdfast_jepsen.workload.client import Client
 
@@ -31,15 +31,15 @@ if TYPE_CHECKING:
 
     from holdfast.connection.transport import Transport
     from holdfast_jepsen.rng import Rng
-    from holdfast_jepsen.workload.ledger import Shop
-    from holdfast_jepsen.workload.parameters import Mix
+    from holdfast_jepsen.workload.ledger import LedgerServices
+    from holdfast_jepsen.workload.parameters import WorkloadParameters
 
-OPEN_MAX = 1_000
+MUTABLE_RECORDS_MAX = 1_000
 """The number of recent records of each kind that are watched for changes. Without it, requests with no response would pile up."""
-KINDS: dict[str, Any] = {"operation": Operation, "lease": Lease, "belief": Belief}
+RECORD_TYPES: dict[str, Any] = {"operation": Operation, "lease": Lease, "belief": Belief}
 
 
-class RealWorld:
+class RunClock:
     """The clock of a live run, which all its processes share."""
 
     def __init__(self, began_ns: int) -> None:
@@ -51,42 +51,46 @@ class RealWorld:
         return time.clock_gettime_ns(time.CLOCK_BOOTTIME) - self.began_ns
 
 
-class KeptHistory(History):
+class PersistentHistory(History):
     """A history that appends its new and changed records to a JSON Lines file on each `flush`."""
 
     def __init__(self, path: Path) -> None:
         super().__init__()
         self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
-        self._open: dict[str, dict[int, dict[str, Any]]] = {kind: {} for kind in KINDS}
+        self._mutable_records: dict[str, dict[int, dict[str, Any]]] = {
+            kind: {} for kind in RECORD_TYPES
+        }
         """The last written form of each record that may still change, by record kind and index."""
-        self._known = dict.fromkeys(KINDS, 0)
+        self._flushed_counts = dict.fromkeys(RECORD_TYPES, 0)
 
     def close(self, now: int) -> None:
         """Flush the history a last time, and close its file."""
-        self.keep(now)
+        self.flush(now)
         os.close(self._file)
 
-    def keep(self, now: int) -> None:
+    def flush(self, now: int) -> None:
         """Append the new and changed records to the file in one write. Beliefs that ended before `now` (ns) become final."""
         lines = ""
         for kind, items in (
             ("operation", self.operations), ("lease", self.leases), ("belief", self.beliefs),
         ):  # fmt: skip
-            still_open = self._open[kind]
-            still_open.update((number, {}) for number in range(self._known[kind], len(items)))
-            self._known[kind] = len(items)
+            still_open = self._mutable_records[kind]
+            still_open.update(
+                (number, {}) for number in range(self._flushed_counts[kind], len(items))
+            )
+            self._flushed_counts[kind] = len(items)
             for number in list(still_open):
                 row = asdict(cast("Any", items[number]))
                 if still_open[number] != row:
                     still_open[number] = row
                     lines += json.dumps({"type": kind, "number": number, **row}) + "\n"
-                if _is_permanent_failure(items[number], now) or number < len(items) - OPEN_MAX:
+                if _is_final(items[number], now) or number < len(items) - MUTABLE_RECORDS_MAX:
                     del still_open[number]
         if lines:
             os.write(self._file, lines.encode())
 
 
-def _is_permanent_failure(item: Any, now: int) -> bool:
+def _is_final(item: Any, now: int) -> bool:
     if isinstance(item, Operation):
         return item.returned is not None  # a late response may still resolve an unknown outcome
     return isinstance(item, Lease) or item.ended < now
@@ -105,8 +109,8 @@ def read_histories(paths: Iterable[Path]) -> History:
                 if name in row:
                     row[name] = tuple(row[name])
             if "holders" in row:
-                row["holders"] = tuple(Seen(**each) for each in row["holders"])
-            getattr(history, f"{kind}s").append(KINDS[kind](**row))
+                row["holders"] = tuple(ObservedHolder(**each) for each in row["holders"])
+            getattr(history, f"{kind}s").append(RECORD_TYPES[kind](**row))
     history.operations.sort(key=lambda each: each.called)
     history.leases.sort(key=lambda each: each.sent)
     history.beliefs.sort(key=lambda each: each.begun)
@@ -124,19 +128,19 @@ class LiveClient(Client):
         self,
         name: str,
         *,
-        world: RealWorld,
+        world: RunClock,
         urls: list[str],
-        history: KeptHistory,
-        mix: Mix,
+        history: PersistentHistory,
+        mix: WorkloadParameters,
         rng: Rng,
-        shop: Shop | None = None,
+        ledger_services: LedgerServices | None = None,
         rate: float = 1.0,
     ) -> None:
-        clock = BootClock() if rate == 1.0 else ClientClock(rate)
+        clock = BootClock() if rate == 1.0 else SkewedClock(rate)
         self.rate = rate
         store = parse_store_address(urls)
         self._world = world
-        self._kept = history
+        self._persistent_history = history
         self._transport: Transport
         if store is not None:
             self._transport = create_store_transport(store, clock, rng.random)
@@ -153,18 +157,18 @@ class LiveClient(Client):
             transport=self._transport,
             now=lambda: world.now,
             ref=session_ref if store is None else stores.session_ref,
-            shop=shop,
-            before_sending=self.keep,
+            ledger_services=ledger_services,
+            before_sending=self.flush_history,
         )
 
-    def keep(self) -> None:
+    def flush_history(self) -> None:
         """Update the client's beliefs about its locks, and write all history changes to the file."""
-        self.look_at_beliefs()
-        self._kept.keep(self._world.now)
+        self.update_beliefs()
+        self._persistent_history.flush(self._world.now)
 
-    async def ask_elsewhere(self, decide: Callable[[], Any]) -> Any:
+    async def call_external_service(self, decide: Callable[[], Any]) -> Any:
         """Flush the history, then run the blocking ledger call `decide` in a thread and return its result."""
-        self.keep()
+        self.flush_history()
         return await asyncio.to_thread(decide)
 
     async def aclose(self) -> None:

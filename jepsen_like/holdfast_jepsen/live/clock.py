@@ -16,16 +16,16 @@ from holdfast.runtime.clock import SLEEP_SLICE_SECONDS, BootClock
 if TYPE_CHECKING:
     from holdfast_jepsen.rng import Rng
 
-SKEW = 0.004
+RATE_ERROR_MAX = 0.004
 """The largest relative error of a clock's rate, as in the simulator. The client's safety margin is 1 %."""
 
 
 def draw_rate(rng: Rng) -> float:
     """Return a random clock rate, in skewed seconds per real second."""
-    return rng.uniform(1 - SKEW, 1 + SKEW)
+    return rng.uniform(1 - RATE_ERROR_MAX, 1 + RATE_ERROR_MAX)
 
 
-class ClientClock(BootClock):
+class SkewedClock(BootClock):
     """A clock for the client library that runs at `rate` times the speed of real time."""
 
     def __init__(self, rate: float) -> None:
@@ -38,7 +38,7 @@ class ClientClock(BootClock):
             await asyncio.sleep(min(left, SLEEP_SLICE_SECONDS))
 
 
-def disturb(rate: float, boot_seconds: float, wall_seconds: float) -> None:
+def skew_process_clocks(rate: float, boot_seconds: float, wall_seconds: float) -> None:
     """Skew the clocks of the current node process by patching the `time` module.
 
     Args:

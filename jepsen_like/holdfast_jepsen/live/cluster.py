@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from holdfast_coordinator import config
 from holdfast_coordinator.local_cluster import LocalCluster
-from holdfast_jepsen.live.node import Around
+from holdfast_jepsen.live.node import NodeOverrides
 from holdfast_jepsen.workload.recorder import session_refs
 
 if TYPE_CHECKING:
@@ -39,14 +39,19 @@ class LiveCluster(LocalCluster):
     """A `LocalCluster` on a network that can inject faults. `overrides` holds each node's patches for its next start."""
 
     def __init__(
-        self, directory: Path, network: Network, *, nodes: int, around: Around | None = None
+        self,
+        directory: Path,
+        network: Network,
+        *,
+        nodes: int,
+        overrides: NodeOverrides | None = None,
     ) -> None:
         super().__init__(directory, nodes=nodes)
         self.network = network
-        self.around = dict.fromkeys(self.names, around or Around())
+        self.overrides = dict.fromkeys(self.names, overrides or NodeOverrides())
         self.slow_disks: dict[str, SlowDisk] = {}
         """The controls of the nodes that start on a disk that can be slowed."""
-        self._http = {name: network.http(name) for name in self.names}
+        self._http = {name: network.client_address(name) for name in self.names}
 
     def _config_for(self, reader: str) -> str:
         addresses = self.network.addresses(reader)
@@ -65,18 +70,18 @@ class LiveCluster(LocalCluster):
         path = self.directory / f"{name}.yml"
         path.write_text(self._config_for(name))
         program: tuple[str, ...] = (sys.executable, "-m", "holdfast")
-        if self.around[name] != Around():
+        if self.overrides[name] != NodeOverrides():
             program = (
                 sys.executable,
                 "-m",
                 "holdfast_jepsen.live.node",
-                self.around[name].to_json(),
+                self.overrides[name].to_json(),
             )
         command = (*program, "serve", "--node", name, "--config", str(path), *options)
         with (self.directory / f"{name}.log").open("ab") as output:
             self._processes[name] = await asyncio.create_subprocess_exec(
-                *ends_with_us(),
-                *self.network.inside(name),
+                *die_with_parent_prefix(),
+                *self.network.command_prefix(name),
                 *(self.slow_disks[name].launcher if name in self.slow_disks else ()),
                 *command,
                 stdin=asyncio.subprocess.DEVNULL,
@@ -90,7 +95,7 @@ class LiveCluster(LocalCluster):
         process = self._processes.get(name)
         return process is not None and process.returncode is None
 
-    def forget_ended(self, name: str) -> int | None:
+    def reap_exited(self, name: str) -> int | None:
         """Return the exit code of a node that exited by itself and forget its process, or return None if it has not exited."""
         process = self._processes.get(name)
         if process is None or process.returncode is None:
@@ -141,7 +146,7 @@ class LiveCluster(LocalCluster):
         return leader
 
 
-def ends_with_us() -> tuple[str, ...]:
+def die_with_parent_prefix() -> tuple[str, ...]:
     """Return a command prefix that makes the kernel kill the child when this process dies; it is empty without `setpriv`."""
     return ("setpriv", "--pdeathsig", "KILL") if shutil.which("setpriv") is not None else ()
 

@@ -13,22 +13,28 @@ from typing import TYPE_CHECKING
 
 from holdfast_jepsen.history.payments import Answer, Write
 from holdfast_jepsen.rng import Rng
-from holdfast_jepsen.workload.ledger import FENCED, UNFENCED, GuardedBooks, Messages, Shop
+from holdfast_jepsen.workload.ledger import (
+    FENCED,
+    UNFENCED,
+    FencedLedger,
+    LedgerServices,
+    MessageQueue,
+)
 
 if TYPE_CHECKING:
     from pathlib import Path
 
     from holdfast_jepsen.history import History
-    from holdfast_jepsen.workload.parameters import Mix
+    from holdfast_jepsen.workload.parameters import WorkloadParameters
 
-FILE = "ledger.db"
-BUSY_SECONDS = 10.0
+LEDGER_FILE = "ledger.db"
+BUSY_TIMEOUT_SECONDS = 10.0
 """How long a writer waits for another process's transaction."""
-VISIBLE_AGAIN_NS = 2_000_000_000
+VISIBILITY_TIMEOUT_NS = 2_000_000_000
 
 
-class UnguardedFile:
-    """A ledger without fencing in a SQLite file: the multi-process counterpart of `UnguardedBooks`."""
+class UnfencedFileLedger:
+    """A ledger without fencing in a SQLite file: the multi-process counterpart of `UnfencedLedger`."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -53,25 +59,30 @@ class UnguardedFile:
         return []
 
     def _run(self, statement: str, *values: object) -> list[tuple[object, ...]]:
-        with closing(sqlite3.connect(self._path, timeout=BUSY_SECONDS)) as database, database:
+        with (
+            closing(sqlite3.connect(self._path, timeout=BUSY_TIMEOUT_SECONDS)) as database,
+            database,
+        ):
             return database.execute(statement, values).fetchall()
 
 
-def shop_for(mix: Mix, directory: Path, seed: int) -> Shop | None:
+def create_shop(mix: WorkloadParameters, directory: Path, seed: int) -> LedgerServices | None:
     """Create one client process's ledger and message queue, or return None if the workload has no ledger."""
     if mix.name not in (FENCED, UNFENCED):
         return None
-    path = directory / FILE
-    books = GuardedBooks(f"sqlite:///{path}") if mix.name == FENCED else UnguardedFile(path)
+    path = directory / LEDGER_FILE
+    books = FencedLedger(f"sqlite:///{path}") if mix.name == FENCED else UnfencedFileLedger(path)
     # All processes share one random stream, so they get the same messages in the same order at nearly the same time. Lost
     # responses use a separate stream, so that a process's number of requests does not change that order.
-    messages = Messages(mix.keys, Rng(seed, "messages"), visible_again_ns=VISIBLE_AGAIN_NS)
-    return Shop(books, messages, Rng(seed, "lost answers"))
+    messages = MessageQueue(mix.keys, Rng(seed, "messages"), redelivery_ns=VISIBILITY_TIMEOUT_NS)
+    return LedgerServices(books, messages, Rng(seed, "lost answers"))
 
 
-def decided(mix: Mix, directory: Path, history: History) -> tuple[list[Write], list[str]]:
+def read_accepted_writes(
+    mix: WorkloadParameters, directory: Path, history: History
+) -> tuple[list[Write], list[str]]:
     """Read the ledger file, and return its accepted writes in commit order and a message for each balance violation."""
-    path = directory / FILE
+    path = directory / LEDGER_FILE
     if mix.name not in (FENCED, UNFENCED) or not path.exists():
         return [], []
     owners = {
@@ -80,7 +91,7 @@ def decided(mix: Mix, directory: Path, history: History) -> tuple[list[Write], l
         if each.kind == "acquire" and each.result == "ok"
         for key in each.keys
     }
-    with closing(sqlite3.connect(path, timeout=BUSY_SECONDS)) as database:
+    with closing(sqlite3.connect(path, timeout=BUSY_TIMEOUT_SECONDS)) as database:
         if mix.name == UNFENCED:
             rows = database.execute("SELECT key, payment, fence FROM captures ORDER BY rowid")
             floors: list[tuple[str, str, int]] = []
@@ -88,7 +99,7 @@ def decided(mix: Mix, directory: Path, history: History) -> tuple[list[Write], l
             rows = database.execute("SELECT customer, payment, fence FROM payments ORDER BY rowid")
             floors = database.execute("SELECT key, '', fence FROM fences").fetchall()
         accepted = [*rows.fetchall(), *floors]
-    problems = GuardedBooks(f"sqlite:///{path}").close() if mix.name == FENCED else []
+    problems = FencedLedger(f"sqlite:///{path}").close() if mix.name == FENCED else []
     writes = [
         Write(owners.get((key, fence), "nobody"), key, payment, fence, 0, "ok")
         for key, payment, fence in accepted

@@ -45,7 +45,7 @@ class Holders:
 
 
 @contextlib.asynccontextmanager
-async def holding(urls: Sequence[str], prefix: str) -> AsyncIterator[Holders]:
+async def run_holders(urls: Sequence[str], prefix: str) -> AsyncIterator[Holders]:
     """Run the clients, each with its own session, on keys below `prefix`. Raise `HoldfastError` if a lock is not granted."""
     holders = Holders()
     clients = [holdfast.connect(urls) for _ in range(HOLDERS + 1)]

@@ -16,27 +16,31 @@ from holdfast_jepsen.nemesis import live_schedule
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-BEFORE_SYNC = "answers-before-sync"
+EARLY_RESPONSE_MUTANT = "answers-before-sync"
 """The mutant that responds before its journal is durable. Only power faults expose it."""
-OF_THE_MEMORY_DISK = "sync-does-nothing"
+MEMORY_DISK_MUTANT = "sync-does-nothing"
 """The mutant that patches the simulator's in-memory disk, and so has no effect on a real node."""
 
 
 def is_available(name: str, kinds: Iterable[str]) -> bool:
     """Return whether the named mutant can run in a real node under the given fault kinds."""
-    if name == BEFORE_SYNC:
+    if name == EARLY_RESPONSE_MUTANT:
         return any(kind in live_schedule.GROUPS["power"] for kind in kinds)
     mutant = mutants.BY_NAME.get(name)
     return (
         mutant is not None
-        and name != OF_THE_MEMORY_DISK
-        and mutant.variant().around is not contextlib.nullcontext
+        and name != MEMORY_DISK_MUTANT
+        and mutant.run_options().around is not contextlib.nullcontext
     )
 
 
-def changed(name: str) -> contextlib.AbstractContextManager[None]:
+def apply_mutant(name: str) -> contextlib.AbstractContextManager[None]:
     """Return a context manager that applies the named mutant to the current node process."""
-    return _syncs_late() if name == BEFORE_SYNC else mutants.BY_NAME[name].variant().around()
+    return (
+        _syncs_late()
+        if name == EARLY_RESPONSE_MUTANT
+        else mutants.BY_NAME[name].run_options().around()
+    )
 
 
 @contextlib.contextmanager

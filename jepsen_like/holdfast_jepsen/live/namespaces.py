@@ -35,25 +35,25 @@ PREFIX: Final = "holdfast-jepsen-"
 NETWORK: Final = "10.199.0."
 HTTP_PORT, RAFT_PORT, PROBE_PORT = 7601, 7701, 7801
 CLONE_NEWNET: Final = 0x40000000
-NOBODY: Final = "02:00:00:00:ff:ff"
-LOST_SECONDS: Final = 0.3
+UNUSED_MAC_ADDRESS: Final = "02:00:00:00:ff:ff"
+PROBE_TIMEOUT_SECONDS: Final = 0.3
 """The time after which a probe counts as dropped."""
-NARROW: Final = ("tbf", "rate", "24kbit", "burst", "1600", "limit", "30000")
+BANDWIDTH_LIMIT: Final = ("tbf", "rate", "24kbit", "burst", "1600", "limit", "30000")
 """The `tc` bandwidth limit that replaces netem's delay. One or two heartbeats saturate it, and delays reach seconds."""
-NARROW_LINK: Final = "sent over a link of 24 kbit/s"
+BANDWIDTH_LIMIT_DESCRIPTION: Final = "sent over a link of 24 kbit/s"
 """The description of `BANDWIDTH_LIMIT` in reports."""
 RUN_NETNS: Final = Path("/run/netns")
 
 
-class Namespaces:
+class NamespaceNetwork:
     """A `Network` with one network namespace for each node and one for the clients."""
 
     kind = "namespaces"
 
     def __init__(self, names: Sequence[str]) -> None:
         self._names = tuple(names)
-        self._places = {CLIENTS: 1, **{name: 11 + n for n, name in enumerate(names)}}
-        self._home = -1
+        self._host_numbers = {CLIENTS: 1, **{name: 11 + n for n, name in enumerate(names)}}
+        self._original_namespace = -1
         self._probes: dict[str, socket.socket] = {}
         self._has_netem = False
 
@@ -61,7 +61,7 @@ class Namespaces:
 
     async def __aenter__(self) -> Self:
         _remove_leftovers()
-        self._home = os.open("/proc/self/ns/net", os.O_RDONLY)
+        self._original_namespace = os.open("/proc/self/ns/net", os.O_RDONLY)
         try:
             self._build()
         except BaseException:
@@ -79,21 +79,23 @@ class Namespaces:
 
     def _build(self) -> None:
         hub = self._namespace(CLIENTS)
-        for name in self._places:
+        for name in self._host_numbers:
             _ip("netns", "add", self._namespace(name))
         _ip("-n", hub, "link", "add", "br0", "type", "bridge")
         for name in self._names:
             _ip("-n", hub, "link", "add", f"to-{name}", "type", "veth",
                 "peer", "name", "eth0", "netns", self._namespace(name))  # fmt: skip
             _ip("-n", hub, "link", "set", f"to-{name}", "master", "br0", "up")
-        for name in self._places:
+        for name in self._host_numbers:
             inside, device = self._namespace(name), self._device(name)
-            _ip("-n", inside, "link", "set", device, "address", self._hardware(name))
+            _ip("-n", inside, "link", "set", device, "address", self._mac_address(name))
             _ip("-n", inside, "address", "add", f"{self._host(name)}/24", "dev", device)
             for up in ("lo", device):
                 _ip("-n", inside, "link", "set", up, "up")
-        for name in self._places:
-            self._neighbours([(name, other) for other in self._places if other != name], None)
+        for name in self._host_numbers:
+            self._set_neighbour_entries(
+                [(name, other) for other in self._host_numbers if other != name], None
+            )
             self._enter(name)
             self._probes[name] = probe = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
             probe.setblocking(False)
@@ -105,9 +107,9 @@ class Namespaces:
     async def _take_down(self) -> None:
         for probe in self._probes.values():
             probe.close()
-        _set_namespace(self._home)
-        os.close(self._home)
-        for name in self._places:
+        _set_namespace(self._original_namespace)
+        os.close(self._original_namespace)
+        for name in self._host_numbers:
             _remove(self._namespace(name))
 
     def _enter(self, name: str) -> None:
@@ -128,15 +130,15 @@ class Namespaces:
             for name in self._names
         }
 
-    def http(self, node: str) -> str:
+    def client_address(self, node: str) -> str:
         """Return the host:port at which clients reach `node`."""
         return f"{self._host(node)}:{HTTP_PORT}"
 
-    def inside(self, node: str) -> Sequence[str]:
+    def command_prefix(self, node: str) -> Sequence[str]:
         """Return the command prefix that runs a program in the node's namespace."""
         return "ip", "netns", "exec", self._namespace(node)
 
-    def cannot(self) -> dict[str, str]:
+    def unsupported_faults(self) -> dict[str, str]:
         """Return the fault kinds that this kernel cannot inject, each with the reason."""
         if self._has_netem or shutil.which("iptables") is not None:
             return {}
@@ -144,13 +146,13 @@ class Namespaces:
 
     async def cut(self, links: Sequence[Link]) -> None:
         """Silently drop all packets on the given directed links."""
-        self._neighbours(links, NOBODY)
+        self._set_neighbour_entries(links, UNUSED_MAC_ADDRESS)
 
-    async def mend(self, links: Sequence[Link]) -> None:
+    async def heal(self, links: Sequence[Link]) -> None:
         """Restore packet delivery on the given links."""
-        self._neighbours(links, None)
+        self._set_neighbour_entries(links, None)
 
-    async def slow(self, node: str, milliseconds: int) -> str:
+    async def set_delay(self, node: str, milliseconds: int) -> str:
         """Delay the node's outgoing packets by about `milliseconds` (0 ends the delay), and return a description for the report."""
         inside, description = self._namespace(node), f"sent {milliseconds} ms late"
         if milliseconds == 0:
@@ -159,11 +161,11 @@ class Namespaces:
             spread = f"{max(milliseconds // 2, 1)}ms"
             _tc(inside, "replace", "eth0", "netem", "delay", f"{milliseconds}ms", spread)
         else:
-            _tc(inside, "replace", "eth0", *NARROW)
-            description = NARROW_LINK
+            _tc(inside, "replace", "eth0", *BANDWIDTH_LIMIT)
+            description = BANDWIDTH_LIMIT_DESCRIPTION
         return description
 
-    async def lose(self, node: str, percent: int) -> str:
+    async def set_loss(self, node: str, percent: int) -> str:
         """Drop `percent` of the node's outgoing packets (0 ends the loss), and return a description for the report."""
         inside, description = self._namespace(node), f"{percent} % of what is sent is lost"
         if self._has_netem:
@@ -175,24 +177,24 @@ class Namespaces:
         _run("ip", "netns", "exec", inside, "iptables", "-w", *change)
         return description
 
-    async def passes(self, link: Link) -> bool:
+    async def probe_link(self, link: Link) -> bool:
         """Send a UDP probe over the link, and return whether it arrives in time."""
         sender, receiver = link
         _drain(self._probes[receiver])
         self._probes[sender].sendto(sender.encode(), (self._host(receiver), PROBE_PORT))
-        end = asyncio.get_running_loop().time() + LOST_SECONDS
+        end = asyncio.get_running_loop().time() + PROBE_TIMEOUT_SECONDS
         while asyncio.get_running_loop().time() < end:
             if sender.encode() in _drain(self._probes[receiver]):
                 return True
             await asyncio.sleep(0.01)
         return False
 
-    async def disturbed(self, node: str) -> int:
+    async def count_impaired(self, node: str) -> int:
         """Return the number of the node's packets that the current queueing discipline or iptables rule delayed or dropped."""
         inside = self._namespace(node)
         qdiscs = json.loads(_run("tc", "-n", inside, "-s", "-j", "qdisc", "show", "dev", "eth0"))
         queues = [each for each in qdiscs if each["kind"] in ("netem", "tbf")]
-        count = sum(each[_proof(each)] for each in queues)
+        count = sum(each[_impairment_counter(each)] for each in queues)
         if not queues and shutil.which("iptables") is not None:
             listed = _run("ip", "netns", "exec", inside, "iptables", "-w", "-nvxL", "OUTPUT")
             count = sum(int(line.split()[0]) for line in listed.splitlines() if " DROP " in line)
@@ -200,28 +202,28 @@ class Namespaces:
 
     # Helpers.
 
-    def _neighbours(self, links: Sequence[Link], hardware: str | None) -> None:
+    def _set_neighbour_entries(self, links: Sequence[Link], hardware: str | None) -> None:
         """Set each sender's neighbour entry for its receiver to the MAC address `hardware`, or to the real one if None."""
         for sender, receiver in links:
             _ip("-n", self._namespace(sender), "neigh", "replace", self._host(receiver),
-                "lladdr", hardware or self._hardware(receiver),
+                "lladdr", hardware or self._mac_address(receiver),
                 "dev", self._device(sender), "nud", "permanent")  # fmt: skip
 
     def _namespace(self, name: str) -> str:
         return f"{PREFIX}{os.getpid()}-{name}"
 
     def _host(self, name: str) -> str:
-        return f"{NETWORK}{self._places[name]}"
+        return f"{NETWORK}{self._host_numbers[name]}"
 
-    def _hardware(self, name: str) -> str:
-        return f"02:00:00:00:00:{self._places[name]:02x}"
+    def _mac_address(self, name: str) -> str:
+        return f"02:00:00:00:00:{self._host_numbers[name]:02x}"
 
     @staticmethod
     def _device(name: str) -> str:
         return "br0" if name == CLIENTS else "eth0"
 
 
-def why_not() -> str | None:
+def unavailable_reason() -> str | None:
     """Return why this machine cannot create network namespaces, or None if it can."""
     if os.geteuid() != 0:
         return "not root"
@@ -240,7 +242,7 @@ def why_not() -> str | None:
     return None
 
 
-def _proof(queue: Mapping[str, Any]) -> str:
+def _impairment_counter(queue: Mapping[str, Any]) -> str:
     """Return the name of the counter of delayed or dropped packets for a queueing discipline in `tc -s -j` output."""
     if queue["kind"] == "tbf":
         return "overlimits"

@@ -31,15 +31,15 @@ class Network(Protocol):
         """Return each node's (HTTP, Raft) addresses for the configuration of node `reader`, whose own are its listen addresses."""
         ...
 
-    def http(self, node: str) -> str:
+    def client_address(self, node: str) -> str:
         """Return the host:port at which clients reach `node`."""
         ...
 
-    def inside(self, node: str) -> Sequence[str]:
+    def command_prefix(self, node: str) -> Sequence[str]:
         """Return the command prefix that runs a program at the node's place in the network."""
         ...
 
-    def cannot(self) -> dict[str, str]:
+    def unsupported_faults(self) -> dict[str, str]:
         """Return the fault kinds that this network cannot inject, each with the reason. Call this after setup."""
         ...
 
@@ -47,22 +47,22 @@ class Network(Protocol):
         """Silently block all traffic on the given directed links."""
         ...
 
-    async def mend(self, links: Sequence[Link]) -> None:
+    async def heal(self, links: Sequence[Link]) -> None:
         """Restore traffic on the given links."""
         ...
 
-    async def slow(self, node: str, milliseconds: int) -> str:
+    async def set_delay(self, node: str, milliseconds: int) -> str:
         """Delay the node's outgoing traffic by about `milliseconds` (0 ends the delay), and return a description for the report."""
         ...
 
-    async def lose(self, node: str, percent: int) -> str:
+    async def set_loss(self, node: str, percent: int) -> str:
         """Drop `percent` of the node's outgoing packets (0 ends the loss), and return a description for the report."""
         ...
 
-    async def passes(self, link: Link) -> bool:
+    async def probe_link(self, link: Link) -> bool:
         """Send a probe over the link and return whether it arrives, to confirm that a cut is in effect or healed."""
         ...
 
-    async def disturbed(self, node: str) -> int:
+    async def count_impaired(self, node: str) -> int:
         """Return how many of the node's packets or chunks were delayed or dropped since the last `set_delay` or `set_loss`."""
         ...

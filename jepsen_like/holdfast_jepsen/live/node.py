@@ -13,7 +13,7 @@ from dataclasses import asdict, dataclass
 
 
 @dataclass(frozen=True, slots=True)
-class Around:
+class NodeOverrides:
     """The patches that the harness applies to a node process at startup.
 
     Attributes:
@@ -31,16 +31,16 @@ class Around:
         return json.dumps(asdict(self))
 
 
-def serve(around: Around) -> None:
+def serve(overrides: NodeOverrides) -> None:
     """Apply the overrides to this process, and run the `holdfast` command line."""
     from holdfast.cli.app import command
 
     changed: contextlib.AbstractContextManager[object] = contextlib.nullcontext()
-    if around.clock is not None:
+    if overrides.clock is not None:
         from holdfast_jepsen.live import clock
 
-        clock.disturb(*around.clock)
-    if around.has_power:
+        clock.skew_process_clocks(*overrides.clock)
+    if overrides.has_power:
         from holdfast_coordinator.node import compaction
         from holdfast_coordinator.raft.storage import datadir
         from holdfast_jepsen.live import store_power
@@ -49,15 +49,15 @@ def serve(around: Around) -> None:
         vars(datadir)["OsDisk"] = VolatileDisk
         vars(compaction)["snapshot_subprocess_command"] = store_power.snapshot_subprocess_command
         store_power.log_store_syncs()
-    if around.mutant:
+    if overrides.mutant:
         from holdfast_jepsen.live import mutant  # imported late: it loads much of the simulator
 
-        changed = mutant.changed(around.mutant)
+        changed = mutant.apply_mutant(overrides.mutant)
     with changed:
         command(prog_name="holdfast")
 
 
 if __name__ == "__main__":
-    overrides = Around(**json.loads(sys.argv[1]))
+    overrides = NodeOverrides(**json.loads(sys.argv[1]))
     sys.argv[1:] = sys.argv[2:]
     serve(overrides)

@@ -64,7 +64,7 @@ class LivePayments:
 
 
 @contextlib.asynccontextmanager
-async def serving(backend: Backend, directory: Path) -> AsyncIterator[LivePayments]:
+async def serve_backend(backend: Backend, directory: Path) -> AsyncIterator[LivePayments]:
     """Serve the backend during the block, and close it afterwards."""
 
     async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -25,21 +25,21 @@ if TYPE_CHECKING:
 
 SYNC_SECONDS: Final = 0.005
 """The duration of a sync, as on a hard disk. It is long enough for a power cut to interrupt one."""
-UNNAMED: Final = ".unnamed"
+UNSYNCED_NAME_SUFFIX: Final = ".unnamed"
 """The suffix of a new file whose directory entry has not been synced yet."""
 Write = tuple[int, bytes]
 """A buffered write as (offset, data). Empty data extends the file to at least `offset` bytes."""
 
 
-def unsynced(path: Path) -> int:
+def count_unsynced_writes(path: Path) -> int:
     """Return the number of buffered writes in the data directory `path`; after a kill, the number that were lost."""
     try:
-        return int.from_bytes(_counter(path).read_bytes(), "little")
+        return int.from_bytes(_counter_path(path).read_bytes(), "little")
     except FileNotFoundError:
         return 0
 
 
-def _counter(path: Path) -> Path:
+def _counter_path(path: Path) -> Path:
     return path.with_name(f"{path.name}.unsynced")
 
 
@@ -62,19 +62,21 @@ class VolatileDirectory:
         self._writes: dict[int, list[Write]] = {}
         """The buffered writes of each file, by inode."""
         self._made = 0
-        self._counter = os.open(_counter(self.path), os.O_RDWR | os.O_CREAT, 0o600)
-        self.count()
+        self._counter = os.open(_counter_path(self.path), os.O_RDWR | os.O_CREAT, 0o600)
+        self.publish_unsynced_count()
 
     def list_files(self) -> list[str]:
         """Return the sorted file names, including the effects of unsynced changes."""
         real = self._real.list_files()
         known = {*real, *(new for _, new in self._changes if new is not None)}
-        return sorted(n for n in known if not n.endswith(UNNAMED) and self._on_disk(n) in real)
+        return sorted(
+            n for n in known if not n.endswith(UNSYNCED_NAME_SUFFIX) and self._real_name(n) in real
+        )
 
     def create(self, name: str) -> VolatileFile:
         """Create an empty file, which has a temporary name on the real disk until the directory is synced."""
         self._made += 1
-        unnamed = f"{self._made}{UNNAMED}"
+        unnamed = f"{self._made}{UNSYNCED_NAME_SUFFIX}"
         real = self._real.create(unnamed)
         self._writes[self._inode(unnamed)] = []
         self._changes.append((unnamed, name))
@@ -82,17 +84,17 @@ class VolatileDirectory:
 
     def open(self, name: str) -> VolatileFile:
         """Open an existing file, or raise FileNotFoundError."""
-        real_name = self._found(name)
+        real_name = self._existing_real_name(name)
         return self._file(name, real_name, self._real.open(real_name))
 
     def rename(self, old: str, new: str) -> None:
         """Buffer the rename of a file until the next directory sync."""
-        self._found(old)
+        self._existing_real_name(old)
         self._changes.append((old, new))
 
     def remove(self, name: str) -> None:
         """Buffer the removal of a file until the next directory sync."""
-        self._found(name)
+        self._existing_real_name(name)
         self._changes.append((name, None))
 
     def sync(self) -> None:
@@ -109,7 +111,7 @@ class VolatileDirectory:
         """Take the real directory lock, and discard the files that the previous process left unsynced."""
         self._real.lock(name, holder)
         for left in self._real.list_files():
-            if left.endswith(UNNAMED):
+            if left.endswith(UNSYNCED_NAME_SUFFIX):
                 self._real.remove(left)
         lose_unsynced_store_files(self.path)
 
@@ -118,12 +120,12 @@ class VolatileDirectory:
         os.close(self._counter)
         self._real.close()
 
-    def count(self) -> None:
+    def publish_unsynced_count(self) -> None:
         """Write the number of buffered writes to the counter file. Call this whenever the number changes."""
         held = sum(map(len, self._writes.values()))
         os.pwrite(self._counter, held.to_bytes(8, "little"), 0)
 
-    def _on_disk(self, name: str) -> str | None:
+    def _real_name(self, name: str) -> str | None:
         """Return the file's name on the real disk, before the unsynced renames, or None if it was removed or renamed away."""
         for old, new in reversed(self._changes):
             if name == new:
@@ -132,8 +134,8 @@ class VolatileDirectory:
                 return None
         return name
 
-    def _found(self, name: str) -> str:
-        real_name = self._on_disk(name)
+    def _existing_real_name(self, name: str) -> str:
+        real_name = self._real_name(name)
         if real_name is None or not (self.path / real_name).exists():
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(self.path / name))
         return real_name
@@ -173,7 +175,7 @@ class VolatileFile:
     def write(self, offset: int, data: bytes) -> None:
         """Buffer a write of `data` at `offset` until the next sync."""
         self.writes.append((offset, bytes(data)))
-        self._directory.count()
+        self._directory.publish_unsynced_count()
 
     def preallocate(self, size: int) -> None:
         """Buffer an extension of the file to at least `size` bytes."""
@@ -185,7 +187,7 @@ class VolatileFile:
         time.sleep(SYNC_SECONDS)
         writes = self.writes.copy()
         self.writes.clear()
-        self._directory.count()  # before the real writes, so that every counted write is lost in a kill
+        self._directory.publish_unsynced_count()  # before the real writes, so that every counted write is lost in a kill
         for offset, data in writes:
             if data:
                 self._real.write(offset, data)

@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from types import TracebackType
 
-PIECE_BYTES = 65536
-LOST_SECONDS = 1.0
+CHUNK_BYTES = 65536
+PROBE_TIMEOUT_SECONDS = 1.0
 """The time after which a probe counts as blocked. It exceeds the longest injected delay."""
 
 
@@ -37,7 +37,7 @@ class _Sink:
         """Return immediately, because the sink has no buffer limit."""
 
 
-class Proxies:
+class ProxyNetwork:
     """A `Network` that cuts and delays links with one TCP proxy for each pair of sender and receiver."""
 
     kind = "proxies"
@@ -48,23 +48,23 @@ class Proxies:
         ports = find_free_ports(2 * len(names))
         self._http = {name: ports.pop() for name in names}
         self._raft = self._http if one_port else {name: ports.pop() for name in names}
-        self._led: dict[str, str] = {}
+        self._redirects: dict[str, str] = {}
         """Redirections of client connections, from the requested node to the node that receives them."""
-        self._doors: dict[Link, int] = {}
+        self._proxy_ports: dict[Link, int] = {}
         """The loopback port of each link's proxy."""
         self._servers: list[asyncio.Server] = []
         self._tasks: set[asyncio.Task[None]] = set()
         self._cut: set[Link] = set()
-        self._mended = asyncio.Event()
+        self._healed = asyncio.Event()
         """Set and replaced by each `heal`, to wake the connections that wait on a cut link."""
-        self._late: dict[str, float] = {}
+        self._delay_seconds: dict[str, float] = {}
         self._delayed: Counter[str] = Counter()
 
     async def __aenter__(self) -> Self:
         for sender in (*self._names, CLIENTS):
             for receiver in self._names:
                 if sender != receiver:
-                    await self._open(sender, receiver)
+                    await self._start_proxy(sender, receiver)
         return self
 
     async def __aexit__(
@@ -79,7 +79,7 @@ class Proxies:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    async def _open(self, sender: str, receiver: str) -> None:
+    async def _start_proxy(self, sender: str, receiver: str) -> None:
         async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             task = asyncio.current_task()
             assert task is not None
@@ -87,16 +87,16 @@ class Proxies:
             try:
                 # Only the end of the run cancels this task, which the streams of Python 3.11 would log as an error.
                 with contextlib.suppress(asyncio.CancelledError):
-                    await self._join(sender, receiver, reader, writer)
+                    await self._proxy_connection(sender, receiver, reader, writer)
             finally:
                 writer.transport.abort()
                 self._tasks.discard(task)
 
         server = await asyncio.start_server(serve, "127.0.0.1", 0)
         self._servers.append(server)
-        self._doors[sender, receiver] = server.sockets[0].getsockname()[1]
+        self._proxy_ports[sender, receiver] = server.sockets[0].getsockname()[1]
 
-    async def _join(
+    async def _proxy_connection(
         self,
         sender: str,
         receiver: str,
@@ -104,16 +104,16 @@ class Proxies:
         writer: asyncio.StreamWriter,
     ) -> None:
         if sender == CLIENTS:
-            receiver = self._led.get(receiver, receiver)
+            receiver = self._redirects.get(receiver, receiver)
         port = (self._http if sender == CLIENTS else self._raft)[receiver]
-        await self._until_open((sender, receiver))
+        await self._wait_until_healed((sender, receiver))
         try:
             upstream, up = await asyncio.open_connection("127.0.0.1", port)
         except OSError:
             return  # the node is down: close the caller's connection, as if refused
         both = [
-            asyncio.ensure_future(self._pass_on((sender, receiver), reader, up)),
-            asyncio.ensure_future(self._pass_on((receiver, sender), upstream, writer)),
+            asyncio.ensure_future(self._forward((sender, receiver), reader, up)),
+            asyncio.ensure_future(self._forward((receiver, sender), upstream, writer)),
         ]
         try:
             await asyncio.wait(both, return_when=asyncio.FIRST_COMPLETED)
@@ -123,21 +123,21 @@ class Proxies:
             await asyncio.gather(*both, return_exceptions=True)
             up.transport.abort()
 
-    async def _pass_on(
+    async def _forward(
         self, link: Link, reader: asyncio.StreamReader, writer: asyncio.StreamWriter | _Sink
     ) -> None:
         with contextlib.suppress(ConnectionError):
-            while chunk := await reader.read(PIECE_BYTES):
-                if late := self._late.get(link[0], 0.0):
+            while chunk := await reader.read(CHUNK_BYTES):
+                if late := self._delay_seconds.get(link[0], 0.0):
                     self._delayed[link[0]] += 1
                     await asyncio.sleep(late)
-                await self._until_open(link)
+                await self._wait_until_healed(link)
                 writer.write(chunk)
                 await writer.drain()
 
-    async def _until_open(self, link: Link) -> None:
+    async def _wait_until_healed(self, link: Link) -> None:
         while link in self._cut:
-            await self._mended.wait()
+            await self._healed.wait()
 
     # The Network interface.
 
@@ -146,25 +146,25 @@ class Proxies:
         return {
             name: (
                 f"127.0.0.1:{self._http[name]}",
-                f"127.0.0.1:{self._raft[name] if name == reader else self._doors[reader, name]}",
+                f"127.0.0.1:{self._raft[name] if name == reader else self._proxy_ports[reader, name]}",
             )
             for name in self._names
         }
 
-    def http(self, node: str) -> str:
+    def client_address(self, node: str) -> str:
         """Return the host:port of the proxy through which clients reach `node`."""
-        return f"127.0.0.1:{self._doors[CLIENTS, node]}"
+        return f"127.0.0.1:{self._proxy_ports[CLIENTS, node]}"
 
-    def lead(self, asked: str, found: str) -> None:
+    def redirect_clients(self, requested: str, target: str) -> None:
         """Route new client connections for node `requested` to node `target`, like a DNS change or a floating IP address."""
-        self._led[asked] = found
+        self._redirects[requested] = target
 
-    def inside(self, node: str) -> Sequence[str]:
+    def command_prefix(self, node: str) -> Sequence[str]:
         """Return an empty command prefix, because all nodes share the host's network namespace."""
         del node
         return ()
 
-    def cannot(self) -> dict[str, str]:
+    def unsupported_faults(self) -> dict[str, str]:
         """Return the fault kinds that proxies cannot inject, each with the reason."""
         return {"loss": "loss of packets needs network namespaces: a proxy sees no packets"}
 
@@ -172,34 +172,34 @@ class Proxies:
         """Hold back all traffic on the given directed links."""
         self._cut.update(links)
 
-    async def mend(self, links: Sequence[Link]) -> None:
+    async def heal(self, links: Sequence[Link]) -> None:
         """Restore the given links, and forward the traffic that they held back."""
         self._cut.difference_update(links)
-        mended, self._mended = self._mended, asyncio.Event()
+        mended, self._healed = self._healed, asyncio.Event()
         mended.set()
 
-    async def slow(self, node: str, milliseconds: int) -> str:
+    async def set_delay(self, node: str, milliseconds: int) -> str:
         """Delay the node's outgoing traffic by `milliseconds` (0 ends the delay), and return a description for the report."""
         self._delayed[node] = 0
-        self._late[node] = milliseconds / 1000
+        self._delay_seconds[node] = milliseconds / 1000
         return f"sent {milliseconds} ms late"
 
-    async def lose(self, node: str, percent: int) -> str:
+    async def set_loss(self, node: str, percent: int) -> str:
         """Raise `Unavailable`, because a TCP proxy cannot drop single packets."""
         raise Unavailable("a proxy sees no packets")
 
-    async def passes(self, link: Link) -> bool:
+    async def probe_link(self, link: Link) -> bool:
         """Send a probe through the link's forwarding code, and return whether it arrives in time."""
         probe, sink = asyncio.StreamReader(), _Sink()
         probe.feed_data(b"probe")
         probe.feed_eof()
         try:
-            async with asyncio.timeout(LOST_SECONDS):
-                await self._pass_on(link, probe, sink)
+            async with asyncio.timeout(PROBE_TIMEOUT_SECONDS):
+                await self._forward(link, probe, sink)
         except TimeoutError:
             return False
         return sink.got == b"probe"
 
-    async def disturbed(self, node: str) -> int:
+    async def count_impaired(self, node: str) -> int:
         """Return the number of the node's outgoing chunks that were delayed since the last `set_delay`."""
         return self._delayed[node]

@@ -27,26 +27,26 @@ from holdfast.stores.capabilities import SupportedOperations
 from holdfast_jepsen.checker import ledger as checker
 from holdfast_jepsen.checker.payments import Audit
 from holdfast_jepsen.history import History
-from holdfast_jepsen.live import disk, ledger, mutant, namespaces, payments, stores
+from holdfast_jepsen.live import ledger, mutant, namespaces, payments, small_disk, stores
 from holdfast_jepsen.live import verdict as verdicts
-from holdfast_jepsen.live.client import KeptHistory, LiveClient, RealWorld, read_histories
-from holdfast_jepsen.live.clients import Clients
+from holdfast_jepsen.live.client import LiveClient, PersistentHistory, RunClock, read_histories
+from holdfast_jepsen.live.client_pool import ClientPool
 from holdfast_jepsen.live.cluster import LiveCluster
-from holdfast_jepsen.live.disk import SmallDisk
-from holdfast_jepsen.live.namespaces import Namespaces
+from holdfast_jepsen.live.namespaces import NamespaceNetwork
 from holdfast_jepsen.live.nemesis import outages
 from holdfast_jepsen.live.nemesis.clients import ClientNemesis
 from holdfast_jepsen.live.network import Network, Unavailable
-from holdfast_jepsen.live.node import Around
-from holdfast_jepsen.live.proxies import Proxies
+from holdfast_jepsen.live.node import NodeOverrides
+from holdfast_jepsen.live.proxies import ProxyNetwork
 from holdfast_jepsen.live.slow_disk import SlowDisk
-from holdfast_jepsen.live.verdict import Afterwards
-from holdfast_jepsen.live.worker import mix_of
+from holdfast_jepsen.live.small_disk import SmallDisk
+from holdfast_jepsen.live.verdict import FinalStateReport
+from holdfast_jepsen.live.worker import live_workload_parameters
 from holdfast_jepsen.nemesis import live_schedule as plan
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.units import SECOND
 from holdfast_jepsen.workload import once
-from holdfast_jepsen.workload.catalog import ON_STORES
+from holdfast_jepsen.workload.catalog import STORE_WORKLOADS
 from holdfast_jepsen.workload.once.backend import Backend
 
 if TYPE_CHECKING:
@@ -55,19 +55,19 @@ if TYPE_CHECKING:
 
     from holdfast_jepsen.history.history import Operation
     from holdfast_jepsen.nemesis.schedule import Fault
-    from holdfast_jepsen.workload.parameters import Mix
+    from holdfast_jepsen.workload.parameters import WorkloadParameters
 
-AROUND_SECONDS = (1.5, 5.0)
+QUIET_PHASE_SECONDS = (1.5, 5.0)
 """The bounds of the fault-free phases before and after the faults, which each last a fifth of the fault phase."""
-LAST_WORD_SECONDS = 60.0
+FINAL_CHECK_TIMEOUT_SECONDS = 60.0
 """The time for all leases to expire and the nodes to grant every key. A cluster that needs longer has failed to recover."""
-LAST_WORD_TTL_MS = 5_000
-LOOK_SECONDS = 0.2
-HTTP_SECONDS = 2.0
+FINAL_CHECK_TTL_MS = 5_000
+POLL_SECONDS = 0.2
+HTTP_TIMEOUT_SECONDS = 2.0
 
 
 @dataclass(frozen=True, slots=True)
-class Options:
+class LiveOptions:
     """The settings of one live run. `network` is `namespaces`, `proxies` or `auto`."""
 
     directory: Path
@@ -84,14 +84,14 @@ class Options:
 
 
 @dataclass(slots=True)
-class LiveOutcome:
+class LiveResult:
     """The verdict, history and faults of one live run. `rates` are responses per second before, during and after the faults."""
 
     seed: int
     verdict: str
     reasons: list[str]
     workload: str
-    subject: Subject
+    subject: SystemUnderTest
     rates: tuple[float, float, float]
     fired: Counter[str]
     plan: list[Fault]
@@ -105,14 +105,14 @@ class LiveOutcome:
     """The counts of `checker.payments`, under the `once` workload."""
 
 
-async def _nothing_more(keys: Sequence[str]) -> Afterwards:
+async def _skip_final_state(keys: Sequence[str]) -> FinalStateReport:
     """Return no findings, for a store that exposes neither a state hash nor an event log."""
     del keys
-    return Afterwards()
+    return FinalStateReport()
 
 
 @dataclass(frozen=True, slots=True)
-class Subject:
+class SystemUnderTest:
     """The cluster or store that the clients of a live run call.
 
     Attributes:
@@ -124,35 +124,35 @@ class Subject:
         check_final_state: Checks the system's final state, and reads its events for the given keys.
     """
 
-    shown: str
-    again: str
+    description: str
+    command_options: str
     urls: list[str]
-    promises: str = ""
+    guarantees: str = ""
     tokens_rise: bool = True
-    look_back: Callable[[Sequence[str]], Awaitable[Afterwards]] = _nothing_more
+    check_final_state: Callable[[Sequence[str]], Awaitable[FinalStateReport]] = _skip_final_state
 
 
-def network_for(options: Options, say: Callable[[str], None]) -> Network:
+def choose_network(options: LiveOptions, say: Callable[[str], None]) -> Network:
     """Choose the run's network, preferring namespaces. Raise `Unavailable` if they are required and cannot be created."""
     names = [f"n{number}" for number in range(1, options.nodes + 1)]
-    reason = None if options.network == "proxies" else namespaces.why_not()
+    reason = None if options.network == "proxies" else namespaces.unavailable_reason()
     if options.network == "namespaces" and reason is not None:
         raise Unavailable(f"network namespaces cannot be had here: {reason}")
     if reason is not None:
         say(f"no network namespaces: {reason}")
     if options.network == "proxies" or reason is not None:
-        return Proxies(names)
-    return Namespaces(names)
+        return ProxyNetwork(names)
+    return NamespaceNetwork(names)
 
 
 @dataclass(frozen=True, slots=True)
-class _Stage:
+class _RunContext:
     """The state that all phases of a live run share. `directory` holds the files of its processes."""
 
-    options: Options
+    options: LiveOptions
     directory: Path
-    world: RealWorld
-    mix: Mix
+    world: RunClock
+    mix: WorkloadParameters
     say: Callable[[str], None]
     payments: payments.LivePayments | None
 
@@ -161,9 +161,9 @@ class _Stage:
         if self.payments is not None:
             self.payments.backend.fault_rate = rate
 
-    def clients(self, urls: list[str], *, skewed: bool = False) -> Clients:
+    def create_clients(self, urls: list[str], *, skewed: bool = False) -> ClientPool:
         """Create the run's pool of client processes, without starting it."""
-        return Clients(
+        return ClientPool(
             self.directory,
             count=self.mix.clients,
             workload=self.options.workload,
@@ -175,7 +175,7 @@ class _Stage:
         )
 
 
-def possible(
+def select_fault_kinds(
     nemesis: Sequence[str], cannot: Mapping[str, str], say: Callable[[str], None]
 ) -> tuple[str, ...]:
     """Return the requested fault kinds that this machine can inject, and report those that `all` has to skip.
@@ -183,52 +183,52 @@ def possible(
     Raises:
         Unavailable: A kind that was requested by its name or its group cannot be injected.
     """
-    named = plan.kinds_of(name for name in nemesis if name != "all")
+    named = plan.parse_kinds(name for name in nemesis if name != "all")
     if missing := [cannot[kind] for kind in named if kind in cannot]:
         raise Unavailable(missing[0])
-    kinds = plan.kinds_of(nemesis)
+    kinds = plan.parse_kinds(nemesis)
     for kind in kinds:
         if kind in cannot:
             say(f"without {kind}: {cannot[kind]}")
     return tuple(kind for kind in kinds if kind not in cannot)
 
 
-async def run(options: Options, say: Callable[[str], None]) -> LiveOutcome:
+async def run(options: LiveOptions, say: Callable[[str], None]) -> LiveResult:
     """Execute one live run and return its result. All processes are stopped and all system changes undone, also on errors.
 
     Raises:
         Unavailable: The requested network, store, mutant or fault cannot be set up here.
         ValueError: A fault kind is unknown.
     """
-    world = RealWorld(time.clock_gettime_ns(time.CLOCK_BOOTTIME))
-    mix = mix_of(options.workload, options.seed, on_store=bool(options.store))
+    world = RunClock(time.clock_gettime_ns(time.CLOCK_BOOTTIME))
+    mix = live_workload_parameters(options.workload, options.seed, on_store=bool(options.store))
     directory = options.directory / "cluster"
     async with contextlib.AsyncExitStack() as stack:
         served = None
         if mix.name in once.NAMES:
             backend = Backend(mix, options.seed, lambda: world.now)
-            served = await stack.enter_async_context(payments.serving(backend, directory))
-        stage = _Stage(options, directory, world, mix, say, served)
-        outcome = await (_on_store(stage) if options.store else _on_cluster(stage))
+            served = await stack.enter_async_context(payments.serve_backend(backend, directory))
+        stage = _RunContext(options, directory, world, mix, say, served)
+        outcome = await (_run_on_store(stage) if options.store else _run_on_cluster(stage))
     if outcome.verdict == "valid":
         shutil.rmtree(stage.directory / "data", ignore_errors=True)
     return outcome
 
 
-def _empty(directory: Path) -> None:
+def _recreate_directory(directory: Path) -> None:
     shutil.rmtree(directory, ignore_errors=True)
     directory.mkdir(parents=True)
 
 
-async def _on_store(stage: _Stage) -> LiveOutcome:
+async def _run_on_store(stage: _RunContext) -> LiveResult:
     """Run the clients and checkers against another store instead of a Holdfast cluster."""
     options, say = stage.options, stage.say
-    kinds = plan.kinds_of(options.nemesis, stores.groups_of(options.store))
-    if options.workload not in ON_STORES:
-        raise Unavailable(f"a store has no {options.workload}; it has {', '.join(ON_STORES)}")
-    _empty(stage.directory)
+    kinds = plan.parse_kinds(options.nemesis, stores.fault_groups(options.store))
+    if options.workload not in STORE_WORKLOADS:
+        raise Unavailable(f"a store has no {options.workload}; it has {', '.join(STORE_WORKLOADS)}")
+    _recreate_directory(stage.directory)
     async with contextlib.AsyncExitStack() as stack:
-        store = await stack.enter_async_context(stores.running(options.store, stage.directory))
+        store = await stack.enter_async_context(stores.run_store(options.store, stage.directory))
         if (
             stage.payments is not None
             and store.address.capabilities.calls is SupportedOperations.LOCKS
@@ -236,35 +236,41 @@ async def _on_store(stage: _Stage) -> LiveOutcome:
             raise Unavailable(
                 f"the workload {options.workload} needs done records; use a cluster, postgresql or sqlite"
             )
-        subject = Subject(
-            f"{store.address.capabilities.store}, {store.about}",
+        subject = SystemUnderTest(
+            f"{store.address.capabilities.store}, {store.description}",
             f"--store {store.address.shown if '://' in options.store else options.store}", [store.address.url],
-            promises=store.promises, tokens_rise=store.tokens_rise,
+            guarantees=store.guarantees, tokens_rise=store.tokens_rise,
         )  # fmt: skip
-        say(f"seed {options.seed}: {subject.shown}")
-        clients = stage.clients(subject.urls)
-        stack.push_async_callback(clients.end)
+        say(f"seed {options.seed}: {subject.description}")
+        clients = stage.create_clients(subject.urls)
+        stack.push_async_callback(clients.stop)
         nemesis = ClientNemesis(clients, say, lambda: int(stage.world.now), store.faults)
-        return await _play(stage, subject, clients, nemesis, kinds)
+        return await _run_phases(stage, subject, clients, nemesis, kinds)
 
 
-async def _on_cluster(stage: _Stage) -> LiveOutcome:
+async def _run_on_cluster(stage: _RunContext) -> LiveResult:
     options, directory, say = stage.options, stage.directory, stage.say
-    kinds = plan.kinds_of(options.nemesis)
+    kinds = plan.parse_kinds(options.nemesis)
     if options.mutant and not mutant.is_available(options.mutant, kinds):
         raise Unavailable(f"no live node can be the mutant {options.mutant!r} (with these faults)")
-    around = Around(
+    around = NodeOverrides(
         has_power=any(kind in plan.GROUPS["power"] for kind in kinds), mutant=options.mutant
     )
-    network = network_for(options, say)
-    _empty(directory)
+    network = choose_network(options, say)
+    _recreate_directory(directory)
     shown = f"{options.nodes} nodes, network: {network.kind}"
     say(f"seed {options.seed}: {shown}")
     async with contextlib.AsyncExitStack() as stack:
-        limit = aiohttp.ClientTimeout(total=HTTP_SECONDS)
+        limit = aiohttp.ClientTimeout(total=HTTP_TIMEOUT_SECONDS)
         await stack.enter_async_context(network)  # type: ignore[arg-type]
-        kinds = possible(options.nemesis, network.cannot() | disk.cannot() | outages.cannot(), say)
-        cluster = LiveCluster(directory, network, nodes=options.nodes, around=around)
+        kinds = select_fault_kinds(
+            options.nemesis,
+            network.unsupported_faults()
+            | small_disk.unsupported_faults()
+            | outages.unsupported_faults(),
+            say,
+        )
+        cluster = LiveCluster(directory, network, nodes=options.nodes, overrides=around)
         if any(kind in plan.DISK_OUTAGES for kind in kinds):
             cluster.slow_disks = {
                 name: SlowDisk(directory / f"{name}.disk") for name in cluster.names
@@ -275,31 +281,31 @@ async def _on_cluster(stage: _Stage) -> LiveOutcome:
                 disks[name] = await stack.enter_async_context(SmallDisk(cluster.data_dir(name)))
         http = await stack.enter_async_context(aiohttp.ClientSession(timeout=limit))
         await stack.enter_async_context(cluster)
-        subject = Subject(
+        subject = SystemUnderTest(
             shown, f"--nodes {options.nodes} --network {network.kind}",
             [cluster.url(name) for name in cluster.names],
-            look_back=lambda keys: verdicts.look_back(cluster, http, keys),
+            check_final_state=lambda keys: verdicts.check_final_state(cluster, http, keys),
         )  # fmt: skip
-        clients = stage.clients(subject.urls, skewed="clock" in kinds)
-        stack.push_async_callback(clients.end)
+        clients = stage.create_clients(subject.urls, skewed="clock" in kinds)
+        stack.push_async_callback(clients.stop)
         nemesis = outages.OutageNemesis(
             cluster, clients, http, disks, say, lambda: int(stage.world.now)
         )
-        return await _play(stage, subject, clients, nemesis, kinds)
+        return await _run_phases(stage, subject, clients, nemesis, kinds)
 
 
-async def _play(
-    stage: _Stage,
-    subject: Subject,
-    clients: Clients,
+async def _run_phases(
+    stage: _RunContext,
+    subject: SystemUnderTest,
+    clients: ClientPool,
     nemesis: ClientNemesis,
     kinds: tuple[str, ...],
-) -> LiveOutcome:
+) -> LiveResult:
     options, world, mix, say = stage.options, stage.world, stage.mix, stage.say
     say("ready; clients start")
     await clients.start()
     say("every client has been answered")
-    quiet_seconds = min(max(options.seconds / 5, AROUND_SECONDS[0]), AROUND_SECONDS[1])
+    quiet_seconds = min(max(options.seconds / 5, QUIET_PHASE_SECONDS[0]), QUIET_PHASE_SECONDS[1])
     await asyncio.sleep(quiet_seconds)
     begin = world.now
     faults = []
@@ -307,14 +313,14 @@ async def _play(
         Rng(options.seed, "outages"), seconds=options.seconds, kinds=kinds
     ):
         faults.append(replace(drawn, at=world.now - begin))
-        await nemesis.act(faults[-1])
+        await nemesis.inject(faults[-1])
     offset = world.now - begin if faults else 0
     kinds = tuple(kind for kind in kinds if kind not in plan.OUTAGES)
     length = offset + (int(options.seconds * SECOND) if kinds or not faults else 0)
     others = plan.draw(Rng(options.seed, "live faults"), begin=offset, end=length, kinds=kinds)
     faults += others
     stage.set_worker_fault_rate(payments.FAULT_RATE)
-    await _faults(others, begin, begin + length, stage, nemesis, clients)
+    await _inject_faults(others, begin, begin + length, stage, nemesis, clients)
     stage.set_worker_fault_rate(0.0)
     healing = world.now
     say("healing")
@@ -322,21 +328,21 @@ async def _play(
     await clients.restart_exited()
     await asyncio.sleep(quiet_seconds)
     phases = (begin, healing, world.now)
-    history = await clients.end()
+    history = await clients.stop()
     say("last word")
-    history, missing = await _last_word(stage, subject, history)
-    nemesis.look_around()
-    afterwards = await subject.look_back(history.keys())
-    writes, unbalanced = ledger.decided(mix, stage.directory, history)
+    history, missing = await _run_final_check(stage, subject, history)
+    nemesis.check_exits()
+    afterwards = await subject.check_final_state(history.keys())
+    writes, unbalanced = ledger.read_accepted_writes(mix, stage.directory, history)
     audit = Audit()
     if stage.payments is not None:
         audit = stage.payments.audit
         nemesis.fired.update(stage.payments.worker_faults())
     say(f"checking {len(history.operations)} operations")
     verdict = await asyncio.to_thread(
-        verdicts.judge,
+        verdicts.check_run,
         history,
-        told=afterwards.told,
+        events=afterwards.events,
         failures=[
             *nemesis.failures,
             *afterwards.failures,
@@ -348,13 +354,13 @@ async def _play(
         planned=Counter(fault.kind for fault in faults),
         fired=nemesis.fired,
         phases=phases,
-        broken=[*clients.broken, *afterwards.doubts],
+        broken=[*clients.harness_errors, *afterwards.doubts],
         tokens_rise=subject.tokens_rise,
     )
     shifted = [_shifted(fault, begin) for fault in faults]
     acts = [(_shifted(fault, begin), at, what) for fault, at, what in nemesis.acts]
-    return LiveOutcome(
-        seed=options.seed, verdict=verdict.answer, reasons=verdict.reasons, workload=options.workload,
+    return LiveResult(
+        seed=options.seed, verdict=verdict.verdict, reasons=verdict.reasons, workload=options.workload,
         subject=subject, rates=verdict.rates, fired=nemesis.fired,
         plan=shifted, acts=acts, history=history, culprits=verdict.culprits,
         illegal_keys=verdict.illegal_keys, phases=phases, payments=audit.counts,
@@ -365,13 +371,13 @@ def _shifted(fault: Fault, begin: int) -> Fault:
     return type(fault)(fault.at + begin, fault.kind, fault.duration, fault.draw)
 
 
-async def _faults(
+async def _inject_faults(
     faults: list[Fault],
     begin: int,
     end: int,
-    stage: _Stage,
+    stage: _RunContext,
     nemesis: ClientNemesis,
-    clients: Clients,
+    clients: ClientPool,
 ) -> None:
     """Start each fault at its scheduled time, and wait until all have ended."""
     world, say = stage.world, stage.say
@@ -379,25 +385,25 @@ async def _faults(
     left = list(faults)
     while world.now < end or not all(task.done() for task in acting):
         while left and world.now >= begin + left[0].at:
-            acting.append(asyncio.ensure_future(nemesis.act(left.pop(0))))
-        nemesis.look_around()
+            acting.append(asyncio.ensure_future(nemesis.inject(left.pop(0))))
+        nemesis.check_exits()
         await clients.restart_exited()
         seconds = (world.now - begin) / SECOND
         say(
             f"\r{seconds:5.0f} s of {(end - begin) / SECOND:.0f}  {len(acting)} faults of {len(faults)}"
         )
-        await asyncio.sleep(LOOK_SECONDS)
+        await asyncio.sleep(POLL_SECONDS)
     for task in acting:
         await task
 
 
-async def _last_word(
-    stage: _Stage, subject: Subject, history: History
+async def _run_final_check(
+    stage: _RunContext, subject: SystemUnderTest, history: History
 ) -> tuple[History, list[str]]:
     """Acquire and release every key with a new client, and return the extended history and the keys that it could not acquire."""
     mix, world = stage.mix, stage.world
     path = stage.directory / "last-word.jsonl"
-    kept = KeptHistory(path)
+    kept = PersistentHistory(path)
     client = LiveClient(
         "last-word",
         world=world,
@@ -408,11 +414,11 @@ async def _last_word(
     )
     missing = list(mix.keys)
     with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(LAST_WORD_SECONDS):
-            await client.get_every_key(missing, LAST_WORD_TTL_MS)
+        async with asyncio.timeout(FINAL_CHECK_TIMEOUT_SECONDS):
+            await client.acquire_every_key(missing, FINAL_CHECK_TTL_MS)
     if stage.payments is not None and not missing:
         await stage.payments.finish(client, subject.urls)
-    client.keep()
+    client.flush_history()
     kept.close(world.now)
     await client.aclose()
     final = read_histories([path])
@@ -424,10 +430,10 @@ async def _last_word(
     return merged, missing
 
 
-def run_blocking(options: Options, say: Callable[[str], None]) -> LiveOutcome:
+def run_blocking(options: LiveOptions, say: Callable[[str], None]) -> LiveResult:
     """Execute a live run from synchronous code. SIGINT and SIGTERM cancel it after a full cleanup."""
 
-    async def main() -> LiveOutcome:
+    async def main() -> LiveResult:
         import signal
 
         task = asyncio.current_task()

@@ -70,7 +70,7 @@ class SlowDisk:
 
 
 @functools.cache
-def why_not() -> str | None:
+def unavailable_reason() -> str | None:
     """Return why this machine cannot delay a program's syncs, or None if it can."""
     with tempfile.TemporaryDirectory() as directory:
         control = Path(directory, "disk")

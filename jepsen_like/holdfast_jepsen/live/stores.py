@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 from holdfast.stores.address import parse_store_address
 from holdfast.stores.capabilities import Fencing
-from holdfast_jepsen.live.cluster import ends_with_us
+from holdfast_jepsen.live.cluster import die_with_parent_prefix
 from holdfast_jepsen.live.network import Unavailable
-from holdfast_jepsen.live.proxies import Proxies
+from holdfast_jepsen.live.proxies import ProxyNetwork
 from holdfast_jepsen.servers import CannotStart
 from holdfast_jepsen.units import SECOND
 
@@ -36,17 +36,17 @@ if TYPE_CHECKING:
 
 GROUPS: Final[dict[str, tuple[str, ...]]] = {"clients": ("pause-client", "crash-client")}
 """The `--nemesis` groups that every store supports. `STORE_KINDS` adds the faults of servers that the run starts."""
-TOLD: Final = ("fencing", "durability", "failover")
+REPORTED_CAPABILITIES: Final = ("fencing", "durability", "failover")
 """The capabilities that a report lists. The store's note on the last one is printed too."""
-GRANT_SECONDS: Final = 30.0
+GRANT_TIMEOUT_SECONDS: Final = 30.0
 """The time to observe a free key and then its next grant.
 
 A contended key is free for only milliseconds, less than one poll takes on a busy machine, so five seconds are not always enough.
 """
-SYNC_SECONDS: Final = 30.0
+REPLICATION_TIMEOUT_SECONDS: Final = 30.0
 """The time for a Redis replica to copy a few kilobytes from its primary, on a busy machine."""
-LOOK_SECONDS: Final = 0.01
-NO_POWER_CUT: Final = ("fsync=off",)
+POLL_SECONDS: Final = 0.01
+POSTGRES_SETTINGS: Final = ("fsync=off",)
 """PostgreSQL settings without fsync. A process crash keeps the page cache, and with fsync a recovery syncs the whole directory."""
 
 
@@ -55,7 +55,7 @@ class Store:
     """A running store under test, with a description for reports and the injector of each fault kind of its server."""
 
     address: StoreAddress
-    about: str
+    description: str
     faults: Mapping[str, ServerFault] = field(default_factory=dict)
     loses_data: bool = False
     """Whether the store's faults may lose acknowledged writes, as its capabilities declare."""
@@ -67,32 +67,34 @@ class Store:
         return self.address.capabilities.fencing.strength >= least.strength
 
     @property
-    def promises(self) -> str:
+    def guarantees(self) -> str:
         """Return a short summary of the store's fencing, durability and failover guarantees."""
         has = self.address.capabilities
-        values = ", ".join(f"{name}={has.values()[name].value}" for name in TOLD)
-        return f"{has.store} promises {values}. {has.notes.get(TOLD[-1], '')}".strip()
-
-
-def groups_of(asked: str) -> dict[str, tuple[str, ...]]:
-    """Return the `--nemesis` groups for a store kind or address. Raise `Unavailable` if the kind is unknown."""
-    if "://" in asked:
-        return GROUPS
-    if asked not in KINDS:
-        raise Unavailable(
-            f"there is no store {asked!r}; there are {', '.join(KINDS)}, and addresses such as redis://host:6379/0"
+        values = ", ".join(f"{name}={has.values()[name].value}" for name in REPORTED_CAPABILITIES)
+        return (
+            f"{has.store} promises {values}. {has.notes.get(REPORTED_CAPABILITIES[-1], '')}".strip()
         )
-    return {**{kind: (kind,) for kind in KINDS[asked][1]}, **GROUPS}
+
+
+def fault_groups(kind_or_address: str) -> dict[str, tuple[str, ...]]:
+    """Return the `--nemesis` groups for a store kind or address. Raise `Unavailable` if the kind is unknown."""
+    if "://" in kind_or_address:
+        return GROUPS
+    if kind_or_address not in STORE_KINDS:
+        raise Unavailable(
+            f"there is no store {kind_or_address!r}; there are {', '.join(STORE_KINDS)}, and addresses such as redis://host:6379/0"
+        )
+    return {**{kind: (kind,) for kind in STORE_KINDS[kind_or_address][1]}, **GROUPS}
 
 
 @asynccontextmanager
-async def running(asked: str, directory: Path) -> AsyncIterator[Store]:
+async def run_store(kind_or_address: str, directory: Path) -> AsyncIterator[Store]:
     """Yield the store of the given kind or address, and run its server if it is a kind. Raise `Unavailable` if that fails."""
-    if "://" in asked:
-        address = _parsed(asked)
+    if "://" in kind_or_address:
+        address = _parsed(kind_or_address)
         yield Store(address, f"{address.shown}, whose server is left alone")
         return
-    async with KINDS[asked][0](directory) as store:
+    async with STORE_KINDS[kind_or_address][0](directory) as store:
         yield store
 
 
@@ -138,7 +140,10 @@ async def _postgresql(directory: Path) -> AsyncIterator[Store]:
     _parsed("postgresql://127.0.0.1/")
     from holdfast_jepsen.servers.postgres import PostgresServer
 
-    server, turn = PostgresServer(NO_POWER_CUT, before=ends_with_us()), asyncio.Lock()
+    server, turn = (
+        PostgresServer(POSTGRES_SETTINGS, before=die_with_parent_prefix()),
+        asyncio.Lock(),
+    )
 
     async def kill(fault: Fault, note: Callable[[str], None]) -> bool:
         async with turn:
@@ -158,7 +163,7 @@ async def _postgresql(directory: Path) -> AsyncIterator[Store]:
 class RedisPair:
     """A Redis primary and replica behind one client address, with a replication link that can be cut to force a lossy failover."""
 
-    def __init__(self, network: Proxies, servers: Mapping[str, RedisServer]) -> None:
+    def __init__(self, network: ProxyNetwork, servers: Mapping[str, RedisServer]) -> None:
         self._network = network
         self._servers = servers
         self._primary, self._replica = servers
@@ -168,18 +173,18 @@ class RedisPair:
     @property
     def url(self) -> str:
         """Return the URL that always leads clients to the current primary."""
-        return f"redis://{self._network.http(self._address)}/0"
+        return f"redis://{self._network.client_address(self._address)}/0"
 
-    async def follow(self) -> None:
+    async def start_replication(self) -> None:
         """Make the replica replicate from the primary, and wait until its initial sync is complete."""
         host, _, port = self._network.addresses(self._replica)[self._primary][1].partition(":")
-        await self._ask(self._replica, "REPLICAOF", host, port)
-        for _ in range(int(SYNC_SECONDS / LOOK_SECONDS)):
-            seen = await self._ask(self._replica, "INFO", "replication")
+        await self._execute(self._replica, "REPLICAOF", host, port)
+        for _ in range(int(REPLICATION_TIMEOUT_SECONDS / POLL_SECONDS)):
+            seen = await self._execute(self._replica, "INFO", "replication")
             if seen["master_link_status"] == "up":
                 return
-            await asyncio.sleep(LOOK_SECONDS)
-        raise Unavailable(f"no copy of the primary within {SYNC_SECONDS:g} s")
+            await asyncio.sleep(POLL_SECONDS)
+        raise Unavailable(f"no copy of the primary within {REPLICATION_TIMEOUT_SECONDS:g} s")
 
     async def fail_over(self, fault: Fault, note: Callable[[str], None]) -> bool:
         """Kill the primary after a grant that the replica lacks, promote the replica, and return whether the grant was lost.
@@ -189,43 +194,43 @@ class RedisPair:
         """
         async with self._turn:
             old, new = self._primary, self._replica
-            key = await self._granted_behind(old, new)
+            key = await self._wait_for_unreplicated_grant(old, new)
             if key is None:
-                await self._network.mend([(old, new)])
+                await self._network.heal([(old, new)])
                 return False
             await asyncio.to_thread(self._servers[old].kill)
-            await self._ask(new, "REPLICAOF", "NO", "ONE")
+            await self._execute(new, "REPLICAOF", "NO", "ONE")
             is_lost = key in await self._free_keys(new)
             self._primary, self._replica = new, old
-            self._network.lead(self._address, new)
+            self._network.redirect_clients(self._address, new)
             note(f"{old} is killed after it has granted {key}, and {new} takes over without that")
-            await self._network.mend([(old, new)])
+            await self._network.heal([(old, new)])
             await asyncio.sleep(fault.duration / SECOND)
             await asyncio.to_thread(self._servers[old].start)
-            await self.follow()
+            await self.start_replication()
         return is_lost
 
-    async def _granted_behind(self, old: str, new: str) -> str | None:
+    async def _wait_for_unreplicated_grant(self, old: str, new: str) -> str | None:
         """Cut replication while a key is free on the replica, and return that key once the primary grants it; None on timeout."""
         free: set[str] = set()
-        for _ in range(int(GRANT_SECONDS / LOOK_SECONDS)):
+        for _ in range(int(GRANT_TIMEOUT_SECONDS / POLL_SECONDS)):
             if taken := free - await self._free_keys(old):
                 return min(taken)
             if not free:
                 await self._network.cut([(old, new)])
                 free = await self._free_keys(new)
             if not free:
-                await self._network.mend([(old, new)])
-            await asyncio.sleep(LOOK_SECONDS)
+                await self._network.heal([(old, new)])
+            await asyncio.sleep(POLL_SECONDS)
         return None
 
     async def _free_keys(self, name: str) -> set[str]:
         """Return the keys that are free on the named server and have been held before."""
         from holdfast.stores.redis.scripts import PREFIX
 
-        return set(await self._ask(name, "ZRANGE", f"{PREFIX}ended", "0", "-1"))
+        return set(await self._execute(name, "ZRANGE", f"{PREFIX}ended", "0", "-1"))
 
-    async def _ask(self, name: str, *command: str) -> Any:
+    async def _execute(self, name: str, *command: str) -> Any:
         def ask() -> Any:
             with self._servers[name].client() as client:
                 return client.execute_command(*command)
@@ -240,20 +245,20 @@ async def _redis(directory: Path) -> AsyncIterator[Store]:
     from holdfast_jepsen.servers.redis import RedisServer
 
     names = ("r1", "r2")
-    async with Proxies(names, one_port=True) as network, contextlib.AsyncExitStack() as stack:
+    async with ProxyNetwork(names, one_port=True) as network, contextlib.AsyncExitStack() as stack:
         servers = {}
         for name in names:
             port = int(network.addresses(name)[name][0].partition(":")[2])
-            servers[name] = RedisServer(port=port, before=ends_with_us())
+            servers[name] = RedisServer(port=port, before=die_with_parent_prefix())
             await stack.enter_async_context(_started(servers[name]))
         pair = RedisPair(network, servers)
-        await pair.follow()
+        await pair.start_replication()
         yield Store(
             _parsed(pair.url), "a primary and a replica", {"failover": pair.fail_over}, loses_data=True
         )  # fmt: skip
 
 
-KINDS: Final[
+STORE_KINDS: Final[
     dict[str, tuple[Callable[[Path], AbstractAsyncContextManager[Store]], tuple[str, ...]]]
 ] = {
     "redis": (_redis, ("failover",)),

@@ -25,46 +25,46 @@ if TYPE_CHECKING:
     from holdfast_jepsen.history.history import Operation
     from holdfast_jepsen.live.cluster import LiveCluster
 
-ANSWERS_PER_SECOND_MIN = 1.0
+RESPONSES_PER_SECOND_MIN = 1.0
 """The throughput below which a phase makes the run `unknown`. An idle machine reaches hundreds, a busy one tens."""
-AGREE_SECONDS = 30.0
+CONVERGENCE_TIMEOUT_SECONDS = 30.0
 """The time for all nodes to reach the same applied index after the last request."""
-LOOK_SECONDS = 0.2
-PAGE = 1_000
+POLL_SECONDS = 0.2
+EVENTS_PER_PAGE = 1_000
 
 
 @dataclass(frozen=True, slots=True)
-class Afterwards:
+class FinalStateReport:
     """The findings from the nodes after the workload: violations, comparisons that were impossible, and events by revision."""
 
     failures: Sequence[str] = ()
     doubts: Sequence[str] = ()
-    told: Mapping[int, EventRecord] = field(default_factory=dict)
+    events: Mapping[int, EventRecord] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
-class Judgement:
+class LiveVerdict:
     """The verdict of a live run (valid, invalid or unknown) with its reasons. `illegal_keys` have non-linearizable histories."""
 
-    answer: str
+    verdict: str
     reasons: list[str]
     rates: tuple[float, float, float]
     culprits: tuple[Operation, ...] = ()
     illegal_keys: tuple[str, ...] = ()
 
 
-def judge(
+def check_run(
     history: History,
     *,
-    told: Mapping[int, EventRecord],
+    events: Mapping[int, EventRecord],
     failures: Sequence[str],
     missing: Sequence[str],
     planned: Counter[str],
     fired: Counter[str],
     phases: tuple[int, int, int],
-    broken: Sequence[str],
+    harness_errors: Sequence[str],
     tokens_rise: bool = True,
-) -> Judgement:
+) -> LiveVerdict:
     """Run all checkers on the history of a live run, and return the verdict.
 
     Args:
@@ -78,11 +78,11 @@ def judge(
         harness_errors: Problems of the harness, which make the run `unknown`.
         tokens_rise: Whether fencing tokens must increase across keys. The order within each key is always checked.
     """
-    found = [*failures, *ordering.beliefs(history)]
-    found += ordering.token_order(history) if tokens_rise else []
-    found += ordering.sessions_last(history)
-    found += watches.check(_since(history, told), told, has_gaps=False)
-    doubts = list(broken)
+    found = [*failures, *ordering.check_mutual_exclusion(history)]
+    found += ordering.check_token_order(history) if tokens_rise else []
+    found += ordering.check_session_lifetimes(history)
+    found += watches.check(_covered_by_event_log(history, events), events, has_gaps=False)
+    doubts = list(harness_errors)
     culprits: list[Operation] = []
     illegal: list[str] = []
     for verdict in linearizability.check(history):
@@ -94,24 +94,24 @@ def judge(
             doubts.append(str(verdict))
     if missing:
         found.append(f"after the heal not every key could be had: {', '.join(missing)}")
-    rates = rates_of(history, phases)
+    rates = response_rates(history, phases)
     for name, rate in zip(("before", "during", "after"), rates, strict=True):
-        if rate < ANSWERS_PER_SECOND_MIN:
+        if rate < RESPONSES_PER_SECOND_MIN:
             doubts.append(f"only {rate:.1f} answers a second {name} the faults")
     doubts += [f"no {kind} had an effect" for kind in sorted(planned) if not fired[kind]]
     if not planned:
         doubts.append("the time was too short for any fault")
     answer = "invalid" if found else "unknown" if doubts else "valid"
-    return Judgement(answer, found + doubts, rates, tuple(culprits), tuple(illegal))
+    return LiveVerdict(answer, found + doubts, rates, tuple(culprits), tuple(illegal))
 
 
-def _since(history: History, told: Mapping[int, EventRecord]) -> History:
+def _covered_by_event_log(history: History, events: Mapping[int, EventRecord]) -> History:
     """Return the operations that the event log still covers. The log is bounded, so a long run evicts its oldest events."""
-    first = min((each.token for each in told.values() if each.kind == "granted"), default=0)
+    first = min((each.token for each in events.values() if each.kind == "granted"), default=0)
     return History([each for each in history.operations if each.token >= first])
 
 
-def rates_of(history: History, phases: tuple[int, int, int]) -> tuple[float, float, float]:
+def response_rates(history: History, phases: tuple[int, int, int]) -> tuple[float, float, float]:
     """Return the responses per second before, during and after the faults."""
     answered = sorted(
         each.returned
@@ -127,21 +127,21 @@ def rates_of(history: History, phases: tuple[int, int, int]) -> tuple[float, flo
     return rates[0], rates[1], rates[2]
 
 
-async def look_back(
+async def check_final_state(
     cluster: LiveCluster, http: aiohttp.ClientSession, keys: Sequence[str]
-) -> Afterwards:
+) -> FinalStateReport:
     """Check that all nodes have the same state, and report the same events for `keys`."""
-    violations, doubts = await agreement(cluster, http)
-    events, mismatches = await story_of(cluster, http, keys)
-    return Afterwards([*violations, *mismatches], doubts, events)
+    violations, doubts = await check_convergence(cluster, http)
+    events, mismatches = await read_events(cluster, http, keys)
+    return FinalStateReport([*violations, *mismatches], doubts, events)
 
 
-async def agreement(
+async def check_convergence(
     cluster: LiveCluster, http: aiohttp.ClientSession
 ) -> tuple[list[str], list[str]]:
     """Wait for the idle nodes to reach the same applied index and state hash, and return (violations, doubts)."""
     loop = asyncio.get_running_loop()
-    end = loop.time() + AGREE_SECONDS
+    end = loop.time() + CONVERGENCE_TIMEOUT_SECONDS
     seen: list[Any] = []
     while loop.time() < end:
         seen = [await cluster.status(name, http, state_hash="true") for name in cluster.names]
@@ -152,16 +152,18 @@ async def agreement(
                 return [f"at one index the nodes have different states: {sorted(states)}"], []
             if len(states) == 1:
                 return [], []
-        await asyncio.sleep(LOOK_SECONDS)
+        await asyncio.sleep(POLL_SECONDS)
     seen = [await cluster.status(name, http) for name in cluster.names]
     if None not in seen and len({each["applied_index"] for each in seen}) == 1:
         # A node refuses to hash a state with tens of thousands of records, because that would stall it.
         return [], ["the nodes are at one index, and would not say the hash of their states"]
     shown = [each and (each["node"], each["applied_index"], each["leader"]) for each in seen]
-    return [f"{AGREE_SECONDS:g} s after the last request the nodes do not agree: {shown}"], []
+    return [
+        f"{CONVERGENCE_TIMEOUT_SECONDS:g} s after the last request the nodes do not agree: {shown}"
+    ], []
 
 
-async def story_of(
+async def read_events(
     cluster: LiveCluster, http: aiohttp.ClientSession, keys: Sequence[str]
 ) -> tuple[dict[int, EventRecord], list[str]]:
     """Read the events of `keys` from every node, and return them by revision, with a message for each mismatch or failed read."""
@@ -172,7 +174,7 @@ async def story_of(
             after = 0
             while True:
                 page = await cluster.get(
-                    name, http, "/v1/history", key=key, after=str(after), limit=str(PAGE),
+                    name, http, "/v1/history", key=key, after=str(after), limit=str(EVENTS_PER_PAGE),
                     consistency="local",
                 )  # fmt: skip
                 if page is None:

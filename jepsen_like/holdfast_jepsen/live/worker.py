@@ -16,19 +16,19 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
 
 from holdfast.stores.address import parse_store_address
-from holdfast_jepsen.live.client import KeptHistory, LiveClient, RealWorld
-from holdfast_jepsen.live.ledger import shop_for
+from holdfast_jepsen.live.client import LiveClient, PersistentHistory, RunClock
+from holdfast_jepsen.live.ledger import create_shop
 from holdfast_jepsen.live.payments import LiveProcess
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.workload import catalog as workloads
 from holdfast_jepsen.workload.once.worker import Worker
 
 if TYPE_CHECKING:
-    from holdfast_jepsen.workload.parameters import Mix
+    from holdfast_jepsen.workload.parameters import WorkloadParameters
 
 
 @dataclass(frozen=True, slots=True)
-class Specification:
+class ClientSpecification:
     """The parameters of one client process, passed as JSON on its command line.
 
     Attributes:
@@ -53,9 +53,9 @@ class Specification:
         return json.dumps(asdict(self))
 
 
-PACE_MS = (5, 100)
+THINK_AND_WORK_MS = (5, 100)
 """The range of think times and work times. They are short, so that a run does many operations in little real time."""
-OVERSTAY = 0.03
+OVERSTAY_CHANCE = 0.03
 """The probability that a holder outlasts its lease. It is lower than in the simulator, where waiting for an expiry is free."""
 
 
@@ -63,28 +63,28 @@ LONG_WORK_MS = (400, 1000)
 """The work times of `hot-key` on a store. They exceed a failover, so the old holder still works when the replica takes over."""
 
 
-def mix_of(workload: str, seed: int, *, on_store: bool) -> Mix:
+def live_workload_parameters(workload: str, seed: int, *, on_store: bool) -> WorkloadParameters:
     """Return the workload parameters for a live run, which every process derives identically from the seed."""
     mix = workloads.make(workload, Rng(seed, "live workload"))
-    mix = replace(mix, think_ms=PACE_MS, overstay=OVERSTAY)
+    mix = replace(mix, think_ms=THINK_AND_WORK_MS, overstay=OVERSTAY_CHANCE)
     if workload not in workloads.LEDGER_KEYS:
         is_long = on_store and workload == "hot-key"
-        mix = replace(mix, work_ms=LONG_WORK_MS if is_long else PACE_MS)
-    return mix.on_store() if on_store else mix
+        mix = replace(mix, work_ms=LONG_WORK_MS if is_long else THINK_AND_WORK_MS)
+    return mix.for_store() if on_store else mix
 
 
-async def work(specification: Specification) -> NoReturn:
+async def run_client(specification: ClientSpecification) -> NoReturn:
     """Run the workload until SIGTERM, then close the history and exit the process.
 
     The exit skips all cleanup: a cancelled task would release its lock, and that request would be missing from the history.
     """
     ended = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, ended.set)
-    world = RealWorld(specification.began_ns)
+    world = RunClock(specification.began_ns)
     path = Path(specification.history)
-    history = KeptHistory(path)
+    history = PersistentHistory(path)
     on_store = parse_store_address(specification.urls) is not None
-    mix = mix_of(specification.workload, specification.seed, on_store=on_store)
+    mix = live_workload_parameters(specification.workload, specification.seed, on_store=on_store)
     client = LiveClient(
         specification.name,
         world=world,
@@ -92,14 +92,14 @@ async def work(specification: Specification) -> NoReturn:
         history=history,
         mix=mix,
         rng=Rng(specification.seed, specification.name),
-        shop=shop_for(mix, path.parent, specification.seed),
+        ledger_services=create_shop(mix, path.parent, specification.seed),
         rate=specification.rate,
     )
     if specification.backend:
         worker = Worker(client, LiveProcess(specification.backend, path.parent))
         working = asyncio.ensure_future(worker.run())
     else:
-        working = asyncio.ensure_future(workloads.work(client))
+        working = asyncio.ensure_future(workloads.run_workload(client))
     ending = asyncio.ensure_future(ended.wait())
     try:
         await asyncio.wait({working, ending}, return_when=asyncio.FIRST_COMPLETED)
@@ -107,7 +107,7 @@ async def work(specification: Specification) -> NoReturn:
         await asyncio.wait({working})
         await client.aclose()
         raise
-    client.keep()
+    client.flush_history()
     history.close(world.now)
     error = working.exception() if working.done() else None
     if error is not None:  # a bug in the harness
@@ -117,7 +117,7 @@ async def work(specification: Specification) -> NoReturn:
 
 def main() -> None:
     """Run the client process that the first command-line argument specifies."""
-    asyncio.run(work(Specification(**json.loads(sys.argv[1]))))
+    asyncio.run(run_client(ClientSpecification(**json.loads(sys.argv[1]))))
 
 
 if __name__ == "__main__":

@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from holdfast_jepsen.history import History, Operation
 
-DRIFT = 0.01
+CLOCK_DRIFT_MAX = 0.01
 """The largest assumed rate error of a node's clock, as a fraction. The client's safety margin covers it."""
 NEVER = 1 << 62
 """A time in nanoseconds that is later than any in a history."""
 
-ENDS = ("end", "cancel", "told over")
+SESSION_OPERATION_KINDS = ("end", "cancel", "told over")
 """The operation kinds that concern a session rather than a key.
 
 Each may end a hold at any time after its call, with or without a response, or reports that the session has ended.
@@ -25,51 +25,51 @@ Each may end a hold at any time after its call, with or without a response, or r
 
 
 @dataclass(slots=True)
-class Timeline:
+class ExpiryBounds:
     """The earliest times, in nanoseconds, at which holds and sessions may have ended without an acknowledged release."""
 
     by_token: dict[int, int] = field(default_factory=dict)
     by_session: dict[str, int] = field(default_factory=dict)
     done: dict[int, int] = field(default_factory=dict)
     """The earliest time at which the done record of each token may have expired."""
-    repeats: set[int] = field(default_factory=set)
+    repeated_releases: set[int] = field(default_factory=set)
     """The `id()` of each acknowledged release whose hold a session close or a cancel may already have ended.
 
     A repeated release is acknowledged too, so these do not prove that the lock was still held.
     """
 
     @classmethod
-    def of(cls, history: History) -> Timeline:
+    def from_history(cls, history: History) -> ExpiryBounds:
         """Compute the earliest end of every hold, session and done record in a history."""
         timeline = cls()
         sessions, tokens = timeline.by_session, timeline.by_token
         for lease in history.leases:
-            end = lease.sent + int(lease.ttl_ns * (1 - DRIFT))
+            end = lease.sent + int(lease.ttl_ns * (1 - CLOCK_DRIFT_MAX))
             sessions[lease.session] = max(sessions.get(lease.session, 0), end)
-        given_up = _GivenUp.of(history)
+        given_up = _Cancellations.from_history(history)
         for session, at in given_up.closed.items():
             sessions[session] = min(sessions.get(session, 0), at)
         for each in history.operations:
             if each.kind == "acquire" and each.token:
-                tokens[each.token] = min(sessions.get(each.session, 0), given_up.at(each))
+                tokens[each.token] = min(sessions.get(each.session, 0), given_up.earliest_end(each))
             for seen in each.holders:
                 end = given_up.any_cancelled.get(seen.session, NEVER)
                 tokens.setdefault(seen.token, min(sessions.get(seen.session, 0), end))
         for each in history.operations:
             is_ok = each.kind == "release" and each.result == "ok"
-            if is_ok and given_up.at(each) < (each.returned or 0):
-                timeline.repeats.add(id(each))
-            is_open = each.result == "unknown" or id(each) in timeline.repeats
+            if is_ok and given_up.earliest_end(each) < (each.returned or 0):
+                timeline.repeated_releases.add(id(each))
+            is_open = each.result == "unknown" or id(each) in timeline.repeated_releases
             if each.kind in ("release", "complete", "force") and is_open:
                 tokens[each.token] = min(tokens.get(each.token, NEVER), each.called)
             if each.kind == "complete":
-                until = each.called + int(each.ttl_ns * (1 - DRIFT))
+                until = each.called + int(each.ttl_ns * (1 - CLOCK_DRIFT_MAX))
                 timeline.done[each.token] = min(timeline.done.get(each.token, NEVER), until)
         return timeline
 
 
 @dataclass(slots=True)
-class _GivenUp:
+class _Cancellations:
     """The earliest call times of session closes and acquire cancellations, which end holds without a release."""
 
     closed: dict[str, int] = field(default_factory=dict)
@@ -80,7 +80,7 @@ class _GivenUp:
     """The request id of each token whose grant reached the client."""
 
     @classmethod
-    def of(cls, history: History) -> _GivenUp:
+    def from_history(cls, history: History) -> _Cancellations:
         result = cls()
         for each in history.operations:
             session, request, called = each.session, (each.session, each.request), each.called
@@ -95,7 +95,7 @@ class _GivenUp:
                 result.requests[each.token] = each.request
         return result
 
-    def at(self, operation: Operation) -> int:
+    def earliest_end(self, operation: Operation) -> int:
         """Return the earliest time at which a session close or a cancel may have ended the hold with this operation's token."""
         session, request = operation.session, self.requests.get(operation.token)
         cancelled = (

@@ -12,19 +12,19 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from holdfast_jepsen.history import Operation, Seen
+from holdfast_jepsen.history import ObservedHolder, Operation
 from holdfast_jepsen.model.expiry import NEVER
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-UNTOLD = -1
+UNKNOWN_FENCE = -1
 """The placeholder for the fencing token of a shared grant whose response was lost."""
-NOBODY = "?"
+UNKNOWN_SESSION = "?"
 """The placeholder for the session of a shared grant that is known only from the fencing tokens of later readers."""
 
 
-def inferred(keys: Sequence[str], operations: Sequence[Operation]) -> list[Operation]:
+def infer_operations(keys: Sequence[str], operations: Sequence[Operation]) -> list[Operation]:
     """Return the grants and completions that must have happened although their responses were lost.
 
     Args:
@@ -39,22 +39,26 @@ def inferred(keys: Sequence[str], operations: Sequence[Operation]) -> list[Opera
     for key in keys:
         on_key = [each for each in operations if key in each.keys] if len(keys) > 1 else operations
         known = {each.token for each in on_key if each.kind == "acquire" and each.token}
-        named = _named(key, on_key, known)
-        for grant in named + _openers(key, on_key, known | {each.token for each in named}):
+        named = _infer_reported_holders(key, on_key, known)
+        for grant in named + _infer_phase_openers(
+            key, on_key, known | {each.token for each in named}
+        ):
             seen = grants.get(grant.token)
-            grants[grant.token] = grant if seen is None else _both(seen, grant)
+            grants[grant.token] = grant if seen is None else _merge_grants(seen, grant)
     unknown = [each for each in operations if _is_unknown_acquire(each)]
     if any(len(each.keys) > 1 for each in unknown):
-        grants = {token: _whole(grant, unknown, keys) for token, grant in grants.items()}
+        grants = {token: _add_implied_keys(grant, unknown, keys) for token, grant in grants.items()}
     for key in keys:
-        _not_before_they_were_called(
+        _tighten_call_times(
             [grants[token] for token in sorted(grants) if key in grants[token].keys],
             [each for each in unknown if key in each.keys],
         )
-    return [*grants.values(), *_completions(operations)]
+    return [*grants.values(), *_infer_completions(operations)]
 
 
-def unseen_from(key: str, operations: Sequence[Operation], inferences: Sequence[Operation]) -> int:
+def earliest_unobserved_reader(
+    key: str, operations: Sequence[Operation], inferences: Sequence[Operation]
+) -> int:
     """Return the earliest time at which an unobserved reader may hold `key`, or `NEVER`.
 
     Such a reader is a shared acquire with an unknown outcome that is not among `inferences`.
@@ -78,14 +82,16 @@ def _is_reader(each: Operation) -> bool:
     return each.kind == "acquire" and each.shared and not each.limit
 
 
-def _not_before_they_were_called(grants: list[Operation], unknown: list[Operation]) -> None:
+def _tighten_call_times(grants: list[Operation], unknown: list[Operation]) -> None:
     """Tighten the call times of one key's inferred shared grants: the n-th token cannot precede the call of the n-th acquire."""
     asked = sorted(each.called for each in unknown if _is_reader(each))
     for number, grant in enumerate(filter(_is_reader, grants)):
         grant.called = max(grant.called, asked[number] if number < len(asked) else NEVER)
 
 
-def _named(key: str, operations: Sequence[Operation], known: set[int]) -> list[Operation]:
+def _infer_reported_holders(
+    key: str, operations: Sequence[Operation], known: set[int]
+) -> list[Operation]:
     """Infer the grants whose token and session appear as a holder in a refusal or a read.
 
     A session's n-th such token was granted between the call of its n-th unknown acquire and the first response that reports it.
@@ -94,7 +100,7 @@ def _named(key: str, operations: Sequence[Operation], known: set[int]) -> list[O
     for each in operations:
         if _is_unknown_acquire(each):
             asked.setdefault(each.session, []).append(each.called)
-    named: dict[int, tuple[Seen, int]] = {}
+    named: dict[int, tuple[ObservedHolder, int]] = {}
     for each in operations:
         for seen in each.holders:
             if seen.token not in known:
@@ -111,12 +117,14 @@ def _named(key: str, operations: Sequence[Operation], known: set[int]) -> list[O
             seen.session, "acquire", (key,), seen.session, called, returned, "ok", token
         )
         grant.shared, grant.limit = seen.shared, seen.limit
-        grant.fences = ((token if token in opened else UNTOLD) if _is_reader(grant) else 0,)
+        grant.fences = ((token if token in opened else UNKNOWN_FENCE) if _is_reader(grant) else 0,)
         grants.append(grant)
     return grants
 
 
-def _openers(key: str, operations: Sequence[Operation], known: set[int]) -> list[Operation]:
+def _infer_phase_openers(
+    key: str, operations: Sequence[Operation], known: set[int]
+) -> list[Operation]:
     """Infer the grants that opened a shared phase from the fencing tokens of readers that joined it. Their sessions are unknown."""
     joined: dict[int, int] = {}
     for each in operations:
@@ -125,15 +133,17 @@ def _openers(key: str, operations: Sequence[Operation], known: set[int]) -> list
             joined[fence] = min(joined.get(fence, NEVER), each.returned or NEVER)
     openers = []
     for token, returned in joined.items():
-        opener = Operation(NOBODY, "acquire", (key,), NOBODY, 0, returned, "ok", token)
+        opener = Operation(
+            UNKNOWN_SESSION, "acquire", (key,), UNKNOWN_SESSION, 0, returned, "ok", token
+        )
         opener.shared, opener.fences = True, (token,)
         openers.append(opener)
     return openers
 
 
-def _both(one: Operation, other: Operation) -> Operation:
+def _merge_grants(one: Operation, other: Operation) -> Operation:
     """Merge two inferences of the same grant that were made on different keys."""
-    named = other if one.session == NOBODY else one
+    named = other if one.session == UNKNOWN_SESSION else one
     return replace(
         named,
         keys=one.keys + other.keys,
@@ -143,21 +153,23 @@ def _both(one: Operation, other: Operation) -> Operation:
     )
 
 
-def _whole(grant: Operation, unknown: Sequence[Operation], keys: Sequence[str]) -> Operation:
+def _add_implied_keys(
+    grant: Operation, unknown: Sequence[Operation], keys: Sequence[str]
+) -> Operation:
     """Extend an inferred grant by the keys that every acquire that could have produced it also requested."""
     asked = [
         set(each.keys)
         for each in unknown
-        if grant.session in (each.session, NOBODY) and set(grant.keys) <= set(each.keys)
+        if grant.session in (each.session, UNKNOWN_SESSION) and set(grant.keys) <= set(each.keys)
     ]
     if not asked:
         return grant
     more = tuple(key for key in keys if key in set.intersection(*asked) - set(grant.keys))
-    fence = UNTOLD if _is_reader(grant) else 0
+    fence = UNKNOWN_FENCE if _is_reader(grant) else 0
     return replace(grant, keys=grant.keys + more, fences=grant.fences + (fence,) * len(more))
 
 
-def _completions(operations: Sequence[Operation]) -> list[Operation]:
+def _infer_completions(operations: Sequence[Operation]) -> list[Operation]:
     """Infer the completions with an unknown outcome whose done record a later refusal reported."""
     observed_at: dict[int, int] = {}
     for each in operations:

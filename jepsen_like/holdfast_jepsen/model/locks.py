@@ -28,13 +28,13 @@ from itertools import pairwise
 from typing import TYPE_CHECKING
 
 from holdfast_jepsen.model.expiry import NEVER
-from holdfast_jepsen.model.inference import UNTOLD, fence_of, unseen_from
+from holdfast_jepsen.model.inference import UNKNOWN_FENCE, earliest_unobserved_reader, fence_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
     from holdfast_jepsen.history import Operation
-    from holdfast_jepsen.model.expiry import Timeline
+    from holdfast_jepsen.model.expiry import ExpiryBounds
 
 Lock = tuple[tuple[int, ...], int, int]
 """The state of one key, as (holder tokens in ascending order, mode, token that completed the key's work or 0).
@@ -54,15 +54,15 @@ class Claim:
     operation: Operation
     called: int
     returned: int
-    places: tuple[int, ...]
+    key_indexes: tuple[int, ...]
     """The index of each of the operation's keys in the model state."""
     fences: tuple[int, ...]
     """The reported fencing token for each key in `key_indexes`, or 0 if there is none."""
-    shows: tuple[int, ...]
+    observed_tokens: tuple[int, ...]
     """The tokens that, according to the response, held the operation's keys."""
 
 
-class Model:
+class LockModel:
     """The sequential lock specification for a group of keys, with the claims that must be linearized against it.
 
     `operations` are all operations on any of `keys`, and `inferences` those inferred from them. Their effects on other keys
@@ -74,21 +74,23 @@ class Model:
         keys: tuple[str, ...],
         operations: Sequence[Operation],
         inferences: Sequence[Operation],
-        timeline: Timeline,
+        timeline: ExpiryBounds,
     ) -> None:
         self.keys = keys
-        self.begin: State = (FREE,) * len(keys), 0
+        self.initial_state: State = (FREE,) * len(keys), 0
         self._timeline = timeline
-        self._unseen_from = [unseen_from(key, operations, inferences) for key in keys]
+        self._unseen_from = [
+            earliest_unobserved_reader(key, operations, inferences) for key in keys
+        ]
         places = {key: place for place, key in enumerate(keys)}
-        informative = [each for each in operations if not _says_nothing(each)]
+        informative = [each for each in operations if not _is_uninformative(each)]
         self.claims = [
-            _claim(each, places)
+            _build_claim(each, places)
             for each in [*informative, *inferences]
             if not places.keys().isdisjoint(each.keys)
         ]
         grants = [each for each in self.claims if _is_grant(each.operation)]
-        self._places = {each.operation.token: each.places for each in grants}
+        self._key_indexes = {each.operation.token: each.key_indexes for each in grants}
         """The state indexes of the keys that each token holds."""
         self.tokens = sorted(each.operation.token for each in grants)
         self._next = dict(pairwise((0, *self.tokens)))
@@ -106,49 +108,49 @@ class Model:
         """
         operation = claim.operation
         if operation.kind == "read":
-            return self._seen_held(state, claim, frontier)
+            return self._step_observation(state, claim, frontier)
         if operation.kind != "acquire":
-            return self._ended(state, claim, frontier)
+            return self._step_end(state, claim, frontier)
         if operation.result == "held":
-            return self._seen_held(state, claim, frontier)
+            return self._step_observation(state, claim, frontier)
         if operation.result == "done":
-            return state if state[0][claim.places[0]][2] == operation.done else None
-        return self._granted(state, claim, frontier, shown)
+            return state if state[0][claim.key_indexes[0]][2] == operation.done else None
+        return self._step_grant(state, claim, frontier, shown)
 
-    def _ended(self, state: State, claim: Claim, frontier: int) -> State | None:
+    def _step_end(self, state: State, claim: Claim, frontier: int) -> State | None:
         locks, highest = state
         operation, token = claim.operation, claim.operation.token
-        holds = [token in locks[place][0] for place in claim.places]
+        holds = [token in locks[place][0] for place in claim.key_indexes]
         if operation.result == "ok":
             if not all(holds):
                 return None
         elif not any(holds):
             return state
-        elif self._ends_from(token) > frontier:
+        elif self._earliest_end(token) > frontier:
             return None
         if operation.kind in ("release", "force") or operation.result != "ok":
-            return self._without(locks, (token,)), highest
+            return self._remove_holds(locks, (token,)), highest
         after = list(locks)
-        for place in claim.places:
+        for place in claim.key_indexes:
             holders, mode, _ = after[place]
             if holders != (token,) or mode != 0:
                 return None
             after[place] = FREE if self.keys[place] in operation.freed else ((), 0, token)
         return tuple(after), highest
 
-    def _seen_held(self, state: State, claim: Claim, frontier: int) -> State | None:
+    def _step_observation(self, state: State, claim: Claim, frontier: int) -> State | None:
         locks, highest = state
-        holders = locks[claim.places[0]][0]
-        if holders == claim.shows:
+        holders = locks[claim.key_indexes[0]][0]
+        if holders == claim.observed_tokens:
             return state
-        if not set(claim.shows) <= set(holders):
+        if not set(claim.observed_tokens) <= set(holders):
             return None
-        gone = set(holders) - set(claim.shows)
-        if any(self._ends_from(each) > frontier for each in gone):
+        gone = set(holders) - set(claim.observed_tokens)
+        if any(self._earliest_end(each) > frontier for each in gone):
             return None
-        return self._without(locks, gone), highest
+        return self._remove_holds(locks, gone), highest
 
-    def _granted(
+    def _step_grant(
         self, state: State, claim: Claim, frontier: int, shown: Mapping[int, int]
     ) -> State | None:
         locks, highest = state
@@ -156,55 +158,55 @@ class Model:
         if self._next.get(highest) != token:
             return None
         gone: set[int] = set()
-        for place, fence in zip(claim.places, claim.fences, strict=True):
+        for place, fence in zip(claim.key_indexes, claim.fences, strict=True):
             holders, mode, done = locks[place]
             if done and self._timeline.done.get(done, 0) > frontier:
                 return None
-            if holders and not _joins(operation, mode, fence):
-                if any(self._lasts(each, frontier, shown) for each in holders):
+            if holders and not _joins_holders(operation, mode, fence):
+                if any(self._is_certainly_held(each, frontier, shown) for each in holders):
                     return None
                 gone.update(holders)
-        after = list(self._without(locks, gone) if gone else locks)
-        for place, fence in zip(claim.places, claim.fences, strict=True):
+        after = list(self._remove_holds(locks, gone) if gone else locks)
+        for place, fence in zip(claim.key_indexes, claim.fences, strict=True):
             holders, mode, _ = after[place]
             if operation.limit:
-                lasting = sum(self._lasts(each, frontier, shown) for each in holders)
+                lasting = sum(self._is_certainly_held(each, frontier, shown) for each in holders)
                 if lasting >= operation.limit:
                     return None
                 after[place] = (*holders, token), -operation.limit, 0
-            elif _joins(operation, mode, fence) and (
+            elif _joins_holders(operation, mode, fence) and (
                 # An unobserved reader may have joined the phase and outlasted all known holders.
                 holders or self._unseen_from[place] <= frontier
             ):
-                if fence not in (mode, UNTOLD):
+                if fence not in (mode, UNKNOWN_FENCE):
                     return None
                 after[place] = (*holders, token), mode, 0
-            elif fence in (0, token, UNTOLD):
+            elif fence in (0, token, UNKNOWN_FENCE):
                 after[place] = (token,), token if fence else 0, 0
             else:
                 return None
         return tuple(after), token
 
-    def _without(self, locks: Sequence[Lock], tokens: Iterable[int]) -> tuple[Lock, ...]:
+    def _remove_holds(self, locks: Sequence[Lock], tokens: Iterable[int]) -> tuple[Lock, ...]:
         """Return the locks with the holds of `tokens` removed from all their keys."""
         after = list(locks)
         for token in tokens:
-            for place in self._places[token]:
+            for place in self._key_indexes[token]:
                 holders, mode, done = after[place]
                 left = tuple([each for each in holders if each != token])
                 # A shared phase may continue without any known holder: see `_granted`.
                 after[place] = left, mode if left or mode > 0 else 0, done
         return tuple(after)
 
-    def _lasts(self, token: int, frontier: int, shown: Mapping[int, int]) -> bool:
+    def _is_certainly_held(self, token: int, frontier: int, shown: Mapping[int, int]) -> bool:
         """Return whether a hold must still exist: it cannot have expired yet, or a claim not yet linearized observes it."""
-        return shown.get(token, 0) > 0 or self._ends_from(token) > frontier
+        return shown.get(token, 0) > 0 or self._earliest_end(token) > frontier
 
-    def _ends_from(self, token: int) -> int:
+    def _earliest_end(self, token: int) -> int:
         return self._timeline.by_token.get(token, 0)
 
 
-def _joins(operation: Operation, mode: int, fence: int) -> bool:
+def _joins_holders(operation: Operation, mode: int, fence: int) -> bool:
     """Return whether a grant shares the key with its current holders, as a semaphore permit or as a reader in the same phase."""
     if operation.limit:
         return mode == -operation.limit
@@ -212,7 +214,7 @@ def _joins(operation: Operation, mode: int, fence: int) -> bool:
     return operation.shared and mode > 0 and fence != operation.token
 
 
-def _claim(operation: Operation, places: Mapping[str, int]) -> Claim:
+def _build_claim(operation: Operation, places: Mapping[str, int]) -> Claim:
     keys = [key for key in operation.keys if key in places]
     reports_holders = operation.kind in ("acquire", "read")
     if reports_holders:
@@ -233,7 +235,7 @@ def _is_grant(operation: Operation) -> bool:
     return operation.kind == "acquire" and operation.result == "ok"
 
 
-def _says_nothing(operation: Operation) -> bool:
+def _is_uninformative(operation: Operation) -> bool:
     """Return whether an operation's response places no constraint on the lock state.
 
     `ExpiryBounds` accounts for releases with an unknown outcome, and `inference` for such acquires.

@@ -10,7 +10,7 @@ import ast
 from typing import TYPE_CHECKING, Any, Final
 
 from holdfast_jepsen.mutation import child_process, targets
-from holdfast_jepsen.mutation.switches import NAME, Switches, reached
+from holdfast_jepsen.mutation.switches import SWITCHES_GLOBAL, Switches, reach_marker
 
 if TYPE_CHECKING:
     import argparse
@@ -31,20 +31,20 @@ def add_to(commands: Any) -> None:
 def run(options: argparse.Namespace) -> int:
     """Simulate the seeds, print each unreached branch and the coverage, and return the exit code."""
     switches, changed, places = Switches(), [], dict[int, tuple[str, int]]()
-    for path, source in targets.sources().items():
-        if options.only in path and path not in targets.SOCKETS_AND_FILES:
-            tree = _Marked(path, places).visit(ast.parse(source))
-            known = {NAME: switches}
+    for path, source in targets.read_sources().items():
+        if options.only in path and path not in targets.NOT_SIMULATED_FILES:
+            tree = _BranchInstrumenter(path, places).visit(ast.parse(source))
+            known = {SWITCHES_GLOBAL: switches}
             program = ast.fix_missing_locations(tree)
             changed.append(
-                child_process.Changed(
+                child_process.MutatedModuleLoader(
                     targets.module_of(path), str(targets.ROOT / path), program, known
                 )
             )
     left = set(places)
     seeds = range(options.start, options.start + options.seeds)
     asked = switches, set(places), seeds
-    for message in child_process.messages_of(_simulate, *asked, changed=changed, is_limited=False):
+    for message in child_process.run_in_child(_simulate, *asked, changed=changed, is_limited=False):
         if isinstance(message, str):
             raise RuntimeError(f"cannot simulate: {message}")  # noqa: TRY004 - the str is an error message
         left -= message
@@ -55,7 +55,7 @@ def run(options: argparse.Namespace) -> int:
     return 0
 
 
-class _Marked(ast.NodeTransformer):
+class _BranchInstrumenter(ast.NodeTransformer):
     def __init__(self, path: str, places: dict[int, tuple[str, int]]) -> None:
         self._path = path
         self._places = places
@@ -71,7 +71,7 @@ class _Marked(ast.NodeTransformer):
             if body and not isinstance(body[0], ast.Raise):  # error paths are not counted
                 number = len(self._places) + 1
                 self._places[number] = self._path, body[0].lineno
-                body.insert(0, reached(number, body[0]))
+                body.insert(0, reach_marker(number, body[0]))
         return node
 
 
@@ -80,8 +80,8 @@ def _simulate(
 ) -> None:
     from holdfast_jepsen.sim.run import run
 
-    switches.awaited = set(places)
+    switches.unreached = set(places)
     for seed in seeds:
-        before = set(switches.awaited)
+        before = set(switches.unreached)
         run(seed)
-        say(before - switches.awaited)
+        say(before - switches.unreached)

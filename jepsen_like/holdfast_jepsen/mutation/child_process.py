@@ -25,9 +25,15 @@ if TYPE_CHECKING:
     import types
     from collections.abc import Callable, Iterator, Sequence
 
-OURS: Final = ("holdfast", "holdfast_coordinator", "holdfast_ledger", "holdfast_jepsen", "tests")
+REIMPORTED_PACKAGES: Final = (
+    "holdfast",
+    "holdfast_coordinator",
+    "holdfast_ledger",
+    "holdfast_jepsen",
+    "tests",
+)
 """The packages that the child imports afresh, because the parent's copies refer to the unmutated Holdfast."""
-OUTSIDE: Final = (
+PRELOADED_MODULES: Final = (
     "pytest",
     "hypothesis",
     "msgspec",
@@ -40,18 +46,18 @@ OUTSIDE: Final = (
 """The dependencies that the parent imports once for all children."""
 PR_SET_PDEATHSIG: Final = 1
 MEMORY_BYTES_MAX: Final = 4 * 2**30
-STEP_SECONDS: Final = 60
+STEP_CPU_SECONDS_MAX: Final = 60
 """The CPU time that a child may use between two messages."""
-LOOK_SECONDS: Final = 5.0
-ENDLESS: Final = "it waits without end"
-ASLEEP_LOOKS: Final = 6
+POLL_SECONDS: Final = 5.0
+HANG_MESSAGE: Final = "it waits without end"
+IDLE_POLLS_MAX: Final = 6
 """The number of consecutive polls after which a sleeping child that uses no CPU time counts as hung.
 
 A child that is only slow on a busy machine is runnable, not sleeping.
 """
 
 
-class Changed(importlib.machinery.SourceFileLoader):
+class MutatedModuleLoader(importlib.machinery.SourceFileLoader):
     """An import hook that loads one module from `program` instead of its file, with `known` as predefined globals."""
 
     def __init__(
@@ -81,16 +87,16 @@ class Changed(importlib.machinery.SourceFileLoader):
         super().exec_module(module)
 
 
-def load_outside() -> None:
+def preload_dependencies() -> None:
     """Import the dependencies in the parent process. Call this before starting the first child."""
-    for name in OUTSIDE:
+    for name in PRELOADED_MODULES:
         importlib.import_module(name)
 
 
-def messages_of(
+def run_in_child(
     work: Callable[..., None],
     *arguments: Any,
-    changed: Sequence[Changed] = (),
+    changed: Sequence[MutatedModuleLoader] = (),
     is_limited: bool = True,
 ) -> Iterator[Any]:
     """Run `work(send, *arguments)` in a child process with the `changed` modules, and yield each message that it sends.
@@ -105,10 +111,10 @@ def messages_of(
     theirs.close()
     try:
         while True:
-            sleep = Sleep(child.pid or 0)
-            while not ours.poll(LOOK_SECONDS if is_limited else None):
-                if sleep.is_endless():
-                    yield ENDLESS
+            sleep = HangDetector(child.pid or 0)
+            while not ours.poll(POLL_SECONDS if is_limited else None):
+                if sleep.is_hung():
+                    yield HANG_MESSAGE
                     return
             try:
                 message = ours.recv()
@@ -125,15 +131,15 @@ def messages_of(
         ours.close()
 
 
-class Sleep:
+class HangDetector:
     """Detects a hung process by polling the states and CPU times of its threads in /proc."""
 
     def __init__(self, pid: int) -> None:
         self._tasks = Path(f"/proc/{pid}/task")
-        self._looks = 0
+        self._idle_polls = 0
         self._used = -1
 
-    def is_endless(self) -> bool:
+    def is_hung(self) -> bool:
         """Poll the process, and return whether it has been idle for `IDLE_POLLS_MAX` polls. Always False without /proc."""
         states, used = set(), 0
         for task in self._tasks.glob("*/stat"):
@@ -141,14 +147,14 @@ class Sleep:
                 fields = task.read_text(encoding="utf-8").rpartition(")")[2].split()
                 states.add(fields[0])
                 used += int(fields[11]) + int(fields[12])
-        self._looks = self._looks + 1 if states == {"S"} and used == self._used else 0
+        self._idle_polls = self._idle_polls + 1 if states == {"S"} and used == self._used else 0
         self._used = used
-        return self._looks >= ASLEEP_LOOKS
+        return self._idle_polls >= IDLE_POLLS_MAX
 
 
 def _child(
     pipe: Any,
-    changed: Sequence[Changed],
+    changed: Sequence[MutatedModuleLoader],
     work: Callable[..., None],
     arguments: Any,
     is_limited: bool,
@@ -159,10 +165,10 @@ def _child(
     with open(os.devnull, "w") as nowhere:  # noqa: PTH123 - a device
         os.dup2(nowhere.fileno(), 1)
         os.dup2(nowhere.fileno(), 2)
-    for name in [each for each in sys.modules if each.partition(".")[0] in OURS]:
+    for name in [each for each in sys.modules if each.partition(".")[0] in REIMPORTED_PACKAGES]:
         del sys.modules[name]
     sys.meta_path[:0] = changed
-    allow_step = _allow_step if is_limited else lambda: None
+    allow_step = _extend_cpu_limit if is_limited else lambda: None
     allow_step()
 
     def say(message: Any) -> None:
@@ -190,7 +196,7 @@ def end_with_parent() -> None:
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
 
 
-def _allow_step() -> None:
+def _extend_cpu_limit() -> None:
     """Grant this process another `STEP_CPU_SECONDS_MAX` of CPU time, after which the kernel kills it."""
-    seconds = int(time.process_time()) + STEP_SECONDS
+    seconds = int(time.process_time()) + STEP_CPU_SECONDS_MAX
     resource.setrlimit(resource.RLIMIT_CPU, (seconds, resource.RLIM_INFINITY))

@@ -21,17 +21,17 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from holdfast_jepsen.mutation import targets
-from holdfast_jepsen.mutation.forks import Forks
+from holdfast_jepsen.mutation.forks import ForkPool
 from holdfast_jepsen.rng import Rng
-from holdfast_jepsen.workload.catalog import STORM, draw
+from holdfast_jepsen.workload.catalog import RENEW_STORM, draw
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
     from holdfast_jepsen.mutation.switches import Switches
-    from holdfast_jepsen.sim.run import Outcome
+    from holdfast_jepsen.sim.run import RunResult
 
-TESTS: Final = (
+TEST_FOLDERS: Final = (
     "table",
     "node",
     "raft",
@@ -40,16 +40,16 @@ TESTS: Final = (
     "upgrade",
     "interruption",
 )
-OPTIONS: Final = (
+PYTEST_OPTIONS: Final = (
     "-q", "-p", "no:cacheprovider", "-p", "no:xdist", "--capture=sys", "--timeout=0", "--tb=no",
     f"--rootdir={targets.ROOT}", "-m", "not slow and not cluster", "-W", "ignore",
 )  # fmt: skip
 """The pytest options. Wall-clock timeouts are off, as a busy machine would trip them; `child_process` and `forks` detect hangs."""
 TEST_SECONDS_MAX: Final = 2.0
 """The CPU time limit of a quick test. A slower test is aborted and not used against mutants."""
-TESTS_SECONDS_MAX: Final = 5.0
+TEST_BUDGET_SECONDS: Final = 5.0
 """The CPU time budget of all tests for one mutant, measured on unmutated code."""
-SLACK: Final = (5, 10)
+HANG_ALLOWANCE: Final = (5, 10)
 """(factor, seconds): a test counts as hung after `factor` times its usual CPU time plus `seconds`."""
 SEED_SECONDS_MAX: Final = 8
 """The CPU time limit for the rest of a simulated run after it reaches a mutant. Most runs need one second."""
@@ -57,20 +57,20 @@ STORM_SECONDS_MAX: Final = 60
 
 MEASURING_SECONDS_MAX: Final = 3_000
 
-Met = dict[str, tuple[float, list[int]]]
+ReachByTest = dict[str, tuple[float, list[int]]]
 """For each test id, the test's CPU seconds and the numbers of the mutants that it reaches."""
 
 
 # Seeds.
 
 
-def in_order(seeds: Iterable[int]) -> list[int]:
+def sort_seeds_by_cost(seeds: Iterable[int]) -> list[int]:
     """Sort the seeds so that the expensive storm workloads come last, when most mutants are already killed."""
     return sorted(seeds, key=_is_storm)
 
 
 def _is_storm(seed: int) -> bool:
-    return draw(Rng(seed, "run"), Rng(seed, "ledgers")).name == STORM
+    return draw(Rng(seed, "run"), Rng(seed, "ledgers")).name == RENEW_STORM
 
 
 def simulate(
@@ -93,35 +93,35 @@ def simulate(
     from holdfast_jepsen.sim.checker.raft_invariants import RaftInvariants
     from holdfast_jepsen.sim.run import run
 
-    forks = Forks(at_once)
+    forks = ForkPool(at_once)
     _hide_forks()
-    remember = RaftInvariants.violated
+    remember = RaftInvariants.report_violation
 
     def violated(self: RaftInvariants, what: str) -> None:
         if switches.active:
-            forks.tell(f"invalid: {what}")
+            forks.report_and_exit(f"invalid: {what}")
         remember(self, what)
 
     def on_met(number: int) -> bool:
         if not forks.fork(number, seconds_max):
             return False
         switches.active = number
-        switches.awaited.clear()
+        switches.unreached.clear()
         return True
 
-    RaftInvariants.violated = violated  # type: ignore[method-assign]
-    switches.on_met = on_met
+    RaftInvariants.report_violation = violated  # type: ignore[method-assign]
+    switches.on_reached = on_met
     found: set[int] = set()
     seconds_max = SEED_SECONDS_MAX
     for seed, left in plan:
-        switches.awaited = set(left) - found
+        switches.unreached = set(left) - found
         seconds_max = STORM_SECONDS_MAX if _is_storm(seed) else SEED_SECONDS_MAX
         outcome = run(seed)
         if switches.active:
-            forks.tell(_wrong(outcome))
+            forks.report_and_exit(_first_violation(outcome))
         results = forks.finish()
         if outcome.verdict != "valid":
-            raise RuntimeError(f"seed {seed} without a mutant is {_wrong(outcome)}")
+            raise RuntimeError(f"seed {seed} without a mutant is {_first_violation(outcome)}")
         found |= {number for number, what in results.items() if what}
         say((seed, results))
 
@@ -132,29 +132,29 @@ def _hide_forks() -> None:
     os.getpid = lambda: pid
 
 
-def simulate_one(say: Callable[[tuple[int, str]], None], seeds: Sequence[int]) -> None:
+def simulate_imported_mutant(say: Callable[[tuple[int, str]], None], seeds: Sequence[int]) -> None:
     """Simulate seeds under a mutant applied at import time, reporting (seed, violation) for each until one kills it."""
     from holdfast_jepsen.sim.run import run
 
     for seed in seeds:
-        violation = _wrong(run(seed))
+        violation = _first_violation(run(seed))
         say((seed, violation))
         if violation:
             return
 
 
-def _wrong(outcome: Outcome) -> str:
+def _first_violation(outcome: RunResult) -> str:
     return "" if outcome.verdict == "valid" else f"{outcome.verdict}: {outcome.reasons[0]}"
 
 
 # Tests.
 
 
-def ask_tests(
+def run_quick_tests(
     say: Callable[[Any], None],
     switches: Switches,
-    left: Sequence[int],
-    known: Met,
+    pending: Sequence[int],
+    known: ReachByTest,
 ) -> None:
     """Run the quick tests against each mutant in `pending`, and report the results through `say`.
 
@@ -165,16 +165,21 @@ def ask_tests(
 
     with tempfile.TemporaryDirectory(prefix="mutants-") as directory:
         os.environ["PYTEST_DEBUG_TEMPROOT"] = directory
-        folders = [str(targets.ROOT / "tests" / each) for each in TESTS]
-        pytest.main([*OPTIONS, *folders], plugins=[_Judge(say, switches, left, known, directory)])
+        folders = [str(targets.ROOT / "tests" / each) for each in TEST_FOLDERS]
+        pytest.main(
+            [*PYTEST_OPTIONS, *folders],
+            plugins=[_ForkingPlugin(say, switches, pending, known, directory)],
+        )
 
 
-def try_tests(say: Callable[[str], None], files: Sequence[str], chosen: Sequence[str]) -> None:
+def run_tests_on_imported_mutant(
+    say: Callable[[str], None], files: Sequence[str], chosen: Sequence[str]
+) -> None:
     """Run the `chosen` tests under a mutant applied at import time, and report the first failure through `say`."""
     import pytest
 
-    plugin = _Chosen(chosen)
-    code = pytest.main([*OPTIONS, "-x", *files], plugins=[plugin])
+    plugin = _SelectionPlugin(chosen)
+    code = pytest.main([*PYTEST_OPTIONS, "-x", *files], plugins=[plugin])
     if plugin.failed or code not in (0, 5):
         say(plugin.failed or f"pytest ends with {code}")
 
@@ -183,7 +188,7 @@ class TooSlow(BaseException):
     """Aborts a test that exceeds its CPU time limit. It is a BaseException, so that `except Exception` does not catch it."""
 
 
-class _Reports:
+class _FailureRecorder:
     """A pytest plugin that records the id of the first failed test."""
 
     failed = ""
@@ -205,7 +210,7 @@ class _Reports:
             self.failed = report.nodeid
 
 
-class _Chosen(_Reports):
+class _SelectionPlugin(_FailureRecorder):
     def __init__(self, chosen: Sequence[str]) -> None:
         self._order = {name: number for number, name in enumerate(chosen)}
 
@@ -222,7 +227,7 @@ class _Chosen(_Reports):
             self.failed = f"{report.nodeid} (its import)"
 
 
-class _Judge(_Reports):
+class _ForkingPlugin(_FailureRecorder):
     """A pytest plugin that collects all tests once, and forks for each mutant to run the tests that reach it."""
 
     def __init__(
@@ -230,7 +235,7 @@ class _Judge(_Reports):
         say: Callable[[Any], None],
         switches: Switches,
         left: Sequence[int],
-        known: Met,
+        known: ReachByTest,
         directory: str,
     ) -> None:
         self._say = say
@@ -238,7 +243,7 @@ class _Judge(_Reports):
         self._left = left
         self._known = known
         self._directory = Path(directory)
-        self._forks = Forks(1)
+        self._forks = ForkPool(1)
 
     def pytest_runtestloop(self, session: Any) -> bool:
         """Replace pytest's main loop: measure which tests reach which mutants if unknown, then test each pending mutant."""
@@ -247,25 +252,27 @@ class _Judge(_Reports):
             path = self._directory / "met.json"
             if self._forks.fork(0, MEASURING_SECONDS_MAX):
                 try:
-                    path.write_text(json.dumps(self._measured(session.items)), encoding="utf-8")
+                    path.write_text(
+                        json.dumps(self._measure_reach(session.items)), encoding="utf-8"
+                    )
                 finally:
-                    self._forks.tell("")
+                    self._forks.report_and_exit("")
             self._forks.finish()
             self._known = json.loads(path.read_text(encoding="utf-8"))
             self._say(self._known)
         for number in self._left:
-            chosen = self._chosen(number, items)
-            failed = self._failed(number, chosen)
-            while failed in items and self._failed(0, [items[failed]]):
+            chosen = self._select_tests(number, items)
+            failed = self._first_failure(number, chosen)
+            while failed in items and self._first_failure(0, [items[failed]]):
                 # The test also fails without the mutant: it is flaky, or the machine is busy.
                 chosen.remove(items[failed])
-                failed = self._failed(number, chosen)
+                failed = self._first_failure(number, chosen)
             self._say((number, failed, len(chosen)))
         return True
 
-    def _measured(self, items: Sequence[Any]) -> Met:
+    def _measure_reach(self, items: Sequence[Any]) -> ReachByTest:
         """Run every test on unmutated code, and return the CPU time and reached mutants of each that passes in time."""
-        every = set(self._switches.awaited)
+        every = set(self._switches.unreached)
         met: set[int] = set()
 
         def on_met(number: int) -> bool:
@@ -276,11 +283,11 @@ class _Judge(_Reports):
             self.failed = "it is too slow"
             raise TooSlow
 
-        self._switches.on_met = on_met
+        self._switches.on_reached = on_met
         signal.signal(signal.SIGPROF, give_up)
         found = {}
         for item, following in itertools.zip_longest(items, items[1:]):
-            self.failed, self._switches.awaited = "", set(every)
+            self.failed, self._switches.unreached = "", set(every)
             met.clear()
             began = time.process_time()
             signal.setitimer(signal.ITIMER_PROF, TEST_SECONDS_MAX, 0.2)
@@ -291,9 +298,9 @@ class _Judge(_Reports):
                 found[item.nodeid] = time.process_time() - began, sorted(met)
         return found
 
-    def _chosen(self, number: int, items: dict[str, Any]) -> list[Any]:
+    def _select_tests(self, number: int, items: dict[str, Any]) -> list[Any]:
         """Select tests that reach the mutant within the time budget, preferring cheap tests that reach few other mutants."""
-        chosen, left = [], TESTS_SECONDS_MAX
+        chosen, left = [], TEST_BUDGET_SECONDS
         in_order = sorted(self._known.items(), key=lambda each: each[1][0] * len(each[1][1]))
         for name, (seconds, met) in in_order:
             if number in met and name in items and left > 0:
@@ -301,13 +308,13 @@ class _Judge(_Reports):
                 left -= seconds
         return chosen
 
-    def _failed(self, number: int, chosen: Sequence[Any]) -> str:
+    def _first_failure(self, number: int, chosen: Sequence[Any]) -> str:
         """Run the chosen tests in a fork with the mutant active, and return the id of the first failure, or "" if all pass."""
         if not chosen:
             return ""
         if self._forks.fork(number, MEASURING_SECONDS_MAX):
             self._switches.active = number
-            self._switches.awaited = set()
+            self._switches.unreached = set()
             self._run(chosen)
         return self._forks.finish()[number]
 
@@ -315,11 +322,11 @@ class _Judge(_Reports):
         try:
             for item, following in itertools.zip_longest(chosen, chosen[1:]):
                 usual, _ = self._known[item.nodeid]
-                seconds = int(time.process_time() + SLACK[0] * usual + SLACK[1])
+                seconds = int(time.process_time() + HANG_ALLOWANCE[0] * usual + HANG_ALLOWANCE[1])
                 resource.setrlimit(resource.RLIMIT_CPU, (seconds, resource.RLIM_INFINITY))
                 item.config.hook.pytest_runtest_protocol(item=item, nextitem=following)
                 if self.failed:
                     break
         except BaseException as error:  # noqa: BLE001 - reported to the parent as the result
             self.failed = f"pytest breaks: {error!r}"
-        self._forks.tell(self.failed)
+        self._forks.report_and_exit(self.failed)

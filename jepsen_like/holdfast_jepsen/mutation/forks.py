@@ -16,18 +16,18 @@ from typing import Final, NoReturn
 
 from holdfast_jepsen.mutation import child_process
 
-BYTES_MAX: Final = 4_000
+RESULT_BYTES_MAX: Final = 4_000
 
 
-class Forks:
+class ForkPool:
     """A bounded pool of forked child processes, each of which runs one mutant and reports one result."""
 
     def __init__(self, at_once: int) -> None:
-        self._told: dict[int, str] = {}
+        self._results: dict[int, str] = {}
         self._at_once = at_once
         self._pipes: dict[int, tuple[int, int]] = {}
         """The mutant number and process id of each running child, by the read end of its result pipe."""
-        self._mouth = -1
+        self._result_pipe = -1
 
     def fork(self, number: int, seconds_max: int) -> bool:
         """Fork a child for mutant `number` with a CPU limit of `seconds_max`. Return True in the child and False in the parent."""
@@ -45,45 +45,46 @@ class Forks:
         os.setsid()
         child_process.end_with_parent()
         os.close(read_end)
-        self._mouth = write_end
+        self._result_pipe = write_end
         resource.setrlimit(resource.RLIMIT_CPU, (seconds_max, resource.RLIM_INFINITY))
         return True
 
-    def tell(self, what: str) -> NoReturn:
+    def report_and_exit(self, what: str) -> NoReturn:
         """Send the child's result to the parent, and exit the child process."""
-        os.write(self._mouth, what.encode()[:BYTES_MAX] or b"\0")
+        os.write(self._result_pipe, what.encode()[:RESULT_BYTES_MAX] or b"\0")
         os._exit(0)
 
     def finish(self) -> dict[int, str]:
         """Wait for all children, and return the failure that killed each mutant, by number; it is empty for a survivor."""
         while self._pipes:
             self._wait()
-        results, self._told = self._told, {}
+        results, self._results = self._results, {}
         return results
 
     def _wait(self) -> None:
         """Wait until at least one child has finished or hung, and record its result."""
         detectors = {
-            read_end: child_process.Sleep(pid) for read_end, (_, pid) in self._pipes.items()
+            read_end: child_process.HangDetector(pid) for read_end, (_, pid) in self._pipes.items()
         }
         while True:
-            ready, _, _ = select.select(list(self._pipes), [], [], child_process.LOOK_SECONDS)
+            ready, _, _ = select.select(list(self._pipes), [], [], child_process.POLL_SECONDS)
             for read_end in ready:
-                self._end(
+                self._reap(
                     read_end,
-                    os.read(read_end, BYTES_MAX).decode(errors="replace") or "its process died",
+                    os.read(read_end, RESULT_BYTES_MAX).decode(errors="replace")
+                    or "its process died",
                 )
             for read_end in [
-                each for each in detectors if each in self._pipes and detectors[each].is_endless()
+                each for each in detectors if each in self._pipes and detectors[each].is_hung()
             ]:
-                self._end(read_end, child_process.ENDLESS)
+                self._reap(read_end, child_process.HANG_MESSAGE)
             if len(self._pipes) < len(detectors):
                 return
 
-    def _end(self, read_end: int, result: str) -> None:
+    def _reap(self, read_end: int, result: str) -> None:
         number, pid = self._pipes.pop(read_end)
         os.close(read_end)
         with contextlib.suppress(ProcessLookupError):
             os.killpg(pid, signal.SIGKILL)
         os.waitpid(pid, 0)
-        self._told[number] = result.strip("\0")
+        self._results[number] = result.strip("\0")

@@ -36,13 +36,13 @@ OPERATORS: Final[dict[type[ast.operator], type[ast.operator]]] = {
 }
 CALLS: Final = {"min": "max", "max": "min", "any": "all", "all": "any", "sorted": "list"}
 METHODS: Final = {"popleft": "pop", "appendleft": "append", "setdefault": "get"}
-NAMED_MAX: Final = 10
+TUNING_VALUE_MIN: Final = 10
 """The smallest integer that counts as a tuning parameter: skipped in a named constant, and doubled or halved elsewhere."""
 LOGGERS: Final = frozenset({"log", "logger", "logging", "warnings"})
 
 
 @dataclass(frozen=True, slots=True)
-class Change:
+class Mutation:
     """One mutation: the replacement of a span of a source file by `text`.
 
     Attributes:
@@ -65,7 +65,7 @@ class Change:
         """Return the source text with this mutation applied."""
         return source[: self.start] + self.text + source[self.end :]
 
-    def shown(self, source: str) -> tuple[str, str]:
+    def before_and_after(self, source: str) -> tuple[str, str]:
         """Return the affected source lines before and after the mutation, each collapsed into one line."""
         first = source.rfind("\n", 0, self.start) + 1
         last = source.find("\n", self.end)
@@ -78,7 +78,7 @@ def _one_line(text: str) -> str:
     return " ".join(text.split())
 
 
-def changes_of(path: str, source: str) -> list[Change]:
+def find_mutations(path: str, source: str) -> list[Mutation]:
     """Return all mutations of a source file, ordered by position. A few may not compile; filter them with `compiles`."""
     offered = sorted(
         _Finder(path, source).found, key=lambda each: (each.start, each.end, each.text)
@@ -97,7 +97,7 @@ def compiles(source: str) -> bool:
 
 class _Finder(ast.NodeVisitor):
     def __init__(self, path: str, source: str) -> None:
-        self.found: list[Change] = []
+        self.found: list[Mutation] = []
         self._path = path
         self._source = source
         self._begins = [0]
@@ -115,7 +115,7 @@ class _Finder(ast.NodeVisitor):
 
     # Source positions.
 
-    def _place(self, line: int, column: int) -> int:
+    def _offset(self, line: int, column: int) -> int:
         """Convert a line number and a UTF-8 byte column to a character offset in the source."""
         text = self._lines[line - 1]
         if not text.isascii():
@@ -123,13 +123,13 @@ class _Finder(ast.NodeVisitor):
         return self._begins[line - 1] + column
 
     def _offer(self, node: ast.expr | ast.stmt, text: str, kind: str) -> None:
-        start = self._place(node.lineno, node.col_offset)
-        end = self._place(node.end_lineno or node.lineno, node.end_col_offset or 0)
+        start = self._offset(node.lineno, node.col_offset)
+        end = self._offset(node.end_lineno or node.lineno, node.end_col_offset or 0)
         self._add(node.lineno, start, end, text, kind)
 
     def _add(self, line: int, start: int, end: int, text: str, kind: str) -> None:
         name = "" if self._depth else self._name
-        self.found.append(Change(self._path, line, start, end, text, kind, self._statement, name))
+        self.found.append(Mutation(self._path, line, start, end, text, kind, self._statement, name))
 
     def _instead(self, node: ast.expr, other: ast.expr, kind: str) -> None:
         self._offer(node, f"({ast.unparse(other)})", kind)
@@ -154,7 +154,7 @@ class _Finder(ast.NodeVisitor):
         self._value(node.value)
 
     def _value(self, value: ast.expr) -> None:
-        if self._depth or not _is_a_choice(value):
+        if self._depth or not _is_tuning_value(value):
             self.visit(value)
 
     def visit_Call(self, node: ast.Call) -> None:
@@ -224,18 +224,18 @@ class _Finder(ast.NodeVisitor):
             self._statement = _header(statement)
             if not self._depth:
                 self._name = _name_of(statement)
-            if self._depth and _acts(statement):
+            if self._depth and _has_side_effect(statement):
                 self._offer(statement, "pass", "left out")
-                if number + 1 < len(body) and _acts(body[number + 1]):
+                if number + 1 < len(body) and _has_side_effect(body[number + 1]):
                     self._swap(statement, body[number + 1])
             self.visit(statement)
 
     def _swap(self, one: ast.stmt, other: ast.stmt) -> None:
-        stored = self._stored(one), self._stored(other)
+        stored = self._assigned_attribute(one), self._assigned_attribute(other)
         if all(stored) and stored[0] != stored[1]:
             return
         places = [
-            self._place(line, column)
+            self._offset(line, column)
             for each in (one, other)
             for line, column in (
                 (each.lineno, each.col_offset),
@@ -247,7 +247,7 @@ class _Finder(ast.NodeVisitor):
         text = source[second:end] + source[first_end:second] + source[begin:first_end]
         self._add(one.lineno, begin, end, text, "order")
 
-    def _stored(self, statement: ast.stmt) -> str:
+    def _assigned_attribute(self, statement: ast.stmt) -> str:
         """Return the attribute name if the statement assigns a plain value to an attribute of `self`, otherwise an empty string."""
         match statement:
             case ast.Assign([ast.Attribute(ast.Name("self"), attribute)], value) if (
@@ -317,7 +317,9 @@ class _Finder(ast.NodeVisitor):
         if isinstance(value, bool):
             self._offer(node, str(not value), "constant")
         elif isinstance(value, int):
-            for other in (value + 1, value - 1) if value < NAMED_MAX else (value * 2, value // 2):
+            for other in (
+                (value + 1, value - 1) if value < TUNING_VALUE_MIN else (value * 2, value // 2)
+            ):
                 self._offer(node, f"({other})", "constant")
         elif isinstance(value, float):
             self._offer(node, f"({value * 2 if value else 1.0})", "constant")
@@ -344,7 +346,7 @@ def _name_of(statement: ast.stmt) -> str:
     return getattr(statement, "name", "")
 
 
-def _acts(statement: ast.stmt) -> bool:
+def _has_side_effect(statement: ast.stmt) -> bool:
     """Return whether the statement has an effect other than binding a local name or logging."""
     if isinstance(statement, ast.Expr):
         value = statement.value
@@ -381,7 +383,7 @@ def _is_text(node: ast.expr) -> bool:
     )
 
 
-def _is_a_choice(value: ast.expr) -> bool:
+def _is_tuning_value(value: ast.expr) -> bool:
     """Return whether the expression has only literals, and contains a float or an integer of `TUNING_VALUE_MIN` or more."""
     numbers = [each for each in ast.walk(value) if isinstance(each, ast.Constant)]
     is_computed = all(
@@ -393,7 +395,7 @@ def _is_a_choice(value: ast.expr) -> bool:
         and is_computed
         and any(
             isinstance(each.value, float)
-            or (isinstance(each.value, int) and each.value >= NAMED_MAX)
+            or (isinstance(each.value, int) and each.value >= TUNING_VALUE_MIN)
             for each in numbers
         )
     )

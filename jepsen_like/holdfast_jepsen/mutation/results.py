@@ -14,11 +14,11 @@ if TYPE_CHECKING:
 
 TESTS: Final = "tests"
 SEEDS: Final = "seeds"
-JUDGES: Final = (TESTS, SEEDS)
+DETECTORS: Final = (TESTS, SEEDS)
 
 
 @dataclass(frozen=True, slots=True)
-class Judgement:
+class DetectorResult:
     """The result of one detector for one mutant.
 
     Attributes:
@@ -33,7 +33,7 @@ class Judgement:
 
 
 @dataclass(frozen=True, slots=True)
-class Result:
+class MutantResult:
     """One mutant's location, source change and severity, with the result of each detector that has run."""
 
     name: str
@@ -42,41 +42,41 @@ class Result:
     before: str
     after: str
     danger: int
-    judged: dict[str, Judgement] = field(default_factory=dict)
+    judged: dict[str, DetectorResult] = field(default_factory=dict)
 
-    def found(self, judge: str) -> str:
+    def killed_by(self, detector: str) -> str:
         """Return the failure with which the detector killed the mutant, or an empty string if it did not."""
-        return self.judged.get(judge, Judgement()).found
+        return self.judged.get(detector, DetectorResult()).found
 
     @property
-    def is_found(self) -> bool:
+    def is_killed(self) -> bool:
         """Return whether any detector killed the mutant."""
         return any(each.found for each in self.judged.values())
 
     @property
-    def is_judged(self) -> bool:
+    def is_final(self) -> bool:
         """Return whether the mutant's result is final: it was killed, or it survived both detectors."""
-        return self.is_found or self.judged.keys() >= set(JUDGES)
+        return self.is_killed or self.judged.keys() >= set(DETECTORS)
 
-    def said(self, judge: str) -> str:
+    def describe(self, detector: str) -> str:
         """Return a readable summary of one detector's result for the mutant."""
-        judgement = self.judged.get(judge)
+        judgement = self.judged.get(detector)
         if judgement is None:
-            return f"{judge}: not asked"
+            return f"{detector}: not asked"
         return (
             judgement.found
-            or f"none of {judgement.asked} {judge}, {judgement.met} of which meet it"
+            or f"none of {judgement.asked} {detector}, {judgement.met} of which meet it"
         )
 
 
-class Book:
+class ResultLog:
     """The results file of mutation testing, to which two processes may append concurrently."""
 
     def __init__(self, store: Path, state: str) -> None:
-        self.store = store
-        self.state = state
+        self.directory = store
+        self.source_hash = state
         self._path = store / "results.jsonl"
-        self._rows: dict[tuple[str, str], Judgement] = {}
+        self._rows: dict[tuple[str, str], DetectorResult] = {}
 
     def read(self) -> None:
         """Reload the results from the file, ignoring survivals that were recorded for other sources."""
@@ -84,18 +84,20 @@ class Book:
         if self._path.exists():
             for line in self._path.read_text(encoding="utf-8").splitlines():
                 row = json.loads(line)
-                if row["found"] or row["state"] == self.state:
-                    judgement = Judgement(row["found"], row["asked"], row["met"])
+                if row["found"] or row["state"] == self.source_hash:
+                    judgement = DetectorResult(row["found"], row["asked"], row["met"])
                     self._rows[row["name"], row["judge"]] = judgement
 
-    def of(self, name: str) -> dict[str, Judgement]:
+    def results_for(self, name: str) -> dict[str, DetectorResult]:
         """Return the named mutant's results, by detector."""
-        return {judge: self._rows[name, judge] for judge in JUDGES if (name, judge) in self._rows}
+        return {
+            judge: self._rows[name, judge] for judge in DETECTORS if (name, judge) in self._rows
+        }
 
-    def add(self, name: str, judge: str, judgement: Judgement) -> None:
+    def add(self, name: str, detector: str, judgement: DetectorResult) -> None:
         """Record one detector's result for a mutant, and append it to the file."""
-        self._rows[name, judge] = judgement
-        row = {"name": name, "judge": judge, "state": self.state, **asdict(judgement)}
-        self.store.mkdir(exist_ok=True)
+        self._rows[name, detector] = judgement
+        row = {"name": name, "judge": detector, "state": self.source_hash, **asdict(judgement)}
+        self.directory.mkdir(exist_ok=True)
         with self._path.open("a", encoding="utf-8") as file:
             file.write(json.dumps(row) + "\n")

@@ -17,13 +17,14 @@ from typing import TYPE_CHECKING, Any, Final
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from holdfast_jepsen.mutation.operators import Change
+    from holdfast_jepsen.mutation.operators import Mutation
 
-NAME: Final = "_mutants_"
+SWITCHES_GLOBAL: Final = "_mutants_"
 """The global name under which instrumented modules find their `Switches`."""
-HARMLESS: Final = frozenset({"len", "min", "max", "any", "all", "isinstance", "int", "bool", "sum", "sorted", "abs", "tuple", "set",
+PURE_FUNCTIONS: Final = frozenset({"len", "min", "max", "any", "all", "isinstance", "int", "bool", "sum", "sorted",
+                                   "abs", "tuple", "set",
                              "get", "items", "keys", "values", "startswith", "endswith", "is_on", "either"})  # fmt: skip
-PREDICATES: Final = ("is_", "has_", "may_", "can_")
+PURE_PREFIXES: Final = ("is_", "has_", "may_", "can_")
 """The name prefixes of functions that, like `PURE_FUNCTIONS`, are assumed to have no side effects and may be called again."""
 
 
@@ -33,23 +34,23 @@ class Switches:
     def __init__(self) -> None:
         self.active = 0
         """The number of the active mutant, or 0 for none."""
-        self.awaited: set[int] = set()
+        self.unreached: set[int] = set()
         """The watched mutants that have not been reached yet."""
-        self.on_met: Callable[[int], bool] = lambda number: False
+        self.on_reached: Callable[[int], bool] = lambda number: False
         """Called when a watched mutant is first reached. Returns whether the mutant is now active in this process."""
 
     def is_on(self, number: int) -> bool:
         """Record that execution has reached the mutant, and return whether it is active."""
-        if number in self.awaited:
-            self.awaited.discard(number)
-            return self.on_met(number)
+        if number in self.unreached:
+            self.unreached.discard(number)
+            return self.on_reached(number)
         return number == self.active
 
     def either(self, number: int, value: Any, other: Callable[[], Any]) -> Any:
         """Return the original `value`, or the mutant's `other()` if this is their first difference and it activates the mutant."""
-        if number in self.awaited and _differs(value, other):
-            self.awaited.discard(number)
-            if self.on_met(number):
+        if number in self.unreached and _differs(value, other):
+            self.unreached.discard(number)
+            if self.on_reached(number):
                 return other()
         return value
 
@@ -61,8 +62,8 @@ def _differs(value: Any, other: Callable[[], Any]) -> bool:
         return True
 
 
-def with_switches(
-    source: str, changes: dict[int, Change], used: dict[int, re.Pattern[str]]
+def instrument(
+    source: str, changes: dict[int, Mutation], used: dict[int, re.Pattern[str]]
 ) -> tuple[ast.Module, set[int]]:
     """Instrument a source file with switchable mutants, and return its syntax tree and the numbers of the inserted mutants.
 
@@ -78,14 +79,14 @@ def with_switches(
 
 class _Builder(ast.NodeTransformer):
     def __init__(
-        self, source: str, changes: dict[int, Change], used: dict[int, re.Pattern[str]]
+        self, source: str, changes: dict[int, Mutation], used: dict[int, re.Pattern[str]]
     ) -> None:
         self.placed: set[int] = set()
         self._lines = source.splitlines()
         self._begins = [0]
         for line in source.splitlines(keepends=True):
             self._begins.append(self._begins[-1] + len(line))
-        self._at: dict[tuple[int, int], list[tuple[int, Change]]] = {}
+        self._at: dict[tuple[int, int], list[tuple[int, Mutation]]] = {}
         for number, each in changes.items():
             if not each.name:
                 self._at.setdefault((each.start, each.end), []).append((number, each))
@@ -154,44 +155,48 @@ class _Builder(ast.NodeTransformer):
             return []  # a docstring has to come first
         line = self._lines[statement.lineno - 1]
         return [
-            reached(number, statement) for number, word in self._used.items() if word.search(line)
+            reach_marker(number, statement)
+            for number, word in self._used.items()
+            if word.search(line)
         ]
 
 
-def reached(number: int, at: ast.stmt) -> ast.stmt:
+def reach_marker(number: int, at: ast.stmt) -> ast.stmt:
     """Return a statement, located at `at`, that reports `number` as reached when it executes."""
     return ast.copy_location(ast.Expr(_call("is_on", ast.Constant(number))), at)
 
 
 def _switched(number: int, node: ast.expr, other: ast.expr, *, is_test: bool) -> ast.expr:
-    if isinstance(node, ast.Constant) or not (_is_harmless(node) and _is_harmless(other)):
+    if isinstance(node, ast.Constant) or not (_is_pure(node) and _is_pure(other)):
         return ast.copy_location(ast.IfExp(_call("is_on", ast.Constant(number)), other, node), node)
     if is_test:
         node = ast.copy_location(ast.UnaryOp(ast.Not(), ast.UnaryOp(ast.Not(), node)), node)
     arguments = ast.arguments([], [], None, [], [], None, [])
     known = _call("either", ast.Constant(number), node, ast.Lambda(arguments, copy.deepcopy(other)))
     active = ast.Compare(
-        ast.Attribute(ast.Name(NAME, ast.Load()), "active", ast.Load()),
+        ast.Attribute(ast.Name(SWITCHES_GLOBAL, ast.Load()), "active", ast.Load()),
         [ast.Eq()],
         [ast.Constant(number)],
     )
     return ast.copy_location(ast.IfExp(active, other, known), node)
 
 
-def _is_harmless(node: ast.expr) -> bool:
+def _is_pure(node: ast.expr) -> bool:
     for each in ast.walk(node):
         if isinstance(each, ast.Await | ast.Yield | ast.YieldFrom | ast.NamedExpr):
             return False
         if isinstance(each, ast.Call):
             name = getattr(each.func, "id", getattr(each.func, "attr", ""))
-            if name not in HARMLESS and not name.startswith(PREDICATES):
+            if name not in PURE_FUNCTIONS and not name.startswith(PURE_PREFIXES):
                 return False
     return True
 
 
 def _call(method: str, *arguments: ast.expr) -> ast.Call:
     return ast.Call(
-        ast.Attribute(ast.Name(NAME, ast.Load()), method, ast.Load()), list(arguments), []
+        ast.Attribute(ast.Name(SWITCHES_GLOBAL, ast.Load()), method, ast.Load()),
+        list(arguments),
+        [],
     )
 
 
@@ -206,7 +211,9 @@ def _placed_at(node: ast.expr, where: ast.AST) -> ast.expr:
     return node
 
 
-def names_of(changes: Iterable[tuple[int, Change]]) -> dict[int, re.Pattern[str]]:
+def import_time_name_patterns(
+    changes: Iterable[tuple[int, Mutation]],
+) -> dict[int, re.Pattern[str]]:
     """Return, for each import-time mutant, a pattern that matches the name that it defines."""
     return {
         number: re.compile(rf"\b{re.escape(each.name)}\b") for number, each in changes if each.name

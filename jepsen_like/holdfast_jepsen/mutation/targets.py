@@ -36,11 +36,11 @@ FILES: Final = (
     f"{SESSIONS}/holds.py",
     f"{SESSIONS}/lease.py",
 )
-LEFT_OUT: Final = {
+EXCLUDED_FILES: Final = {
     f"{TABLE}/invariants.py": "checks the table in tests, and runs in no product",
 }
 """The files that are not mutated, each with the reason."""
-SOCKETS_AND_FILES: Final = frozenset(
+NOT_SIMULATED_FILES: Final = frozenset(
     f"{RAFT}/{name}.py"
     for name in (
         "transport/tls",
@@ -51,7 +51,7 @@ SOCKETS_AND_FILES: Final = frozenset(
     )
 )
 """The files that simulated runs cannot reach: operating system adapters, which only live runs use, and offline tools."""
-DANGER: Final = {
+SEVERITY: Final = {
     f"{TABLE}/views.py": 2,
     f"{TABLE}/closed_views.py": 2,
     f"{TABLE}/deadlocks.py": 1,
@@ -68,16 +68,16 @@ DANGER: Final = {
 """The severity of a bug in each file. Unlisted files have the highest severity, 0."""
 
 
-def sources() -> dict[str, str]:
+def read_sources() -> dict[str, str]:
     """Return the source text of every file to mutate, by its path relative to the repository root."""
     paths = {
         str(each.relative_to(ROOT)) for folder in FOLDERS for each in (ROOT / folder).rglob("*.py")
     }
-    chosen = sorted((paths | set(FILES)) - set(LEFT_OUT))
+    chosen = sorted((paths | set(FILES)) - set(EXCLUDED_FILES))
     return {path: (ROOT / path).read_text(encoding="utf-8") for path in chosen}
 
 
-def state() -> str:
+def hash_sources() -> str:
     """Return a hash of all product, harness and test sources, which determine whether a mutant survives."""
     digest = hashlib.blake2b(digest_size=8)
     for folder in ("client", "coordinator", "jepsen_like", "tests"):

@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from holdfast_jepsen.nemesis.schedule import (
-    CHANGES,
     LIMIT_CHANGE,
+    MEMBERSHIP_KINDS,
     MOVE,
     OUTAGES,
     PROXY_KINDS,
-    STEERED,
+    STEERED_KINDS,
     Fault,
 )
 from holdfast_jepsen.units import MILLISECOND, SECOND
@@ -22,16 +22,23 @@ MEMBERSHIP_GAPS_MS = (300, 1000, 3000)
 LIMIT_GAPS_MS: Final = (500, 1_500, 3_000)
 """The mean intervals between changes of the lock table's limits, of which each run picks one."""
 LOWERED_MS_MAX: Final = 1_500
-SCRIPT_INTERVAL: Final = 4 * SECOND
+SCRIPT_INTERVAL_NS: Final = 4 * SECOND
 """The nanoseconds between the scripted Raft scenarios of a steered run."""
-ALSO_DRAWN: Final = ("isolate-leader", "isolate", "kill-leader", "pause-leader", "pause", "power")
+ORDINARY_OUTAGE_KINDS: Final = (
+    "isolate-leader",
+    "isolate",
+    "kill-leader",
+    "pause-leader",
+    "pause",
+    "power",
+)
 """The ordinary faults that outage runs also draw, with the duration of an outage."""
 DURATION_MS: Final = (3_000, 20_000)
 GAP_MS: Final = (500, 8_000)
 OVERLAP_SHARE: Final = 0.15
 PROXY_SHARE: Final = 0.4
 MOVE_SHARE: Final = 0.2
-MOVE_DURATION: Final = 9 * SECOND
+MOVE_DURATION_NS: Final = 9 * SECOND
 
 
 def draw_membership_changes(rng: Rng, *, begin: int, end: int, pace: int) -> list[Fault]:
@@ -42,7 +49,7 @@ def draw_membership_changes(rng: Rng, *, begin: int, end: int, pace: int) -> lis
         at += int(gap * (0.2 + 1.6 * rng.random()))
         if at >= end:
             return faults
-        faults.append(Fault(at, rng.choice(CHANGES), 1, rng.bits()))
+        faults.append(Fault(at, rng.choice(MEMBERSHIP_KINDS), 1, rng.bits()))
 
 
 def draw_limit_changes(rng: Rng, *, begin: int, end: int, pace: int) -> list[Fault]:
@@ -60,10 +67,10 @@ def draw_steered(rng: Rng, *, begin: int, end: int, pace: int) -> list[Fault]:
 
     A connection reset comes first, so that a fault has fired even if every script gives up.
     """
-    kinds = rng.sample(STEERED, len(STEERED))
+    kinds = rng.sample(STEERED_KINDS, len(STEERED_KINDS))
     return [Fault(begin, "reset", 1, rng.bits())] + [
         Fault(at, kinds[number % len(kinds)], 1, rng.bits())
-        for number, at in enumerate(range(begin + 1, end, SCRIPT_INTERVAL * pace))
+        for number, at in enumerate(range(begin + 1, end, SCRIPT_INTERVAL_NS * pace))
     ]
 
 
@@ -73,7 +80,7 @@ def draw_outages(rng: Rng, *, begin: int, end: int, kinds: tuple[str, ...] = ())
     If `kinds` is empty, all outage kinds are used, and the seed may add a reverse proxy or a move of the cluster's members.
     """
     if not kinds:
-        kinds = (*OUTAGES, *ALSO_DRAWN)
+        kinds = (*OUTAGES, *ORDINARY_OUTAGE_KINDS)
         if rng.chance(PROXY_SHARE):
             kinds += (rng.choice(PROXY_KINDS),)
         elif rng.chance(MOVE_SHARE / (1 - PROXY_SHARE)):
@@ -82,8 +89,8 @@ def draw_outages(rng: Rng, *, begin: int, end: int, kinds: tuple[str, ...] = ())
     if proxies := [kind for kind in kinds if kind in PROXY_KINDS]:
         faults.append(Fault(begin, rng.choice(proxies), end - begin, 0))
     if MOVE in kinds:
-        faults.append(Fault(at, MOVE, MOVE_DURATION, rng.bits()))
-        at += MOVE_DURATION
+        faults.append(Fault(at, MOVE, MOVE_DURATION_NS, rng.bits()))
+        at += MOVE_DURATION_NS
     repeated = [kind for kind in kinds if kind not in (*PROXY_KINDS, MOVE)]
     while repeated and at < end:
         duration = rng.between(*DURATION_MS) * MILLISECOND

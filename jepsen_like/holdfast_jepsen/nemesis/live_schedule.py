@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from holdfast_jepsen.nemesis.schedule import Fault, resolve
+from holdfast_jepsen.nemesis.schedule import Fault, expand_groups
 from holdfast_jepsen.units import MILLISECOND, SECOND
 
 if TYPE_CHECKING:
@@ -38,17 +38,17 @@ GROUPS: Final = {
 }
 """The named groups of fault kinds that `live --nemesis` accepts in addition to single kinds."""
 KINDS: Final = tuple(kind for kinds in GROUPS.values() for kind in kinds)
-ONCE: Final = ("wipe",)
+ONCE_PER_RUN_KINDS: Final = ("wipe",)
 """The fault kinds that occur at most once in a run. A second lost disk could destroy data that a majority had stored."""
 GAP_MS: Final = (300, 2_500)
 """The range of the pause between two faults. The longer pauses let the cluster recover fully."""
-LENGTH_MS: Final = ((100, 700), (700, 2_000), (2_000, 5_000))
+DURATION_RANGES_MS: Final = ((100, 700), (700, 2_000), (2_000, 5_000))
 """Three equally likely ranges of fault durations: shorter than an election, about as long, and longer than most leases."""
-OVERLAP: Final = 0.25
+OVERLAP_PROBABILITY: Final = 0.25
 """The probability that the gap to the next fault is counted from within the current one, so that the two can overlap."""
 
 
-def kinds_of(
+def parse_kinds(
     names: Iterable[str], groups: Mapping[str, tuple[str, ...]] = GROUPS
 ) -> tuple[str, ...]:
     """Expand the group and kind names of `live --nemesis` into fault kinds.
@@ -58,7 +58,7 @@ def kinds_of(
     """
     kinds = tuple(kind for group in groups.values() for kind in group)
     chosen = [kind for name in names for kind in (kinds if name == "all" else (name,))]
-    return resolve(chosen, groups, kinds, also="all")
+    return expand_groups(chosen, groups, kinds, also="all")
 
 
 def draw(rng: Rng, *, begin: int, end: int, kinds: tuple[str, ...]) -> list[Fault]:
@@ -71,14 +71,14 @@ def draw(rng: Rng, *, begin: int, end: int, kinds: tuple[str, ...]) -> list[Faul
     at = begin
     while kinds:
         left = left or rng.sample(kinds, len(kinds))
-        duration = rng.between(*rng.choice(LENGTH_MS)) * MILLISECOND
+        duration = rng.between(*rng.choice(DURATION_RANGES_MS)) * MILLISECOND
         if at + duration > end:
             break
         kind = left.pop()
         faults.append(Fault(at, kind, duration, rng.bits()))
-        if kind in ONCE:
+        if kind in ONCE_PER_RUN_KINDS:
             kinds = tuple(each for each in kinds if each != kind)
-        after = 0.4 * duration if rng.chance(OVERLAP) else duration
+        after = 0.4 * duration if rng.chance(OVERLAP_PROBABILITY) else duration
         at += int(after) + rng.between(*GAP_MS) * MILLISECOND
     return faults
 

@@ -14,7 +14,7 @@ from holdfast_jepsen.units import MILLISECOND, SECOND
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping
 
-DRAWN = (
+SWARM_KINDS = (
     "kill", "kill-leader", "power", "power-all", "crash-at-step", "pause", "pause-leader",
     "pause-client", "crash-client", "isolate", "isolate-leader", "halves", "bridge", "one-way",
     "ring", "slow-links", "slow-client", "cut-client", "reset", "supersede",
@@ -26,23 +26,28 @@ DRAWN = (
     "upgrade",
 )  # fmt: skip
 """The fault kinds from which each seed picks a small subset (swarm testing)."""
-WIDER = {
+KIND_VARIANTS = {
     "kill": ("kill-minority", "kill-majority", "kill-all"),
     "pause": ("pause-minority", "pause-majority", "pause-all"),
     "pause-client": ("suspend-client",),
     "kill-at-point": ("pause-at-point",),
 }
 """The variants that sometimes replace a scheduled fault kind. The fault's own seed decides, so other faults are unaffected."""
-WIDER_PART = 0.25
-SUSPENSION = 4 * SECOND
+VARIANT_PROBABILITY = 0.25
+SUSPENSION_NS_MIN = 4 * SECOND
 """The minimum length of a machine suspension in nanoseconds, which exceeds the peers' connection timeout and most leases."""
-SPOILING = ("wipe", "bit-flip", "truncate")
+DISK_LOSS_KINDS = ("wipe", "bit-flip", "truncate")
 """The fault kinds after which a node's disk is replaced. They need three or more voters, so that the others form a majority."""
-CHANGES = ("add-member", "remove-member")
+MEMBERSHIP_KINDS = ("add-member", "remove-member")
 """The fault kinds that change the Raft membership, which `sim.nemesis.membership` injects."""
 LIMIT_CHANGE = "change-limits"
 """The fault kind that changes the lock table's limits, which `sim.nemesis.limits` injects."""
-KINDS = (*DRAWN, *(kind for kinds in WIDER.values() for kind in kinds), *CHANGES, LIMIT_CHANGE)
+KINDS = (
+    *SWARM_KINDS,
+    *(kind for kinds in KIND_VARIANTS.values() for kind in kinds),
+    *MEMBERSHIP_KINDS,
+    LIMIT_CHANGE,
+)
 OUTAGES = (
     "slow-leader-disk", "slow-follower-disk", "slow-disks", "hung-leader-disk", "hung-follower-disk",
     "power-leader", "cut-leader-clients",
@@ -51,7 +56,7 @@ MOVE = "move-members"
 PROXY_KINDS = ("nginx", "haproxy")
 OUTAGE_KINDS = (*OUTAGES, MOVE, *PROXY_KINDS)
 """The fault kinds that `sim.nemesis.outages` injects. Selecting any of them gives the run a schedule of long outages."""
-STEERED = ("divergent-logs", "figure-8", "truncated-members")
+STEERED_KINDS = ("divergent-logs", "figure-8", "truncated-members")
 """The fault kinds for the scripted Raft scenarios in `sim.nemesis.steering`."""
 
 GROUPS = {
@@ -60,13 +65,13 @@ GROUPS = {
     "pause": ("pause", "pause-leader", "pause-minority", "pause-majority", "pause-all"),
     "kill": ("kill", "kill-leader", "kill-minority", "kill-majority", "kill-all"),
     "power": ("power", "power-all"),
-    "members": CHANGES,
-    "steered": STEERED,
+    "members": MEMBERSHIP_KINDS,
+    "steered": STEERED_KINDS,
     "outages": OUTAGES,
 }
 """The named groups of fault kinds that the simulator's `--nemesis` option accepts in addition to single kinds."""
 
-CERTAIN = ("kill", "pause", "isolate", "power", "skew", "slow-links")
+ALWAYS_FIRING_KINDS = ("kill", "pause", "isolate", "power", "skew", "slow-links")
 """The fault kinds that fire in any cluster state. Every seed includes one, because a run without a fault proves nothing."""
 
 
@@ -83,7 +88,7 @@ class Fault:
         return f"{self.at / SECOND:7.3f} s  {self.kind}  for {self.duration / SECOND:.3f} s"
 
 
-def kinds_of(names: str) -> tuple[str, ...] | None:
+def parse_kinds(names: str) -> tuple[str, ...] | None:
     """Parse the comma-separated groups and kinds of `--nemesis` into fault kinds.
 
     Returns:
@@ -94,12 +99,15 @@ def kinds_of(names: str) -> tuple[str, ...] | None:
     """
     if names == "none":
         return None
-    return resolve(
-        names.split(",") if names else (), GROUPS, (*KINDS, *OUTAGE_KINDS, *STEERED), also="none"
+    return expand_groups(
+        names.split(",") if names else (),
+        GROUPS,
+        (*KINDS, *OUTAGE_KINDS, *STEERED_KINDS),
+        also="none",
     )
 
 
-def resolve(
+def expand_groups(
     names: Iterable[str],
     groups: Mapping[str, tuple[str, ...]],
     kinds: Collection[str],
@@ -130,21 +138,21 @@ def draw(
     mean_gap = (300 if kinds else rng.choice((300, 800, 2000))) * MILLISECOND * pace
     is_swarm = not kinds
     if is_swarm:
-        kinds = tuple(rng.sample(DRAWN, rng.between(1, 6)))
-        if not set(kinds) & set(CERTAIN):
-            kinds += (rng.choice(CERTAIN),)
+        kinds = tuple(rng.sample(SWARM_KINDS, rng.between(1, 6)))
+        if not set(kinds) & set(ALWAYS_FIRING_KINDS):
+            kinds += (rng.choice(ALWAYS_FIRING_KINDS),)
     faults: list[Fault] = []
     at = begin
     while True:
         at += int(mean_gap * (0.2 + 1.6 * rng.random()))
         if at >= end:
-            return [_widened(fault) for fault in faults] if is_swarm else faults
+            return [_draw_variant(fault) for fault in faults] if is_swarm else faults
         longest = rng.choice((50, 400, 1500, 5000)) * MILLISECOND * pace
         faults.append(Fault(at, rng.choice(kinds), 1 + rng.below(longest), rng.bits()))
 
 
-def _widened(fault: Fault) -> Fault:
+def _draw_variant(fault: Fault) -> Fault:
     rng = Rng(fault.draw, "wider")
-    if fault.kind not in WIDER or not rng.chance(WIDER_PART):
+    if fault.kind not in KIND_VARIANTS or not rng.chance(VARIANT_PROBABILITY):
         return fault
-    return replace(fault, kind=rng.choice(WIDER[fault.kind]))
+    return replace(fault, kind=rng.choice(KIND_VARIANTS[fault.kind]))

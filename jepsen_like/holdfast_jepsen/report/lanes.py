@@ -22,13 +22,13 @@ class Bar:
     begin: int
     end: int
     classes: str
-    told: str
+    tooltip: str
     label: str = ""
     point: int | None = None
     """The operation's linearization point in nanoseconds, if it has one."""
 
 
-def packed(bars: Iterable[Bar], gap: int) -> tuple[list[tuple[Bar, int]], int]:
+def pack_lanes(bars: Iterable[Bar], gap: int) -> tuple[list[tuple[Bar, int]], int]:
     """Assign bars to lanes, at least `gap` nanoseconds apart, and return the (bar, lane) pairs and the number of lanes."""
     free: list[int] = []
     placed: list[tuple[Bar, int]] = []

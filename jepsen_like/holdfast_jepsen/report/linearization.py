@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from holdfast_jepsen.checker import linearizability
 from holdfast_jepsen.history import History
-from holdfast_jepsen.model.expiry import ENDS
+from holdfast_jepsen.model.expiry import SESSION_OPERATION_KINDS
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -27,7 +27,7 @@ Points = list[tuple["Operation", int]]
 
 
 @dataclass(frozen=True, slots=True)
-class Prefix:
+class IllegalPrefix:
     """The shortest prefix of the history of `keys` that is not linearizable.
 
     The response of `last` makes it illegal. `points` linearizes the prefix with that response treated as unknown.
@@ -39,18 +39,18 @@ class Prefix:
     points: Points
 
 
-def points_of(verdicts: Iterable[Verdict]) -> dict[str, Points]:
+def compute_points_by_key(verdicts: Iterable[Verdict]) -> dict[str, Points]:
     """Return the linearization points of each key's operations. Keys with an `illegal` or `unknown` verdict are omitted."""
     found = {}
     for verdict in verdicts:
         if verdict.answer == "ok":
-            points = spread(verdict.order)
+            points = assign_points(verdict.order)
             for key in verdict.keys:
                 found[key] = [(each, at) for each, at in points if key in each.keys]
     return found
 
 
-def spread(order: Sequence[Operation]) -> Points:
+def assign_points(order: Sequence[Operation]) -> Points:
     """Assign each operation of a linearization the earliest point that its call time and its predecessors allow."""
     points: Points = []
     at = 0
@@ -60,45 +60,55 @@ def spread(order: Sequence[Operation]) -> Points:
     return points
 
 
-def smallest_illegal_prefix(history: History, keys: tuple[str, ...]) -> Prefix | None:
+def smallest_illegal_prefix(history: History, keys: tuple[str, ...]) -> IllegalPrefix | None:
     """Find the shortest non-linearizable prefix of the history of `keys` by bisection.
 
     Returns:
         The prefix, or None if the whole history is not proved illegal within the step limit.
     """
-    mine = [each for each in history.operations if each.kind not in ENDS and _is_about(each, keys)]
+    mine = [
+        each
+        for each in history.operations
+        if each.kind not in SESSION_OPERATION_KINDS and _is_about(each, keys)
+    ]
     answers = sorted(each.returned for each in mine if each.returned is not None)
-    if not answers or _judge(history, keys, answers[-1]).answer != "illegal":
+    if not answers or _check_prefix(history, keys, answers[-1]).answer != "illegal":
         return None
     low, high = -1, len(answers) - 1  # legal up to low, illegal up to high
     while high - low > 1:
         middle = (low + high) // 2
-        if _judge(history, keys, answers[middle]).answer == "illegal":
+        if _check_prefix(history, keys, answers[middle]).answer == "illegal":
             high = middle
         else:
             low = middle
     at = answers[high]
     last = next(each for each in mine if each.returned == at)
-    explained = _judge(history, keys, at - 1)
+    explained = _check_prefix(history, keys, at - 1)
     shown = tuple(each for each in mine if each.called < at)
-    return Prefix(keys, shown, last, spread(explained.order))
+    return IllegalPrefix(keys, shown, last, assign_points(explained.order))
 
 
-def _judge(history: History, keys: tuple[str, ...], at: int) -> Verdict:
-    return linearizability.check_together(_until(history, keys, at), keys, steps_max=STEPS_MAX)
+def _check_prefix(history: History, keys: tuple[str, ...], at: int) -> Verdict:
+    return linearizability.check_together(
+        _truncate_history(history, keys, at), keys, steps_max=STEPS_MAX
+    )
 
 
 def _is_about(operation: Operation, keys: tuple[str, ...]) -> bool:
     return any(key in keys for key in operation.keys)
 
 
-def _until(history: History, keys: tuple[str, ...], at: int) -> History:
+def _truncate_history(history: History, keys: tuple[str, ...], at: int) -> History:
     """Return the history of `keys` as of the time `at`. Operations that returned later have an unknown outcome."""
     known = []
     for each in history.operations:
-        if each.called >= at or (each.kind not in ENDS and not _is_about(each, keys)):
+        if each.called >= at or (
+            each.kind not in SESSION_OPERATION_KINDS and not _is_about(each, keys)
+        ):
             continue
-        if each.kind in ENDS or (each.returned is not None and each.returned <= at):
+        if each.kind in SESSION_OPERATION_KINDS or (
+            each.returned is not None and each.returned <= at
+        ):
             known.append(each)
             continue
         token = 0 if each.kind == "acquire" else each.token

@@ -10,16 +10,16 @@ from html import escape
 from typing import TYPE_CHECKING, Final
 
 from holdfast_jepsen.checker import linearizability
-from holdfast_jepsen.model.expiry import Timeline
+from holdfast_jepsen.model.expiry import ExpiryBounds
 from holdfast_jepsen.report.lanes import Bar
 from holdfast_jepsen.report.linearization import (
     STEPS_MAX,
-    Prefix,
-    points_of,
+    IllegalPrefix,
+    compute_points_by_key,
     smallest_illegal_prefix,
 )
 from holdfast_jepsen.report.style import LEGEND, STYLE
-from holdfast_jepsen.report.timeline import Row, picture
+from holdfast_jepsen.report.timeline import Row, render_timeline
 from holdfast_jepsen.units import MILLISECOND, SECOND
 
 if TYPE_CHECKING:
@@ -29,28 +29,28 @@ if TYPE_CHECKING:
     from holdfast_jepsen.history import History
     from holdfast_jepsen.history.history import Operation
     from holdfast_jepsen.report.linearization import Points
-    from holdfast_jepsen.report.run_summary import Run
+    from holdfast_jepsen.report.run_summary import RunSummary
 
-PREFIX_SHOWN: Final = 14
+PREFIX_OPERATIONS_MAX: Final = 14
 """How many of the last operations of a non-linearizable prefix the report shows before the offending one."""
 PREFIXES_MAX: Final = 3
 """The most `illegal` verdicts that a report explains in full. One is usually enough to find the cause."""
 REASONS_MAX: Final = 20
-AROUND: Final = 20 * MILLISECOND
+MARGIN_NS: Final = 20 * MILLISECOND
 
 
-def page(run: Run) -> str:
+def render_page(run: RunSummary) -> str:
     """Render the complete HTML report of a run."""
     verdicts = linearizability.check(run.history, steps_max=STEPS_MAX)
-    points = points_of(verdicts)
+    points = compute_points_by_key(verdicts)
     return (
         f"<!DOCTYPE html>\n<html lang='en'><meta charset='utf-8'><title>{escape(run.title)}: {escape(run.verdict)}</title>"
         f"<style>{STYLE}</style>"
         f"<header class='{escape(run.verdict)}'><h1>{escape(run.title)}: {escape(run.verdict)}</h1>"
-        f"{_list(run.reasons[:REASONS_MAX])}</header><main>"
-        f"{_facts(run)}{_violations(run, verdicts)}<h2>All of it</h2>{LEGEND}"
-        f"<h3>By key</h3>{picture(_by_key(run, points), run.bands)}"
-        f"<h3>By client</h3>{picture(_by_client(run, points), run.bands)}</main></html>\n"
+        f"{_render_list(run.reasons[:REASONS_MAX])}</header><main>"
+        f"{_render_facts(run)}{_render_violations(run, verdicts)}<h2>All of it</h2>{LEGEND}"
+        f"<h3>By key</h3>{render_timeline(_build_key_rows(run, points), run.bands)}"
+        f"<h3>By client</h3>{render_timeline(_build_client_rows(run, points), run.bands)}</main></html>\n"
     )
 
 
@@ -59,11 +59,11 @@ def describe(operation: Operation) -> str:
     until = "no answer" if operation.returned is None else f"{operation.returned / SECOND:.3f}"
     return (
         f"{operation.process} {operation.kind} {','.join(operation.keys)} "
-        f"[{operation.called / SECOND:.3f}, {until}] {answer_of(operation)}"
+        f"[{operation.called / SECOND:.3f}, {until}] {format_response(operation)}"
     )
 
 
-def answer_of(operation: Operation) -> str:
+def format_response(operation: Operation) -> str:
     """Format an operation's response in a few words, such as "ok token 7"."""
     words: str = operation.result
     if operation.token:
@@ -75,15 +75,15 @@ def answer_of(operation: Operation) -> str:
     return words + (f" under {operation.done}" if operation.done else "")
 
 
-def _list(items: Sequence[str]) -> str:
+def _render_list(items: Sequence[str]) -> str:
     return f"<ul>{''.join(f'<li>{escape(each)}</li>' for each in items)}</ul>" if items else ""
 
 
-def _facts(run: Run) -> str:
+def _render_facts(run: RunSummary) -> str:
     fired = ", ".join(f"{kind} {count}" for kind, count in sorted(run.fired.items())) or "none"
-    shrunk = f"<h3>The faults that it takes</h3>{_list(run.shrunk)}" if run.shrunk else ""
+    shrunk = f"<h3>The faults that it takes</h3>{_render_list(run.shrunk)}" if run.shrunk else ""
     return (
-        f"<section>{_list([*run.facts, f'Faults that fired: {fired}'])}"
+        f"<section>{_render_list([*run.facts, f'Faults that fired: {fired}'])}"
         f"<p>Again:</p><pre>{escape(run.command)}</pre>{shrunk}</section>"
     )
 
@@ -91,12 +91,14 @@ def _facts(run: Run) -> str:
 # The section on violations.
 
 
-def _violations(run: Run, verdicts: Sequence[Verdict]) -> str:
+def _render_violations(run: RunSummary, verdicts: Sequence[Verdict]) -> str:
     illegal = [each.keys for each in verdicts if each.answer == "illegal"]
     found = [smallest_illegal_prefix(run.history, keys) for keys in illegal[:PREFIXES_MAX]]
-    html = "".join(_prefix(each, run) for each in found if each is not None)
+    html = "".join(_render_prefix(each, run) for each in found if each is not None)
     if run.culprits and not html:
-        html = f"<p>No order could place:</p>{_list([describe(each) for each in run.culprits])}"
+        html = (
+            f"<p>No order could place:</p>{_render_list([describe(each) for each in run.culprits])}"
+        )
     return (
         f"<section class='violation'><h2>What no lock would have done</h2>{LEGEND}{html}</section>"
         if html
@@ -104,29 +106,31 @@ def _violations(run: Run, verdicts: Sequence[Verdict]) -> str:
     )
 
 
-def _prefix(prefix: Prefix, run: Run) -> str:
+def _render_prefix(prefix: IllegalPrefix, run: RunSummary) -> str:
     shown = sorted(prefix.operations, key=lambda each: each.called)
-    recent = [each for each in shown if each is not prefix.last][-PREFIX_SHOWN:]
-    places = {_name(each): place for place, (each, _) in enumerate(prefix.points, 1)}
+    recent = [each for each in shown if each is not prefix.last][-PREFIX_OPERATIONS_MAX:]
+    places = {_identify(each): place for place, (each, _) in enumerate(prefix.points, 1)}
     rows = "".join(
-        f"<tr class='{'culprit' if each is prefix.last else ''}'><td>{places.get(_name(each), '')}</td>"
-        f"<td>{escape(each.process)}</td><td>{escape(_asked(each, prefix))}</td><td>{each.called / SECOND:.6f}</td>"
+        f"<tr class='{'culprit' if each is prefix.last else ''}'><td>{places.get(_identify(each), '')}</td>"
+        f"<td>{escape(each.process)}</td><td>{escape(_format_request(each, prefix))}</td><td>{each.called / SECOND:.6f}</td>"
         f"<td>{'' if each.returned is None else f'{each.returned / SECOND:.6f}'}</td>"
-        f"<td>{escape(answer_of(each))}</td></tr>"
+        f"<td>{escape(format_response(each))}</td></tr>"
         for each in [*recent, prefix.last]
     )
-    begin = min(each.called for each in [*recent, prefix.last]) - AROUND
-    end = (prefix.last.returned or prefix.last.called) + AROUND
-    points = {_name(each): at for each, at in prefix.points}
+    begin = min(each.called for each in [*recent, prefix.last]) - MARGIN_NS
+    end = (prefix.last.returned or prefix.last.called) + MARGIN_NS
+    points = {_identify(each): at for each, at in prefix.points}
     clients = [
         Row(process, [
-            _bar(each, end, points.get(_name(each)), is_culprit=each is prefix.last)
+            _build_operation_bar(each, end, points.get(_identify(each)), is_culprit=each is prefix.last)
             for each in [*recent, prefix.last] if each.process == process
         ])
         for process in sorted({each.process for each in [*recent, prefix.last]})
     ]  # fmt: skip
-    holds = [Row(f"{key} holds", _holds(run.history, key, begin, end)) for key in prefix.keys]
-    leases = Row("leases", _leases(run.history, prefix.operations, begin, end))
+    holds = [
+        Row(f"{key} holds", _build_hold_bars(run.history, key, begin, end)) for key in prefix.keys
+    ]
+    leases = Row("leases", _build_lease_bars(run.history, prefix.operations, begin, end))
     count = len(prefix.operations)
     part = f", of which the last {len(recent) + 1} are shown" if count > len(recent) + 1 else ""
     return (
@@ -134,18 +138,18 @@ def _prefix(prefix: Prefix, run: Run) -> str:
         f"{count} operations{part}. Without the answer in the last line "
         f"the order in the first column explains all; with it, none does.</p>"
         f"<table><tr><th>order</th><th>client</th><th>asked for</th><th>at (s)</th><th>answered at (s)</th><th>answer</th></tr>"
-        f"{rows}</table>{picture([*holds, leases, *clients], run.bands, begin=begin, end=end)}"
+        f"{rows}</table>{render_timeline([*holds, leases, *clients], run.bands, begin=begin, end=end)}"
     )
 
 
-def _asked(operation: Operation, prefix: Prefix) -> str:
+def _format_request(operation: Operation, prefix: IllegalPrefix) -> str:
     """Format an operation's kind, followed by its keys if the prefix covers several keys."""
     return (
         f"{operation.kind} {', '.join(operation.keys)}" if len(prefix.keys) > 1 else operation.kind
     )
 
 
-def _name(operation: Operation) -> tuple[str, int, str]:
+def _identify(operation: Operation) -> tuple[str, int, str]:
     """Return an identifier that matches an operation with its copy in a truncated history."""
     return operation.process, operation.called, operation.kind
 
@@ -153,8 +157,8 @@ def _name(operation: Operation) -> tuple[str, int, str]:
 # The timelines of the whole run.
 
 
-def _by_key(run: Run, points: dict[str, Points]) -> list[Row]:
-    history, end = run.history, _end(run)
+def _build_key_rows(run: RunSummary, points: dict[str, Points]) -> list[Row]:
+    history, end = run.history, _find_end_time(run)
     culprits = {id(each) for each in run.culprits}
     by_key: dict[str, list[Operation]] = {key: [] for key in history.keys()}  # noqa: SIM118 - no dict
     for each in history.operations:
@@ -163,25 +167,30 @@ def _by_key(run: Run, points: dict[str, Points]) -> list[Row]:
     rows = []
     for key, operations in by_key.items():
         at = {id(each): when for each, when in points.get(key, [])}
-        rows.append(Row(f"{key} holds", _holds(history, key, 0, end)))
-        bars = [_bar(e, end, at.get(id(e)), is_culprit=id(e) in culprits) for e in operations]
+        rows.append(Row(f"{key} holds", _build_hold_bars(history, key, 0, end)))
+        bars = [
+            _build_operation_bar(e, end, at.get(id(e)), is_culprit=id(e) in culprits)
+            for e in operations
+        ]
         rows.append(Row(f"{key} calls", bars))
     return rows
 
 
-def _by_client(run: Run, points: dict[str, Points]) -> list[Row]:
+def _build_client_rows(run: RunSummary, points: dict[str, Points]) -> list[Row]:
     at = {id(each): when for found in points.values() for each, when in found}
     culprits = {id(each) for each in run.culprits}
-    end = _end(run)
+    end = _find_end_time(run)
     rows: dict[str, list[Bar]] = {}
     for each in run.history.operations:
-        bar = _bar(each, end, at.get(id(each)), is_culprit=id(each) in culprits)
+        bar = _build_operation_bar(each, end, at.get(id(each)), is_culprit=id(each) in culprits)
         rows.setdefault(each.process, []).append(bar)
     names = sorted(rows, key=lambda name: (len(name), name))
     return [Row(name, rows[name]) for name in names]
 
 
-def _bar(operation: Operation, end: int, point: int | None, *, is_culprit: bool) -> Bar:
+def _build_operation_bar(
+    operation: Operation, end: int, point: int | None, *, is_culprit: bool
+) -> Bar:
     token = operation.token if operation.kind == "acquire" and operation.result == "ok" else 0
     # An operation without a response may take effect at any later time; its bar is cut off after a second.
     until = operation.returned or min(operation.called + SECOND, end)
@@ -192,7 +201,7 @@ def _bar(operation: Operation, end: int, point: int | None, *, is_culprit: bool)
     )  # fmt: skip
 
 
-def _holds(history: History, key: str, begin: int, end: int) -> list[Bar]:
+def _build_hold_bars(history: History, key: str, begin: int, end: int) -> list[Bar]:
     """Return a bar for each hold on `key`, from its grant until the client released it or stopped relying on it."""
     ended: dict[int, int] = {}
     for each in history.operations:
@@ -213,9 +222,11 @@ def _holds(history: History, key: str, begin: int, end: int) -> list[Bar]:
     return bars
 
 
-def _leases(history: History, operations: Sequence[Operation], begin: int, end: int) -> list[Bar]:
+def _build_lease_bars(
+    history: History, operations: Sequence[Operation], begin: int, end: int
+) -> list[Bar]:
     """Return a bar for each grant, from its call until the earliest time that it may end without an acknowledged release."""
-    ends = Timeline.of(history).by_token
+    ends = ExpiryBounds.from_history(history).by_token
     bars = []
     for each in operations:
         may_end = ends.get(each.token, 0)
@@ -225,6 +236,6 @@ def _leases(history: History, operations: Sequence[Operation], begin: int, end: 
     return bars
 
 
-def _end(run: Run) -> int:
+def _find_end_time(run: RunSummary) -> int:
     times = [each.returned or each.called for each in run.history.operations]
     return max([*times, *(band.end for band in run.bands), MILLISECOND])

@@ -12,22 +12,22 @@ if TYPE_CHECKING:
 
     from holdfast_jepsen.history import History
     from holdfast_jepsen.history.history import Operation
-    from holdfast_jepsen.live.run import LiveOutcome
-    from holdfast_jepsen.sim.run import Outcome
+    from holdfast_jepsen.live.run import LiveResult
+    from holdfast_jepsen.sim.run import RunResult
 
 
 @dataclass(frozen=True, slots=True)
-class Band:
+class FaultBand:
     """A fault's interval on the report's timeline, in nanoseconds: as scheduled in a simulated run, as injected in a live run."""
 
     kind: str
     begin: int
     end: int
-    what: str
+    tooltip: str
 
 
 @dataclass(slots=True)
-class Run:
+class RunSummary:
     """The data that the HTML report shows about one simulated or live run.
 
     Attributes:
@@ -42,18 +42,20 @@ class Run:
     facts: list[str]
     command: str
     history: History
-    bands: list[Band]
+    bands: list[FaultBand]
     fired: Mapping[str, int]
     culprits: tuple[Operation, ...] = ()
     shrunk: list[str] = field(default_factory=list)
 
 
-def of_simulated(outcome: Outcome, command: str, shrunk: Sequence[str] = ()) -> Run:
+def summarize_simulated_run(
+    outcome: RunResult, command: str, shrunk: Sequence[str] = ()
+) -> RunSummary:
     """Build the report data for a simulated run. The timeline shows every scheduled fault, whether or not it took effect.
 
     `shrunk` lists the faults of the minimal schedule and the command that replays them.
     """
-    return Run(
+    return RunSummary(
         title=f"Seed {outcome.seed}",
         verdict=outcome.verdict,
         reasons=outcome.reasons,
@@ -65,30 +67,31 @@ def of_simulated(outcome: Outcome, command: str, shrunk: Sequence[str] = ()) -> 
         ],
         command=command,
         history=outcome.history,
-        bands=[Band(f.kind, f.at, f.at + f.duration, f"planned: {f}") for f in outcome.plan],
+        bands=[FaultBand(f.kind, f.at, f.at + f.duration, f"planned: {f}") for f in outcome.plan],
         fired=outcome.fired,
         culprits=outcome.culprits,
         shrunk=list(shrunk),
     )
 
 
-def of_live(outcome: LiveOutcome, command: str) -> Run:
+def summarize_live_run(outcome: LiveResult, command: str) -> RunSummary:
     """Build the report data for a live run. The timeline shows the faults as they were injected, not as they were scheduled."""
     before, during, after = outcome.rates
-    return Run(
+    return RunSummary(
         title=f"Live run, seed {outcome.seed}",
         verdict=outcome.verdict,
         reasons=outcome.reasons,
         facts=[
-            f"Real processes: {outcome.workload} on {outcome.subject.shown}",
-            *filter(None, [outcome.subject.promises]),
+            f"Real processes: {outcome.workload} on {outcome.subject.description}",
+            *filter(None, [outcome.subject.guarantees]),
             f"Faults from {outcome.phases[0] / SECOND:.1f} s to {outcome.phases[1] / SECOND:.1f} s",
             f"Answers a second: {before:.0f} before, {during:.0f} during, {after:.0f} after the faults",
         ],
         command=command,
         history=outcome.history,
         bands=[
-            Band(f.kind, at, at + f.duration, f"{f.kind}: {what}") for f, at, what in outcome.acts
+            FaultBand(f.kind, at, at + f.duration, f"{f.kind}: {what}")
+            for f, at, what in outcome.acts
         ],
         fired=outcome.fired,
         culprits=outcome.culprits,

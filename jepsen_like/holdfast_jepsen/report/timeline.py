@@ -9,23 +9,23 @@ from dataclasses import dataclass
 from html import escape
 from typing import TYPE_CHECKING, Final
 
-from holdfast_jepsen.report.lanes import Bar, packed
+from holdfast_jepsen.report.lanes import Bar, pack_lanes
 from holdfast_jepsen.units import MILLISECOND, SECOND
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from holdfast_jepsen.report.run_summary import Band
+    from holdfast_jepsen.report.run_summary import FaultBand
 
-LANE: Final = 13
-BAR: Final = 9
-BETWEEN: Final = 7
+LANE_HEIGHT_PIXELS: Final = 13
+BAR_HEIGHT_PIXELS: Final = 9
+ROW_GAP_PIXELS: Final = 7
 PIXELS_PER_SECOND: Final = 120.0
-WIDTH_OF_PART: Final = 1100.0
+EXCERPT_WIDTH_PIXELS: Final = 1100.0
 """The width of a timeline excerpt, which fills a browser window however short its interval is."""
-LABEL: Final = 7.0
+CHARACTER_WIDTH_PIXELS: Final = 7.0
 """The approximate width of one character of a label."""
-TICKS: Final = (1, 5, 10, 50, 100, 500, 1000, 5000)
+TICK_INTERVALS_MS: Final = (1, 5, 10, 50, 100, 500, 1000, 5000)
 """The candidate intervals between ticks on the time axis. The smallest that keeps ticks `TICK_PIXELS_MIN` apart is used."""
 TICK_PIXELS_MIN: Final = 70.0
 
@@ -52,33 +52,37 @@ class _Scale:
         return self.x(self.end) + 50
 
 
-def picture(
-    rows: Sequence[Row], bands: Sequence[Band], *, begin: int = 0, end: int | None = None
+def render_timeline(
+    rows: Sequence[Row], bands: Sequence[FaultBand], *, begin: int = 0, end: int | None = None
 ) -> str:
     """Render a timeline from `begin` to `end`, in nanoseconds, as HTML. Without `end`, render the whole run at a fixed scale."""
-    scale = _scale(rows, bands, begin, end)
+    scale = _choose_scale(rows, bands, begin, end)
     seen = [each for each in bands if each.end >= scale.begin and each.begin <= scale.end]
     faults = [
-        Bar(each.begin, max(each.end, each.begin + _wide(each.kind, scale)), "fault", each.what, each.kind)
+        Bar(each.begin, max(each.end, each.begin + _label_width_ns(each.kind, scale)), "fault", each.tooltip, each.kind)
         for each in seen
     ]  # fmt: skip
-    body, names, top = "", "", LANE + BETWEEN
+    body, names, top = "", "", LANE_HEIGHT_PIXELS + ROW_GAP_PIXELS
     for row in ([Row("faults", faults)] if faults else []) + list(rows):
-        placed, lanes = packed(row.bars, int(2 / scale.pixels_per_second * SECOND))
-        names += f"<text x='4' y='{top + BAR}'>{escape(row.name)}</text>"
-        body += "".join(_bar(bar, top + lane * LANE, scale) for bar, lane in placed)
-        top += max(lanes, 1) * LANE + BETWEEN
-        body += f"<path class='rule' d='M0 {top - BETWEEN / 2}H{scale.width:.0f}'/>"
-    behind = "".join(_band(each, top, scale) for each in seen) + _ticks(scale, top)
+        placed, lanes = pack_lanes(row.bars, int(2 / scale.pixels_per_second * SECOND))
+        names += f"<text x='4' y='{top + BAR_HEIGHT_PIXELS}'>{escape(row.name)}</text>"
+        body += "".join(
+            _render_bar(bar, top + lane * LANE_HEIGHT_PIXELS, scale) for bar, lane in placed
+        )
+        top += max(lanes, 1) * LANE_HEIGHT_PIXELS + ROW_GAP_PIXELS
+        body += f"<path class='rule' d='M0 {top - ROW_GAP_PIXELS / 2}H{scale.width:.0f}'/>"
+    behind = "".join(_render_band(each, top, scale) for each in seen) + _render_ticks(scale, top)
     return (
         f"<div class='picture'><svg class='names' width='110' height='{top}'>{names}</svg>"
         f"<div class='scroll'><svg width='{scale.width:.0f}' height='{top}'>{behind}{body}</svg></div></div>"
     )
 
 
-def _scale(rows: Sequence[Row], bands: Sequence[Band], begin: int, end: int | None) -> _Scale:
+def _choose_scale(
+    rows: Sequence[Row], bands: Sequence[FaultBand], begin: int, end: int | None
+) -> _Scale:
     if end is not None:
-        return _Scale(begin, end, WIDTH_OF_PART / max((end - begin) / SECOND, 1e-6))
+        return _Scale(begin, end, EXCERPT_WIDTH_PIXELS / max((end - begin) / SECOND, 1e-6))
     bars = [bar for row in rows for bar in row.bars]
     ends = [each.end for each in bars] + [band.end for band in bands]
     # Nodes and clients take a while to start: the timeline begins at the second in which the first operation is called.
@@ -86,38 +90,46 @@ def _scale(rows: Sequence[Row], bands: Sequence[Band], begin: int, end: int | No
     return _Scale(max(begin, first), max([*ends, first + SECOND]), PIXELS_PER_SECOND)
 
 
-def _wide(text: str, scale: _Scale) -> int:
+def _label_width_ns(text: str, scale: _Scale) -> int:
     """Return the nanoseconds of the time axis that a label covers at this scale."""
-    return int(len(text) * LABEL / scale.pixels_per_second * SECOND)
+    return int(len(text) * CHARACTER_WIDTH_PIXELS / scale.pixels_per_second * SECOND)
 
 
-def _bar(bar: Bar, top: int, scale: _Scale) -> str:
+def _render_bar(bar: Bar, top: int, scale: _Scale) -> str:
     left = scale.x(bar.begin)
     width = max(scale.x(bar.end) - left, 4.0)
     drawn = (
-        f"<rect class='{escape(bar.classes)}' x='{left:.1f}' y='{top}' width='{width:.1f}' height='{BAR}'>"
-        f"<title>{escape(bar.told)}</title></rect>"
+        f"<rect class='{escape(bar.classes)}' x='{left:.1f}' y='{top}' width='{width:.1f}' height='{BAR_HEIGHT_PIXELS}'>"
+        f"<title>{escape(bar.tooltip)}</title></rect>"
     )
     if bar.label and (width >= len(bar.label) * 5 or bar.classes.startswith("fault")):
-        drawn += f"<text x='{left + 2:.1f}' y='{top + BAR - 1}'>{escape(bar.label)}</text>"
+        drawn += (
+            f"<text x='{left + 2:.1f}' y='{top + BAR_HEIGHT_PIXELS - 1}'>{escape(bar.label)}</text>"
+        )
     if bar.point is not None and scale.begin <= bar.point <= scale.end:
-        drawn += f"<path class='point' d='M{scale.x(bar.point):.1f} {top + BAR - 3}v6'/>"
+        drawn += (
+            f"<path class='point' d='M{scale.x(bar.point):.1f} {top + BAR_HEIGHT_PIXELS - 3}v6'/>"
+        )
     return drawn
 
 
-def _band(band: Band, height: int, scale: _Scale) -> str:
+def _render_band(band: FaultBand, height: int, scale: _Scale) -> str:
     left = scale.x(band.begin)
     width = max(scale.x(band.end) - left, 2.0)
     return (
         f"<rect class='band' x='{left:.1f}' y='0' width='{width:.1f}' height='{height}'>"
-        f"<title>{escape(band.what)}</title></rect>"
+        f"<title>{escape(band.tooltip)}</title></rect>"
     )
 
 
-def _ticks(scale: _Scale, height: int) -> str:
+def _render_ticks(scale: _Scale, height: int) -> str:
     step_ms = next(
-        (each for each in TICKS if each / 1000 * scale.pixels_per_second >= TICK_PIXELS_MIN),
-        TICKS[-1],
+        (
+            each
+            for each in TICK_INTERVALS_MS
+            if each / 1000 * scale.pixels_per_second >= TICK_PIXELS_MIN
+        ),
+        TICK_INTERVALS_MS[-1],
     )
     step = step_ms * MILLISECOND
     drawn, at = "", -(-scale.begin // step) * step

@@ -23,10 +23,10 @@ from holdfast.core import create_transport
 from holdfast.protocol.requests import request_fields
 from holdfast.runtime.clock import SLEEP_SLICE_SECONDS
 from holdfast_jepsen.sim.net.addresses import PROXY, host_of, url_of
-from holdfast_jepsen.sim.net.gateway import NOBODY_LISTENS
+from holdfast_jepsen.sim.net.gateway import CONNECTION_REFUSED
 from holdfast_jepsen.sim.net.http_stack import ClientProcess
 from holdfast_jepsen.sim.node import redis_adapter
-from holdfast_jepsen.sim.node.http_adapter import NUMBER
+from holdfast_jepsen.sim.node.http_adapter import CALL_ID
 from holdfast_jepsen.sim.world import Actor
 from holdfast_jepsen.units import SECOND
 from holdfast_jepsen.workload.client import Client
@@ -43,14 +43,14 @@ if TYPE_CHECKING:
     from holdfast_jepsen.sim.net.gateway import Gateway
     from holdfast_jepsen.sim.net.tcp import TcpNetwork
     from holdfast_jepsen.sim.world import World
-    from holdfast_jepsen.workload.parameters import Mix
+    from holdfast_jepsen.workload.parameters import WorkloadParameters
 
-STREAMING = 0.75
+STREAM_CLIENT_SHARE = 0.75
 """The share of the clients on simulated sockets that use the stream. The others use plain HTTP."""
 PROBE = b""
 """A request that a node refuses at once, without a log entry."""
-ASKED_MS = ("ttl_ms", "wait_ms", "retain_ms", "delay_ms")
-TOLD_MS = ("ttl_ms", "remaining_ms", "retry_after_ms")
+REQUEST_DURATION_FIELDS = ("ttl_ms", "wait_ms", "retain_ms", "delay_ms")
+RESPONSE_DURATION_FIELDS = ("ttl_ms", "remaining_ms", "retry_after_ms")
 
 
 class ClientClock:
@@ -93,15 +93,15 @@ class SimTransport:
     async def send_once(self, endpoint: str, request: Request, *, seconds: float) -> Response:
         """Send one request to one node and return the response, scaling the durations in both by the pace."""
         body = {
-            name: value * self._pace if name in ASKED_MS else value
+            name: value * self._pace if name in REQUEST_DURATION_FIELDS else value
             for name, value in request_fields(request).items()
         }
         entry = stream_frames.encode_request(type(request)(**body))
         if entry is not None:
-            entry.call = NUMBER
+            entry.call = CALL_ID
         sent_at = self._clock.now()
         packed = json.dumps(body).encode() if entry is None else msgspec.msgpack.encode([entry])
-        raw = await self.ask(endpoint, packed, seconds, is_frame=entry is not None)
+        raw = await self.send_bytes(endpoint, packed, seconds, is_frame=entry is not None)
         if entry is None:
             status, fields = msgspec.json.decode(raw)
         else:
@@ -109,14 +109,16 @@ class SimTransport:
             decoded = stream_frames.decode_outcome(response_entry, request, sent_at, endpoint)
             if not isinstance(decoded, Response):
                 raise AssertionError(f"{endpoint} sent an unreadable entry: {response_entry}")
-            translated = self._translated(decoded.body)
-            return Response(translated, self.sent(sent_at), endpoint, decoded.code)
-        return response_from_http(status, self._translated(fields), self.sent(sent_at), endpoint)
+            translated = self._scale_durations(decoded.body)
+            return Response(translated, self.report_send_time(sent_at), endpoint, decoded.code)
+        return response_from_http(
+            status, self._scale_durations(fields), self.report_send_time(sent_at), endpoint
+        )
 
     async def probe(self, endpoint: str, *, seconds: float) -> bool:
         """Return whether the node responds to an empty request within `seconds`."""
         try:
-            await self.ask(endpoint, PROBE, seconds, is_frame=False)
+            await self.send_bytes(endpoint, PROBE, seconds, is_frame=False)
         except (NotSent, NoResponse):
             return False
         return True
@@ -124,14 +126,16 @@ class SimTransport:
     def distrust_connection(self, endpoint: str, since: float) -> None:
         """Do nothing, because each request has its own connection."""
 
-    def sent(self, sent_at: float) -> float:
+    def report_send_time(self, sent_at: float) -> float:
         """Return the send time to report to the library. A mutant overrides this method to report a later time."""
         return sent_at
 
     async def aclose(self) -> None:
         """Do nothing, because this transport keeps no connection open."""
 
-    async def ask(self, endpoint: str, request: bytes, seconds: float, *, is_frame: bool) -> bytes:
+    async def send_bytes(
+        self, endpoint: str, request: bytes, seconds: float, *, is_frame: bool
+    ) -> bytes:
         """Send an encoded request to a node and return the encoded response.
 
         Args:
@@ -146,34 +150,34 @@ class SimTransport:
         """
         actor, gateway = self._actor, self._gateway
         future: asyncio.Future[Any] = actor.create_future()
-        call = gateway.ask(actor, endpoint, request, future, is_frame=is_frame)
+        call = gateway.send_request(actor, endpoint, request, future, is_frame=is_frame)
         timer = actor.call_later(seconds * self._pace, _time_out, future)
         try:
             raw = await future
         except BaseException:
-            self._leave(call, is_frame=is_frame)
+            self._abandon_call(call, is_frame=is_frame)
             raise
         finally:
             timer.cancel()
-        if raw is _SILENCE:
-            self._leave(call, is_frame=is_frame)
+        if raw is _TIMED_OUT:
+            self._abandon_call(call, is_frame=is_frame)
             raise NoResponse(f"{endpoint} did not answer within {seconds:.3g} s")
-        gateway.settled(actor.name, call)
-        if raw is NOBODY_LISTENS:
+        gateway.forget_request(actor.name, call)
+        if raw is CONNECTION_REFUSED:
             raise NotSent(f"{endpoint} cannot be reached")
         if raw is None:
             raise NoResponse(f"the connection to {endpoint} broke")
         response: bytes = raw
         return response
 
-    def _leave(self, call: int, *, is_frame: bool) -> None:
+    def _abandon_call(self, call: int, *, is_frame: bool) -> None:
         if self._hangs_up or not is_frame:
-            self._gateway.hang_up(self._actor.name, call)
+            self._gateway.disconnect(self._actor.name, call)
 
-    def _translated(self, body: Mapping[str, Any]) -> dict[str, Any]:
+    def _scale_durations(self, body: Mapping[str, Any]) -> dict[str, Any]:
         """Scale a response's durations to the library's clock, rounding down so that no remaining lease grows."""
         scaled = dict(body)
-        for name in TOLD_MS:
+        for name in RESPONSE_DURATION_FIELDS:
             if isinstance(value := scaled.get(name), int):
                 scaled[name] = value // self._pace
         return scaled
@@ -191,7 +195,7 @@ class SimClient(Client):
         world: World,
         gateway: Gateway,
         history: History,
-        mix: Mix,
+        mix: WorkloadParameters,
         rng: Rng,
         rate: float,
         ref: Callable[[str], str],
@@ -221,9 +225,9 @@ class SimClient(Client):
             transport=self._transport if tcp is None else HttpTransport(clock=clock),
             now=lambda: world.now,
             ref=ref,
-            shop=gateway.shop,
+            ledger_services=gateway.ledger_services,
         )
-        self.uses_stream = self.odds.chance(STREAMING)
+        self.uses_stream = self.options_rng.chance(STREAM_CLIENT_SHARE)
 
     def _transport_for_library(self) -> Transport:
         if self._tcp is None:
@@ -238,72 +242,74 @@ class SimClient(Client):
 
     def set_rate(self, rate: float) -> None:
         """Change the rate of this process's clock, and update how long the client believes that it holds its locks."""
-        self.look_at_beliefs()
+        self.update_beliefs()
         self._clock_base, self._clock_from = self.clock_ns(), self._world.now
         self.rate = rate
         self.actor.set_rate(rate)
-        self.look_at_beliefs()
+        self.update_beliefs()
 
-    def is_well_since(self, instant: int) -> bool:
+    def is_healthy_since(self, instant: int) -> bool:
         """Return whether this client has been unpaused and able to reach every node since `instant` (true time, nanoseconds)."""
-        return self.actor.stood_still_at <= instant and (
-            self._gateway.troubled.get(self.name, 0) <= instant
+        return self.actor.pause_ends_at <= instant and (
+            self._gateway.disturbed_at.get(self.name, 0) <= instant
         )
 
     def _ran_since(self, instant: float) -> bool:
         ago = (self._clock.now() - instant) * self.mix.pace * SECOND / self.rate
-        return self.actor.stood_still_at <= self._world.now - ago
+        return self.actor.pause_ends_at <= self._world.now - ago
 
     def start(self, work: Callable[[Any], Coroutine[Any, Any, None]]) -> None:
         """Run the coroutine `work(self)` on this process's event loop. An exception from it ends the run."""
         self._world.at(self._world.now, self._begin, work, actor=self.actor)
 
     def _begin(self, work: Callable[[Any], Coroutine[Any, Any, None]]) -> None:
-        self.actor.create_task(work(self)).add_done_callback(self._worked)
+        self.actor.create_task(work(self)).add_done_callback(self._raise_task_error)
 
     @staticmethod
-    def _worked(task: asyncio.Task[Any]) -> None:
+    def _raise_task_error(task: asyncio.Task[Any]) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:
             raise error
 
     def crash(self) -> None:
         """Kill this client process and close its connections."""
-        self.is_gone()
+        self.record_death()
         self.actor.end()
-        self._gateway.hang_up_all(self.name)
+        self._gateway.disconnect_all(self.name)
         if self._tcp is not None:
             self._tcp.end_process(self.name, silently=False)
 
-    async def ask_redis_port(
+    async def send_redis_commands(
         self, endpoint: str, requests: list[list[bytes]], *, seconds: float
     ) -> list[Any]:
         """Send pipelined commands to a node's Redis port, and return the replies."""
-        request = b"".join(map(redis_adapter.packed, requests))
+        request = b"".join(map(redis_adapter.encode_command, requests))
         seconds /= self.mix.pace
         if self._tcp is not None:  # the Redis port is not behind the proxy
             host = host_of(endpoint)
-            endpoint = self.odds.choice(tuple(self._gateway.servers)) if host == PROXY else host
-        raw = await self._transport.ask(endpoint, request, seconds, is_frame=False)
-        return redis_adapter.replies_of(raw)
+            endpoint = (
+                self.options_rng.choice(tuple(self._gateway.servers)) if host == PROXY else host
+            )
+        raw = await self._transport.send_bytes(endpoint, request, seconds, is_frame=False)
+        return redis_adapter.decode_replies(raw)
 
-    def session_behind(self, value: str) -> str:
+    def redis_session_ref(self, value: str) -> str:
         """Return the session reference under which the history records a Redis lock with this value."""
         return self._ref(redis_adapter.session_of(value))
 
-    async def ask_elsewhere(self, decide: Callable[[], Any]) -> Any:
+    async def call_external_service(self, decide: Callable[[], Any]) -> Any:
         """Call `decide` on a simulated external service, such as the payment provider, and return its result."""
         future: asyncio.Future[Any] = self.actor.create_future()
-        self._gateway.elsewhere(self.actor, decide, future)
+        self._gateway.call_external_service(self.actor, decide, future)
         return await future
 
 
-class _Silence:
+class _TimedOut:
     """The result that marks a request's future as timed out."""
 
 
-_SILENCE = _Silence()
+_TIMED_OUT = _TimedOut()
 
 
 def _time_out(future: asyncio.Future[Any]) -> None:
     if not future.done():
-        future.set_result(_SILENCE)
+        future.set_result(_TIMED_OUT)

@@ -5,15 +5,15 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from holdfast_jepsen.rng import Rng
-from holdfast_jepsen.sim.checker.latency import PaceOfAnswers
-from holdfast_jepsen.sim.checker.leaked_holds import Leaks
-from holdfast_jepsen.sim.checker.liveness import Health
+from holdfast_jepsen.sim.checker.latency import LatencyChecker
+from holdfast_jepsen.sim.checker.leaked_holds import LeakedHoldChecker
+from holdfast_jepsen.sim.checker.liveness import LivenessChecker
 from holdfast_jepsen.sim.client import SimClient
 from holdfast_jepsen.sim.net.http_stack import HttpPort
 from holdfast_jepsen.sim.net.proxy import Proxy, ProxySettings
 from holdfast_jepsen.sim.net.tcp import TcpNetwork
 from holdfast_jepsen.sim.node.server import SESSION_REF_KEY, Server
-from holdfast_jepsen.sim.nodes import SKEW, Nodes
+from holdfast_jepsen.sim.nodes import CLOCK_DRIFT_MAX, Nodes
 from holdfast_jepsen.sim.workload.payments import SimPayments
 from holdfast_jepsen.sim.workload.reader import Reader
 from holdfast_jepsen.sim.workload.watcher import Watcher
@@ -25,9 +25,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from typing import Any
 
-    from holdfast_jepsen.sim.node.server import Settings
+    from holdfast_jepsen.sim.node.server import NodeSettings
     from holdfast_jepsen.sim.world import World
-    from holdfast_jepsen.workload.parameters import Mix
+    from holdfast_jepsen.workload.parameters import WorkloadParameters
 
 WATCHERS = 2
 """The number of watchers. With more than one, the events that they receive can be compared."""
@@ -45,15 +45,15 @@ class Cluster(Nodes):
         seed: int,
         *,
         size: int,
-        settings: Settings,
-        mix: Mix,
+        settings: NodeSettings,
+        mix: WorkloadParameters,
         carry: Callable[[Any], Any] | None,
         client_class: type[SimClient] = SimClient,
         on_sockets: bool = False,
         proxy: ProxySettings | None = None,
     ) -> None:
         super().__init__(world, seed, size=size, settings=settings, mix=mix, carry=carry)
-        self.done_before = 0
+        self.completed_by_crashed_clients = 0
         """The number of operations completed by clients that have since crashed."""
         self._client_class = client_class
         self._seed = seed
@@ -62,35 +62,37 @@ class Cluster(Nodes):
         self.payments = (
             SimPayments(self, seed, self.replace_client) if mix.name in once.NAMES else None
         )
-        self._work = workloads.work if self.payments is None else self.payments.work
-        self.health = Health(self)
-        self.watch.on_deposed = self.health.on_deposed
-        self.leaks = Leaks(self, self._majority)
+        self._work = workloads.run_workload if self.payments is None else self.payments.work
+        self.liveness = LivenessChecker(self)
+        self.invariants.on_deposed = self.liveness.on_deposed
+        self.leaks = LeakedHoldChecker(self, self._majority)
         self.tcp = TcpNetwork(self.gateway) if on_sockets else None
         self.proxy = Proxy(self.tcp, proxy, lambda: self.names) if self.tcp and proxy else None
-        latency_checker = PaceOfAnswers(self, self._majority)
+        latency_checker = LatencyChecker(self, self._majority)
         for server in self.servers:
             self._connect_to_clients(server)
-            server.on_decided = latency_checker.served
+            server.on_request_completed = latency_checker.check_request
 
     def _connect_to_clients(self, server: Server) -> None:
-        server.on_orphan = self.leaks.caller_has_gone
+        server.on_abandoned_acquire = self.leaks.record_disconnect
         if self.tcp is not None:
             server.http_port = HttpPort(server, self.tcp)
 
     def _majority(self, period: int) -> list[Server]:
-        return self.health.majority(period)
+        return self.liveness.find_healthy_majority(period)
 
     @property
-    def done(self) -> int:
+    def completed_operations(self) -> int:
         """Return the number of client operations that got a definite response so far."""
-        return self.done_before + sum(client.done for client in self.clients)
+        return self.completed_by_crashed_clients + sum(
+            client.completed_count for client in self.clients
+        )
 
     def start(self) -> None:
         """Start the nodes, the checkers, the clients, the watchers and the reader."""
         for server in self.servers:
             server.start()
-        self.health.start()
+        self.liveness.start()
         if not self.mix.crowd:  # a crowd of sessions may overload the nodes and delay releases
             self.leaks.start()
         for _ in range(self.mix.clients):
@@ -98,12 +100,12 @@ class Cluster(Nodes):
             self.clients[-1].start(self._work)
         for number in range(1, WATCHERS + 1):
             name = f"w{number}"
-            Watcher(name, self, Rng(self._seed, name), self.story).start()
+            Watcher(name, self, Rng(self._seed, name), self.watch_events).start()
         reader = Reader("r1", self, Rng(self._seed, "r1"))
         reader.start()
-        self.watch.on_elected = reader.on_elected
+        self.invariants.on_elected = reader.on_elected
 
-    def new_client(self, mix: Mix | None = None) -> SimClient:
+    def new_client(self, mix: WorkloadParameters | None = None) -> SimClient:
         """Create a client process, by default with the workload of the run."""
         self._clients_made += 1
         name = f"c{self._clients_made}"
@@ -114,7 +116,7 @@ class Cluster(Nodes):
             history=self.history,
             mix=mix or self.mix,
             rng=Rng(self._seed, name),
-            rate=self._client_rates.uniform(1 - SKEW, 1 + SKEW),
+            rate=self._client_rates.uniform(1 - CLOCK_DRIFT_MAX, 1 + CLOCK_DRIFT_MAX),
             ref=session_ref,
             tcp=self.tcp,
         )
@@ -122,17 +124,17 @@ class Cluster(Nodes):
     def replace_client(self, place: int) -> None:
         """Crash the client at index `place` of `clients`, and start a new one in its position."""
         self.clients[place].crash()
-        self.done_before += self.clients[place].done
+        self.completed_by_crashed_clients += self.clients[place].completed_count
         self.clients[place] = self.new_client()
         self.clients[place].start(self._work)
 
-    def may_be_away(self, rng: Rng) -> list[Server]:
+    def choose_stopped_minority(self, rng: Rng) -> list[Server]:
         """Choose a minority of the nodes that can stay down while the others keep a quorum.
 
         A node with a replaced or damaged disk is always the choice, because its vote may not count yet.
         The list is empty until the cluster has bootstrapped.
         """
-        if not self.health.is_founded:
+        if not self.liveness.is_founded:
             return []
         replaced = [each for each in self.servers if each.is_newcomer or each.is_damaged]
         count = (len(self.servers) - 1) // 2
@@ -147,9 +149,9 @@ class Cluster(Nodes):
         if self.tcp is not None:
             self.tcp.silent.clear()
         for server in self.servers:
-            server.lift_disk_errors()
-            server.lift_traps()
-            if server.is_old:
+            server.clear_disk_errors()
+            server.clear_trap()
+            if server.runs_old_version:
                 server.upgrade()
             server.sync_slowdown = 1
             server.delay_syncs(0)

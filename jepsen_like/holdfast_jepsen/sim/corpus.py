@@ -16,14 +16,14 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from holdfast_jepsen.nemesis.schedule import KINDS, Fault
-from holdfast_jepsen.sim.run import Outcome, Variant, run
+from holdfast_jepsen.sim.run import RunOptions, RunResult, run
 
 if TYPE_CHECKING:
     from pathlib import Path
 
 
 @dataclass(frozen=True, slots=True)
-class Kept:
+class CorpusEntry:
     """One run of the regression corpus.
 
     With neither `kinds` nor `plan`, the faults are drawn from the seed. So are `workload`, `nodes` and `pace` if empty or 0.
@@ -38,34 +38,34 @@ class Kept:
     pace: int = 0
     why: str = ""
 
-    def run(self) -> Outcome:
+    def run(self) -> RunResult:
         """Replay this corpus entry in the simulator."""
-        variant = Variant(
+        run_options = RunOptions(
             size=self.nodes,
             workload=self.workload,
             pace=self.pace,
             kinds=self.kinds,
             plan=self.plan,
         )
-        return run(self.seed, variant=variant, fault_seconds=self.fault_seconds)
+        return run(self.seed, run_options=run_options, fault_seconds=self.fault_seconds)
 
 
-def write(kept: Kept, path: Path) -> None:
+def write(entry: CorpusEntry, path: Path) -> None:
     """Write a corpus entry to `path` as JSON, creating the directory if necessary."""
-    fields: dict[str, object] = {"seed": kept.seed, "fault_seconds": kept.fault_seconds}
+    fields: dict[str, object] = {"seed": entry.seed, "fault_seconds": entry.fault_seconds}
     fields |= {
         name: value
         for name in ("kinds", "workload", "nodes", "pace")
-        if (value := getattr(kept, name))
+        if (value := getattr(entry, name))
     }
-    if kept.plan is not None:
-        fields["plan"] = [[f.at, f.kind, f.duration, f.draw] for f in kept.plan]
-    fields["why"] = kept.why
+    if entry.plan is not None:
+        fields["plan"] = [[f.at, f.kind, f.duration, f.draw] for f in entry.plan]
+    fields["why"] = entry.why
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(json.dumps(fields) + "\n", encoding="utf-8")
 
 
-def read(path: Path) -> Kept:
+def read(path: Path) -> CorpusEntry:
     """Read a corpus entry from a JSON file.
 
     Raises:
@@ -78,4 +78,4 @@ def read(path: Path) -> Kept:
     unknown = {*kinds, *(fault.kind for fault in faults or ())} - set(KINDS)
     if unknown:
         raise ValueError(f"{path} names faults that are not known: {', '.join(sorted(unknown))}")
-    return Kept(**fields, kinds=kinds, plan=faults)
+    return CorpusEntry(**fields, kinds=kinds, plan=faults)

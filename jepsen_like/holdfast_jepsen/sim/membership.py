@@ -16,12 +16,12 @@ from holdfast.table.levels import HIGHEST_LEVEL
 from holdfast_coordinator.raft.errors import AdminRefused
 from holdfast_coordinator.raft.membership.configuration import is_majority
 from holdfast_jepsen.rng import Rng
-from holdfast_jepsen.sim.checker.liveness import KEEPS_AFTER, Health
+from holdfast_jepsen.sim.checker.liveness import STABLE_PERIOD, LivenessChecker
 from holdfast_jepsen.sim.cluster import Cluster
-from holdfast_jepsen.sim.node.message_engine import place_of
+from holdfast_jepsen.sim.node.message_engine import member_of
 from holdfast_jepsen.sim.node.server import Server
-from holdfast_jepsen.sim.node.stream_engine import WiredEngine
-from holdfast_jepsen.sim.nodes import SKEW
+from holdfast_jepsen.sim.node.stream_engine import StreamEngine
+from holdfast_jepsen.sim.nodes import CLOCK_DRIFT_MAX
 from holdfast_jepsen.units import MILLISECOND
 
 if TYPE_CHECKING:
@@ -34,12 +34,12 @@ if TYPE_CHECKING:
 VOTERS_MIN = 2
 """The default minimum number of voters. Runs that may lose a disk raise it to three."""
 VOTERS_MAX = 7
-ASK_AGAIN = 50 * MILLISECOND
+RETRY_INTERVAL = 50 * MILLISECOND
 """The operator's retry interval. It is short, so that requests also reach leaders that were just elected."""
 SPARES = 4
-KEPT_DISKS = 0.5
+KEPT_DISK_SHARE = 0.5
 """The share of the removed nodes that still have their old disk when they are added again."""
-STOPPED = 0.7
+STOPPED_NODE_SHARE = 0.7
 """The share of the removed nodes that the operator stops."""
 
 
@@ -51,12 +51,12 @@ class ChangingCluster(Cluster):
         self._rng = Rng(seed, "operator")
         self.voters_min = VOTERS_MIN
         self._founders = self.names
-        self._is_wired = options["settings"].engine_class is WiredEngine
-        self.health = ChangingHealth(self)
-        self.watch.on_deposed = self.health.on_deposed
+        self._is_wired = options["settings"].engine_class is StreamEngine
+        self.liveness = MembershipLivenessChecker(self)
+        self.invariants.on_deposed = self.liveness.on_deposed
         rates = Rng(seed, "spare rates")
         self.spares = [
-            self._spare(f"n{number}", options["settings"], Rng(seed, f"n{number}"), rates)
+            self._create_spare(f"n{number}", options["settings"], Rng(seed, f"n{number}"), rates)
             for number in range(len(self.names) + 1, len(self.names) + SPARES + 1)
         ]
         self.changed_at = -(1 << 62)
@@ -65,38 +65,40 @@ class ChangingCluster(Cluster):
         """Called when the operator sees a membership change committed."""
         self._change: tuple[Server, bool] | None = None
         """The change in progress: the node, and whether it is being added."""
-        self._called: tuple[Actor, asyncio.Task[None]] | None = None
+        self._latest_request: tuple[Actor, asyncio.Task[None]] | None = None
         """The operator's latest request: the process that handles it, and its task."""
 
-    def _spare(self, name: str, settings: Any, rng: Rng, rates: Rng) -> Server:
+    def _create_spare(self, name: str, settings: Any, rng: Rng, rates: Rng) -> Server:
         server = Server(
             name,
             (*self._founders, name),
             world=self.world,
             network=self.network,
-            watch=self.watch,
+            invariants=self.invariants,
             settings=settings,
             rng=rng,
-            rate=rates.uniform(1 - SKEW, 1 + SKEW),
+            rate=rates.uniform(1 - CLOCK_DRIFT_MAX, 1 + CLOCK_DRIFT_MAX),
         )
         server.is_newcomer = True
         self._connect_to_clients(server)
-        self.watch.add(name)
-        self.watch.servers[name] = server
+        self.invariants.add_node(name)
+        self.invariants.servers[name] = server
         self.gateway.servers[name] = server
         return server
 
     @property
-    def is_easily_found(self) -> bool:
+    def are_most_endpoints_members(self) -> bool:
         """Return whether most of the nodes that clients know are voters."""
-        return 2 * len(self.watch.configurations.voters) > len(self.gateway.servers)
+        return 2 * len(self.invariants.configurations.voters) > len(self.gateway.servers)
 
     # The operator.
 
     @property
-    def is_request_acknowledged(self) -> bool:
+    def is_membership_settled(self) -> bool:
         """Return whether no node's log can hold an undecided membership change."""
-        return self.watch.configurations.is_request_acknowledged(self.watch.highest_committed)
+        return self.invariants.configurations.are_changes_committed(
+            self.invariants.highest_committed
+        )
 
     def may_change(self, *, adds: bool) -> bool:
         """Return whether the operator may start to add (or remove) a member now.
@@ -106,90 +108,92 @@ class ChangingCluster(Cluster):
         leader = self.leader
         if self._change is not None or leader is None or leader.level < HIGHEST_LEVEL:
             return False
-        voters = self.watch.configurations.voters
+        voters = self.invariants.configurations.voters
         return (
             len(voters) < VOTERS_MAX and bool(self.spares)
             if adds
             else len(voters) > self.voters_min
         )
 
-    def begin(self, server: Server, *, adds: bool) -> None:
+    def begin_change(self, server: Server, *, adds: bool) -> None:
         """Start to add the spare `server` to the cluster, or to remove the member `server` from it."""
         self._change = server, adds
         if adds:
             self.spares.remove(server)
-            if not server.lives:
+            if not server.start_count:
                 self.network.add(server)
-            if server.lives and not self._rng.chance(KEPT_DISKS):
+            if server.start_count and not self._rng.chance(KEPT_DISK_SHARE):
                 server.kill()
                 self.replace_disk(server)
-            self._belong([*self.servers, server])
+            self._set_members([*self.servers, server])
             server.start()
         self.world.note(f"operator {'adds' if adds else 'removes'} {server.name}")
-        self._ask()
+        self._request_change()
 
-    def give_up(self) -> None:
+    def abandon_change(self) -> None:
         """Stop retrying the current membership change. An entry that is already in a log may still commit."""
         self._change = None
 
-    def _ask(self) -> None:
+    def _request_change(self) -> None:
         """Request the current membership change, and retry until it is committed."""
         if self._change is None:
             return
         server, adds = self._change
-        if (server.name in self.watch.configurations.voters) == adds:
-            self._done(server, adds=adds)
+        if (server.name in self.invariants.configurations.voters) == adds:
+            self._finish_change(server, adds=adds)
             return
         leader = self.leader
         if self._is_wired:
-            self._ask_anybody(server, adds=adds)
+            self._request_at_random_node(server, adds=adds)
         elif leader is not None and leader.actor is not None:
-            self.world.at(self.world.now, self._ask_leader, leader, actor=leader.actor)
-        self.world.after(ASK_AGAIN * self.world.pace, self._ask)
+            self.world.at(self.world.now, self._request_at_leader, leader, actor=leader.actor)
+        self.world.after(RETRY_INTERVAL * self.world.pace, self._request_change)
 
-    def _ask_anybody(self, server: Server, *, adds: bool) -> None:
+    def _request_at_random_node(self, server: Server, *, adds: bool) -> None:
         """Send the change to a random node, unless a request is in flight. A leader transfers leadership before its own removal."""
-        server.handed_over_at = self.world.now
+        server.transfer_requested_at = self.world.now
         asked = self._rng.choice(self.servers)
         engine: Any = asked.engine
-        if self._called is not None and not (self._called[0].is_dead or self._called[1].done()):
+        if self._latest_request is not None and not (
+            self._latest_request[0].is_dead or self._latest_request[1].done()
+        ):
             return
         if asked.actor is None or engine is None or engine.failure is not None:
             return
         if engine.kernel is not None:
-            call = engine.change(place_of(server.name), adds=adds)
-            self._called = asked.actor, call
+            call = engine.change(member_of(server.name), adds=adds)
+            self._latest_request = asked.actor, call
 
-    def _ask_leader(self, leader: Server) -> None:
+    def _request_at_leader(self, leader: Server) -> None:
         if self._change is None or leader.engine is None or leader.engine.kernel is None:
             return
         server, adds = self._change
         kernel = leader.engine.kernel
         if server is leader and not adds:
             with contextlib.suppress(AdminRefused):  # a leader must refuse its own removal
-                leader.survives(
-                    lambda: kernel.change_members(adds=False, member=place_of(server.name))
+                leader.try_call(
+                    lambda: kernel.change_members(adds=False, member=member_of(server.name))
                 )
-            leader.hand_over()
+            leader.transfer_leadership()
             return
         try:
-            leader.survives(lambda: kernel.change_members(adds=adds, member=place_of(server.name)))
-            self._ask_for_another(leader, kernel)
+            leader.try_call(lambda: kernel.change_members(adds=adds, member=member_of(server.name)))
+            self._request_concurrent_removal(leader, kernel)
         except AdminRefused as refused:
             self.world.note(f"{leader.name} refuses: {refused}")
         if leader.engine is not None:
             leader.engine.request_round()
 
     @staticmethod
-    def _ask_for_another(leader: Server, kernel: Kernel) -> None:
+    def _request_concurrent_removal(leader: Server, kernel: Kernel) -> None:
         """Request the removal of another node while a change is uncommitted, which the leader must refuse."""
         configuration = kernel.latest_membership
         others = sorted(configuration.voters - {leader.name})
         if others and configuration.index > kernel.commit_index:
-            other = place_of(others[0])
-            leader.survives(lambda: kernel.change_members(adds=False, member=other))
+            other = member_of(others[0])
+            leader.try_call(lambda: kernel.change_members(adds=False, member=other))
 
-    def _done(self, server: Server, *, adds: bool) -> None:
+    def _finish_change(self, server: Server, *, adds: bool) -> None:
         self._change = None
         self.changed_at = self.world.now
         self.on_changed()
@@ -198,37 +202,37 @@ class ChangingCluster(Cluster):
             server.is_newcomer = False
             return
         self.spares.append(server)
-        self._belong([each for each in self.servers if each is not server])
-        if self._rng.chance(STOPPED):
+        self._set_members([each for each in self.servers if each is not server])
+        if self._rng.chance(STOPPED_NODE_SHARE):
             server.kill()
 
-    def _belong(self, servers: Sequence[Server]) -> None:
+    def _set_members(self, servers: Sequence[Server]) -> None:
         self.servers = list(servers)
         self.names = tuple([server.name for server in servers])
 
-    def may_be_away(self, rng: Rng) -> list[Server]:
+    def choose_stopped_minority(self, rng: Rng) -> list[Server]:
         """Choose a minority that can stay down, or no node while a pending membership change might need its vote."""
-        voters = self.watch.configurations.voters
-        if not self.is_request_acknowledged or len(voters) < 3 or len(voters) != len(self.servers):
+        voters = self.invariants.configurations.voters
+        if not self.is_membership_settled or len(voters) < 3 or len(voters) != len(self.servers):
             return []
-        return super().may_be_away(rng)
+        return super().choose_stopped_minority(rng)
 
 
-class ChangingHealth(Health):
+class MembershipLivenessChecker(LivenessChecker):
     """The liveness checker for a cluster with membership changes, where a quorum must satisfy every pending configuration."""
 
     _cluster: ChangingCluster
 
-    def majority(self, period: int) -> list[Server]:
+    def find_healthy_majority(self, period: int) -> list[Server]:
         """Return the largest healthy, connected set of nodes that is a majority in the committed and all pending configurations."""
         cluster = self._cluster
         since = cluster.world.now - period * self._pace
-        healthy = [each for each in cluster.servers if each.is_well_since(since)]
-        configurations = cluster.watch.configurations
+        healthy = [each for each in cluster.servers if each.is_healthy_since(since)]
+        configurations = cluster.invariants.configurations
         pending = [
             each.voters
             for (index, _), each in configurations.entries.items()
-            if index > cluster.watch.highest_committed
+            if index > cluster.invariants.highest_committed
         ]
         for size in range(len(healthy), 0, -1):
             for subset in combinations(healthy, size):
@@ -237,7 +241,8 @@ class ChangingHealth(Health):
                     is_majority(names, voters) for voters in (configurations.voters, *pending)
                 )
                 if decides and all(
-                    cluster.network.is_well_since(*pair, since) for pair in combinations(names, 2)
+                    cluster.network.is_healthy_since(*pair, since)
+                    for pair in combinations(names, 2)
                 ):
                     return list(subset)
         return []
@@ -245,7 +250,7 @@ class ChangingHealth(Health):
     def on_deposed(self, server: Server, led_since: int) -> None:
         """Check a leader's loss of leadership, unless a membership change is pending or was committed recently."""
         cluster = self._cluster
-        voters = cluster.watch.configurations.voters
-        is_old = cluster.changed_at <= cluster.world.now - KEEPS_AFTER * self._pace
-        if cluster.is_request_acknowledged and len(voters) == len(cluster.servers) and is_old:
+        voters = cluster.invariants.configurations.voters
+        is_old = cluster.changed_at <= cluster.world.now - STABLE_PERIOD * self._pace
+        if cluster.is_membership_settled and len(voters) == len(cluster.servers) and is_old:
             super().on_deposed(server, led_since)

@@ -20,11 +20,11 @@ if TYPE_CHECKING:
 
     from holdfast.table import EventRecord
     from holdfast_jepsen.sim.client import SimClient
-    from holdfast_jepsen.sim.node.server import Settings
+    from holdfast_jepsen.sim.node.server import NodeSettings
     from holdfast_jepsen.sim.world import World
-    from holdfast_jepsen.workload.parameters import Mix
+    from holdfast_jepsen.workload.parameters import WorkloadParameters
 
-SKEW = 0.004
+CLOCK_DRIFT_MAX = 0.004
 """The largest relative error of a clock's rate. Any two clocks then drift apart by less than the client's safety margin."""
 
 
@@ -37,14 +37,14 @@ class Nodes:
         seed: int,
         *,
         size: int,
-        settings: Settings,
-        mix: Mix,
+        settings: NodeSettings,
+        mix: WorkloadParameters,
         carry: Callable[[Any], Any] | None,
     ) -> None:
         self.world = world
         self.names = tuple(f"n{number}" for number in range(1, size + 1))
         self.history = History()
-        self.watch = RaftInvariants(self.names, world.note)
+        self.invariants = RaftInvariants(self.names, world.note)
         new_network = settings.engine_class.network_class
         self.network = new_network(world, Rng(seed, "network"), carry=carry)
         rates = Rng(seed, "rates")
@@ -54,31 +54,31 @@ class Nodes:
                 self.names,
                 world=world,
                 network=self.network,
-                watch=self.watch,
+                invariants=self.invariants,
                 settings=settings,
                 rng=Rng(seed, name),
-                rate=rates.uniform(1 - SKEW, 1 + SKEW),
+                rate=rates.uniform(1 - CLOCK_DRIFT_MAX, 1 + CLOCK_DRIFT_MAX),
             )
             for name in self.names
         ]
         for server in self.servers:
-            self.watch.servers[server.name] = server
+            self.invariants.servers[server.name] = server
             self.network.add(server)
-        self.network.build_introduction = self._introduce
+        self.network.handshake = self._perform_handshake
         self.gateway = Gateway(world, self.network, self.servers, Rng(seed, "gateway"))
-        self.gateway.shop = ledger.shop_for(
+        self.gateway.ledger_services = ledger.create_ledger_services(
             mix.name, mix.keys, Rng(seed, "shop"), ttl_ms=mix.ttl_ms[0]
         )
         self.mix = mix
-        self.story: dict[int, EventRecord] = {}
+        self.watch_events: dict[int, EventRecord] = {}
         """The events that watchers have received, by revision."""
         self.backups = 0
         """The number of backups that were taken and restored successfully."""
         self.clients: list[SimClient] = []
-        self._is_operated = False
+        self._is_admitting = False
 
     @property
-    def is_easily_found(self) -> bool:
+    def are_most_endpoints_members(self) -> bool:
         """Return whether most of the nodes that clients know are members. If not, a release may take several attempts."""
         return True
 
@@ -88,10 +88,14 @@ class Nodes:
         leaders = [each for each in self.servers if each.engine and each.engine.is_leader]
         return max(leaders, key=lambda each: each.engine.term, default=None)  # type: ignore[union-attr]
 
-    def _introduce(self, one: str, other: str) -> bool:
+    def _perform_handshake(self, one: str, other: str) -> bool:
         """Perform the peer handshake between two nodes, and return whether both accept it."""
         by_name = self.gateway.servers
-        books = [engine.book for engine in (by_name[one].engine, by_name[other].engine) if engine]
+        books = [
+            engine.peer_registry
+            for engine in (by_name[one].engine, by_name[other].engine)
+            if engine
+        ]
         if len(books) < 2 or books[0] is None or books[1] is None:
             return False
         first, second = books[0], books[1]
@@ -103,25 +107,25 @@ class Nodes:
         by_first, by_second = first.check_peer(other, theirs), second.check_peer(one, ours)
         if by_first.code != ACCEPTED or by_second.code != ACCEPTED:
             return False
-        return by_name[one].survives(first.on_peer_accepted, other, theirs, by_second) and by_name[
+        return by_name[one].try_call(first.on_peer_accepted, other, theirs, by_second) and by_name[
             other
-        ].survives(second.on_peer_accepted, one, ours, by_first)
+        ].try_call(second.on_peer_accepted, one, ours, by_first)
 
     def begin_with_old_versions(self, rng: Rng) -> None:
         """Give at least one node an old version, whose highest format level is either the first or the second newest."""
         old = rng.sample(self.servers, rng.between(1, len(self.servers)))
         level = rng.choice((LOWEST_LEVEL, HIGHEST_LEVEL - 1))
         for server in old:
-            server.begin_old(level)
+            server.install_old_version(level)
 
     # Disk replacement.
 
     def replace_disk(self, server: Server) -> None:
         """Give a stopped node an empty disk, and start the operator who admits nodes that their peers refuse."""
         server.lose_disk()
-        if not self._is_operated:
-            self._is_operated = True
-            self._operate()
+        if not self._is_admitting:
+            self._is_admitting = True
+            self._admit_refused_nodes()
 
     def replace_if_refused(self, server: Server) -> None:
         """Replace a node's disk and restart the node, if it has failed on damaged files."""
@@ -129,12 +133,12 @@ class Nodes:
             self.replace_disk(server)
             server.start()
 
-    def _operate(self) -> None:
+    def _admit_refused_nodes(self) -> None:
         """Admit every node that the leader refuses, as `holdfast replace-node` does, and repeat periodically."""
         leader = self.leader
         if leader is not None and leader.actor is not None and leader.engine is not None:
             engine = leader.engine
-            refused = {} if engine.book is None else engine.book.refused
+            refused = {} if engine.peer_registry is None else engine.peer_registry.refused
             for name, directory in sorted(refused.items()):
                 engine.admit(name, directory)
-        self.world.after(SECOND * self.world.pace, self._operate)
+        self.world.after(SECOND * self.world.pace, self._admit_refused_nodes)

@@ -65,7 +65,7 @@ def draw(rng: Rng) -> int:
 
 
 @contextlib.contextmanager
-def stretched(pace: int) -> Iterator[None]:
+def scale_periods(pace: int) -> Iterator[None]:
     """Multiply the product's periods by `pace` for the duration of the context."""
     changed = [(each, pace) for each in PERIODS] + [(each, 1 / pace) for each in NOT_STRETCHED]
     before = [
@@ -74,7 +74,7 @@ def stretched(pace: int) -> Iterator[None]:
         for name in names
     ]
     for owner, name, value, factor in before:
-        setattr(owner, name, _times(value, factor))
+        setattr(owner, name, _scale_period(value, factor))
     try:
         yield
     finally:
@@ -82,7 +82,7 @@ def stretched(pace: int) -> Iterator[None]:
             setattr(owner, name, value)
 
 
-def _times(period: Any, factor: float) -> Any:
+def _scale_period(period: Any, factor: float) -> Any:
     """Multiply a period, or both ends of a (shortest, longest) range, by `factor`."""
     if isinstance(period, tuple):
         return tuple([each * factor for each in period])

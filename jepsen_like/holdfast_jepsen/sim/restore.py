@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from holdfast.table.event_log import EventLog
     from holdfast.table.state import State
     from holdfast_jepsen.rng import Rng
-    from holdfast_jepsen.sim.node.server import Settings
+    from holdfast_jepsen.sim.node.server import NodeSettings
 
 CLUSTER: Final = "simulated"
 
@@ -51,18 +51,20 @@ class Backup:
     history: tuple[verifying.Verified, str]
 
 
-def taken(cluster: Cluster) -> Backup | None:
+def take_backup(cluster: Cluster) -> Backup | None:
     """Take a backup from the first running node with a readable lock table, or return None if there is none."""
     for server in cluster.servers:
         node, engine = server.node, server.engine
         if node is not None and engine is not None and node.is_table_readable:
             machine = node.machine
-            history = _verified(machine.event_log)
+            history = _verify_event_log(machine.event_log)
             return Backup(engine.applied_index, engine.term, machine.snapshot(), history)
     return None
 
 
-def restored(old: Cluster, backup: Backup, seed: int, rng: Rng, settings: Settings) -> Cluster:
+def restore_cluster(
+    old: Cluster, backup: Backup, seed: int, rng: Rng, settings: NodeSettings
+) -> Cluster:
     """Stop the `old` cluster, and return a new, started cluster restored from `backup`.
 
     Errors in the restored state are recorded as violations of the new cluster.
@@ -84,10 +86,10 @@ def restored(old: Cluster, backup: Backup, seed: int, rng: Rng, settings: Settin
         mix=replace(old.mix, clients=0),
         carry=None,
     )
-    new.watch.pasts = old.watch.pasts
-    for wrong in _not_as_before(before, machine.state, keep_holds=keep_holds):
-        new.watch.violated(f"after a restore {wrong}")
-    _judge(new, machine, backup.history, old.watch.last_token)
+    new.invariants.previous_holds = old.invariants.previous_holds
+    for wrong in _find_restore_errors(before, machine.state, keep_holds=keep_holds):
+        new.invariants.report_violation(f"after a restore {wrong}")
+    _check_continuity(new, machine, backup.history, old.invariants.last_token)
     seed_state = seeding.InitialState(CLUSTER, backup.index, backup.term, machine.snapshot())
     small = partial(Journal, segment_bytes=SEGMENT_BYTES, reserve_bytes=RESERVE_BYTES)
     with mock.patch.object(seeding, "Journal", small):  # the shipped sizes write megabytes of zeros
@@ -103,7 +105,7 @@ def restored(old: Cluster, backup: Backup, seed: int, rng: Rng, settings: Settin
     return new
 
 
-def _not_as_before(before: State, after: State, *, keep_holds: bool) -> Iterator[str]:
+def _find_restore_errors(before: State, after: State, *, keep_holds: bool) -> Iterator[str]:
     """Yield a message for each piece of state that the restore wrongly kept or wrongly dropped."""
     if after.waiters:
         yield "callers wait who have gone"
@@ -131,7 +133,7 @@ def _not_as_before(before: State, after: State, *, keep_holds: bool) -> Iterator
             yield f"nobody knows that token {last.token} of {key} was {last.ended}"
 
 
-def _verified(event_log: EventLog) -> tuple[verifying.Verified, str]:
+def _verify_event_log(event_log: EventLog) -> tuple[verifying.Verified, str]:
     """Export and verify an event log. Return the result, and the hash that its last block will have if nothing is appended."""
     lines = b"".join(export_event_log(event_log, CLUSTER, 0)).splitlines()
     found = verifying.verify(lines)
@@ -155,22 +157,28 @@ def _open_records(
     return [(reader, first + number) for number in range(found.uncovered)]
 
 
-def _judge(
+def _check_continuity(
     new: Cluster, machine: Machine, before: tuple[verifying.Verified, str], highest: int
 ) -> None:
     old, head = before
-    found, _ = _verified(machine.event_log)
+    found, _ = _verify_event_log(machine.event_log)
     first = (1 << INCARNATION_BITS) + 1
     if (
         found.first_revision == first and found.before != head
     ):  # the link can be checked only while the first revision is retained
-        new.watch.violated("the history of the restored cluster is not linked to the one before")
+        new.invariants.report_violation(
+            "the history of the restored cluster is not linked to the one before"
+        )
     if found.first_revision <= old.last_revision:
-        new.watch.violated(f"revision {found.first_revision} is told a second time after a restore")
+        new.invariants.report_violation(
+            f"revision {found.first_revision} is told a second time after a restore"
+        )
     if machine.last_token <= highest:
-        new.watch.violated(f"token {highest} may be granted a second time after a restore")
+        new.invariants.report_violation(
+            f"token {highest} may be granted a second time after a restore"
+        )
     for key, occupant in machine.state.occupants.items():
         if isinstance(occupant, SharedHoldGroup) and occupant.fence <= highest:
-            new.watch.violated(
+            new.invariants.report_violation(
                 f"{key}: fence {occupant.fence} is shown a second time after a restore"
             )

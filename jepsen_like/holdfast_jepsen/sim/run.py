@@ -31,26 +31,25 @@ from holdfast_jepsen.checker import (
     watches,
 )
 from holdfast_jepsen.history import History
-from holdfast_jepsen.nemesis import generators
-from holdfast_jepsen.nemesis import schedule as plans
+from holdfast_jepsen.nemesis import generators, schedule
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.sim import pace as paces
 from holdfast_jepsen.sim import restore, sizes
-from holdfast_jepsen.sim.checker.availability import BrokenPromise, Promise
+from holdfast_jepsen.sim.checker.availability import AvailabilityChecker, AvailabilityViolation
 from holdfast_jepsen.sim.client import SimClient
 from holdfast_jepsen.sim.cluster import Cluster, session_ref
 from holdfast_jepsen.sim.membership import ChangingCluster
 from holdfast_jepsen.sim.nemesis.nemesis import Nemesis
 from holdfast_jepsen.sim.net import codec, http_stack
 from holdfast_jepsen.sim.net.proxy import PROXIES
-from holdfast_jepsen.sim.node.message_engine import SimEngine
-from holdfast_jepsen.sim.node.server import Settings
-from holdfast_jepsen.sim.node.stream_engine import WiredEngine
+from holdfast_jepsen.sim.node.message_engine import MessageEngine
+from holdfast_jepsen.sim.node.server import NodeSettings
+from holdfast_jepsen.sim.node.stream_engine import StreamEngine
 from holdfast_jepsen.sim.workload import random_operations
-from holdfast_jepsen.sim.workload.admin_calls import ask_operator_calls
-from holdfast_jepsen.sim.workload.inspection import People
-from holdfast_jepsen.sim.workload.operator import Operator, told_by_fences
-from holdfast_jepsen.sim.workload.random_operations import Stranger
+from holdfast_jepsen.sim.workload.admin_calls import check_admin_requests
+from holdfast_jepsen.sim.workload.inspection import InspectionWorkload
+from holdfast_jepsen.sim.workload.operator import Operator, end_force_released_beliefs
+from holdfast_jepsen.sim.workload.random_operations import RandomOperationsWorkload
 from holdfast_jepsen.sim.world import World
 from holdfast_jepsen.units import MILLISECOND, SECOND
 from holdfast_jepsen.workload import catalog as workloads
@@ -63,51 +62,51 @@ if TYPE_CHECKING:
     from holdfast_jepsen.history.history import Operation
 
 
-QUIET = 2 * SECOND
+WARM_UP = 2 * SECOND
 """The time before the first fault, in which a leader is elected and the clients start."""
 FAULT_SECONDS = 20.0
-SETTLE = 3 * SECOND
+SETTLE_TIME = 3 * SECOND
 """The time between the heal and the final check. It exceeds an election, and the longest node pause still in progress."""
-LAST_WORD = 12 * SECOND
+FINAL_CHECK_TIMEOUT = 12 * SECOND
 NEEDS_SNAPSHOTS = ("lost-chunks",)
 """The faults that affect only snapshot transfers. In runs with these, nodes take snapshots and compact their logs fully."""
 NEEDS_OLD_VERSIONS = ("upgrade",)
 """Faults that need a node which runs an older version."""
-NEEDS_MESSAGES = ("lost-chunks", "duplicates", *plans.STEERED)
+NEEDS_MESSAGES = ("lost-chunks", "duplicates", *schedule.STEERED_KINDS)
 """The faults that act on individual messages, and so cannot run on a network of byte streams."""
-NEEDS_CHANGES = (*plans.CHANGES, plans.MOVE, "truncated-members")
+NEEDS_CHANGES = (*schedule.MEMBERSHIP_KINDS, schedule.MOVE, "truncated-members")
 """Faults that need a cluster whose members can change."""
-STEERING = 0.1
+STEERED_RUN_SHARE = 0.1
 """The share of the seeds whose faults are the scripts of `sim.nemesis.steering`."""
-WIRED = 0.5
+STREAM_ENGINE_SHARE = 0.5
 """The share of the runs that use the product's Raft driver and transport on byte streams, if their faults allow it."""
-AWAY = 0.4
+STOPPED_MINORITY_SHARE = 0.4
 """The share of the runs in which a minority stays down after the heal, until a client has acquired every key without it."""
-LATE_VOTES = 0.3
+LATE_VOTE_RUN_SHARE = 0.3
 """The share of the runs in which, until the heal, votes may be delayed into a later election round."""
-RESTORED = 0.3
+RESTORE_RUN_SHARE = 0.3
 """The share of the runs that end with a restore from a backup."""
-FORCING, FORCES = 0.3, 0.1
+FORCE_RELEASE_RUN_SHARE, FORCE_RELEASE_CHANCE = 0.3, 0.1
 """The share of the runs in which an operator force-releases locks, and the chance that it does so at each poll."""
-REFEREED = 0.5
+MODEL_CHECKED_RUN_SHARE = 0.5
 """The share of the runs that check every log entry against the reference model, which makes events about 20 % slower."""
-CHANGING = 0.2
+MEMBERSHIP_RUN_SHARE = 0.2
 """The share of the runs with membership changes."""
-LIMITING = 0.25
+LIMIT_CHANGE_RUN_SHARE = 0.25
 """The share of the runs in which the limits and quotas change. These runs are also checked against the reference model."""
-OUTAGE_RUNS = 0.125
+OUTAGE_RUN_SHARE = 0.125
 """The share of the seeds that are outage runs (`sim.nemesis.outages`)."""
 OUTAGE_STRETCH = 2
 """The factor by which the fault phase of an outage run is longer."""
 OUTAGE_CLIENTS = 2
 """The number of workload clients in an outage run, in addition to those of the availability checker."""
-OURS = (SimEngine, WiredEngine)
+CORRECTED_ENGINES = (MessageEngine, StreamEngine)
 """The engines with Holdfast's corrections to pysyncobj: an entry has the same index on every node, and applied entries stay."""
-LAST_WORD_TTL_MS = 2_000
-ANSWERED_MIN = 1
+FINAL_CHECK_TTL_MS = 2_000
+OPERATIONS_BEFORE_MIN = 1
 """The minimum number of operations completed before the first fault. With fewer, the verdict is unknown."""
-DURING_MIN = 2
-AFTER_MIN = 2
+OPERATIONS_DURING_MIN = 2
+OPERATIONS_AFTER_MIN = 2
 """The minimum number of operations completed after the faults: the final check's own acquire and release.
 
 The minimums are low because a queue of slow clients completes only about thirty operations in a run, and most faults stall it.
@@ -115,10 +114,10 @@ The minimums are low because a queue of slow clients completes only about thirty
 
 
 @dataclass(slots=True)
-class Variant:
+class RunOptions:
     """The options of a simulated run: overrides of what the seed would draw, and hooks that install mutants or stock parts."""
 
-    settings: Callable[[Settings], Settings] = lambda settings: settings
+    settings: Callable[[NodeSettings], NodeSettings] = lambda settings: settings
     """Transforms the node settings that were drawn from the seed."""
     client_class: type[SimClient] = SimClient
     size: int = 0
@@ -131,36 +130,36 @@ class Variant:
     """The only kinds of fault to inject, in quick succession, or empty to draw them from the seed."""
     only: tuple[int, ...] | None = None
     """The indexes of the scheduled faults to keep, or None to keep all."""
-    plan: tuple[plans.Fault, ...] | None = None
+    plan: tuple[schedule.Fault, ...] | None = None
     """An explicit fault schedule with times at pace 1, or None to draw it from the seed."""
-    changing: float = CHANGING
+    membership_share: float = MEMBERSHIP_RUN_SHARE
     """The share of the runs with membership changes, unless the faults are given."""
-    limiting: float = LIMITING
+    limit_change_share: float = LIMIT_CHANGE_RUN_SHARE
     """The share of the runs with changes of the limits, unless the faults are given."""
-    steering: float = STEERING
+    steered_share: float = STEERED_RUN_SHARE
     """The share of the runs with scripted faults (`sim.nemesis.steering`), unless the faults are given."""
     around: Callable[[], contextlib.AbstractContextManager[Any]] = contextlib.nullcontext
     """Creates a context manager that encloses the run, for example to patch in a mutant."""
-    refereed: float = REFEREED
+    model_checked_share: float = MODEL_CHECKED_RUN_SHARE
     """The share of the runs that are checked against the reference model."""
-    outages: float = OUTAGE_RUNS
+    outage_share: float = OUTAGE_RUN_SHARE
     """The share of the seeds that are outage runs, unless the faults, the pace or the workload are given."""
 
     def is_outage_run(self, seed: int) -> bool:
         """Return whether this seed is an outage run: shipped periods and sizes, long faults, and the availability checker."""
         if self.kinds or self.plan is not None:
             named = {*self.kinds, *(fault.kind for fault in self.plan or ())}
-            return not named.isdisjoint(plans.OUTAGE_KINDS)
-        return not self.pace and not self.workload and Rng(seed, "outage").chance(self.outages)
+            return not named.isdisjoint(schedule.OUTAGE_KINDS)
+        return not self.pace and not self.workload and Rng(seed, "outage").chance(self.outage_share)
 
-    def under(self, nemesis: str) -> Variant:
+    def with_nemesis(self, nemesis: str) -> RunOptions:
         """Return a copy of these options with the faults that a value of `--nemesis` selects."""
-        kinds = plans.kinds_of(nemesis)
+        kinds = schedule.parse_kinds(nemesis)
         return replace(self, only=()) if kinds is None else replace(self, kinds=kinds or self.kinds)
 
 
 @dataclass(slots=True)
-class Outcome:
+class RunResult:
     """The result of one simulated run: its verdict, statistics and history."""
 
     seed: int
@@ -174,7 +173,7 @@ class Outcome:
     answered: int
     fired: Counter[str]
     """The number of faults that had an effect, by kind."""
-    plan: list[plans.Fault]
+    plan: list[schedule.Fault]
     trace_hash: str
     history: History
     culprits: tuple[Operation, ...] = ()
@@ -193,24 +192,24 @@ class Outcome:
 def run(
     seed: int,
     *,
-    variant: Variant | None = None,
+    run_options: RunOptions | None = None,
     keep_trace: bool = False,
     fault_seconds: float = FAULT_SECONDS,
-) -> Outcome:
+) -> RunResult:
     """Simulate one seed and check the result. The same arguments and code produce the same trace in any process.
 
     Args:
         seed: The source of every random choice in the run.
-        variant: Overrides of what the seed would draw.
+        run_options: Overrides of what the seed would draw.
         keep_trace: Whether the result includes the trace lines, and not only their hash.
         fault_seconds: The length of the fault phase at pace 1.
     """
-    variant = variant or Variant()
-    with _quiet(), variant.around():
+    run_options = run_options or RunOptions()
+    with _silence_logs(), run_options.around():
         gc_was_on = gc.isenabled()
         gc.disable()  # a run makes many small objects but few cycles, so collect between runs
         try:
-            return _run(seed, variant, keep_trace, int(fault_seconds * SECOND))
+            return _run(seed, run_options, keep_trace, int(fault_seconds * SECOND))
         finally:
             if gc_was_on:
                 gc.enable()
@@ -219,15 +218,17 @@ def run(
 def run_many(
     seeds: Iterable[int],
     *,
-    variant: Callable[[], Variant] = Variant,
+    run_options: Callable[[], RunOptions] = RunOptions,
     fault_seconds: float = FAULT_SECONDS,
     jobs: int = 1,
-) -> Iterator[Outcome]:
+) -> Iterator[RunResult]:
     """Run the seeds in `jobs` processes, and yield their results without histories, in the order of `seeds`.
 
-    `variant` is called for each run, in the process that performs it.
+    `run_options` is called for each run, in the process that performs it.
     """
-    one = functools.partial(run_briefly, variant=variant, fault_seconds=fault_seconds)
+    one = functools.partial(
+        run_without_history, run_options=run_options, fault_seconds=fault_seconds
+    )
     if jobs == 1:
         yield from map(one, seeds)
         return
@@ -235,231 +236,256 @@ def run_many(
         yield from pool.imap(one, seeds)
 
 
-def run_briefly(
+def run_without_history(
     seed: int,
     *,
-    variant: Callable[[], Variant] = Variant,
+    run_options: Callable[[], RunOptions] = RunOptions,
     fault_seconds: float = FAULT_SECONDS,
-) -> Outcome:
+) -> RunResult:
     """Run one seed, measure its CPU time, and drop the large history, so that the result is cheap to keep or pickle."""
     began = time.process_time()
-    outcome = run(seed, variant=variant(), fault_seconds=fault_seconds)
+    outcome = run(seed, run_options=run_options(), fault_seconds=fault_seconds)
     outcome.cpu_seconds = time.process_time() - began
     outcome.history, outcome.culprits = History(), ()
     return outcome
 
 
-def _run(seed: int, variant: Variant, keep_trace: bool, faults: int) -> Outcome:
-    is_outage = variant.is_outage_run(seed)
-    pace = 1 if is_outage else variant.pace or paces.draw(Rng(seed, "pace"))
+def _run(seed: int, run_options: RunOptions, keep_trace: bool, faults: int) -> RunResult:
+    is_outage = run_options.is_outage_run(seed)
+    pace = 1 if is_outage else run_options.pace or paces.draw(Rng(seed, "pace"))
     faults *= OUTAGE_STRETCH if is_outage else pace
     with contextlib.ExitStack() as stack:
         if not is_outage:
-            stack.enter_context(paces.stretched(pace))
-            stack.enter_context(sizes.cut(sizes.draw(Rng(seed, "sizes"))))
+            stack.enter_context(paces.scale_periods(pace))
+            stack.enter_context(sizes.patch_thresholds(sizes.draw(Rng(seed, "sizes"))))
         if pace == 1:
             stack.enter_context(http_stack.simulated_sockets())
-        return _run_in_new_world(seed, variant, keep_trace, pace, faults)
+        return _run_in_new_world(seed, run_options, keep_trace, pace, faults)
 
 
 def _run_in_new_world(
-    seed: int, variant: Variant, keep_trace: bool, pace: int, faults: int
-) -> Outcome:
+    seed: int, run_options: RunOptions, keep_trace: bool, pace: int, faults: int
+) -> RunResult:
     with contextlib.closing(World(keep_trace=keep_trace, pace=pace)) as world:
-        return _run_at(seed, variant, world, faults)
+        return _run_phases(seed, run_options, world, faults)
 
 
 def _build_cluster(
-    seed: int, variant: Variant, world: World, planned: set[str]
-) -> tuple[Cluster, Settings]:
+    seed: int, run_options: RunOptions, world: World, planned: set[str]
+) -> tuple[Cluster, NodeSettings]:
     """Draw the cluster of a seed. Also return its settings as they were before the run options changed them."""
     rng = Rng(seed, "run")
     pace = world.pace
     mix = (
-        workloads.make(variant.workload, rng)
-        if variant.workload
+        workloads.make(run_options.workload, rng)
+        if run_options.workload
         else workloads.draw(rng, Rng(seed, "ledgers"))
     )
-    if not variant.workload:
-        mix = workloads.with_rare(mix, Rng(seed, "rare"))
+    if not run_options.workload:
+        mix = workloads.with_rare_options(mix, Rng(seed, "rare"))
     size = 5 if rng.chance(0.15) else 3
-    settings = Settings.at_pace(
+    settings = NodeSettings.at_pace(
         pace,
-        engine_class=SimEngine,
-        remembered=sizes.remembered(Rng(seed, "remembered")),
+        engine_class=MessageEngine,
+        remembered=sizes.draw_limits(Rng(seed, "remembered")),
         sync_ns=rng.choice((100_000, 500_000, 8_000_000)) * pace,
         compact_after=rng.choice((0, 0, 50, 300)),
         compact_keep=rng.choice((1, 20)),
         uncommitted_max=Rng(seed, "uncommitted").choice((1, 3, 1024)),
         steps_per_turn=Rng(seed, "steps").choice((1, 8, 512)),
     )
-    if not planned & set(NEEDS_MESSAGES) and Rng(seed, "wired").chance(WIRED):
-        settings = replace(settings, engine_class=WiredEngine)
+    if not planned & set(NEEDS_MESSAGES) and Rng(seed, "wired").chance(STREAM_ENGINE_SHARE):
+        settings = replace(settings, engine_class=StreamEngine)
     if planned & set(NEEDS_SNAPSHOTS):
         settings = replace(settings, compact_after=settings.compact_after or 300, compact_keep=1)
-    if is_outage := variant.is_outage_run(seed):
-        settings = Settings(engine_class=WiredEngine)
+    if is_outage := run_options.is_outage_run(seed):
+        settings = NodeSettings(engine_class=StreamEngine)
         mix = replace(mix, clients=OUTAGE_CLIENTS, crowd=0)
-    varied = variant.settings(settings)
+    varied = run_options.settings(settings)
     cluster_class = ChangingCluster if planned & set(NEEDS_CHANGES) else Cluster
     cluster = cluster_class(
         world,
         seed,
-        size=variant.size or size,
+        size=run_options.size or size,
         settings=varied,
-        mix=mix.stretched(pace),
-        carry=codec.through_the_codec if rng.chance(0.25) else None,
-        client_class=variant.client_class,
-        on_sockets=pace == 1 and varied.engine_class in OURS,
-        proxy=next((PROXIES[kind] for kind in plans.PROXY_KINDS if kind in planned), None),
+        mix=mix.at_pace(pace),
+        carry=codec.round_trip if rng.chance(0.25) else None,
+        client_class=run_options.client_class,
+        on_sockets=pace == 1 and varied.engine_class in CORRECTED_ENGINES,
+        proxy=next((PROXIES[kind] for kind in schedule.PROXY_KINDS if kind in planned), None),
     )
-    refereed = 1.0 if variant.refereed and plans.LIMIT_CHANGE in planned else variant.refereed
-    if varied.engine_class in OURS and not is_outage and Rng(seed, "referee").chance(refereed):
-        cluster.watch.referee = sizes.referee(varied.limits, pace)
-    if isinstance(cluster, ChangingCluster) and planned & set(plans.SPOILING):
+    model_checked_share = (
+        1.0
+        if run_options.model_checked_share and schedule.LIMIT_CHANGE in planned
+        else run_options.model_checked_share
+    )
+    if (
+        varied.engine_class in CORRECTED_ENGINES
+        and not is_outage
+        and Rng(seed, "referee").chance(model_checked_share)
+    ):
+        cluster.invariants.model_checker = sizes.create_model_checker(varied.limits, pace)
+    if isinstance(cluster, ChangingCluster) and planned & set(schedule.DISK_LOSS_KINDS):
         cluster.voters_min = 3
     if planned & set(NEEDS_OLD_VERSIONS):
         cluster.begin_with_old_versions(Rng(seed, "versions"))
     return cluster, settings
 
 
-def _run_at(seed: int, variant: Variant, world: World, faults: int) -> Outcome:
-    pace, is_outage = world.pace, variant.is_outage_run(seed)
-    quiet = QUIET * pace
-    plan = _plan(seed, variant, begin=quiet, end=quiet + faults, pace=pace)
-    cluster, settings = _build_cluster(seed, variant, world, {fault.kind for fault in plan})
-    if not is_outage and Rng(seed, "votes").chance(LATE_VOTES):
+def _run_phases(seed: int, run_options: RunOptions, world: World, faults: int) -> RunResult:
+    pace, is_outage = world.pace, run_options.is_outage_run(seed)
+    warm_up = WARM_UP * pace
+    plan = _draw_schedule(seed, run_options, begin=warm_up, end=warm_up + faults, pace=pace)
+    cluster, settings = _build_cluster(seed, run_options, world, {fault.kind for fault in plan})
+    if not is_outage and Rng(seed, "votes").chance(LATE_VOTE_RUN_SHARE):
         latest = int(2 * settings.election_s[1] * SECOND)
-        world.at(quiet, setattr, cluster.network, "votes_late_by", latest)
+        world.at(warm_up, setattr, cluster.network, "votes_late_by", latest)
     nemesis = Nemesis(cluster, plan)
-    promise = Promise(cluster)
-    nemesis.ends_at, nemesis.on_fault = quiet + faults, promise.on_fault
-    _look_after_locks(cluster, seed, may_force=not is_outage)
+    availability = AvailabilityChecker(cluster)
+    nemesis.ends_at, nemesis.on_fault = warm_up + faults, availability.on_fault
+    _start_background_workloads(cluster, seed, may_force=not is_outage)
     if cluster.payments is not None:
-        cluster.payments.schedule_faults(quiet, quiet + faults)
+        cluster.payments.schedule_faults(warm_up, warm_up + faults)
     phases: list[int] = []
-    last: _LastWord | None = None
+    final_check: _FinalCheck | None = None
     try:
         cluster.start()
         if is_outage:
-            promise.start()
-        for until in (quiet, quiet + faults):
+            availability.start()
+        for until in (warm_up, warm_up + faults):
             world.run(until)
-            phases.append(cluster.done)
-        promise.stop()
+            phases.append(cluster.completed_operations)
+        availability.stop()
         ending = Rng(seed, "ending")
-        away = cluster.may_be_away(ending) if ending.chance(AWAY) else []
-        nemesis.heal(away)
-        world.run(world.now + SETTLE * pace)
-        phases.append(cluster.done)
-        backup = restore.taken(cluster) if ending.chance(RESTORED) else None
-        last = _LastWord(cluster)
-        last.run(lambda: last.has_every_key)
-        for server in away:
+        stopped = (
+            cluster.choose_stopped_minority(ending) if ending.chance(STOPPED_MINORITY_SHARE) else []
+        )
+        nemesis.heal(stopped)
+        world.run(world.now + SETTLE_TIME * pace)
+        phases.append(cluster.completed_operations)
+        backup = restore.take_backup(cluster) if ending.chance(RESTORE_RUN_SHARE) else None
+        final_check = _FinalCheck(cluster)
+        final_check.run(lambda: final_check.has_every_key)
+        for server in stopped:
             server.start()
-        last.run(lambda: last.is_spoken)
-        if last.is_spoken and cluster.payments is not None:
+        final_check.run(lambda: final_check.has_passed)
+        if final_check.has_passed and cluster.payments is not None:
             cluster.payments.finish(cluster.clients[0])
         for server in cluster.servers:
             if server.node is not None and server.node.is_table_readable:
                 check_invariants(server.node.machine)
-        if last.is_spoken and cluster.servers[0].settings.engine_class is WiredEngine:
-            ask_operator_calls(cluster, ending)
-        if last.is_spoken and backup is not None:
+        if final_check.has_passed and cluster.servers[0].settings.engine_class is StreamEngine:
+            check_admin_requests(cluster, ending)
+        if final_check.has_passed and backup is not None:
             _restore(cluster, backup, seed, ending, settings)
-    except BrokenPromise as broken:
-        cluster.watch.violated(str(broken))
+    except AvailabilityViolation as broken:
+        cluster.invariants.report_violation(str(broken))
     except Exception as error:  # noqa: BLE001 - any exception from the product is a violation
         where = traceback.extract_tb(error.__traceback__)[-1]
-        cluster.watch.violated(f"{error!r} at {where.filename.rsplit('/', 1)[-1]}:{where.lineno}")
-    promise.stop()
-    phases.append(cluster.done)
-    return _judge(seed, cluster, nemesis, plan, phases, last)
+        cluster.invariants.report_violation(
+            f"{error!r} at {where.filename.rsplit('/', 1)[-1]}:{where.lineno}"
+        )
+    availability.stop()
+    phases.append(cluster.completed_operations)
+    return _check_run(seed, cluster, nemesis, plan, phases, final_check)
 
 
 def _restore(
-    cluster: Cluster, backup: restore.Backup, seed: int, rng: Rng, settings: Settings
+    cluster: Cluster, backup: restore.Backup, seed: int, rng: Rng, settings: NodeSettings
 ) -> None:
     """Restore a new cluster from `backup`, and check that a client acquires every key there with higher tokens than before."""
-    new = restore.restored(cluster, backup, seed, rng, settings)
-    _look_after_locks(new, seed)
-    last = _LastWord(new)
-    last.run(lambda: last.is_spoken)
+    new = restore.restore_cluster(cluster, backup, seed, rng, settings)
+    _start_background_workloads(new, seed)
+    final_check = _FinalCheck(new)
+    final_check.run(lambda: final_check.has_passed)
     new.clients[0].crash()
     if new.payments is not None:
         new.payments.backend.close()
-    if not last.is_spoken:
-        new.watch.violated(f"after a restore {last.missing}")
-    lowest = min(new.watch.tokens, default=cluster.watch.last_token + 1)
-    if lowest <= cluster.watch.last_token:
-        new.watch.violated(f"token {lowest} was granted a second time after a restore")
-    for violation in new.watch.violations:
-        cluster.watch.violated(violation)
+    if not final_check.has_passed:
+        new.invariants.report_violation(f"after a restore {final_check.failure_message}")
+    lowest = min(new.invariants.tokens, default=cluster.invariants.last_token + 1)
+    if lowest <= cluster.invariants.last_token:
+        new.invariants.report_violation(f"token {lowest} was granted a second time after a restore")
+    for violation in new.invariants.violations:
+        cluster.invariants.report_violation(violation)
 
 
-def _look_after_locks(cluster: Cluster, seed: int, *, may_force: bool = True) -> None:
+def _start_background_workloads(cluster: Cluster, seed: int, *, may_force: bool = True) -> None:
     rng = Rng(seed, "operator of locks")
-    Operator(cluster, rng, forces=FORCES if may_force and rng.chance(FORCING) else 0.0).start()
-    People(cluster, Rng(seed, "people")).start()
+    Operator(
+        cluster,
+        rng,
+        forces=FORCE_RELEASE_CHANCE if may_force and rng.chance(FORCE_RELEASE_RUN_SHARE) else 0.0,
+    ).start()
+    InspectionWorkload(cluster, Rng(seed, "people")).start()
     is_busy = cluster.mix.crowd > 0  # a crowd of sessions already saturates some drawn settings
-    if cluster.watch.referee is not None and not is_busy:
-        Stranger(cluster, Rng(seed, "stranger"), Rng(seed, "stranger's Redis keys")).start()
+    if cluster.invariants.model_checker is not None and not is_busy:
+        RandomOperationsWorkload(
+            cluster, Rng(seed, "stranger"), Rng(seed, "stranger's Redis keys")
+        ).start()
 
 
-def _plan(seed: int, variant: Variant, *, begin: int, end: int, pace: int) -> list[plans.Fault]:
-    plan = plans.draw(Rng(seed, "faults"), begin=begin, end=end, kinds=variant.kinds, pace=pace)
-    if not variant.kinds and Rng(seed, "changing").chance(variant.changing):
+def _draw_schedule(
+    seed: int, run_options: RunOptions, *, begin: int, end: int, pace: int
+) -> list[schedule.Fault]:
+    plan = schedule.draw(
+        Rng(seed, "faults"), begin=begin, end=end, kinds=run_options.kinds, pace=pace
+    )
+    if not run_options.kinds and Rng(seed, "changing").chance(run_options.membership_share):
         plan += generators.draw_membership_changes(
             Rng(seed, "changes"), begin=begin, end=end, pace=pace
         )
-    if not variant.kinds and Rng(seed, "steering").chance(variant.steering):
+    if not run_options.kinds and Rng(seed, "steering").chance(run_options.steered_share):
         plan = generators.draw_steered(Rng(seed, "scripts"), begin=begin, end=end, pace=pace)
-    if not variant.kinds and Rng(seed, "limiting").chance(variant.limiting):
+    if not run_options.kinds and Rng(seed, "limiting").chance(run_options.limit_change_share):
         plan += generators.draw_limit_changes(Rng(seed, "limits"), begin=begin, end=end, pace=pace)
-    if variant.is_outage_run(seed):
+    if run_options.is_outage_run(seed):
         plan = generators.draw_outages(
-            Rng(seed, "outages"), begin=begin, end=end, kinds=variant.kinds
+            Rng(seed, "outages"), begin=begin, end=end, kinds=run_options.kinds
         )
-    if variant.plan is not None:
-        plan = [replace(f, at=f.at * pace, duration=f.duration * pace) for f in variant.plan]
-    if variant.only is not None:
-        plan = [plan[number] for number in variant.only if number < len(plan)]
+    if run_options.plan is not None:
+        plan = [replace(f, at=f.at * pace, duration=f.duration * pace) for f in run_options.plan]
+    if run_options.only is not None:
+        plan = [plan[number] for number in run_options.only if number < len(plan)]
     return plan
 
 
-def _judge(
+def _check_run(
     seed: int,
     cluster: Cluster,
     nemesis: Nemesis,
-    plan: list[plans.Fault],
+    plan: list[schedule.Fault],
     phases: list[int],
-    last: _LastWord | None,
-) -> Outcome:
-    history, watch, world = cluster.history, cluster.watch, cluster.world
+    final_check: _FinalCheck | None,
+) -> RunResult:
+    history, invariants, world = cluster.history, cluster.invariants, cluster.world
     for client in cluster.clients:
         client.crash()  # ends the clients' open operations and holds
     history.finish()
-    history.waits(watch.waited_since)
-    told_by_fences(history)
-    found = watch.violations + history.wrong
+    history.set_queue_times(invariants.waited_since)
+    end_force_released_beliefs(history)
+    found = invariants.violations + history.client_violations
     if (payments := cluster.payments) is not None:
         payments.backend.close()
         found += payments.audit.violations
         nemesis.points.update(payments.backend.worker_faults)
-    found += unclean_ends.check(history, cluster.story)
-    found += ordering.token_order(history)
+    found += unclean_ends.check(history, cluster.watch_events)
+    found += ordering.check_token_order(history)
     granted = {
         token: (session_ref(session), keys)
-        for token, (session, keys) in watch.tokens.items()
+        for token, (session, keys) in invariants.tokens.items()
         if not keys[0].startswith((random_operations.PREFIX, redis_transactions.PREFIX))
     }
-    found += ordering.nothing_happened(history, granted)
-    found += ordering.sessions_last(history)
-    found += ordering.beliefs(history)
-    found += ordering.first_come_first_served(history)
-    found += watches.check(history, cluster.story)
-    if (shop := cluster.gateway.shop) is not None:
-        found += ledger.check(history, shop.writes, shop.messages.settled) + shop.books.close()
+    found += ordering.check_refusals_had_no_effect(history, granted)
+    found += ordering.check_session_lifetimes(history)
+    found += ordering.check_mutual_exclusion(history)
+    found += ordering.check_queue_order(history)
+    found += watches.check(history, cluster.watch_events)
+    if (services := cluster.gateway.ledger_services) is not None:
+        found += (
+            ledger.check(history, services.writes, services.messages.acknowledged)
+            + services.ledger.close()
+        )
     doubts = []
     culprits: list[Operation] = []
     for verdict in linearizability.check(history):
@@ -471,15 +497,17 @@ def _judge(
     answer, why = transactions.check(history.transactions)
     if answer != "ok":
         (found if answer == "illegal" else doubts).append(why)
-    if last is not None and not last.is_spoken:
-        found.append(f"{LAST_WORD * world.pace // SECOND} s after the heal {last.missing}")
-    if phases[0] < ANSWERED_MIN:
+    if final_check is not None and not final_check.has_passed:
+        found.append(
+            f"{FINAL_CHECK_TIMEOUT * world.pace // SECOND} s after the heal {final_check.failure_message}"
+        )
+    if phases[0] < OPERATIONS_BEFORE_MIN:
         doubts.append(f"only {phases[0]} answers before the first fault")
     if len(phases) > 3:
         doubts += _slow_phases(phases)
     if plan and not nemesis.fired:
         doubts.append("no fault fired")
-    return Outcome(
+    return RunResult(
         seed=seed,
         verdict="invalid" if found else "unknown" if doubts else "valid",
         reasons=found + doubts,
@@ -504,15 +532,15 @@ def _slow_phases(phases: list[int]) -> list[str]:
     """Return a message for each phase, during or after the faults, that completed too few operations to prove anything."""
     doubts = []
     for name, answers, floor in (
-        ("during", phases[1] - phases[0], DURING_MIN),
-        ("after", phases[3] - phases[1], AFTER_MIN),
+        ("during", phases[1] - phases[0], OPERATIONS_DURING_MIN),
+        ("after", phases[3] - phases[1], OPERATIONS_AFTER_MIN),
     ):
         if answers < floor:
             doubts.append(f"only {answers} answers {name} the faults")
     return doubts
 
 
-class _LastWord:
+class _FinalCheck:
     """The final check after the heal: a new client acquires and releases every key, and the format level reaches the highest."""
 
     def __init__(self, cluster: Cluster) -> None:
@@ -520,17 +548,17 @@ class _LastWord:
         self._cluster = cluster
         self._client = cluster.new_client()
         for client in cluster.clients:
-            cluster.done_before += client.done
+            cluster.completed_by_crashed_clients += client.completed_count
             client.crash()
         cluster.clients[:] = [self._client]
-        self._is_spoken = False
+        self._has_passed = False
         self._client.start(self._work)
 
     def run(self, is_over: Callable[[], bool]) -> None:
         """Advance the simulation until `is_over()` is true, a violation is found, or `FINAL_CHECK_TIMEOUT` expires."""
-        world, watch = self._cluster.world, self._cluster.watch
-        end = world.now + LAST_WORD * world.pace
-        while not is_over() and world.now < end and not watch.violations:
+        world, invariants = self._cluster.world, self._cluster.invariants
+        end = world.now + FINAL_CHECK_TIMEOUT * world.pace
+        while not is_over() and world.now < end and not invariants.violations:
             world.run(world.now + 100 * MILLISECOND * world.pace)
 
     @property
@@ -539,29 +567,29 @@ class _LastWord:
         return not self._keys
 
     @property
-    def is_spoken(self) -> bool:
+    def has_passed(self) -> bool:
         """Return whether every key was acquired and the leader reached the highest format level. Once true, it stays true."""
-        self._is_spoken = self._is_spoken or (not self._keys and self._is_raised)
-        return self._is_spoken
+        self._has_passed = self._has_passed or (not self._keys and self._is_at_highest_level)
+        return self._has_passed
 
     @property
-    def missing(self) -> str:
+    def failure_message(self) -> str:
         """Return a message that says which part of the final check has not passed."""
         if self._keys:
             return f"not every key could be had: {self._keys}"
         return "the format level is still not the highest, though every node knows it"
 
     @property
-    def _is_raised(self) -> bool:
+    def _is_at_highest_level(self) -> bool:
         leader = self._cluster.leader
         return leader is not None and leader.level == HIGHEST_LEVEL
 
     async def _work(self, client: SimClient) -> None:
-        await client.get_every_key(self._keys, LAST_WORD_TTL_MS * client.mix.pace)
+        await client.acquire_every_key(self._keys, FINAL_CHECK_TTL_MS * client.mix.pace)
 
 
 @contextlib.contextmanager
-def _quiet() -> Iterator[None]:
+def _silence_logs() -> Iterator[None]:
     """Silence the logs of nodes and clients, which would otherwise dominate a run's output and CPU time."""
     before = structlog.get_config()
     loggers = [

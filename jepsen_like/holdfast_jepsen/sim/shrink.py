@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
-from holdfast_jepsen.sim.run import FAULT_SECONDS, Variant, run
+from holdfast_jepsen.sim.run import FAULT_SECONDS, RunOptions, run
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -21,7 +21,7 @@ RUNS_MAX: Final = 80
 
 def shrink(
     seed: int,
-    variant: Variant | None = None,
+    run_options: RunOptions | None = None,
     *,
     fault_seconds: float = FAULT_SECONDS,
     runs_max: int = RUNS_MAX,
@@ -31,8 +31,8 @@ def shrink(
 
     The seed must be invalid with its full fault schedule. `say` receives a progress line before each run.
     """
-    variant = variant or Variant()
-    kept = tuple(range(len(run(seed, variant=variant, fault_seconds=fault_seconds).plan)))
+    run_options = run_options or RunOptions()
+    kept = tuple(range(len(run(seed, run_options=run_options, fault_seconds=fault_seconds).plan)))
     runs, part = 0, max(len(kept), 1)
     while part and runs < runs_max:
         start = 0
@@ -40,8 +40,8 @@ def shrink(
             tried = kept[:start] + kept[start + part :]
             runs += 1
             say(f"{len(kept)} faults left, run {runs} of at most {runs_max}")
-            only = replace(variant, only=tried)
-            if run(seed, variant=only, fault_seconds=fault_seconds).verdict == "invalid":
+            only = replace(run_options, only=tried)
+            if run(seed, run_options=only, fault_seconds=fault_seconds).verdict == "invalid":
                 kept = tried
             else:
                 start += part

@@ -33,7 +33,7 @@ from holdfast_coordinator.raft.core import pysyncobj_adapter as library
 from holdfast_coordinator.raft.snapshot import snapshot_transfer, snapshots
 from holdfast_coordinator.raft.transport import peer_connection
 from holdfast_coordinator.raft.transport import peer_network as transport
-from holdfast_jepsen.checker.reference_model import Referee
+from holdfast_jepsen.checker.reference_model import ReferenceModelChecker
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -76,7 +76,7 @@ SIZES: Final[tuple[tuple[tuple[ModuleType, ...], str, tuple[int, ...]], ...]] = 
     ((done_records,), "EXPIRIES_PER_MS", (0, SHIPPED)),
 )
 """For each threshold: the modules that read it, its name, and the values to draw from (minimal, small and shipped)."""
-REMEMBERED: Final[dict[str, tuple[int, ...]]] = {
+LIMIT_CHOICES: Final[dict[str, tuple[int, ...]]] = {
     "previous_max": (0, 2, SHIPPED),
     "endings_max": (0, 5, SHIPPED),
     "ended_sessions_max": (3, 30, SHIPPED),
@@ -88,7 +88,7 @@ REMEMBERED: Final[dict[str, tuple[int, ...]]] = {
 """The values to draw from for the lock table's retention and queue limits. All nodes of a run share one draw, as they must."""
 
 
-WITH_QUOTAS: Final = 0.25
+QUOTA_RUN_SHARE: Final = 0.25
 """The share of the runs in which tenants have quotas."""
 QUOTAS: Final = (
     Quota(prefix="k0", holds=2, waiters=2),
@@ -103,23 +103,23 @@ def draw(rng: Rng) -> tuple[int, ...]:
     return tuple(rng.choice(choices) for _, _, choices in SIZES)
 
 
-def remembered(rng: Rng) -> dict[str, Any]:
+def draw_limits(rng: Rng) -> dict[str, Any]:
     """Draw the lock table's limits and quotas, and return the `Limits` fields that differ from the shipped values."""
-    drawn = {name: rng.choice(choices) for name, choices in REMEMBERED.items()}
+    drawn = {name: rng.choice(choices) for name, choices in LIMIT_CHOICES.items()}
     limits: dict[str, Any] = {name: value for name, value in drawn.items() if value != SHIPPED}
-    if rng.chance(WITH_QUOTAS):
+    if rng.chance(QUOTA_RUN_SHARE):
         limits["quotas"] = QUOTAS
     return limits
 
 
-def referee(limits: Limits, pace: int) -> Referee:
+def create_model_checker(limits: Limits, pace: int) -> ReferenceModelChecker:
     """Create the reference model checker for a lock table with these limits and the currently patched thresholds."""
     finds_circles = vars(blocking)["DEADLOCK_STEPS_MAX"] == DEADLOCK_STEPS_MAX
-    return Referee(limits, ELAPSED_MS_MAX * pace, finds_circles=finds_circles)
+    return ReferenceModelChecker(limits, ELAPSED_MS_MAX * pace, finds_circles=finds_circles)
 
 
 @contextlib.contextmanager
-def cut(sizes: tuple[int, ...]) -> Iterator[None]:
+def patch_thresholds(sizes: tuple[int, ...]) -> Iterator[None]:
     """Patch the product's thresholds with `sizes`, given in the order of `SIZES`, for the duration of the context."""
     before = [
         (owner, name, getattr(owner, name), size)

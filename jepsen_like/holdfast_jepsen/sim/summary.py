@@ -16,20 +16,20 @@ if TYPE_CHECKING:
     from pathlib import Path
     from typing import TextIO
 
-    from holdfast_jepsen.sim.run import Outcome
+    from holdfast_jepsen.sim.run import RunResult
 
 NEVER_FIRED_MIN: Final = 200
 """A kind of fault scheduled this often must have fired. The bound is high, as some faults need a leader or a snapshot to fire."""
-TOLD_MAX: Final = 1000
+LISTED_FAILURES_MAX: Final = 1000
 """The most runs that the summary lists as not valid. `seeds.txt` lists every run."""
-WEIGHT: Final = {"valid": 0, "unknown": 1, "invalid": 2}
+VERDICT_SEVERITY: Final = {"valid": 0, "unknown": 1, "invalid": 2}
 
 
 @dataclass(slots=True)
-class Tally:
+class RunSummary:
     """Accumulates the results of many runs into counts and an overall verdict."""
 
-    seen: Counter[str] = field(default_factory=Counter)
+    verdicts: Counter[str] = field(default_factory=Counter)
     planned: Counter[tuple[str, str]] = field(default_factory=Counter)
     """The number of scheduled faults, by kind of fault and workload."""
     fired: Counter[tuple[str, str]] = field(default_factory=Counter)
@@ -43,11 +43,11 @@ class Tally:
     cpu_seconds: float = 0.0
     first: int | None = None
     last: int = 0
-    told: list[str] = field(default_factory=list)
+    failures: list[str] = field(default_factory=list)
 
-    def add(self, outcome: Outcome) -> None:
+    def add(self, outcome: RunResult) -> None:
         """Add the result of one run to the counts."""
-        self.seen[outcome.verdict] += 1
+        self.verdicts[outcome.verdict] += 1
         self.runs[outcome.workload] += 1
         for fault in outcome.plan:
             self.planned[fault.kind, outcome.workload] += 1
@@ -61,8 +61,8 @@ class Tally:
             (outcome.seed if self.first is None else self.first),
             outcome.seed,
         )
-        if outcome.verdict != "valid" and len(self.told) < TOLD_MAX:
-            self.told.append(sentence(outcome))
+        if outcome.verdict != "valid" and len(self.failures) < LISTED_FAILURES_MAX:
+            self.failures.append(describe_failure(outcome))
 
     @property
     def virtual_hours(self) -> float:
@@ -70,14 +70,14 @@ class Tally:
         return sum(self.virtual.values()) / 3600
 
     @property
-    def blind(self) -> list[str]:
+    def never_fired(self) -> list[str]:
         """Return the kinds of fault that were scheduled often but never fired, either overall or under one workload."""
-        total = {(kind, ""): self._of(self.planned, kind) for kind in self._kinds}
+        total = {(kind, ""): self._count_kind(self.planned, kind) for kind in self._kinds}
         return [
             f"{kind} under {workload}" if workload else kind
             for (kind, workload), planned in sorted({**total, **self.planned}.items())
             if planned >= NEVER_FIRED_MIN
-            and not (self.fired[kind, workload] if workload else self._of(self.fired, kind))
+            and not (self.fired[kind, workload] if workload else self._count_kind(self.fired, kind))
         ]
 
     @property
@@ -86,12 +86,12 @@ class Tally:
 
         The verdict is unknown instead of valid if there were no runs, or if an often scheduled kind of fault never fired.
         """
-        if not self.seen:
+        if not self.verdicts:
             return "unknown"
-        worst = max(self.seen, key=WEIGHT.__getitem__)
-        return "unknown" if worst == "valid" and self.blind else worst
+        worst = max(self.verdicts, key=VERDICT_SEVERITY.__getitem__)
+        return "unknown" if worst == "valid" and self.never_fired else worst
 
-    def lines(self, elapsed: float) -> list[str]:
+    def format_lines(self, elapsed: float) -> list[str]:
         """Return the summary as lines of text. `elapsed` is the wall-clock time of all runs, in seconds."""
         found = [*self._coverage(), ""]
         for kind in sorted({kind for kind, _ in self.points}):
@@ -100,11 +100,11 @@ class Tally:
             )
             found.append(f"{kind}: {', '.join(at)}")
         if self.payments:
-            found.append(payments.summary(self.payments))
-        found += [f"not valid: {each}" for each in self.told]
-        found += [f"never fired, so nothing is known of it: {each}" for each in self.blind]
-        counts = ", ".join(f"{n} {verdict}" for verdict, n in sorted(self.seen.items()))
-        found.append(f"{sum(self.seen.values())} seeds, {self.first} to {self.last}: {counts}")
+            found.append(payments.format_counts(self.payments))
+        found += [f"not valid: {each}" for each in self.failures]
+        found += [f"never fired, so nothing is known of it: {each}" for each in self.never_fired]
+        counts = ", ".join(f"{n} {verdict}" for verdict, n in sorted(self.verdicts.items()))
+        found.append(f"{sum(self.verdicts.values())} seeds, {self.first} to {self.last}: {counts}")
         for pace, seconds in sorted(self.virtual.items()):
             periods = "the periods as shipped" if pace == 1 else f"{pace} times the periods"
             found.append(f"{seconds / 3600:.2f} virtual hours at {periods}")
@@ -120,7 +120,7 @@ class Tally:
         return sorted({kind for kind, _ in self.planned})
 
     @staticmethod
-    def _of(counter: Counter[tuple[str, str]], kind: str) -> int:
+    def _count_kind(counter: Counter[tuple[str, str]], kind: str) -> int:
         return sum(count for (each, _), count in counter.items() if each == kind)
 
     def _coverage(self) -> list[str]:
@@ -130,13 +130,16 @@ class Tally:
         rows = [f"{'fault':17}{'planned':>8}{'fired':>8}{heads}"]
         for kind in self._kinds:
             cells = "".join(f"{self.fired[kind, name]:{len(name) + 2}}" for name in names)
-            planned, fired = self._of(self.planned, kind), self._of(self.fired, kind)
+            planned, fired = (
+                self._count_kind(self.planned, kind),
+                self._count_kind(self.fired, kind),
+            )
             rows.append(f"{kind:17}{planned:8}{fired:8}{cells}")
         runs = "".join(f"{self.runs[name]:{len(name) + 2}}" for name in names)
         return [*rows, f"{'runs':17}{'':8}{sum(self.runs.values()):8}{runs}"]
 
 
-class Book:
+class SummaryWriter:
     """Writes `seeds.txt` (one line for each finished run) and `verdict.txt` (the summary) in a directory."""
 
     def __init__(self, directory: Path) -> None:
@@ -144,14 +147,14 @@ class Book:
         self._verdict = directory / "verdict.txt"
         self._seeds: TextIO = (directory / "seeds.txt").open("w", encoding="utf-8", buffering=1)
 
-    def run(self, outcome: Outcome) -> None:
+    def write_run(self, outcome: RunResult) -> None:
         """Append the line for one finished run to `seeds.txt`."""
         self._seeds.write(
             f"{outcome.seed} {outcome.verdict} {outcome.workload} {outcome.nodes} nodes pace {outcome.pace} "
             f"{outcome.virtual_seconds:.0f} virtual seconds {sum(outcome.fired.values())} faults {outcome.trace_hash}\n"
         )
 
-    def total(self, lines: list[str]) -> None:
+    def write_summary(self, lines: list[str]) -> None:
         """Replace `verdict.txt` with the summary of the runs so far."""
         self._verdict.write_text("\n".join(lines) + "\n", encoding="utf-8")
 
@@ -160,6 +163,6 @@ class Book:
         self._seeds.close()
 
 
-def sentence(outcome: Outcome) -> str:
+def describe_failure(outcome: RunResult) -> str:
     """Describe an invalid or unknown run in one line, with its first reason."""
     return f"seed {outcome.seed} is {outcome.verdict} ({outcome.workload}, {outcome.nodes} nodes): {outcome.reasons[0]}"

@@ -31,10 +31,10 @@ else:
     _EventLoop = asyncio.AbstractEventLoop
 
 EXECUTOR_SECONDS = 0.05
-LINES_A_HASH = 512
-CLOSINGS_MAX = 100
+LINES_PER_HASH_UPDATE = 512
+CLOSE_ATTEMPTS_MAX = 100
 """The most attempts to close one coroutine. Each attempt advances it past one await in its cleanup code."""
-EVENTS_A_MILLISECOND_MAX = 100_000
+EVENTS_PER_MILLISECOND_MAX = 100_000
 """The number of events in one virtual millisecond that counts as a livelock. It is hundreds of times a correct run's peak."""
 
 
@@ -122,7 +122,7 @@ class World:
             Livelock: Events keep running but virtual time does not advance.
         """
         queue, present = self._queue, self._present
-        checked_at, next_check = self.now, self.events + EVENTS_A_MILLISECOND_MAX
+        checked_at, next_check = self.now, self.events + EVENTS_PER_MILLISECOND_MAX
         try:
             while True:
                 if queue and queue[0][0] <= (self.now if present else until):
@@ -136,9 +136,9 @@ class World:
                 if self.events >= next_check:
                     if self.now < checked_at + MILLISECOND:
                         raise Livelock(
-                            f"more than {EVENTS_A_MILLISECOND_MAX} events in one millisecond"
+                            f"more than {EVENTS_PER_MILLISECOND_MAX} events in one millisecond"
                         )
-                    checked_at, next_check = self.now, self.events + EVENTS_A_MILLISECOND_MAX
+                    checked_at, next_check = self.now, self.events + EVENTS_PER_MILLISECOND_MAX
                 if actor is None:
                     self.events += 1
                     callback(*args)
@@ -187,7 +187,7 @@ class World:
     def note(self, what: str) -> None:
         """Append a timestamped line to the trace. Two runs count as identical if their traces are equal."""
         self._lines.append(f"{self.now} {what}\n")
-        if len(self._lines) >= LINES_A_HASH:
+        if len(self._lines) >= LINES_PER_HASH_UPDATE:
             self._hash_lines()
 
     def _hash_lines(self) -> None:
@@ -243,7 +243,7 @@ class Actor(_EventLoop):
         self.world.at(until, self._resume, self._pauses)
 
     @property
-    def stood_still_at(self) -> int:
+    def pause_ends_at(self) -> int:
         """Return the true time at which this actor's latest pause ends, which is in the future while it is paused."""
         return self._paused_until
 
@@ -402,7 +402,7 @@ class Actor(_EventLoop):
 def _close(coro: Coroutine[Any, Any, Any], context: contextvars.Context) -> None:
     if inspect.getcoroutinestate(coro) == inspect.CORO_RUNNING:
         return
-    for _ in range(CLOSINGS_MAX):
+    for _ in range(CLOSE_ATTEMPTS_MAX):
         try:
             return context.run(coro.close)
         except RuntimeError:

@@ -16,17 +16,19 @@ if TYPE_CHECKING:
 
 CARELESS: Final = "careless"
 """The name of this workload."""
-LONG_MS: Final = 8_000
+ABANDONED_TTL_MS: Final = 8_000
 """The TTL of an abandoned acquire at pace 1: longer than the cluster needs to release it, shorter than a run's last phases."""
-DECIDED_MS: Final = 5
+DECISION_TIME_MS: Final = 5
 """The approximate time that the cluster takes to decide an acquire, at pace 1."""
-LATE: Final = 1.5
+LATE_RELEASE_TTLS: Final = 1.5
 """The delay of a late release, as a multiple of the lock's TTL."""
 
 
-async def one_round(client: Client, library: AsyncClient) -> None:
+async def run_round(client: Client, library: AsyncClient) -> None:
     """Run one round: a random careless behaviour, or a normal hold."""
-    do = client.rng.choice((_hold, _hold, _walk_away, _end_while_waiting, _release_too_late))
+    do = client.rng.choice(
+        (_hold, _hold, _abandon_wait, _close_session_while_waiting, _release_too_late)
+    )
     await do(client, library)
 
 
@@ -40,14 +42,14 @@ async def _hold(client: Client, library: AsyncClient) -> None:
     await client.hold(library, (rng.choice(mix.keys),), body, wait_ms=rng.choice(mix.waits_ms))
 
 
-async def _walk_away(client: Client, library: AsyncClient) -> None:
+async def _abandon_wait(client: Client, library: AsyncClient) -> None:
     """Cancel a caller while it waits for a lock, or soon after the grant."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(client.rng.between(*client.mix.work_ms) / 1000):
             await _hold(client, library)
 
 
-async def _end_while_waiting(client: Client, library: AsyncClient) -> None:
+async def _close_session_while_waiting(client: Client, library: AsyncClient) -> None:
     """Close a session while one of its tasks waits for a lock."""
     del library
     mix, rng = client.mix, client.rng
@@ -58,7 +60,7 @@ async def _end_while_waiting(client: Client, library: AsyncClient) -> None:
     await waiting
 
 
-async def hang_up(client: Client, library: AsyncClient) -> None:
+async def disconnect_during_acquire(client: Client, library: AsyncClient) -> None:
     """Request a lock with a long lease and disconnect before the response, so that the node must detect it and release the lock."""
     mix, rng = client.mix, client.rng
     held = asyncio.Event()
@@ -68,12 +70,12 @@ async def hang_up(client: Client, library: AsyncClient) -> None:
         assert hold.release is not None
         await hold.release()
 
-    key, ttl_ms = rng.choice(mix.keys), LONG_MS * mix.pace
+    key, ttl_ms = rng.choice(mix.keys), ABANDONED_TTL_MS * mix.pace
     acquiring = asyncio.create_task(
-        client.hold_unnamed(library, key, body, ttl_ms=ttl_ms, wait_ms=mix.work_ms[1])
+        client.hold_with_implicit_session(library, key, body, ttl_ms=ttl_ms, wait_ms=mix.work_ms[1])
     )
     # Half of the disconnects aim at the few milliseconds in which the acquire is decided.
-    longest_ms = rng.choice((DECIDED_MS * mix.pace, mix.work_ms[1]))
+    longest_ms = rng.choice((DECISION_TIME_MS * mix.pace, mix.work_ms[1]))
     await asyncio.sleep(longest_ms * rng.random() / 1000)
     if not held.is_set():
         acquiring.cancel()
@@ -87,9 +89,9 @@ async def _release_too_late(client: Client, library: AsyncClient) -> None:
     ttl_ms = rng.between(*mix.ttl_ms)
 
     async def body(hold: Hold) -> None:
-        await asyncio.sleep(LATE * ttl_ms / 1000)
+        await asyncio.sleep(LATE_RELEASE_TTLS * ttl_ms / 1000)
         assert hold.release is not None
         await hold.release()
 
     key, wait_ms = rng.choice(mix.keys), rng.choice(mix.waits_ms)
-    await client.hold_unnamed(library, key, body, ttl_ms=ttl_ms, wait_ms=wait_ms)
+    await client.hold_with_implicit_session(library, key, body, ttl_ms=ttl_ms, wait_ms=wait_ms)

@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, cast
 from holdfast.table import DEFAULT_TERMS, Terms
 from holdfast_jepsen.units import MILLISECOND
 from holdfast_jepsen.workload import ledger, once, payments
-from holdfast_jepsen.workload.careless import CARELESS, hang_up
-from holdfast_jepsen.workload.careless import one_round as careless_round
-from holdfast_jepsen.workload.parameters import Mix
+from holdfast_jepsen.workload.careless import CARELESS, disconnect_during_acquire
+from holdfast_jepsen.workload.careless import run_round as careless_round
+from holdfast_jepsen.workload.parameters import WorkloadParameters
 from holdfast_jepsen.workload.redis_port import REDIS_PORT
-from holdfast_jepsen.workload.redis_port import one_round as redis_round
+from holdfast_jepsen.workload.redis_port import run_round as redis_round
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -23,10 +23,10 @@ if TYPE_CHECKING:
     from holdfast_jepsen.rng import Rng
     from holdfast_jepsen.workload.client import Client, Hold
 
-    Do = Callable[[Client, AsyncClient], Awaitable[None]]
+    RoundFunction = Callable[[Client, AsyncClient], Awaitable[None]]
     """A function that runs one round of a client task."""
 
-NAMES = (
+BASIC_WORKLOADS = (
     "hot-key",
     "many-keys",
     "queue",
@@ -40,11 +40,11 @@ NAMES = (
 
 LEDGER_KEYS = {ledger.FENCED: 3, ledger.UNFENCED: 3}
 """The number of customer keys in each ledger workload, small enough that workers contend."""
-STORM = "renew-storm"
-SELDOM = (STORM, CARELESS)
+RENEW_STORM = "renew-storm"
+RARE_WORKLOADS = (RENEW_STORM, CARELESS)
 """The workloads that are drawn rarely, from a separate random stream. A renewal storm costs several normal runs."""
-WORKLOADS = (*NAMES, *SELDOM, REDIS_PORT, *LEDGER_KEYS, *once.NAMES)
-ON_STORES = (
+WORKLOADS = (*BASIC_WORKLOADS, *RARE_WORKLOADS, REDIS_PORT, *LEDGER_KEYS, *once.NAMES)
+STORE_WORKLOADS = (
     "hot-key",
     "many-keys",
     "queue",
@@ -54,57 +54,57 @@ ON_STORES = (
     *once.NAMES,
 )
 """The workloads that also run on stores other than a cluster."""
-LEDGER_TTL = dict.fromkeys((*LEDGER_KEYS, *once.NAMES), (400, 1200))
+LEDGER_TTL_MS = dict.fromkeys((*LEDGER_KEYS, *once.NAMES), (400, 1200))
 LEDGER_WORK_MS = (60, 400)
 """The provider's latency range. With short leases, it makes stalls hit the provider call and outlast the lease."""
 
 
 DELAYS_MS = (100, 1500)
-STRICT = 0.4
+STRICT_RUN_SHARE = 0.4
 """The probability that a simulated run has acquires with `on_unclean` or `require_clean`."""
-CHECKPOINTS = 0.4
+CHECKPOINT_RUN_SHARE = 0.4
 """The probability that a simulated run has holds that store checkpoints."""
-REPORTING, ENTERING_AGAIN = 0.12, 0.1
+PROGRESS_PROBABILITY, REENTRY_PROBABILITY = 0.12, 0.1
 """The probabilities that a hold reports progress and that it re-enters its lock, if these options are enabled."""
 
 
-def with_rare(mix: Mix, rng: Rng) -> Mix:
+def with_rare_options(mix: WorkloadParameters, rng: Rng) -> WorkloadParameters:
     """Return a copy of the parameters that enables progress reports and reentry, and by chance strict holds and checkpoints."""
     return replace(
         mix,
-        strict=0.3 if rng.chance(STRICT) else 0.0,
-        checkpoints=0.5 if rng.chance(CHECKPOINTS) else 0.0,
+        strict=0.3 if rng.chance(STRICT_RUN_SHARE) else 0.0,
+        checkpoints=0.5 if rng.chance(CHECKPOINT_RUN_SHARE) else 0.0,
         options=True,
     )
 
 
-LEDGERS = 0.1
+LEDGER_SHARE = 0.1
 """The share of seeds that run the ledger workload."""
-SELDOMS = 0.06
+RARE_SHARE = 0.06
 """The share of the remaining seeds that run one of `RARE_WORKLOADS`."""
-REDIS_PORTS = 0.12
+REDIS_PORT_SHARE = 0.12
 """The share of the remaining seeds that run the Redis workload."""
 ONCE_SHARE = 0.1
 """Share of the remaining seeds that run payments through `once`."""
-CROWD = 15
+STORM_SESSIONS = 15
 """The extra sessions per process in a renewal storm: about seventy in total, each renewed every second or two."""
 
 
-def draw(rng: Rng, ledgers: Rng) -> Mix:
+def draw(rng: Rng, ledgers: Rng) -> WorkloadParameters:
     """Draw a seed's workload. `ledgers` is a separate stream for the special workloads, so that they change no other seed."""
-    name = rng.choice(NAMES)
-    if ledgers.chance(LEDGERS):
+    name = rng.choice(BASIC_WORKLOADS)
+    if ledgers.chance(LEDGER_SHARE):
         name = ledger.FENCED
-    elif ledgers.chance(SELDOMS):
-        name = ledgers.choice(SELDOM)
-    elif ledgers.chance(REDIS_PORTS):
+    elif ledgers.chance(RARE_SHARE):
+        name = ledgers.choice(RARE_WORKLOADS)
+    elif ledgers.chance(REDIS_PORT_SHARE):
         name = REDIS_PORT
     elif ledgers.chance(ONCE_SHARE):
         name = once.ONCE
     return make(name, rng)
 
 
-def make(name: str, rng: Rng) -> Mix:
+def make(name: str, rng: Rng) -> WorkloadParameters:
     """Return the parameters of the named workload, with its variable ones drawn from `rng`.
 
     Raises:
@@ -126,15 +126,15 @@ def make(name: str, rng: Rng) -> Mix:
     ttl = {
         "short-leases": (300, 1200),
         "queue": (700, 3000),
-        STORM: (300, 2000),
+        RENEW_STORM: (300, 2000),
         CARELESS: (300, 1200),
-        **LEDGER_TTL,
+        **LEDGER_TTL_MS,
     }.get(name, (800, 4000))
     pace = 1 if name in once.NAMES else rng.choice((1, 3, 10))
     queue = dict.fromkeys(("queue", CARELESS), (300, 1000, 2000))
     mixed = dict.fromkeys(("several-keys", *once.NAMES), (0, 500, 1500))
     waits = {**queue, **mixed}.get(name, (0, 0, 0, 500))
-    return Mix(
+    return WorkloadParameters(
         name,
         clients=rng.between(3, 6),
         keys=keys,
@@ -145,21 +145,21 @@ def make(name: str, rng: Rng) -> Mix:
         shared=0.7 if name in ("readers", "several-keys") else 0.0,
         limit=rng.choice((1, 2, 3)) if name == "semaphore" else 0,
         complete=0.4 if name == "done" else 0.0,
-        crowd=CROWD if name == STORM else 0,
+        crowd=STORM_SESSIONS if name == RENEW_STORM else 0,
         think_ms=(5 * pace, 150 * pace),
         work_ms=LEDGER_WORK_MS if name in LEDGER_KEYS else (5 * pace, 120 * pace),
         timeout_ns=rng.choice((300, 1000, 2500)) * MILLISECOND,
     )
 
 
-async def work(client: Client) -> None:
+async def run_workload(client: Client) -> None:
     """Run a client's workload and its extra sessions until the process ends."""
     ttl_ms = client.mix.ttl_ms[1]
-    crowd = [_stay(client, ttl_ms, f"{client.name}-{n}") for n in range(client.mix.crowd)]
-    await asyncio.gather(_live(client), *crowd)
+    crowd = [_hold_forever(client, ttl_ms, f"{client.name}-{n}") for n in range(client.mix.crowd)]
+    await asyncio.gather(_run_sessions(client), *crowd)
 
 
-async def _stay(client: Client, ttl_ms: int, key: str) -> None:
+async def _hold_forever(client: Client, ttl_ms: int, key: str) -> None:
     """Hold an uncontended lock in a separate session forever, and reacquire it after each loss."""
     library = client.connect(ttl_ms)
 
@@ -172,18 +172,18 @@ async def _stay(client: Client, ttl_ms: int, key: str) -> None:
         await asyncio.sleep(client.mix.think_ms[1] / 1000)
 
 
-async def _live(client: Client) -> None:
+async def _run_sessions(client: Client) -> None:
     """Open one library client after another, each with a random TTL, and run one or two tasks on it."""
     mix, rng = client.mix, client.rng
-    do = ROUNDS.get(mix.name, _one_round)
+    do = ROUNDS.get(mix.name, _run_default_round)
     while True:
         library = client.connect(rng.between(*mix.ttl_ms))
-        tasks = [_rounds(client, library, do) for _ in range(2 if rng.chance(mix.pairs) else 1)]
+        tasks = [_run_rounds(client, library, do) for _ in range(2 if rng.chance(mix.pairs) else 1)]
         await asyncio.gather(*tasks)
         await library.aclose()
 
 
-async def _rounds(client: Client, library: AsyncClient, do: Do) -> None:
+async def _run_rounds(client: Client, library: AsyncClient, do: RoundFunction) -> None:
     """Run the rounds of one task, which shares its session with the process's other tasks, until it randomly ends."""
     mix, rng = client.mix, client.rng
     while True:
@@ -193,28 +193,28 @@ async def _rounds(client: Client, library: AsyncClient, do: Do) -> None:
         await do(client, library)
 
 
-async def _one_round(client: Client, library: AsyncClient) -> None:
+async def _run_default_round(client: Client, library: AsyncClient) -> None:
     mix, rng = client.mix, client.rng
     if rng.chance(mix.hang_up) and not mix.limit and not mix.shared:
-        await hang_up(client, library)
+        await disconnect_during_acquire(client, library)
         return
     if rng.chance(mix.implicit):
-        await _unnamed(client, library)
+        await _hold_with_implicit_session(client, library)
         return
     keys = tuple(rng.sample(mix.keys, 2 if rng.chance(mix.several) else 1))
-    terms = _strict(client, _terms(client))
+    terms = _draw_strict_terms(client, _draw_terms(client))
     ttl_ms = rng.between(*mix.ttl_ms)
 
-    odds = client.odds
-    reports = mix.options and odds.chance(REPORTING)
+    odds = client.options_rng
+    reports = mix.options and odds.chance(PROGRESS_PROBABILITY)
 
     async def body(hold: Hold) -> None:
         await asyncio.sleep(rng.between(*mix.work_ms) / 1000)
         while reports and odds.chance(0.7):
             hold.progress()
             await asyncio.sleep(odds.between(ttl_ms // 4, ttl_ms // 2) / 1000)
-        if mix.options and hold.enter_again is not None and odds.chance(ENTERING_AGAIN):
-            await hold.enter_again()
+        if mix.options and hold.reenter is not None and odds.chance(REENTRY_PROBABILITY):
+            await hold.reenter()
         if hold.checkpoint is not None and terms.mode == "exclusive":
             while rng.chance(mix.checkpoints):
                 await hold.checkpoint()
@@ -234,14 +234,14 @@ async def _one_round(client: Client, library: AsyncClient) -> None:
     )
 
 
-def _terms(client: Client) -> Terms:
+def _draw_terms(client: Client) -> Terms:
     mix, rng = client.mix, client.rng
     if mix.limit:
         return Terms(mode="shared", limit=mix.limit)
     return Terms(mode="shared") if rng.chance(mix.shared) else DEFAULT_TERMS
 
 
-def _strict(client: Client, terms: Terms) -> Terms:
+def _draw_strict_terms(client: Client, terms: Terms) -> Terms:
     mix, rng = client.mix, client.rng
     if not mix.strict or not rng.chance(mix.strict):
         return terms
@@ -252,7 +252,7 @@ def _strict(client: Client, terms: Terms) -> Terms:
     return Terms(terms.mode, terms.limit, cast("OnUnclean", how), delay_ms)
 
 
-async def _unnamed(client: Client, library: AsyncClient) -> None:
+async def _hold_with_implicit_session(client: Client, library: AsyncClient) -> None:
     """Hold a lock with an implicit session, which is never renewed."""
     mix, rng = client.mix, client.rng
 
@@ -261,18 +261,18 @@ async def _unnamed(client: Client, library: AsyncClient) -> None:
         if hold.release is not None and not rng.chance(mix.forget):
             await hold.release()
 
-    await client.hold_unnamed(
+    await client.hold_with_implicit_session(
         library,
         rng.choice(mix.keys),
         body,
         ttl_ms=rng.between(*mix.ttl_ms),
         wait_ms=rng.choice(mix.waits_ms),
-        terms=_terms(client),
+        terms=_draw_terms(client),
     )
 
 
-ROUNDS: dict[str, Do] = {
-    **dict.fromkeys(LEDGER_KEYS, payments.one_message),
+ROUNDS: dict[str, RoundFunction] = {
+    **dict.fromkeys(LEDGER_KEYS, payments.process_message),
     CARELESS: careless_round,
     REDIS_PORT: redis_round,
 }

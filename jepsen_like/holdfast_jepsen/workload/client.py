@@ -25,7 +25,7 @@ from holdfast_jepsen.history import Belief, History, Lease
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.units import MILLISECOND, SECOND
 from holdfast_jepsen.workload import recorder
-from holdfast_jepsen.workload.client_guarantees import Promises, enter_again
+from holdfast_jepsen.workload.client_guarantees import GuaranteeChecker, check_reentrancy
 from holdfast_jepsen.workload.recorded_transport import record_transport
 from holdfast_jepsen.workload.recorder import Recorder
 
@@ -35,11 +35,11 @@ if TYPE_CHECKING:
     from holdfast.grant import Grant
     from holdfast.runtime.clock import Clock
     from holdfast_jepsen.history import Operation
-    from holdfast_jepsen.workload.ledger import Shop
-    from holdfast_jepsen.workload.parameters import Mix
+    from holdfast_jepsen.workload.ledger import LedgerServices
+    from holdfast_jepsen.workload.parameters import WorkloadParameters
 
 
-EVERY_KEY_WAIT_SECONDS, EVERY_KEY_PAUSE_SECONDS = 2.0, 0.05
+FINAL_CHECK_WAIT_SECONDS, FINAL_CHECK_PAUSE_SECONDS = 2.0, 0.05
 """The final check's wait for each key and its pause after an error, on the library's clock."""
 
 
@@ -48,7 +48,7 @@ class Hold:
     """A held lock, as a workload's critical section sees it."""
 
     token: int
-    trusts: Callable[[], bool]
+    is_believed_held: Callable[[], bool]
     """Returns whether the process still believes that it holds the lock."""
     complete: Callable[[int], Awaitable[None]] | None = None
     """Ends the hold with a done record that is retained for the given number of milliseconds."""
@@ -58,7 +58,7 @@ class Hold:
     """Stores the next checkpoint of the work."""
     progress: Callable[[], None] = lambda: None
     """Reports progress, which restarts the `progress_within` timeout."""
-    enter_again: Callable[[], Awaitable[None]] | None = None
+    reenter: Callable[[], Awaitable[None]] | None = None
     """Acquires the held lock again, as a nested function would, and checks the library's reentrancy rules."""
 
 
@@ -76,7 +76,7 @@ class Client:
         self,
         name: str,
         *,
-        mix: Mix,
+        mix: WorkloadParameters,
         rng: Rng,
         history: History,
         endpoints: tuple[str, ...],
@@ -84,16 +84,16 @@ class Client:
         transport: Transport,
         now: Callable[[], int],
         ref: Callable[[str], str],
-        shop: Shop | None = None,
+        ledger_services: LedgerServices | None = None,
         before_sending: Callable[[], None] = lambda: None,
     ) -> None:
         self.name = name
         self.mix = mix
         self.rng = rng
-        self.shop = shop
+        self.ledger_services = ledger_services
         """The ledger and message queue shared by the workers, in a ledger workload."""
         self._library_rng = Rng(rng.bits(), name)
-        self.odds = Rng(self._library_rng.bits(), "odds")
+        self.options_rng = Rng(self._library_rng.bits(), "odds")
         """A separate random stream for rarely used lock options."""
         self._history = history
         self.endpoints = endpoints
@@ -101,10 +101,10 @@ class Client:
         self._shared_transport = transport
         self._now = now
         self._ref = ref
-        self._notes = 0
-        self._left: set[str] = set()
+        self._context_count = 0
+        self._finished_contexts: set[str] = set()
         """The contexts of the lock calls that have finished or were abandoned."""
-        self._trusted: list[tuple[Belief, Callable[[], float]]] = []
+        self._beliefs: list[tuple[Belief, Callable[[], float]]] = []
         """The current beliefs, each with a function that returns its deadline on `clock`."""
         self._recorder = Recorder(
             transport,
@@ -117,26 +117,26 @@ class Client:
         )
 
     @property
-    def done(self) -> int:
+    def completed_count(self) -> int:
         """Return the number of operations that got a definite response."""
-        return self._recorder.done
+        return self._recorder.completed_count
 
     @property
     def true_time(self) -> int:
         """Return the true time in nanoseconds. It is for the history only, and must not affect what the client does."""
         return self._now()
 
-    async def ask_elsewhere(self, decide: Callable[[], Any]) -> Any:
+    async def call_external_service(self, decide: Callable[[], Any]) -> Any:
         """Call a service outside the cluster: run `decide` when the request arrives there, and return its result."""
         raise NotImplementedError
 
-    async def ask_redis_port(
+    async def send_redis_commands(
         self, endpoint: str, requests: list[list[bytes]], *, seconds: float
     ) -> list[Any]:
         """Send requests on one connection to a node's Redis port and return the replies. Raises `NotSent` and `NoResponse`."""
         raise NotImplementedError
 
-    def session_behind(self, value: str) -> str:
+    def redis_session_ref(self, value: str) -> str:
         """Return the public session reference of the Redis lock that was acquired with this value."""
         raise NotImplementedError
 
@@ -186,58 +186,58 @@ class Client:
 
         Holdfast errors are not raised, because the history records them.
         """
-        note = self._new_note()
+        note = self._new_context()
         bounds = {"max_hold": max_hold_ms, "progress_within": progress_ms}
         limits = {name: self._seconds(ms) for name, ms in bounds.items() if ms is not None}
-        guarantees = Promises(
-            self._clock, self._history.wrong, self._ran_since, **cast("Any", limits)
+        guarantees = GuaranteeChecker(
+            self._clock, self._history.client_violations, self._ran_since, **cast("Any", limits)
         )
         lock = library.lock(
             keys[0] if len(keys) == 1 else keys,
             context=note,
             wait=self._seconds(wait_ms),
-            on_at_risk=guarantees.warn,
+            on_at_risk=guarantees.record_warning,
             mode=cast("Any", terms.mode),  # The type of the grant does not matter here.
             limit=terms.limit,
             **cast("Any", limits),
-            **self._endings(terms),
+            **self._unclean_end_options(terms),
         )
         is_begun, token = False, 0
         try:
             async with lock as grant:
                 is_begun, token = True, grant.token
-                guarantees.begin()
-                self._trust_grant(grant, note)
-                self._look_at_checkpoint(grant)
+                guarantees.record_grant()
+                self._begin_grant_belief(grant, note)
+                self._check_previous_checkpoint(grant)
                 try:
-                    await body(self._of_grant(library, grant, guarantees))
+                    await body(self._build_hold(library, grant, guarantees))
                 finally:
-                    self.trust_no_more(grant.token)
+                    self.end_belief(grant.token)
         except Unreachable:
             if not is_begun:
-                self._told_refused(note)
+                self._mark_refused(note)
         except LockLost as loss:
-            guarantees.lost(cast("Grant", grant), loss)
+            guarantees.check_loss(cast("Grant", grant), loss)
         except HoldfastError:
             pass  # The history already records the rejection or unknown outcome.
         finally:
-            self._left.add(note)
-            self._recorder.asked.pop(note, None)
-        _is_in_no_book(library, token)
+            self._finished_contexts.add(note)
+            self._recorder.operations_by_context.pop(note, None)
+        _assert_hold_forgotten(library, token)
         return is_begun
 
-    async def get_every_key(self, missing: list[str], ttl_ms: int) -> None:
+    async def acquire_every_key(self, missing: list[str], ttl_ms: int) -> None:
         """Acquire and release each key in `missing`, retrying until both are acknowledged, and then remove it from the list."""
         library = self.connect(ttl_ms)
         while missing:
             key = missing[0]
             try:
-                if await library.acquire_lock(key, EVERY_KEY_WAIT_SECONDS) and (
+                if await library.acquire_lock(key, FINAL_CHECK_WAIT_SECONDS) and (
                     await library.release_lock(key)
                 ):
                     missing.remove(key)
             except HoldfastError:
-                await self._clock.sleep_until(self._clock.now() + EVERY_KEY_PAUSE_SECONDS)
+                await self._clock.sleep_until(self._clock.now() + FINAL_CHECK_PAUSE_SECONDS)
         await library.aclose()
 
     def observe_requests(self, observer: Callable[[type, str], None]) -> None:
@@ -247,29 +247,29 @@ class Client:
     @contextlib.contextmanager
     def lock_context(self) -> Iterator[str]:
         """Yield a `context` for one lock. A hold with that context that outlives the block counts as leaked."""
-        note = self._new_note()
+        note = self._new_context()
         try:
             yield note
         finally:
-            self._left.add(note)
-            self._recorder.asked.pop(note, None)
+            self._finished_contexts.add(note)
+            self._recorder.operations_by_context.pop(note, None)
 
-    def has_left(self, context: str | None) -> bool:
+    def is_context_finished(self, context: str | None) -> bool:
         """Return whether the lock call with this context has finished or was abandoned."""
-        return context is not None and context.partition(" ")[0] in self._left
+        return context is not None and context.partition(" ")[0] in self._finished_contexts
 
-    def _new_note(self) -> str:
-        self._notes += 1
-        return str(self._notes)
+    def _new_context(self) -> str:
+        self._context_count += 1
+        return str(self._context_count)
 
     def _ran_since(self, instant: float) -> bool:
         """Return whether the process is known to have run without a stall since `instant` on its clock. A live one cannot know."""
         del instant
         return False
 
-    def _of_grant(self, library: AsyncClient, grant: Grant, guarantees: Promises) -> Hold:
+    def _build_hold(self, library: AsyncClient, grant: Grant, guarantees: GuaranteeChecker) -> Hold:
         async def complete(retain_ms: int) -> None:
-            self.trust_no_more(grant.token)
+            self.end_belief(grant.token)
             exclusive = cast("AsyncGrant", grant)
             await exclusive.complete(f"done by {grant.token}", retain=self._seconds(retain_ms))
 
@@ -284,11 +284,11 @@ class Client:
             lambda: grant.remaining() > 0.0,
             complete,
             checkpoint=checkpoint,
-            progress=lambda: guarantees.progress(grant),
-            enter_again=lambda: enter_again(library, grant, self._clock, guarantees.wrong),
+            progress=lambda: guarantees.report_progress(grant),
+            reenter=lambda: check_reentrancy(library, grant, self._clock, guarantees.violations),
         )
 
-    def _endings(self, terms: Terms) -> dict[str, Any]:
+    def _unclean_end_options(self, terms: Terms) -> dict[str, Any]:
         """Return the non-default lock options for unclean ends. Stores other than a cluster lack these options."""
         options: dict[str, Any] = {"require_clean": True} if terms.require_clean else {}
         if terms.on_unclean != "grant":
@@ -297,7 +297,7 @@ class Client:
             options["delay"] = self._seconds(terms.delay_ms)
         return options
 
-    def _look_at_checkpoint(self, grant: Grant) -> None:
+    def _check_previous_checkpoint(self, grant: Grant) -> None:
         """Check that a grant carries the previous hold's checkpoint after a failure or unclean end, and none after a clean end.
 
         The clean end of a shared hold says nothing about the work, so it keeps the checkpoint.
@@ -316,55 +316,57 @@ class Client:
         if (is_clean and is_stale and not may_be_reader) or (
             not is_clean and stored and not is_own
         ):
-            self._history.wrong.append(
+            self._history.client_violations.append(
                 f"token {grant.token} was granted with {found}; {last} had stored checkpoint {stored}"
             )
 
-    def _told_refused(self, note: str) -> None:
+    def _mark_refused(self, note: str) -> None:
         """Mark a lock call's pending operations as refused, because the library reported that none took effect."""
-        for operation in self._recorder.asked.get(note, ()):
+        for operation in self._recorder.operations_by_context.get(note, ()):
             if operation.result == "pending":
                 operation.result, operation.returned = "refused", self._now()
 
-    def _trust_grant(self, grant: Grant, note: str) -> None:
-        [granted] = (each for each in self._recorder.asked[note] if each.token == grant.token)
+    def _begin_grant_belief(self, grant: Grant, note: str) -> None:
+        [granted] = (
+            each for each in self._recorder.operations_by_context[note] if each.token == grant.token
+        )
 
         def ends_at() -> float:
             bound = grant._hold.time_limit
             return min(grant._hold.lease.deadline, math.inf if bound is None else bound.ends_at())
 
-        self._trust(granted, ends_at)
+        self._begin_belief(granted, ends_at)
 
-    def _trust(self, granted: Operation, ends_at: Callable[[], float]) -> None:
+    def _begin_belief(self, granted: Operation, ends_at: Callable[[], float]) -> None:
         begun, ended = self._now(), self._true_time_of(ends_at())
         if ended > begun:
             for key in granted.keys:
                 belief = Belief(
                     granted.session, key, granted.token, begun, ended, not granted.shared
                 )
-                self._trusted.append((belief, ends_at))
+                self._beliefs.append((belief, ends_at))
                 self._history.beliefs.append(belief)
 
-    def trust_no_more(self, token: int) -> None:
+    def end_belief(self, token: int) -> None:
         """End the process's belief that it holds `token`, because the lock is lost or about to be released."""
-        self.look_at_beliefs()
-        for belief, _ in self._trusted:
+        self.update_beliefs()
+        for belief, _ in self._beliefs:
             if belief.token == token:
                 belief.ended = min(belief.ended, self._now())
-        self._trusted = [each for each in self._trusted if each[0].token != token]
+        self._beliefs = [each for each in self._beliefs if each[0].token != token]
 
-    def look_at_beliefs(self) -> None:
+    def update_beliefs(self) -> None:
         """Update the end of each current belief from its lease deadline, which renewals extend."""
         now = self._now()
-        for belief, ends_at in self._trusted:
+        for belief, ends_at in self._beliefs:
             belief.ended = self._true_time_of(ends_at())
-        self._trusted = [each for each in self._trusted if each[0].ended > now]
+        self._beliefs = [each for each in self._beliefs if each[0].ended > now]
 
-    def is_gone(self) -> None:
+    def record_death(self) -> None:
         """Record the death of the process: end all its beliefs, and block further requests."""
-        self._recorder.is_over = True
-        for token in {belief.token for belief, _ in self._trusted}:
-            self.trust_no_more(token)
+        self._recorder.is_dead = True
+        for token in {belief.token for belief, _ in self._beliefs}:
+            self.end_belief(token)
 
     def _true_time_of(self, instant: float) -> int:
         """Return the true time in nanoseconds at which `clock` will show `instant`, at its current rate."""
@@ -373,7 +375,7 @@ class Client:
 
     # Raw requests that the library never sends: an implicit session, without a request id.
 
-    async def hold_unnamed(
+    async def hold_with_implicit_session(
         self,
         library: AsyncClient,
         key: str,
@@ -399,7 +401,7 @@ class Client:
         }
         if terms.limit is not None:
             asked["limit"] = terms.limit
-        note = asked["context"] = self._new_note()
+        note = asked["context"] = self._new_context()
         seconds = self.mix.timeout_ns / SECOND / pace + self._seconds(wait_ms)
         try:
             answer = await self._recorder.send_once(
@@ -408,19 +410,19 @@ class Client:
                 seconds=seconds,
             )
         except NotSent:
-            return self._told_refused(note)
+            return self._mark_refused(note)
         except NoResponse:
             return None
         if answer.code is not None:
-            return self._told_refused(note) if answer.body.get("code") in BUSY_CODES else None
-        [granted] = self._recorder.asked.pop(note)
+            return self._mark_refused(note) if answer.body.get("code") in BUSY_CODES else None
+        [granted] = self._recorder.operations_by_context.pop(note)
         # The lease began at the grant, and not before the request was sent.
         self._history.leases.append(Lease(granted.session, granted.called, granted.ttl_ns))
         ends_at = safe_lease_deadline(answer.sent_at, asked["ttl_ms"] / MS_PER_SECOND)
-        self._trust(granted, lambda: ends_at)
+        self._begin_belief(granted, lambda: ends_at)
 
         async def release() -> None:
-            self.trust_no_more(granted.token)
+            self.end_belief(granted.token)
             fields = {"session": asked["session"], "token": granted.token}
             give_up_at = self._clock.now() + library._settings.timeout
             with contextlib.suppress(Unreachable, UnknownOutcome):
@@ -431,7 +433,7 @@ class Client:
         await body(Hold(granted.token, lambda: self._clock.now() < ends_at, release=release))
 
 
-def _is_in_no_book(library: AsyncClient, token: int) -> None:
+def _assert_hold_forgotten(library: AsyncClient, token: int) -> None:
     """Assert that the library has forgotten a finished hold, which it would otherwise renew and report as lost again."""
     core = library._core
     active = [hold.token for each in core.sessions._open for hold in each.active_holds()]

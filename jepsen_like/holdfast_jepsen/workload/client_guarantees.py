@@ -19,21 +19,21 @@ if TYPE_CHECKING:
     from holdfast.grant import Grant
     from holdfast.runtime.clock import Clock
 
-SLACK: Final = 0.98
+TIME_LIMIT_FRACTION_MIN: Final = 0.98
 """The fraction of a time limit that must pass before the library may end a hold because of it."""
-AT_RISK: Final = 1 / 3
+AT_RISK_TTL_FRACTION: Final = 1 / 3
 """The fraction of the TTL that remains of an unrenewed lease when the library must warn the holder."""
 
 
 @dataclass(slots=True)
-class Promises:
+class GuaranteeChecker:
     """Checks that the library warns one lock's holder before a loss, and never enforces a time limit early.
 
     Times are seconds on `clock`. `ran_since` returns whether the process has run without a stall since such a time.
     """
 
     clock: Clock
-    wrong: list[str]
+    violations: list[str]
     ran_since: Callable[[float], bool]
     max_hold: float = math.inf
     progress_within: float = math.inf
@@ -41,39 +41,47 @@ class Promises:
     progressed_at: float = 0.0
     is_warned: bool = False
 
-    def warn(self, grant: Grant, left: float) -> None:
+    def record_warning(self, grant: Grant, left: float) -> None:
         """Record that the library has called `on_at_risk`."""
         del grant, left
         self.is_warned = True
 
-    def begin(self) -> None:
+    def record_grant(self) -> None:
         """Record the time at which the lock was granted."""
         self.granted_at = self.progressed_at = self.clock.now()
 
-    def progress(self, grant: Grant) -> None:
+    def report_progress(self, grant: Grant) -> None:
         """Report progress on the grant, and record the time."""
         grant.progress()
         self.progressed_at = self.clock.now()
 
-    def lost(self, grant: Grant, loss: LockLost) -> None:
+    def check_loss(self, grant: Grant, loss: LockLost) -> None:
         """Check that a lost lock had its full time limit, or that its holder was warned before the lease ran out."""
         now = self.clock.now()
         if loss.code is LossCode.MAX_HOLD:
-            self._had(now - self.granted_at, self.max_hold, "max_hold")
+            self._check_time_limit(now - self.granted_at, self.max_hold, "max_hold")
         elif loss.code is LossCode.NO_PROGRESS:
-            self._had(now - self.progressed_at, self.progress_within, "progress_within")
+            self._check_time_limit(
+                now - self.progressed_at, self.progress_within, "progress_within"
+            )
         elif loss.code is LossCode.NOT_RENEWED and not self.is_warned:
             lease = grant._hold.lease
-            risk_at = lease.deadline - lease.ttl * AT_RISK
+            risk_at = lease.deadline - lease.ttl * AT_RISK_TTL_FRACTION
             if self.granted_at < risk_at and self.ran_since(risk_at):
-                self.wrong.append(f"token {grant.token} was lost, and its holder was not warned")
+                self.violations.append(
+                    f"token {grant.token} was lost, and its holder was not warned"
+                )
 
-    def _had(self, had: float, agreed: float, what: str) -> None:
-        if had < agreed * SLACK:
-            self.wrong.append(f"a lock was lost for {what} of {agreed:.3f} s after {had:.3f} s")
+    def _check_time_limit(self, had: float, agreed: float, what: str) -> None:
+        if had < agreed * TIME_LIMIT_FRACTION_MIN:
+            self.violations.append(
+                f"a lock was lost for {what} of {agreed:.3f} s after {had:.3f} s"
+            )
 
 
-async def enter_again(library: AsyncClient, grant: Grant, clock: Clock, wrong: list[str]) -> None:
+async def check_reentrancy(
+    library: AsyncClient, grant: Grant, clock: Clock, wrong: list[str]
+) -> None:
     """Acquire a held lock again from the same task, and append any violation of the reentrancy rules to `wrong`.
 
     A reentrant acquire of the same keys must return the same grant. For an exclusive lock, any other overlapping acquire must

@@ -24,16 +24,16 @@ if TYPE_CHECKING:
 FENCED, UNFENCED = "ledger", "ledger-without-fence"
 """The names of the ledger workload and of its control."""
 AMOUNT, CURRENCY = 1_200, "EUR"
-OPEN_MAX: Final = 3
+QUEUE_DEPTH_MIN: Final = 3
 """The queue depth below which new messages are published. It is small, so that duplicates are processed concurrently."""
-TWICE: Final = 0.6
+DUPLICATE_PROBABILITY: Final = 0.6
 """The probability that a message is published twice."""
-LOST: Final = 0.03
+LOST_RESPONSE_PROBABILITY: Final = 0.03
 """The probability that the response to a commit is lost."""
-ASK_AGAIN: Final = 3
+CAPTURE_ATTEMPTS_MAX: Final = 3
 
 
-class Books(Protocol):
+class LedgerStore(Protocol):
     """The ledger operations that a worker needs. Each call is one transaction."""
 
     def raise_floor(self, key: str, fence: int) -> Answer:
@@ -50,27 +50,27 @@ class Books(Protocol):
         ...
 
 
-class GuardedBooks:
+class FencedLedger:
     """The product's fenced ledger, on an in-memory SQLite database unless `address` names another."""
 
     def __init__(self, address: str = "sqlite://") -> None:
         from holdfast_ledger import Ledger  # SQLAlchemy is slow to import, and few runs need it
 
-        self._get_or_open_ledger = Ledger(address)
+        self._ledger = Ledger(address)
 
     def raise_floor(self, key: str, fence: int) -> Answer:
         """Reject later writes to `key` with a lower fence. Return `stale` if this fence is already too low."""
         from holdfast.fencing import Stale
 
         try:
-            self._get_or_open_ledger.raise_floor(key, fence)
+            self._ledger.raise_floor(key, fence)
         except Stale:
             return "stale"
         return "ok"
 
     def is_captured(self, payment: str) -> bool:
         """Return whether a payment has been captured."""
-        return self._get_or_open_ledger.payment(payment) is not None
+        return self._ledger.payment(payment) is not None
 
     def capture(self, key: str, payment: str, fence: int) -> Answer:
         """Capture a payment under a fence, and return `ok`, `stale` or `duplicate`."""
@@ -78,7 +78,7 @@ class GuardedBooks:
         from holdfast_ledger import Duplicate
 
         try:
-            self._get_or_open_ledger.capture(
+            self._ledger.capture(
                 key, payment=payment, customer=key, amount=AMOUNT, currency=CURRENCY, fence=fence
             )
         except Stale:
@@ -92,12 +92,12 @@ class GuardedBooks:
         from holdfast_ledger import Unbalanced
 
         try:
-            books = self._get_or_open_ledger.check_balanced()
-            balances = self._get_or_open_ledger.balances()
+            books = self._ledger.check_balanced()
+            balances = self._ledger.balances()
         except Unbalanced as error:
             return [str(error)]
         finally:
-            self._get_or_open_ledger.close()
+            self._ledger.close()
         total = sum(balances.values())
         violations = [f"the accounts sum to {total} instead of zero"] if total else []
         turnover = books.turnover.get(CURRENCY, 0)
@@ -106,7 +106,7 @@ class GuardedBooks:
         return violations
 
 
-class UnguardedBooks:
+class UnfencedLedger:
     """The control ledger, without fences or unique payments. It behaves like a status column that is read and then written."""
 
     def __init__(self) -> None:
@@ -140,15 +140,15 @@ class Message:
     key: str
 
 
-class Messages:
+class MessageQueue:
     """An at-least-once queue, which publishes many messages twice and redelivers those not acknowledged in time."""
 
-    def __init__(self, keys: tuple[str, ...], rng: Rng, *, visible_again_ns: int) -> None:
-        self.settled: set[str] = set()
+    def __init__(self, keys: tuple[str, ...], rng: Rng, *, redelivery_ns: int) -> None:
+        self.acknowledged: set[str] = set()
         """The payments whose message was acknowledged. Each of them must have been captured."""
         self._keys = keys
         self._rng = rng
-        self._visible_again = visible_again_ns
+        self._redelivery_ns = redelivery_ns
         self._waiting: deque[Message] = deque()
         self._taken: list[tuple[int, Message]] = []
         self._sent = 0
@@ -159,24 +159,24 @@ class Messages:
         for entry in due:
             self._taken.remove(entry)
             self._waiting.append(entry[1])
-        while len(self._waiting) < OPEN_MAX:
+        while len(self._waiting) < QUEUE_DEPTH_MIN:
             self._sent += 1
             message = Message(f"p{self._sent}", self._keys[self._sent % len(self._keys)])
-            self._waiting.extend([message] * (2 if self._rng.chance(TWICE) else 1))
+            self._waiting.extend([message] * (2 if self._rng.chance(DUPLICATE_PROBABILITY) else 1))
         self._waiting.rotate(-self._rng.below(len(self._waiting)))
         message = self._waiting.popleft()
-        self._taken.append((now + self._visible_again, message))
+        self._taken.append((now + self._redelivery_ns, message))
         return message
 
-    def settle(self, message: Message) -> None:
+    def acknowledge(self, message: Message) -> None:
         """Acknowledge one delivery of a message."""
-        self.settled.add(message.payment)
+        self.acknowledged.add(message.payment)
         taken = next((entry for entry in self._taken if entry[1] == message), None)
         if taken is not None:
             self._taken.remove(taken)
 
 
-class Asker(Protocol):
+class LedgerClient(Protocol):
     """A workload process that sends requests to the ledger."""
 
     name: str
@@ -185,58 +185,66 @@ class Asker(Protocol):
     def true_time(self) -> int:
         """Return the true time in nanoseconds, for the history."""
 
-    async def ask_elsewhere(self, decide: Callable[[], Any]) -> Any:
+    async def call_external_service(self, decide: Callable[[], Any]) -> Any:
         """Run `decide` when the request reaches the ledger, and return its result after the network delay."""
 
 
-class Shop:
+class LedgerServices:
     """The message queue and the ledger that a run's workers share, with a record of every ledger write."""
 
-    def __init__(self, books: Books, messages: Messages, rng: Rng) -> None:
-        self.books = books
+    def __init__(self, ledger: LedgerStore, messages: MessageQueue, rng: Rng) -> None:
+        self.ledger = ledger
         self.messages = messages
         self.writes: list[Write] = []
         self.rng = rng
 
-    async def raise_floor(self, client: Asker, key: str, fence: int) -> Answer:
+    async def raise_floor(self, client: LedgerClient, key: str, fence: int) -> Answer:
         """Raise the ledger's floor for `key` over the network, so that it rejects earlier holders."""
 
         def decide() -> Answer:
-            return self._write(client, key, "", fence, self.books.raise_floor(key, fence))
+            return self._write(client, key, "", fence, self.ledger.raise_floor(key, fence))
 
-        answer: Answer = await client.ask_elsewhere(decide)
+        answer: Answer = await client.call_external_service(decide)
         return answer
 
-    async def is_captured(self, client: Asker, payment: str) -> bool:
+    async def is_captured(self, client: LedgerClient, payment: str) -> bool:
         """Ask the ledger over the network whether a payment has been captured."""
-        captured: bool = await client.ask_elsewhere(lambda: self.books.is_captured(payment))
+        captured: bool = await client.call_external_service(
+            lambda: self.ledger.is_captured(payment)
+        )
         return captured
 
-    async def capture(self, client: Asker, message: Message, fence: int) -> Answer:
+    async def capture(self, client: LedgerClient, message: Message, fence: int) -> Answer:
         """Capture a message's payment over the network, and repeat the same request if the response is lost."""
 
         def decide() -> Answer:
-            answer = self.books.capture(message.key, message.payment, fence)
+            answer = self.ledger.capture(message.key, message.payment, fence)
             return self._write(client, message.key, message.payment, fence, answer)
 
         answer: Answer = "stale"
-        for _ in range(ASK_AGAIN):
-            answer = await client.ask_elsewhere(decide)
-            if not self.rng.chance(LOST):
+        for _ in range(CAPTURE_ATTEMPTS_MAX):
+            answer = await client.call_external_service(decide)
+            if not self.rng.chance(LOST_RESPONSE_PROBABILITY):
                 break
         return answer
 
-    def _write(self, client: Asker, key: str, payment: str, fence: int, answer: Answer) -> Answer:
+    def _write(
+        self, client: LedgerClient, key: str, payment: str, fence: int, answer: Answer
+    ) -> Answer:
         self.writes.append(Write(client.name, key, payment, fence, client.true_time, answer))
         return answer
 
 
-def shop_for(name: str, keys: tuple[str, ...], rng: Rng, *, ttl_ms: int) -> Shop | None:
+def create_ledger_services(
+    name: str, keys: tuple[str, ...], rng: Rng, *, ttl_ms: int
+) -> LedgerServices | None:
     """Return the shared services of a ledger workload, or None if `name` is another workload.
 
     `ttl_ms` is the shortest lease. An unacknowledged message is redelivered after twice that time.
     """
     if name not in (FENCED, UNFENCED):
         return None
-    books = GuardedBooks() if name == FENCED else UnguardedBooks()
-    return Shop(books, Messages(keys, rng, visible_again_ns=2 * ttl_ms * MILLISECOND), rng)
+    books = FencedLedger() if name == FENCED else UnfencedLedger()
+    return LedgerServices(
+        books, MessageQueue(keys, rng, redelivery_ns=2 * ttl_ms * MILLISECOND), rng
+    )

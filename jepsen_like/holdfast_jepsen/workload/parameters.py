@@ -7,11 +7,11 @@ from dataclasses import dataclass, replace
 from holdfast import wire
 from holdfast_jepsen.units import SECOND
 
-TIMES = ("ttl_ms", "waits_ms", "retain_ms", "think_ms", "work_ms")
+DURATION_FIELDS = ("ttl_ms", "waits_ms", "retain_ms", "think_ms", "work_ms")
 
 
 @dataclass(frozen=True, slots=True)
-class Mix:
+class WorkloadParameters:
     """The parameters of one workload. A probability applies to one round of a client, and a pair is a range to draw from."""
 
     name: str
@@ -60,12 +60,14 @@ class Mix:
     pace: int = 1
     """The factor by which the durations in these parameters are already multiplied. Other durations need it too."""
 
-    def stretched(self, pace: int) -> Mix:
+    def at_pace(self, pace: int) -> WorkloadParameters:
         """Return a copy with every duration multiplied by `pace`."""
-        times = {name: tuple(each * pace for each in getattr(self, name)) for name in TIMES}
+        times = {
+            name: tuple(each * pace for each in getattr(self, name)) for name in DURATION_FIELDS
+        }
         return replace(self, **times, timeout_ns=self.timeout_ns * pace, pace=pace)  # type: ignore[arg-type]
 
-    def on_store(self) -> Mix:
+    def for_store(self) -> WorkloadParameters:
         """Return a copy for stores other than a cluster: no shared locks, no implicit sessions, and at least the minimum TTL."""
         low, high = (max(each, wire.TTL_MS_MIN) for each in self.ttl_ms)
         return replace(self, ttl_ms=(low, high), implicit=0.0, shared=0.0)

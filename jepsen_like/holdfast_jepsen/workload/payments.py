@@ -15,28 +15,33 @@ from typing import TYPE_CHECKING, cast
 if TYPE_CHECKING:
     from holdfast.client import AsyncClient
     from holdfast_jepsen.workload.client import Client, Hold
-    from holdfast_jepsen.workload.ledger import Message, Shop
+    from holdfast_jepsen.workload.ledger import LedgerServices, Message
 
 
-async def one_message(client: Client, library: AsyncClient) -> None:
+async def process_message(client: Client, library: AsyncClient) -> None:
     """Take one message from the queue, collect its payment, and acknowledge it if that succeeded."""
-    shop = cast("Shop", client.shop)
+    shop = cast("LedgerServices", client.ledger_services)
     message = shop.messages.take(client.true_time)
     if await _collect(client, library, shop, message):
-        shop.messages.settle(message)
+        shop.messages.acknowledge(message)
 
 
-async def _collect(client: Client, library: AsyncClient, shop: Shop, message: Message) -> bool:
+async def _collect(
+    client: Client, library: AsyncClient, shop: LedgerServices, message: Message
+) -> bool:
     """Capture a payment under its customer's lock, and return whether the message can be acknowledged."""
     mix, rng = client.mix, client.rng
     is_done = False
 
     async def body(hold: Hold) -> None:
         nonlocal is_done
-        if not hold.trusts() or await shop.raise_floor(client, message.key, hold.token) != "ok":
+        if (
+            not hold.is_believed_held()
+            or await shop.raise_floor(client, message.key, hold.token) != "ok"
+        ):
             return
         is_done = await shop.is_captured(client, message.payment)
-        if not is_done and hold.trusts():
+        if not is_done and hold.is_believed_held():
             work_ms = rng.between(*mix.work_ms)
             await asyncio.sleep(work_ms / 1000)  # The provider call, with no lease check after it.
             is_done = await shop.capture(client, message, hold.token) != "stale"

@@ -97,7 +97,7 @@ class _RecordedStream:
 
     def try_queue_request(self, entry: Entry, seconds: float) -> PendingCall | None:
         """Queue and record one attempt."""
-        call = None if self._recorder.is_over else self._inner.try_queue_request(entry, seconds)
+        call = None if self._recorder.is_dead else self._inner.try_queue_request(entry, seconds)
         if call is None:
             return None
         request = _decode_request(entry)

@@ -23,7 +23,7 @@ from holdfast.protocol import bodies
 from holdfast.protocol.requests import CloseSessionBody, RenewBody, Request, request_fields
 from holdfast.table.redis_keys import SESSION_PREFIX
 from holdfast.wire import Code
-from holdfast_jepsen.history import Lease, Operation, Seen
+from holdfast_jepsen.history import Lease, ObservedHolder, Operation
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -35,25 +35,25 @@ OPEN, RENEW, CLOSE = bodies.OpenSessionBody, RenewBody, CloseSessionBody
 ACQUIRE, CANCEL = bodies.AcquireBody, bodies.CancelBody
 RELEASE, COMPLETE = bodies.ReleaseBody, bodies.CompleteBody
 
-NANOSECONDS_A_MS = 1_000_000
-DECIDED_AFTER_ALL = frozenset({Code.HELD, Code.ALREADY_DONE, Code.WAIT_TIMEOUT})
+NANOSECONDS_PER_MS = 1_000_000
+REMEMBERED_REJECTIONS = frozenset({Code.HELD, Code.ALREADY_DONE, Code.WAIT_TIMEOUT})
 """The rejections of an acquire that the cluster remembers by request id, and that therefore cover all of its attempts.
 
 After any other rejection, an earlier attempt may have been granted a hold that has since ended and been forgotten.
 """
 
-ANSWERED_ONCE = ("acquire", "release", "complete", "cancel")
-IN_VAIN_MAX = 5
+ONE_SHOT_KINDS = ("acquire", "release", "complete", "cancel")
+REDUNDANT_RETRIES_MAX = 5
 
 
 @dataclass(slots=True)
 class _Record:
     operation: Operation
-    open: int = 0
+    in_flight: int = 0
     """The number of attempts in flight."""
-    again: int = 0
+    redundant_retries: int = 0
     """The number of attempts that began after a definite response and got a response. Attempts on dead nodes do not count."""
-    may_have: bool = False
+    may_have_applied: bool = False
     """Whether an attempt without a definite response may have taken effect."""
 
 
@@ -88,11 +88,11 @@ class Recorder:
         millisecond_ns: int,
         before_sending: Callable[[], None] = lambda: None,
     ) -> None:
-        self.is_over = False
+        self.is_dead = False
         """Whether the process has died. No request is sent afterwards, even by its cleanup code."""
-        self.done = 0
+        self.completed_count = 0
         """The number of operations that got a definite response."""
-        self.asked: dict[str, list[Operation]] = {}
+        self.operations_by_context: dict[str, list[Operation]] = {}
         """The acquire operations that the library sent for each lock call, keyed by the first word of its `context`."""
         self.observer: Callable[[type, str], None] = lambda call, phase: None
         """Called with the request type and `request` before each attempt, and with `response` after its response."""
@@ -117,7 +117,7 @@ class Recorder:
         self, transport: Transport, endpoint: str, request: Request, seconds: float
     ) -> Response:
         """Send one attempt through a transport, and record it."""
-        if self.is_over:
+        if self.is_dead:
             raise NotSent("the process is gone")
         finish = self.begin_attempt(request)
         try:
@@ -134,28 +134,28 @@ class Recorder:
         was_answered = record.operation.returned is not None
         self._before_sending()
         self.observer(type(request), "request")
-        record.open += 1
+        record.in_flight += 1
 
         def finish(outcome: Response | BaseException | None) -> None:
-            record.open -= 1
+            record.in_flight -= 1
             if not isinstance(outcome, Response):
-                record.may_have |= not isinstance(outcome, NotSent)
+                record.may_have_applied |= not isinstance(outcome, NotSent)
                 return
             if was_answered:
-                self._is_asked_in_vain(record)
-            self._answered(record, request, outcome, sent)
+                self._count_redundant_retry(record)
+            self._record_response(record, request, outcome, sent)
             self.observer(type(request), "response")
 
         return finish
 
     # Requests.
 
-    def _is_asked_in_vain(self, record: _Record) -> None:
+    def _count_redundant_retry(self, record: _Record) -> None:
         """Count a retry of an operation that already has its response, and report a violation if the library keeps retrying."""
         operation = record.operation
-        record.again += operation.kind in ANSWERED_ONCE
-        if record.again == IN_VAIN_MAX:
-            self._history.wrong.append(
+        record.redundant_retries += operation.kind in ONE_SHOT_KINDS
+        if record.redundant_retries == REDUNDANT_RETRIES_MAX:
+            self._history.client_violations.append(
                 f"{self._process} keeps retrying {operation.kind} {operation.token} after its response"
             )
 
@@ -168,10 +168,10 @@ class Recorder:
         identity = call, session, name
         record = self._records.get(identity)
         if record is None:
-            record = self._records[identity] = _Record(self._operation(call, body))
+            record = self._records[identity] = _Record(self._create_operation(call, body))
         return record
 
-    def _operation(self, call: type, body: Mapping[str, Any]) -> Operation:
+    def _create_operation(self, call: type, body: Mapping[str, Any]) -> Operation:
         """Create the operation for a new request, and add it to the history unless it is a session opening, renewal or read."""
         operation = Operation(
             self._process, "end", (), self._ref(str(body.get("session"))), self._now()
@@ -186,11 +186,11 @@ class Recorder:
                 operation.limit = body.get("limit") or 0
                 operation.on_unclean = body.get("on_unclean", "grant")
                 operation.delay_ms = (
-                    body.get("delay_ms", 0) * self._millisecond_ns // NANOSECONDS_A_MS
+                    body.get("delay_ms", 0) * self._millisecond_ns // NANOSECONDS_PER_MS
                 )
                 operation.require_clean = body.get("require_clean", False)
                 note = str(body.get("context", "")).partition(" ")[0]
-                self.asked.setdefault(note, []).append(operation)
+                self.operations_by_context.setdefault(note, []).append(operation)
             case _ if call in (RELEASE, COMPLETE):
                 operation.kind = "release" if call is RELEASE else "complete"
                 operation.token = body["token"]
@@ -214,17 +214,19 @@ class Recorder:
 
     # Responses.
 
-    def _answered(self, record: _Record, request: Request, answer: Response, sent: int) -> None:
+    def _record_response(
+        self, record: _Record, request: Request, answer: Response, sent: int
+    ) -> None:
         code = answer.body.get("code")
         if code in BUSY_CODES:
             return
         if http_status_of_error(answer) >= 500 or code == Code.UNKNOWN_OUTCOME:
-            record.may_have = True
+            record.may_have_applied = True
             return
         if code in SESSION_GONE_CODES and type(request) is not CLOSE:
-            self._told_over(record.operation.session, sent)
+            self._record_session_gone(record.operation.session, sent)
         if type(request) in (OPEN, RENEW):
-            self._leased(request, answer, sent)
+            self._record_lease(request, answer, sent)
             return
         operation = record.operation
         if operation.returned is not None:
@@ -232,28 +234,28 @@ class Recorder:
                 raise AssertionError(f"request {operation.request} was granted two tokens")
             return
         operation.returned = self._now()
-        self.done += 1
+        self.completed_count += 1
         if answer.code is None:
-            self._succeeded(operation, answer.body)
+            self._record_success(operation, answer.body)
             if "attempt" in request_fields(request):
                 self._attempts.add(operation.token)
         elif operation.kind != "end":
-            self._refused(record, answer.body)
+            self._record_rejection(record, answer.body)
 
-    def _leased(self, request: Request, answer: Response, sent: int) -> None:
+    def _record_lease(self, request: Request, answer: Response, sent: int) -> None:
         if answer.code is None:
             body = request_fields(request)
             # The session may have existed already, so only its reported remaining time is guaranteed.
             lease_ms = min(answer.body["remaining_ms"], body.get("ttl_ms", wire.TTL_MS_MAX))
             lease = Lease(self._ref(body["session"]), sent, lease_ms * self._millisecond_ns)
             self._history.leases.append(lease)
-            self.done += 1
+            self.completed_count += 1
 
-    def _told_over(self, session: str, sent: int) -> None:
+    def _record_session_gone(self, session: str, sent: int) -> None:
         told = Operation(self._process, "told over", (), session, sent, self._now(), "not_held")
         self._history.operations.append(told)
 
-    def _succeeded(self, operation: Operation, body: Mapping[str, Any]) -> None:
+    def _record_success(self, operation: Operation, body: Mapping[str, Any]) -> None:
         operation.result = "ok"
         if operation.kind != "acquire":
             return
@@ -269,7 +271,7 @@ class Recorder:
                 else (fence,) * len(keys)
             )
 
-    def _refused(self, record: _Record, body: Mapping[str, Any]) -> None:
+    def _record_rejection(self, record: _Record, body: Mapping[str, Any]) -> None:
         operation, code = record.operation, body.get("code")
         operation.result = "refused"
         if operation.kind in ("release", "complete"):
@@ -288,13 +290,15 @@ class Recorder:
         elif code == Code.NOT_HELD:
             # This request id was granted earlier, and its hold has since ended.
             operation.result, operation.returned = "unknown", None
-        may_have = record.may_have or record.open > 0
-        if may_have and code not in DECIDED_AFTER_ALL:
+        may_have = record.may_have_applied or record.in_flight > 0
+        if may_have and code not in REMEMBERED_REJECTIONS:
             operation.result, operation.returned = "unknown", None
 
 
-def describe_holder(holder: Mapping[str, Any], ref: Callable[[str], str]) -> Seen:
+def describe_holder(holder: Mapping[str, Any], ref: Callable[[str], str]) -> ObservedHolder:
     """Return a holder of a response as the history has it, in which a Redis lock's value stands for its session."""
     is_redis = (holder.get("owner") or "").startswith("Redis client")
     session = ref(SESSION_PREFIX + holder["context"]) if is_redis else holder["session_ref"]
-    return Seen(holder["token"], session, holder.get("mode") == "shared", holder.get("limit") or 0)
+    return ObservedHolder(
+        holder["token"], session, holder.get("mode") == "shared", holder.get("limit") or 0
+    )

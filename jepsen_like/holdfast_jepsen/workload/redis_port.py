@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.sessions.lease import safe_lease_deadline
 from holdfast.wire import MS_PER_SECOND
-from holdfast_jepsen.history import Lease, Operation, Seen
+from holdfast_jepsen.history import Lease, ObservedHolder, Operation
 from holdfast_jepsen.units import MILLISECOND, SECOND
 from holdfast_jepsen.workload import redis_transactions
 
@@ -25,58 +25,62 @@ if TYPE_CHECKING:
 
 REDIS_PORT: Final = "redis-port"
 """The name of this workload."""
-BY_LIBRARY: Final = 0.3
+LIBRARY_PROBABILITY: Final = 0.3
 """The probability that a round acquires its lock through the Holdfast library."""
-LOOKS: Final = 0.2
+READ_PROBABILITY: Final = 0.2
 """The probability that a Redis round reads the lock's holder instead of acquiring it."""
 TRANSACTIONS_PER_ROUND_MAX: Final = 3
-EXTENDED: Final = 0.4
-RELEASED_UNSEEN: Final = 0.5
+EXTEND_PROBABILITY: Final = 0.4
+BLIND_RELEASE_PROBABILITY: Final = 0.5
 """The probability that a client releases a lock whose SET got no response."""
-AGAIN_MS: Final = 20
+FENCE_RETRY_DELAY_MS: Final = 20
 
-RELEASE: Final = """
+RELEASE_SCRIPT: Final = """
 if redis.call("get", KEYS[1]) == ARGV[1] then return redis.call("del", KEYS[1]) else return 0 end
 """
-EXTEND: Final = """
+EXTEND_SCRIPT: Final = """
 if redis.call("get", KEYS[1]) == ARGV[1] then return redis.call("pexpire", KEYS[1], ARGV[2]) else return 0 end
 """
-LOOK: Final = 'return {redis.call("get", KEYS[1]), redis.call("fence", KEYS[1])}'
+READ_SCRIPT: Final = 'return {redis.call("get", KEYS[1]), redis.call("fence", KEYS[1])}'
 
-NOTHING_DONE: Final = ("LOADING", "TRYAGAIN", "ERR this operation is unavailable until every node")
+NO_EFFECT_ERRORS: Final = (
+    "LOADING",
+    "TRYAGAIN",
+    "ERR this operation is unavailable until every node",
+)
 """The prefixes of the errors after which a request had no effect: no leader, a concurrent change, or an upgrade in progress."""
-UNKNOWN: Final = "ERR the outcome is unknown"
-OF_ANOTHER_KIND: Final = b"(held by a Holdfast client)"
+UNKNOWN_OUTCOME_ERROR: Final = "ERR the outcome is unknown"
+LIBRARY_HOLDER_VALUE: Final = b"(held by a Holdfast client)"
 
 
-class PortError(Exception):
+class RedisErrorReply(Exception):
     """An error reply from the Redis port. Its message starts with the Redis error code."""
 
 
-async def one_round(client: Client, library: AsyncClient) -> None:
+async def run_round(client: Client, library: AsyncClient) -> None:
     """Run one round: a few transactions on separate keys, and then one lock acquisition or one read of a lock's holder."""
     mix, rng = client.mix, client.rng
     key = rng.choice(mix.keys)
     for _ in range(rng.below(TRANSACTIONS_PER_ROUND_MAX + 1)):
         await _run_transaction(client)
-    if rng.chance(BY_LIBRARY):
+    if rng.chance(LIBRARY_PROBABILITY):
 
         async def body(hold: Hold) -> None:
             del hold
             await asyncio.sleep(rng.between(*mix.work_ms) / 1000)
 
         await client.hold(library, (key,), body, wait_ms=rng.choice(mix.waits_ms))
-    elif rng.chance(LOOKS):
-        await _look(client, key)
+    elif rng.chance(READ_PROBABILITY):
+        await _read_holder(client, key)
     else:
         await _Lock(client, key, rng.between(*mix.ttl_ms)).use()
 
 
-async def _ask(client: Client, *words: str | int) -> Any:
-    return (await _ask_together(client, [list(words)]))[0]
+async def _send_command(client: Client, *words: str | int) -> Any:
+    return (await _send_commands(client, [list(words)]))[0]
 
 
-async def _ask_together(client: Client, requests: list[redis_transactions.Request]) -> list[Any]:
+async def _send_commands(client: Client, requests: list[redis_transactions.Request]) -> list[Any]:
     """Send pipelined commands to a random node, and return the replies.
 
     Raises:
@@ -85,12 +89,14 @@ async def _ask_together(client: Client, requests: list[redis_transactions.Reques
     """
     endpoint = client.rng.choice(client.endpoints)
     sent = [[str(word).encode() for word in words] for words in requests]
-    replies = await client.ask_redis_port(endpoint, sent, seconds=client.mix.timeout_ns / SECOND)
-    errors = [each for each in replies if isinstance(each, PortError)]
+    replies = await client.send_redis_commands(
+        endpoint, sent, seconds=client.mix.timeout_ns / SECOND
+    )
+    errors = [each for each in replies if isinstance(each, RedisErrorReply)]
     for error in errors:
-        if not str(error).startswith((*NOTHING_DONE, UNKNOWN)):
+        if not str(error).startswith((*NO_EFFECT_ERRORS, UNKNOWN_OUTCOME_ERROR)):
             raise error
-    if errors and errors[-1] is replies[-1] and str(errors[-1]).startswith(NOTHING_DONE):
+    if errors and errors[-1] is replies[-1] and str(errors[-1]).startswith(NO_EFFECT_ERRORS):
         raise NotSent(str(errors[-1]))
     if errors:  # This includes a failed WATCH or read before a successful transaction.
         raise NoResponse(str(errors[-1]))
@@ -107,7 +113,7 @@ async def _run_transaction(client: Client) -> None:
     made.called = client.true_time
     history.transactions.append(made)
     try:
-        replies = await _ask_together(client, redis_transactions.encode(made, form))
+        replies = await _send_commands(client, redis_transactions.encode(made, form))
     except NotSent:
         replies = [None]
     except NoResponse:
@@ -119,26 +125,26 @@ async def _run_transaction(client: Client) -> None:
         made.seen, made.returned = redis_transactions.decode(made, form, replies), client.true_time
 
 
-async def _look(client: Client, key: str) -> None:
+async def _read_holder(client: Client, key: str) -> None:
     """Read a lock's holder and record it in the history, unless it is a library client, whose session Redis does not show."""
     called = client.true_time
     try:
-        value, fence = await _ask(client, "EVAL", LOOK, 1, key)
+        value, fence = await _send_command(client, "EVAL", READ_SCRIPT, 1, key)
     except (NotSent, NoResponse):
         return
-    if value == OF_ANOTHER_KIND:
+    if value == LIBRARY_HOLDER_VALUE:
         return
     made = Operation(client.name, "read", (key,), "", called)
     if value is not None:
-        made.holders = (Seen(fence, client.session_behind(value.decode())),)
+        made.holders = (ObservedHolder(fence, client.redis_session_ref(value.decode())),)
     client._history.operations.append(made)
-    _answered(client, made, "ok")
+    _record_result(client, made, "ok")
 
 
-def _answered(client: Client, made: Operation, result: Result) -> None:
+def _record_result(client: Client, made: Operation, result: Result) -> None:
     """Record the definite result of an operation."""
     made.result, made.returned = result, client.true_time
-    client._recorder.done += 1
+    client._recorder.completed_count += 1
 
 
 class _Lock:
@@ -149,96 +155,100 @@ class _Lock:
         self._key = key
         self._ttl_ms = ttl_ms
         self._value = client._new_session_id()
-        self._session = client.session_behind(self._value)
+        self._session = client.redis_session_ref(self._value)
         self._token = 0
         self._ends_at = 0.0
 
     async def use(self) -> None:
         """Acquire the lock, work, possibly extend it, and then release it or let it expire."""
         client, mix, rng = self._client, self._client.mix, self._client.rng
-        granted = await self._take()
+        granted = await self._acquire()
         if granted is None:
             return
-        client._trust(granted, lambda: self._ends_at)
+        client._begin_belief(granted, lambda: self._ends_at)
         await asyncio.sleep(rng.between(*mix.work_ms) / 1000)
-        if rng.chance(EXTENDED):
+        if rng.chance(EXTEND_PROBABILITY):
             await self._extend()
             await asyncio.sleep(rng.between(*mix.work_ms) / 1000)
         if rng.chance(mix.overstay):
             await asyncio.sleep(2 * self._ttl_ms / 1000)
-        client.trust_no_more(self._token)
+        client.end_belief(self._token)
         if not rng.chance(mix.forget):
             await self._release()
 
-    async def _take(self) -> Operation | None:
+    async def _acquire(self) -> Operation | None:
         client = self._client
-        made = self._operation("acquire")
+        made = self._record_operation("acquire")
         sent_at = client._clock.now()
         try:
-            reply = await _ask(client, "SET", self._key, self._value, "NX", "PX", self._ttl_ms)
+            reply = await _send_command(
+                client, "SET", self._key, self._value, "NX", "PX", self._ttl_ms
+            )
         except NotSent:
-            _answered(client, made, "refused")
+            _record_result(client, made, "refused")
             return None
         except NoResponse:
-            if client.rng.chance(RELEASED_UNSEEN):
-                await self._raise_retries_exhausted()
+            if client.rng.chance(BLIND_RELEASE_PROBABILITY):
+                await self._release_blindly()
             return None
         if reply is None:
-            _answered(client, made, "held")
+            _record_result(client, made, "held")
             return None
         self._ends_at = self._deadline(sent_at)
-        self._token = await self._fence()
+        self._token = await self._read_fence()
         if (
             not self._token
         ):  # The lock ended before its token was read, so the outcome stays unknown.
             return None
         made.token = self._token
-        _answered(client, made, "ok")
-        self._lasts_from(made.called)
+        _record_result(client, made, "ok")
+        self._record_lease(made.called)
         return made
 
-    async def _fence(self) -> int:
+    async def _read_fence(self) -> int:
         """Return the lock's fencing token, or 0 if the lock is no longer held."""
         client = self._client
         while client._clock.now() < self._ends_at:
             try:
-                return await _ask(client, "FENCE", self._key, self._value) or 0
+                return await _send_command(client, "FENCE", self._key, self._value) or 0
             except (NotSent, NoResponse):
-                await asyncio.sleep(AGAIN_MS * client.mix.pace / 1000)
+                await asyncio.sleep(FENCE_RETRY_DELAY_MS * client.mix.pace / 1000)
         return 0
 
     async def _extend(self) -> None:
         """Extend the lock by a full TTL from now."""
         client, called, sent_at = self._client, self._client.true_time, self._client._clock.now()
         try:
-            reply = await _ask(client, "EVAL", EXTEND, 1, self._key, self._value, self._ttl_ms)
+            reply = await _send_command(
+                client, "EVAL", EXTEND_SCRIPT, 1, self._key, self._value, self._ttl_ms
+            )
         except (NotSent, NoResponse):
             return
         if reply:
             self._ends_at = self._deadline(sent_at)
-            self._lasts_from(called)
+            self._record_lease(called)
 
     async def _release(self) -> None:
-        client, made = self._client, self._operation("release")
+        client, made = self._client, self._record_operation("release")
         try:
-            reply = await _ask(client, "EVAL", RELEASE, 1, self._key, self._value)
+            reply = await _send_command(client, "EVAL", RELEASE_SCRIPT, 1, self._key, self._value)
         except NotSent:
-            _answered(client, made, "refused")
+            _record_result(client, made, "refused")
         except NoResponse:
             pass
         else:
-            _answered(client, made, "ok" if reply else "not_held")
+            _record_result(client, made, "ok" if reply else "not_held")
 
-    async def _raise_retries_exhausted(self) -> None:
+    async def _release_blindly(self) -> None:
         """Release a lock whose SET had an unknown outcome, and record this as a cancellation."""
-        made = self._operation("cancel")
+        made = self._record_operation("cancel")
         try:
-            await _ask(self._client, "EVAL", RELEASE, 1, self._key, self._value)
+            await _send_command(self._client, "EVAL", RELEASE_SCRIPT, 1, self._key, self._value)
         except (NotSent, NoResponse):
             return
-        _answered(self._client, made, "ok")
+        _record_result(self._client, made, "ok")
 
-    def _operation(self, kind: Kind) -> Operation:
+    def _record_operation(self, kind: Kind) -> Operation:
         """Create an operation and add it to the history, before its request is sent."""
         client = self._client
         keys: tuple[str, ...] = () if kind == "cancel" else (self._key,)
@@ -247,7 +257,7 @@ class _Lock:
         client._history.operations.append(made)
         return made
 
-    def _lasts_from(self, called: int) -> None:
+    def _record_lease(self, called: int) -> None:
         lease = Lease(self._session, called, self._ttl_ms * MILLISECOND)
         self._client._history.leases.append(lease)
 

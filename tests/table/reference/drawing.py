@@ -35,7 +35,7 @@ from holdfast.table import (
     Withdraw,
 )
 from holdfast.table.operations import QuotaValues, SetLimits
-from holdfast_jepsen.model.reference.machine import Model
+from holdfast_jepsen.model.reference.machine import ReferenceModel
 from holdfast_jepsen.model.reference.records import ModelRequest
 
 KEYS: Final = ("a", "b", "c", "d")
@@ -185,7 +185,7 @@ def _mark_done(key: str, token: int, pick: int) -> ResolveDone:
     return ResolveDone(key, token, "found it", "olga", VALUES[pick % 4], RETAINED[pick % 2])
 
 
-def _set_limits(model: Model, pick: int) -> SetLimits:
+def _set_limits(model: ReferenceModel, pick: int) -> SetLimits:
     """Change some limits and the quotas. A few picks give an outdated, invalid or empty change."""
     rng = random.Random(pick)  # noqa: S311 -- a reproducible choice
     names = rng.sample(sorted(LIMIT_VALUES), rng.choice((0, 2, 5, 8)))
@@ -203,7 +203,7 @@ def _set_limits(model: Model, pick: int) -> SetLimits:
     return SetLimits(revision, tuple(values), tuple(quotas))
 
 
-def aim(model: Model, aimed: Aimed) -> Operation:
+def aim(model: ReferenceModel, aimed: Aimed) -> Operation:
     """Make an operation of it; a barrier when there is nothing to aim at."""
     act, pick = aimed.act, aimed.pick
     if act == "set limits":
@@ -229,7 +229,7 @@ def aim(model: Model, aimed: Aimed) -> Operation:
     return _aimed_at(wanted[pick % len(wanted)], act, pick) if wanted else Barrier()
 
 
-def _wanted(model: Model, act: str) -> list[ModelRequest]:
+def _wanted(model: ReferenceModel, act: str) -> list[ModelRequest]:
     match act:
         case "release" | "complete" | "checkpoint" | "force one" | "force all":
             return model.held()

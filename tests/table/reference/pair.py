@@ -23,9 +23,15 @@ from holdfast.table import (
     done_records,
     encode_entry,
 )
-from holdfast_jepsen.model.reference.machine import Model
-from holdfast_jepsen.model.reference.views import counted, explanation, lock, told, usage
-from holdfast_jepsen.model.reference.wait_graph import is_a_circle
+from holdfast_jepsen.model.reference.machine import ReferenceModel
+from holdfast_jepsen.model.reference.views import (
+    compute_statistics,
+    explanation,
+    group_outcomes,
+    lock,
+    usage,
+)
+from holdfast_jepsen.model.reference.wait_graph import is_valid_cycle
 
 from .drawing import KEYS, OWNERS, SESSIONS, Aimed, aim
 from .memory_store import MemoryRecordStore
@@ -70,7 +76,7 @@ class Pair:
         self.machine = Machine(limits)
         self.twin = Machine(limits)
         """A replica that never has a store and never loads a snapshot."""
-        self.model = Model(
+        self.model = ReferenceModel(
             limits,
             deletions_per_entry=done_records.EXPIRIES_PER_ENTRY,
             deletions_per_ms=done_records.EXPIRIES_PER_MS,
@@ -105,15 +111,15 @@ class Pair:
         assert decode_entry(encode_entry(entry)) == entry
         outcomes = self.machine.apply(entry)
         assert outcomes == self.twin.apply(entry)
-        assert told(outcomes) == told(self.model.apply(entry))
+        assert group_outcomes(outcomes) == group_outcomes(self.model.apply(entry))
         now = {origin for origin, _ in addressed}
         for origin, outcome in outcomes:
             kinds = kinds_of(outcome)
             self.met.update(kinds)
             self.met.update([f"later {kinds[0]}"] * (origin not in now))
-            if isinstance(outcome, Refused) and origin in self.model.circles:
-                relation, asked = self.model.circles[origin]
-                assert is_a_circle(relation, asked, outcome.cycle)
+            if isinstance(outcome, Refused) and origin in self.model.deadlocks:
+                relation, asked = self.model.deadlocks[origin]
+                assert is_valid_cycle(relation, asked, outcome.cycle)
                 self.met[f"circle of {min(len(outcome.cycle), 3)}"] += 1
                 places = any(step.token is None for step in outcome.cycle)
                 self.met["circle through a queue"] += places
@@ -196,8 +202,8 @@ class Pair:
             assert list(machine.event_log.events_of_key(key, first - 1)) == named
         used = {key for r in [*model.held(), *model.waiting()] for key in r.keys}
         assert machine.locks("", None, 10) == ([lock(model, key) for key in sorted(used)], None)
-        assert counted(model) == {
+        assert compute_statistics(model) == {
             name: value
             for name, value in dataclasses.asdict(machine.counts()).items()
-            if name in counted(model)
+            if name in compute_statistics(model)
         }

@@ -18,16 +18,16 @@ from holdfast_jepsen.units import SECOND
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
 
-    from holdfast_jepsen.live.clients import Clients
+    from holdfast_jepsen.live.client_pool import ClientPool
     from holdfast_jepsen.live.stores import ServerFault
     from holdfast_jepsen.nemesis.schedule import Fault
 
     Action = Callable[[Fault, Rng], Awaitable[bool]]
     """Injects a fault for its whole duration, and returns whether it had an effect."""
 
-STOPPED_SECONDS = 1.0
+SIGSTOP_TIMEOUT_SECONDS = 1.0
 """The time for SIGSTOP to take effect."""
-NO_SERVERS: Mapping[str, ServerFault] = MappingProxyType({})
+NO_SERVER_FAULTS: Mapping[str, ServerFault] = MappingProxyType({})
 
 
 class ClientNemesis:
@@ -35,10 +35,10 @@ class ClientNemesis:
 
     def __init__(
         self,
-        clients: Clients,
+        clients: ClientPool,
         say: Callable[[str], None],
         now: Callable[[], int],
-        servers: Mapping[str, ServerFault] = NO_SERVERS,
+        servers: Mapping[str, ServerFault] = NO_SERVER_FAULTS,
     ) -> None:
         """Create the nemesis. `servers` maps additional fault kinds to the functions that inject them into a store's server."""
         self.fired: Counter[str] = Counter()
@@ -56,9 +56,9 @@ class ClientNemesis:
         self._actions |= {kind: self._on_server(disturb) for kind, disturb in servers.items()}
 
     def _on_server(self, disturb: ServerFault) -> Action:
-        return lambda fault, _: disturb(fault, functools.partial(self.note, fault))
+        return lambda fault, _: disturb(fault, functools.partial(self.record_action, fault))
 
-    async def act(self, fault: Fault) -> None:
+    async def inject(self, fault: Fault) -> None:
         """Inject one fault, wait until it has ended, and record whether it had an effect."""
         self._say(f"{fault.kind} for {fault.duration / SECOND:.1f} s")
         begun = self._now()
@@ -67,19 +67,19 @@ class ClientNemesis:
         else:
             self.acts.append((fault, begun, "without effect"))
 
-    def note(self, fault: Fault, what: str) -> None:
+    def record_action(self, fault: Fault, what: str) -> None:
         """Record a timestamped description of one action of a fault, for the report."""
         self.acts.append((fault, self._now(), what))
 
     async def heal(self) -> None:
         """Undo all remaining faults. This base class has none, because client faults end by themselves."""
 
-    def look_around(self) -> None:
+    def check_exits(self) -> None:
         """Record servers that exited unexpectedly. This base class has none to watch; `ClientPool` watches the clients."""
 
     async def _pause_client(self, fault: Fault, rng: Rng) -> bool:
         place = rng.below(self._clients.count)
-        self.note(fault, f"SIGSTOP the client at place {place + 1}")
+        self.record_action(fault, f"SIGSTOP the client at place {place + 1}")
         stopped = await is_stopped(self._clients.pause(place))
         await asyncio.sleep(fault.duration / SECOND)
         self._clients.resume(place)
@@ -87,14 +87,14 @@ class ClientNemesis:
 
     async def _crash_client(self, fault: Fault, rng: Rng) -> bool:
         place = rng.below(self._clients.count)
-        self.note(fault, f"kill -9 the client at place {place + 1}")
+        self.record_action(fault, f"kill -9 the client at place {place + 1}")
         return await self._clients.replace(place)
 
 
 async def is_stopped(pid: int) -> bool:
     """Return whether the kernel reports the process as stopped within `SIGSTOP_TIMEOUT_SECONDS`."""
     loop = asyncio.get_running_loop()
-    end = loop.time() + STOPPED_SECONDS
+    end = loop.time() + SIGSTOP_TIMEOUT_SECONDS
     while loop.time() < end:
         if _state(pid) == "T":
             return True

@@ -24,7 +24,7 @@ from holdfast_coordinator.local_cluster import LocalClusterError
 from holdfast_jepsen.live.clock import draw_rate
 from holdfast_jepsen.live.nemesis.clients import ClientNemesis, is_stopped
 from holdfast_jepsen.live.network import CLIENTS, Link
-from holdfast_jepsen.live.power import unsynced
+from holdfast_jepsen.live.power import count_unsynced_writes
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.units import SECOND
 
@@ -33,36 +33,36 @@ if TYPE_CHECKING:
 
     import aiohttp
 
-    from holdfast_jepsen.live.clients import Clients
+    from holdfast_jepsen.live.client_pool import ClientPool
     from holdfast_jepsen.live.cluster import LiveCluster
-    from holdfast_jepsen.live.disk import SmallDisk
+    from holdfast_jepsen.live.small_disk import SmallDisk
     from holdfast_jepsen.nemesis.schedule import Fault
 
-END_SECONDS = 30.0
+SHUTDOWN_TIMEOUT_SECONDS = 30.0
 """The time for a node to transfer leadership, finish its requests and close its files after SIGTERM, on a busy machine."""
-LEADER_SECONDS = 15.0
+LEADER_TIMEOUT_SECONDS = 15.0
 """The time for an election to finish, including the startup of restarted nodes on a busy machine."""
-WORK_SECONDS = 1.0
+PROGRESS_SECONDS = 1.0
 """How long the cluster works under a leader before the next node is killed."""
-LOG_LOOKS = 100
+LOG_POLLS_MAX = 100
 """The number of polls, 0.1 s apart, of a restarted node's log. They cover its startup on a busy machine."""
-PROOF_SECONDS = 0.25
+POLL_SECONDS = 0.25
 """The interval between polls for a leader, a blocked link or a readmitted node."""
-WRITE_LOOKS = 5_000
+WRITE_POLLS_MAX = 5_000
 """The number of polls, 1 ms apart, for an unsynced write before a power cut. Nodes under load write continuously."""
-ADMIT_SECONDS = 60.0
+READMISSION_TIMEOUT_SECONDS = 60.0
 """The time for a wiped node to be readmitted and catch up. Other faults may hit the cluster meanwhile."""
-REFUSED = "refuses this node"
+REFUSAL_LOG_TEXT = "refuses this node"
 """The text that a node logs when its peers refuse it because its disk was replaced."""
 
 
-class Nemesis(ClientNemesis):
+class ClusterNemesis(ClientNemesis):
     """A nemesis that injects faults into the nodes, links, clocks and disks of a live cluster, as well as into its clients."""
 
     def __init__(
         self,
         cluster: LiveCluster,
-        clients: Clients,
+        clients: ClientPool,
         http: aiohttp.ClientSession,
         disks: dict[str, SmallDisk],
         say: Callable[[str], None],
@@ -74,9 +74,9 @@ class Nemesis(ClientNemesis):
         self._disks = disks
         self._cut: Counter[Link] = Counter()
         """The number of active faults that cut each link."""
-        self._queues = asyncio.Lock()
+        self._impairment_lock = asyncio.Lock()
         """Held during a delay or packet loss fault."""
-        self._turn = asyncio.Lock()
+        self._kill_lock = asyncio.Lock()
         """Held while a kill fault waits for the cluster to make progress."""
         self._full: set[str] = set()
         """The nodes whose disk has been full since their last start, and which may therefore exit."""
@@ -86,8 +86,8 @@ class Nemesis(ClientNemesis):
             "kill-minority": lambda f, r: self._kill(self._minority(r), f),
             "kill-majority": lambda f, r: self._kill(self._majority(r), f),
             "kill-all": lambda f, _: self._kill(cluster.names, f),
-            "power": lambda f, r: self._power([r.choice(cluster.names)], f),
-            "power-all": lambda f, _: self._power(cluster.names, f),
+            "power": lambda f, r: self._cut_power([r.choice(cluster.names)], f),
+            "power-all": lambda f, _: self._cut_power(cluster.names, f),
             "wipe": self._wipe,
             "rolling-restart": self._rolling_restart,
             "pause": lambda f, r: self._pause([r.choice(cluster.names)], f),
@@ -105,7 +105,7 @@ class Nemesis(ClientNemesis):
             "cut-clients": self._cut_clients,
             "slow-links": self._slow,
             "loss": self._loss,
-            "clock": self._clock,
+            "clock": self._skew_clock,
             "disk-full": self._disk_full,
             "hand-over": self._hand_over,
         }
@@ -114,8 +114,8 @@ class Nemesis(ClientNemesis):
         """Free all disks, restore all links, resume or restart all nodes, and wait until the nodes are ready."""
         cluster = self._cluster
         for disk in self._disks.values():
-            disk.make_room()
-        await cluster.network.mend([*self._cut])
+            disk.free_space()
+        await cluster.network.heal([*self._cut])
         self._cut.clear()
         for name in cluster.names:
             if cluster.is_running(name):
@@ -127,10 +127,10 @@ class Nemesis(ClientNemesis):
             ):  # `check_exits` reports a node that has exited
                 await cluster.wait_ready(name)
 
-    def look_around(self) -> None:
+    def check_exits(self) -> None:
         """Record a violation for each node that exited by itself, unless its disk was full."""
         for name in self._cluster.names:
-            status = self._cluster.forget_ended(name)
+            status = self._cluster.reap_exited(name)
             if status is None:
                 continue
             log_tail = self._cluster.log(name).strip()[-300:]
@@ -142,14 +142,14 @@ class Nemesis(ClientNemesis):
 
     # Processes.
 
-    async def _leader(self) -> str | None:
+    async def _wait_for_leader(self) -> str | None:
         """Wait for a running leader and return its name, or None after `LEADER_TIMEOUT_SECONDS`."""
-        end = asyncio.get_running_loop().time() + LEADER_SECONDS
+        end = asyncio.get_running_loop().time() + LEADER_TIMEOUT_SECONDS
         while asyncio.get_running_loop().time() < end:
             leader = await self._cluster.leader(self._http)
             if leader is not None and self._cluster.is_running(leader):
                 return leader
-            await asyncio.sleep(PROOF_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
         return None
 
     def _minority(self, rng: Rng) -> list[str]:
@@ -162,84 +162,88 @@ class Nemesis(ClientNemesis):
         names = self._cluster.names
         return rng.sample(names, len(names) // 2 + 1)
 
-    async def _end(self, names: Sequence[str], fault: Fault) -> list[str]:
+    async def _send_sigkill(self, names: Sequence[str], fault: Fault) -> list[str]:
         """Kill the named nodes simultaneously, or one other node if all are already down, and return the killed nodes."""
         cluster = self._cluster
-        self.look_around()
+        self.check_exits()
         running = [name for name in cluster.names if cluster.is_running(name)]
         victims = [name for name in names if name in running] or running[:1]
         if victims:
-            self.note(fault, f"kill -9 {', '.join(victims)}")
+            self.record_action(fault, f"kill -9 {', '.join(victims)}")
             await asyncio.gather(*(cluster.kill(name, SIGKILL) for name in victims))
         return victims
 
-    async def _work(self) -> None:
+    async def _allow_progress(self) -> None:
         """Let the cluster work under a leader between two kills, so that slow restarts do not make the run one long outage."""
-        async with self._turn:
-            await self._leader()
-            await asyncio.sleep(WORK_SECONDS)
+        async with self._kill_lock:
+            await self._wait_for_leader()
+            await asyncio.sleep(PROGRESS_SECONDS)
 
     async def _kill(self, names: Sequence[str], fault: Fault) -> bool:
-        await self._work()
+        await self._allow_progress()
         return await self._kill_now(names, fault)
 
     async def _kill_now(self, names: Sequence[str], fault: Fault) -> bool:
-        victims = await self._end(names, fault)
+        victims = await self._send_sigkill(names, fault)
         await asyncio.sleep(fault.duration / SECOND)
         await self._restart(victims)
         return bool(victims)
 
     async def _kill_leader(self, fault: Fault, _: Rng) -> bool:
-        await self._work()
-        leader = await self._leader()
+        await self._allow_progress()
+        leader = await self._wait_for_leader()
         return leader is not None and await self._kill_now([leader], fault)
 
-    async def _power(self, names: Sequence[str], fault: Fault) -> bool:
+    async def _cut_power(self, names: Sequence[str], fault: Fault) -> bool:
         """Cut the nodes' power while one has unsynced writes, restart them later, and return whether writes were lost."""
-        await self._work()
+        await self._allow_progress()
         cluster, where = self._cluster, self._cluster.data_dir
-        for _ in range(WRITE_LOOKS):
-            if any(unsynced(where(name)) for name in names if cluster.is_running(name)):
+        for _ in range(WRITE_POLLS_MAX):
+            if any(
+                count_unsynced_writes(where(name)) for name in names if cluster.is_running(name)
+            ):
                 break
             await asyncio.sleep(0.001)
-        victims = await self._end(names, fault)
-        lost = {name: count for name in victims if (count := unsynced(where(name)))}
+        victims = await self._send_sigkill(names, fault)
+        lost = {name: count for name in victims if (count := count_unsynced_writes(where(name)))}
         counts = ", ".join(f"{count} of {name}" for name, count in lost.items())
-        self.note(fault, f"writes that were lost with the power: {counts or 'none'}")
+        self.record_action(fault, f"writes that were lost with the power: {counts or 'none'}")
         await asyncio.sleep(fault.duration / SECOND)
         await self._restart(victims)
         return bool(lost)
 
     async def _wipe(self, fault: Fault, rng: Rng) -> bool:
         """Restart a random node with an empty data directory, and return whether its peers refused and then readmitted it."""
-        await self._work()
-        for name in await self._end([rng.choice(self._cluster.names)], fault):
+        await self._allow_progress()
+        for name in await self._send_sigkill([rng.choice(self._cluster.names)], fault):
             for each in self._cluster.data_dir(name).iterdir():
                 shutil.rmtree(each) if each.is_dir() else each.unlink()
-            self.note(fault, f"the disk of {name} is empty")
+            self.record_action(fault, f"the disk of {name} is empty")
             await asyncio.sleep(fault.duration / SECOND)
             await self._restart([name])
-            return await self._is_admitted(name)
+            return await self._readmit(name)
         return False
 
-    async def _is_admitted(self, name: str) -> bool:
+    async def _readmit(self, name: str) -> bool:
         """Request the wiped node's replacement, as an operator would, until it is ready. Return whether it was refused first."""
         cluster, loop = self._cluster, asyncio.get_running_loop()
-        end = loop.time() + ADMIT_SECONDS
+        end = loop.time() + READMISSION_TIMEOUT_SECONDS
         while loop.time() < end:
             if await cluster.get(name, self._http, "/readyz") is not None:
-                if REFUSED in cluster.log(name):
+                if REFUSAL_LOG_TEXT in cluster.log(name):
                     return True
                 self.failures.append(f"{name} came back on an empty disk, and nobody refused it")
                 return False
             if (leader := await cluster.leader(self._http)) is not None:
                 await cluster.post(leader, self._http, "/v1/cluster/replace-node", {"node": name})
-            await asyncio.sleep(PROOF_SECONDS)
-        self.failures.append(f"{name} lost its disk, and was not back after {ADMIT_SECONDS:g} s")
+            await asyncio.sleep(POLL_SECONDS)
+        self.failures.append(
+            f"{name} lost its disk, and was not back after {READMISSION_TIMEOUT_SECONDS:g} s"
+        )
         return False
 
     async def _restart(self, names: Iterable[str]) -> None:
-        self.look_around()
+        self.check_exits()
         for name in names:
             if not self._cluster.is_running(name):
                 if name in self._full and not self._disks[name].is_full:
@@ -250,13 +254,13 @@ class Nemesis(ClientNemesis):
         """Restart each node gracefully with SIGTERM, waiting until it is ready before stopping the next."""
         cluster, ended = self._cluster, 0
         for name in rng.sample(cluster.names, len(cluster.names)):
-            self.look_around()
+            self.check_exits()
             if not cluster.is_running(name):
                 continue
-            self.note(fault, f"SIGTERM {name}")
+            self.record_action(fault, f"SIGTERM {name}")
             cluster.signal(name, SIGCONT)  # a stopped process cannot handle SIGTERM
             late = asyncio.get_running_loop().call_later(
-                END_SECONDS, self._does_not_end, name, cluster.pid(name)
+                SHUTDOWN_TIMEOUT_SECONDS, self._on_shutdown_timeout, name, cluster.pid(name)
             )
             await cluster.kill(name, SIGTERM)
             late.cancel()
@@ -266,15 +270,15 @@ class Nemesis(ClientNemesis):
                 await cluster.wait_ready(name)
         return ended > 0
 
-    def _does_not_end(self, name: str, pid: int) -> None:
-        self.failures.append(f"{name} did not end within {END_SECONDS:g} s of SIGTERM")
+    def _on_shutdown_timeout(self, name: str, pid: int) -> None:
+        self.failures.append(f"{name} did not end within {SHUTDOWN_TIMEOUT_SECONDS:g} s of SIGTERM")
         os.kill(pid, SIGKILL)
 
     async def _pause(self, names: Sequence[str], fault: Fault) -> bool:
         cluster = self._cluster
-        self.look_around()
+        self.check_exits()
         victims = [name for name in names if cluster.is_running(name)]
-        self.note(fault, f"SIGSTOP {', '.join(victims)}")
+        self.record_action(fault, f"SIGSTOP {', '.join(victims)}")
         pids = {name: cluster.pid(name) for name in victims}
         for name in victims:
             cluster.signal(name, SIGSTOP)
@@ -286,73 +290,73 @@ class Nemesis(ClientNemesis):
         return any(stopped)
 
     async def _pause_leader(self, fault: Fault, _: Rng) -> bool:
-        leader = await self._leader()
+        leader = await self._wait_for_leader()
         return leader is not None and await self._pause([leader], fault)
 
-    async def _clock(self, fault: Fault, rng: Rng) -> bool:
+    async def _skew_clock(self, fault: Fault, rng: Rng) -> bool:
         """Restart a random node with a new offset and rate of CLOCK_BOOTTIME, as after a reboot, and a wall clock one day off."""
         name = rng.choice(self._cluster.names)
         rate = draw_rate(rng)
         days = rng.choice((-1, 1))
         clock = (rate, float(rng.between(0, 1_000_000)), days * 86_400.0)
-        self._cluster.around[name] = replace(self._cluster.around[name], clock=clock)
+        self._cluster.overrides[name] = replace(self._cluster.overrides[name], clock=clock)
         if not await self._kill([name], fault):
             return False
-        for _ in range(LOG_LOOKS):
+        for _ in range(LOG_POLLS_MAX):
             if f"clock runs {rate} times" in self._cluster.log(name):
                 return True
             await asyncio.sleep(0.1)
         return False
 
     async def _hand_over(self, fault: Fault, _: Rng) -> bool:
-        leader = await self._leader()
+        leader = await self._wait_for_leader()
         if leader is None:
             return False
-        self.note(fault, f"{leader} is asked to hand over")
+        self.record_action(fault, f"{leader} is asked to hand over")
         return await self._cluster.post(leader, self._http, "/v1/cluster/step-down")
 
     # Clients.
 
     async def _cut_clients(self, fault: Fault, rng: Rng) -> bool:
         name = rng.choice(self._cluster.names)
-        return await self._cut_for(between([name], [CLIENTS]), fault)
+        return await self._cut_for(links_between([name], [CLIENTS]), fault)
 
     # Links.
 
     async def _cut_for(self, links: Sequence[Link], fault: Fault) -> bool:
         network = self._cluster.network
-        self.note(fault, f"cut {', '.join(f'{a} -> {b}' for a, b in links)}")
+        self.record_action(fault, f"cut {', '.join(f'{a} -> {b}' for a, b in links)}")
         self._cut.update(links)
         await network.cut(links)
         loop = asyncio.get_running_loop()
         end = loop.time() + fault.duration / SECOND
         was_cut = False
         while not was_cut and loop.time() < end:
-            was_cut = any([not await network.passes(link) for link in links])
-            await asyncio.sleep(PROOF_SECONDS)
+            was_cut = any([not await network.probe_link(link) for link in links])
+            await asyncio.sleep(POLL_SECONDS)
         await asyncio.sleep(max(0.0, end - loop.time()))
         self._cut.subtract(links)
-        await network.mend([link for link in links if self._cut[link] <= 0])
+        await network.heal([link for link in links if self._cut[link] <= 0])
         self._cut = +self._cut
         return was_cut
 
     async def _isolate(self, name: str, fault: Fault) -> bool:
-        return await self._cut_for(between([name], self._others(name)), fault)
+        return await self._cut_for(links_between([name], self._others(name)), fault)
 
     async def _isolate_leader(self, fault: Fault, _: Rng) -> bool:
-        leader = await self._leader()
+        leader = await self._wait_for_leader()
         return leader is not None and await self._isolate(leader, fault)
 
     async def _halves(self, fault: Fault, rng: Rng) -> bool:
         names = self._cluster.names
         side = rng.sample(names, len(names) // 2)
-        return await self._cut_for(between(side, [n for n in names if n not in side]), fault)
+        return await self._cut_for(links_between(side, [n for n in names if n not in side]), fault)
 
     async def _bridge(self, fault: Fault, rng: Rng) -> bool:
         """Partition the cluster into two sides that are connected only through one node."""
         names = rng.sample(self._cluster.names, len(self._cluster.names))
         middle = len(names) // 2
-        return await self._cut_for(between(names[:middle], names[middle + 1 :]), fault)
+        return await self._cut_for(links_between(names[:middle], names[middle + 1 :]), fault)
 
     async def _one_way(self, fault: Fault, rng: Rng) -> bool:
         """Cut either all outgoing or all incoming peer links of a random node."""
@@ -368,13 +372,14 @@ class Nemesis(ClientNemesis):
         count = len(names)
         pairs = [(i, j) for i in range(count) for j in range(i + 2, count) if (j + 1) % count != i]
         return await self._cut_for(
-            [link for i, j in pairs or [(0, 1)] for link in between([names[i]], [names[j]])], fault
+            [link for i, j in pairs or [(0, 1)] for link in links_between([names[i]], [names[j]])],
+            fault,
         )
 
     async def _swizzle(self, fault: Fault, rng: Rng) -> bool:
         """Cut a random node's links one at a time, and restore them in another random order."""
         name = rng.choice(self._cluster.names)
-        links = between([name], self._others(name))
+        links = links_between([name], self._others(name))
         step = fault.duration // len(links)
         ends = rng.sample(range(len(links)), len(links))
 
@@ -391,29 +396,29 @@ class Nemesis(ClientNemesis):
 
     async def _slow(self, fault: Fault, rng: Rng) -> bool:
         milliseconds = rng.choice((20, 80, 300))
-        return await self._impair(fault, rng, self._cluster.network.slow, milliseconds)
+        return await self._impair(fault, rng, self._cluster.network.set_delay, milliseconds)
 
     async def _loss(self, fault: Fault, rng: Rng) -> bool:
         percent = rng.choice((5, 20, 50))
-        return await self._impair(fault, rng, self._cluster.network.lose, percent)
+        return await self._impair(fault, rng, self._cluster.network.set_loss, percent)
 
     async def _impair(
         self,
         fault: Fault,
         rng: Rng,
         impair: Callable[[str, int], Awaitable[str]],
-        much: int,
+        amount: int,
     ) -> bool:
         """Apply a delay or packet loss to random nodes, and return whether it affected any traffic.
 
         These faults run one at a time: a node has one queueing discipline, whose counters cannot tell two faults apart.
         """
         names = rng.sample(self._cluster.names, rng.between(1, len(self._cluster.names)))
-        async with self._queues:
-            how = {await impair(name, much) for name in names}
-            self.note(fault, f"{', '.join(names)}: {', '.join(how)}")
+        async with self._impairment_lock:
+            how = {await impair(name, amount) for name in names}
+            self.record_action(fault, f"{', '.join(names)}: {', '.join(how)}")
             await asyncio.sleep(fault.duration / SECOND)
-            disturbed = [await self._cluster.network.disturbed(name) for name in names]
+            disturbed = [await self._cluster.network.count_impaired(name) for name in names]
             for name in names:
                 await impair(name, 0)
         return any(disturbed)
@@ -426,16 +431,16 @@ class Nemesis(ClientNemesis):
     async def _disk_full(self, fault: Fault, rng: Rng) -> bool:
         name = rng.choice(sorted(self._disks))
         disk = self._disks[name]
-        self.note(fault, f"the disk of {name} is full")
+        self.record_action(fault, f"the disk of {name} is full")
         self._full.add(name)
         disk.fill()
-        was_full = os.statvfs(disk.where).f_bavail == 0
+        was_full = os.statvfs(disk.mount_point).f_bavail == 0
         await asyncio.sleep(fault.duration / SECOND)
-        disk.make_room()
+        disk.free_space()
         await self._restart([name])
         return was_full
 
 
-def between(one: Sequence[str], other: Sequence[str]) -> list[Link]:
+def links_between(one: Sequence[str], other: Sequence[str]) -> list[Link]:
     """Return all links between two groups of endpoints, in both directions."""
     return [pair for a in one for b in other for pair in ((a, b), (b, a))]

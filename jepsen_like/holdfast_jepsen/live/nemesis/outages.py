@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Final
 
 import holdfast
 from holdfast_jepsen.live import slow_disk
-from holdfast_jepsen.live.lock_holders import holding
-from holdfast_jepsen.live.nemesis.nemesis import Nemesis, between
+from holdfast_jepsen.live.lock_holders import run_holders
+from holdfast_jepsen.live.nemesis.nemesis import ClusterNemesis, links_between
 from holdfast_jepsen.live.network import CLIENTS
 from holdfast_jepsen.live.round_robin_proxy import round_robin_proxy
 from holdfast_jepsen.nemesis.live_schedule import DISK_OUTAGES
@@ -37,13 +37,13 @@ RECOVERY_SECONDS: Final = 2.0
 """How long the holders stay after an outage."""
 
 
-def cannot() -> dict[str, str]:
+def unsupported_faults() -> dict[str, str]:
     """Return the outage kinds that this machine cannot inject, each with the reason."""
-    reason = slow_disk.why_not()
+    reason = slow_disk.unavailable_reason()
     return {} if reason is None else dict.fromkeys(DISK_OUTAGES, reason)
 
 
-class OutageNemesis(Nemesis):
+class OutageNemesis(ClusterNemesis):
     """A cluster nemesis that also injects slow disks, hung disks and silent leaders while healthy clients hold locks."""
 
     def __init__(self, *arguments: Any) -> None:
@@ -60,9 +60,11 @@ class OutageNemesis(Nemesis):
                 [r.choice(self._others(leader))], slow_disk.HUNG, f
             ),
             "silent-leader": lambda f, _, leader: self._cut_for(
-                between([leader], [*self._others(leader), CLIENTS]), f
+                links_between([leader], [*self._others(leader), CLIENTS]), f
             ),
-            "silent-address": lambda f, _, leader: self._cut_for(between([leader], [CLIENTS]), f),
+            "silent-address": lambda f, _, leader: self._cut_for(
+                links_between([leader], [CLIENTS]), f
+            ),
         }
         for kind, outage in outages.items():
             self._actions[kind] = functools.partial(self._with_holders, outage)
@@ -76,11 +78,11 @@ class OutageNemesis(Nemesis):
             try:
                 for name, endpoints in (("direct", urls), ("proxied", [proxy])):
                     prefix = f"outage/{fault.at}/{name}"
-                    groups[name] = await stack.enter_async_context(holding(endpoints, prefix))
+                    groups[name] = await stack.enter_async_context(run_holders(endpoints, prefix))
             except holdfast.HoldfastError as error:
                 self.failures.append(f"before {fault.kind} a holder got no lock: {error}")
                 return False
-            if (leader := await self._leader()) is None:
+            if (leader := await self._wait_for_leader()) is None:
                 return False
             began = asyncio.get_running_loop().time()
             had_effect = await outage(fault, rng, leader)
@@ -88,7 +90,7 @@ class OutageNemesis(Nemesis):
             for name, holders in groups.items():
                 lost = f"{len(holders.losses())} of {len(holders.grants)} locks"
                 summary = f"{name} clients lost {lost}; at most {holders.longest_gap(began):.1f} s without a grant"
-                self.note(fault, summary)
+                self.record_action(fault, summary)
                 self._say(f"  {summary}")
                 if holders.losses():
                     self.failures.append(f"healthy {name} holders lost {lost} in {fault.kind}")
@@ -97,7 +99,7 @@ class OutageNemesis(Nemesis):
     async def _delay_syncs(self, names: Sequence[str], seconds: float, fault: Fault) -> bool:
         disks = [self._cluster.slow_disks[name] for name in names]
         how = "hang" if seconds == slow_disk.HUNG else f"take {seconds * 1000:.0f} ms"
-        self.note(fault, f"the syncs of {', '.join(names)} {how}")
+        self.record_action(fault, f"the syncs of {', '.join(names)} {how}")
         try:
             for disk in disks:
                 disk.set_delay(seconds)

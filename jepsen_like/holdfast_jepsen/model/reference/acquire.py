@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from holdfast.table import Acquire, Detached, Origin, Queued, Refused
 from holdfast_jepsen.model.reference import attempts
 from holdfast_jepsen.model.reference.records import ModelRequest, ModelSession, refused
-from holdfast_jepsen.model.reference.wait_graph import closes_a_circle, steps
+from holdfast_jepsen.model.reference.wait_graph import build_wait_edges, would_deadlock
 
 if TYPE_CHECKING:
     from holdfast_jepsen.model.reference.table import Table
@@ -17,32 +17,32 @@ def acquire(table: Table, origin: Origin, op: Acquire) -> None:
     """Apply an acquire to the model: check its session, then handle it as a retry or as a new request."""
     session = table.session(op.session)
     if op.ttl_ms is None and session is None:
-        table.say(origin, table.absent(op.session))
+        table.emit(origin, table.build_missing_session_refusal(op.session))
         return
     if op.ttl_ms is not None and session is None and op.session in table.gone:
-        table.say(origin, table.absent(op.session))
+        table.emit(origin, table.build_missing_session_refusal(op.session))
         return
     is_full = len(table.sessions) >= table.limits.sessions_max
     if op.ttl_ms is not None and session is None and is_full:
-        table.say(origin, refused("limit_reached", limit="sessions_max"))
+        table.emit(origin, refused("limit_reached", limit="sessions_max"))
         return
     implicit_repeat = session and session.implicit and op.request_id is not None
     if op.ttl_ms is not None and session is not None and not implicit_repeat:
-        table.say(origin, refused("conflict"))
+        table.emit(origin, refused("conflict"))
         return
     if session is not None and op.settled is not None:
-        settle(table, session, op.settled)
+        acknowledge_requests(table, session, op.settled)
     body = (op.keys, op.ttl_ms, op.owner, op.context, op.terms)
-    known = named(table, op.session, op.request_id) if session else None
+    known = find_request(table, op.session, op.request_id) if session else None
     if known is not None:
-        repeat(table, origin, op, known, body)
+        apply_retry(table, origin, op, known, body)
     elif session and (session.implicit or is_request_acknowledged(session, op.request_id)):
-        table.say(origin, refused("conflict"))
+        table.emit(origin, refused("conflict"))
     else:
-        fresh(table, origin, op, session, body)
+        apply_new_request(table, origin, op, session, body)
 
 
-def named(table: Table, session: str, name: int | str | None) -> ModelRequest | None:
+def find_request(table: Table, session: str, name: int | str | None) -> ModelRequest | None:
     """Return the remembered request with this session and request id, or None."""
     for request in table.requests:
         same = request.session == session and request.name == name
@@ -56,7 +56,7 @@ def is_request_acknowledged(session: ModelSession, name: int | str | None) -> bo
     return isinstance(name, int) and name <= session.settled
 
 
-def settle(table: Table, session: ModelSession, settled: int) -> None:
+def acknowledge_requests(table: Table, session: ModelSession, settled: int) -> None:
     """Forget a session's requests with ids up to `settled`, and time out those that are still waiting."""
     session.settled = max(session.settled, settled)
     for request in table.requests:
@@ -65,36 +65,38 @@ def settle(table: Table, session: ModelSession, settled: int) -> None:
             request.forgotten = True
             if request.status == "waiting":
                 request.status = "refused"
-                table.say(request.origin, refused("wait_timeout"))
-    table.promote()
+                table.emit(request.origin, refused("wait_timeout"))
+    table.grant_waiters()
 
 
-def repeat(table: Table, origin: Origin, op: Acquire, known: ModelRequest, body: object) -> None:
+def apply_retry(
+    table: Table, origin: Origin, op: Acquire, known: ModelRequest, body: object
+) -> None:
     """Respond to a retried acquire with the current outcome of the original request, or with a conflict if the bodies differ."""
     if known.body not in (None, body):
-        table.say(origin, refused("conflict"))
+        table.emit(origin, refused("conflict"))
     elif known.status == "waiting":
-        table.say(known.origin, Detached())
+        table.emit(known.origin, Detached())
         known.origin = origin
         known.wait_until = max(known.wait_until, table.now + op.wait_ms)
         before = table.requests[: table.requests.index(known)]
-        table.say(origin, Queued(position(known.keys, before)))
+        table.emit(origin, Queued(queue_length(known.keys, before)))
     elif known.status == "granted":
-        table.say(origin, table.granted(known))
+        table.emit(origin, table.build_grant_response(known))
     elif known.status == "ended":
-        table.say(origin, refused("not_held", known.ended))
+        table.emit(origin, refused("not_held", known.ended))
     else:
         assert known.refused is not None
-        table.say(origin, known.refused)
+        table.emit(origin, known.refused)
 
 
-def position(keys: tuple[str, ...], among: list[ModelRequest]) -> int:
+def queue_length(keys: tuple[str, ...], among: list[ModelRequest]) -> int:
     """Return the length of the longest queue that the waiting requests in `among` form on any of `keys`."""
     waiting = [r for r in among if r.status == "waiting"]
     return max(sum(key in r.keys for r in waiting) for key in keys)
 
 
-def fresh(
+def apply_new_request(
     table: Table, origin: Origin, op: Acquire, session: ModelSession | None, body: object
 ) -> None:
     """Grant, queue or refuse an acquire that is not a retry."""
@@ -103,18 +105,18 @@ def fresh(
     if request.owner is None and session is not None:
         request.owner = session.owner
     for key in op.keys:
-        table.touch(key)
+        table.delete_lapsed_record(key)
     queued = any(table.queue(key) for key in op.keys)
-    is_grantable = not queued and all(table.free(key, op.terms) for key in op.keys)
+    is_grantable = not queued and all(table.is_available(key, op.terms) for key in op.keys)
     if is_grantable:
         refusal = table.check_options_allow_grant(request)
     else:
-        refusal = not_to_be_had(table, op) or deadlock(table, origin, op, session, request)
-    if refusal is None and (limit := limit_reached(table, request, is_grantable)) is not None:
+        refusal = check_may_wait(table, op) or check_deadlock(table, origin, op, session, request)
+    if refusal is None and (limit := find_exceeded_limit(table, request, is_grantable)) is not None:
         refusal = refused("limit_reached", limit=limit)
     if refusal is not None:
         request.refused = refusal
-        table.say(origin, refusal)
+        table.emit(origin, refusal)
         if session is not None:
             table.requests.append(request)
         return
@@ -124,21 +126,21 @@ def fresh(
     if not is_grantable:
         request.status, request.origin = "waiting", origin
         request.wait_until = table.now + op.wait_ms
-        table.say(origin, Queued(position(op.keys, table.requests)))
+        table.emit(origin, Queued(queue_length(op.keys, table.requests)))
         table.requests.append(request)
     else:
         table.requests.append(request)
-        table.say(origin, table.grant(request))
+        table.emit(origin, table.grant(request))
 
 
-def not_to_be_had(table: Table, op: Acquire) -> Refused | None:
+def check_may_wait(table: Table, op: Acquire) -> Refused | None:
     """Return the refusal for an acquire whose keys are unavailable, or None if it may wait in the queue."""
     for key in op.keys:
         closure = table.closure(key)
         if closure is not None and (refusal := table.check_closed_key_refusal(closure, op.terms)):
             return refusal
         running = [attempts.digest_for(key, r.terms) for r in table.holding(key)]
-        if refusal := attempts.mismatch(attempts.digest_for(key, op.terms), *running):
+        if refusal := attempts.check_digests(attempts.digest_for(key, op.terms), *running):
             return refusal
         users = [*table.holding(key), *table.queue(key)]
         if users and users[0].terms.limit != op.terms.limit:
@@ -148,26 +150,26 @@ def not_to_be_had(table: Table, op: Acquire) -> Refused | None:
     holders = {r.token: table.holder(r) for key in op.keys for r in table.holding(key)}
     delays = [c for key in op.keys if (c := table.closure(key)) and c.by == "delay"]
     if delays and not holders:
-        return table.closed(delays[0])
-    queue = position(op.keys, table.requests)
+        return table.build_closed_key_refusal(delays[0])
+    queue = queue_length(op.keys, table.requests)
     return refused("held", holders=tuple(holders.values()), queue_length=queue)
 
 
-def deadlock(
+def check_deadlock(
     table: Table, origin: Origin, op: Acquire, session: ModelSession | None, asked: ModelRequest
 ) -> Refused | None:
     """Return a deadlock refusal if queueing the request would close a cycle in the wait-for graph, otherwise None.
 
     The real table may report any of several cycles, so the whole graph is saved for checking the one that it reports.
     """
-    if session is None or origin in table.not_searched or not closes_a_circle(table, asked):
+    if session is None or origin in table.not_searched or not would_deadlock(table, asked):
         return None
     table.count("deadlocks")
-    table.circles[origin] = (steps(table, asked), asked)
+    table.deadlocks[origin] = (build_wait_edges(table, asked), asked)
     return refused("deadlock")
 
 
-def limit_reached(table: Table, asked: ModelRequest, is_grantable: bool) -> str | None:
+def find_exceeded_limit(table: Table, asked: ModelRequest, is_grantable: bool) -> str | None:
     """Return the name of the limit or quota that granting or queueing the request would exceed, or None."""
     limits = table.limits
     held, waiting = table.held(), table.waiting()
@@ -193,7 +195,7 @@ def limit_reached(table: Table, asked: ModelRequest, is_grantable: bool) -> str 
     return None
 
 
-def quota_of_sessions(table: Table, owner: str | None) -> str | None:
+def find_exceeded_session_quota(table: Table, owner: str | None) -> str | None:
     """Return the name of the quota that another session of `owner` would exceed, or None."""
     for quota in table.limits.quotas:
         used = sum(not s.implicit and s.owner == owner for s in table.sessions)

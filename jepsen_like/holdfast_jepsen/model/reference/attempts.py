@@ -16,13 +16,13 @@ def digest_for(key: str, terms: Terms) -> str | None:
     return terms.attempt.digest if terms.attempt and terms.attempt.key == key else None
 
 
-def recovers(closure: ModelClosure, terms: Terms) -> bool:
+def can_recover(closure: ModelClosure, terms: Terms) -> bool:
     """Return whether an acquire with these terms is a recovery attempt that may take over a key in doubt."""
     if terms.attempt is None or not terms.attempt.recover or closure.digest is None:
         return False
     return closure.by == "in_doubt" and closure.digest == digest_for(closure.key, terms)
 
 
-def mismatch(*digests: str | None) -> Refused | None:
+def check_digests(*digests: str | None) -> Refused | None:
     """Return a `payload_mismatch` refusal if the payload digests differ, otherwise None. A missing digest matches any."""
     return refused("payload_mismatch") if len(set(digests) - {None}) > 1 else None

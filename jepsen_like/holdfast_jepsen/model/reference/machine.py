@@ -44,7 +44,11 @@ from holdfast.table import (
 )
 from holdfast.table.operations import RedisTransaction, SetLimits
 from holdfast_jepsen.model.reference import attempts, limits, redis_keys, resolve
-from holdfast_jepsen.model.reference.acquire import acquire, named, quota_of_sessions
+from holdfast_jepsen.model.reference.acquire import (
+    acquire,
+    find_exceeded_session_quota,
+    find_request,
+)
 from holdfast_jepsen.model.reference.records import (
     ModelClosure,
     ModelRequest,
@@ -58,7 +62,7 @@ LEASES_LEVEL = 3
 ATTEMPTS_LEVEL = 5
 
 
-def level_of(op: Operation) -> int:
+def required_format_level(op: Operation) -> int:
     """Return the lowest cluster format level that supports the operation."""
     if isinstance(op, SetLimits):
         return STORE_LEVEL
@@ -72,7 +76,7 @@ def level_of(op: Operation) -> int:
 
 
 @dataclass
-class Model(Table):
+class ReferenceModel(Table):
     """A naive lock table state machine whose outcomes the real `Machine` must match for every log entry."""
 
     term: int | None = None
@@ -87,7 +91,7 @@ class Model(Table):
 
     def apply(self, entry: Entry) -> list[tuple[Origin, Outcome]]:
         """Apply one log entry, and return the resulting outcomes, each with the origin that receives it."""
-        self.out, self.circles = [], {}
+        self.out, self.deadlocks = [], {}
         before = self.now
         if entry.term == self.term:
             self.now += max(0, min(self.elapsed_max, entry.elapsed_ms))
@@ -95,22 +99,22 @@ class Model(Table):
         if self.level < redis_keys.LEVEL <= entry.level:
             redis_keys.migrate(self)
         if self.level < STORE_LEVEL <= entry.level:
-            for key in [key for key in self.last if self.has_unresolved_unclean_end(key)]:
-                self.remember_crash(key, self.last[key])
+            for key in [key for key in self.last_ends if self.has_unresolved_unclean_end(key)]:
+                self.remember_crash(key, self.last_ends[key])
         self.level = max(self.level, entry.level)
-        live, newer = self.sequence(entry)
+        live, newer = self.deduplicate(entry)
         first = [
             (origin, operation)
             for origin, operation in live
             if isinstance(operation, RenewSession) and self.session(operation.session)
         ]
         for origin, operation in first:
-            self.act(origin, operation)
+            self.apply_operation(origin, operation)
         for request in self.waiting():
             assert request.origin is not None
             if request.name is None and request.origin.boot < newer.get(request.origin.node, 0):
-                self.take_out(request)
-        self.promote()
+                self.withdraw(request)
+        self.grant_waiters()
         self.expire()
         allowed = self.deletions_per_entry + len(entry.operations)
         allowed += self.deletions_per_ms * (self.now - before)
@@ -118,10 +122,10 @@ class Model(Table):
             self.delete_done_record(closure)
         for addressed in live:
             if addressed not in first:
-                self.act(*addressed)
+                self.apply_operation(*addressed)
         return self.out
 
-    def sequence(self, entry: Entry) -> tuple[list[tuple[Origin, Operation]], dict[str, int]]:
+    def deduplicate(self, entry: Entry) -> tuple[list[tuple[Origin, Operation]], dict[str, int]]:
         """Drop an entry's duplicate and out-of-order operations. Return the rest, and each restarted node's boot number."""
         live, newer = [], {}
         for origin, operation in entry.operations:
@@ -155,23 +159,23 @@ class Model(Table):
                 self.end_session(record, "expired")
             elif isinstance(record, ModelRequest) and record.redis:
                 self.end(record, "expired")
-                self.promote()
+                self.grant_waiters()
             elif isinstance(record, ModelRequest):
                 self.count("wait timeouts")
                 self.refuse(record, refused("wait_timeout"))
-                self.promote()
+                self.grant_waiters()
             else:
                 self.closures.remove(record)
                 if record.by == "done":
                     self.lapsed.append(record)
                     if self.level < STORE_LEVEL:
                         self.delete_done_record(record)
-                self.promote()
+                self.grant_waiters()
 
-    def take_out(self, request: ModelRequest) -> None:
+    def withdraw(self, request: ModelRequest) -> None:
         """Withdraw a waiting request from its queues, and remove its session if that is implicit."""
         request.status, request.forgotten = "withdrawn", True
-        self.say(request.origin, Withdrawn(True))
+        self.emit(request.origin, Withdrawn(True))
         session = self.session_of(request)
         if session.implicit:
             self.sessions.remove(session)
@@ -180,9 +184,11 @@ class Model(Table):
         """Return whether an operation repeats the opening of a session or an acquire that is still known."""
         if not isinstance(op, OpenSession | Acquire) or self.session(op.session) is None:
             return False
-        return isinstance(op, OpenSession) or named(self, op.session, op.request_id) is not None
+        return (
+            isinstance(op, OpenSession) or find_request(self, op.session, op.request_id) is not None
+        )
 
-    def act(self, origin: Origin, operation: Operation) -> None:
+    def apply_operation(self, origin: Origin, operation: Operation) -> None:
         """Validate and apply one operation, then grant the waiting requests that it unblocks."""
         bounds = self.limits
         if (
@@ -192,63 +198,63 @@ class Model(Table):
         ):
             self.count("retry outside of the bounds")
             bounds = limits.without_request_bounds(bounds)
-        if self.level < level_of(operation) or not is_wellformed(operation, bounds):
+        if self.level < required_format_level(operation) or not is_wellformed(operation, bounds):
             operation = Malformed("")
         match operation:
             case OpenSession(name, ttl, owner):
-                self.say(origin, self.open(name, ttl, owner))
+                self.emit(origin, self.open_session(name, ttl, owner))
             case RenewSession(name):
-                self.say(origin, self.renew(name))
+                self.emit(origin, self.renew_session(name))
             case CloseSession(name):
                 self.close_session(origin, name)
             case Acquire(ttl_ms=int()) if (
                 self.level >= redis_keys.LEVEL
                 and operation.session.startswith(redis_keys.SESSION_PREFIX)
             ):
-                self.say(origin, refused("conflict"))
+                self.emit(origin, refused("conflict"))
             case RedisTransaction() if origin in self.unverifiable:
-                self.say(origin, refused("conflict"))
+                self.emit(origin, refused("conflict"))
             case RedisTransaction():
-                self.say(origin, redis_keys.apply_transaction(self, operation))
+                self.emit(origin, redis_keys.apply_transaction(self, operation))
             case Acquire():
                 acquire(self, origin, operation)
             case ReleaseWithOutcome(name, token, outcome):
-                self.say(origin, self.release(name, token, outcome))
+                self.emit(origin, self.release(name, token, outcome))
             case Release(name, token):
-                self.say(origin, self.release(name, token))
+                self.emit(origin, self.release(name, token))
             case Complete():
                 self.complete(origin, operation)
             case Checkpoint():
-                self.say(origin, self.checkpoint(operation))
+                self.emit(origin, self.checkpoint(operation))
             case ForceRelease():
-                self.force(origin, operation)
+                self.force_release(origin, operation)
             case ResolveDone():
-                self.say(origin, resolve.mark_done(self, operation))
+                self.emit(origin, resolve.mark_done(self, operation))
             case Resolve():
-                self.say(origin, resolve.reopen(self, operation))
+                self.emit(origin, resolve.reopen(self, operation))
             case SetLease():
-                self.say(origin, self.set_lease(operation))
+                self.emit(origin, self.set_lease(operation))
             case ReplaceHold():
-                self.say(origin, self.replace_hold(operation))
+                self.emit(origin, self.replace_hold(operation))
             case Cancel(name, request_id):
                 self.cancel(origin, name, request_id)
             case Withdraw():
                 asked = Origin(operation.node, operation.boot, operation.sequence)
                 found = [r for r in self.waiting() if r.origin == asked]
-                self.say(origin, Withdrawn(bool(found)))
+                self.emit(origin, Withdrawn(bool(found)))
                 for request in found:
-                    self.take_out(request)
+                    self.withdraw(request)
             case SetLimits():
-                self.say(origin, limits.set_limits(self, operation))
+                self.emit(origin, limits.set_limits(self, operation))
             case Barrier():
-                self.say(origin, Passed())
+                self.emit(origin, Passed())
             case Malformed():
-                self.say(origin, refused("bad_request"))
-        self.promote()
+                self.emit(origin, refused("bad_request"))
+        self.grant_waiters()
 
     # --- sessions -----------------------------------------------------------------------------------------------------
 
-    def open(self, name: str, ttl: int, owner: str | None) -> Outcome:
+    def open_session(self, name: str, ttl: int, owner: str | None) -> Outcome:
         """Open a session. Reopening an existing explicit session with the same TTL succeeds as a retry."""
         session = self.session(name)
         if session is not None:
@@ -256,19 +262,19 @@ class Model(Table):
                 return refused("conflict")
             return SessionOpened(name, ttl, self.remaining(name), False)
         if name in self.gone:
-            return self.absent(name)
+            return self.build_missing_session_refusal(name)
         if len(self.sessions) >= self.limits.sessions_max:
             return refused("limit_reached", limit="sessions_max")
-        if (limit := quota_of_sessions(self, owner)) is not None:
+        if (limit := find_exceeded_session_quota(self, owner)) is not None:
             return refused("limit_reached", limit=limit)
         self.sessions.append(ModelSession(name, ttl, False, self.now + ttl, owner))
         return SessionOpened(name, ttl, ttl, True)
 
-    def renew(self, name: str) -> Outcome:
+    def renew_session(self, name: str) -> Outcome:
         """Extend a session's lease by its TTL, and report the session's force-released tokens."""
         session = self.session(name)
         if session is None:
-            return self.absent(name)
+            return self.build_missing_session_refusal(name)
         if session.deadline is not None:
             session.deadline = self.now + session.ttl
         return Renewed(session.ttl, tuple(session.forced))
@@ -278,21 +284,21 @@ class Model(Table):
         session = self.session(name)
         if session is not None:
             held = tuple(r.token for r in self.held() if r.session == name)
-            self.say(origin, Closed(held))
+            self.emit(origin, Closed(held))
             self.end_session(session, "released")
         elif self.gone.get(name) == "released":
-            self.say(origin, Closed(()))
+            self.emit(origin, Closed(()))
         else:
-            self.say(origin, self.absent(name))
+            self.emit(origin, self.build_missing_session_refusal(name))
 
     # --- holds --------------------------------------------------------------------------------------------------------
 
-    def hold(self, session: str, token: int) -> ModelRequest | None:
+    def find_hold(self, session: str, token: int) -> ModelRequest | None:
         """Return the session's current hold with this token, or None."""
         ours = (r for r in self.held() if r.token == token and r.session == session and not r.redis)
         return next(ours, None)
 
-    def ending(self, session: str, token: int) -> str | None:
+    def find_ending(self, session: str, token: int) -> str | None:
         """Return how the session's hold with this token ended, or None if that is not remembered."""
         for request in self.endings:
             if request.token == token and request.session == session and not request.redis:
@@ -301,12 +307,12 @@ class Model(Table):
 
     def release(self, name: str, token: int, outcome: str | None = None) -> Outcome:
         """Release a hold. Releasing it again succeeds; a hold that ended in another way is refused with `not_held`."""
-        request = self.hold(name, token)
+        request = self.find_hold(name, token)
         if request is not None:
             self.end(request, "released", outcome=outcome)
             self.remove_if_implicit(request, "released")
             return Released(token)
-        ended = self.ending(name, token)
+        ended = self.find_ending(name, token)
         if ended == "released":
             return Released(token)
         session = self.session(name)
@@ -317,30 +323,30 @@ class Model(Table):
 
     def complete(self, origin: Origin, op: Complete) -> None:
         """End an exclusive hold and store its result in a done record on each completed key."""
-        request = self.hold(op.session, op.token)
+        request = self.find_hold(op.session, op.token)
         if request is None:
-            self.say(origin, self.completed_before(op))
+            self.emit(origin, self.replay_completion(op))
             return
         asked = op.keys if isinstance(op, CompleteKeys) else request.work_keys
         keys = tuple(key for key in request.work_keys if key in asked)
         if request.terms.mode != "exclusive" or not keys or set(asked) != set(keys):
-            self.say(origin, refused("conflict"))
-        elif refusal := self.check_room(keys, len(op.result.encode())):
-            self.say(origin, refusal)
+            self.emit(origin, refused("conflict"))
+        elif refusal := self.check_done_limits(keys, len(op.result.encode())):
+            self.emit(origin, refusal)
         else:
             self.count("completed all keys" if keys == request.work_keys else "completed some keys")
             self.end(request, "completed", done=keys)
             self.remove_if_implicit(request, "completed")
-            self.say(origin, Completed(op.token, op.retain_ms))
+            self.emit(origin, Completed(op.token, op.retain_ms))
             until = self.now + op.retain_ms
             for key in keys:
                 done = ModelClosure(key, "done", op.token, "completed", until, op.result)
                 done.digest = attempts.digest_for(key, request.terms)
                 self.close(done)
 
-    def completed_before(self, op: Complete) -> Outcome:
+    def replay_completion(self, op: Complete) -> Outcome:
         """Return the outcome of a completion whose hold has already ended: success for a retry, otherwise a refusal."""
-        ended = self.ending(op.session, op.token)
+        ended = self.find_ending(op.session, op.token)
         if ended != "completed":
             return refused("not_held", ended)
         for closure in self.closures:
@@ -352,9 +358,9 @@ class Model(Table):
 
     def checkpoint(self, op: Checkpoint) -> Outcome:
         """Store a checkpoint for an exclusive hold, evicting those of failed holds if a limit requires it."""
-        request = self.hold(op.session, op.token)
+        request = self.find_hold(op.session, op.token)
         if request is None:
-            return refused("not_held", self.ending(op.session, op.token))
+            return refused("not_held", self.find_ending(op.session, op.token))
         if request.terms.mode != "exclusive":
             return refused("conflict")
         last = self.notes.get(request.keys[0])
@@ -363,7 +369,7 @@ class Model(Table):
         note = StoredCheckpoint(op.token, op.value, op.number or 0)
         after = {**self.notes, **dict.fromkeys(request.work_keys, note)}
         victims = [key for key in self.evictable if key not in request.work_keys]
-        while (limit := self.exceeded_by(after)) is not None:
+        while (limit := self.find_exceeded_checkpoint_limit(after)) is not None:
             if not victims:
                 return refused("limit_reached", limit=limit)
             del after[victims.pop(0)]
@@ -373,7 +379,7 @@ class Model(Table):
         self.evictable = [k for k in self.evictable if k in after and k not in request.work_keys]
         return Checkpointed(op.token)
 
-    def exceeded_by(self, notes: dict[str, StoredCheckpoint]) -> str | None:
+    def find_exceeded_checkpoint_limit(self, notes: dict[str, StoredCheckpoint]) -> str | None:
         """Return the name of the limit that these checkpoints exceed, or None. Usage that does not grow is always allowed."""
         if len(notes) > max(self.limits.checkpoints_max, len(self.notes)):
             return "checkpoints_max"
@@ -385,18 +391,18 @@ class Model(Table):
 
     # --- holds that have a session of their own ------------------------------------------------------------------------
 
-    def alone(self, name: str, token: int) -> ModelRequest | Refused:
+    def find_implicit_hold(self, name: str, token: int) -> ModelRequest | Refused:
         """Return the hold if it is exclusive and has an implicit session, otherwise a refusal."""
-        request = self.hold(name, token)
+        request = self.find_hold(name, token)
         if request is None:
-            return refused("not_held", self.ending(name, token))
+            return refused("not_held", self.find_ending(name, token))
         if not self.session_of(request).implicit or request.terms.mode != "exclusive":
             return refused("conflict")
         return request
 
     def set_lease(self, op: SetLease) -> Outcome:
         """Restart the lease of a hold's implicit session with a new TTL, if the expected deadline matches."""
-        request = self.alone(op.session, op.token)
+        request = self.find_implicit_hold(op.session, op.token)
         if isinstance(request, Refused):
             return request
         if not is_wellformed(Acquire(request.keys, op.session, op.ttl_ms), self.limits):
@@ -409,7 +415,7 @@ class Model(Table):
 
     def replace_hold(self, op: ReplaceHold) -> Outcome:
         """Release a hold and atomically grant its keys to a new implicit session, ahead of any waiters."""
-        request = self.alone(op.session, op.token)
+        request = self.find_implicit_hold(op.session, op.token)
         if isinstance(request, Refused):
             return request
         if request.terms.attempt:
@@ -431,7 +437,7 @@ class Model(Table):
 
     # --- operators ----------------------------------------------------------------------------------------------------
 
-    def force(self, origin: Origin, op: ForceRelease) -> None:
+    def force_release(self, origin: Origin, op: ForceRelease) -> None:
         """Force-release the holds on a key, and allocate a token as the new fence floor."""
         holds = self.holding(op.key)
         named_hold = [r for r in holds if r.token == op.token]
@@ -440,28 +446,28 @@ class Model(Table):
             others = [r for r in holds if r not in named_hold] if one_fence else []
             holds = others + named_hold
         if not holds:
-            self.say(origin, self.forced_before(op))
+            self.emit(origin, self.replay_force_release(op))
             return
         if isinstance(op, ForceReleaseWithin) and not all(
             any(key.startswith(prefix) for prefix in op.prefixes) for r in holds for key in r.keys
         ):
-            self.say(origin, refused("forbidden"))
+            self.emit(origin, refused("forbidden"))
             return
         self.token += 1
         floor = self.token
-        self.say(origin, ForceReleased(tuple(r.token for r in holds), floor))
+        self.emit(origin, ForceReleased(tuple(r.token for r in holds), floor))
         for request in holds:
             self.end(request, "forced", floor, operator=op.operator, reason=op.reason)
             if request.redis is None:
                 self.session_of(request).forced.append(request.token)
                 self.remove_if_implicit(request, "forced")
 
-    def forced_before(self, op: ForceRelease) -> Outcome:
+    def replay_force_release(self, op: ForceRelease) -> Outcome:
         """Return the outcome of a forced release that finds no hold. It succeeds as a retry only if both token and key match."""
         for request in self.endings:
             if request.token == op.token and op.key in request.keys and request.floor is not None:
                 return ForceReleased((request.token,), request.floor)
-        last = self.last.get(op.key)
+        last = self.last_ends.get(op.key)
         return refused("not_held", last.ended if last and last.token == op.token else None)
 
     # --- cancelling ---------------------------------------------------------------------------------------------------
@@ -470,19 +476,19 @@ class Model(Table):
         """Cancel an acquire: release it if granted, dequeue it if waiting, or block its request id if it has not arrived."""
         session = self.session(name)
         if session is None:
-            self.say(origin, self.absent(name))
+            self.emit(origin, self.build_missing_session_refusal(name))
             return
-        request = named(self, name, request_id)
+        request = find_request(self, name, request_id)
         if request is not None and request.status == "granted":
             outcome = "unused" if self.level >= ATTEMPTS_LEVEL else None
             self.end(request, "released", outcome=outcome)
-            self.say(origin, Cancelled(request.token))
+            self.emit(origin, Cancelled(request.token))
             self.remove_if_implicit(request, "released")
             return
-        self.say(origin, Cancelled(None))
+        self.emit(origin, Cancelled(None))
         if request is not None and request.status == "waiting":
             request.status, request.refused = "refused", refused("wait_timeout")
-            self.say(request.origin, request.refused)
+            self.emit(request.origin, request.refused)
             self.remove_if_implicit(request, "released")
         if request is None and not (isinstance(request_id, int) and request_id <= session.settled):
             never = refused("wait_timeout")

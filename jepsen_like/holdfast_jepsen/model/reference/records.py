@@ -78,16 +78,16 @@ class ModelClosure:
     digest: str | None = None
 
 
-class Step(NamedTuple):
+class WaitEdge(NamedTuple):
     """An edge of the wait-for graph: `waiter` is blocked on `key` by `blocker`.
 
     `token` is the blocker's token if it holds the key, or None if it is ahead in the queue.
     """
 
-    who: ModelRequest
+    waiter: ModelRequest
     key: str
     token: int | None
-    whom: ModelRequest
+    blocker: ModelRequest
 
 
 def refused(code: str, ended: str | None = None, **more: Any) -> Refused:

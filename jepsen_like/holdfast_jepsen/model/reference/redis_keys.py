@@ -38,7 +38,7 @@ def _find(table: Table, key: str) -> ModelRequest | None:
 
 
 def _is_current(table: Table, read: RedisRead) -> bool:
-    last = table.last[read.key].token if read.key in table.last else table.horizon
+    last = table.last_ends[read.key].token if read.key in table.last_ends else table.horizon
     was_free = read.free_since_token is None or last <= read.free_since_token
     return was_free and version_of(table, read.key) == read.version
 
@@ -79,7 +79,7 @@ def _write(table: Table, write: RedisWrite, owner: str) -> None:
         table.end(request, "released")
         request = None
     if request is None:
-        table.touch(write.key)
+        table.delete_lapsed_record(write.key)
         request = ModelRequest(f"{SESSION_PREFIX}{table.token + 1}", None, None, (write.key,), "")
         request.owner, request.context, request.since = owner, text, table.now
         request.redis = ModelRedisKey(deadline)

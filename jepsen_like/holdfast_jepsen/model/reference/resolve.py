@@ -27,7 +27,7 @@ def reopen(table: Table, op: Resolve) -> Outcome:
         return Resolved(was_unclean)
     table.closures.remove(closure)
     if closure.by == "in_doubt" and closure.ended == "released":
-        table.keep_note(op.key, evictable=True)
+        table.keep_checkpoint(op.key, evictable=True)
     _log(table, op, closure.ended)
     return Resolved(True)
 
@@ -37,14 +37,14 @@ def mark_done(table: Table, op: ResolveDone) -> Outcome:
     closure = table.closure(op.key)
     if closure is not None and closure.result == op.result and closure.token >= op.token:
         return Resolved(True)
-    end = closure or (table.last[op.key] if table.is_unfinished(op.key) else None)
+    end = closure or (table.last_ends[op.key] if table.is_unfinished(op.key) else None)
     if end is None or end.token != op.token or table.holding(op.key):
         return Resolved(False)
-    table.touch(op.key)
+    table.delete_lapsed_record(op.key)
     is_counted = closure is None and table.level < STORE_LEVEL
     if is_counted and table.keys_in_use() >= table.limits.keys_held_max:
         return refused("limit_reached", limit="keys_held_max")
-    if refusal := table.check_room((op.key,), len(op.result.encode())):
+    if refusal := table.check_done_limits((op.key,), len(op.result.encode())):
         return refusal
     table.token += 1
     done = ModelClosure(
@@ -54,7 +54,7 @@ def mark_done(table: Table, op: ResolveDone) -> Outcome:
         table.closures.remove(closure)
         done.digest = closure.digest
     _mark_resolved(table, op)
-    table.drop_note(op.key)
+    table.drop_checkpoint(op.key)
     _log(table, op, end.ended, context="done")
     table.close(done)
     table.count("marked done" if closure is None else f"marked done after {closure.by}")
@@ -62,9 +62,9 @@ def mark_done(table: Table, op: ResolveDone) -> Outcome:
 
 
 def _mark_resolved(table: Table, op: Resolve) -> bool:
-    if not table.has_unresolved_unclean_end(op.key) or table.last[op.key].token != op.token:
+    if not table.has_unresolved_unclean_end(op.key) or table.last_ends[op.key].token != op.token:
         return False
-    table.remember_ends({op.key: replace(table.last[op.key], resolved=True)})
+    table.remember_ends({op.key: replace(table.last_ends[op.key], resolved=True)})
     return True
 
 

@@ -24,7 +24,7 @@ from holdfast_jepsen.model.reference.records import (
     ModelClosure,
     ModelRequest,
     ModelSession,
-    Step,
+    WaitEdge,
     refused,
 )
 
@@ -60,26 +60,26 @@ class Table:
     notes: dict[str, StoredCheckpoint] = field(default_factory=dict)
     evictable: list[str] = field(default_factory=list)
     """Keys whose checkpoint a failed hold left, oldest first."""
-    last: dict[str, Previous] = field(default_factory=dict)
+    last_ends: dict[str, Previous] = field(default_factory=dict)
     crashed: list[str] = field(default_factory=list)
     """The keys in `last_ends` that count towards `unclean_max` instead of `previous_max`, oldest first."""
     endings: list[ModelRequest] = field(default_factory=list)
     event_log: list[EventRecord] = field(default_factory=list)
     totals: dict[str, int] = field(default_factory=dict)
     out: list[tuple[Origin, Outcome]] = field(default_factory=list)
-    circles: dict[Origin, tuple[list[Step], ModelRequest]] = field(default_factory=dict)
+    deadlocks: dict[Origin, tuple[list[WaitEdge], ModelRequest]] = field(default_factory=dict)
     """The wait-for graph and the refused request of each deadlock in the current entry."""
     not_searched: frozenset[Origin] = frozenset()
     """Requests in the next entry that skip deadlock detection, because the real table's bounded search may have given up."""
 
     # --- queries ------------------------------------------------------------------------------------------------------
 
-    def say(self, origin: Origin | None, outcome: Outcome) -> None:
+    def emit(self, origin: Origin | None, outcome: Outcome) -> None:
         """Append an outcome for `origin` to the output of the current log entry."""
         assert origin is not None
         self.out.append((origin, outcome))
 
-    def sweep(self) -> None:
+    def drop_finished_requests(self) -> None:
         """Drop the finished requests that no retry can refer to, so that scans stay fast in long runs."""
         self.requests = [
             r
@@ -95,7 +95,7 @@ class Table:
         """Return the live session with this name, or None."""
         return next((s for s in self.sessions if s.name == name), None)
 
-    def absent(self, name: str) -> Refused:
+    def build_missing_session_refusal(self, name: str) -> Refused:
         """Return the refusal for a session that is not live: `session_expired` if it is remembered, else `no_such_session`."""
         if name in self.gone:
             return refused("session_expired", self.gone[name])
@@ -164,17 +164,19 @@ class Table:
         ended: Any = closure.ended
         return ClosedView(closure.key, by, closure.token, ended, left, closure.result)
 
-    def closed(self, closure: ModelClosure) -> Refused:
+    def build_closed_key_refusal(self, closure: ModelClosure) -> Refused:
         """Build the refusal for an acquire of a closed key."""
         code = {"delay": "closed", "in_doubt": "in_doubt", "done": "already_done"}[closure.by]
         return refused(code, closed=self.build_closed_key_view(closure))
 
     def check_closed_key_refusal(self, closure: ModelClosure, terms: Terms) -> Refused | None:
         """Return the refusal of a request for a closed key, or None if the request may wait."""
-        if closure.by == "delay" or attempts.recovers(closure, terms):
+        if closure.by == "delay" or attempts.can_recover(closure, terms):
             return None
         digest = attempts.digest_for(closure.key, terms)
-        return attempts.mismatch(closure.digest, digest) or self.closed(closure)
+        return attempts.check_digests(closure.digest, digest) or self.build_closed_key_refusal(
+            closure
+        )
 
     def keys_in_use(self) -> int:
         """Return the number of keys that count towards `keys_held_max`."""
@@ -190,7 +192,7 @@ class Table:
         sizes |= {c.key: len(c.result.encode()) for c in closures if c.result is not None}
         return sizes | {r.keys[0]: wire.RESULT_BYTES_MAX for r in self.held() if r.terms.attempt}
 
-    def check_room(self, keys: tuple[str, ...], size: int) -> Refused | None:
+    def check_done_limits(self, keys: tuple[str, ...], size: int) -> Refused | None:
         """Return a refusal if a done record of `size` bytes on each of `keys` would exceed a limit, otherwise None.
 
         Usage that does not grow is always allowed.
@@ -205,11 +207,13 @@ class Table:
 
     def is_unfinished(self, key: str) -> bool:
         """Return whether the last hold on `key` failed, expired or was force-released."""
-        return key in self.last and (self.last[key].failed or self.last[key].ended in UNCLEAN)
+        return key in self.last_ends and (
+            self.last_ends[key].failed or self.last_ends[key].ended in UNCLEAN
+        )
 
     def has_unresolved_unclean_end(self, key: str) -> bool:
         """Return whether the last hold on `key` ended uncleanly and no operator has resolved it."""
-        return key in self.last and is_unresolved(self.last[key])
+        return key in self.last_ends and is_unresolved(self.last_ends[key])
 
     def check_options_allow_grant(self, request: ModelRequest) -> Refused | None:
         """Return the refusal that a limit or `require_clean` causes for a request whose keys are available, or None."""
@@ -219,18 +223,18 @@ class Table:
         if self.level >= STORE_LEVEL and may_close and is_full and not is_recovery:
             return refused("limit_reached", limit="in_doubt_max")
         if request.terms.attempt:
-            return self.check_room(request.work_keys, wire.RESULT_BYTES_MAX)
+            return self.check_done_limits(request.work_keys, wire.RESULT_BYTES_MAX)
         for key in request.keys:
             if request.terms.require_clean and self.has_unresolved_unclean_end(key):
-                last = self.last[key]
+                last = self.last_ends[key]
                 view = ClosedView(key, "in_doubt", last.token, last.ended, None)
                 return refused("in_doubt", closed=view)
         return None
 
-    def free(self, key: str, terms: Terms) -> bool:
+    def is_available(self, key: str, terms: Terms) -> bool:
         """Return whether an acquire with these terms is compatible with the current holds and closure of `key`."""
         if (closure := self.closure(key)) is not None:
-            return attempts.recovers(closure, terms)
+            return attempts.can_recover(closure, terms)
         holds = self.holding(key)
         if not holds:
             return True
@@ -240,18 +244,18 @@ class Table:
 
     # --- granting -----------------------------------------------------------------------------------------------------
 
-    def promote(self) -> None:
+    def grant_waiters(self) -> None:
         """Scan all waiting requests, and grant or refuse each that is first in its queues and whose keys are available."""
         for request in self.waiting():
             deadline = self.session_of(request).deadline
             if deadline is not None and deadline <= self.now:
                 continue
             heads = all(self.queue(key)[0] is request for key in request.keys)
-            if not heads or not all(self.free(key, request.terms) for key in request.keys):
+            if not heads or not all(self.is_available(key, request.terms) for key in request.keys):
                 continue
             refusal = self.check_options_allow_grant(request)
             if refusal is None:
-                self.say(request.origin, self.grant(request))
+                self.emit(request.origin, self.grant(request))
             else:
                 self.refuse(request, refusal)
 
@@ -268,17 +272,17 @@ class Table:
             for key, first in zip(request.keys, opened, strict=True)
         )
         request.status, request.token, request.granted_at = "granted", self.token, self.now
-        request.previous = tuple(self.last.get(key) for key in request.keys)
+        request.previous = tuple(self.last_ends.get(key) for key in request.keys)
         request.horizon = self.horizon
         notes = tuple(self.notes.get(key) for key in request.keys)
         request.notes = notes if any(notes) else ()
         if request.redis is None and (session := self.session_of(request)).deadline is None:
             session.deadline = self.now + session.ttl
         waited = self.now - request.since
-        self.happened("granted", request, waited_ms=waited)
-        return self.granted(request)
+        self.log_event("granted", request, waited_ms=waited)
+        return self.build_grant_response(request)
 
-    def granted(self, r: ModelRequest) -> Granted:
+    def build_grant_response(self, r: ModelRequest) -> Granted:
         """Build the response for a granted request."""
         fence: int | tuple[int, ...] | None = r.token
         if r.terms.limit is not None:
@@ -299,7 +303,7 @@ class Table:
             None if r.doubt is None else r.doubt.token,
         )
 
-    def happened(self, kind: Any, r: ModelRequest, **more: Any) -> None:
+    def log_event(self, kind: Any, r: ModelRequest, **more: Any) -> None:
         """Append an event about a hold to the event log."""
         what = (r.token, r.keys, r.owner, r.context, r.terms.mode, r.terms.limit)
         revision = len(self.event_log) + 1
@@ -329,10 +333,10 @@ class Table:
         if request.terms.mode == "exclusive" and outcome != "unused":
             for key in request.work_keys:
                 if failed or how in UNCLEAN:
-                    self.keep_note(key, evictable=failed)
+                    self.keep_checkpoint(key, evictable=failed)
                 else:
-                    self.drop_note(key)
-        self.happened("ended", request, held_ms=self.now - request.granted_at, ended=how, **said)
+                    self.drop_checkpoint(key)
+        self.log_event("ended", request, held_ms=self.now - request.granted_at, ended=how, **said)
         ends = {}
         for key in request.keys:
             ended = "released" if how == "completed" and key not in done else how
@@ -355,21 +359,21 @@ class Table:
     def remember_crash(self, key: str, end: Previous) -> None:
         """Record the unclean end of a key's hold. Only newer unclean ends can evict the record."""
         room = max(self.limits.unclean_max, len(self.crashed))
-        self.last[key] = end
+        self.last_ends[key] = end
         self.crashed = [*(each for each in self.crashed if each != key), key]
         if len(self.crashed) > room:
             self.count("unclean end evicted")
-            self.horizon = max(self.horizon, self.last.pop(self.crashed.pop(0)).token)
+            self.horizon = max(self.horizon, self.last_ends.pop(self.crashed.pop(0)).token)
 
     def remember_ends(self, ends: dict[str, Previous]) -> None:
         """Record how the holds on some keys ended, and evict the records with the lowest tokens beyond `previous_max`."""
-        room = max(self.limits.previous_max, len(self.last) - len(self.crashed))
-        self.last |= ends
+        room = max(self.limits.previous_max, len(self.last_ends) - len(self.crashed))
+        self.last_ends |= ends
         self.crashed = [key for key in self.crashed if key not in ends]
-        while len(evictable := self.last.keys() - set(self.crashed)) > room:
-            oldest = min(evictable, key=lambda key: (self.last[key].token, key))
-            self.horizon = max(self.horizon, self.last.pop(oldest).token)
-            if any(self.last[key].token < self.horizon for key in self.crashed):
+        while len(evictable := self.last_ends.keys() - set(self.crashed)) > room:
+            oldest = min(evictable, key=lambda key: (self.last_ends[key].token, key))
+            self.horizon = max(self.horizon, self.last_ends.pop(oldest).token)
+            if any(self.last_ends[key].token < self.horizon for key in self.crashed):
                 self.count("unclean end outlived a newer one")
 
     def delete_done_record(self, closure: ModelClosure) -> None:
@@ -380,7 +384,7 @@ class Table:
             EventRecord(revision, "forgotten", *when, closure.token, (closure.key,))
         )
 
-    def touch(self, key: str) -> None:
+    def delete_lapsed_record(self, key: str) -> None:
         """Delete the expired done record of `key`, if any, before a request uses the key."""
         for closure in [each for each in self.lapsed if each.key == key]:
             self.count("lapsed record touched")
@@ -400,13 +404,13 @@ class Table:
             unclean = outcome != "failed"
         return Previous(r.token, how, r.floor, False, failed, None if unclean == lost else unclean)
 
-    def keep_note(self, key: str, *, evictable: bool) -> None:
+    def keep_checkpoint(self, key: str, *, evictable: bool) -> None:
         """Keep the checkpoint of `key` for its next holder, and set whether it may be evicted."""
         self.evictable = [each for each in self.evictable if each != key]
         if evictable and key in self.notes:
             self.evictable.append(key)
 
-    def drop_note(self, key: str) -> None:
+    def drop_checkpoint(self, key: str) -> None:
         """Delete the checkpoint of `key`, if any."""
         self.notes.pop(key, None)
         self.evictable = [each for each in self.evictable if each != key]
@@ -434,7 +438,7 @@ class Table:
         """Close a key, and refuse the waiting requests that cannot wait for it to reopen."""
         self.closures.append(closure)
         if closure.by == "in_doubt":
-            self.keep_note(closure.key, evictable=False)
+            self.keep_checkpoint(closure.key, evictable=False)
         for request in self.queue(closure.key):
             if refusal := self.check_closed_key_refusal(closure, request.terms):
                 self.refuse(request, refusal)
@@ -442,13 +446,13 @@ class Table:
     def refuse(self, request: ModelRequest, refusal: Refused) -> None:
         """Refuse a waiting request, and remove every trace of its session if that is implicit."""
         request.status, request.refused = "refused", refusal
-        self.say(request.origin, refusal)
+        self.emit(request.origin, refusal)
         session = self.session_of(request)
         if session.implicit:
             self.sessions.remove(session)
-            self.forget(session.name)
+            self.forget_requests(session.name)
 
-    def forget(self, session: str) -> None:
+    def forget_requests(self, session: str) -> None:
         """Mark all requests of a session as forgotten, so that retries no longer match them."""
         for request in self.requests:
             if request.session == session:
@@ -459,24 +463,24 @@ class Table:
         for request in self.waiting():
             if request.session == session.name:
                 request.status = "refused"
-                self.say(request.origin, refused("session_expired", how))
+                self.emit(request.origin, refused("session_expired", how))
         for request in self.held():
             if request.session == session.name:
                 self.end(request, how)
-        self.remove(session, how)
-        self.promote()
+        self.remove_session(session, how)
+        self.grant_waiters()
 
-    def remove(self, session: ModelSession, how: str) -> None:
+    def remove_session(self, session: ModelSession, how: str) -> None:
         """Remove a live session, and remember how it ended, within `ended_sessions_max`."""
         self.sessions.remove(session)
         room = max(self.limits.ended_sessions_max, len(self.gone))
         self.gone[session.name] = how
         while len(self.gone) > room:
             del self.gone[next(iter(self.gone))]
-        self.forget(session.name)
+        self.forget_requests(session.name)
 
     def remove_if_implicit(self, request: ModelRequest, how: str) -> None:
         """Remove the request's session if it is implicit, that is, created for this acquire alone."""
         session = self.session_of(request)
         if session.implicit:
-            self.remove(session, how)
+            self.remove_session(session, how)

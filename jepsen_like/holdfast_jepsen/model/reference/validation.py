@@ -22,7 +22,7 @@ from holdfast.table import (
 if TYPE_CHECKING:
     from holdfast.table import Limits
 
-NOT_TEXT: Final = ("Cc", "Cs")
+FORBIDDEN_CATEGORIES: Final = ("Cc", "Cs")
 """The Unicode categories that text fields must not contain: control characters and surrogates."""
 
 
@@ -40,7 +40,7 @@ def is_wellformed(op: Operation, limits: Limits) -> bool:
                 and (op.ttl_ms is None or limits.ttl_ms_min <= op.ttl_ms <= limits.ttl_ms_max)
                 and (op.request_id is None or is_request_id(op.request_id))
                 and (op.settled is None or 0 <= op.settled <= wire.INTEGER_MAX)
-                and terms_go_together(op.terms)
+                and are_terms_consistent(op.terms)
                 and is_attempt_valid(op.terms, op.keys[0])
                 and is_owner(op.owner)
                 and (op.context is None or is_text(op.context, 0, wire.CONTEXT_BYTES_MAX))
@@ -80,7 +80,7 @@ def is_attempt_valid(terms: Terms, first_key: str) -> bool:
 def is_text(text: str, shortest: int, bytes_max: int) -> bool:
     """Return whether `text` has no control characters or surrogates, and a UTF-8 length within the given bounds."""
     return (
-        not any(unicodedata.category(each) in NOT_TEXT for each in text)
+        not any(unicodedata.category(each) in FORBIDDEN_CATEGORIES for each in text)
         and shortest <= len(text.encode()) <= bytes_max
     )
 
@@ -102,7 +102,7 @@ def is_request_id(name: int | str) -> bool:
     return is_text(name, 1, wire.INTEGER_MAX) and len(name) <= wire.REQUEST_ID_CHARS_MAX
 
 
-def terms_go_together(terms: Terms) -> bool:
+def are_terms_consistent(terms: Terms) -> bool:
     """Return whether an acquire's terms are consistent: `limit` needs shared mode, and `on_unclean` needs exclusive mode."""
     if terms.mode == "exclusive":
         delayed = terms.on_unclean == "delay"

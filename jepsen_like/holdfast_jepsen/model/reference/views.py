@@ -19,11 +19,11 @@ from holdfast.table import (
 )
 
 if TYPE_CHECKING:
-    from holdfast_jepsen.model.reference.machine import Model
+    from holdfast_jepsen.model.reference.machine import ReferenceModel
     from holdfast_jepsen.model.reference.records import ModelRequest
 
 
-def told(outcomes: list[tuple[Origin, Outcome]]) -> dict[Origin, list[Outcome]]:
+def group_outcomes(outcomes: list[tuple[Origin, Outcome]]) -> dict[Origin, list[Outcome]]:
     """Group outcomes by origin, in order, and normalize refusals for comparison.
 
     Message texts are dropped. So are deadlock cycles, which are checked separately because several may be valid.
@@ -39,7 +39,7 @@ def told(outcomes: list[tuple[Origin, Outcome]]) -> dict[Origin, list[Outcome]]:
     return by_origin
 
 
-def counted(model: Model) -> dict[str, int]:
+def compute_statistics(model: ReferenceModel) -> dict[str, int]:
     """Return the statistics that the real lock table must report, by field name."""
     held, totals = model.held(), model.totals
     by = Counter(closure.by for closure in [*model.closures, *model.lapsed])
@@ -56,7 +56,7 @@ def counted(model: Model) -> dict[str, int]:
         "attempts": len(records) - by["done"],
         "done_bytes": sum(records.values()),
         "checkpoints": len(model.notes),
-        "previous": len(model.last),
+        "previous": len(model.last_ends),
         "grants_total": totals.get("grants", 0),
         "releases_total": totals.get("releases", 0),
         "expired_total": totals.get("expired", 0),
@@ -68,7 +68,7 @@ def counted(model: Model) -> dict[str, int]:
     }
 
 
-def usage(model: Model) -> dict[str, int]:
+def usage(model: ReferenceModel) -> dict[str, int]:
     """Return the current usage of each limit that the reference model tracks, by limit name."""
     records = model.record_sizes()
     queues = Counter(key for r in model.waiting() for key in r.keys)
@@ -87,7 +87,7 @@ def usage(model: Model) -> dict[str, int]:
     }
 
 
-def lock(model: Model, key: str) -> LockView:
+def lock(model: ReferenceModel, key: str) -> LockView:
     """Return the expected view of a key: its holders, waiters, closure, checkpoint and previous hold."""
     closure = model.closure(key)
     view: ClosedView | None = None if closure is None else model.build_closed_key_view(closure)
@@ -105,16 +105,16 @@ def lock(model: Model, key: str) -> LockView:
         for r in model.queue(key)
     )
     holders = tuple(model.holder(r) for r in model.holding(key))
-    return LockView(key, holders, waiters, view, model.notes.get(key), model.last.get(key))
+    return LockView(key, holders, waiters, view, model.notes.get(key), model.last_ends.get(key))
 
 
-def explanation(model: Model, key: str) -> Explanation:
+def explanation(model: ReferenceModel, key: str) -> Explanation:
     """Return the state of a key and the holds that block each waiter."""
     in_the_way = tuple(blockers(model, waiter) for waiter in model.queue(key))
     return Explanation(lock(model, key), in_the_way)
 
 
-def blockers(model: Model, waiter: ModelRequest) -> tuple[Blocker, ...]:
+def blockers(model: ReferenceModel, waiter: ModelRequest) -> tuple[Blocker, ...]:
     """Return the holds that must end before a waiter is granted. A reader queued behind a writer inherits the writer's blockers."""
     found = []
     for key in waiter.keys:

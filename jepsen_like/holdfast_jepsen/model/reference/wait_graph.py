@@ -9,60 +9,62 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from holdfast_jepsen.model.reference.records import ModelRequest, Step
+from holdfast_jepsen.model.reference.records import ModelRequest, WaitEdge
 
 if TYPE_CHECKING:
     from holdfast.table import DeadlockEdge
     from holdfast_jepsen.model.reference.table import Table
 
 
-def steps(table: Table, asked: ModelRequest) -> list[Step]:
+def build_wait_edges(table: Table, asked: ModelRequest) -> list[WaitEdge]:
     """Return all edges of the wait-for graph as it would be with `asked` appended to its queues."""
     waiting = [*table.waiting(), asked]
     found = []
     for place, who in enumerate(waiting):
         for key in who.keys:
             ahead = [other for other in waiting[:place] if key in other.keys]
-            found += [Step(who, key, None, other) for other in ahead]
+            found += [WaitEdge(who, key, None, other) for other in ahead]
             for hold in table.holding(key):
                 exclusive = "exclusive" in (who.terms.mode, hold.terms.mode)
                 if exclusive or hold.terms.limit == 1:
-                    found.append(Step(who, key, hold.token, hold))
+                    found.append(WaitEdge(who, key, hold.token, hold))
     return found
 
 
-def closes_a_circle(table: Table, asked: ModelRequest) -> bool:
+def would_deadlock(table: Table, asked: ModelRequest) -> bool:
     """Return whether queueing `asked` would make it wait, directly or transitively, for a hold of its own task."""
     if asked.context is None:
         return False
-    relation = steps(table, asked)
+    relation = build_wait_edges(table, asked)
     reached = [asked]
     for who in reached:  # breadth-first: the list grows during the loop
         for step in relation:
-            if step.who is not who:
+            if step.waiter is not who:
                 continue
             if step.token is None:
-                following = [step.whom]
-            elif step.whom.context is None:
+                following = [step.blocker]
+            elif step.blocker.context is None:
                 following = []
-            elif _task(step.whom) == _task(asked):
+            elif _task(step.blocker) == _task(asked):
                 return True
             else:
-                following = [each for each in table.waiting() if _task(each) == _task(step.whom)]
+                following = [each for each in table.waiting() if _task(each) == _task(step.blocker)]
             reached += [each for each in following if each not in reached]
     return False
 
 
-def is_a_circle(relation: list[Step], asked: ModelRequest, cycle: tuple[DeadlockEdge, ...]) -> bool:
+def is_valid_cycle(
+    relation: list[WaitEdge], asked: ModelRequest, cycle: tuple[DeadlockEdge, ...]
+) -> bool:
     """Return whether a reported deadlock cycle exists in the wait-for graph `relation`, and starts and ends at the task of `asked`.
 
     A request may also report a hold that blocks a request ahead of it in the same key's queue.
     """
     through = [
-        Step(behind.who, behind.key, ahead.token, ahead.whom)
+        WaitEdge(behind.waiter, behind.key, ahead.token, ahead.blocker)
         for behind in relation
         for ahead in relation
-        if behind.token is None and ahead.who is behind.whom and ahead.key == behind.key
+        if behind.token is None and ahead.waiter is behind.blocker and ahead.key == behind.key
     ]
     relation = relation + [step for step in through if step.token is not None]
     if not cycle or (cycle[0].session, cycle[0].context) != _task(asked):
@@ -70,10 +72,10 @@ def is_a_circle(relation: list[Step], asked: ModelRequest, cycle: tuple[Deadlock
     following = [*((each.session, each.context) for each in cycle[1:]), _task(asked)]
     return all(
         any(
-            _task(step.who) == (edge.session, edge.context)
-            and step.who.owner == edge.owner
+            _task(step.waiter) == (edge.session, edge.context)
+            and step.waiter.owner == edge.owner
             and (step.key, step.token) == (edge.key, edge.token)
-            and _task(step.whom) == then
+            and _task(step.blocker) == then
             for step in relation
         )
         for edge, then in zip(cycle, following, strict=True)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 from holdfast_coordinator.raft.membership.configuration import Configuration, VoterSet
 from holdfast_coordinator.raft.membership.reconfiguration import Membership
 from holdfast_coordinator.raft.snapshot import compactor
-from holdfast_jepsen.nemesis.schedule import CHANGES
+from holdfast_jepsen.nemesis.schedule import MEMBERSHIP_KINDS
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -20,29 +20,29 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class Rule:
+class MembershipMutant:
     """A membership mutant that sets `owner.attribute` to `value`. `extra_faults` are injected along with membership changes."""
 
     name: str
-    story: str
+    description: str
     owner: Any
     attribute: str
     value: Any
-    beside: tuple[str, ...] = ("kill-leader", "isolate-leader", "hand-over")
+    extra_faults: tuple[str, ...] = ("kill-leader", "isolate-leader", "hand-over")
 
     @property
     def kinds(self) -> tuple[str, ...]:
         """Return the fault kinds for the mutant's runs, weighted so that about half are membership changes."""
-        return (*CHANGES, *CHANGES, *self.beside)
+        return (*MEMBERSHIP_KINDS, *MEMBERSHIP_KINDS, *self.extra_faults)
 
 
-_why_not_now = Membership._find_change_blocker
-_use = Membership._update_voters_and_allowed_peers
+_find_change_blocker = Membership._find_change_blocker
+_update_voters = Membership._update_voters_and_allowed_peers
 
 
-def _without(reason: str) -> Callable[[Membership], str | None]:
+def _ignore_blocker(reason: str) -> Callable[[Membership], str | None]:
     def why_not_now(membership: Membership) -> str | None:
-        found = _why_not_now(membership)
+        found = _find_change_blocker(membership)
         return None if found == reason else found
 
     return why_not_now
@@ -54,14 +54,14 @@ def _votes_at_once(configuration: Configuration, member: Member) -> tuple[Member
 
 
 def _counts_when_committed(membership: Membership) -> None:
-    _use(membership)
+    _update_voters(membership)
     replica, committed = membership._replica, membership._history[0]
     replica.voter_set = VoterSet(replica.config.node, committed.voters)
     voters = {replica.peers[name] for name in replica.voter_set.other_voters}
     replica.raft.set_voters_and_learners(voters, set(replica.peers.values()) - voters)
 
 
-def _has_caught_up(membership: Membership) -> None:
+def _promote_without_catch_up(membership: Membership) -> None:
     learner = membership._history[-1].learner
     leads = membership._replica.raft.is_leader
     if learner is not None and leads and membership._find_change_blocker() is None:
@@ -70,18 +70,18 @@ def _has_caught_up(membership: Membership) -> None:
         )
 
 
-RULES: Final = (
-    Rule("two-changes-at-once", "a leader changes the members while the last change is not committed",
-         Membership, "_find_change_blocker", _without("another membership change is in progress")),
-    Rule("changes-too-soon", "a leader changes the members before an entry of its term is committed",
-         Membership, "_find_change_blocker", _without("the new leader has not committed an entry yet")),
-    Rule("newcomer-votes", "who joins votes from the first entry on", Configuration, "with_learner", _votes_at_once),
-    Rule("promoted-unseen", "who joins gets its vote before it has the log", Membership, "promote_learner_if_ready",
-         _has_caught_up),
-    Rule("counts-when-committed", "majorities are those of the last members that are committed",
+MEMBERSHIP_MUTANTS: Final = (
+    MembershipMutant("two-changes-at-once", "a leader changes the members while the last change is not committed",
+         Membership, "_find_change_blocker", _ignore_blocker("another membership change is in progress")),
+    MembershipMutant("changes-too-soon", "a leader changes the members before an entry of its term is committed",
+         Membership, "_find_change_blocker", _ignore_blocker("the new leader has not committed an entry yet")),
+    MembershipMutant("newcomer-votes", "who joins votes from the first entry on", Configuration, "with_learner", _votes_at_once),
+    MembershipMutant("promoted-unseen", "who joins gets its vote before it has the log", Membership, "promote_learner_if_ready",
+         _promote_without_catch_up),
+    MembershipMutant("counts-when-committed", "majorities are those of the last members that are committed",
          Membership, "_update_voters_and_allowed_peers", _counts_when_committed),
-    Rule("removes-anybody", "a leader removes whom the others need, and itself",
+    MembershipMutant("removes-anybody", "a leader removes whom the others need, and itself",
          Membership, "_check_removal", lambda membership, name: None, ("kill", "kill-minority")),
-    Rule("members-not-in-snapshots", "a snapshot forgets who belongs",
+    MembershipMutant("members-not-in-snapshots", "a snapshot forgets who belongs",
          compactor, "build_snapshot_payload", lambda members, state: state, ("kill", "kill-all", "lost-chunks")),
 )  # fmt: skip

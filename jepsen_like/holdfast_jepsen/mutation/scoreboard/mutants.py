@@ -30,12 +30,12 @@ from holdfast_coordinator.raft.storage.journal import Journal
 from holdfast_coordinator.raft.transport import frames
 from holdfast_jepsen.doubles.memory_disk import MemoryFile
 from holdfast_jepsen.mutation.scoreboard import store_mutants
-from holdfast_jepsen.mutation.scoreboard.member_mutants import RULES
-from holdfast_jepsen.mutation.scoreboard.once_mutants import CHANGES
-from holdfast_jepsen.mutation.scoreboard.outage_mutants import REVERSIONS
+from holdfast_jepsen.mutation.scoreboard.member_mutants import MEMBERSHIP_MUTANTS
+from holdfast_jepsen.mutation.scoreboard.once_mutants import ONCE_MUTANTS
+from holdfast_jepsen.mutation.scoreboard.outage_mutants import OUTAGE_MUTANTS
 from holdfast_jepsen.mutation.scoreboard.steered_mutants import STEERED_MUTANTS
 from holdfast_jepsen.sim.client import SimClient, SimTransport
-from holdfast_jepsen.sim.run import Variant
+from holdfast_jepsen.sim.run import RunOptions
 from holdfast_jepsen.workload.once import ONCE
 
 if TYPE_CHECKING:
@@ -48,8 +48,8 @@ class Mutant:
 
     name: str
     weakens: str
-    story: str
-    variant: Callable[[], Variant]
+    description: str
+    run_options: Callable[[], RunOptions]
 
 
 @contextlib.contextmanager
@@ -62,25 +62,25 @@ def _patched(owner: Any, name: str, value: Any) -> Iterator[None]:
         setattr(owner, name, before)
 
 
-def _patch(owner: Any, name: str, value: Any, **more: Any) -> Callable[[], Variant]:
-    return lambda: Variant(around=lambda: _patched(owner, name, value), **more)
+def _patch(owner: Any, name: str, value: Any, **more: Any) -> Callable[[], RunOptions]:
+    return lambda: RunOptions(around=lambda: _patched(owner, name, value), **more)
 
 
-def _kernel(kernel_class: type[Kernel], **more: Any) -> Callable[[], Variant]:
-    return lambda: Variant(settings=lambda s: replace(s, kernel_class=kernel_class), **more)
+def _kernel(kernel_class: type[Kernel], **more: Any) -> Callable[[], RunOptions]:
+    return lambda: RunOptions(settings=lambda s: replace(s, kernel_class=kernel_class), **more)
 
 
-def _client(client_class: type[SimClient], **more: Any) -> Callable[[], Variant]:
-    return lambda: Variant(client_class=client_class, **more)
+def _client(client_class: type[SimClient], **more: Any) -> Callable[[], RunOptions]:
+    return lambda: RunOptions(client_class=client_class, **more)
 
 
 # The engine.
 
-_normalise = message_filter.compare_append_with_log
+_compare_append_with_log = message_filter.compare_append_with_log
 
 
 def _truncating(append: Any, log: Any, commit_index: int) -> Any:
-    plan = _normalise(append, log, commit_index)
+    plan = _compare_append_with_log(append, log, commit_index)
     if (
         isinstance(plan, message_filter.LogMismatch)
         or append.prev_index < log[0][1]
@@ -94,7 +94,7 @@ def _truncating(append: Any, log: Any, commit_index: int) -> Any:
     return message_filter.NewEntries(append.prev_index, append.prev_term, entries, plan.verified)
 
 
-class AnswersBeforeSync(Kernel):
+class SendBeforeSyncKernel(Kernel):
     """A mutant Raft kernel that sends its votes and acknowledgements before it syncs the journal."""
 
     def sync_and_send(self, deliver: Callable[[str, Sequence[Any]], None]) -> None:
@@ -128,7 +128,7 @@ def _trusting_the_cache(journal: Journal, number: int, replay: Any, *, is_last: 
     journal._last_group = (segments.GROUPS_OFFSET, b"")
 
 
-def _clearing(journal: Any, store: Any) -> Any:
+def _recover_clearing_journal(journal: Any, store: Any) -> Any:
     """Recover like stock pysyncobj, which discards a journal that has not been compacted up to its snapshot."""
     restored = _recover(journal, store)
     if restored is not None and journal[0][1] != restored.info.index:
@@ -142,7 +142,7 @@ _recover = recovery.recover_from_snapshot
 _election_timeout = Election.random_timeout
 
 
-def _elects_nobody_later(election: Election) -> float:
+def _no_elections_after_term_3(election: Election) -> float:
     """Return an effectively infinite election timeout from term 3 on, so that no node becomes a candidate."""
     replica = election._replica
     is_late = (
@@ -152,7 +152,7 @@ def _elects_nobody_later(election: Election) -> float:
 
 
 @contextlib.contextmanager
-def _trusting() -> Iterator[None]:
+def _skip_identity_checks() -> Iterator[None]:
     """Disable the disk identity checks, so that any peer with a known name may vote and acknowledge entries."""
     with contextlib.ExitStack() as stack:
         for name, value in (
@@ -183,7 +183,7 @@ def _fast_time(machine: Machine, entry: Any) -> None:
     _advance_time(machine, msgspec.structs.replace(entry, elapsed_ms=entry.elapsed_ms * 5 // 4))
 
 
-def _takes_away(state: Any, keys: Any, terms: Any) -> bool:
+def _steal_held_keys(state: Any, keys: Any, terms: Any) -> bool:
     if _is_open(state, keys, terms):
         return True
     if state.cluster_time_ms % 4 or any(key in state.queues for key in keys):
@@ -215,7 +215,9 @@ def _serves_the_latest() -> Iterator[None]:
         yield
 
 
-def _as_new(state: Any, origin: Any, operation: Any, session: Any, request: Any, out: Any) -> None:
+def _treat_retry_as_new(
+    state: Any, origin: Any, operation: Any, session: Any, request: Any, out: Any
+) -> None:
     if request.hold is None:
         _repeat(state, origin, operation, session, request, out)
         return
@@ -232,7 +234,7 @@ _is_open: Callable[[Any, Any, Any], bool] = getattr(rules, "are_keys_available")
 _is_joinable = table.can_share_or_recover_key
 
 
-def _one_more(stands: Any, terms: Any) -> bool:
+def _allow_extra_permit(stands: Any, terms: Any) -> bool:
     limit = terms.limit
     return _is_joinable(stands, terms) or (
         limit is not None and isinstance(stands, SharedHoldGroup) and len(stands.holds) == limit
@@ -252,7 +254,7 @@ def _short_closure(
 _append = EventLog.append
 
 
-def _forgetful(event_log: EventLog, record: Any, keys: int) -> None:
+def _drop_some_events(event_log: EventLog, record: Any, keys: int) -> None:
     if record[3] % 7:  # record[3] is the fencing token
         _append(event_log, record, keys)
 
@@ -264,10 +266,10 @@ def _looks_at_one_key(state: Any, keys: Any, terms: Any) -> bool:
 # The client.
 
 
-class ReceiptIsSending(SimTransport):
+class LateSendTimeTransport(SimTransport):
     """A mutant transport that reports the arrival time of a response as the send time of its request."""
 
-    def sent(self, sent_at: float) -> float:
+    def report_send_time(self, sent_at: float) -> float:
         """Return the current time instead of the request's send time."""
         del sent_at
         return self._clock.now()
@@ -276,10 +278,10 @@ class ReceiptIsSending(SimTransport):
 class DeadlineFromReceipt(SimClient):
     """A mutant client that counts its lease from the response's arrival instead of from the request's send time."""
 
-    transport_class = ReceiptIsSending
+    transport_class = LateSendTimeTransport
 
 
-def _renewed_in_hope(keeper: LeaseKeeper, told: str) -> None:
+def _extend_lease_on_failure(keeper: LeaseKeeper, told: str) -> None:
     """Extend the local lease deadline after a failed renewal, as if the renewal had succeeded."""
     _record_renewal_failure(keeper, told)
     keeper.lease.extend_deadline(keeper._clock.now(), keeper.lease.ttl)
@@ -288,7 +290,7 @@ def _renewed_in_hope(keeper: LeaseKeeper, told: str) -> None:
 _record_renewal_failure = LeaseKeeper._record_renewal_failure
 
 
-def _never_acted(tries: RetryState) -> Unreachable:
+def _report_unknown_as_failed(tries: RetryState) -> Unreachable:
     """Report a request without a response as having had no effect, although its outcome is unknown."""
     return Unreachable(tries.last_error)
 
@@ -318,14 +320,14 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant("truncation", "D2", "an append cuts away what stands behind it",
            _patch(message_filter, "compare_append_with_log", _truncating, kinds=REORDERING)),
     Mutant("journal-cleared", "D1", "a journal that is longer than its snapshot is cleared at a start",
-           lambda: Variant(settings=lambda s: replace(s, compact_after=50), around=lambda: _patched(
-               recovery, "recover_from_snapshot", _clearing),
+           lambda: RunOptions(settings=lambda s: replace(s, compact_after=50), around=lambda: _patched(
+               recovery, "recover_from_snapshot", _recover_clearing_journal),
                kinds=("kill", "kill-at-point", "crash-at-step"), workload="hot-key")),
     Mutant("suspended-clock", "D30", "a client's clock stops while its machine sleeps",
            _client(ClockStopsInSuspend, kinds=("pause-client",), workload="short-leases")),
     Mutant("lost-disk-votes", "D37", "a node on an empty disk votes and is counted",
-           lambda: Variant(around=_trusting, kinds=("wipe", "kill-leader", "isolate-leader"))),
-    Mutant("answers-before-sync", "D5", "promises leave before the disk has them", _kernel(AnswersBeforeSync)),
+           lambda: RunOptions(around=_skip_identity_checks, kinds=("wipe", "kill-leader", "isolate-leader"))),
+    Mutant("answers-before-sync", "D5", "promises leave before the disk has them", _kernel(SendBeforeSyncKernel)),
     Mutant("sync-does-nothing", "D5, G7", "no file's sync reaches a disk",
            _patch(MemoryFile, "sync", lambda file: None, kinds=POWER)),
     Mutant("trusts-the-cache", "D5", "a start takes for written what a sync that failed left in the page cache",
@@ -337,9 +339,9 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant("votes-counted", "D17", "votes are counted, not voters",
            _patch(message_filter.VoteTally, "record_vote", _count_votes, size=5, kinds=ELECTIONS)),
     Mutant("grants-twice", "G1", "a held key is sometimes taken away",
-           _patch(rules, "are_keys_available", _takes_away)),
+           _patch(rules, "are_keys_available", _steal_held_keys)),
     Mutant("one-permit-too-many", "G1", "a semaphore grants one more than its limit",
-           _patch(table, "can_share_or_recover_key", _one_more, workload="semaphore")),
+           _patch(table, "can_share_or_recover_key", _allow_extra_permit, workload="semaphore")),
     Mutant("newest-fence", "G2", "a reader's fence is its own token",
            _patch(table, "fence_of", _newest_fence, workload="readers")),
     Mutant("half-granted", "G11", "of several keys only the first is looked at",
@@ -347,22 +349,22 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant("done-too-short", "done", "a result is forgotten 0.9 s early",
            _patch(holder_rules, "Closure", _short_closure, workload="done")),
     Mutant("forgetful-trail", "watch", "some of what happens is told to nobody",
-           _patch(EventLog, "append", _forgetful)),
+           _patch(EventLog, "append", _drop_some_events)),
     Mutant("queue-jumped", "G5", "a new waiter stands before all others",
            _patch(table, "index_waiter", _jumps_the_queue, workload="queue")),
     Mutant("latest-first", "G5", "who came last is granted first",
-           lambda: Variant(around=_serves_the_latest, workload="queue")),
+           lambda: RunOptions(around=_serves_the_latest, workload="queue")),
     Mutant("level-too-soon", "upgrade", "the format level rises though a node of an older version lives",
            _patch(FormatLevelTracker, "highest_common_level", lambda self, connected: self.supported.highest,
                   kinds=("upgrade", "kill"))),
     Mutant("nobody-stands", "G8", "after three terms nobody stands for election",
-           _patch(Election, "random_timeout", _elects_nobody_later, kinds=("kill-leader", "isolate-leader"))),
+           _patch(Election, "random_timeout", _no_elections_after_term_3, kinds=("kill-leader", "isolate-leader"))),
     Mutant("unknown-is-refused", "G9", "a client takes an answer that did not come for a refusal",
-           _patch(RetryState, "build_error", _never_acted,
+           _patch(RetryState, "build_error", _report_unknown_as_failed,
                   kinds=("isolate-leader", "cut-client", "slow-client", "kill-leader"))),
     Mutant("fast-time", "G4", "the cluster's time runs a quarter too fast", _patch(Machine, "_advance_time", _fast_time)),
     Mutant("forgets-requests", "G6", "a repeat of what was granted is taken for a new request",
-           _patch(rules, "replay_outcome", _as_new)),
+           _patch(rules, "replay_outcome", _treat_retry_as_new)),
     Mutant("repeats-origins", "G6", "what a node sends twice is done twice",
            _patch(origins.OriginDeduplicator, "admit", lambda book, origin: True,
                   kinds=DEPOSED, workload="implicit")),
@@ -371,15 +373,16 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant("deadline-from-receipt", "G3", "a client's lease counts from the answer",
            _client(DeadlineFromReceipt, kinds=STALLS)),
     Mutant("hopeful-renewals", "G3", "a client trusts a renewal nobody answered",
-           _patch(LeaseKeeper, "_record_renewal_failure", _renewed_in_hope, kinds=STALLS)),
-    *[Mutant(each.name, "members", each.story, _patch(each.owner, each.attribute, each.value, kinds=each.kinds)) for each in RULES],
-    *[Mutant(each.name, "Raft", each.story, _patch(each.owner, each.attribute, each.value, kinds=(each.kind,)))
+           _patch(LeaseKeeper, "_record_renewal_failure", _extend_lease_on_failure, kinds=STALLS)),
+    *[Mutant(each.name, "members", each.description, _patch(each.owner, each.attribute, each.value, kinds=each.kinds))
+      for each in MEMBERSHIP_MUTANTS],
+    *[Mutant(each.name, "Raft", each.description, _patch(each.owner, each.attribute, each.value, kinds=(each.kind,)))
       for each in STEERED_MUTANTS],
-    *[Mutant(each.name, "once", each.story,
-             _patch(each.owner, each.attribute, each.value, workload=ONCE, refereed=0.0)) for each in CHANGES],
-    *[Mutant(each.name, "limits", each.story, _patch(each.owner, each.attribute, each.value, kinds=store_mutants.KINDS))
+    *[Mutant(each.name, "once", each.description,
+             _patch(each.owner, each.attribute, each.value, workload=ONCE, model_checked_share=0.0)) for each in ONCE_MUTANTS],
+    *[Mutant(each.name, "limits", each.description, _patch(each.owner, each.attribute, each.value, kinds=store_mutants.KINDS))
       for each in store_mutants.SIMULATED],
-    *[Mutant(each.name, "outages", each.story, each.variant) for each in REVERSIONS],
+    *[Mutant(each.name, "outages", each.description, each.run_options) for each in OUTAGE_MUTANTS],
 )  # fmt: skip
 
 

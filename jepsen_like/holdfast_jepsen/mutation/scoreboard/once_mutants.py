@@ -11,11 +11,11 @@ from holdfast.once.serialization.digest import ArgumentHasher
 from holdfast.table import rules
 
 
-class Change(NamedTuple):
+class AttributeMutant(NamedTuple):
     """A named mutant that replaces `owner.attribute` with `value`."""
 
     name: str
-    story: str
+    description: str
     owner: Any
     attribute: str
     value: Any
@@ -37,17 +37,17 @@ def _forget_doubt_after(ending: str) -> Any:
     return close_after
 
 
-CHANGES: Final = (
-    Change("failure-drops-doubt", "an attempt that raises leaves its key free",
+ONCE_MUTANTS: Final = (
+    AttributeMutant("failure-drops-doubt", "an attempt that raises leaves its key free",
            rules, "close_keys_after_hold", _forget_doubt_after("failed")),
-    Change("expiry-drops-doubt", "an attempt whose lease expires leaves its key free",
+    AttributeMutant("expiry-drops-doubt", "an attempt whose lease expires leaves its key free",
            rules, "close_keys_after_hold", _forget_doubt_after("expired")),
-    Change("cancel-drops-doubt", "a cancelled recovery deletes the doubt that it took over",
+    AttributeMutant("cancel-drops-doubt", "a cancelled recovery deletes the doubt that it took over",
            rules, "close_keys_after_hold", _forget_doubt_after("unused")),
-    Change("recover-skipped", "the body runs again without a call of recover",
+    AttributeMutant("recover-skipped", "the body runs again without a call of recover",
            OnceFunction, "build_recover_call", lambda *_: Call(lambda: NOT_DONE, (), {})),
-    Change("digest-ignored", "all arguments have the same digest",
+    AttributeMutant("digest-ignored", "all arguments have the same digest",
            ArgumentHasher, "__call__", lambda *_: "constant"),
-    Change("key-per-attempt", "each attempt has its own idempotency key",
+    AttributeMutant("key-per-attempt", "each attempt has its own idempotency key",
            Grant, "idempotency_key", property(lambda grant: str(grant.token))),
 )  # fmt: skip

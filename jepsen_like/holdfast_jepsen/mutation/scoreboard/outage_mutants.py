@@ -15,25 +15,25 @@ from holdfast_coordinator.raft.core.slow_leader import SlowLeaderTransfer
 from holdfast_coordinator.raft.core.timeouts import AdaptiveTimeouts
 from holdfast_coordinator.stalls.detector import StallDetector
 from holdfast_jepsen.nemesis.schedule import MOVE
-from holdfast_jepsen.sim.run import Variant
+from holdfast_jepsen.sim.run import RunOptions
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
 
 @dataclass(frozen=True, slots=True)
-class Reversion:
+class OutageMutant:
     """A mutant that disables one defence against outages through `patches`, with the fault `kinds` that expose it."""
 
     name: str
-    story: str
+    description: str
     kinds: tuple[str, ...]
     patches: tuple[tuple[type, str, Any], ...]
     size: int = 0
 
-    def variant(self) -> Variant:
+    def run_options(self) -> RunOptions:
         """Return the run options that apply the patches and inject the mutant's faults."""
-        return Variant(kinds=self.kinds, size=self.size, around=self._applied)
+        return RunOptions(kinds=self.kinds, size=self.size, around=self._applied)
 
     @contextlib.contextmanager
     def _applied(self) -> Iterator[None]:
@@ -55,18 +55,18 @@ def _configured_quorum_check(timeouts: AdaptiveTimeouts) -> float:
 _NO_HEDGING: Final = (HedgePolicy, "try_hedge", lambda *_: False)
 _RING: Final = (Endpoints, "next_after", _next_in_ring)
 
-REVERSIONS: Final = (
-    Reversion("waits-for-timeouts", "clients and nodes wait for their timeouts when the leader is silent",
+OUTAGE_MUTANTS: Final = (
+    OutageMutant("waits-for-timeouts", "clients and nodes wait for their timeouts when the leader is silent",
               ("power-leader", "isolate-leader"), (_NO_HEDGING, (LeaderLoss, "is_overdue", lambda *_: False))),
-    Reversion("old-addresses-stall", "a client tries former members in turn, and waits for the timeout of each",
+    OutageMutant("old-addresses-stall", "a client tries former members in turn, and waits for the timeout of each",
               (MOVE, "power-leader"), (_RING, _NO_HEDGING)),
-    Reversion("old-addresses-first", "a client tries former members before current ones",
+    OutageMutant("old-addresses-first", "a client tries former members before current ones",
               (MOVE, "power-leader"), (_RING,), size=5),
-    Reversion("hung-node-accepts", "a node with a hung disk leaves a proxy's requests unanswered",
+    OutageMutant("hung-node-accepts", "a node with a hung disk leaves a proxy's requests unanswered",
               ("nginx", "hung-follower-disk"), ((StallDetector, "record_sample", lambda *_: None),)),
-    Reversion("slow-leader-stays", "a leader with a slow disk keeps leading",
+    OutageMutant("slow-leader-stays", "a leader with a slow disk keeps leading",
               ("slow-leader-disk",), ((SlowLeaderTransfer, "should_defer_sync", lambda _: False),)),
-    Reversion("fixed-timeouts", "election timeouts do not back off when all disks are slow",
+    OutageMutant("fixed-timeouts", "election timeouts do not back off when all disks are slow",
               ("slow-disks",), ((Kernel, "_adapt_to_sync", lambda *_: None),
                                 (Kernel, "_on_late_ack", lambda *_: None),
                                 (AdaptiveTimeouts, "election_factor", 1.0),

@@ -13,8 +13,8 @@ import pytest
 from holdfast_jepsen.mutation.scoreboard.unit_tested_mutants import (
     BROKEN_STATUS,
     MUTANT_VARIABLE,
+    apply_mutant,
     by_name,
-    enter,
 )
 
 if TYPE_CHECKING:
@@ -23,21 +23,21 @@ if TYPE_CHECKING:
 ASSERTIONS = (AssertionError, pytest.fail.Exception)
 name = os.environ.get(MUTANT_VARIABLE, "")
 if name:
-    undo = enter(name)  # keep the reference: garbage collection would undo the patches
+    undo = apply_mutant(name)  # keep the reference: garbage collection would undo the patches
 broken: list[str] = []
 
 
-def is_verdict(error: BaseException, errors: Sequence[str] = ()) -> bool:
+def is_kill(error: BaseException, errors: Sequence[str] = ()) -> bool:
     """Return whether a test's exception kills the mutant: an assertion, a type named in `errors`, or a group of only those."""
     if isinstance(error, BaseExceptionGroup):
-        return all(is_verdict(each, errors) for each in error.exceptions)
+        return all(is_kill(each, errors) for each in error.exceptions)
     return isinstance(error, ASSERTIONS) or type(error).__name__ in errors
 
 
 def pytest_exception_interact(call: pytest.CallInfo[Any]) -> None:
     """Record a test that failed with an exception that does not count as killing the mutant."""
     errors = by_name()[name].errors if name else ()
-    if call.excinfo is not None and not is_verdict(call.excinfo.value, errors):
+    if call.excinfo is not None and not is_kill(call.excinfo.value, errors):
         broken.append(repr(call.excinfo.value))
 
 

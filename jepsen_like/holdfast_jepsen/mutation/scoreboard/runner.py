@@ -17,21 +17,30 @@ from typing import TYPE_CHECKING
 from holdfast_jepsen.exit_codes import EXIT_CODES
 from holdfast_jepsen.mutation.scoreboard import unit_tested_mutants
 from holdfast_jepsen.mutation.scoreboard.mutants import MUTANTS, Mutant
-from holdfast_jepsen.mutation.scoreboard.stock_tests import STOCK
-from holdfast_jepsen.mutation.scoreboard.unit_tested_mutants import BY_TEST, ByTest
+from holdfast_jepsen.mutation.scoreboard.stock_tests import STOCK_FAILURE_TESTS
+from holdfast_jepsen.mutation.scoreboard.unit_tested_mutants import (
+    UNIT_TESTED_MUTANTS,
+    UnitTestedMutant,
+)
 from holdfast_jepsen.sim.run import run
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
     from pathlib import Path
 
-STARTS = (0, 10_000, 20_000)
+START_SEEDS = (0, 10_000, 20_000)
 """The first seeds of the independent searches for each mutant. Several are used, because the time to a kill is random."""
-BROKEN = ("TypeError(", "AttributeError(", "NameError(", "UnboundLocalError(", "ImportError(")
+STALE_MUTANT_ERRORS = (
+    "TypeError(",
+    "AttributeError(",
+    "NameError(",
+    "UnboundLocalError(",
+    "ImportError(",
+)
 """Exceptions that show that a mutant no longer fits the product's code, when a violation or a node's crash names one."""
 REASON_CHARS_MAX = 160
 """The maximum length of a violation message in the Markdown table."""
-SECONDS_MAX = 600.0
+SEARCH_SECONDS_MAX = 600.0
 """The CPU time limit of one search for a killing seed."""
 
 
@@ -56,7 +65,7 @@ class Row:
 
     name: str
     weakens: str
-    story: str
+    description: str
     found: bool
     by: str
     seeds: float
@@ -67,7 +76,7 @@ class Row:
     stock: str = ""
 
 
-def hunt(
+def find_killing_seed(
     mutant: Mutant, seeds: int, *, start: int = 0, fault_seconds: float = 20.0
 ) -> tuple[int | None, str]:
     """Simulate up to `seeds` seeds from `start` under a mutant, until a run is invalid.
@@ -77,22 +86,24 @@ def hunt(
     """
     began = time.process_time()
     for seed in range(start, start + seeds):
-        outcome = run(seed, variant=mutant.variant(), fault_seconds=fault_seconds)
-        if outcome.verdict == "invalid" and any(each in outcome.reasons[0] for each in BROKEN):
+        outcome = run(seed, run_options=mutant.run_options(), fault_seconds=fault_seconds)
+        if outcome.verdict == "invalid" and any(
+            each in outcome.reasons[0] for each in STALE_MUTANT_ERRORS
+        ):
             return None, f"the mutant does not fit the product any more: {outcome.reasons[0]}"
         if outcome.verdict == "invalid":
             return seed, outcome.reasons[0]
-        if time.process_time() - began > SECONDS_MAX:
+        if time.process_time() - began > SEARCH_SECONDS_MAX:
             break
     return None, ""
 
 
-def simulated(mutant: Mutant, seeds: int, starts: Sequence[int]) -> Row:
+def score_by_simulation(mutant: Mutant, seeds: int, starts: Sequence[int]) -> Row:
     """Search for a killing seed from each of `starts`, and return the mutant's scoreboard row."""
     tried, seconds, why, is_found = [], [], "", True
     for start in starts:
         began = time.process_time()
-        seed, reason = hunt(mutant, seeds, start=start)
+        seed, reason = find_killing_seed(mutant, seeds, start=start)
         seconds.append(time.process_time() - began)
         tried.append(seeds if seed is None else seed - start + 1)
         is_found = is_found and seed is not None
@@ -100,7 +111,7 @@ def simulated(mutant: Mutant, seeds: int, starts: Sequence[int]) -> Row:
     return Row(
         mutant.name,
         mutant.weakens,
-        mutant.story,
+        mutant.description,
         is_found,
         "run",
         statistics.median(tried),
@@ -110,16 +121,16 @@ def simulated(mutant: Mutant, seeds: int, starts: Sequence[int]) -> Row:
     )
 
 
-def tested(mutant: ByTest, passes_without: bool | None) -> Row:
+def score_by_test(mutant: UnitTestedMutant, passes_without: bool | None) -> Row:
     """Run a mutant's test, and return its scoreboard row. If `passes_without` is None, also run the test on unmutated code."""
     began, why = _seconds_of_children(), mutant.test
     try:
-        is_found = unit_tested_mutants.is_found(mutant, passes_without=passes_without)
+        is_found = unit_tested_mutants.is_killed(mutant, passes_without=passes_without)
     except RuntimeError as error:
         is_found, why = False, str(error)
     seconds = _seconds_of_children() - began
-    by = "test" if mutant.change is not None else "absent"
-    name, weakens, story = mutant.name, mutant.weakens, mutant.story
+    by = "test" if mutant.patch is not None else "absent"
+    name, weakens, story = mutant.name, mutant.weakens, mutant.description
     return Row(name, weakens, story, is_found, by, 0, seconds, seconds, why)
 
 
@@ -129,7 +140,7 @@ def _seconds_of_children() -> float:
     return times.children_user + times.children_system
 
 
-def show(
+def run_scoreboard(
     names: Sequence[str],
     seeds: int,
     starts: int = 1,
@@ -142,7 +153,7 @@ def show(
     Returns:
         The exit code: 0 if all mutants were killed, 1 if one survived, 2 if a name is unknown.
     """
-    mutants: tuple[Mutant | ByTest, ...] = (*MUTANTS, *BY_TEST)
+    mutants: tuple[Mutant | UnitTestedMutant, ...] = (*MUTANTS, *UNIT_TESTED_MUTANTS)
     if unknown := set(names) - {each.name for each in mutants}:
         print(f"there is no mutant {', '.join(sorted(unknown))}", file=sys.stderr)
         return EXIT_CODES["unknown"]
@@ -152,16 +163,20 @@ def show(
     )
     rows = []
     # Run all tests in one process, because startup dominates the time of a single test.
-    tests = sorted({each.test for each in chosen if isinstance(each, ByTest)})
+    tests = sorted({each.test for each in chosen if isinstance(each, UnitTestedMutant)})
     product_passes = True if not tests or unit_tested_mutants.passes(*tests) else None
     weakened = [each.weakens.split(",")[0] for each in chosen]
-    shown = sorted({STOCK[each] for each in weakened if each in STOCK}) if with_stock else []
+    shown = (
+        sorted({STOCK_FAILURE_TESTS[each] for each in weakened if each in STOCK_FAILURE_TESTS})
+        if with_stock
+        else []
+    )
     stock_fails = bool(shown) and unit_tested_mutants.passes(*shown)
     for mutant in sorted(chosen, key=_order):
         row = (
-            simulated(mutant, seeds, STARTS[:starts])
+            score_by_simulation(mutant, seeds, START_SEEDS[:starts])
             if isinstance(mutant, Mutant)
-            else tested(mutant, product_passes)
+            else score_by_test(mutant, product_passes)
         )
         if with_stock:
             row = replace(row, stock=_stock(row.weakens, all_fail=stock_fails))
@@ -174,7 +189,7 @@ def show(
     total = _total(rows)
     print("\n".join(total))
     if table is not None:
-        table.write_text(page(rows, starts, total), encoding="utf-8")
+        table.write_text(render_page(rows, starts, total), encoding="utf-8")
     return 0 if all(row.found for row in rows) else 1
 
 
@@ -192,7 +207,7 @@ def _total(rows: Sequence[Row]) -> list[str]:
     return [*lines, f"{len(rows)} mutants, {survived}"]
 
 
-def page(rows: Sequence[Row], starts: int, total: Sequence[str]) -> str:
+def render_page(rows: Sequence[Row], starts: int, total: Sequence[str]) -> str:
     """Render the scoreboard as a Markdown page."""
     head = [*HEAD.format(starts=starts).splitlines(), "", f"{'; '.join(total)}.", ""]
     return "\n".join([*head, *COLUMNS, *map(_line, rows)]) + "\n"
@@ -205,19 +220,19 @@ def _line(row: Row) -> str:
     why = (
         textwrap.shorten(row.why.replace("|", "/"), REASON_CHARS_MAX) if by_run else f"`{row.why}`"
     )
-    cells = (row.name, row.weakens, row.story, how if row.found else "**NO**", f"{row.seeds:.0f}" if by_run else "",
+    cells = (row.name, row.weakens, row.description, how if row.found else "**NO**", f"{row.seeds:.0f}" if by_run else "",
              f"{row.seconds:.1f}", f"{row.slowest:.1f}", row.stock, why)  # fmt: skip
     return f"| {' | '.join(cells)} |"
 
 
-def _order(mutant: Mutant | ByTest) -> tuple[str, int, str]:
+def _order(mutant: Mutant | UnitTestedMutant) -> tuple[str, int, str]:
     letter, digits = mutant.weakens[:1], "".join(filter(str.isdigit, mutant.weakens.split(",")[0]))
     return letter, int(digits or 0), mutant.name
 
 
 def _stock(weakens: str, *, all_fail: bool) -> str:
     """Return the `stock` cell: "fails" if a test confirms the bug in unmodified pysyncobj, "?" if not, and "" without a test."""
-    test = STOCK.get(weakens.split(",")[0])
+    test = STOCK_FAILURE_TESTS.get(weakens.split(",")[0])
     if test is None:
         return ""
     return "fails" if all_fail or unit_tested_mutants.passes(test) else "?"

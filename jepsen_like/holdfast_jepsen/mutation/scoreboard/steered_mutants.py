@@ -16,7 +16,7 @@ class SteeredMutant:
     """A mutant that sets `owner.attribute` to `value`, and the `kind` of fault that exposes it."""
 
     name: str
-    story: str
+    description: str
     kind: str
     owner: Any
     attribute: str

@@ -17,22 +17,22 @@ from holdfast_jepsen.exit_codes import EXIT_CODES
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from holdfast_jepsen.sim.run import Outcome, Variant
+    from holdfast_jepsen.sim.run import RunOptions, RunResult
 
-MIXES: Final = ("none", "partition,slow,pause", "partition,kill", "partition,power", "")
+FAULT_SETS: Final = ("none", "partition,slow,pause", "partition,kill", "partition,power", "")
 """The `--nemesis` values to compare, from no faults to those that each seed draws. The first three lose no disk writes."""
 
 
 @dataclass(slots=True)
-class Side:
+class EngineTally:
     """The counts of all runs and of invalid runs for one engine under one set of faults."""
 
     seeds: int = 0
     invalid: int = 0
-    first: Outcome | None = None
+    first: RunResult | None = None
     """The result of the first invalid run."""
 
-    def add(self, outcome: Outcome) -> None:
+    def add(self, outcome: RunResult) -> None:
         """Count one run, and keep its result if it is the first invalid one."""
         self.seeds += 1
         if outcome.verdict == "invalid":
@@ -57,18 +57,18 @@ def add_options(parser: Any, group: Any) -> None:
     )
     parser.add_argument(
         "--nemesis",
-        type=_known,
+        type=_validate_fault_kinds,
         default="",
         help="these faults alone, one soon after the other: partition, slow, pause, kill, power, any kind, or none",
     )
 
 
-def _known(names: str) -> str:
+def _validate_fault_kinds(names: str) -> str:
     """Validate a `--nemesis` argument, so that argparse reports unknown fault kinds."""
     from holdfast_jepsen.nemesis import schedule
 
     try:
-        schedule.kinds_of(names)
+        schedule.parse_kinds(names)
     except ValueError as error:
         raise argparse.ArgumentTypeError(str(error)) from None
     return names
@@ -87,56 +87,73 @@ def run(options: argparse.Namespace) -> int:
     )
     seeds = range(options.start, options.start + options.seeds)
     corrected_invalid = stock_invalid = 0
-    for nemesis in MIXES:
-        sides = Side(), Side()
+    for nemesis in FAULT_SETS:
+        sides = EngineTally(), EngineTally()
         for is_stock, side in enumerate(sides):
-            variant = variant_of(nemesis, is_stock=bool(is_stock))
+            run_options = run_options_factory(nemesis, is_stock=bool(is_stock))
             for outcome in run_many(
-                seeds, variant=variant, fault_seconds=options.fault_seconds, jobs=options.jobs
+                seeds,
+                run_options=run_options,
+                fault_seconds=options.fault_seconds,
+                jobs=options.jobs,
             ):
                 side.add(outcome)
         corrected_invalid, stock_invalid = (
             corrected_invalid + sides[0].invalid,
             stock_invalid + sides[1].invalid,
         )
-        print("\n".join(lines(nemesis, *sides, fault_seconds=options.fault_seconds)), flush=True)
+        print(
+            "\n".join(format_row(nemesis, *sides, fault_seconds=options.fault_seconds)), flush=True
+        )
     verdict = "invalid" if corrected_invalid else "valid" if stock_invalid else "unknown"
     print(f"with the shield: {verdict}")
     return EXIT_CODES[verdict]
 
 
-def lines(nemesis: str, shield: Side, stock: Side, *, fault_seconds: float) -> list[str]:
+def format_row(
+    nemesis: str, corrected: EngineTally, stock: EngineTally, *, fault_seconds: float
+) -> list[str]:
     """Format the table row for one set of faults, followed by the command that replays each engine's first invalid run."""
-    why = "" if stock.first is None else f"{stock.first.seed}: {_most_telling(stock.first.reasons)}"
+    why = (
+        ""
+        if stock.first is None
+        else f"{stock.first.seed}: {_clearest_violation(stock.first.reasons)}"
+    )
     output = [
-        f"{nemesis or 'as drawn':28}{stock.seeds:6}{shield.invalid:8}{stock.invalid:7}  {why}".rstrip()
+        f"{nemesis or 'as drawn':28}{stock.seeds:6}{corrected.invalid:8}{stock.invalid:7}  {why}".rstrip()
     ]
-    for side, is_stock in ((shield, False), (stock, True)):
+    for side, is_stock in ((corrected, False), (stock, True)):
         if side.first is not None:
-            again = replay(side.first.seed, nemesis, is_stock=is_stock, fault_seconds=fault_seconds)
+            again = replay_command(
+                side.first.seed, nemesis, is_stock=is_stock, fault_seconds=fault_seconds
+            )
             output.append(f"  {again}")
     return output
 
 
-def _most_telling(reasons: Sequence[str]) -> str:
+def _clearest_violation(reasons: Sequence[str]) -> str:
     """Return a violation about a key, which clients can observe, or else the first violation."""
     return next((reason for reason in reasons if reason.startswith("key ")), reasons[0])
 
 
-def replay(seed: int, nemesis: str, *, is_stock: bool, fault_seconds: float) -> str:
+def replay_command(seed: int, nemesis: str, *, is_stock: bool, fault_seconds: float) -> str:
     """Return the command line that replays one seed with the given faults and engine."""
     command = f"holdfast-jepsen replay {seed} --fault-seconds {fault_seconds:g}"
     command += " --stock" if is_stock else ""
     return command + (f" --nemesis {nemesis}" if nemesis else "")
 
 
-def variant_of(nemesis: str, *, is_stock: bool, workload: str = "") -> Callable[[], Variant]:
+def run_options_factory(
+    nemesis: str, *, is_stock: bool, workload: str = ""
+) -> Callable[[], RunOptions]:
     """Return a picklable factory of run options for the given faults, engine and workload."""
     return functools.partial(_make, nemesis, is_stock=is_stock, workload=workload)
 
 
-def _make(nemesis: str, *, is_stock: bool, workload: str) -> Variant:
+def _make(nemesis: str, *, is_stock: bool, workload: str) -> RunOptions:
     from holdfast_jepsen.sim.node import stock_engine as stock
-    from holdfast_jepsen.sim.run import Variant
+    from holdfast_jepsen.sim.run import RunOptions
 
-    return (stock.variant if is_stock else Variant)(workload=workload).under(nemesis)
+    return (stock.stock_run_options if is_stock else RunOptions)(workload=workload).with_nemesis(
+        nemesis
+    )

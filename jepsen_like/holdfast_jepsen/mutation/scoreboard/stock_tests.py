@@ -11,7 +11,7 @@ _DEVIATIONS, _ELECTIONS = (
 _APPLICATION = "tests/raft/core/test_stock_application.py"
 _JOURNAL, _SNAPSHOTS = "tests/raft/storage/test_stock.py", "tests/raft/snapshot/test_stock.py"
 
-STOCK: Final = {
+STOCK_FAILURE_TESTS: Final = {
     "D1": f"{_SNAPSHOTS}::test_d1_stock_clears_its_journal_when_it_was_not_cut_to_the_dump",
     "D2": f"{_DEVIATIONS}::TestD2FollowerCutsWhatItHasAcknowledged::test_stock_forgets_acknowledged_entries",
     "D3": f"{_DEVIATIONS}::TestD3AcknowledgementsWithoutATerm::test_stock_counts_it",

@@ -9,7 +9,7 @@ from holdfast.table.history import HoldAndSessionEndHistory
 from holdfast.table.record_store import DONE
 from holdfast.table.state import State
 from holdfast.table.stored_records import StoredRecords
-from holdfast_jepsen.mutation.scoreboard.once_mutants import Change
+from holdfast_jepsen.mutation.scoreboard.once_mutants import AttributeMutant
 from holdfast_jepsen.nemesis.schedule import LIMIT_CHANGE
 
 _replace_limits = limit_rules.replace_limits
@@ -54,25 +54,25 @@ def _attach_with_stale_absences(records: Any, store: Any) -> None:
 
 KINDS: Final = (LIMIT_CHANGE, "kill", "crash-client")
 SIMULATED: Final = (
-    Change("lowering-drops-done", "lowering done_max deletes the records above it",
+    AttributeMutant("lowering-drops-done", "lowering done_max deletes the records above it",
            limit_rules, "replace_limits", _drop_excess_done_records),
-    Change("quota-usage-kept", "changed quotas inherit the usage of the former ones",
+    AttributeMutant("quota-usage-kept", "changed quotas inherit the usage of the former ones",
            quotas, "rebuild_usage", _keep_quota_usage),
-    Change("limits-from-file", "a node that loads a snapshot returns to its initial limits",
+    AttributeMutant("limits-from-file", "a node that loads a snapshot returns to its initial limits",
            snapshot, "decode_state", _load_with_own_limits),
-    Change("unclean-end-evicted", "clean ends of other keys evict an unclean end",
+    AttributeMutant("unclean-end-evicted", "clean ends of other keys evict an unclean end",
            HoldAndSessionEndHistory, "_store_unclean_end", _keep_with_clean_ends),
 )  # fmt: skip
 """The mutants that simulated runs with changing limits must expose."""
 
 TESTED: Final = (
-    Change("deletion-lost", "a record that was deleted while the next store was written returns with that store",
+    AttributeMutant("deletion-lost", "a record that was deleted while the next store was written returns with that store",
            StoredRecords, "attach_store", _attach_without_deletions),
-    Change("record-hidden", "a key that the previous store lacked counts as absent from the next",
+    AttributeMutant("record-hidden", "a key that the previous store lacked counts as absent from the next",
            StoredRecords, "attach_store", _attach_with_stale_absences),
-    Change("expired-still-done", "an expired record closes its key until it is deleted",
+    AttributeMutant("expired-still-done", "an expired record closes its key until it is deleted",
            State, "_find_unexpired_done_record", lambda state, key: state.records.find_done(key)),
-    Change("expired-kept", "an acquire leaves the expired record of its key",
+    AttributeMutant("expired-kept", "an acquire leaves the expired record of its key",
            done_records, "forget_if_expired", lambda state, key: None),
 )  # fmt: skip
 """The mutants that need a store or a backlog of expired records, which `TEST` has."""

@@ -50,23 +50,23 @@ BROKEN_STATUS = 70
 
 
 @dataclass(frozen=True, slots=True)
-class ByTest:
+class UnitTestedMutant:
     """A named mutant with the test that must kill it. `patch` is (owner, attribute, value), or None if the bug is impossible."""
 
     name: str
     weakens: str
-    story: str
+    description: str
     test: str
-    change: tuple[Any, str, Any] | None = None
-    also: tuple[tuple[Any, str, Any], ...] = ()
+    patch: tuple[Any, str, Any] | None = None
+    extra_patches: tuple[tuple[Any, str, Any], ...] = ()
     """Additional patches, for a bug that two independent defences prevent."""
     errors: tuple[str, ...] = ()
     """Names of exceptions that mean the mutant was found, beside a failed assertion."""
 
     @contextlib.contextmanager
-    def in_place(self) -> Iterator[None]:
+    def applied(self) -> Iterator[None]:
         """Apply the mutant's patches for the duration of a `with` block."""
-        changes = ([] if self.change is None else [self.change]) + list(self.also)
+        changes = ([] if self.patch is None else [self.patch]) + list(self.extra_patches)
         before = [(owner, name, owner.__dict__[name]) for owner, name, _ in changes]
         for owner, name, value in changes:
             setattr(owner, name, value)
@@ -105,11 +105,11 @@ def passes(*tests: str, mutant: str = "") -> bool:
     return done.returncode == 0
 
 
-def is_found(mutant: ByTest, *, passes_without: bool | None = None) -> bool:
+def is_killed(mutant: UnitTestedMutant, *, passes_without: bool | None = None) -> bool:
     """Return whether the mutant's test passes without it and fails with it. A known `passes_without` saves the first run."""
     if passes_without is None:
         passes_without = passes(mutant.test)
-    return passes_without and (mutant.change is None or not passes(mutant.test, mutant=mutant.name))
+    return passes_without and (mutant.patch is None or not passes(mutant.test, mutant=mutant.name))
 
 
 PLUGIN = "holdfast_jepsen.mutation.scoreboard.pytest_plugin"
@@ -126,7 +126,7 @@ def _any_term(self: Replication, peer: str, ack: Ack) -> None:
     _on_ack(self, peer, Ack(term, ack.next_index, ack.success, ack.reset, stamp))
 
 
-def _fresh(self: Replication, peer: str, ack: Ack) -> None:
+def _treat_ack_as_fresh(self: Replication, peer: str, ack: Ack) -> None:
     """Handle an acknowledgement as if it responded to a request sent just now."""
     stamp = self._replica.next_timestamp()
     _on_ack(self, peer, Ack(ack.term, ack.next_index, ack.success, ack.reset, stamp))
@@ -145,7 +145,7 @@ def _applies_again(self: EntryApplier) -> None:
         raise
 
 
-def _goes_on(self: EntryApplier) -> None:
+def _ignore_apply_errors(self: EntryApplier) -> None:
     with contextlib.suppress(Exception):  # the planted bug
         _apply_committed(self)
 
@@ -233,107 +233,108 @@ def _first_only(log: Any, index: int, commit_index: int) -> int:
 
 DEVIATIONS, ELECTIONS = "tests/raft/core/test_deviations.py", "tests/raft/core/test_elections.py"
 JOURNAL, SNAPSHOTS = "tests/raft/storage", "tests/raft/snapshot"
-ACCEPTS = (messages, "validate_log_entry", lambda command, entry_bytes_max: None)
+SKIP_ENTRY_VALIDATION = (messages, "validate_log_entry", lambda command, entry_bytes_max: None)
 
-BY_TEST = (
-    ByTest("stale-acks", "D3", "an acknowledgement of another term counts",
+UNIT_TESTED_MUTANTS = (
+    UnitTestedMutant("stale-acks", "D3", "an acknowledgement of another term counts",
            f"{DEVIATIONS}::TestD3AcknowledgementsWithoutATerm::test_ours_drops_it", (Replication, "on_ack", _any_term)),
-    ByTest("older-connection", "D4", "what a superseded connection delivers cuts the log",
+    UnitTestedMutant("older-connection", "D4", "what a superseded connection delivers cuts the log",
            f"{DEVIATIONS}::TestD4SupersededSocketsDeliver::test_ours_would_not_be_harmed_even_then",
            (message_filter, "compare_append_with_log", lambda append, log, commit_index: message_filter.NewEntries(
                append.prev_index, append.prev_term, [], append.prev_index + len(append.entries)))),
-    ByTest("commit-beyond-log", "D7", "a commit index may lie behind the end of the log",
+    UnitTestedMutant("commit-beyond-log", "D7", "a commit index may lie behind the end of the log",
            f"{JOURNAL}/test_stock.py::test_d7_ours_ends_the_commit_index_with_the_log",
            (Journal, "getRaftCommitIndex", _beyond_the_end)),
-    ByTest("rewritten-in-place", "D8", "cutting the log clears it, and writes the rest again",
+    UnitTestedMutant("rewritten-in-place", "D8", "cutting the log clears it, and writes the rest again",
            f"{JOURNAL}/test_stock.py::test_d8_ours_keeps_the_end_of_the_log_wherever_compaction_is_interrupted",
            (Journal, "deleteEntriesTo", _rewriting), errors=("IndexError",)),  # the test reads the end of an empty log
-    ByTest("no-checksums", "D9", "the checksums of the journal are not looked at",
+    UnitTestedMutant("no-checksums", "D9", "the checksums of the journal are not looked at",
            f"{JOURNAL}/test_damage.py::test_a_flipped_bit_anywhere_in_the_log_is_refused",
            (segments, "crc32c", lambda data, value=0: 0)),
-    ByTest("older-snapshot", "D10", "a snapshot is installed over a log that has more",
+    UnitTestedMutant("older-snapshot", "D10", "a snapshot is installed over a log that has more",
            f"{SNAPSHOTS}/test_transfer.py::test_d10_a_follower_that_has_more_refuses_the_snapshot_and_keeps_its_suffix",
            (Replica, "log_matches_up_to", lambda self, index, term: False)),
-    ByTest("unverified-snapshot", "D11", "a snapshot is acknowledged without a look at it",
+    UnitTestedMutant("unverified-snapshot", "D11", "a snapshot is acknowledged without a look at it",
            f"{SNAPSHOTS}/test_transfer.py::test_d11_a_snapshot_of_which_a_piece_is_wrong_is_never_acknowledged",
            (SnapshotWriter, "verify_and_close", _unverified)),
-    ByTest("applies-again", "D12", "an entry whose apply raised is applied again",
+    UnitTestedMutant("applies-again", "D12", "an entry whose apply raised is applied again",
            f"{DEVIATIONS}::TestD12CallbackThatRaises::test_ours_never_does", (EntryApplier, "apply_committed", _applies_again),
            errors=("RuntimeError",)),  # the entry raises a second time
-    ByTest("poison", "D13", "an apply that raised is passed over",
-           f"{DEVIATIONS}::TestD13PoisonPill::test_ours_stops_at_the_first", (EntryApplier, "apply_committed", _goes_on)),
-    ByTest("versions", "D14", "entries of the library's own types are taken",
+    UnitTestedMutant("poison", "D13", "an apply that raised is passed over",
+           f"{DEVIATIONS}::TestD13PoisonPill::test_ours_stops_at_the_first",
+           (EntryApplier, "apply_committed", _ignore_apply_errors)),
+    UnitTestedMutant("versions", "D14", "entries of the library's own types are taken",
            "tests/raft/core/test_stock_application.py::TestD14CodeVersionsAndNumbersOfMethods::"
-           "test_ours_has_neither_versions_nor_numbers", ACCEPTS),
-    ByTest("damaged-snapshot", "D16", "a damaged snapshot is passed over, and the state is empty",
+           "test_ours_has_neither_versions_nor_numbers", SKIP_ENTRY_VALIDATION),
+    UnitTestedMutant("damaged-snapshot", "D16", "a damaged snapshot is passed over, and the state is empty",
            f"{SNAPSHOTS}/test_recovery.py::test_d16_a_damaged_snapshot_without_the_entries_in_its_place_stops_the_start",
            (recovery, "recover_from_snapshot", _ignores_damage)),
-    ByTest("no-stickiness", "D19", "whoever comes back deposes the leader",
+    UnitTestedMutant("no-stickiness", "D19", "whoever comes back deposes the leader",
            "tests/raft/core/test_cluster_in_memory.py::TestD19Elections::test_a_node_that_was_cut_off_does_not_depose_the_leader",
            (Election, "pre_vote_if_due", lambda self: None),
            ((Election, "is_other_leader_active", lambda self, candidate: False),)),
-    ByTest("old-news", "D20", "any answer is taken for news of now",
-           "tests/raft/core/test_cluster_in_memory.py::TestD20OldAnswersAreNoNews", (Replication, "on_ack", _fresh)),
-    ByTest("never-again", "D21", "what was forwarded and lost is not sent again",
+    UnitTestedMutant("old-news", "D20", "any answer is taken for news of now",
+           "tests/raft/core/test_cluster_in_memory.py::TestD20OldAnswersAreNoNews", (Replication, "on_ack", _treat_ack_as_fresh)),
+    UnitTestedMutant("never-again", "D21", "what was forwarded and lost is not sent again",
            "tests/node/test_node.py::test_a_lost_message_is_sent_again_and_acts_once",
            (OperationForwarder, "resend_if_stalled", lambda self, now_ns: None), errors=("InvalidStateError",)),  # no response yet
-    ByTest("one-by-one", "D22", "a follower names one entry before the conflict, not its term",
+    UnitTestedMutant("one-by-one", "D22", "a follower names one entry before the conflict, not its term",
            f"{DEVIATIONS}::TestD22BacktrackingOneIndexAProbe::test_ours_is_corrected_in_two_answers",
            (message_filter, "_first_uncommitted_index_of_term", _first_only)),
-    ByTest("forks", "D23", "impossible here: a new interpreter compacts; its test watches that it ends with its parent",
+    UnitTestedMutant("forks", "D23", "impossible here: a new interpreter compacts; its test watches that it ends with its parent",
            f"{SNAPSHOTS}/test_compactor.py::test_d23_the_process_ends_with_its_parent"),
-    ByTest("sync-again", "D24", "after an error of the disk the journal goes on",
+    UnitTestedMutant("sync-again", "D24", "after an error of the disk the journal goes on",
            f"{JOURNAL}/test_journal.py::test_after_an_error_of_the_disk_nothing_is_ever_durable_again",
            (Journal, "_raise_if_failed", lambda self: None)),
-    ByTest("decides-first", "D25", "after a stall the deadline is looked at before the sockets",
+    UnitTestedMutant("decides-first", "D25", "after a stall the deadline is looked at before the sockets",
            "tests/raft/test_engine.py::test_d25_after_a_stall_sockets_are_read_before_an_election",
            (RoundScheduler, "_must_read_sockets_first", _decides_at_once),
            errors=("TimeoutError",)),  # the test's wait times out
-    ByTest("library-queue", "D26", "the library's queue takes commands",
+    UnitTestedMutant("library-queue", "D26", "the library's queue takes commands",
            "tests/raft/test_engine_page.py::test_d26_stock_fails_a_command_that_it_has_queued_and_ours_has_no_queue",
            (library.Raft, "_applyCommand", _takes_into_its_queue)),
-    ByTest("beyond-the-end", "D27", "a leader goes on behind the end of its own log",
+    UnitTestedMutant("beyond-the-end", "D27", "a leader goes on behind the end of its own log",
            "tests/raft/test_engine_page.py::test_d27_a_leader_never_goes_beyond_the_end_of_its_log",
            (message_filter, "next_index_after_rejection", _never_beyond_its_own_end)),
-    ByTest("members-in-the-log", "D28", "the log may change the members",
-           f"{DEVIATIONS}::TestD34PickleInTheLog::test_ours_refuses_every_other_type_of_entry_from_a_peer", ACCEPTS),
-    ByTest("change-never-undone", "members", "members whose entry was cut away still count",
+    UnitTestedMutant("members-in-the-log", "D28", "the log may change the members",
+           f"{DEVIATIONS}::TestD34PickleInTheLog::test_ours_refuses_every_other_type_of_entry_from_a_peer", SKIP_ENTRY_VALIDATION),
+    UnitTestedMutant("change-never-undone", "members", "members whose entry was cut away still count",
            "tests/raft/membership/test_membership.py::test_a_change_is_undone_with_its_entry",
            (Membership, "on_log_truncated", lambda self, last_index: None)),
-    ByTest("removal-told-too-soon", "members", "a node gets the entry that removes it before that is committed",
+    UnitTestedMutant("removal-told-too-soon", "members", "a node gets the entry that removes it before that is committed",
            "tests/raft/membership/test_membership.py::test_a_node_gets_the_entry_that_removes_it_only_when_that_is_committed",
            (Replica, "is_entry_withheld", lambda self, peer, index: False)),
-    ByTest("lock-manager", "D29", "impossible here: it is not imported",
+    UnitTestedMutant("lock-manager", "D29", "impossible here: it is not imported",
            "tests/raft/test_engine_page.py::test_d29_the_librarys_lock_manager_is_not_used"),
-    ByTest("lists", "D31", "entries come back as lists",
+    UnitTestedMutant("lists", "D31", "entries come back as lists",
            f"{JOURNAL}/test_journal.py::test_it_reads_like_a_list_of_tuples", (Journal, "add", _lists)),
-    ByTest("one-temporary-name", "D32", "all lives share one temporary name",
+    UnitTestedMutant("one-temporary-name", "D32", "all lives share one temporary name",
            f"{SNAPSHOTS}/test_recovery.py::test_d32_no_two_lives_of_a_node_share_a_temporary_name",
            (SnapshotStore, "new_temporary_name", _same_name)),
-    ByTest("commit-index-one", "D33", "the commit index is not kept",
+    UnitTestedMutant("commit-index-one", "D33", "the commit index is not kept",
            f"{JOURNAL}/test_stock.py::test_d33_ours_is_one_group_behind_at_most",
            (Journal, "setRaftCommitIndex", lambda self, index: None)),
-    ByTest("pickled-entries", "D34", "entries that the library would unpickle are taken",
-           f"{DEVIATIONS}::TestD34PickleInTheLog::test_ours_refuses_every_other_type_of_entry_from_a_peer", ACCEPTS),
-    ByTest("stale-stamps", "D35", "whoever does not lead any more stamps and appends",
+    UnitTestedMutant("pickled-entries", "D34", "entries that the library would unpickle are taken",
+           f"{DEVIATIONS}::TestD34PickleInTheLog::test_ours_refuses_every_other_type_of_entry_from_a_peer", SKIP_ENTRY_VALIDATION),
+    UnitTestedMutant("stale-stamps", "D35", "whoever does not lead any more stamps and appends",
            f"{DEVIATIONS}::TestD35StaleStamps", (Kernel, "_propose_entries_if_leader", _stamps_without_leading)),
-    ByTest("no-exemption", "D36", "a planned successor is refused for the leader's sake",
+    UnitTestedMutant("no-exemption", "D36", "a planned successor is refused for the leader's sake",
            f"{ELECTIONS}::TestD36LeadershipTransfer", (Election, "on_vote_request", _no_exemption)),
-    ByTest("body-without-lock", "G10", "a block is entered whatever the cluster said",
+    UnitTestedMutant("body-without-lock", "G10", "a block is entered whatever the cluster said",
            "tests/client/test_acquire.py::test_the_body_never_runs_without_the_lock", (Lock, "__aenter__", _enters_anyway),
            ((Lock, "__aexit__", _leaves_anyway),)),
-    *[ByTest(each.name, "store", each.story, store_mutants.TEST, (each.owner, each.attribute, each.value))
+    *[UnitTestedMutant(each.name, "store", each.description, store_mutants.TEST, (each.owner, each.attribute, each.value))
       for each in store_mutants.TESTED],
 )  # fmt: skip
 
 
-def by_name() -> dict[str, ByTest]:
+def by_name() -> dict[str, UnitTestedMutant]:
     """Return all unit-tested mutants, by name."""
-    return {mutant.name: mutant for mutant in BY_TEST}
+    return {mutant.name: mutant for mutant in UNIT_TESTED_MUTANTS}
 
 
-def enter(name: str) -> Callable[[], None]:
+def apply_mutant(name: str) -> Callable[[], None]:
     """Apply the named mutant to this process, and return a function that removes it."""
     stack = contextlib.ExitStack()
-    stack.enter_context(by_name()[name].in_place())
+    stack.enter_context(by_name()[name].applied())
     return stack.close

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from holdfast_jepsen.sim.node.server import Server
     from holdfast_jepsen.workload.client import Hold
 
-LOOK_EVERY: Final = 50 * MILLISECOND
+POLL_INTERVAL: Final = 50 * MILLISECOND
 WARM_UP: Final = 2 * SECOND
 """The time for nodes to connect again after a restart or a partition."""
 RECOVERY: Final = 6 * SECOND
@@ -64,7 +64,7 @@ PROBE_WAITS_MS: Final = (0, 5_000)
 NEVER: Final = 1 << 62
 
 
-class BrokenPromise(Exception):
+class AvailabilityViolation(Exception):
     """Raised to end the run when the availability guarantee is violated."""
 
 
@@ -82,7 +82,7 @@ class Probe:
         return f"{self.client.name} ({'stream' if self.client.uses_stream else 'plain HTTP'})"
 
 
-class Promise:
+class AvailabilityChecker:
     """Checks that clients keep their locks and get timely grants during an outage, as long as they can reach a quorum."""
 
     def __init__(self, cluster: Cluster) -> None:
@@ -108,7 +108,7 @@ class Promise:
                 client.endpoints = tuple(map(url_of, cluster.names))
             self._probes.append(probe := Probe(client))
             client.start(partial(self._work, probe))
-        self._look()
+        self._poll()
 
     def stop(self) -> None:
         """Stop the periodic checks, and kill the probe clients."""
@@ -164,10 +164,10 @@ class Promise:
 
     # The rules.
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         if self._is_over:
             return
-        self._world.after(LOOK_EVERY, self._look)
+        self._world.after(POLL_INTERVAL, self._poll)
         self._record_conditions()
         for probe in self._probes:
             self._check_gap(probe)
@@ -216,7 +216,7 @@ class Promise:
         self._world.after(
             0,
             _raise,
-            BrokenPromise(
+            AvailabilityViolation(
                 f"{what} at {self._world.now / SECOND:.1f} s, with a {quorum} quorum in reach since {since / SECOND:.1f} s"
             ),
         )
@@ -238,7 +238,7 @@ class Promise:
                 self._other_fault_at = now
 
     def _runs(self, server: Server) -> bool:
-        return server.is_founded and server.paused_until <= self._world.now
+        return server.is_bootstrapped and server.paused_until <= self._world.now
 
     def _is_working(self, server: Server) -> bool:
         return (
@@ -261,7 +261,7 @@ class Promise:
 
     def _find_quorums(self, probe: Probe, *, healthy: bool) -> dict[tuple[str, ...], int]:
         """Return the majorities that the client can find, each with the time from which it meets the conditions."""
-        voters = sorted(self._cluster.watch.configurations.voters)
+        voters = sorted(self._cluster.invariants.configurations.voters)
         client, found = probe.client, {}
         learns_addresses = client.uses_stream or self._cluster.proxy is not None
         for quorum in combinations(voters, len(voters) // 2 + 1):
@@ -290,5 +290,5 @@ class Promise:
         return max((each.engine.term for each in self._cluster.servers if each.engine), default=0)
 
 
-def _raise(error: BrokenPromise) -> None:
+def _raise(error: AvailabilityViolation) -> None:
     raise error

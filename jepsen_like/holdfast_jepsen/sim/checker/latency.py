@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from holdfast.table.operations import Acquire
-from holdfast_jepsen.sim.checker.liveness import KEEPS_AFTER
+from holdfast_jepsen.sim.checker.liveness import STABLE_PERIOD
 from holdfast_jepsen.units import MILLISECOND
 
 if TYPE_CHECKING:
@@ -18,13 +18,13 @@ if TYPE_CHECKING:
     from holdfast_jepsen.sim.node.server import Server
     from holdfast_jepsen.sim.nodes import Nodes
 
-SOON_MS: Final = 180
+HEALTHY_LATENCY_MS_MAX: Final = 180
 """The latency limit at pace 1. It is above the 50 ms batching delay of renewals, and below the 250 ms fallback timer."""
-FEW: Final = 4
+IDLE_REQUESTS_MAX: Final = 4
 """The most requests in flight at a node that still counts as idle. With more, they wait for each other."""
 
 
-class PaceOfAnswers:
+class LatencyChecker:
     """Reports slow responses of a healthy, idle cluster.
 
     `majority(period)` returns the nodes that have been healthy and connected for `period` nanoseconds at pace 1.
@@ -34,25 +34,25 @@ class PaceOfAnswers:
         self._cluster = cluster
         self._majority = majority
 
-    def served(self, server: Server, operation: Operation, begun: int) -> None:
+    def check_request(self, server: Server, operation: Operation, begun: int) -> None:
         """Check the latency of one completed request, which `server` received at true time `begun`."""
         world = self._cluster.world
         took = world.now - begun
-        if took <= SOON_MS * MILLISECOND * world.pace:
+        if took <= HEALTHY_LATENCY_MS_MAX * MILLISECOND * world.pace:
             return
         if self._cluster.mix.crowd or (isinstance(operation, Acquire) and operation.wait_ms):
             return  # a crowd's renewals queue behind each other, and a waiting acquire may be slow
-        servers, since = self._cluster.servers, begun - KEEPS_AFTER * world.pace
+        servers, since = self._cluster.servers, begun - STABLE_PERIOD * world.pace
         if any(
-            len(each.calls) > FEW
+            len(each.calls) > IDLE_REQUESTS_MAX
             or each.sync_slowdown > 1
-            or each.handed_over_at > since
-            or (each.actor is not None and each.actor.stood_still_at >= begun)
+            or each.transfer_requested_at > since
+            or (each.actor is not None and each.actor.pause_ends_at >= begun)
             for each in servers
         ):
             return  # any pause excuses the delay, even one too short to cause an election
         if len(self._majority((world.now - since) // world.pace)) < len(servers):
             return
-        self._cluster.watch.violated(
+        self._cluster.invariants.report_violation(
             f"{server.name} has taken {took / MILLISECOND / world.pace:.0f} ms for {type(operation).__name__}, and all are well"
         )

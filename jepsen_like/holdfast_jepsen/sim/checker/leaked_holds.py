@@ -23,16 +23,16 @@ if TYPE_CHECKING:
     from holdfast_jepsen.sim.node.server import Server
     from holdfast_jepsen.sim.nodes import Nodes
 
-LOOK_EVERY: Final = 250 * MILLISECOND
-SOON: Final = 1500 * MILLISECOND
+POLL_INTERVAL: Final = 250 * MILLISECOND
+RELEASE_TIMEOUT: Final = 1500 * MILLISECOND
 """The time allowed to release a leaked hold, at pace 1. It exceeds the delay before a node resends a lost request."""
 
-LATE_RENEWALS: Final = 1
+LATE_RENEWALS_MAX: Final = 1
 """The number of renewals tolerated after a caller has finished, because one may already have been in flight."""
 
 
 @dataclass(slots=True)
-class Leaks:
+class LeakedHoldChecker:
     """Polls the leader's lock table, and reports locks that stay held after their caller has gone."""
 
     cluster: Nodes
@@ -45,31 +45,33 @@ class Leaks:
 
     def start(self) -> None:
         """Schedule the next poll for leaked holds. Each poll schedules another."""
-        self.cluster.world.after(LOOK_EVERY * self.cluster.world.pace, self._look)
+        self.cluster.world.after(POLL_INTERVAL * self.cluster.world.pace, self._poll)
 
-    def caller_has_gone(self, server: Server, session: str) -> None:
+    def record_disconnect(self, server: Server, session: str) -> None:
         """Record that the caller of an acquire in `session` disconnected from `server` before the response."""
-        self.gone[session] = server, server.lives, self.cluster.world.now
+        self.gone[session] = server, server.start_count, self.cluster.world.now
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         self.start()
-        majority = self.majority(SOON)
+        majority = self.majority(RELEASE_TIMEOUT)
         leader = next((s for s in majority if s.engine and s.engine.is_leader), None)
         if leader is None or leader.node is None or not leader.node.is_table_readable:
             self.seen.clear()
             return
         state, leaked = leader.node.machine.state, {}
         clients = {client.name: client for client in self.cluster.clients}
-        now, timeout = self.cluster.world.now, SOON * self.cluster.world.pace
+        now, timeout = self.cluster.world.now, RELEASE_TIMEOUT * self.cluster.world.pace
         for token, hold in state.holds.items():
-            if not (self._is_orphan(hold, majority) or self._is_left(hold, clients)):
+            if not (self._is_orphan(hold, majority) or self._is_abandoned(hold, clients)):
                 continue
             deadline = state.sessions[hold.session].deadline_ms
             since, renewals, previous_deadline = self.seen.get(token, (now, 0, deadline))
             renewals += deadline != previous_deadline
             leaked[token] = since, renewals, deadline
-            if now - since > timeout and (hold.session in self.gone or renewals > LATE_RENEWALS):
-                self.cluster.watch.violated(
+            if now - since > timeout and (
+                hold.session in self.gone or renewals > LATE_RENEWALS_MAX
+            ):
+                self.cluster.invariants.report_violation(
                     f"token {token} still holds {', '.join(hold.keys)} {(now - since) / SECOND:.1f} s after its caller had gone"
                 )
         self.seen = leaked
@@ -79,14 +81,16 @@ class Leaks:
         return (
             disconnect is not None
             and disconnect[0] in majority
-            and disconnect[0].lives == disconnect[1]
+            and disconnect[0].start_count == disconnect[1]
         )
 
-    def _is_left(self, hold: Hold, clients: dict[str, SimClient]) -> bool:
+    def _is_abandoned(self, hold: Hold, clients: dict[str, SimClient]) -> bool:
         client = clients.get(hold.owner or "")
         return (
             client is not None
-            and self.cluster.is_easily_found
-            and client.has_left(hold.context)
-            and client.is_well_since(self.cluster.world.now - SOON * self.cluster.world.pace)
+            and self.cluster.are_most_endpoints_members
+            and client.is_context_finished(hold.context)
+            and client.is_healthy_since(
+                self.cluster.world.now - RELEASE_TIMEOUT * self.cluster.world.pace
+            )
         )

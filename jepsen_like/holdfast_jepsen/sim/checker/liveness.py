@@ -23,13 +23,13 @@ if TYPE_CHECKING:
     from holdfast_jepsen.sim.node.server import Server
     from holdfast_jepsen.sim.nodes import Nodes
 
-LOOK_EVERY: Final = 250 * MILLISECOND
-SERVES_WITHIN: Final = 4 * SECOND
+POLL_INTERVAL: Final = 250 * MILLISECOND
+PROGRESS_TIMEOUT: Final = 4 * SECOND
 """The time a healthy majority has to elect a leader and commit. It allows about five elections, as any may be a split vote."""
-KEEPS_AFTER: Final = 2 * SECOND
+STABLE_PERIOD: Final = 2 * SECOND
 
 
-class Health:
+class LivenessChecker:
     """Reports a healthy majority that elects no leader, stops committing, or deposes its leader. Periods are given at pace 1."""
 
     def __init__(self, cluster: Nodes) -> None:
@@ -42,30 +42,32 @@ class Health:
 
     def start(self) -> None:
         """Schedule the next liveness check. Each check schedules another."""
-        self._cluster.world.after(LOOK_EVERY * self._pace, self._look)
+        self._cluster.world.after(POLL_INTERVAL * self._pace, self._poll)
 
-    def majority(self, period: int) -> list[Server]:
+    def find_healthy_majority(self, period: int) -> list[Server]:
         """Return the largest set of nodes that have been healthy and fully connected for `period` nanoseconds at pace 1.
 
         The list is empty if no such set is a majority.
         """
         world, network = self._cluster.world, self._cluster.network
         since = world.now - period * self._pace
-        healthy = [each for each in self._cluster.servers if each.is_well_since(since)]
+        healthy = [each for each in self._cluster.servers if each.is_healthy_since(since)]
         for size in range(len(healthy), len(self._cluster.servers) // 2, -1):
             for subset in combinations(healthy, size):
                 names = [each.name for each in subset]
-                if all(network.is_well_since(*pair, since) for pair in combinations(names, 2)):
+                if all(network.is_healthy_since(*pair, since) for pair in combinations(names, 2)):
                     return list(subset)
         return []
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         self.start()
-        self.is_founded = self.is_founded or all(each.is_founded for each in self._cluster.servers)
-        majority = self.majority(SERVES_WITHIN)
-        since = self._cluster.world.now - SERVES_WITHIN * self._pace
+        self.is_founded = self.is_founded or all(
+            each.is_bootstrapped for each in self._cluster.servers
+        )
+        majority = self.find_healthy_majority(PROGRESS_TIMEOUT)
+        since = self._cluster.world.now - PROGRESS_TIMEOUT * self._pace
         if not majority or not all(
-            each in majority or self._is_away(each, majority, since)
+            each in majority or self._is_down_or_partitioned(each, majority, since)
             for each in self._cluster.servers
         ):
             self._pending.clear()
@@ -74,30 +76,32 @@ class Health:
         leaders = [
             name for name, kernel in kernels.items() if kernel and kernel.has_own_term_commit
         ]
-        if not leaders and any(each.handed_over_at > since for each in self._cluster.servers):
+        if not leaders and any(
+            each.transfer_requested_at > since for each in self._cluster.servers
+        ):
             return  # a leadership transfer is in progress
         if not leaders:
             names = ", ".join(kernels)
-            self._cluster.watch.violated(
-                f"{names} are a majority, and well, and have had no leader that serves for {SERVES_WITHIN / SECOND:.0f} s"
+            self._cluster.invariants.report_violation(
+                f"{names} are a majority, and well, and have had no leader that serves for {PROGRESS_TIMEOUT / SECOND:.0f} s"
             )
             return
         leader = max(leaders, key=lambda name: kernels[name].term)  # type: ignore[union-attr]
-        self._commits(leader, kernels[leader])
+        self._check_commit_progress(leader, kernels[leader])
 
-    def _commits(self, leader: str, kernel: object) -> None:
+    def _check_commit_progress(self, leader: str, kernel: object) -> None:
         """Check that the leader commits the entries in its log within `PROGRESS_TIMEOUT`."""
         last, commit = kernel.last_index, kernel.commit_index  # type: ignore[attr-defined]
         now = self._cluster.world.now
         waits_for, since = self._pending.setdefault(leader, (last, now))
         if commit >= waits_for:
             self._pending[leader] = last, now
-        elif now - since > SERVES_WITHIN * self._pace:
-            self._cluster.watch.violated(
+        elif now - since > PROGRESS_TIMEOUT * self._pace:
+            self._cluster.invariants.report_violation(
                 f"{leader} leads a majority that is well, and has not committed entry {waits_for} since"
             )
 
-    def _is_away(self, server: Server, majority: list[Server], since: int) -> bool:
+    def _is_down_or_partitioned(self, server: Server, majority: list[Server], since: int) -> bool:
         """Return whether `server` has been down, or partitioned from every node of `majority`, since the time `since`."""
         if server.actor is None:
             return server.disturbed_at <= since
@@ -107,17 +111,21 @@ class Health:
     def on_deposed(self, server: Server, led_since: int) -> None:
         """Report a violation if `server` lost the leadership although it was healthy and connected to a majority."""
         world, network = self._cluster.world, self._cluster.network
-        since = world.now - KEEPS_AFTER * self._pace
-        if led_since > since or not server.is_well_since(since) or server.handed_over_at > since:
+        since = world.now - STABLE_PERIOD * self._pace
+        if (
+            led_since > since
+            or not server.is_healthy_since(since)
+            or server.transfer_requested_at > since
+        ):
             return
         followers = [
             each.name
             for each in self._cluster.servers
             if each is not server
-            and each.is_well_since(since)
-            and network.is_well_since(server.name, each.name, since)
+            and each.is_healthy_since(since)
+            and network.is_healthy_since(server.name, each.name, since)
         ]
         if 2 * (len(followers) + 1) > len(self._cluster.servers):
-            self._cluster.watch.violated(
+            self._cluster.invariants.report_violation(
                 f"{server.name} was deposed, though it was well and {', '.join(followers)} heard it"
             )

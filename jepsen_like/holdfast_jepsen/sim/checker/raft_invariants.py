@@ -29,8 +29,8 @@ from holdfast_coordinator.raft.core.messages import (
     decode_directory_admission_entry,
 )
 from holdfast_coordinator.raft.core.pysyncobj_adapter import LEADER
-from holdfast_jepsen.checker.previous_holds import Pasts
-from holdfast_jepsen.checker.raft_membership import Configurations
+from holdfast_jepsen.checker.previous_holds import PreviousHoldChecker
+from holdfast_jepsen.checker.raft_membership import MembershipChecker
 from holdfast_jepsen.units import SECOND
 
 if TYPE_CHECKING:
@@ -39,20 +39,20 @@ if TYPE_CHECKING:
     from holdfast.table import Origin
     from holdfast.table.outcomes import Outcome
     from holdfast_coordinator.raft.membership.configuration import Configuration
-    from holdfast_jepsen.checker.reference_model import Referee
+    from holdfast_jepsen.checker.reference_model import ReferenceModelChecker
     from holdfast_jepsen.sim.node.interfaces import Engine, Machine
 
-PROMISES = frozenset((Ack, Append, Vote, VoteRequest))
+TERM_BINDING_MESSAGES = frozenset((Ack, Append, Vote, VoteRequest))
 """The message types whose term the sender must remember across a restart."""
 VIOLATIONS_MAX = 20
-KNOWN_WITHIN = 5 * SECOND
+FAILURE_DETECTION_TIME = 5 * SECOND
 """The time after which all peers know that a node is down. It exceeds the idle timeout of a peer connection."""
 FIRST_INDEX = 1
 """The index of the initial entry, which every log has by construction and not through replication."""
 
 
 @dataclass(frozen=True, slots=True)
-class _Log:
+class _DurableLog:
     """The durable part of a node's log: the terms of the entries from index `first` on, and a snapshot up to index `snapshot`."""
 
     first: int = 0
@@ -68,15 +68,15 @@ class _Log:
 
 
 @dataclass(slots=True)
-class _Node:
+class _NodeRecord:
     """The checker's record of one node, kept across restarts."""
 
     term: int = 0
     commit: int = 0
     applied: int = 0
-    durable: _Log = _Log()
+    durable: _DurableLog = _DurableLog()
     """The log on the node's disk. It is current only while the node is down."""
-    lost: _Log = _Log()
+    lost: _DurableLog = _DurableLog()
     """The log on the node's previous disk, kept until the replacement disk is admitted."""
     promised_term: int = 0
     """The highest term that the node has sent in a message."""
@@ -116,28 +116,28 @@ class RaftInvariants:
         self.states: dict[int, tuple[Any, ...]] = {}
         """For each log index, the state of the first node that applied it."""
         self.tokens: dict[int, tuple[str, tuple[str, ...]]] = {}
-        self.pasts = Pasts()
+        self.previous_holds = PreviousHoldChecker()
         self.last_token = 0
         self.waiting_since: dict[Origin, int] = {}
         """For each request that is queued for a lock, the time at which a node first applied it."""
         self.waited_since: dict[int, int] = {}
         """For each token that was granted after a wait, the time at which the wait began."""
         self.servers: dict[str, Machine] = {}
-        self.referee: Referee | None = None
+        self.model_checker: ReferenceModelChecker | None = None
         """The checker that compares the lock table with the reference model, or None. It needs an empty initial table."""
         self.on_deposed: Callable[[Any, int], None] = lambda server, since: None
         """Called with a node that has lost the leadership, and the time at which it became leader."""
         self.on_elected: Callable[[Any], None] = lambda server: None
         """Called with a node that has just become leader."""
-        self._nodes = {name: _Node() for name in names}
-        self.configurations = Configurations(names, self.violated)
+        self._nodes = {name: _NodeRecord() for name in names}
+        self.configurations = MembershipChecker(names, self.report_violation)
         self._note = note
 
-    def add(self, name: str) -> None:
+    def add_node(self, name: str) -> None:
         """Start tracking a node that is not one of the initial members."""
-        self._nodes[name] = _Node()
+        self._nodes[name] = _NodeRecord()
 
-    def violated(self, what: str) -> None:
+    def report_violation(self, what: str) -> None:
         """Record a violation and note it in the trace, unless it is a duplicate or `VIOLATIONS_MAX` are already recorded."""
         if len(self.violations) < VIOLATIONS_MAX and what not in self.violations:
             self.violations.append(what)
@@ -145,7 +145,7 @@ class RaftInvariants:
 
     # Process lifetimes.
 
-    def begin_life(self, server: Machine) -> None:
+    def on_process_start(self, server: Machine) -> None:
         """Reset the volatile state recorded for a node whose process starts. Its votes and acknowledgements stay binding."""
         known = self._nodes[server.name]
         known.term = known.commit = known.applied = 0
@@ -159,34 +159,34 @@ class RaftInvariants:
             return
         known = self._nodes[server.name]
         if kernel.term < known.promised_term:
-            self.violated(
+            self.report_violation(
                 f"{server.name} started in term {kernel.term}, and had spoken in {known.promised_term}"
             )
         vote = self.votes.get((server.name, journal.getCurrentTerm()))
         if vote is not None and journal.getVotedForNodeId() != vote:
-            self.violated(
+            self.report_violation(
                 f"{server.name} voted for {vote} in term {journal.getCurrentTerm()} and, after a "
                 f"start, knows of {journal.getVotedForNodeId()}"
             )
         index, term = known.acknowledged
         if (journal[-1][2], kernel.last_index) < (term, index):
-            self.violated(
+            self.report_violation(
                 f"{server.name} acknowledged entry {index} and started with {kernel.last_index}"
             )
         elif index >= journal[0][1] and index <= kernel.last_index:
             found = shield.term_at(journal, index)
             if found < term:
-                self.violated(
+                self.report_violation(
                     f"{server.name} acknowledged entry {index} of term {term}, has {found}"
                 )
 
-    def forget(self, name: str) -> None:
+    def on_disk_lost(self, name: str) -> None:
         """Record that a node has lost its disk, and with it the term and the entries that it had acknowledged.
 
         Its old votes still bind it up to the term of its readmission. In later terms no candidate can win with a lost vote
         (docs/internals/engine.md has the proof).
         """
-        self._nodes[name] = _Node(lost=self._nodes[name].durable)
+        self._nodes[name] = _NodeRecord(lost=self._nodes[name].durable)
         self.admitted_in.pop(name, None)
         for node, term in list(self.votes):
             if node == name:
@@ -194,11 +194,11 @@ class RaftInvariants:
         for known in self._nodes.values():
             known.replaced.add(name)
 
-    def end_life(self, server: Machine) -> None:
+    def on_process_end(self, server: Machine) -> None:
         """Record the durable log of a node whose process is about to die."""
         engine = server.engine
         if engine is not None and engine.journal is not None and engine.kernel is not None:
-            self._nodes[server.name].durable = _on_disk(engine, 0)
+            self._nodes[server.name].durable = _read_durable_log(engine, 0)
 
     # Raft events.
 
@@ -212,16 +212,20 @@ class RaftInvariants:
         if command[:1] == ENTRY_ADMIT:
             admitted, _ = decode_directory_admission_entry(command)
             self.admitted_in.setdefault(admitted, term)
-            self._nodes[admitted].lost = _Log()
+            self._nodes[admitted].lost = _DurableLog()
         if command[:1] == ENTRY_MEMBERS:
             self.configurations.on_append(index, term, command)
-            self._look_at_proposal(node, term)
+            self._check_membership_proposal(node, term)
         if known[0] != command:
-            self.violated(f"{node} has another entry {index} of term {term} than somebody else")
+            self.report_violation(
+                f"{node} has another entry {index} of term {term} than somebody else"
+            )
         elif known[1] != previous:
-            self.violated(f"{node} has entry {index} of term {term} after one of term {previous}")
+            self.report_violation(
+                f"{node} has entry {index} of term {term} after one of term {previous}"
+            )
 
-    def _look_at_proposal(self, name: str, term: int) -> None:
+    def _check_membership_proposal(self, name: str, term: int) -> None:
         engine = self.servers[name].engine
         if engine is None or engine.kernel is None or engine.journal is None:
             return
@@ -234,14 +238,14 @@ class RaftInvariants:
                 commit_term=shield.term_at(engine.journal, commit),
                 commit_index=commit,
                 term=term,
-                log_matches_up_to=lambda name, index: self._has(name, index, term),
+                log_matches_up_to=lambda name, index: self._has_durable_index(name, index, term),
                 is_down=self._is_down,
             )
 
-    def _has(self, name: str, index: int, term: int) -> bool:
+    def _has_durable_index(self, name: str, index: int, term: int) -> bool:
         """Return whether a node's durable log or snapshot reaches `index`, whatever the term of that entry."""
         engine = self.servers[name].engine
-        log = _on_disk(engine, index) if engine else self._nodes[name].durable
+        log = _read_durable_log(engine, index) if engine else self._nodes[name].durable
         return index <= log.snapshot or index < log.first + len(log.terms)
 
     def _is_down(self, name: str) -> bool:
@@ -249,21 +253,23 @@ class RaftInvariants:
         server = self.servers[name]
         return (
             server.actor is None
-            and server.disturbed_at < server.world.now - KNOWN_WITHIN * server.world.pace
+            and server.disturbed_at < server.world.now - FAILURE_DETECTION_TIME * server.world.pace
         )
 
     def on_commit_index(self, name: str, journal: Any) -> None:
         """Record the voters in a node's log just before its commit index advances, because later appends may change them."""
-        self._nodes[name].voters = self.configurations.of_log(journal)
+        self._nodes[name].voters = self.configurations.voters_in_log(journal)
 
-    def on_cut(self, node: str, index: int, term: int) -> None:
+    def on_truncate(self, node: str, index: int, term: int) -> None:
         """Check that a node that truncates its log from this entry on does not remove a committed entry."""
         if self.committed.get(index) == term:
-            self.violated(f"{node} cut away entry {index} of term {term}, which was committed")
+            self.report_violation(
+                f"{node} cut away entry {index} of term {term}, which was committed"
+            )
 
-    def not_synced(self, node: str, name: str) -> None:
+    def report_unsynced_file(self, node: str, name: str) -> None:
         """Report that a node's journal considers the file `name` synced, although a power loss would change its contents."""
-        self.violated(f"{node} takes {name} for synced, and its disk has something else")
+        self.report_violation(f"{node} takes {name} for synced, and its disk has something else")
 
     def on_send(self, server: Machine, peer: str, messages: Sequence[Any]) -> None:
         """Check and record the terms, votes and acknowledgements in the messages that `server` sends to `peer`."""
@@ -273,7 +279,7 @@ class RaftInvariants:
         known = self._nodes[server.name]
         for message in messages:
             kind = type(message)
-            if kind not in PROMISES:
+            if kind not in TERM_BINDING_MESSAGES:
                 continue
             if message.term > known.promised_term:
                 known.promised_term = message.term
@@ -291,7 +297,7 @@ class RaftInvariants:
         assert journal is not None
         index = ack.next_index - 1
         if index > journal.durable_index:
-            self.violated(
+            self.report_violation(
                 f"{server.name} acknowledged entry {index}; its disk has {journal.durable_index}"
             )
         elif index >= journal[0][1]:
@@ -303,17 +309,17 @@ class RaftInvariants:
     def _on_vote(self, node: str, term: int, candidate: str) -> None:
         before = self.votes.setdefault((node, term), candidate)
         if before != candidate:
-            self.violated(f"{node} voted for {before} and for {candidate} in term {term}")
+            self.report_violation(f"{node} voted for {before} and for {candidate} in term {term}")
         lost = self.lost_votes.get((node, term), candidate)
         if lost != candidate and term <= self.admitted_in.get(node, term):
-            self.violated(
+            self.report_violation(
                 f"{node} voted for {lost}, lost its disk, and voted for {candidate} in term {term}"
             )
 
     def _on_leader(self, node: str, term: int) -> None:
         before = self.leaders.setdefault(term, node)
         if before != node:
-            self.violated(f"{before} and {node} lead term {term}")
+            self.report_violation(f"{before} and {node} lead term {term}")
 
     def after_event(self, server: Machine) -> None:
         """Check a node's term, indexes, leadership and new commits after it has handled an event."""
@@ -331,7 +337,7 @@ class RaftInvariants:
         if not leads and term == known.term and commit == known.commit and applied == known.applied:
             return
         if term < known.term or commit < known.commit or applied < known.applied:
-            self.violated(
+            self.report_violation(
                 f"{server.name} went back from term, commit, applied "
                 f"{known.term}, {known.commit}, {known.applied} to {term}, {commit}, {applied}"
             )
@@ -342,29 +348,29 @@ class RaftInvariants:
             # A leader that resumes after a failed quorum check keeps its match indexes.
             if known.counts_in != term:
                 known.counts_in, known.matches, known.counted, known.replaced = term, {}, {}, set()
-            self._leader_was_elected(server, term)
-            self._leader_is_complete(server)
+            self._check_election_quorum(server, term)
+            self._check_leader_completeness(server)
             self.on_elected(server)
         if leads:
             counted, by = raft.match_index, kernel._replica.configuration
             if known.counted != counted or known.counted_by is not by:
                 known.counted, known.counted_by = dict(counted), by
-                self._matches_are_true(server, known)
+                self._check_match_indexes(server, known)
         if commit > known.commit:
             self._on_commit(server, known.commit + 1, commit)
         known.term, known.commit, known.applied = term, commit, applied
 
-    def _leader_was_elected(self, server: Machine, term: int) -> None:
+    def _check_election_quorum(self, server: Machine, term: int) -> None:
         assert server.engine is not None
-        name, voters = server.name, self.configurations.of_log(server.engine.journal)
+        name, voters = server.name, self.configurations.voters_in_log(server.engine.journal)
         votes = sum(
             name in (self.votes.get((each, term)), self.lost_votes.get((each, term)))
             for each in voters
         )
         if 2 * votes <= len(voters):
-            self.violated(f"{name} leads term {term} with {votes} votes of {len(voters)}")
+            self.report_violation(f"{name} leads term {term} with {votes} votes of {len(voters)}")
 
-    def _matches_are_true(self, server: Machine, known: _Node) -> None:
+    def _check_match_indexes(self, server: Machine, known: _NodeRecord) -> None:
         """Check that a leader's match indexes never decrease, and cover only its own entries that the peers have on disk."""
         assert server.engine is not None
         kernel, journal = server.engine.kernel, server.engine.journal
@@ -378,7 +384,9 @@ class RaftInvariants:
             if index == before or peer in known.replaced:
                 continue
             if index < before:
-                self.violated(f"{server.name} counts less of {peer} than before in term {term}")
+                self.report_violation(
+                    f"{server.name} counts less of {peer} than before in term {term}"
+                )
             known.matches[peer] = index
             other = self.servers[peer].engine
             if other is None or other.kernel is None or other.journal is None:
@@ -388,11 +396,11 @@ class RaftInvariants:
                 continue
             durable = log.durable_index
             if durable < index or log[index - others_first][2] != journal[index - first][2]:
-                self.violated(
+                self.report_violation(
                     f"{server.name} counts entry {index} of {peer} in term {term}, whose disk has {durable}"
                 )
 
-    def _leader_is_complete(self, server: Machine) -> None:
+    def _check_leader_completeness(self, server: Machine) -> None:
         assert server.engine is not None
         journal, kernel = server.engine.journal, server.engine.kernel
         assert journal is not None
@@ -404,7 +412,9 @@ class RaftInvariants:
         if expected > kernel.term:
             return  # a leader of an older term, which has no followers left
         if kernel.last_index < index or shield.term_at(journal, index) != expected:
-            self.violated(f"{server.name} leads term {kernel.term} without committed entry {index}")
+            self.report_violation(
+                f"{server.name} leads term {kernel.term} without committed entry {index}"
+            )
 
     def _on_commit(self, server: Machine, first: int, last: int) -> None:
         assert server.engine is not None
@@ -419,18 +429,18 @@ class RaftInvariants:
                 if command[:1] == ENTRY_MEMBERS:
                     self.configurations.on_commit(index, command)
             elif known != term:
-                self.violated(
+                self.report_violation(
                     f"{server.name} committed entry {index} of term {term}; it was of term {known}"
                 )
         if last > max(self.highest_committed, FIRST_INDEX):
             self.highest_committed = last
-            self._is_on_a_majority_of_disks(
+            self._check_durable_majority(
                 last,
                 shield.term_at(journal, last),
-                self._nodes[server.name].voters or self.configurations.of_log(journal),
+                self._nodes[server.name].voters or self.configurations.voters_in_log(journal),
             )
 
-    def _is_on_a_majority_of_disks(
+    def _check_durable_majority(
         self, index: int, term: int, voters: frozenset[str] = frozenset()
     ) -> None:
         """Check that a committed entry is durable on a majority of the voters, counting lost disks until their readmission.
@@ -447,14 +457,18 @@ class RaftInvariants:
                 else _is_on_disk(other.engine, index, term)
             ) or known.lost.has(index, term)
         if 2 * count <= len(voters):
-            self.violated(f"entry {index} of term {term} was committed with {count} copies on disk")
+            self.report_violation(
+                f"entry {index} of term {term} was committed with {count} copies on disk"
+            )
 
     # Applied entries.
 
     def on_applied(self, server: Machine, index: int, state: tuple[Any, ...]) -> None:
         """Check that all nodes have the same state after applying the entry at `index`."""
         if self.states.setdefault(index, state) != state:
-            self.violated(f"{server.name} is in another state after entry {index} than others")
+            self.report_violation(
+                f"{server.name} is in another state after entry {index} than others"
+            )
 
     def on_wait(self, origin: Origin, outcome: Outcome, now: int) -> None:
         """Record when a request starts or stops waiting for a lock, given its outcome on the first node that applies it."""
@@ -467,23 +481,23 @@ class RaftInvariants:
 
     def on_grant(self, grant: Granted) -> None:
         """Check a grant when a node first applies it: its token must be new and higher, and its previous holds must be correct."""
-        if (wrong := self.pasts.wrong_in(grant)) is not None:
-            self.violated(wrong)
+        if (wrong := self.previous_holds.check_grant(grant)) is not None:
+            self.report_violation(wrong)
         self._record_token(grant.token, grant.session, grant.keys)
 
     def on_redis_grant(self, event: EventRecord) -> None:
         """Record a lock granted through the Redis port, using the lock's value as its session, and check its token."""
-        self.pasts.record_redis_grant(event.keys[0], event.token)
+        self.previous_holds.record_redis_grant(event.keys[0], event.token)
         self._record_token(event.token, f"{SESSION_PREFIX}{event.context}", event.keys)
 
     def _record_token(self, token: int, session: str, keys: tuple[str, ...]) -> None:
         known = self.tokens.get(token)
         if known is not None:
             if known != (session, keys):
-                self.violated(f"token {token} was granted twice")
+                self.report_violation(f"token {token} was granted twice")
             return
         if token <= self.last_token:
-            self.violated(f"token {token} was granted after {self.last_token}")
+            self.report_violation(f"token {token} was granted after {self.last_token}")
         self.last_token = token
         self.tokens[token] = session, keys
 
@@ -502,13 +516,13 @@ def _is_on_disk(engine: Engine, index: int, term: int) -> bool:
     )
 
 
-def _on_disk(engine: Engine, first: int) -> _Log:
+def _read_durable_log(engine: Engine, first: int) -> _DurableLog:
     """Return the part of a node's log, from index `first` on, that would survive a power loss."""
     journal = engine.journal
     if journal is None or not len(journal):
-        return _Log()
+        return _DurableLog()
     newest = None if engine.store is None else engine.store.newest
     first = max(first, journal[0][1])
     begin, end = first - journal[0][1], journal.durable_index + 1 - journal[0][1]
     terms = [term for _, _, term in journal[begin : max(end, begin)]]
-    return _Log(first, terms, 0 if newest is None else newest.index)
+    return _DurableLog(first, terms, 0 if newest is None else newest.index)

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from holdfast_jepsen.sim.node.server import Server
 
 
-class Course:
+class FaultContext:
     """Schedules the delayed actions of faults, and counts in `fired`, by kind, the faults that had an effect."""
 
     def __init__(self, cluster: Cluster) -> None:
@@ -32,9 +32,9 @@ class Course:
         """The true time at which the fault phase ends and the cluster is healed."""
         self.on_fault: Callable[[], None] = lambda: None
         """Called when a fault begins."""
-        self._held: dict[Hashable, dict[int, Any]] = {}
+        self._overrides: dict[Hashable, dict[int, Any]] = {}
         """For each overridden setting, the values of the active overrides, by sequence number."""
-        self._holds = 0
+        self._override_count = 0
 
     def count(self, kind: str) -> None:
         """Count one fault of this kind as fired, unless the fault phase is over."""
@@ -45,7 +45,7 @@ class Course:
         """Choose a random node, which may be down."""
         return rng.choice(self.cluster.servers)
 
-    def later(self, fault: Fault, action: Callable[..., object], *args: object) -> None:
+    def after_fault(self, fault: Fault, action: Callable[..., object], *args: object) -> None:
         """Schedule `action(*args)` to run after the duration of `fault`, unless the fault phase is over by then."""
         self.after(fault.duration, action, *args)
 
@@ -53,7 +53,7 @@ class Course:
         """Schedule `action(*args)` to run after `delay` nanoseconds, unless the fault phase is over by then."""
         self.cluster.world.after(delay, self._unless_over, action, args)
 
-    def hold(
+    def override(
         self,
         duration: int,
         what: Hashable,
@@ -70,16 +70,16 @@ class Course:
             value: The value during the override.
             rest: The value to restore afterwards. If other overrides are still active, the latest of them applies instead.
         """
-        held = self._held.setdefault(what, {})
-        self._holds += 1
-        held[self._holds] = value
+        held = self._overrides.setdefault(what, {})
+        self._override_count += 1
+        held[self._override_count] = value
         put(value)
-        self.after(duration, self._let_go, self._holds, what, put, rest)
+        self.after(duration, self._end_override, self._override_count, what, put, rest)
 
-    def _let_go(
+    def _end_override(
         self, number: int, what: Hashable, put: Callable[[Any], object], rest: object
     ) -> None:
-        held = self._held[what]
+        held = self._overrides[what]
         del held[number]
         put(held[max(held)] if held else rest)
 

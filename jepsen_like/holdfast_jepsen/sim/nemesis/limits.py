@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     from holdfast.table import Limits
     from holdfast_jepsen.rng import Rng
-    from holdfast_jepsen.sim.nemesis.context import Course
+    from holdfast_jepsen.sim.nemesis.context import FaultContext
     from holdfast_jepsen.sim.node.server import Server
 
 RETRY_MS: Final = 250
@@ -46,8 +46,8 @@ class LimitChanges:
     The raised limits differ from the configured ones, so that a node that falls back to its configuration is detected.
     """
 
-    def __init__(self, course: Course) -> None:
-        self._course = course
+    def __init__(self, context: FaultContext) -> None:
+        self._context = context
         self._lowered_until = 0
         self._is_watching = False
 
@@ -57,11 +57,11 @@ class LimitChanges:
         return {LIMIT_CHANGE: self._lower}
 
     def _lower(self, fault: Fault, rng: Rng) -> bool | None:
-        server = self._course.any_server(rng)
+        server = self._context.any_server(rng)
         names = rng.sample(tuple(LOW_VALUES), rng.between(1, 5))
         values: dict[str, Any] = {name: rng.choice(LOW_VALUES[name]) for name in names}
         quotas = tuple(rng.sample(sizes.QUOTAS, rng.between(0, len(sizes.QUOTAS))))
-        self._lowered_until = self._course.cluster.world.now + fault.duration
+        self._lowered_until = self._context.cluster.world.now + fault.duration
         self._submit(server, replace(server.settings.limits, **values, quotas=quotas), counts=True)
         if not self._is_watching:
             self._is_watching = True
@@ -70,9 +70,9 @@ class LimitChanges:
 
     def _raise_when_due(self, rng: Rng) -> None:
         """Raise the limits when the fault ends. Keep polling after the heal, as an unacknowledged change may still commit."""
-        world, leader = self._course.cluster.world, self._course.cluster.leader
+        world, leader = self._context.cluster.world, self._context.cluster.leader
         world.after(RETRY_MS * MILLISECOND * world.pace, self._raise_when_due, rng)
-        if leader is not None and (self._course.is_over or world.now >= self._lowered_until):
+        if leader is not None and (self._context.is_over or world.now >= self._lowered_until):
             initial = leader.settings.limits
             self._submit(leader, replace(initial, done_max=initial.done_max + 1), counts=False)
 
@@ -83,7 +83,7 @@ class LimitChanges:
                 return
             outcome = await node.submit(build_set_limits(limits, node.machine.limits_revision))
             if counts and isinstance(outcome, Applied):
-                self._course.count(LIMIT_CHANGE)
+                self._context.count(LIMIT_CHANGE)
 
         def begin() -> None:
             if server.actor is not None:

@@ -9,10 +9,10 @@ from __future__ import annotations
 import functools
 from typing import TYPE_CHECKING
 
-from holdfast_jepsen.nemesis.schedule import SUSPENSION
+from holdfast_jepsen.nemesis.schedule import SUSPENSION_NS_MIN
 from holdfast_jepsen.sim.node import disk_faults
-from holdfast_jepsen.sim.node.crash_points import POINTS, Trap
-from holdfast_jepsen.sim.nodes import SKEW
+from holdfast_jepsen.sim.node.crash_points import CRASH_POINTS, Trap
+from holdfast_jepsen.sim.nodes import CLOCK_DRIFT_MAX
 from holdfast_jepsen.units import SECOND
 
 if TYPE_CHECKING:
@@ -21,27 +21,27 @@ if TYPE_CHECKING:
     from holdfast_jepsen.nemesis.schedule import Fault
     from holdfast_jepsen.rng import Rng
     from holdfast_jepsen.sim.client import SimClient
-    from holdfast_jepsen.sim.nemesis.context import Course
+    from holdfast_jepsen.sim.nemesis.context import FaultContext
     from holdfast_jepsen.sim.node.server import Server
 
 STROBES = 12
-MAJORITY_SLEEPS = 0.2
+MAJORITY_SUSPENSION_CHANCE = 0.2
 """The probability that a suspension goes ahead although it leaves no majority running."""
-TRAP_LIES = 4 * SECOND
+TRAP_LIFETIME = 4 * SECOND
 """How long a trap stays set at a crash point. Some runs never reach some points, and an unused trap would block all others."""
-LONG_STANDS = 0.25
+LONG_PAUSE_SHARE = 0.25
 """The share of the pauses at a crash point that last as long as a machine suspension."""
 WALL_JUMP_MS = 7 * 24 * 3600 * 1000
 
 
-class Machines:
+class MachineFaults:
     """Injects the process, disk and clock faults of individual machines."""
 
-    def __init__(self, course: Course) -> None:
-        self._course = course
-        self._cluster = course.cluster
-        self._world = course.cluster.world
-        self._spoilt: str | None = None
+    def __init__(self, context: FaultContext) -> None:
+        self._context = context
+        self._cluster = context.cluster
+        self._world = context.cluster.world
+        self._damaged_node: str | None = None
 
     @property
     def actions(self) -> dict[str, Callable[[Fault, Rng], bool | None]]:
@@ -49,13 +49,13 @@ class Machines:
         return {
             "kill-at-point": self._kill_at_point,
             "pause-at-point": self._pause_at_point,
-            "disk-full": lambda f, r: self._disk_error(disk_faults.full, f, r),
+            "disk-full": lambda f, r: self._disk_error(disk_faults.full_disk, f, r),
             "write-error": lambda f, r: self._disk_error(disk_faults.failing_write, f, r),
             "sync-error": lambda f, r: self._disk_error(disk_faults.failing_sync, f, r),
             "slow-disk": self._slow_disk,
             "wipe": self._wipe,
-            "bit-flip": lambda f, r: self._decay(f, r, truncate=False),
-            "truncate": lambda f, r: self._decay(f, r, truncate=True),
+            "bit-flip": lambda f, r: self._corrupt_files(f, r, truncate=False),
+            "truncate": lambda f, r: self._corrupt_files(f, r, truncate=True),
             "skew": self._skew,
             "strobe": self._strobe,
             "skew-client": self._skew_client,
@@ -67,13 +67,13 @@ class Machines:
         }
 
     def _count(self, kind: str) -> Callable[[], None]:
-        return lambda: self._course.count(kind)
+        return lambda: self._context.count(kind)
 
     # The process.
 
     def _kill_at_point(self, fault: Fault, rng: Rng) -> bool | None:
         def die(server: Server) -> None:
-            self._course.later(fault, server.start)
+            self._context.after_fault(fault, server.start)
             server.crash(loses_power=rng.chance(0.5))
 
         return self._at_point(fault, rng, die)
@@ -82,47 +82,47 @@ class Machines:
         """Pause a node at a crash point, either briefly or for longer than an election and most leases."""
 
         def stand_still(server: Server) -> None:
-            longer = SUSPENSION * self._world.pace if rng.chance(LONG_STANDS) else 0
-            server.spend(fault.duration + longer)
+            longer = SUSPENSION_NS_MIN * self._world.pace if rng.chance(LONG_PAUSE_SHARE) else 0
+            server.block_for(fault.duration + longer)
 
         return self._at_point(fault, rng, stand_still)
 
     def _at_point(self, fault: Fault, rng: Rng, happen: Callable[[Server], None]) -> bool | None:
         """Set a trap that calls `happen` when a random node reaches a random crash point, and count the fault at that time."""
-        server = self._course.any_server(rng)
+        server = self._context.any_server(rng)
         if server.actor is None or server.has_step_fault or server.trap is not None:
             return False
-        point = rng.choice(POINTS)
+        point = rng.choice(CRASH_POINTS)
 
         def spring() -> None:
-            self._course.count(fault.kind)
-            self._course.points[fault.kind, point] += 1
+            self._context.count(fault.kind)
+            self._context.points[fault.kind, point] += 1
             self._world.note(f"{server.name} {fault.kind} {point}")
             happen(server)
 
         trap = Trap(point, 1 + rng.below(3), spring)
         server.set_trap(trap)
-        self._course.after(TRAP_LIES * self._world.pace, self._take_away, server, trap)
+        self._context.after(TRAP_LIFETIME * self._world.pace, self._remove_trap, server, trap)
         return None
 
     @staticmethod
-    def _take_away(server: Server, trap: Trap) -> None:
+    def _remove_trap(server: Server, trap: Trap) -> None:
         if server.trap is trap:
-            server.lift_traps()
+            server.clear_trap()
 
     def _suspend(self, fault: Fault, rng: Rng) -> bool:
         """Suspend a machine for longer than its peers keep its connections open, while its clock keeps running.
 
         A suspension that leaves no majority running is usually skipped, because such long outages would dominate many runs.
         """
-        server = self._course.any_server(rng)
+        server = self._context.any_server(rng)
         if server.actor is None or server.actor.is_paused:
             return False
         awake = [s for s in self._cluster.servers if s.actor is not None and not s.actor.is_paused]
         has_majority = 2 * (len(awake) - 1) > len(self._cluster.servers)
-        if not has_majority and not rng.chance(MAJORITY_SLEEPS):
+        if not has_majority and not rng.chance(MAJORITY_SUSPENSION_CHANCE):
             return False
-        server.pause(fault.duration + SUSPENSION * self._world.pace)
+        server.pause(fault.duration + SUSPENSION_NS_MIN * self._world.pace)
         return True
 
     def _rolling_restart(self, fault: Fault, rng: Rng) -> bool:
@@ -132,82 +132,86 @@ class Machines:
             rng.sample(self._cluster.servers, len(self._cluster.servers))
         ):
             at = place * (fault.duration // 2 + SECOND * self._world.pace)
-            self._course.after(at, server.kill)
-            self._course.after(at + fault.duration // 4, server.start)
+            self._context.after(at, server.kill)
+            self._context.after(at + fault.duration // 4, server.start)
         return is_any_up
 
     def _upgrade(self, fault: Fault, rng: Rng) -> bool:
         """Stop a node that runs an old version, and restart it with the current version."""
-        old = [server for server in self._cluster.servers if server.is_old]
+        old = [server for server in self._cluster.servers if server.runs_old_version]
         if not old:
             return False
         server = rng.choice(old)
         server.upgrade()
-        self._course.later(fault, server.start)
+        self._context.after_fault(fault, server.start)
         return True
 
     # The disk.
 
     def _disk_error(
-        self, make: Callable[[Callable[[], None]], disk_faults.DiskError], fault: Fault, rng: Rng
+        self, make: Callable[[Callable[[], None]], disk_faults.DiskFault], fault: Fault, rng: Rng
     ) -> bool | None:
-        server = self._course.any_server(rng)
+        server = self._context.any_server(rng)
         if server.actor is None or server.has_step_fault:
             return False
         error = make(self._count(fault.kind))
         server.set_disk_error(error)
-        self._course.later(fault, self._mend, server)
+        self._context.after_fault(fault, self._repair_disk, server)
         return None
 
     @staticmethod
-    def _mend(server: Server) -> None:
-        server.lift_disk_errors()
+    def _repair_disk(server: Server) -> None:
+        server.clear_disk_errors()
         server.start()
 
     def _slow_disk(self, fault: Fault, rng: Rng) -> bool:
-        server = self._course.any_server(rng)
+        server = self._context.any_server(rng)
         put = functools.partial(setattr, server, "sync_slowdown")
-        self._course.hold(fault.duration, ("slow-disk", server.name), put, rng.choice((5, 30)), 1)
+        self._context.override(
+            fault.duration, ("slow-disk", server.name), put, rng.choice((5, 30)), 1
+        )
         return server.actor is not None
 
-    def _spoil(self, rng: Rng) -> Server | None:
+    def _choose_node_to_damage(self, rng: Rng) -> Server | None:
         """Choose the one node of the run whose disk is wiped or corrupted.
 
         Return None if one was already chosen, a node is down, or some node does not yet know every voter's data directory.
         """
         servers = self._cluster.servers
-        server = next((s for s in servers if s.name == self._spoilt), None) or rng.choice(servers)
-        books = [each.engine.book for each in servers if each.engine is not None]
+        server = next((s for s in servers if s.name == self._damaged_node), None) or rng.choice(
+            servers
+        )
+        books = [each.engine.peer_registry for each in servers if each.engine is not None]
         if len(books) < len(servers) or any(
             b is None or b.founding or not b.knows_all_voter_directories for b in books
         ):
             return None
-        if self._spoilt is not None:
+        if self._damaged_node is not None:
             return None
-        self._spoilt = server.name
+        self._damaged_node = server.name
         return server
 
     def _wipe(self, fault: Fault, rng: Rng) -> bool:
         """Kill a node and restart it with an empty disk, which the operator then admits."""
-        server = self._spoil(rng)
+        server = self._choose_node_to_damage(rng)
         if server is None:
             return False
         server.kill()
         self._cluster.replace_disk(server)
-        self._course.later(fault, server.start)
+        self._context.after_fault(fault, server.start)
         return True
 
-    def _decay(self, fault: Fault, rng: Rng, *, truncate: bool) -> bool:
+    def _corrupt_files(self, fault: Fault, rng: Rng, *, truncate: bool) -> bool:
         """Kill a node, corrupt or truncate its files, and restart it. If it refuses to start, replace its disk."""
-        server = self._spoil(rng)
+        server = self._choose_node_to_damage(rng)
         if server is None:
             return False
         server.kill()
-        what = disk_faults.decay(server.disk, rng, truncate=truncate)
+        what = disk_faults.corrupt_random_file(server.disk, rng, truncate=truncate)
         server.is_damaged = True
         self._world.note(f"{server.name} {fault.kind} {what}")
-        self._course.later(fault, server.start)
-        self._course.after(
+        self._context.after_fault(fault, server.start)
+        self._context.after(
             fault.duration + SECOND * self._world.pace, self._cluster.replace_if_refused, server
         )
         return bool(what)
@@ -215,44 +219,46 @@ class Machines:
     # Clocks.
 
     def _rate(self, rng: Rng) -> float:
-        return rng.choice((1 - SKEW, 1 + SKEW))
+        return rng.choice((1 - CLOCK_DRIFT_MAX, 1 + CLOCK_DRIFT_MAX))
 
     def _skew(self, fault: Fault, rng: Rng) -> bool:
-        return self._rates_of_a_server(fault, rng, 1)
+        return self._skew_random_node(fault, rng, 1)
 
     def _strobe(self, fault: Fault, rng: Rng) -> bool:
-        return self._rates_of_a_server(fault, rng, STROBES)
+        return self._skew_random_node(fault, rng, STROBES)
 
     def _skew_client(self, fault: Fault, rng: Rng) -> bool:
-        self._rates(rng.choice(self._cluster.clients), fault, rng, 1)
+        self._skew_clock(rng.choice(self._cluster.clients), fault, rng, 1)
         return True
 
     def _strobe_client(self, fault: Fault, rng: Rng) -> bool:
-        self._rates(rng.choice(self._cluster.clients), fault, rng, STROBES)
+        self._skew_clock(rng.choice(self._cluster.clients), fault, rng, STROBES)
         return True
 
-    def _rates_of_a_server(self, fault: Fault, rng: Rng, count: int) -> bool:
+    def _skew_random_node(self, fault: Fault, rng: Rng, count: int) -> bool:
         """Skew the clock of a random running node, and return False if every node is down."""
         running = [s for s in self._cluster.servers if s.actor is not None]
         if not running:
             return False
-        self._rates(rng.choice(running), fault, rng, count)
+        self._skew_clock(rng.choice(running), fault, rng, count)
         return True
 
-    def _rates(self, whose: Server | SimClient, fault: Fault, rng: Rng, count: int) -> None:
+    def _skew_clock(self, whose: Server | SimClient, fault: Fault, rng: Rng, count: int) -> None:
         """Set a clock to the fastest or slowest allowed rate, at random, `count` times during the fault."""
         whose.set_rate(self._rate(rng))
         for place in range(1, count):
-            self._course.after(fault.duration * place // count, whose.set_rate, self._rate(rng))
-        self._course.after(fault.duration, whose.set_rate, rng.uniform(1 - SKEW, 1 + SKEW))
+            self._context.after(fault.duration * place // count, whose.set_rate, self._rate(rng))
+        self._context.after(
+            fault.duration, whose.set_rate, rng.uniform(1 - CLOCK_DRIFT_MAX, 1 + CLOCK_DRIFT_MAX)
+        )
 
     def _wall_jump(self, fault: Fault, rng: Rng) -> bool:
         """Make a node's wall clock jump several times by up to a week in either direction, and then reset it."""
-        server = self._course.any_server(rng)
+        server = self._context.any_server(rng)
         for place in range(STROBES):
             jump = rng.below(2 * WALL_JUMP_MS) - WALL_JUMP_MS
-            self._course.after(
+            self._context.after(
                 fault.duration * place // STROBES, setattr, server, "wall_offset_ms", jump
             )
-        self._course.later(fault, setattr, server, "wall_offset_ms", 0)
+        self._context.after_fault(fault, setattr, server, "wall_offset_ms", 0)
         return server.actor is not None

@@ -15,14 +15,14 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from holdfast_jepsen.rng import Rng
-    from holdfast_jepsen.sim.nemesis.context import Course
+    from holdfast_jepsen.sim.nemesis.context import FaultContext
 
 
-class Members:
+class MembershipFaults:
     """Injects membership changes. They have no effect unless the cluster is a `ChangingCluster`."""
 
-    def __init__(self, course: Course) -> None:
-        self._course = course
+    def __init__(self, context: FaultContext) -> None:
+        self._context = context
 
     @property
     def actions(self) -> dict[str, Callable[[Fault, Rng], bool | None]]:
@@ -33,9 +33,9 @@ class Members:
         }
 
     def _begin(self, fault: Fault, rng: Rng, *, adds: bool) -> bool | None:
-        cluster = self._course.cluster
+        cluster = self._context.cluster
         if not isinstance(cluster, ChangingCluster) or not cluster.may_change(adds=adds):
             return False
-        cluster.on_changed = lambda: self._course.count(fault.kind)
-        cluster.begin(rng.choice(cluster.spares if adds else cluster.servers), adds=adds)
+        cluster.on_changed = lambda: self._context.count(fault.kind)
+        cluster.begin_change(rng.choice(cluster.spares if adds else cluster.servers), adds=adds)
         return None

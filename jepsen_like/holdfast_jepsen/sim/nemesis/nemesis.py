@@ -9,12 +9,12 @@ from __future__ import annotations
 import functools
 from typing import TYPE_CHECKING
 
-from holdfast_jepsen.nemesis.schedule import SUSPENSION
+from holdfast_jepsen.nemesis.schedule import SUSPENSION_NS_MIN
 from holdfast_jepsen.rng import Rng
-from holdfast_jepsen.sim.nemesis.context import Course
+from holdfast_jepsen.sim.nemesis.context import FaultContext
 from holdfast_jepsen.sim.nemesis.limits import LimitChanges
-from holdfast_jepsen.sim.nemesis.machines import Machines
-from holdfast_jepsen.sim.nemesis.membership import Members
+from holdfast_jepsen.sim.nemesis.machines import MachineFaults
+from holdfast_jepsen.sim.nemesis.membership import MembershipFaults
 from holdfast_jepsen.sim.nemesis.outages import Outages
 from holdfast_jepsen.sim.nemesis.steering import Steering
 from holdfast_jepsen.sim.net.messages import links
@@ -30,11 +30,11 @@ if TYPE_CHECKING:
 
 Link = tuple[str, str]
 
-OUTAGE_AGAIN = 0.2
+REPEATED_OUTAGE_CHANCE = 0.2
 """The probability that a majority fails again although no operation has completed since it last failed."""
 
 
-class Nemesis(Course):
+class Nemesis(FaultContext):
     """Injects each fault of a schedule into a simulated cluster at its start time."""
 
     def __init__(self, cluster: Cluster, plan: Sequence[Fault]) -> None:
@@ -43,7 +43,7 @@ class Nemesis(Course):
         """The number of operations that had completed when a majority last failed."""
         self._waiting: dict[str, set[Fault]] = {}
         """The active message faults that have not yet hit a message, by kind."""
-        cluster.network.hits = self._hit
+        cluster.network.on_fault_hit = self._hit
         self._actions: dict[str, Callable[[Fault, Rng], bool | None]] = {
             "kill": lambda f, r: self._kill([self.any_server(r)], f),
             "kill-leader": lambda f, r: self._kill([self._leader()], f),
@@ -71,26 +71,30 @@ class Nemesis(Course):
             "slow-client": self._slow_client,
             "cut-client": self._cut_client,
             "hand-over": self._hand_over,
-            "duplicates": lambda f, r: self._spoil_traffic("duplicates", (0.02, 0.3), f, r),
-            "losses": lambda f, r: self._spoil_traffic("losses", (0.02, 0.3), f, r),
-            "corrupt": lambda f, r: self._spoil_traffic("corruption", (0.002, 0.02), f, r),
+            "duplicates": lambda f, r: self._disturb_messages("duplicates", (0.02, 0.3), f, r),
+            "losses": lambda f, r: self._disturb_messages("losses", (0.02, 0.3), f, r),
+            "corrupt": lambda f, r: self._disturb_messages("corruption", (0.002, 0.02), f, r),
             "lost-chunks": self._lost_chunks,
             "swizzle": self._swizzle,
             "reset": lambda f, r: self._connection(cluster.network.reset, r),
             "supersede": lambda f, r: self._connection(cluster.network.supersede, r),
         }
-        self._actions |= Machines(self).actions | Members(self).actions | LimitChanges(self).actions
+        self._actions |= (
+            MachineFaults(self).actions
+            | MembershipFaults(self).actions
+            | LimitChanges(self).actions
+        )
         self._actions |= Outages(self).actions
         self._actions |= Steering(self).actions
         for fault in plan:
-            cluster.world.at(fault.at, self._act, fault)
+            cluster.world.at(fault.at, self._inject, fault)
 
     def heal(self, away: Sequence[Server] = ()) -> None:
         """End the fault phase, undo all reversible faults, and start every node except those in `away`."""
         self.is_over = True
         self.cluster.heal(away)
 
-    def _act(self, fault: Fault) -> None:
+    def _inject(self, fault: Fault) -> None:
         if self.is_over:
             return
         self.cluster.world.note(f"fault {fault.kind}")
@@ -133,8 +137,8 @@ class Nemesis(Course):
 
         Without this, a schedule with many such faults would keep the cluster down for the whole run.
         """
-        done = self.cluster.done
-        if done == self._done_at_outage and not rng.chance(OUTAGE_AGAIN):
+        done = self.cluster.completed_operations
+        if done == self._done_at_outage and not rng.chance(REPEATED_OUTAGE_CHANCE):
             return True
         self._done_at_outage = done
         return False
@@ -143,14 +147,14 @@ class Nemesis(Course):
         hit = [server for server in servers if server is not None and server.actor is not None]
         for server in hit:
             server.kill()
-            self.later(fault, server.start)
+            self.after_fault(fault, server.start)
         return bool(hit)
 
     def _power(self, servers: Iterable[Server], fault: Fault, rng: Rng) -> bool:
         hit = [server for server in servers if server.actor is not None]
         for server in hit:
             server.lose_power(rng)
-            self.later(fault, server.start)
+            self.after_fault(fault, server.start)
         return bool(hit)
 
     def _crash_at_step(self, fault: Fault, rng: Rng) -> bool | None:
@@ -160,12 +164,12 @@ class Nemesis(Course):
         loses_power = rng.chance(0.6)
 
         def die() -> None:
-            server.lift_disk_errors()
+            server.clear_disk_errors()
             self.count(fault.kind)
-            self.later(fault, server.start)
+            self.after_fault(fault, server.start)
             server.crash(loses_power=loses_power)
 
-        server.set_disk_error(disk_faults.crash(1 + rng.below(8), die))
+        server.set_disk_error(disk_faults.crash_before_operation(1 + rng.below(8), die))
         return None
 
     def _pause(self, servers: Iterable[Server | None], fault: Fault) -> bool:
@@ -181,7 +185,9 @@ class Nemesis(Course):
         server = self._leader()
         if server is None or server.actor is None:
             return False
-        self.cluster.world.at(self.cluster.world.now, server.hand_over, actor=server.actor)
+        self.cluster.world.at(
+            self.cluster.world.now, server.transfer_leadership, actor=server.actor
+        )
         return True
 
     # Clients.
@@ -195,7 +201,7 @@ class Nemesis(Course):
 
     def _suspend_client(self, fault: Fault, rng: Rng) -> bool:
         """Suspend a random client's machine for longer than most leases, while its clock keeps running."""
-        return self._pause_client(fault.duration + SUSPENSION * self.cluster.world.pace, rng)
+        return self._pause_client(fault.duration + SUSPENSION_NS_MIN * self.cluster.world.pace, rng)
 
     def _crash_client(self, _: Fault, rng: Rng) -> bool:
         self.cluster.replace_client(rng.below(len(self.cluster.clients)))
@@ -207,7 +213,7 @@ class Nemesis(Course):
         def put(delay: int) -> None:
             slow[name] = delay
 
-        self.hold(fault.duration, ("slow-client", name), put, 1 + fault.duration // 4, 0)
+        self.override(fault.duration, ("slow-client", name), put, 1 + fault.duration // 4, 0)
         return True
 
     def _cut_client(self, fault: Fault, rng: Rng) -> bool:
@@ -217,7 +223,7 @@ class Nemesis(Course):
         def put(is_cut: bool) -> None:
             (cut.add if is_cut else cut.discard)(pair)
 
-        self.hold(fault.duration, ("cut-client", pair), put, True, False)
+        self.override(fault.duration, ("cut-client", pair), put, True, False)
         return True
 
     # Links between nodes.
@@ -237,7 +243,7 @@ class Nemesis(Course):
             elif not network.is_blocked(*link):
                 network.block(*link)
 
-        self.hold(duration, ("block", link), put, True, False)
+        self.override(duration, ("block", link), put, True, False)
         return is_new
 
     def _between(self, one: Sequence[str], other: Sequence[str]) -> list[Link]:
@@ -281,11 +287,11 @@ class Nemesis(Course):
         for link in links(self.cluster.names):
             if rng.chance(0.5):
                 put = functools.partial(network.delay, *link)
-                self.hold(fault.duration, ("delay", link), put, 1 + fault.duration // 8, 0)
+                self.override(fault.duration, ("delay", link), put, 1 + fault.duration // 8, 0)
         self._wait_for_a_hit(fault, fault.duration)
         return None
 
-    def _spoil_traffic(
+    def _disturb_messages(
         self, what: str, parts: tuple[float, float], fault: Fault, rng: Rng
     ) -> bool | None:
         """Duplicate, drop or corrupt a share of the messages, chosen from `parts`. The fault counts as fired at its first hit."""
@@ -295,7 +301,7 @@ class Nemesis(Course):
 
     def _put_traffic(self, what: str, part: float, duration: int) -> None:
         put = functools.partial(setattr, self.cluster.network, what)
-        self.hold(duration, what, put, part, 0.0)
+        self.override(duration, what, put, part, 0.0)
 
     def _lost_chunks(self, fault: Fault, rng: Rng) -> bool | None:
         """Keep a follower down until its peers compact their logs, and then drop chunks of the snapshot that it needs."""

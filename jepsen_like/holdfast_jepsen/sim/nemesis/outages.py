@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from holdfast_jepsen.rng import Rng
-    from holdfast_jepsen.sim.nemesis.context import Course
+    from holdfast_jepsen.sim.nemesis.context import FaultContext
     from holdfast_jepsen.sim.node.server import Server
 
 MOVE_STEP: Final = SECOND
@@ -28,9 +28,9 @@ ALL_SLOW_DISKS_MS: Final = (100, 250, 500, 500)
 class Outages:
     """Injects long outages: slow or hung disks, a powered-off or unreachable leader, and a move to new machines."""
 
-    def __init__(self, course: Course) -> None:
-        self._course = course
-        self._cluster = course.cluster
+    def __init__(self, context: FaultContext) -> None:
+        self._context = context
+        self._cluster = context.cluster
 
     @property
     def actions(self) -> dict[str, Callable[[Fault, Rng], bool | None]]:
@@ -63,19 +63,21 @@ class Outages:
         delay = rng.choice(choices_ms) * MILLISECOND
         for server in servers:
             self._cluster.world.note(f"{server.name} syncs in {delay // MILLISECOND} ms")
-            self._course.hold(fault.duration, ("sync", server.name), server.delay_syncs, delay, 0)
+            self._context.override(
+                fault.duration, ("sync", server.name), server.delay_syncs, delay, 0
+            )
         return bool(servers)
 
     def _hang(self, servers: list[Server], fault: Fault) -> bool:
         for server in servers:
-            server.hang_disk(min(self._cluster.world.now + fault.duration, self._course.ends_at))
+            server.hang_disk(min(self._cluster.world.now + fault.duration, self._context.ends_at))
         return bool(servers)
 
     def _power_off_leader(self, fault: Fault, rng: Rng) -> bool:
         leaders = self._leader()
         for server in leaders:
             server.lose_power(rng)
-            self._course.later(fault, server.start)
+            self._context.after_fault(fault, server.start)
         return bool(leaders)
 
     def _cut_leader_from_clients(self, fault: Fault, _: Rng) -> bool:
@@ -87,7 +89,7 @@ class Outages:
 
         for server in leaders:
             cut = functools.partial(put, server.name)
-            self._course.hold(fault.duration, ("unreachable", server.name), cut, True, False)
+            self._context.override(fault.duration, ("unreachable", server.name), cut, True, False)
         return bool(leaders)
 
     def _count_proxy(self, fault: Fault, _: Rng) -> bool:
@@ -108,10 +110,10 @@ class Outages:
         def begin_step() -> None:
             server, adds = steps[0]
             if cluster.may_change(adds=adds):
-                cluster.on_changed = lambda: self._course.after(0, finish_step)
-                cluster.begin(server, adds=adds)
+                cluster.on_changed = lambda: self._context.after(0, finish_step)
+                cluster.begin_change(server, adds=adds)
             else:
-                self._course.after(MOVE_STEP, begin_step)
+                self._context.after(MOVE_STEP, begin_step)
 
         def finish_step() -> None:
             server, was_added = steps.pop(0)
@@ -119,8 +121,8 @@ class Outages:
                 server.lose_power(rng)
                 cluster.gateway.unreachable.add(server.name)
             if steps:
-                self._course.after(MOVE_STEP, begin_step)
+                self._context.after(MOVE_STEP, begin_step)
             else:
-                self._course.count(fault.kind)
+                self._context.count(fault.kind)
 
         begin_step()

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from holdfast_coordinator.raft.core.kernel import Kernel
     from holdfast_jepsen.rng import Rng
-    from holdfast_jepsen.sim.nemesis.context import Course
+    from holdfast_jepsen.sim.nemesis.context import FaultContext
     from holdfast_jepsen.sim.node.server import Server
 
     Script = Generator[Callable[[], Any], Any, None]
@@ -41,10 +41,10 @@ RESTART_SHARE: Final = 0.3
 class Steering:
     """Runs scripted fault sequences that steer Raft into rare states. It needs a network of messages, not of byte streams."""
 
-    def __init__(self, course: Course) -> None:
-        self._course = course
-        self._cluster = course.cluster
-        self._network = course.cluster.network
+    def __init__(self, context: FaultContext) -> None:
+        self._context = context
+        self._cluster = context.cluster
+        self._network = context.cluster.network
         self._is_running = False
         self._cut: set[tuple[str, str]] = set()
         self._last_deliverable: Callable[[Server], int] = lambda _: 0
@@ -74,7 +74,7 @@ class Steering:
         have_diverged = len({_term_at(each, index) for each in voters} - {None}) > 1
         yield lambda: any(_term(each) > term and _leads(each) for each in voters)
         if have_diverged:
-            self._course.count("divergent-logs")
+            self._context.count("divergent-logs")
 
     def _figure_8(self, rng: Rng) -> Script:
         """Let two leaders write different entries at one index, copy the older to a quorum, and elect the newer."""
@@ -93,7 +93,7 @@ class Steering:
         self._limit_appends(None)
         self._connect_only([second, *witnesses])
         yield lambda: all(_term_at(each, index) == second_term for each in witnesses)
-        self._course.count("figure-8")
+        self._context.count("figure-8")
 
     def _truncated_members(self, rng: Rng) -> Script:
         """Let a leader change the members in its own log only, depose it, and then make its vote necessary."""
@@ -105,11 +105,13 @@ class Steering:
         assert old is not None
         last = _last_index(old)
         self._limit_appends(lambda _: last)
-        cluster.begin(rng.choice([each for each in cluster.servers if each is not old]), adds=False)
+        cluster.begin_change(
+            rng.choice([each for each in cluster.servers if each is not old]), adds=False
+        )
         try:
             index = yield lambda: _members_index(old) > last and _members_index(old)
         finally:
-            cluster.give_up()
+            cluster.abandon_change()
         term = _term(old)
         self._isolate(old, rng)
         self._limit_appends(None)
@@ -117,7 +119,7 @@ class Steering:
         yield lambda: self._settled_leader() is new
         self._connect_only(cluster.servers)
         yield lambda: old.engine and _term(old) > term and _term_at(old, index) != term
-        self._course.count("truncated-members")
+        self._context.count("truncated-members")
         self._check_voters(old)
         voters, new_term = [old, *self._witnesses(rng, old, new)], _term(new)
         self._connect_only(voters)
@@ -133,11 +135,11 @@ class Steering:
 
     def _check_voters(self, server: Server) -> None:
         """Report a violation unless a node counts the voters that its log names."""
-        engine, watch = server.engine, self._cluster.watch
+        engine, watch = server.engine, self._cluster.invariants
         if engine is not None and engine.kernel is not None:
             counted = engine.kernel.latest_membership.voters
-            if counted != (logged := watch.configurations.of_log(engine.journal)):
-                watch.violated(
+            if counted != (logged := watch.configurations.voters_in_log(engine.journal)):
+                watch.report_violation(
                     f"{server.name} counts the voters {sorted(counted)}, but its log names {sorted(logged)}"
                 )
 
@@ -219,7 +221,7 @@ class Steering:
 
     def _poll(self, script: Script, condition: Callable[[], Any], deadline: int) -> None:
         world = self._cluster.world
-        if self._course.is_over or world.now >= deadline:
+        if self._context.is_over or world.now >= deadline:
             self._finish(script)
         elif value := condition():
             self._resume(script, value)

@@ -22,13 +22,13 @@ PIECE_BYTES_MAX: Final = 16
 """The maximum length of the byte range that corruption removes, swaps or repeats."""
 
 
-def through_the_codec(message: Any) -> Any:
+def round_trip(message: Any) -> Any:
     """Encode and decode a Raft message, and return it as its receiver would see it."""
     raw = msgpack.unpackb(msgpack.packb(messages.encode(message)))
     return messages.decode(raw, entry_bytes_max=ENTRY_BYTES_MAX)
 
 
-def through_damage(kind: str, content: Any, rng: Rng) -> Any | None:
+def round_trip_corrupted(kind: str, content: Any, rng: Rng) -> Any | None:
     """Frame, corrupt and decode Raft messages or an application payload. Return None if the receiver rejects the frame."""
     if kind == "raft":
         packed = [msgpack.packb(messages.encode(message)) for message in content]
@@ -37,14 +37,14 @@ def through_damage(kind: str, content: Any, rng: Rng) -> Any | None:
         body = frames.pack_body(frames.KIND_APPLICATION, [msgpack.packb(content)])
     frame = frames.pack_frame(KEY, 0, body)[frames.LENGTH_PREFIX.size :]
     try:
-        opened = frames.verify_frame(KEY, 0, damaged(frame, rng))
+        opened = frames.verify_frame(KEY, 0, corrupt_frame(frame, rng))
         _, items = frames.decode_body(opened, ENTRY_BYTES_MAX)
     except frames.ConnectionRejected:
         return None
     return items if kind == "raft" else b"".join(items)
 
 
-def damaged(frame: bytes, rng: Rng) -> bytes:
+def corrupt_frame(frame: bytes, rng: Rng) -> bytes:
     """Return a frame that differs from `frame` by a flipped bit, or by a removed, swapped or repeated byte range."""
     at, size = rng.below(len(frame)), 1 + rng.below(PIECE_BYTES_MAX)
     before, piece, after = frame[:at], frame[at : at + size], frame[at + size :]
@@ -56,4 +56,4 @@ def damaged(frame: bytes, rng: Rng) -> bytes:
             before + piece + piece + after,
         )
     )
-    return damaged(frame, rng) if corrupted == frame else corrupted
+    return corrupt_frame(frame, rng) if corrupted == frame else corrupted

@@ -12,9 +12,9 @@ if TYPE_CHECKING:
     from holdfast_jepsen.sim.net.messages import Network
     from holdfast_jepsen.sim.node.server import Server
     from holdfast_jepsen.sim.world import Actor, World
-    from holdfast_jepsen.workload.ledger import Shop
+    from holdfast_jepsen.workload.ledger import LedgerServices
 
-NOBODY_LISTENS = "nobody listens"
+CONNECTION_REFUSED = "nobody listens"
 """The result of a request whose connection was refused. A broken connection gives None instead."""
 
 
@@ -30,9 +30,9 @@ class Gateway:
         """The nodes that drop the packets of all clients on simulated TCP."""
         self.slow: dict[str, int] = {}
         """The maximum extra latency of each slow client, in nanoseconds."""
-        self.troubled: dict[str, int] = {}
+        self.disturbed_at: dict[str, int] = {}
         """The time at which each client's traffic was last dropped or delayed."""
-        self.shop: Shop | None = None
+        self.ledger_services: LedgerServices | None = None
         """The ledger and message queue shared by the workers, in a ledger workload."""
         self._network = network
         self._rng = rng
@@ -40,7 +40,7 @@ class Gateway:
         self._open: dict[str, dict[int, Server]] = {}
         """The outstanding requests of each client, as the target server by request id."""
 
-    def ask(
+    def send_request(
         self,
         client: Actor,
         to: str,
@@ -61,9 +61,9 @@ class Gateway:
 
         def answer(response: bytes | str | None) -> None:
             if pair in self.cut:
-                self.troubled[client.name] = self.world.now
+                self.disturbed_at[client.name] = self.world.now
                 return
-            delay = self.draw_latency_to(client.name) + server.late
+            delay = self.draw_latency_to(client.name) + server.blocked_ns
             self.world.after(delay, receive, response, actor=client)
 
         def receive(response: bytes | str | None) -> None:
@@ -74,10 +74,10 @@ class Gateway:
 
         def arrive() -> None:
             if pair in self.cut:
-                self.troubled[client.name] = self.world.now
+                self.disturbed_at[client.name] = self.world.now
                 return
             if server.actor is None:
-                answer(NOBODY_LISTENS)
+                answer(CONNECTION_REFUSED)
             else:
                 # A stalled process handles the request when it resumes.
                 process = server.actor
@@ -85,40 +85,40 @@ class Gateway:
                     self.world.now, server.serve, call, request, answer, is_frame, actor=process
                 )
 
-        self.world.after(self._network.one_way(), arrive)
+        self.world.after(self._network.draw_latency(), arrive)
         return call
 
     def draw_latency_to(self, host: str) -> int:
         """Return the travel time of a packet to this host, which is longer for a slow client."""
-        delay = self._network.one_way()
+        delay = self._network.draw_latency()
         if slow := self.slow.get(host, 0):
             delay += self._rng.below(slow)
-            self.troubled[host] = self.world.now + delay
+            self.disturbed_at[host] = self.world.now + delay
         return delay
 
-    def settled(self, client: str, call: int) -> None:
+    def forget_request(self, client: str, call: int) -> None:
         """Forget a request for which the client no longer waits."""
         self._open[client].pop(call, None)
 
-    def elsewhere(
+    def call_external_service(
         self, client: Actor, decide: Callable[[], Any], future: asyncio.Future[Any]
     ) -> None:
         """Call a fault-free service outside the cluster: run `decide` on arrival, and deliver its result to `future`."""
 
         def arrive() -> None:
-            self.world.after(self._way(client), receive, decide(), actor=client)
+            self.world.after(self._draw_external_latency(client), receive, decide(), actor=client)
 
         def receive(decided: Any) -> None:
             if not future.done():  # A caller that lost its lock was cancelled.
                 future.set_result(decided)
 
-        self.world.after(self._way(client), arrive)
+        self.world.after(self._draw_external_latency(client), arrive)
 
-    def _way(self, client: Actor) -> int:
+    def _draw_external_latency(self, client: Actor) -> int:
         slow = self.slow.get(client.name, 0)
-        return self._network.one_way() + (self._rng.below(slow) if slow else 0)
+        return self._network.draw_latency() + (self._rng.below(slow) if slow else 0)
 
-    def hang_up(self, client: str, call: int) -> None:
+    def disconnect(self, client: str, call: int) -> None:
         """Close the client's connection of one request, and notify the node unless they are partitioned."""
         server = self._open[client].pop(call, None)
         if (
@@ -126,9 +126,14 @@ class Gateway:
             and (client, server.name) not in self.cut
             and server.actor is not None
         ):
-            self.world.after(self._network.one_way(), server.hang_up, call, actor=server.actor)
+            self.world.after(
+                self._network.draw_latency(),
+                server.on_client_disconnected,
+                call,
+                actor=server.actor,
+            )
 
-    def hang_up_all(self, client: str) -> None:
+    def disconnect_all(self, client: str) -> None:
         """Close all connections of a client, as its operating system does when the process dies."""
         for call in list(self._open.get(client, ())):
-            self.hang_up(client, call)
+            self.disconnect(client, call)

@@ -29,14 +29,14 @@ from holdfast_jepsen.units import MILLISECOND, SECOND
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-SILENCE = 3 * SECOND
+SILENCE_TIMEOUT_NS = 3 * SECOND
 """The time without traffic after which a connection breaks, as in the product's transport."""
-RETRANSMISSION = 200 * MILLISECOND
+RETRANSMISSION_NS = 200 * MILLISECOND
 """TCP's retransmission timeout, which is the delay that each packet loss adds."""
-REDIAL = (50 * MILLISECOND, 250 * MILLISECOND)
-LATE_VOTES = 0.3
+REDIAL_DELAY_NS = (50 * MILLISECOND, 250 * MILLISECOND)
+LATE_VOTE_PROBABILITY = 0.3
 """The probability that an election message is delayed, in a run that delays them."""
-OF_ELECTIONS = frozenset((PreVoteRequest, PreVote, VoteRequest, Vote))
+ELECTION_MESSAGES = frozenset((PreVoteRequest, PreVote, VoteRequest, Vote))
 
 
 class Endpoint(Protocol):
@@ -83,7 +83,7 @@ class Network:
         self._blocked: set[tuple[str, str]] = set()
         self._delays: dict[tuple[str, str], int] = {}
         self._epoch = 0
-        self.build_introduction: Callable[[str, str], bool] = lambda one, other: True
+        self.handshake: Callable[[str, str], bool] = lambda one, other: True
         """Runs the handshake of two nodes, and returns whether they accept each other. The cluster sets it."""
         self.losses = 0.0
         """The probability that a transmission is lost, and so delayed by a retransmission."""
@@ -95,12 +95,12 @@ class Network:
         """The maximum delay of an election message and all that follow it, which makes it arrive during the next election."""
         self.rewrite: Callable[[str, Sequence[Any]], list[Any]] | None = None
         """Given a sender and its Raft messages, returns those that arrive."""
-        self.hits: Callable[[str], None] = lambda kind: None
+        self.on_fault_hit: Callable[[str], None] = lambda kind: None
         """Called with the fault kind each time a fault affects a message."""
-        self._silence = SILENCE * world.pace
+        self._silence = SILENCE_TIMEOUT_NS * world.pace
         self._disturbed: dict[tuple[str, str], int] = {}
         """The time of each pair's last connect, disconnect, delay or corruption. During a delay it lies in the future."""
-        self._cut_from: dict[tuple[str, str], int] = {}
+        self._blocked_since: dict[tuple[str, str], int] = {}
         """The time at which each direction was last blocked."""
 
     def add(self, end: Endpoint) -> None:
@@ -114,8 +114,8 @@ class Network:
     def block(self, sender: str, receiver: str) -> None:
         """Stall all traffic from `sender` to `receiver` until `unblock` is called."""
         self._blocked.add((sender, receiver))
-        self._cut_from[sender, receiver] = self.world.now
-        self._disturb(_pair(sender, receiver))
+        self._blocked_since[sender, receiver] = self.world.now
+        self._record_disturbance(_pair(sender, receiver))
         connection = self._connections.get(_pair(sender, receiver))
         if connection is not None:
             self.world.after(
@@ -127,7 +127,7 @@ class Network:
         if (sender, receiver) not in self._blocked:
             return
         self._blocked.discard((sender, receiver))
-        self._disturb(_pair(sender, receiver))
+        self._record_disturbance(_pair(sender, receiver))
         connection = self._connections.get(_pair(sender, receiver))
         if connection is not None:
             for kind, content in connection.stalled.pop(receiver, []):
@@ -141,10 +141,10 @@ class Network:
         self.duplicates = self.losses = self.corruption = self.lost_chunks = 0.0
         self.votes_late_by, self.rewrite = 0, None
 
-    def _disturb(self, pair: tuple[str, str], until: int = 0) -> None:
+    def _record_disturbance(self, pair: tuple[str, str], until: int = 0) -> None:
         self._disturbed[pair] = max(self._disturbed.get(pair, 0), self.world.now, until)
 
-    def is_well_since(self, one: str, other: str, instant: int) -> bool:
+    def is_healthy_since(self, one: str, other: str, instant: int) -> bool:
         """Return whether two nodes have had one undisturbed connection since `instant`."""
         pair = _pair(one, other)
         is_open = not (pair in self._blocked or (pair[1], pair[0]) in self._blocked)
@@ -153,7 +153,7 @@ class Network:
     def is_cut_since(self, one: str, other: str, instant: int) -> bool:
         """Return whether both directions between two nodes have been blocked since `instant`."""
         return all(
-            link in self._blocked and self._cut_from[link] <= instant
+            link in self._blocked and self._blocked_since[link] <= instant
             for link in ((one, other), (other, one))
         )
 
@@ -172,20 +172,20 @@ class Network:
         if connection is None:
             return False
         for name in pair:
-            self._tell_disconnected(name, pair, connection.epoch)
+            self._notify_disconnected(name, pair, connection.epoch)
         self._redial(pair)
         return True
 
     def supersede(self, one: str, other: str) -> bool:
         """Replace a connection that both ends consider alive. Return False if there is none, or the new handshake fails."""
         pair = _pair(one, other)
-        if pair not in self._connections or not self.build_introduction(*pair):
+        if pair not in self._connections or not self.handshake(*pair):
             return False
         del self._connections[pair]
         self._connect(pair)
         return True
 
-    def machine_gone(self, name: str, *, silently: bool) -> None:
+    def on_process_died(self, name: str, *, silently: bool) -> None:
         """Break the connections of a dead process. With `silently`, its machine lost power and the peers must time out."""
         for pair in sorted(self._connections):
             if name not in pair:
@@ -198,9 +198,9 @@ class Network:
             else:
                 self._break(pair, connection.epoch)
             if self._connections.get(pair) is connection:
-                self._lost(pair)
+                self._drop_and_redial(pair)
 
-    def silence(self, name: str, duration: int) -> None:
+    def on_process_stalled(self, name: str, duration: int) -> None:
         """Let a node's connections time out if it stalls for a `duration` longer than `SILENCE_TIMEOUT_NS`."""
         if duration > self._silence:
             for pair in sorted(self._connections):
@@ -218,17 +218,17 @@ class Network:
         if connection is None:
             return False
         if self.corruption and self._rng.chance(self.corruption):
-            self.hits("corrupt")
-            self._disturb(_pair(sender, receiver))
+            self.on_fault_hit("corrupt")
+            self._record_disturbance(_pair(sender, receiver))
             # Corruption has its own random stream, so that it affects only this message.
-            content = codec.through_damage(kind, content, Rng(self.world.now, "damage"))
+            content = codec.round_trip_corrupted(kind, content, Rng(self.world.now, "damage"))
             if content is None:
                 self.reset(sender, receiver)
                 return True
         if self.lost_chunks and kind == "raft":
             content = self._without_chunks(content)
         if self.rewrite is not None and kind == "raft":
-            self._disturb(pair)
+            self._record_disturbance(pair)
             content = self.rewrite(sender, content)
         if kind == "raft" and self._carry is not None:
             content = [self._carry(message) for message in content]
@@ -238,7 +238,7 @@ class Network:
             self._deliver_later(connection, sender, receiver, kind, content, after)
         return True
 
-    def one_way(self) -> int:
+    def draw_latency(self) -> int:
         """Return a random one-way latency in nanoseconds."""
         return self._rng.between(*self.latency)
 
@@ -247,7 +247,7 @@ class Network:
     def _without_chunks(self, content: list[Any]) -> list[Any]:
         left = [m for m in content if not (_is_chunk(m) and self._rng.chance(self.lost_chunks))]
         if len(left) < len(content):
-            self.hits("lost-chunks")
+            self.on_fault_hit("lost-chunks")
         return left
 
     def _deliver_later(
@@ -259,32 +259,38 @@ class Network:
         content: Any,
         after: int,
     ) -> None:
-        at = expected = self.world.now + after + self.one_way()
+        at = expected = self.world.now + after + self.draw_latency()
         if self._delays and (delay := self._delays.get((sender, receiver), 0)):
-            self.hits("slow-links")
+            self.on_fault_hit("slow-links")
             at, expected = at + self._rng.below(delay), 0
-        if self.votes_late_by and content and type(content[0]) in OF_ELECTIONS:
-            at += self._rng.below(self.votes_late_by) if self._rng.chance(LATE_VOTES) else 0
+        if self.votes_late_by and content and type(content[0]) in ELECTION_MESSAGES:
+            at += (
+                self._rng.below(self.votes_late_by)
+                if self._rng.chance(LATE_VOTE_PROBABILITY)
+                else 0
+            )
         while self.losses and self._rng.chance(self.losses):
-            self.hits("losses")
-            at += RETRANSMISSION * self.world.pace
+            self.on_fault_hit("losses")
+            at += RETRANSMISSION_NS * self.world.pace
         if at < (earliest := connection.arrivals.get(receiver, 0)):
             at = earliest
         connection.arrivals[receiver] = at
         if at > expected:
-            self._disturb(_pair(sender, receiver), at)
+            self._record_disturbance(_pair(sender, receiver), at)
         end, epoch, put = self._ends[receiver], connection.epoch, self.world.at
         put(at, end.on_delivery, sender, epoch, kind, content, actor=end.actor)
         if self.duplicates and kind == "raft" and self._rng.chance(self.duplicates):
-            self.hits("duplicates")
-            at += self.one_way()
+            self.on_fault_hit("duplicates")
+            at += self.draw_latency()
             put(at, end.on_delivery, sender, epoch, kind, content, actor=end.actor)
 
-    def _tell_disconnected(self, name: str, pair: tuple[str, str], epoch: int) -> None:
+    def _notify_disconnected(self, name: str, pair: tuple[str, str], epoch: int) -> None:
         end = self._ends[name]
         if end.actor is not None:
             other = pair[0] if name == pair[1] else pair[1]
-            self.world.after(self.one_way(), end.on_disconnected, other, epoch, actor=end.actor)
+            self.world.after(
+                self.draw_latency(), end.on_disconnected, other, epoch, actor=end.actor
+            )
 
     def _break(self, pair: tuple[str, str], epoch: int) -> None:
         connection = self._connections.get(pair)
@@ -292,18 +298,18 @@ class Network:
             self.reset(*pair)
         else:
             for name in pair:  # An end may have missed the newer connection.
-                self._tell_disconnected(name, pair, epoch)
+                self._notify_disconnected(name, pair, epoch)
 
     def _break_if_blocked(self, sender: str, receiver: str, epoch: int) -> None:
         if (sender, receiver) in self._blocked:
             self._break(_pair(sender, receiver), epoch)
 
-    def _lost(self, pair: tuple[str, str]) -> None:
+    def _drop_and_redial(self, pair: tuple[str, str]) -> None:
         del self._connections[pair]
         self._redial(pair)
 
     def _redial(self, pair: tuple[str, str]) -> None:
-        delay = self._rng.between(*REDIAL) * self.world.pace
+        delay = self._rng.between(*REDIAL_DELAY_NS) * self.world.pace
         self.world.after(delay, self._dial, pair)
 
     def _dial(self, pair: tuple[str, str]) -> None:
@@ -312,7 +318,7 @@ class Network:
         ends = [self._ends[name].actor for name in pair]
         is_open = not (pair in self._blocked or (pair[1], pair[0]) in self._blocked)
         is_up = all(actor is not None and not actor.is_paused for actor in ends)
-        if is_open and is_up and self.build_introduction(*pair):
+        if is_open and is_up and self.handshake(*pair):
             self._connect(pair)
         else:
             self._redial(pair)
@@ -321,10 +327,10 @@ class Network:
         """Establish a connection. As in the product's handshake, one end is ready before the other."""
         self._epoch += 1
         connection = self._connections[pair] = _Connection(self._epoch)
-        self._disturb(pair)
+        self._record_disturbance(pair)
         at = self.world.now
         for name, other in (pair, (pair[1], pair[0])):
-            at += 2 * self.one_way()
+            at += 2 * self.draw_latency()
             end = self._ends[name]
             connection.arrivals[name] = at
             self.world.at(at, end.on_connected, other, self._epoch, actor=end.actor)

@@ -17,7 +17,7 @@ from collections import deque
 from typing import TYPE_CHECKING, Any, Final
 
 from holdfast_jepsen.sim.net import codec
-from holdfast_jepsen.sim.net.messages import RETRANSMISSION, Network, _pair
+from holdfast_jepsen.sim.net.messages import RETRANSMISSION_NS, Network, _pair
 from holdfast_jepsen.sim.world import Actor, World
 from holdfast_jepsen.units import SECOND
 
@@ -29,15 +29,15 @@ if TYPE_CHECKING:
 
     Factory = Callable[[], asyncio.BaseProtocol]
 
-TURN: Final = 1_000
+TURN_NS: Final = 1_000
 """The minimum duration of an event loop turn, so that a driver that spins until a deadline reaches it."""
-IN_PIECES: Final = 0.1
+SPLIT_PROBABILITY: Final = 0.1
 """The probability that a write arrives in two chunks."""
-SOCKET_BYTES: Final = 2_000
+SEND_BUFFER_BYTES: Final = 2_000
 """The size of the kernel's send buffer. Further bytes in flight count towards the transport's write buffer."""
 
 
-class Process(Actor):
+class StreamProcess(Actor):
     """The event loop of a node process that uses simulated streams. Set `streams` before it listens or connects."""
 
     streams: StreamNetwork
@@ -45,7 +45,7 @@ class Process(Actor):
     def call_soon(self, callback: Callable[..., Any], *args: Any, context: Any = None) -> Any:
         """Schedule a callback for the next event loop turn, `TURN_NS` later."""
         del context
-        return self.call_when(self.present + TURN, callback, args)
+        return self.call_when(self.present + TURN_NS, callback, args)
 
     call_soon_threadsafe = call_soon
 
@@ -67,7 +67,7 @@ class Process(Actor):
 class Listener:
     """A listening socket."""
 
-    def __init__(self, process: Process, factory: Factory) -> None:
+    def __init__(self, process: StreamProcess, factory: Factory) -> None:
         self.process = process
         self.factory = factory
 
@@ -79,26 +79,26 @@ class Listener:
         """Return immediately, because `close` takes effect at once."""
 
 
-class Half(asyncio.Transport):
+class StreamEnd(asyncio.Transport):
     """One end of a simulated byte stream between two nodes, as an asyncio transport."""
 
-    def __init__(self, network: StreamNetwork, process: Process, peer: str) -> None:
+    def __init__(self, network: StreamNetwork, process: StreamProcess, peer: str) -> None:
         super().__init__()
         self.network = network
         self.process = process
         self.peer = peer
-        self.other: Half
+        self.other: StreamEnd
         self.protocol: Any = None
         self.is_open = True
         self.arrives_at = 0
         """The arrival time of the last chunk sent. Later chunks must not overtake it."""
-        self.under_way = 0
+        self.bytes_in_flight = 0
         """The number of bytes that were sent and have not arrived."""
-        self.said: deque[Any] = deque()
+        self.messages_in_flight: deque[Any] = deque()
         """The Raft messages sent from this end and not yet received, to check what the peer decodes."""
         self.stalled: list[bytes | None] = []
         """The chunks sent while the direction is blocked. None marks the end of the stream."""
-        self._high = 1 << 62
+        self._high_water_bytes = 1 << 62
         self._is_full = False
 
     @property
@@ -111,11 +111,11 @@ class Half(asyncio.Transport):
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
         """Set the high-water mark of the write buffer. The low-water mark is always a quarter of it."""
         del low
-        self._high = self._high if high is None else high
+        self._high_water_bytes = self._high_water_bytes if high is None else high
 
     def get_write_buffer_size(self) -> int:
         """Return the number of bytes in flight that exceed the kernel's send buffer."""
-        return max(0, self.under_way - SOCKET_BYTES)
+        return max(0, self.bytes_in_flight - SEND_BUFFER_BYTES)
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         """Return the peer's address for `peername`, and `default` for any other name."""
@@ -129,9 +129,9 @@ class Half(asyncio.Transport):
         """Send data to the peer, and pause the protocol if the write buffer exceeds its high-water mark."""
         if not self.is_open or not data:
             return
-        self.under_way += len(data)
+        self.bytes_in_flight += len(data)
         self.network.transmit(self, bytes(data))
-        if self.get_write_buffer_size() > self._high and not self._is_full:
+        if self.get_write_buffer_size() > self._high_water_bytes and not self._is_full:
             self._is_full = True
             self.protocol.pause_writing()
 
@@ -143,14 +143,14 @@ class Half(asyncio.Transport):
     def abort(self) -> None:
         """Close this end, reset the peer's end, and schedule the protocol's `connection_lost`."""
         if self.is_open:
-            self.network.hang_up(self)
-            self.process.call_soon(self.lose, None)
+            self.network.close_end(self)
+            self.process.call_soon(self.report_loss, None)
 
     close = abort
 
     # Network events.
 
-    def lose(self, error: OSError | None) -> None:
+    def report_loss(self, error: OSError | None) -> None:
         """Mark this end as closed, and call the protocol's `connection_lost` at most once."""
         self.is_open = False
         protocol, self.protocol = self.protocol, None
@@ -166,10 +166,10 @@ class Half(asyncio.Transport):
         elif not self.protocol.eof_received():
             self.abort()
 
-    def has_arrived(self, size: int) -> None:
+    def record_arrival(self, size: int) -> None:
         """Record that `size` sent bytes have reached the peer, and resume writing if the buffer has drained."""
-        self.under_way -= size
-        if self._is_full and self.get_write_buffer_size() <= self._high // 4:
+        self.bytes_in_flight -= size
+        if self._is_full and self.get_write_buffer_size() <= self._high_water_bytes // 4:
             self._is_full = False
             if self.protocol is not None:
                 self.protocol.resume_writing()
@@ -184,7 +184,7 @@ class StreamNetwork(Network):
         del carry  # The product's transport already encodes every message.
         super().__init__(world, rng)
         self.listeners: dict[str, Listener] = {}
-        self._halves: list[Half] = []
+        self._stream_ends: list[StreamEnd] = []
 
     def add(self, end: Endpoint) -> None:
         """Attach a machine to the network. Its process opens its own connections."""
@@ -195,14 +195,14 @@ class StreamNetwork(Network):
         self.listeners[host] = listener
         return listener
 
-    async def dial(self, process: Process, factory: Factory, host: str) -> Any:
+    async def dial(self, process: StreamProcess, factory: Factory, host: str) -> Any:
         """Connect to `host`, and return the transport and protocol. A blocked link never responds, so the caller needs a timeout.
 
         Raises:
             ConnectionRefusedError: No process listens on the host.
         """
-        answer: asyncio.Future[Half | None] = process.create_future()
-        self.world.after(self.one_way(), self._knock, process, host, answer)
+        answer: asyncio.Future[StreamEnd | None] = process.create_future()
+        self.world.after(self.draw_latency(), self._receive_syn, process, host, answer)
         accepted = await answer
         if accepted is None:
             raise ConnectionRefusedError(f"{host} does not listen")
@@ -210,92 +210,98 @@ class StreamNetwork(Network):
         protocol.connection_made(accepted.other)
         return accepted.other, protocol
 
-    def _knock(self, process: Process, host: str, answer: asyncio.Future[Half | None]) -> None:
+    def _receive_syn(
+        self, process: StreamProcess, host: str, answer: asyncio.Future[StreamEnd | None]
+    ) -> None:
         pair = process.name, host
         if process.is_dead or answer.done():
             return
         if pair in self._blocked or pair[::-1] in self._blocked or host not in self._ends:
-            self.world.after(RETRANSMISSION * self.world.pace, self._knock, process, host, answer)
+            self.world.after(
+                RETRANSMISSION_NS * self.world.pace, self._receive_syn, process, host, answer
+            )
             return
         listener = self.listeners.get(host)
         accepted = None
         if listener is not None and not listener.process.is_dead:
-            accepted = self._connected(process, listener)
-        self.world.after(self.one_way(), _answer, answer, accepted, actor=process)
+            accepted = self._create_stream(process, listener)
+        self.world.after(self.draw_latency(), _finish_dialing, answer, accepted, actor=process)
 
-    def _connected(self, dialer: Process, listener: Listener) -> Half:
+    def _create_stream(self, dialer: StreamProcess, listener: Listener) -> StreamEnd:
         near, far = (
-            Half(self, dialer, listener.process.name),
-            Half(self, listener.process, dialer.name),
+            StreamEnd(self, dialer, listener.process.name),
+            StreamEnd(self, listener.process, dialer.name),
         )
         near.other, far.other = far, near
-        self._halves += [near, far]
-        self._disturb(near.pair)
+        self._stream_ends += [near, far]
+        self._record_disturbance(near.pair)
         self.world.at(self.world.now, _accept, listener, far, actor=listener.process)
         return far
 
     # Traffic.
 
-    def transmit(self, half: Half, data: bytes | None) -> None:
+    def transmit(self, half: StreamEnd, data: bytes | None) -> None:
         """Send bytes from one end of a stream, or the end of the stream if `data` is None, subject to the active faults."""
         link = half.process.name, half.peer
         if link in self._blocked:
             half.stalled.append(data)
             return
         if data and self.corruption and self._rng.chance(self.corruption):
-            self.hits("corrupt")
-            self._disturb(half.pair)
-            data = codec.damaged(data, self._rng)
+            self.on_fault_hit("corrupt")
+            self._record_disturbance(half.pair)
+            data = codec.corrupt_frame(data, self._rng)
         late = max(0, half.process.present - self.world.now)
         delay = self._delays.get(link, 0)
         if delay:
-            self.hits("slow-links")
-        at = expected = self.world.now + late + self.one_way()
+            self.on_fault_hit("slow-links")
+        at = expected = self.world.now + late + self.draw_latency()
         at += self._rng.below(delay) if delay else 0
         while self.losses and self._rng.chance(self.losses):
-            self.hits("losses")
-            at += RETRANSMISSION * self.world.pace
+            self.on_fault_hit("losses")
+            at += RETRANSMISSION_NS * self.world.pace
         if at > expected:
-            self._disturb(half.pair, at)
+            self._record_disturbance(half.pair, at)
         at = half.arrives_at = max(at, half.arrives_at)
         pieces = [data]
-        if data and len(data) > 1 and self._rng.chance(IN_PIECES):
+        if data and len(data) > 1 and self._rng.chance(SPLIT_PROBABILITY):
             cut = 1 + self._rng.below(len(data) - 1)
             pieces = [data[:cut], data[cut:]]
         for piece in pieces:
             self.world.at(at, self._arrive, half, piece)
 
-    def _arrive(self, half: Half, data: bytes | None) -> None:
+    def _arrive(self, half: StreamEnd, data: bytes | None) -> None:
         far = half.other
         if far.process.is_dead or not far.is_open:
             if half.peer in self.listeners and not half.process.is_dead:
-                self._tell(half, ConnectionResetError(f"{half.peer} knows nothing of it"))
+                self._deliver_error(half, ConnectionResetError(f"{half.peer} knows nothing of it"))
             return
         self.world.note(
             f"{far.process.name} {half.process.name} {0 if data is None else len(data)}"
         )
         self.world.at(self.world.now, far.receive, data, actor=far.process)
         if data is not None and not half.process.is_dead:
-            self.world.at(self.world.now, half.has_arrived, len(data), actor=half.process)
+            self.world.at(self.world.now, half.record_arrival, len(data), actor=half.process)
 
-    def hang_up(self, half: Half) -> None:
+    def close_end(self, half: StreamEnd) -> None:
         """Close one end of a stream and discard its stalled data. The peer gets a reset unless the direction is blocked."""
         half.is_open = False
-        self._disturb(half.pair)
-        if half in self._halves:
-            self._halves.remove(half)
+        self._record_disturbance(half.pair)
+        if half in self._stream_ends:
+            self._stream_ends.remove(half)
         if (half.process.name, half.peer) in self._blocked:
             return
-        at = max(half.arrives_at, self.world.now + self.one_way())
-        self.world.at(at, self._tell, half.other, ConnectionResetError("the other end is gone"))
+        at = max(half.arrives_at, self.world.now + self.draw_latency())
+        self.world.at(
+            at, self._deliver_error, half.other, ConnectionResetError("the other end is gone")
+        )
 
-    def _tell(self, half: Half, error: OSError) -> None:
+    def _deliver_error(self, half: StreamEnd, error: OSError) -> None:
         """Deliver a connection error to the process at this end, if it is alive and the end is open."""
         if half.is_open and not half.process.is_dead:
-            self._disturb(half.pair)
-            if half in self._halves:
-                self._halves.remove(half)
-            self.world.at(self.world.now, half.lose, error, actor=half.process)
+            self._record_disturbance(half.pair)
+            if half in self._stream_ends:
+                self._stream_ends.remove(half)
+            self.world.at(self.world.now, half.report_loss, error, actor=half.process)
 
     # Faults.
 
@@ -304,22 +310,22 @@ class StreamNetwork(Network):
         if (sender, receiver) not in self._blocked:
             return
         self._blocked.discard((sender, receiver))
-        self._disturb(_pair(sender, receiver))
-        for half in [each for each in self._halves if each.process.name == sender]:
+        self._record_disturbance(_pair(sender, receiver))
+        for half in [each for each in self._stream_ends if each.process.name == sender]:
             if half.peer == receiver:
                 stalled, half.stalled = half.stalled, []
                 for data in stalled:
                     self.transmit(half, data)
 
-    def _between(self, one: str, other: str) -> list[Half]:
+    def _ends_between(self, one: str, other: str) -> list[StreamEnd]:
         pair = _pair(one, other)
-        return [each for each in self._halves if each.pair == pair]
+        return [each for each in self._stream_ends if each.pair == pair]
 
     def reset(self, one: str, other: str) -> bool:
         """Reset every connection between two nodes at both ends, and return whether there was one."""
-        halves = self._between(one, other)
+        halves = self._ends_between(one, other)
         for half in halves:
-            self._tell(half, ConnectionResetError("reset"))
+            self._deliver_error(half, ConnectionResetError("reset"))
         return bool(halves)
 
     def supersede(self, one: str, other: str) -> bool:
@@ -328,41 +334,43 @@ class StreamNetwork(Network):
         Returns:
             Whether there was a connection to reset.
         """
-        dialers = [each for each in self._between(one, other) if each.process.name < each.peer]
+        dialers = [each for each in self._ends_between(one, other) if each.process.name < each.peer]
         for half in dialers[:1]:
-            self._tell(half, ConnectionResetError("reset"))
+            self._deliver_error(half, ConnectionResetError("reset"))
         return bool(dialers)
 
-    def machine_gone(self, name: str, *, silently: bool) -> None:
+    def on_process_died(self, name: str, *, silently: bool) -> None:
         """Close the streams of a dead process. With `silently`, its machine lost power and the peers get no reset."""
         self.listeners.pop(name, None)
-        for half in [each for each in self._halves if each.process.name == name]:
-            self._halves.remove(half)
-            self._disturb(half.pair)
+        for half in [each for each in self._stream_ends if each.process.name == name]:
+            self._stream_ends.remove(half)
+            self._record_disturbance(half.pair)
             if not silently:
-                self.hang_up(half)
+                self.close_end(half)
 
-    def silence(self, name: str, duration: int) -> None:
+    def on_process_stalled(self, name: str, duration: int) -> None:
         """Mark a node's links as disturbed if it stalls for long. The peers' transports detect the stall themselves."""
         if duration > SECOND * self.world.pace:
-            for half in [each for each in self._halves if each.process.name == name]:
-                self._disturb(half.pair, self.world.now + duration)
+            for half in [each for each in self._stream_ends if each.process.name == name]:
+                self._record_disturbance(half.pair, self.world.now + duration)
 
-    def is_well_since(self, one: str, other: str, instant: int) -> bool:
+    def is_healthy_since(self, one: str, other: str, instant: int) -> bool:
         """Return whether two nodes have had exactly one connection, undisturbed, since `instant`."""
         pair = _pair(one, other)
         is_open = not (pair in self._blocked or pair[::-1] in self._blocked)
         return (
-            is_open and self._disturbed.get(pair, 0) <= instant and len(self._between(*pair)) == 2
+            is_open
+            and self._disturbed.get(pair, 0) <= instant
+            and len(self._ends_between(*pair)) == 2
         )
 
 
-def _accept(listener: Listener, half: Half) -> None:
+def _accept(listener: Listener, half: StreamEnd) -> None:
     half.protocol = listener.factory()
     half.protocol.connection_made(half)
 
 
-def _answer(answer: asyncio.Future[Half | None], accepted: Half | None) -> None:
+def _finish_dialing(answer: asyncio.Future[StreamEnd | None], accepted: StreamEnd | None) -> None:
     if not answer.done():
         answer.set_result(accepted)
     elif accepted is not None:

@@ -21,8 +21,8 @@ if TYPE_CHECKING:
     from holdfast_jepsen.sim.net.gateway import Gateway
     from holdfast_jepsen.sim.world import Actor
 
-SYN_RETRANSMISSION: Final = SECOND
-DATA_RETRANSMISSION: Final = 200 * MILLISECOND
+SYN_RETRANSMISSION_NS: Final = SECOND
+DATA_RETRANSMISSION_NS: Final = 200 * MILLISECOND
 """The first retransmission timeouts. They double after each loss."""
 
 END_OF_STREAM: Final = b""
@@ -150,7 +150,7 @@ class Socket(asyncio.Transport):
     def _arrive(self, data: bytes) -> None:
         self._lost.append(data)
         if len(self._lost) == 1:
-            self._retransmit(DATA_RETRANSMISSION)
+            self._retransmit(DATA_RETRANSMISSION_NS)
 
     def _retransmit(self, timeout: int) -> None:
         if self._network.drops(self.process.name, self.peer):
@@ -217,7 +217,9 @@ class TcpNetwork:
         """Return a connection to `host`, or raise `ConnectionRefusedError`. The caller must set a timeout."""
         connected: asyncio.Future[Socket | None] = process.create_future()
         latency = self.draw_latency_to(host)
-        self.world.after(latency, self._receive_syn, process, host, connected, SYN_RETRANSMISSION)
+        self.world.after(
+            latency, self._receive_syn, process, host, connected, SYN_RETRANSMISSION_NS
+        )
         try:
             socket = await connected
         except asyncio.CancelledError:
@@ -244,7 +246,7 @@ class TcpNetwork:
         cut = self._gateway.cut
         if (sender, receiver) in cut or (receiver, sender) in cut:
             client = receiver if sender in self._gateway.servers else sender
-            self._gateway.troubled[client] = self.world.now
+            self._gateway.disturbed_at[client] = self.world.now
             return True
         return receiver in self.silent or not self._gateway.unreachable.isdisjoint(
             (sender, receiver)

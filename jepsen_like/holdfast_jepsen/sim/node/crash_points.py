@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-POINTS = (
+CRASH_POINTS = (
     "before append", "after append", "before sync", "after sync", "before send", "after send",
     "before apply", "after apply", "before answer", "after answer",
     "before snapshot rename", "after snapshot rename", "before journal trim", "after journal trim",
@@ -25,9 +25,9 @@ class Trap:
 
     point: str
     count: int
-    spring: Callable[[], None]
+    fire: Callable[[], None]
 
-    def is_sprung(self, point: str) -> bool:
+    def count_pass(self, point: str) -> bool:
         """Count a pass through `point`, and return whether the trap must fire now."""
         if point != self.point:
             return False

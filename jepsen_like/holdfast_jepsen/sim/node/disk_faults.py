@@ -23,7 +23,7 @@ SYNCS = ("sync", "sync directory")
 STEPS = (*WRITES, *SYNCS, "rename", "remove")
 
 
-class DiskError:
+class DiskFault:
     """A fault that makes disk calls of the given kinds raise `OSError`.
 
     Args:
@@ -37,15 +37,15 @@ class DiskError:
     def __init__(
         self,
         calls: tuple[str, ...],
-        number: int,
+        error_number: int,
         *,
         once: bool,
         on_fire: Callable[[], None],
-        spares: int = 0,
+        successes_first: int = 0,
     ) -> None:
         self._calls = calls
-        self._spares = spares
-        self._number = number
+        self._successes_left = successes_first
+        self._error_number = error_number
         self._once = once
         self._on_fire = on_fire
         self._has_fired = False
@@ -54,33 +54,33 @@ class DiskError:
         """Raise `OSError` if the fault applies to this disk operation, which is about to run."""
         if step.call not in self._calls or (self._once and self._has_fired):
             return
-        if self._spares:
-            self._spares -= 1
+        if self._successes_left:
+            self._successes_left -= 1
             return
         if not self._has_fired:
             self._has_fired = True
             self._on_fire()
-        raise OSError(self._number, os.strerror(self._number))
+        raise OSError(self._error_number, os.strerror(self._error_number))
 
 
-def full(on_fire: Callable[[], None]) -> DiskError:
+def full_disk(on_fire: Callable[[], None]) -> DiskFault:
     """Return a fault that fails every write with ENOSPC until it is removed."""
-    return DiskError(WRITES, errno.ENOSPC, once=False, on_fire=on_fire)
+    return DiskFault(WRITES, errno.ENOSPC, once=False, on_fire=on_fire)
 
 
-def failing_write(on_fire: Callable[[], None]) -> DiskError:
+def failing_write(on_fire: Callable[[], None]) -> DiskFault:
     """Return a fault that fails the next write with EIO."""
-    return DiskError(("write",), errno.EIO, once=True, on_fire=on_fire)
+    return DiskFault(("write",), errno.EIO, once=True, on_fire=on_fire)
 
 
-def failing_sync(on_fire: Callable[[], None]) -> DiskError:
+def failing_sync(on_fire: Callable[[], None]) -> DiskFault:
     """Return a fault that fails the next sync with EIO, which loses the data that it should have persisted."""
-    return DiskError(SYNCS, errno.EIO, once=True, on_fire=on_fire)
+    return DiskFault(SYNCS, errno.EIO, once=True, on_fire=on_fire)
 
 
-def crash(step: int, die: Callable[[], None]) -> DiskError:
+def crash_before_operation(step: int, die: Callable[[], None]) -> DiskFault:
     """Return a fault that calls `die` before the `step`-th disk operation from now. `die` must raise `Crashed`."""
-    return DiskError(STEPS, errno.EIO, once=True, on_fire=die, spares=step - 1)
+    return DiskFault(STEPS, errno.EIO, once=True, on_fire=die, successes_first=step - 1)
 
 
 def survivors(unsynced: list[Effect], rng: Rng) -> list[Effect]:
@@ -102,7 +102,7 @@ def survivors(unsynced: list[Effect], rng: Rng) -> list[Effect]:
     return surviving
 
 
-def decay(disk: MemoryDisk, rng: Rng, *, truncate: bool) -> str:
+def corrupt_random_file(disk: MemoryDisk, rng: Rng, *, truncate: bool) -> str:
     """Flip one bit of a random file, or truncate it. Return the file and offset as text, or "" if all files are empty."""
     files = [
         (path, name)

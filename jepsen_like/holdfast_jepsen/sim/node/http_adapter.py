@@ -25,28 +25,28 @@ if TYPE_CHECKING:
     from holdfast_coordinator.node import Node
     from holdfast_coordinator.node.types import Unknown
 
-NUMBER = 1
+CALL_ID = 1
 """The call id in every stream frame, because a simulated frame carries only one call."""
 HTTP_OK = 200
 
 
-class Front:
+class HttpAdapter:
     """Decodes client requests and encodes responses for one node process, with the product's HTTP code."""
 
     def __init__(self, node: Node, limits: Limits) -> None:
         unused = cast("Any", None)  # The calls made here use neither metrics nor server limits.
-        self._calls = HandlerContext(node, unused, limits, unused, _no_new_session)
+        self._context = HandlerContext(node, unused, limits, unused, _no_new_session)
         self._limits = limits
 
-    async def barrier(self) -> Machine:
+    async def read_barrier(self) -> Machine:
         """Wait for a linearizable read, and return the state machine, which may be read until the next `await`.
 
         Raises:
             Problem: The node cannot serve a linearizable read.
         """
-        return await self._calls.wait_for_linearizable_read()
+        return await self._context.wait_for_linearizable_read()
 
-    def operation_of(self, request: bytes, *, is_frame: bool) -> Operation:
+    def decode_request(self, request: bytes, *, is_frame: bool) -> Operation:
         """Decode a stream frame, or the JSON body of an acquire, into a lock table operation.
 
         Raises:
@@ -60,24 +60,24 @@ class Front:
             raise entry.problem
         return stream_frames.build_operation(cast("Any", entry), self._limits)
 
-    def answer_of(self, outcome: Outcome | Unknown, *, is_frame: bool) -> bytes:
+    def encode_response(self, outcome: Outcome | Unknown, *, is_frame: bool) -> bytes:
         """Encode an outcome as a stream frame, or for plain HTTP as the JSON array `[status, body]`."""
         if is_frame:
-            entry = stream_frames.build_success_response(NUMBER, outcome)
+            entry = stream_frames.build_success_response(CALL_ID, outcome)
             if entry is not None:
                 return stream_frames.encode_frame([entry])
         elif isinstance(outcome, Granted):
             return msgspec.json.encode([HTTP_OK, views.grant_view(outcome)])
-        return refused(
-            self._calls.convert_to_problem(UNRESTRICTED_IDENTITY, outcome),
+        return encode_problem(
+            self._context.convert_to_problem(UNRESTRICTED_IDENTITY, outcome),
             is_frame=is_frame,
         )
 
 
-def refused(problem: Problem, *, is_frame: bool) -> bytes:
+def encode_problem(problem: Problem, *, is_frame: bool) -> bytes:
     """Encode an error response as a stream frame, or for plain HTTP as the JSON array `[status, body]`."""
     if is_frame:
-        return stream_frames.encode_frame([stream_frames.build_error_entry(NUMBER, problem)])
+        return stream_frames.encode_frame([stream_frames.build_error_entry(CALL_ID, problem)])
     return msgspec.json.encode([problem.status, problem.body()])
 
 

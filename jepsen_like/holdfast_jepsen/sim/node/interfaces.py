@@ -43,7 +43,7 @@ class Engine(Protocol):
         """Return the snapshot store, or None if the engine has none open."""
 
     @property
-    def book(self) -> PeerRegistry | None:
+    def peer_registry(self) -> PeerRegistry | None:
         """Return the registry of the peers' data directories, or None before the start."""
 
     @property
@@ -64,7 +64,7 @@ class Engine(Protocol):
     def fail(self, error: Exception) -> None:
         """Stop the node because of `error`."""
 
-    def hand_over(self) -> None:
+    def transfer_leadership(self) -> None:
         """Transfer leadership to another node, if this node is the leader."""
 
     def admit(self, name: str, directory: str) -> None:
@@ -102,5 +102,5 @@ class Machine(Protocol):
     def engine(self) -> Engine | None:
         """Return the engine of the running process, or None."""
 
-    def pass_point(self, point: str) -> None:
+    def pass_crash_point(self, point: str) -> None:
         """Report that the process has reached a named crash point."""

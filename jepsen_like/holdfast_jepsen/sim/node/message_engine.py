@@ -24,7 +24,7 @@ from holdfast_coordinator.raft.snapshot.snapshots import SnapshotInfo, SnapshotS
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_jepsen.sim.net.addresses import url_of
 from holdfast_jepsen.sim.net.messages import Network
-from holdfast_jepsen.sim.node.observed_journal import WatchedJournal
+from holdfast_jepsen.sim.node.observed_journal import ObservedJournal
 from holdfast_jepsen.sim.world import Actor, cancel
 from holdfast_jepsen.units import SECOND
 
@@ -44,11 +44,11 @@ RESERVE_BYTES = 4 * 1024
 HOUSEKEEPING_SECONDS = 1.0
 BACKUP_ATTEMPTS = 3
 NEVER = 1 << 62
-TIMER_SLACK = 2_000
+TIMER_SLACK_NS = 2_000
 """The delay of a timer after its deadline, because pysyncobj compares times with a strict "greater than"."""
 
 
-def place_of(name: str) -> Member:
+def member_of(name: str) -> Member:
     """Return the member entry, with its addresses, that cluster.yml would give a node."""
     return Member(name, (name, 1), url_of(name))
 
@@ -60,7 +60,7 @@ class InlineCompactor(Compactor):
         return compactor.build_snapshot(self._directory.files, job, compaction.LockTableReplayer)
 
 
-class SimEngine:
+class MessageEngine:
     """The Raft engine of one node process on the message-level network. Each restart of `server` creates a new one."""
 
     process_class: ClassVar[type[Actor]] = Actor
@@ -68,12 +68,12 @@ class SimEngine:
 
     def __init__(self, server: Server, host: Host) -> None:
         self.server = server
-        self._opened = 0
+        self._boot_count = 0
         self.kernel: Kernel | None = None
-        self.journal: WatchedJournal | None = None
+        self.journal: ObservedJournal | None = None
         self.store: SnapshotStore | None = None
         self.failure: EngineFailure | None = None
-        self.book: PeerRegistry | None = None
+        self.peer_registry: PeerRegistry | None = None
         self.epochs: dict[str, int] = {}
         self._host = host
         self._compactor: Compactor | None = None
@@ -88,7 +88,7 @@ class SimEngine:
     @property
     def boot_number(self) -> int:
         """Return the number that distinguishes this process from the node's earlier ones."""
-        return 0 if self.book is None else self.book.boot_id(self._opened)
+        return 0 if self.peer_registry is None else self.peer_registry.boot_id(self._boot_count)
 
     @property
     def is_leader(self) -> bool:
@@ -171,8 +171,8 @@ class SimEngine:
             disk=server.disk,
             new_id=server.new_id,
         )
-        self._opened = directory.boot
-        self.book = PeerRegistry.open(
+        self._boot_count = directory.boot
+        self.peer_registry = PeerRegistry.open(
             directory.files,
             node=server.name,
             directory=directory.id,
@@ -180,7 +180,7 @@ class SimEngine:
             bootstrap=not server.is_newcomer,
         )
         settings = server.settings
-        self.journal = WatchedJournal(
+        self.journal = ObservedJournal(
             directory,
             server=server,
             segment_bytes=SEGMENT_BYTES,
@@ -195,14 +195,14 @@ class SimEngine:
                 heartbeat_s=settings.heartbeat_s,
                 election_s=settings.election_s,
                 max_uncommitted_entries=settings.uncommitted_max,
-                places=tuple(map(place_of, (server.name, *server.peers))),
+                places=tuple(map(member_of, (server.name, *server.peers))),
             ),
             self.journal,
             self._host,
             clock=server.clock_seconds,
             rng=cast("Any", server.rng),  # the kernel draws `random()` and nothing else
             snapshots=self.store,
-            book=self.book,
+            book=self.peer_registry,
         )
         if settings.compact_after:
             self._compactor = InlineCompactor(
@@ -228,7 +228,7 @@ class SimEngine:
         """Schedule an engine round, unless one is already scheduled."""
         if not self._is_scheduled and self.server.actor is not None:
             self._is_scheduled = True
-            self.server.world.at(self.server.world.now, self._round, actor=self.server.actor)
+            self.server.world.at(self.server.world.now, self._run_round, actor=self.server.actor)
 
     def send_to_peer(self, peer: str, payload: bytes) -> bool:
         """Send an application payload to a peer, and return False if it is not connected."""
@@ -236,7 +236,7 @@ class SimEngine:
             return False
         return self._transmit(peer, "application", payload)
 
-    def hand_over(self) -> None:
+    def transfer_leadership(self) -> None:
         """Transfer leadership to another node, if this node is the leader."""
         if self.kernel is not None:
             self.kernel.transfer_leadership()
@@ -244,7 +244,7 @@ class SimEngine:
     def admit(self, name: str, directory: str) -> None:
         """Propose to admit node `name` with its new data directory, as an operator does after a disk replacement."""
         if self.kernel is not None:
-            self.server.survives(self.kernel.propose_directory_admission, name, directory)
+            self.server.try_call(self.kernel.propose_directory_admission, name, directory)
             self.request_round()
 
     def begin_snapshot(self) -> None:
@@ -277,15 +277,15 @@ class SimEngine:
         if self.kernel is None or self.failure is not None or epoch < self.epochs.get(peer, 0):
             return
         self.epochs[peer] = epoch
-        self._guarded(self.kernel.on_peer_connected, peer)
-        self._guarded(self._host.on_peer_connected, peer)
+        self._call_or_fail(self.kernel.on_peer_connected, peer)
+        self._call_or_fail(self._host.on_peer_connected, peer)
         self.request_round()
 
     def on_disconnected(self, peer: str, epoch: int) -> None:
         """Mark a peer as disconnected, if `epoch` is its current connection."""
         if self.kernel is not None and self.epochs.get(peer) == epoch:
             del self.epochs[peer]
-            self._guarded(self.kernel.on_peer_disconnected, peer)
+            self._call_or_fail(self.kernel.on_peer_disconnected, peer)
             self.request_round()
 
     def on_delivery(self, peer: str, epoch: int, kind: str, content: Any) -> None:
@@ -293,7 +293,7 @@ class SimEngine:
         if self.kernel is None or self.failure is not None or self.epochs.get(peer) != epoch:
             return
         if kind == "application":
-            self._guarded(self._host.on_message, peer, content)
+            self._call_or_fail(self._host.on_message, peer, content)
             return
         needs_tick = False
         try:
@@ -302,19 +302,19 @@ class SimEngine:
         except (EngineFailure, OSError) as error:
             self.fail(error)
             return
-        self.server.watch.after_event(self.server)
+        self.server.invariants.after_event(self.server)
         if needs_tick:
             self.request_round()
 
     # Rounds.
 
-    def _guarded(self, call: Any, *args: Any) -> None:
+    def _call_or_fail(self, call: Any, *args: Any) -> None:
         try:
             call(*args)
         except (EngineFailure, OSError) as error:
             self.fail(error)
 
-    def _round(self) -> None:
+    def _run_round(self) -> None:
         self._is_scheduled = False
         kernel = self.kernel
         if kernel is None or self.failure is not None:
@@ -331,45 +331,45 @@ class SimEngine:
         if self.failure is not None:
             return
         if kernel.to_disconnect:
-            self._disconnect_the_replaced()
+            self._disconnect_replaced_peers()
         server = self.server
         if (now := server.clock_seconds()) >= self._housekeeping_at:
-            self._keep_house(now)
-        server.watch.after_event(server)
-        self._plan(kernel.next_deadline())
+            self._run_housekeeping(now)
+        server.invariants.after_event(server)
+        self._schedule_next_round(kernel.next_deadline())
 
     def _deliver(self, peer: str, messages: Sequence[Message]) -> None:
         server = self.server
         if peer in self.epochs:
-            server.pass_point("before send")
-            server.watch.on_send(server, peer, messages)
+            server.pass_crash_point("before send")
+            server.invariants.on_send(server, peer, messages)
             self._transmit(peer, "raft", list(messages))
-            server.pass_point("after send")
+            server.pass_crash_point("after send")
 
     def _transmit(self, peer: str, kind: str, content: Any) -> bool:
         server = self.server
-        return server.network.send(server.name, peer, kind, content, after=server.late)
+        return server.network.send(server.name, peer, kind, content, after=server.blocked_ns)
 
-    def _disconnect_the_replaced(self) -> None:
+    def _disconnect_replaced_peers(self) -> None:
         assert self.kernel is not None
         for peer in sorted(self.kernel.to_disconnect):
             self.server.network.reset(self.server.name, peer)
         self.kernel.to_disconnect.clear()
 
-    def _keep_house(self, now: float) -> None:
+    def _run_housekeeping(self, now: float) -> None:
         if self.journal is not None:
             self._housekeeping_at = now + HOUSEKEEPING_SECONDS * self.server.world.pace
-            self._guarded(self.journal.onOneSecondTimer)
+            self._call_or_fail(self.journal.onOneSecondTimer)
             if self._compactor is not None:
                 self._compactor.start_if_due()
 
-    def _plan(self, deadline: float | None) -> None:
+    def _schedule_next_round(self, deadline: float | None) -> None:
         if deadline is None:
             self._due = NEVER
             return
         server, world = self.server, self.server.world
         delay = int((deadline - server.clock_seconds()) * SECOND / server.rate)
-        self._due = world.now + server.late + max(delay, 0) + TIMER_SLACK
+        self._due = world.now + server.blocked_ns + max(delay, 0) + TIMER_SLACK_NS
         timer = self._timer
         # Most rounds postpone the deadline, so an early timer rearms itself instead of being cancelled.
         if timer is not None and timer[0] > self._due:

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from holdfast_jepsen.sim.checker.raft_invariants import RaftInvariants
     from holdfast_jepsen.sim.node.interfaces import Machine
 
-STATE_HASH_EVERY = 64
+STATE_HASH_INTERVAL_ENTRIES = 64
 """The number of log entries between hashes of the whole state.
 
 The payload, last token, cluster time and limits are compared after every entry. The lock table's own invariants are checked only
@@ -29,19 +29,19 @@ on the first node that reaches a hashed index, because the other nodes must have
 """
 
 
-class WatchedHost:
+class ObservedHost:
     """A `raft.ports.Host` that forwards to a node and reports each applied entry to the invariant checker."""
 
-    def __init__(self, watch: RaftInvariants, server: Machine, node: Node) -> None:
-        self._watch = watch
+    def __init__(self, invariants: RaftInvariants, server: Machine, node: Node) -> None:
+        self._invariants = invariants
         self._server = server
         self._node = node
-        self._expected = 0
+        self._current_index = 0
         self._payload = b""
         self._revision = 0
-        self._unfinished = 0
+        self._unfinished_index = 0
         """The index of the entry that the node has partly applied, or 0."""
-        node.outcomes_observer = self._look
+        node.outcomes_observer = self._check_outcomes
         self.next_entry_payload = node.next_entry_payload
         self.on_message = node.on_message
         self.on_peer_connected = node.on_peer_connected
@@ -49,45 +49,47 @@ class WatchedHost:
 
     def apply(self, index: int, term: int, payload: bytes) -> Collection[str] | PartlyAppliedMarker:
         """Apply a committed entry to the node between two crash points, and check that no entry is applied twice."""
-        if index != self._unfinished:
-            if index <= self._expected:
-                self._watch.violated(f"{self._server.name} applied entry {index} twice")
-            self._expected, self._payload = index, payload
-            self._server.pass_point("before apply")
+        if index != self._unfinished_index:
+            if index <= self._current_index:
+                self._invariants.report_violation(
+                    f"{self._server.name} applied entry {index} twice"
+                )
+            self._current_index, self._payload = index, payload
+            self._server.pass_crash_point("before apply")
         waits = self._node.apply(index, term, payload)
-        self._unfinished = index if waits is UNFINISHED else 0
+        self._unfinished_index = index if waits is UNFINISHED else 0
         if waits is not UNFINISHED:
-            self._applied(index, payload)
-            self._server.pass_point("after apply")
+            self._report_applied(index, payload)
+            self._server.pass_crash_point("after apply")
         return waits
 
-    def _applied(self, index: int, payload: bytes) -> None:
+    def _report_applied(self, index: int, payload: bytes) -> None:
         machine = self._node.machine
         state: tuple[Any, ...] = payload, machine.last_token, machine.cluster_time_ms
         state = *state, machine.limits_revision, machine.limits
-        if index % STATE_HASH_EVERY == 0:
-            if index not in self._watch.states:
+        if index % STATE_HASH_INTERVAL_ENTRIES == 0:
+            if index not in self._invariants.states:
                 check_invariants(machine)
             state = *state, machine.state_hash()
-        self._watch.on_applied(self._server, index, state)
+        self._invariants.on_applied(self._server, index, state)
 
-    def _look(self, outcomes: Sequence[tuple[Origin, Outcome]]) -> None:
+    def _check_outcomes(self, outcomes: Sequence[tuple[Origin, Outcome]]) -> None:
         """Check an entry's outcomes against the reference model. On the first node to apply it, report its grants and waits."""
-        if self._watch.referee is not None:
+        if self._invariants.model_checker is not None:
             machine = self._node.machine
-            for violation in self._watch.referee.judge(
-                self._expected, self._payload, outcomes, machine
+            for violation in self._invariants.model_checker.check_entry(
+                self._current_index, self._payload, outcomes, machine
             ):
-                self._watch.violated(f"{self._server.name}: {violation}")
+                self._invariants.report_violation(f"{self._server.name}: {violation}")
         after, self._revision = self._revision, self._node.machine.event_log.last_revision
-        if self._expected in self._watch.states:
+        if self._current_index in self._invariants.states:
             return
         redis_grants = self._new_redis_grants(outcomes, after)
         for origin, outcome in outcomes:
-            self._watch.on_wait(origin, outcome, self._server.world.now)
+            self._invariants.on_wait(origin, outcome, self._server.world.now)
             if isinstance(outcome, Granted):
                 self._report_redis_grants(redis_grants, outcome.token)
-                self._watch.on_grant(outcome)
+                self._invariants.on_grant(outcome)
         self._report_redis_grants(redis_grants, math.inf)
 
     def _new_redis_grants(
@@ -107,11 +109,11 @@ class WatchedHost:
 
     def _report_redis_grants(self, events: list[EventRecord] | None, below_token: float) -> None:
         if events is None:
-            self._watch.pasts.forget_last_holds()
+            self._invariants.previous_holds.forget_last_holds()
         while events and events[0].token < below_token:
-            self._watch.on_redis_grant(events.pop(0))
+            self._invariants.on_redis_grant(events.pop(0))
 
     def load_snapshot(self, index: int, term: int, payload: bytes) -> Generator[None, None, None]:
         """Load a snapshot into the node step by step, and continue observing from its index."""
         yield from self._node.load_snapshot(index, term, payload)
-        self._expected, self._revision = index, self._node.machine.event_log.last_revision
+        self._current_index, self._revision = index, self._node.machine.event_log.last_revision

@@ -13,61 +13,61 @@ if TYPE_CHECKING:
     from holdfast_jepsen.sim.node.server import Server
 
 
-class WatchedJournal(Journal):
+class ObservedJournal(Journal):
     """A journal that reports appends, truncations and commits to the invariant checker, and verifies each sync."""
 
     def __init__(self, directory: Any, *, server: Server, **options: Any) -> None:
-        self._watch = server.watch
+        self._invariants = server.invariants
         self._server = server
         disk, path = server.disk, directory.files.path
-        self._named = disk._seen.names[path], disk._safe.names[path]
+        self._directory_entries = disk._seen.names[path], disk._safe.names[path]
         """The directory's entries as the process sees them, and as they are durably stored."""
         self._is_trimming = False
         """Whether a dropped log prefix is still on the disk. The next sync completes the trim."""
         super().__init__(directory, **options)
-        self._compare(0)
+        self._check_durable(0)
 
     def add(self, command: bytes, idx: int, term: int) -> None:
         """Append an entry between two crash points, and report it to the checker."""
-        self._server.pass_point("before append")
+        self._server.pass_crash_point("before append")
         super().add(command, idx, term)
         previous = self[-2][2] if len(self) > 1 else None
-        self._watch.on_append(self._server.name, idx, term, command, previous)
-        self._server.pass_point("after append")
+        self._invariants.on_append(self._server.name, idx, term, command, previous)
+        self._server.pass_crash_point("after append")
 
     def setRaftCommitIndex(self, raftCommitIndex: int) -> None:
         """Set the commit index, and report a change to the checker first."""
         if raftCommitIndex != self._commit_index:
-            self._watch.on_commit_index(self._server.name, self)
+            self._invariants.on_commit_index(self._server.name, self)
         super().setRaftCommitIndex(raftCommitIndex)
 
     def deleteEntriesFrom(self, entryFrom: int) -> None:
         """Truncate the log from position `entryFrom`, and report each removed entry to the checker."""
         for _, index, term in self[entryFrom:]:
-            self._watch.on_cut(self._server.name, index, term)
+            self._invariants.on_truncate(self._server.name, index, term)
         super().deleteEntriesFrom(entryFrom)
 
     def deleteEntriesTo(self, entryTo: int) -> None:
         """Drop the log prefix before position `entryTo`, after a crash point."""
-        self._server.pass_point("before journal trim")
+        self._server.pass_crash_point("before journal trim")
         super().deleteEntriesTo(entryTo)
         self._is_trimming = True
 
     def _write_pending_changes(self) -> None:
-        self._server.pass_point("before sync")
+        self._server.pass_crash_point("before sync")
         before, begin = self._file, self._offset
         super()._write_pending_changes()
-        self._server.spend(self._server.settings.sync_ns * self._server.sync_slowdown)
-        self._compare(begin if self._file is before else 0)
-        self._server.pass_point("after sync")
+        self._server.block_for(self._server.settings.sync_ns * self._server.sync_slowdown)
+        self._check_durable(begin if self._file is before else 0)
+        self._server.pass_crash_point("after sync")
         if self._is_trimming:
             self._is_trimming = False
-            self._server.pass_point("after journal trim")
+            self._server.pass_crash_point("after journal trim")
 
-    def _compare(self, begin: int) -> None:
+    def _check_durable(self, begin: int) -> None:
         """Report a violation unless the segment from offset `begin`, the vote file and both directory entries are durable."""
         seen, safe = self._server.disk._seen.bytes, self._server.disk._safe.bytes
-        names, safe_names = self._named
+        names, safe_names = self._directory_entries
         for file, first, last in (
             (self._current_segment_file, begin, self._offset),
             (self._opened_vote_file._file, 0, None),
@@ -75,4 +75,4 @@ class WatchedJournal(Journal):
             inode = names[file.name]
             written, kept = seen[inode][first:last], safe.get(inode, b"")[first:last]
             if written != kept or safe_names.get(file.name) != inode:
-                self._watch.not_synced(self._server.name, file.name)
+                self._invariants.report_unsynced_file(self._server.name, file.name)

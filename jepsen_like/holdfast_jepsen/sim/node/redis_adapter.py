@@ -18,14 +18,14 @@ from holdfast_coordinator.redis.protocol import RequestReader
 from holdfast_coordinator.redis.requests import SharedRequestServices
 from holdfast_coordinator.redis.scripts import ScriptRunner
 from holdfast_coordinator.redis.stream import RedisConnectionProtocol
-from holdfast_jepsen.workload.redis_port import PortError
+from holdfast_jepsen.workload.redis_port import RedisErrorReply
 
 if TYPE_CHECKING:
     from holdfast_coordinator.node import Node
 
-BEGINS: bytes = b"*"
+REQUEST_PREFIX: bytes = b"*"
 """The first byte of a Redis request, which distinguishes it from JSON and from stream frames."""
-PLACE_OF_VALUE = 2
+SET_VALUE_INDEX = 2
 """The position of the value in a SET command, the only command that creates a session."""
 
 
@@ -42,12 +42,12 @@ def session_of(value: str) -> str:
     return SESSION_PREFIX + value
 
 
-def packed(words: list[bytes]) -> bytes:
+def encode_command(words: list[bytes]) -> bytes:
     """Encode a Redis command as a RESP array of bulk strings."""
     return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%b\r\n" % (len(w), w) for w in words)
 
 
-class _Answered:
+class _CollectingSocket:
     """A fake socket that collects what the Redis port writes, and resolves a future with it on close."""
 
     def __init__(self) -> None:
@@ -72,7 +72,7 @@ _SCRIPTS = ScriptRunner()
 """Shared by all simulated nodes, since starting Lua takes longer than a request. Clients send only EVAL."""
 
 
-async def answer(node: Node, requests: bytes) -> bytes:
+async def serve_requests(node: Node, requests: bytes) -> bytes:
     """Send encoded commands to a node's Redis port on a new connection, and return its encoded replies."""
     reader = RequestReader()
     reader.feed(requests)
@@ -83,7 +83,7 @@ async def answer(node: Node, requests: bytes) -> bytes:
         cast("Any", _NoMetrics()),
         unused,
         databases,
-        lambda: str(words[PLACE_OF_VALUE], "ascii"),
+        lambda: str(words[SET_VALUE_INDEX], "ascii"),
         int,
     )
     services.scripts = _SCRIPTS
@@ -94,7 +94,7 @@ async def answer(node: Node, requests: bytes) -> bytes:
             services, unused, handshake, stream.disconnected, stream.respond, stream.send
         )
 
-    stream, socket = RedisConnectionProtocol(begin), _Answered()
+    stream, socket = RedisConnectionProtocol(begin), _CollectingSocket()
     stream.connection_made(cast("Any", socket))
     stream.data_received(requests)
     stream.eof_received()
@@ -107,20 +107,20 @@ async def answer(node: Node, requests: bytes) -> bytes:
         databases.stop()
 
 
-def replies_of(data: bytes) -> list[Any]:
+def decode_replies(data: bytes) -> list[Any]:
     """Decode RESP replies. An error reply becomes a `RedisErrorReply` in the list."""
     replies = []
     while data:
-        reply, data = _read(data)
+        reply, data = _decode_reply(data)
         replies.append(reply)
     return replies
 
 
-def _read(data: bytes) -> tuple[Any, bytes]:
+def _decode_reply(data: bytes) -> tuple[Any, bytes]:
     line, _, rest = data.partition(b"\r\n")
     kind, value = line[:1], line[1:]
     if kind == b"-":
-        return PortError(value.decode()), rest
+        return RedisErrorReply(value.decode()), rest
     if kind == b"+":
         return value, rest
     count = int(value)
@@ -132,6 +132,6 @@ def _read(data: bytes) -> tuple[Any, bytes]:
         return rest[:count], rest[count + len(b"\r\n") :]
     items = []
     for _ in range(count):
-        item, rest = _read(rest)
+        item, rest = _decode_reply(rest)
         items.append(item)
     return items, rest

@@ -22,8 +22,8 @@ from holdfast_coordinator.raft.snapshot.snapshots import PREFIX as SNAPSHOT_PREF
 from holdfast_jepsen.doubles.memory_disk import DiskOperation, MemoryDisk
 from holdfast_jepsen.sim.net.addresses import url_of
 from holdfast_jepsen.sim.node import disk_faults, redis_adapter
-from holdfast_jepsen.sim.node.http_adapter import Front, refused
-from holdfast_jepsen.sim.node.observed_host import WatchedHost
+from holdfast_jepsen.sim.node.http_adapter import HttpAdapter, encode_problem
+from holdfast_jepsen.sim.node.observed_host import ObservedHost
 from holdfast_jepsen.sim.world import Actor, Crashed, World
 from holdfast_jepsen.units import MILLISECOND, SECOND
 
@@ -35,19 +35,19 @@ if TYPE_CHECKING:
     from holdfast_jepsen.sim.checker.raft_invariants import RaftInvariants
     from holdfast_jepsen.sim.net.messages import Network
     from holdfast_jepsen.sim.node.crash_points import Trap
-    from holdfast_jepsen.sim.node.disk_faults import DiskError
+    from holdfast_jepsen.sim.node.disk_faults import DiskFault
     from holdfast_jepsen.sim.node.interfaces import Engine, ListeningPort
 
 
 HEARTBEAT_SECONDS = 0.1
 ELECTION_SECONDS = (0.4, 0.8)
 SESSION_REF_KEY = b"simulated"
-WALL_MS = 1_800_000_000_000
+WALL_CLOCK_START_MS = 1_800_000_000_000
 """The Unix time at which a run starts."""
 
 
 @dataclass(frozen=True, slots=True)
-class Settings:
+class NodeSettings:
     """The configuration shared by all nodes of a run."""
 
     engine_class: type[Engine]
@@ -65,7 +65,7 @@ class Settings:
     node_class: type[Node] = Node
 
     @classmethod
-    def at_pace(cls, pace: int, *, remembered: dict[str, Any], **other: Any) -> Settings:
+    def at_pace(cls, pace: int, *, remembered: dict[str, Any], **other: Any) -> NodeSettings:
         """Return settings whose heartbeat interval, election timeout and maximum wait are multiplied by `pace`.
 
         Args:
@@ -92,8 +92,8 @@ class Server:
         *,
         world: World,
         network: Network,
-        watch: RaftInvariants,
-        settings: Settings,
+        invariants: RaftInvariants,
+        settings: NodeSettings,
         rng: Rng,
         rate: float,
     ) -> None:
@@ -104,28 +104,28 @@ class Server:
         self._names = names
         self.world = world
         self.network = network
-        self.watch = watch
+        self.invariants = invariants
         self.settings = settings
         self.rng = rng
         self.rate = rate
         self.disk = MemoryDisk()
         self.actor: Actor | None = None
         self.node: Node | None = None
-        self.front: Front | None = None
+        self.http_adapter: HttpAdapter | None = None
         self.http_port: ListeningPort | None = None
         """The product's HTTP server, in runs on simulated TCP."""
         self.engine: Engine | None = None
-        self.lives = 0
+        self.start_count = 0
         self.failure: EngineFailure | None = None
         self.crash_loses_power = False
         self.calls: dict[
             int, tuple[asyncio.Task[Any], Callable[[Any], None], Operation | None]
         ] = {}
         """The client requests in progress by id: the task, the response callback, and the operation (None for Redis)."""
-        self.on_orphan: Callable[[Server, str], None] = lambda server, session: None
+        self.on_abandoned_acquire: Callable[[Server, str], None] = lambda server, session: None
         """Called with the session of an acquire whose client disconnected before the response and has no request id to retry."""
-        self.on_decided: Callable[[Server, Operation, int], None] = lambda server, operation, at: (
-            None
+        self.on_request_completed: Callable[[Server, Operation, int], None] = (
+            lambda server, operation, at: None
         )
         """Called with each completed client operation and the time at which it arrived."""
         self.trap: Trap | None = None
@@ -143,10 +143,10 @@ class Server:
         self.paused_until = 0
         self.disturbed_at = 0
         """The time of the last start, exit or end of a long stall. During a stall it lies in the future."""
-        self.handed_over_at = -SECOND * world.pace * 1_000
+        self.transfer_requested_at = -SECOND * world.pace * 1_000
         """The time at which the node was last asked to transfer leadership."""
         self._renamed_snapshot = False
-        self._disk_errors: list[DiskError] = []
+        self._disk_errors: list[DiskFault] = []
         self._clock_from = world.now
         self._turn_ends = 0
         """The end of the last blocking event loop turn, even of a dead process. No new process starts before it."""
@@ -154,7 +154,7 @@ class Server:
         self._clock_base = rng.between(10, 100_000) * SECOND
 
     @property
-    def is_old(self) -> bool:
+    def runs_old_version(self) -> bool:
         """Return whether the installed version lacks the newest format level."""
         return self.levels != SUPPORTED_LEVELS
 
@@ -163,7 +163,7 @@ class Server:
         """Return the format level that the node has applied, or 0 if it is not running."""
         return 0 if self.node is None else self.node._table.level
 
-    def begin_old(self, level: int) -> None:
+    def install_old_version(self, level: int) -> None:
         """Install an older version that supports format levels up to `level`, until `upgrade` is called."""
         self.levels = FormatLevelRange(LOWEST_LEVEL, level)
 
@@ -187,12 +187,12 @@ class Server:
         return self._reading_ns
 
     @property
-    def late(self) -> int:
+    def blocked_ns(self) -> int:
         """Return the nanoseconds for which the current event loop turn has blocked, which delay whatever it sends."""
         late = self._turn_ends - self.world.now
         return late if late > 0 and self.actor is not None else 0
 
-    def spend(self, duration: int) -> None:
+    def block_for(self, duration: int) -> None:
         """Block the process for `duration` nanoseconds within its current event loop turn.
 
         Peers may time out its connections meanwhile. The turn's disk writes happen even if the process is killed while it
@@ -200,25 +200,25 @@ class Server:
         """
         if self.actor is not None:
             self._turn_ends = self.actor.spend(duration)
-            self.network.silence(self.name, duration)
+            self.network.on_process_stalled(self.name, duration)
             self._read_at = -1
-            self._stands_still(self._turn_ends, duration)
+            self._record_stall(self._turn_ends, duration)
 
-    def _stands_still(self, until: int, duration: int) -> None:
+    def _record_stall(self, until: int, duration: int) -> None:
         if duration > self.settings.election_s[0] * SECOND / 2:
             self.disturbed_at = max(self.disturbed_at, until)
 
     @property
-    def is_founded(self) -> bool:
+    def is_bootstrapped(self) -> bool:
         """Return whether the node is running and has finished bootstrapping with all other voters."""
-        book = None if self.engine is None else self.engine.book
+        book = None if self.engine is None else self.engine.peer_registry
         return book is not None and book.knows_all_voter_directories and not book.founding
 
-    def is_well_since(self, instant: int) -> bool:
+    def is_healthy_since(self, instant: int) -> bool:
         """Return whether the node has run without a stall or failure since `instant`, on its original, undamaged disk."""
         return (
             self.disturbed_at <= instant
-            and self.is_founded
+            and self.is_bootstrapped
             and self.engine is not None
             and self.engine.failure is None
             and not self.is_newcomer
@@ -235,7 +235,11 @@ class Server:
 
     def wall_ms(self) -> int:
         """Return the machine's wall clock time. Faults make it jump, so the node may use it for display only."""
-        return WALL_MS + (self.world.now + self.late) // MILLISECOND + self.wall_offset_ms
+        return (
+            WALL_CLOCK_START_MS
+            + (self.world.now + self.blocked_ns) // MILLISECOND
+            + self.wall_offset_ms
+        )
 
     def clock_seconds(self) -> float:
         """Return `clock_ns` in seconds, as the Raft kernel expects it."""
@@ -256,22 +260,24 @@ class Server:
         if self.world.now < self._turn_ends:
             self.world.at(self._turn_ends, self.start)
             return
-        self.lives += 1
-        self._watch_the_disk()
+        self.start_count += 1
+        self._update_disk_hook()
         world = self.world
         new_process = self.settings.engine_class.process_class
         actor = new_process(world, self.name, clock=self.clock_ns, rate=self.rate)
         actor.on_crash = self._on_crash
         self.actor = actor
         self.disturbed_at = world.now
-        world.at(world.now, self._begin, actor=actor)
+        world.at(world.now, self._start_node, actor=actor)
 
-    def _begin(self) -> None:
+    def _start_node(self) -> None:
         def engine_for(node: Node) -> Engine:
-            self.engine = self.settings.engine_class(self, WatchedHost(self.watch, self, node))
+            self.engine = self.settings.engine_class(
+                self, ObservedHost(self.invariants, self, node)
+            )
             return self.engine
 
-        self.watch.begin_life(self)
+        self.invariants.on_process_start(self)
         self.node = self.settings.node_class(
             self.name,
             engine_for,  # type: ignore[arg-type]
@@ -284,12 +290,12 @@ class Server:
             steps_per_turn=self.settings.steps_per_turn,
             session_ref_key=SESSION_REF_KEY,
         )
-        self.front = Front(self.node, self.settings.limits)
+        self.http_adapter = HttpAdapter(self.node, self.settings.limits)
         try:
             self.node.start().send(None)
         except StopIteration:
-            self.world.note(f"{self.name} starts, life {self.lives}")
-            self.watch.after_start(self)
+            self.world.note(f"{self.name} starts, life {self.start_count}")
+            self.invariants.after_start(self)
             if self.http_port is not None:
                 self.http_port.open()
         except EngineFailure as failure:
@@ -312,36 +318,36 @@ class Server:
             self._clock_base = rng.between(1, 30) * SECOND
 
     def _leave_networks(self, *, silently: bool) -> None:
-        self.network.machine_gone(self.name, silently=silently)
+        self.network.on_process_died(self.name, silently=silently)
         if self.http_port is not None:
             self.http_port.close(silently=silently)
 
     def delay_syncs(self, delay: int) -> None:
         """Make each sync block the process for `delay` nanoseconds; 0 ends the fault."""
         self.sync_delay = delay
-        self._watch_the_disk()
+        self._update_disk_hook()
 
     def hang_disk(self, until: int) -> None:
         """Make the next sync block the process until this time."""
         self.world.note(f"{self.name} has a hung disk")
         self.disk_hung_until = max(self.disk_hung_until, until)
-        self._watch_the_disk()
+        self._update_disk_hook()
 
     def set_trap(self, trap: Trap) -> None:
         """Arm a crash or stall at a named crash point."""
         self.trap = trap
-        self._watch_the_disk()
+        self._update_disk_hook()
 
-    def set_disk_error(self, error: DiskError) -> None:
+    def set_disk_error(self, error: DiskFault) -> None:
         """Inject a disk fault into the following disk operations."""
         self._disk_errors.append(error)
-        self._watch_the_disk()
+        self._update_disk_hook()
 
-    def lift_disk_errors(self) -> None:
+    def clear_disk_errors(self) -> None:
         """Remove all injected disk faults, including a full disk."""
         self._disk_errors.clear()
 
-    def lift_traps(self) -> None:
+    def clear_trap(self) -> None:
         """Disarm the crash point trap, if one is set."""
         self.trap = None
 
@@ -350,18 +356,18 @@ class Server:
         """Return whether a disk fault is installed."""
         return bool(self._disk_errors)
 
-    def pass_point(self, point: str) -> None:
+    def pass_crash_point(self, point: str) -> None:
         """Report that the process has reached a named crash point, and fire the trap if it is due.
 
         Raises:
             Crashed: The trap kills the process here.
         """
         trap = self.trap
-        if trap is not None and self.actor is not None and trap.is_sprung(point):
+        if trap is not None and self.actor is not None and trap.count_pass(point):
             self.trap = None
-            trap.spring()
+            trap.fire()
 
-    def survives(self, call: Callable[..., object], *args: Any) -> bool:
+    def try_call(self, call: Callable[..., object], *args: Any) -> bool:
         """Run `call` for the process from outside its event loop, and return False if the process crashed or the engine failed."""
         try:
             call(*args)
@@ -381,21 +387,23 @@ class Server:
             self.actor.has_crashed = True
         raise Crashed
 
-    def _watch_the_disk(self) -> None:
+    def _update_disk_hook(self) -> None:
         """Install the disk hook only while a fault needs it, because a run has thousands of disk operations."""
         is_slow = self.sync_delay or self.disk_hung_until > self.world.now
-        self.disk.before = self._before_step if self.trap or self._disk_errors or is_slow else None
+        self.disk.before = (
+            self._before_disk_operation if self.trap or self._disk_errors or is_slow else None
+        )
 
-    def _before_step(self, step: DiskOperation) -> None:
+    def _before_disk_operation(self, step: DiskOperation) -> None:
         if step.call in disk_faults.SYNCS:
             self._block_in_sync()
         if self.trap is not None:
             if self._renamed_snapshot:
                 self._renamed_snapshot = False
-                self.pass_point("after snapshot rename")
+                self.pass_crash_point("after snapshot rename")
             if step.call == "rename" and step.name.startswith(SNAPSHOT_PREFIX):
                 self._renamed_snapshot = True
-                self.pass_point("before snapshot rename")
+                self.pass_crash_point("before snapshot rename")
         for error in self._disk_errors:
             try:
                 error.before(step)
@@ -405,9 +413,9 @@ class Server:
                 raise
 
     def _block_in_sync(self) -> None:
-        duration = max(self.sync_delay, self.disk_hung_until - self.world.now - self.late)
+        duration = max(self.sync_delay, self.disk_hung_until - self.world.now - self.blocked_ns)
         if duration > 0:
-            self.spend(duration)
+            self.block_for(duration)
             self.disturbed_at = max(self.disturbed_at, self._turn_ends)
             if self.http_port is not None:
                 self.http_port.watch_sync(self._turn_ends - duration, self._turn_ends)
@@ -419,26 +427,26 @@ class Server:
         self.is_damaged = False
         self.failure = None
         self.world.note(f"{self.name} has an empty disk")
-        self.watch.forget(self.name)
+        self.invariants.on_disk_lost(self.name)
 
     def pause(self, duration: int) -> None:
         """Pause the process for `duration` nanoseconds, as SIGSTOP or a virtual machine migration does."""
         if self.actor is not None:
             self.actor.pause(duration)
             self.paused_until = max(self.paused_until, self.world.now + duration)
-            self.network.silence(self.name, duration)
-            self._stands_still(self.world.now + duration, duration)
+            self.network.on_process_stalled(self.name, duration)
+            self._record_stall(self.world.now + duration, duration)
 
     def take_snapshot(self) -> None:
         """Make the node snapshot its applied state now, whatever its compaction threshold."""
         if self.actor is not None and self.engine is not None:
             self.world.at(self.world.now, self.engine.begin_snapshot, actor=self.actor)
 
-    def hand_over(self) -> None:
+    def transfer_leadership(self) -> None:
         """Ask the node to transfer leadership, if it is the leader."""
         if self.engine is not None:
-            self.handed_over_at = self.world.now
-            self.engine.hand_over()
+            self.transfer_requested_at = self.world.now
+            self.engine.transfer_leadership()
             self.engine.request_round()
 
     def on_failure(self, failure: EngineFailure) -> None:
@@ -448,11 +456,11 @@ class Server:
             self.failure = failure
         elif not self.has_disk_error:
             self.failure = failure
-            self.watch.violated(f"{self.name} stopped itself: {failure}")
-        self.world.at(self.world.now, self._exit, self.lives)
+            self.invariants.report_violation(f"{self.name} stopped itself: {failure}")
+        self.world.at(self.world.now, self._exit, self.start_count)
 
     def _exit(self, incarnation: int) -> None:
-        if incarnation == self.lives and self._die("ends"):
+        if incarnation == self.start_count and self._die("ends"):
             self.disk = self.disk.copy_after_process_kill()
             self._leave_networks(silently=False)
 
@@ -469,11 +477,11 @@ class Server:
         self.disk.before = None
         self.trap = None
         self.has_disk_error = self._renamed_snapshot = False
-        self.watch.end_life(self)
+        self.invariants.on_process_end(self)
         self.disturbed_at = self.world.now
         self.actor.kill()
         self.paused_until = 0
-        self.actor = self.node = self.front = self.engine = None
+        self.actor = self.node = self.http_adapter = self.engine = None
         calls, self.calls = self.calls, {}
         for _, hang_up, _ in calls.values():
             hang_up(None)
@@ -514,42 +522,42 @@ class Server:
             answer: Called with the encoded response, or with None if the connection breaks.
             is_frame: Whether `request` is a stream frame.
         """
-        node, actor, front = self.node, self.actor, self.front
+        node, actor, front = self.node, self.actor, self.http_adapter
         if not (node and actor and front) or (self.engine and self.engine.failure):
             answer(None)
             return
-        if request.startswith(redis_adapter.BEGINS):
-            redis_task = actor.create_task(redis_adapter.answer(node, request))
+        if request.startswith(redis_adapter.REQUEST_PREFIX):
+            redis_task = actor.create_task(redis_adapter.serve_requests(node, request))
             self.calls[call] = redis_task, answer, None
-            redis_task.add_done_callback(lambda done: self._answered(call, bytes, done))
+            redis_task.add_done_callback(lambda done: self._send_response(call, bytes, done))
             return
         try:
-            operation = front.operation_of(request, is_frame=is_frame)
+            operation = front.decode_request(request, is_frame=is_frame)
         except Problem as problem:
-            answer(refused(problem, is_frame=is_frame))
+            answer(encode_problem(problem, is_frame=is_frame))
             return
         task = actor.create_task(node.submit(operation))
         self.calls[call] = task, answer, operation
-        answer_of, arrived_at = partial(front.answer_of, is_frame=is_frame), self.world.now
+        answer_of, arrived_at = partial(front.encode_response, is_frame=is_frame), self.world.now
 
         def answered(done: asyncio.Task[Any]) -> None:
             if call in self.calls:
-                self.on_decided(self, operation, arrived_at)
-            self._answered(call, answer_of, done)
+                self.on_request_completed(self, operation, arrived_at)
+            self._send_response(call, answer_of, done)
 
         task.add_done_callback(answered)
 
-    def _answered(
+    def _send_response(
         self, call: int, answer_of: Callable[[Any], bytes], task: asyncio.Task[Any]
     ) -> None:
         entry = self.calls.pop(call, None)
         if entry is not None and not task.cancelled():
             response = answer_of(task.result())
-            self.pass_point("before answer")
+            self.pass_crash_point("before answer")
             entry[1](response)
-            self.pass_point("after answer")
+            self.pass_crash_point("after answer")
 
-    def hang_up(self, call: int) -> None:
+    def on_client_disconnected(self, call: int) -> None:
         """Cancel a request whose client has closed its connection.
 
         A request that is already decided still gets its response: a real node decides and responds in one task, without yielding.
@@ -559,5 +567,5 @@ class Server:
             if operation is None:
                 return  # A Redis command runs even if its client has disconnected.
             if isinstance(operation, Acquire) and operation.request_id is None:
-                self.on_orphan(self, operation.session)
+                self.on_abandoned_acquire(self, operation.session)
             task.cancel()

@@ -37,8 +37,8 @@ from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.membership.peers import HandshakeVerdict, PeerRegistry
 from holdfast_coordinator.raft.storage.disk import TEMPORARY_SUFFIX, read_file
 from holdfast_jepsen.sim.node import disk_faults
-from holdfast_jepsen.sim.node.message_engine import DATA_DIR, SimEngine
-from holdfast_jepsen.sim.run import Variant
+from holdfast_jepsen.sim.node.message_engine import DATA_DIR, MessageEngine
+from holdfast_jepsen.sim.run import RunOptions
 from holdfast_jepsen.sim.world import cancel
 from holdfast_jepsen.units import SECOND
 
@@ -49,31 +49,31 @@ if TYPE_CHECKING:
     from holdfast_coordinator.raft.storage.disk import Directory
     from holdfast_jepsen.doubles.memory_disk import Effect
     from holdfast_jepsen.rng import Rng
-    from holdfast_jepsen.sim.node.server import Server, Settings
+    from holdfast_jepsen.sim.node.server import NodeSettings, Server
 
-MESSAGE: Final = "pysyncobj"
+MESSAGE_KIND: Final = "pysyncobj"
 """The network message kind of pysyncobj. The network duplicates and re-encodes only the product's kind, `raft`."""
-TICK: Final = SECOND // 20
+TICK_PERIOD_NS: Final = SECOND // 20
 """pysyncobj's `autoTickPeriod`: the longest time that its thread waits for a message."""
-WRITEBACK: Final = 30 * SECOND
+WRITEBACK_INTERVAL_NS: Final = 30 * SECOND
 """The maximum age of dirty pages on Linux (`vm.dirty_expire_centisecs`). The pace does not scale it."""
 
 
-class StockEngine(SimEngine):
+class StockEngine(MessageEngine):
     """An engine that runs the product's node on unmodified pysyncobj, without the product's kernel and journal."""
 
     def __init__(self, server: Server, host: Host) -> None:
         super().__init__(server, host)
         self._replica: Replica | None = None
         self._published: tuple[str | None, int] | None = None
-        self._writeback_at = server.world.now + WRITEBACK
+        self._writeback_at = server.world.now + WRITEBACK_INTERVAL_NS
         places = {name: place for place, name in enumerate(sorted((server.name, *server.peers)))}
         self._nodes = {name: Peer(name, place) for name, place in places.items()}
 
     @property
     def boot_number(self) -> int:
         """Return the number of process starts, which the simulator counts outside the faulty disk."""
-        return self.server.lives
+        return self.server.start_count
 
     @property
     def is_leader(self) -> bool:
@@ -104,24 +104,26 @@ class StockEngine(SimEngine):
         """Start pysyncobj on the journal that is on the disk."""
         server = self.server
         files = server.disk.open_directory(DATA_DIR)
-        self.book = Anybody(files, node=server.name, directory="", members=self._nodes)
-        self._enter()
+        self.peer_registry = PermissivePeerRegistry(
+            files, node=server.name, directory="", members=self._nodes
+        )
+        self._bind_library_globals()
         try:
             self._replica = Replica(
                 self,
                 self._nodes[server.name],
                 [self._nodes[name] for name in sorted(server.peers)],
-                conf=configuration(server.settings, Place(files, "journal")),
-                transport=Wire(server),
+                conf=build_configuration(server.settings, SimulatedPath(files, "journal")),
+                transport=SimulatedTransport(server),
             )
         except Exception as error:  # noqa: BLE001 - the journal may be unreadable (D9)
             self.fail(error)
         self.request_round()
 
-    def hand_over(self) -> None:
+    def transfer_leadership(self) -> None:
         """Ask pysyncobj to transfer leadership to another node."""
         if self._replica is not None:
-            self._tell(self._replica.transferLeadership)
+            self._call_library(self._replica.transferLeadership)
 
     # Network events.
 
@@ -130,32 +132,32 @@ class StockEngine(SimEngine):
         if self._replica is None or self.failure is not None or epoch < self.epochs.get(peer, 0):
             return
         self.epochs[peer] = epoch
-        self._tell(self._replica.wire._onNodeConnected, self._nodes[peer])
-        self._tell(self._host.on_peer_connected, peer)
+        self._call_library(self._replica.wire._onNodeConnected, self._nodes[peer])
+        self._call_library(self._host.on_peer_connected, peer)
         self.request_round()
 
     def on_disconnected(self, peer: str, epoch: int) -> None:
         """Mark a peer as disconnected, if `epoch` is its current connection."""
         if self._replica is not None and self.epochs.get(peer) == epoch:
             del self.epochs[peer]
-            self._tell(self._replica.wire._onNodeDisconnected, self._nodes[peer])
+            self._call_library(self._replica.wire._onNodeDisconnected, self._nodes[peer])
             self.request_round()
 
     def on_delivery(self, peer: str, epoch: int, kind: str, content: Any) -> None:
         """Pass a Raft message to pysyncobj, or a payload to the node. Drop what arrives on a superseded connection."""
         if self._replica is None or self.failure is not None or self.epochs.get(peer) != epoch:
             return
-        if kind == MESSAGE:
-            self._tell(self._replica.wire._onMessageReceived, self._nodes[peer], *content)
+        if kind == MESSAGE_KIND:
+            self._call_library(self._replica.wire._onMessageReceived, self._nodes[peer], *content)
             self.request_round()
         else:
-            self._tell(self._host.on_message, peer, content)
+            self._call_library(self._host.on_message, peer, content)
 
     # Calls between pysyncobj and the node.
 
     def next_batch(self) -> bytes | None:
         """Return the node's next entry payload, or None if it has none, is not the leader, or has too many uncommitted entries."""
-        self._publish()
+        self._publish_leader_change()
         uncommitted = self.last_index - self.commit_index
         if not self.is_leader or uncommitted >= self.server.settings.uncommitted_max:
             return None
@@ -165,25 +167,27 @@ class StockEngine(SimEngine):
         """Apply the next committed entry to the node."""
         self._host.apply(self.applied_index + 1, term, payload)
 
-    def _round(self) -> None:
+    def _run_round(self) -> None:
         self._is_scheduled = False
         if self._replica is None or self.failure is not None:
             return
-        self._tell(self._replica.doTick, 0)
+        self._call_library(self._replica.doTick, 0)
         if self.server.world.now >= self._writeback_at:
-            self._writeback_at += WRITEBACK
+            self._writeback_at += WRITEBACK_INTERVAL_NS
             self.server.disk.persist_or_drop_changes()
         if self._timer is not None:
             cancel(self._timer)
         world = self.server.world
-        self._timer = world.after(TICK * world.pace, self.request_round, actor=self.server.actor)
+        self._timer = world.after(
+            TICK_PERIOD_NS * world.pace, self.request_round, actor=self.server.actor
+        )
 
-    def _tell(self, call: Any, *args: Any) -> None:
+    def _call_library(self, call: Any, *args: Any) -> None:
         """Call into pysyncobj. Like its own thread, log an unexpected exception and continue; a disk error stops the node."""
-        self._enter()
+        self._bind_library_globals()
         try:
             call(*args)
-            self._publish()
+            self._publish_leader_change()
         except (EngineFailure, OSError) as error:
             self.fail(error)
         except Exception as error:  # noqa: BLE001 - pysyncobj's own thread catches everything
@@ -197,11 +201,11 @@ class StockEngine(SimEngine):
         self.server.is_damaged = self.server.is_damaged or not self.server.has_disk_error
         super().fail(error)
 
-    def _enter(self) -> None:
+    def _bind_library_globals(self) -> None:
         """Point pysyncobj's module-level clock and random source, which all simulated nodes share, at this node's."""
         syncobj.monotonicTime, syncobj.random = self.server.clock_seconds, self.server.rng
 
-    def _publish(self) -> None:
+    def _publish_leader_change(self) -> None:
         if self._replica is None:
             return
         leader = self._replica._getLeader()
@@ -214,7 +218,9 @@ class StockEngine(SimEngine):
 class Replica(SyncObj):  # type: ignore[misc]  # pysyncobj ships no types
     """A pysyncobj application as a user would write it: a class with one replicated method."""
 
-    def __init__(self, engine: StockEngine, *args: Any, transport: Wire, **options: Any) -> None:
+    def __init__(
+        self, engine: StockEngine, *args: Any, transport: SimulatedTransport, **options: Any
+    ) -> None:
         self._engine = engine
         self.wire = transport
         super().__init__(*args, transport=transport, **options)
@@ -231,7 +237,7 @@ class Replica(SyncObj):  # type: ignore[misc]  # pysyncobj ships no types
             super()._checkCommandsToApply()
 
 
-class Wire(Transport):  # type: ignore[misc]  # pysyncobj ships no types
+class SimulatedTransport(Transport):  # type: ignore[misc]  # pysyncobj ships no types
     """A pysyncobj transport that sends each message immediately on the simulated network."""
 
     def __init__(self, server: Server) -> None:
@@ -241,13 +247,13 @@ class Wire(Transport):  # type: ignore[misc]  # pysyncobj ships no types
     def send(self, node: Peer, message: dict[str, Any]) -> bool:
         """Send a message between two crash points, and return False if the peer is not connected."""
         server = self._server
-        server.pass_point("before send")
-        is_sent = server.network.send(server.name, node.id, MESSAGE, [message])
-        server.pass_point("after send")
+        server.pass_crash_point("before send")
+        is_sent = server.network.send(server.name, node.id, MESSAGE_KIND, [message])
+        server.pass_crash_point("after send")
         return is_sent
 
 
-class Anybody(PeerRegistry):
+class PermissivePeerRegistry(PeerRegistry):
     """A peer registry that accepts any peer by its name, because pysyncobj does not identify data directories (D37)."""
 
     knows_all_voter_directories = True
@@ -260,7 +266,7 @@ class Anybody(PeerRegistry):
         """Do nothing, because this registry stores no peer identities."""
 
 
-def configuration(settings: Settings, place: Place) -> Any:
+def build_configuration(settings: NodeSettings, place: SimulatedPath) -> Any:
     """Return a pysyncobj configuration with Holdfast's values for the options that both have, and defaults for the rest."""
     shortest, longest = settings.election_s
     return SyncObjConf(
@@ -281,20 +287,20 @@ def configuration(settings: Settings, place: Place) -> Any:
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class SimulatedPath:
     """A path on the simulated disk. It supports only `+ suffix`, which is all that pysyncobj does with a path."""
 
     files: Directory
     name: str
 
-    def __add__(self, ending: str) -> Place:
+    def __add__(self, ending: str) -> SimulatedPath:
         return replace(self, name=self.name + ending)
 
 
 class MappedFile:
     """A replacement for `pysyncobj.journal.ResizableFile` that writes to the simulated page cache and never syncs."""
 
-    def __init__(self, place: Place, defaultContent: bytes) -> None:
+    def __init__(self, place: SimulatedPath, defaultContent: bytes) -> None:
         is_new = place.name not in place.files.list_files()
         self._file = (place.files.create if is_new else place.files.open)(place.name)
         if is_new:
@@ -316,7 +322,7 @@ class MappedFile:
 class MetaFile:
     """A replacement for `pysyncobj.journal.MetaStorer`, which stores the term, vote and commit index without a sync."""
 
-    def __init__(self, place: Place) -> None:
+    def __init__(self, place: SimulatedPath) -> None:
         self._place = place
 
     def getMeta(self) -> Any:
@@ -333,7 +339,7 @@ class MetaFile:
         files.rename(name + TEMPORARY_SUFFIX, name)
 
 
-def earliest(unsynced: list[Effect], rng: Rng) -> list[Effect]:
+def draw_surviving_prefix(unsynced: list[Effect], rng: Rng) -> list[Effect]:
     """Return a random prefix of the unsynced writes as those that survive a power loss. Replaces `disk_faults.survivors`."""
     return unsynced[: rng.below(len(unsynced) + 1)]
 
@@ -346,10 +352,10 @@ class NoPoller:
 
 
 @contextlib.contextmanager
-def _on_simulated_machines() -> Iterator[None]:
+def _patch_pysyncobj() -> Iterator[None]:
     """Patch pysyncobj's files, poller, clock and random source. `StockEngine` sets the last two for each node."""
     with (
-        mock.patch.object(disk_faults, "survivors", earliest),
+        mock.patch.object(disk_faults, "survivors", draw_surviving_prefix),
         mock.patch.multiple(journal, ResizableFile=MappedFile, MetaStorer=MetaFile),
         mock.patch.multiple(
             syncobj,
@@ -362,14 +368,14 @@ def _on_simulated_machines() -> Iterator[None]:
         yield
 
 
-def variant(**more: Any) -> Variant:
-    """Return the options of a run on unmodified pysyncobj. `more` sets other fields of `Variant`."""
-    return Variant(
-        outages=0.0,
+def stock_run_options(**more: Any) -> RunOptions:
+    """Return the options of a run on unmodified pysyncobj. `more` sets other fields of `RunOptions`."""
+    return RunOptions(
+        outage_share=0.0,
         settings=lambda settings: replace(settings, engine_class=StockEngine),
-        around=_on_simulated_machines,
+        around=_patch_pysyncobj,
         # No membership changes: pysyncobj lets a new node vote at once, and these nodes have a fixed peer list.
-        changing=0.0,
-        limiting=0.0,
+        membership_share=0.0,
+        limit_change_share=0.0,
         **more,
     )

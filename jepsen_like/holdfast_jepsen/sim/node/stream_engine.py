@@ -21,14 +21,14 @@ from holdfast_coordinator.raft.snapshot.compaction import CompactionConfig
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.sim.net.addresses import url_of
-from holdfast_jepsen.sim.net.streams import Half, Process, StreamNetwork
+from holdfast_jepsen.sim.net.streams import StreamEnd, StreamNetwork, StreamProcess
 from holdfast_jepsen.sim.node.message_engine import (
     DATA_DIR,
     RESERVE_BYTES,
     SEGMENT_BYTES,
     InlineCompactor,
 )
-from holdfast_jepsen.sim.node.observed_journal import WatchedJournal
+from holdfast_jepsen.sim.node.observed_journal import ObservedJournal
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator, Sequence
@@ -43,10 +43,10 @@ if TYPE_CHECKING:
 SECRET: Final = b"of the simulated cluster"
 
 
-class WiredEngine(Engine):
+class StreamEngine(Engine):
     """The product's Raft engine, extended with the simulator's `interfaces.Engine` protocol and invariant checks."""
 
-    process_class: ClassVar[type[Actor]] = Process
+    process_class: ClassVar[type[Actor]] = StreamProcess
     network_class: ClassVar[type[Network]] = StreamNetwork
 
     def __init__(self, server: Server, host: Host) -> None:
@@ -57,7 +57,7 @@ class WiredEngine(Engine):
             after_entries=settings.compact_after,
             keep_entries=settings.compact_keep,
         )
-        self._draws = Rng(server.rng.bits(), "transport")
+        self._transport_rng = Rng(server.rng.bits(), "transport")
         super().__init__(
             EngineConfig(
                 node=server.name,
@@ -77,19 +77,19 @@ class WiredEngine(Engine):
             ),
             host,
             clock=server.clock_seconds,
-            rng=cast("Any", self._draws),
+            rng=cast("Any", self._transport_rng),
             new_nonce=self._nonce,
         )
         self.server = server
         self.failure: EngineFailure | None = None
         owner, scheduler = cast("Any", self._resources), cast("Any", self._scheduler)
         self._close_resources, owner.close = owner.close, self._close
-        self._run_round, scheduler._run_round = scheduler._run_round, self._round
+        self._run_round, scheduler._run_round = scheduler._run_round, self._run_checked_round
 
     def _nonce(self, size: int) -> bytes:
-        return b"".join(self._draws.bits().to_bytes(8, "little") for _ in range(size // 8 + 1))[
-            :size
-        ]
+        return b"".join(
+            self._transport_rng.bits().to_bytes(8, "little") for _ in range(size // 8 + 1)
+        )[:size]
 
     # The components that the simulator inspects.
 
@@ -109,7 +109,7 @@ class WiredEngine(Engine):
         return self._resources.snapshots
 
     @property
-    def book(self) -> Any:
+    def peer_registry(self) -> Any:
         """Return the registry of the peers' data directories, or None before the start."""
         return self._resources.book
 
@@ -117,24 +117,24 @@ class WiredEngine(Engine):
 
     async def start(self) -> None:
         """Start the engine on the simulated disk and network, without ever suspending."""
-        process = cast("Process", self.server.actor)
+        process = cast("StreamProcess", self.server.actor)
         process.streams = cast("StreamNetwork", self.server.network)
-        with self._parts_from_outside():
+        with self._patch_resources():
             await super().start()
         network = cast("Any", self._resources.network)
-        network.receiver = _Ears(network.receiver, self.server)
+        network.receiver = _CheckingReceiver(network.receiver, self.server)
         self._send_messages = network.send_messages
-        network.send_messages = self._leaves
+        network.send_messages = self._send_checked_messages
 
     @contextlib.contextmanager
-    def _parts_from_outside(self) -> Iterator[None]:
+    def _patch_resources(self) -> Iterator[None]:
         server = self.server
 
         class Directories:
             open = partial(DataDirectory.open, disk=server.disk, new_id=server.new_id)
 
         journal = partial(
-            WatchedJournal,
+            ObservedJournal,
             server=server,
             segment_bytes=SEGMENT_BYTES,
             reserve_bytes=RESERVE_BYTES,
@@ -162,55 +162,55 @@ class WiredEngine(Engine):
 
     fail = _fail
 
-    def _round(self) -> None:
+    def _run_checked_round(self) -> None:
         self._run_round()
         if self.failure is None:
-            self.server.watch.after_event(cast("Any", self.server))
+            self.server.invariants.after_event(cast("Any", self.server))
 
-    def _leaves(self, peer: str, messages: Sequence[Message]) -> None:
+    def _send_checked_messages(self, peer: str, messages: Sequence[Message]) -> None:
         server = self.server
         if peer in self.connected_peers:
-            server.pass_point("before send")
-            server.watch.on_send(server, peer, messages)
-            self._sends_news(peer, messages)
-            if (half := self.half_to(peer)) is not None:
-                half.said.extend(messages)
+            server.pass_crash_point("before send")
+            server.invariants.on_send(server, peer, messages)
+            self._check_no_resend(peer, messages)
+            if (half := self.stream_to(peer)) is not None:
+                half.messages_in_flight.extend(messages)
             self._send_messages(peer, messages)
-            server.pass_point("after send")
+            server.pass_crash_point("after send")
 
     def begin_snapshot(self) -> None:
         """Start a snapshot of the applied state and compact the log, if compaction is enabled."""
-        self._ask(self.take_snapshot)
+        self._start_admin_request(self.take_snapshot)
 
-    def half_to(self, peer: str) -> Half | None:
+    def stream_to(self, peer: str) -> StreamEnd | None:
         """Return this node's end of the stream to a peer, or None if they are not connected."""
         network = cast("Any", self._resources.network)
         connection = None if network is None else network._connections.get(peer)
         return None if connection is None else connection._transport
 
-    def _sends_news(self, peer: str, messages: Sequence[Message]) -> None:
+    def _check_no_resend(self, peer: str, messages: Sequence[Message]) -> None:
         """Report a violation if the leader resends entries that the peer has already acknowledged."""
         for message in messages:
             if type(message) is not Append or not message.entries or not self.is_leader:
                 continue
             last, known = message.prev_index + len(message.entries), self.match_index.get(peer, 0)
             if last <= known:
-                self.server.watch.violated(
+                self.server.invariants.report_violation(
                     f"{self.node} sends entry {last} to {peer}, which has acknowledged {known}"
                 )
 
     # Operator requests.
 
-    def hand_over(self) -> None:
+    def transfer_leadership(self) -> None:
         """Transfer leadership to another node, if this node is the leader."""
-        self._ask(self.step_down)
+        self._start_admin_request(self.step_down)
 
     def admit(self, name: str, directory: str) -> None:
         """Admit node `name` with its new data directory, as an operator does after a disk replacement."""
         del directory  # The product's engine learns the directory from the peer.
-        self._ask(partial(self.replace_node, name))
+        self._start_admin_request(partial(self.replace_node, name))
 
-    def change(self, member: Member, *, adds: bool) -> asyncio.Task[None]:
+    def change_membership(self, member: Member, *, adds: bool) -> asyncio.Task[None]:
         """Start a task that adds or removes a member, and reports a violation if an acknowledged change is not in effect."""
         server, node = self.server, self.server.node
         assert node is not None
@@ -222,13 +222,13 @@ class WiredEngine(Engine):
                 await node.remove_member(member.name)
             if (member.name in [each.name for each in self.members]) != adds:
                 what = "belongs" if adds else "is removed"
-                server.watch.violated(
+                server.invariants.report_violation(
                     f"{server.name} says that {member.name} {what}, and it is not so"
                 )
 
-        return self._ask(run_request)
+        return self._start_admin_request(run_request)
 
-    def _ask(self, call: Callable[[], Awaitable[object]]) -> asyncio.Task[None]:
+    def _start_admin_request(self, call: Callable[[], Awaitable[object]]) -> asyncio.Task[None]:
         async def run_request() -> None:
             with contextlib.suppress(AdminRefused):
                 await call()
@@ -248,26 +248,26 @@ class WiredEngine(Engine):
         return reader.info.index, payload
 
 
-class _Ears:
+class _CheckingReceiver:
     """A wrapper of the transport's receiver that checks the invariants after each batch of Raft messages."""
 
-    def __init__(self, ears: Any, server: Server) -> None:
-        self._ears = ears
+    def __init__(self, inner: Any, server: Server) -> None:
+        self._inner = inner
         self._server = server
-        self.on_connected = ears.on_connected
-        self.on_disconnected = ears.on_disconnected
-        self.on_payloads = ears.on_payloads
-        self.on_send_buffer_full = ears.on_send_buffer_full
-        self.on_send_buffer_drained = ears.on_send_buffer_drained
+        self.on_connected = inner.on_connected
+        self.on_disconnected = inner.on_disconnected
+        self.on_payloads = inner.on_payloads
+        self.on_send_buffer_full = inner.on_send_buffer_full
+        self.on_send_buffer_drained = inner.on_send_buffer_drained
 
     def on_messages(self, peer: str, messages: Sequence[Message]) -> None:
         """Check that the messages are exactly those that the peer sent next, and pass them to the driver."""
-        half = cast("WiredEngine", self._server.engine).half_to(peer)
+        half = cast("StreamEngine", self._server.engine).stream_to(peer)
         if half is not None:
-            sent = half.other.said
+            sent = half.other.messages_in_flight
             if list(messages) != [sent.popleft() for _ in messages if sent]:
-                self._server.watch.violated(
+                self._server.invariants.report_violation(
                     f"{self._server.name} hears {messages} from {peer}, which has said something else"
                 )
-        self._ears.on_messages(peer, messages)
-        self._server.watch.after_event(self._server)
+        self._inner.on_messages(peer, messages)
+        self._server.invariants.after_event(self._server)

@@ -15,7 +15,7 @@ from holdfast.table.outcomes import Refused
 from holdfast.table.scanning import IN_USE, KeyPageScan
 from holdfast.wire import Code
 from holdfast_jepsen.checker import views
-from holdfast_jepsen.sim.checker.liveness import KEEPS_AFTER, SERVES_WITHIN
+from holdfast_jepsen.sim.checker.liveness import PROGRESS_TIMEOUT, STABLE_PERIOD
 from holdfast_jepsen.units import MILLISECOND
 
 if TYPE_CHECKING:
@@ -26,11 +26,11 @@ if TYPE_CHECKING:
 
 PAUSE_MS: Final = (400, 3_000)
 PAGE_PAUSE_MS: Final = (1, 100)
-LONG: Final = "\N{SNOWMAN}"
+THREE_BYTE_CHARACTER: Final = "\N{SNOWMAN}"
 """A character that takes three bytes in UTF-8."""
-NEVER_ACCEPTED: Final[tuple[dict[str, Any], ...]] = (
-    {"owner": LONG * (wire.OWNER_BYTES_MAX // 3 + 1)},
-    {"context": LONG * (wire.CONTEXT_BYTES_MAX // 3 + 1)},
+INVALID_ACQUIRE_FIELDS: Final[tuple[dict[str, Any], ...]] = (
+    {"owner": THREE_BYTE_CHARACTER * (wire.OWNER_BYTES_MAX // 3 + 1)},
+    {"context": THREE_BYTE_CHARACTER * (wire.CONTEXT_BYTES_MAX // 3 + 1)},
     {"owner": "two\nlines"},
     {"keys": ()},
     {"keys": ("k0", "k0")},
@@ -47,7 +47,7 @@ NEVER_ACCEPTED: Final[tuple[dict[str, Any], ...]] = (
 """Fields of an acquire that docs/guide/http.md forbids."""
 
 
-class People:
+class InspectionWorkload:
     """Periodically checks a random node's diagnostic views, compares all status reports, and sends an invalid acquire."""
 
     def __init__(self, cluster: Cluster, rng: Rng) -> None:
@@ -58,27 +58,27 @@ class People:
 
     def start(self) -> None:
         """Schedule the next inspection after a random pause. Each inspection schedules another."""
-        self._after(PAUSE_MS, self._look)
+        self._after(PAUSE_MS, self._inspect)
 
     def _after(self, pause_ms: tuple[int, int], action: Any, *args: Any) -> None:
         pause = self._rng.between(*pause_ms) * MILLISECOND * self._cluster.world.pace
         self._cluster.world.after(pause, action, *args)
 
-    def _look(self) -> None:
+    def _inspect(self) -> None:
         self.start()
         self._compare_reports()
         server, rng = self._rng.choice(self._cluster.servers), self._rng
         node = server.node
         if server.actor is None or node is None or not node.is_table_readable:
             return
-        state, violated = node.machine.state, self._cluster.watch.violated
+        state, violated = node.machine.state, self._cluster.invariants.report_violation
         for wrong in (
-            *views.wrong_top(state, rng.choice((1, 3, 100)), rng.choice((1, 2, 1_000))),
-            *views.wrong_explanation(state, rng.choice(self._cluster.mix.keys)),
+            *views.check_top_queries(state, rng.choice((1, 3, 100)), rng.choice((1, 2, 1_000))),
+            *views.check_explanation(state, rng.choice(self._cluster.mix.keys)),
         ):
             violated(f"{server.name}: {wrong}")
         self._begin_page(node, None)
-        self._ask_badly(server)
+        self._send_invalid_acquire(server)
 
     # Key listings.
 
@@ -87,9 +87,9 @@ class People:
         if scan.step(node.machine.state):
             self._end_page(node, scan, after)
         else:
-            self._after(PAGE_PAUSE_MS, self._go_on, node, scan, after)
+            self._after(PAGE_PAUSE_MS, self._continue_page, node, scan, after)
 
-    def _go_on(self, node: Node, scan: KeyPageScan, after: str | None) -> None:
+    def _continue_page(self, node: Node, scan: KeyPageScan, after: str | None) -> None:
         if (
             not any(each.node is node for each in self._cluster.servers)
             or not node.is_table_readable
@@ -100,9 +100,9 @@ class People:
         self._end_page(node, scan, after)
 
     def _end_page(self, node: Node, scan: KeyPageScan, after: str | None) -> None:
-        wrong = views.wrong_page(node.machine.state, scan, after)
+        wrong = views.check_page(node.machine.state, scan, after)
         if wrong is not None:
-            self._cluster.watch.violated(f"{node.name}: {wrong}")
+            self._cluster.invariants.report_violation(f"{node.name}: {wrong}")
         elif scan.following is not None:
             self._begin_page(node, scan.following)
 
@@ -110,12 +110,16 @@ class People:
 
     def _compare_reports(self) -> None:
         """Check that, once all nodes have been healthy for a while, none lags behind and each reports the correct roles."""
-        servers, watch, now = self._cluster.servers, self._cluster.watch, self._cluster.world.now
-        if len(self._cluster.health.majority(KEEPS_AFTER)) < len(servers):
+        servers, watch, now = (
+            self._cluster.servers,
+            self._cluster.invariants,
+            self._cluster.world.now,
+        )
+        if len(self._cluster.liveness.find_healthy_majority(STABLE_PERIOD)) < len(servers):
             self._committed.clear()
             return
         self._committed.append((now, watch.highest_committed))
-        before = now - SERVES_WITHIN * self._cluster.world.pace
+        before = now - PROGRESS_TIMEOUT * self._cluster.world.pace
         while len(self._committed) > 1 and self._committed[1][0] <= before:
             self._committed.popleft()
         since, committed = self._committed[0]
@@ -123,7 +127,7 @@ class People:
             if since > before or each.node is None or each.engine is None:
                 break
             if each.engine.applied_index < committed or not each.node.is_ready:
-                watch.violated(
+                watch.report_violation(
                     f"{each.name} has applied entry {each.engine.applied_index}, and {committed} was committed long ago"
                 )
         statuses = [each.node.status() for each in servers if each.node is not None]
@@ -136,22 +140,24 @@ class People:
                 for each in servers
             }
             if states != expected:
-                self._cluster.watch.violated(
+                self._cluster.invariants.report_violation(
                     f"{status.node} says that nodes are {states}, and all are well"
                 )
             if status.leader_changes == 0:
-                watch.violated(f"{status.node} knows a leader, and has counted none")
+                watch.report_violation(f"{status.node} knows a leader, and has counted none")
             if status.rejected.get("application"):
-                self._cluster.watch.violated(f"{status.node} could not read what a node forwarded")
+                self._cluster.invariants.report_violation(
+                    f"{status.node} could not read what a node forwarded"
+                )
 
     # Bad requests.
 
-    def _ask_badly(self, server: Server) -> None:
+    def _send_invalid_acquire(self, server: Server) -> None:
         fields: dict[str, Any] = {
             "keys": (self._rng.choice(self._cluster.mix.keys),),
             "session": f"bad-{self._rng.bits():016x}",
             "ttl_ms": 1_000,
-            **self._rng.choice(NEVER_ACCEPTED),
+            **self._rng.choice(INVALID_ACQUIRE_FIELDS),
         }
 
         async def ask() -> None:
@@ -164,7 +170,7 @@ class People:
             ):
                 return
             if type(outcome).__name__ != "Unknown":
-                self._cluster.watch.violated(f"{fields} was answered with {outcome}")
+                self._cluster.invariants.report_violation(f"{fields} was answered with {outcome}")
 
         def begin() -> None:
             if server.actor is not None and server.node is not None:

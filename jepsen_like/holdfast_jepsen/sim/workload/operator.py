@@ -15,7 +15,7 @@ from holdfast.table.outcomes import ForceReleased, Refused
 from holdfast.table.redis_keys import SESSION_PREFIX
 from holdfast.wire import RETAIN_MS_MAX, Code
 from holdfast_jepsen.checker.views import all_holds
-from holdfast_jepsen.history import Operation, Seen, payments
+from holdfast_jepsen.history import ObservedHolder, Operation, payments
 from holdfast_jepsen.sim.cluster import session_ref
 from holdfast_jepsen.sim.workload.random_operations import PREFIX
 from holdfast_jepsen.units import MILLISECOND
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 NAME: Final = "operator"
 PAUSE_MS: Final = (100, 900)
-RECONCILED: Final = 0.5
+RECONCILED_SHARE: Final = 0.5
 """The share of the orders in doubt that the operator resolves. The others stay listed."""
 
 
@@ -48,9 +48,9 @@ class Operator:
     def start(self) -> None:
         """Schedule the operator's next poll after a random pause. Each poll schedules another."""
         pause = self._rng.between(*PAUSE_MS) * MILLISECOND * self._cluster.world.pace
-        self._cluster.world.after(pause, self._look)
+        self._cluster.world.after(pause, self._poll)
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         self.start()
         server = self._rng.choice(self._cluster.servers)
         if server.actor is None or server.node is None or not server.node.is_table_readable:
@@ -66,7 +66,9 @@ class Operator:
             if closure.key.startswith(payments.PREFIX):
                 self._reconcile(server, closure)
             else:
-                self._ask(server, Resolve(closure.key, closure.token, "looked into", NAME), None)
+                self._schedule_request(
+                    server, Resolve(closure.key, closure.token, "looked into", NAME), None
+                )
         elif self._rng.chance(self._forces):
             # Skip shared holds without a limit: they end together, and the response does not list them.
             holds = [
@@ -85,14 +87,18 @@ class Operator:
         payments = self._cluster.payments
         assert payments is not None
         order = payments.backend.queue.orders.get(closure.key)  # None in a restored cluster
-        if order is None or not payments.accepts_resolutions or not self._rng.chance(RECONCILED):
+        if (
+            order is None
+            or not payments.accepts_resolutions
+            or not self._rng.chance(RECONCILED_SHARE)
+        ):
             return
         about = closure.key, closure.token, "asked the provider", NAME
         if reference := payments.backend.reconcile(order, closure.token):
             result = msgspec.json.encode(orders.Receipt(reference)).decode()
-            self._ask(server, ResolveDone(*about, result, RETAIN_MS_MAX), None)
+            self._schedule_request(server, ResolveDone(*about, result, RETAIN_MS_MAX), None)
         else:
-            self._ask(server, Resolve(*about), None)
+            self._schedule_request(server, Resolve(*about), None)
 
     def _force(self, server: Server, hold: Hold) -> None:
         self._forced.add(hold.token)
@@ -100,28 +106,30 @@ class Operator:
         is_redis = hold.session.startswith(SESSION_PREFIX)
         session = session_ref(f"{SESSION_PREFIX}{hold.context}" if is_redis else hold.session)
         is_shared = hold.terms.mode == "shared"
-        seen = Seen(hold.token, session, is_shared, hold.terms.limit or 0)
+        seen = ObservedHolder(hold.token, session, is_shared, hold.terms.limit or 0)
         asked = Operation(NAME, "force", hold.keys, session, now, token=hold.token, holders=(seen,))
         self._cluster.history.operations.append(asked)
-        self._ask(server, ForceRelease(hold.keys[0], hold.token, "it hangs", NAME), asked)
+        self._schedule_request(
+            server, ForceRelease(hold.keys[0], hold.token, "it hangs", NAME), asked
+        )
 
-    def _ask(
+    def _schedule_request(
         self, server: Server, operation: ForceRelease | Resolve, asked: Operation | None
     ) -> None:
         def begin() -> None:
             if server.actor is not None and server.node is not None:
-                server.actor.create_task(self._asking(server, operation, asked))
+                server.actor.create_task(self._submit(server, operation, asked))
 
         self._cluster.world.at(self._cluster.world.now, begin, actor=server.actor)
 
-    async def _asking(
+    async def _submit(
         self, server: Server, operation: ForceRelease | Resolve, asked: Operation | None
     ) -> None:
         assert server.node is not None
         outcome: Any = await server.node.submit(operation)
         if asked is None:
             return
-        asked.returned = self._cluster.world.now + server.late
+        asked.returned = self._cluster.world.now + server.blocked_ns
         if isinstance(outcome, ForceReleased):
             asked.result = "ok"
         elif isinstance(outcome, Refused):
@@ -130,7 +138,7 @@ class Operator:
             asked.result, asked.returned = "unknown", None
 
 
-def told_by_fences(history: History) -> None:
+def end_force_released_beliefs(history: History) -> None:
     """End each client's recorded belief that it holds a lock at the time when a forced release of that lock was requested.
 
     The client learns of a forced release only at its next renewal. Until then the fencing token protects the resource, so an

@@ -19,11 +19,11 @@ if TYPE_CHECKING:
 
 FAULT_RATE: Final = 0.04
 """The probability of a worker fault at each step of a payment. About one attempt in four is hit."""
-GRACE: Final = 2 * SECOND
+TERMINATION_GRACE: Final = 2 * SECOND
 """The time between a worker's SIGTERM and its SIGKILL."""
-FINISH_WITHIN: Final = 12 * SECOND
+DELIVERY_TIMEOUT: Final = 12 * SECOND
 """The timeout of one final delivery. It is longer than any lease of a dead worker."""
-POLL: Final = 100 * MILLISECOND
+POLL_INTERVAL: Final = 100 * MILLISECOND
 
 
 class SimPayments:
@@ -63,8 +63,8 @@ class SimPayments:
         worker = Worker(client, SimProcess(cluster, client, self.backend, self._replace_client))
         client.start(lambda _: worker.finish(orders))
         remaining, progressed_at = len(orders), world.now
-        while world.now < progressed_at + FINISH_WITHIN * world.pace:
-            world.run(world.now + POLL * world.pace)
+        while world.now < progressed_at + DELIVERY_TIMEOUT * world.pace:
+            world.run(world.now + POLL_INTERVAL * world.pace)
             if len(orders) < remaining:
                 remaining, progressed_at = len(orders), world.now
             elif not orders and (closed := self._closed_keys()) is not None:
@@ -102,7 +102,7 @@ class SimProcess:
 
     async def send(self, request: Request) -> str:
         """Send a request to the simulated payment backend, and return its response."""
-        response: str = await self._client.ask_elsewhere(lambda: self._handle(request))
+        response: str = await self._client.call_external_service(lambda: self._handle(request))
         return response
 
     def count_fault(self, kind: str, step: str) -> None:
@@ -114,7 +114,7 @@ class SimProcess:
         """Simulate SIGTERM: cancel every task, as `asyncio.run` does on `SystemExit`, and later replace the process."""
         actor = self._client.actor
         actor.call_soon(actor.cancel_tasks)
-        self._world.after(GRACE * self._world.pace, self._replace)
+        self._world.after(TERMINATION_GRACE * self._world.pace, self._replace)
 
     def kill(self) -> None:
         """Simulate SIGKILL: crash the worker's process, and start a new one."""

@@ -51,10 +51,10 @@ OWNERS: Final = (None, None, "x1", "c1")
 """The owners that requests name. The last one has a quota in runs with quotas."""
 CONTEXTS: Final = (None, "one", "one", "two")
 PAUSE_MS: Final = (50, 500)
-AT_ONCE: Final = 4
-HANGS_UP: Final = 0.1
+BATCH_OPERATIONS_MAX: Final = 4
+DISCONNECT_SHARE: Final = 0.1
 """The share of the requests whose caller disconnects shortly after sending them."""
-REMEMBERED: Final = 12
+RECENT_ITEMS_MAX: Final = 12
 SHARED: Final = Terms("shared")
 TERMS: Final = (
     *(DEFAULT_TERMS,) * 6,
@@ -68,13 +68,13 @@ TERMS: Final = (
     Terms("shared", None, "grant", 0, True),
 )
 VALUES: Final = ("", "x", "psp", "\N{SNOWMAN}")
-ATTEMPTS: Final = 0.3
+ATTEMPT_SHARE: Final = 0.3
 """The share of the acquires that are attempts of a run-once operation."""
 DIGESTS: Final = ("d1", "d1", "d1", "d2")
 OUTCOMES: Final = ("failed", "unclean", "no_effect", "unused")
-REDIS_TRANSACTIONS: Final = 0.1
+REDIS_TRANSACTION_SHARE: Final = 0.1
 """The share of the requests that are Redis transactions on this workload's keys."""
-ABOUT_A_HOLD: Final = (
+HOLD_OPERATIONS: Final = (
     *("release",) * 4,
     *("release with outcome",) * 4,
     "complete keys",
@@ -90,7 +90,7 @@ ABOUT_A_HOLD: Final = (
 )
 
 
-class Stranger:
+class RandomOperationsWorkload:
     """Periodically submits a batch of random lock table operations to a random node."""
 
     def __init__(self, cluster: Cluster, rng: Rng, redis_rng: Rng) -> None:
@@ -98,9 +98,9 @@ class Stranger:
         self._rng = rng
         self._redis_rng = redis_rng
         self._pace = cluster.world.pace
-        self._holds: deque[Granted] = deque(maxlen=REMEMBERED)
+        self._holds: deque[Granted] = deque(maxlen=RECENT_ITEMS_MAX)
         """The most recent grants, including those whose holds have ended."""
-        self._asked: deque[Acquire] = deque(maxlen=REMEMBERED)
+        self._retryable_acquires: deque[Acquire] = deque(maxlen=RECENT_ITEMS_MAX)
         """The most recent acquires that have a request id, and so can be retried."""
         self._numbers = SESSIONS
         self._sessions = {f"x-session-{number}": False for number in range(SESSIONS)}
@@ -109,40 +109,44 @@ class Stranger:
     def start(self) -> None:
         """Schedule the next batch of operations after a random pause. Each batch schedules another."""
         pause = self._rng.between(*PAUSE_MS) * MILLISECOND * self._pace
-        self._cluster.world.after(pause, self._look)
+        self._cluster.world.after(pause, self._schedule_batch)
 
-    def _look(self) -> None:
+    def _schedule_batch(self) -> None:
         self.start()
         server = self._rng.choice(self._cluster.servers)
         if server.actor is not None and server.node is not None:
-            operations = [self._operation() for _ in range(self._rng.between(1, AT_ONCE))]
-            operations.insert(0, self._keep(self._rng.choice(tuple(self._sessions))))
+            operations = [
+                self._operation() for _ in range(self._rng.between(1, BATCH_OPERATIONS_MAX))
+            ]
+            operations.insert(0, self._open_or_renew(self._rng.choice(tuple(self._sessions))))
             self._cluster.world.at(
-                self._cluster.world.now, self._ask, server, operations, actor=server.actor
+                self._cluster.world.now, self._submit_batch, server, operations, actor=server.actor
             )
 
-    def _ask(self, server: Server, operations: list[Operation]) -> None:
+    def _submit_batch(self, server: Server, operations: list[Operation]) -> None:
         for each in operations:
             if server.actor is not None and server.node is not None:
-                call = server.actor.create_task(self._asking(server, each))
-                if self._rng.chance(HANGS_UP):
+                call = server.actor.create_task(self._submit(server, each))
+                if self._rng.chance(DISCONNECT_SHARE):
                     pause_s = self._rng.between(*PAUSE_MS) * self._pace / 1000
                     server.actor.call_later(pause_s, call.cancel)
 
-    async def _asking(self, server: Server, operation: Operation) -> None:
+    async def _submit(self, server: Server, operation: Operation) -> None:
         assert server.node is not None
         outcome = await server.node.submit(operation)
         if isinstance(outcome, Granted):
-            known = self._cluster.watch.tokens.get(outcome.token)
+            known = self._cluster.invariants.tokens.get(outcome.token)
             if known != (outcome.session, outcome.keys):
-                self._cluster.watch.violated(f"{operation} was answered with {outcome}")
+                self._cluster.invariants.report_violation(
+                    f"{operation} was answered with {outcome}"
+                )
             self._holds.append(outcome)
         elif isinstance(outcome, SessionOpened) and outcome.session in self._sessions:
             self._sessions[outcome.session] = True
         elif isinstance(outcome, Refused) and outcome.code == Code.SESSION_EXPIRED:
-            self._another(getattr(operation, "session", ""))
+            self._replace_session(getattr(operation, "session", ""))
 
-    def _another(self, session: str) -> None:
+    def _replace_session(self, session: str) -> None:
         """Replace an expired session with one that has a new id."""
         if self._sessions.pop(session, None) is not None:
             self._numbers += 1
@@ -152,7 +156,7 @@ class Stranger:
 
     def _operation(self) -> Operation:
         rng = self._rng
-        if self._redis_rng.chance(REDIS_TRANSACTIONS):
+        if self._redis_rng.chance(REDIS_TRANSACTION_SHARE):
             return self._redis_transaction()
         which = rng.below(20)
         session = rng.choice(tuple(self._sessions))
@@ -162,11 +166,13 @@ class Stranger:
             self._numbers += 1
             name = rng.choice((f"x-single-{self._numbers}", "x-single"))
             return self._acquire(name, rng.choice((300, 2_000)) * self._pace)
-        if which < 10 and self._asked:
-            return self._again(rng.choice(self._asked))
+        if which < 10 and self._retryable_acquires:
+            return self._retry_or_cancel(rng.choice(self._retryable_acquires))
         if which < 17 and self._holds:
-            return self._about(self._holds[-1 - min(rng.below(len(self._holds)), rng.below(4))])
-        return self._about_a_session(session)
+            return self._draw_hold_operation(
+                self._holds[-1 - min(rng.below(len(self._holds)), rng.below(4))]
+            )
+        return self._draw_session_operation(session)
 
     def _redis_transaction(self) -> RedisTransaction:
         rng = self._redis_rng
@@ -177,7 +183,7 @@ class Stranger:
         reads = [RedisRead(key, (0, 0)) for key in rng.sample(KEYS, rng.between(0, 1))]
         return RedisTransaction(tuple(writes), tuple(reads), "Redis stranger")
 
-    def _keep(self, session: str) -> Operation:
+    def _open_or_renew(self, session: str) -> Operation:
         if self._sessions[session]:
             return RenewSession(session)
         ttl_ms = self._rng.choice((1_500, 4_000)) * self._pace
@@ -187,10 +193,10 @@ class Stranger:
         rng = self._rng
         number = rng.choice((None, rng.below(40), rng.choice("xyz")))
         keys = tuple(rng.sample(KEYS, rng.choice((1, 1, 1, 2, 3))))
-        if rng.chance(ATTEMPTS):
+        if rng.chance(ATTEMPT_SHARE):
             terms = Terms(attempt=Attempt(keys[0], rng.choice(DIGESTS), rng.chance(0.7)))
         else:
-            terms = self._slow(rng.choice(TERMS))
+            terms = self._scale_delay(rng.choice(TERMS))
         asked = Acquire(
             keys,
             session,
@@ -203,15 +209,15 @@ class Stranger:
             terms=terms,
         )
         if number is not None:
-            self._asked.append(asked)
+            self._retryable_acquires.append(asked)
         return asked
 
-    def _slow(self, terms: Terms) -> Terms:
+    def _scale_delay(self, terms: Terms) -> Terms:
         if not terms.delay_ms:
             return terms
         return Terms(terms.mode, terms.limit, terms.on_unclean, terms.delay_ms * self._pace)
 
-    def _again(self, asked: Acquire) -> Operation:
+    def _retry_or_cancel(self, asked: Acquire) -> Operation:
         """Return a cancellation of an earlier acquire, or a retry with a new wait time and sometimes different keys."""
         if self._rng.chance(0.3):
             return Cancel(asked.session, cast("Any", asked.request_id))
@@ -228,7 +234,7 @@ class Stranger:
             asked.terms,
         )
 
-    def _about_a_session(self, session: str) -> Operation:
+    def _draw_session_operation(self, session: str) -> Operation:
         match self._rng.below(6):
             case 0:
                 return CloseSession(session)
@@ -238,10 +244,10 @@ class Stranger:
                 return OpenSession(session, 1_500 * self._pace)
         return RenewSession(session)
 
-    def _about(self, hold: Granted) -> Operation:
+    def _draw_hold_operation(self, hold: Granted) -> Operation:
         rng, session, token, key = self._rng, hold.session, hold.token, self._rng.choice(hold.keys)
         value, retain_ms = rng.choice(VALUES), rng.choice((1_000, 1_400)) * self._pace
-        match rng.choice(ABOUT_A_HOLD):
+        match rng.choice(HOLD_OPERATIONS):
             case "complete":
                 return Complete(session, token, value, retain_ms)
             case "complete keys":

@@ -28,12 +28,12 @@ if TYPE_CHECKING:
     from holdfast_jepsen.sim.nodes import Nodes
 
 PAUSE_MS: Final = (100, 700)
-BACKUPS: Final = 0.05
+BACKUP_SHARE: Final = 0.05
 """The probability that a read is a backup, in runs that take snapshots."""
-HISTORIES: Final = 0.3
+HISTORY_READ_SHARE: Final = 0.3
 HOLDERS_MAX: Final = 1_000
 """The limit on the holders that a read returns for one key. No run reaches it."""
-LEADERS: Final = 0.5
+LEADER_READ_SHARE: Final = 0.5
 """The share of the reads that are directed to a node that considers itself leader."""
 AFTER_ELECTION_MS: Final = (10, 30, 100, 300)
 """The delays after an election at which the deposed leader is read. The new leader commits its first entries in this time."""
@@ -50,12 +50,14 @@ class Reader:
     def start(self) -> None:
         """Schedule the next read after a random pause. Each read schedules another."""
         pause = self._rng.between(*PAUSE_MS) * MILLISECOND * self._cluster.world.pace
-        self._cluster.world.after(pause, self._look)
+        self._cluster.world.after(pause, self._read_random_node)
 
-    def _look(self) -> None:
+    def _read_random_node(self) -> None:
         rng, servers = self._rng, self._cluster.servers
         leaders = [each for each in servers if each.engine is not None and each.engine.is_leader]
-        self._ask(rng.choice(leaders if leaders and rng.chance(LEADERS) else servers))
+        self._schedule_read(
+            rng.choice(leaders if leaders and rng.chance(LEADER_READ_SHARE) else servers)
+        )
         self.start()
 
     def on_elected(self, leader: Server) -> None:
@@ -67,15 +69,15 @@ class Reader:
         for other in self._cluster.servers:
             if other is not leader and other.engine is not None and other.engine.is_leader:
                 for delay in AFTER_ELECTION_MS:
-                    world.after(delay * MILLISECOND * world.pace, self._ask, other)
+                    world.after(delay * MILLISECOND * world.pace, self._schedule_read, other)
 
-    def _ask(self, server: Server) -> None:
+    def _schedule_read(self, server: Server) -> None:
         rng = self._rng
-        if server.actor is not None and server.front is not None:
-            read = self._read
-            if rng.chance(HISTORIES):
+        if server.actor is not None and server.http_adapter is not None:
+            read = self._read_holders
+            if rng.chance(HISTORY_READ_SHARE):
                 read = self._read_history
-            elif server.settings.compact_after and rng.chance(BACKUPS):
+            elif server.settings.compact_after and rng.chance(BACKUP_SHARE):
                 read = self._back_up
             key = rng.choice(self._cluster.mix.keys)
             self._cluster.world.at(
@@ -84,25 +86,27 @@ class Reader:
 
     def _begin(self, server: Server, read: Any, key: str) -> None:
         if server.actor is not None and server.engine is not None and not server.engine.failure:
-            server.actor.create_task(self._reading(server, read, key)).add_done_callback(_ended)
+            server.actor.create_task(self._read_after_barrier(server, read, key)).add_done_callback(
+                _raise_task_error
+            )
 
-    async def _reading(self, server: Server, read: Any, key: str) -> None:
-        watch, node, front = self._cluster.watch, server.node, server.front
+    async def _read_after_barrier(self, server: Server, read: Any, key: str) -> None:
+        watch, node, front = self._cluster.invariants, server.node, server.http_adapter
         assert node is not None
         assert front is not None
         committed, called = watch.highest_committed, self._cluster.world.now
-        watched_revision = max(self._cluster.story, default=0)
+        watched_revision = max(self._cluster.watch_events, default=0)
         try:
-            machine = await front.barrier()
+            machine = await front.read_barrier()
         except Problem:
             return
         if node.engine.applied_index < committed:
-            watch.violated(
+            watch.report_violation(
                 f"{server.name} answers a read with entry {node.engine.applied_index}, and {committed} was committed before"
             )
         await read(server, machine, key, called, watched_revision)
 
-    async def _read(
+    async def _read_holders(
         self, server: Server, machine: Machine, key: str, called: int, watched_revision: int
     ) -> None:
         """Read the holders of a key, and record the read in the history."""
@@ -112,7 +116,7 @@ class Reader:
         holders = tuple(
             describe_holder(asdict(each), server.node.session_ref) for each in state.holders
         )
-        now = self._cluster.world.now + server.late
+        now = self._cluster.world.now + server.blocked_ns
         self._cluster.history.operations.append(
             Operation(self.name, "read", (key,), "", called, now, "ok", holders=holders)
         )
@@ -122,7 +126,7 @@ class Reader:
     ) -> None:
         """Check that a key's events include all that watchers received up to `watched_revision`, unless no longer retained."""
         del called
-        event_log, events = machine.event_log, self._cluster.story
+        event_log, events = machine.event_log, self._cluster.watch_events
         found = {each.revision: each for each in event_log.events_of_key(key, 0)}
         wrong = [
             revision
@@ -132,7 +136,7 @@ class Reader:
             and found.get(revision) != record
         ]
         if wrong:
-            self._cluster.watch.violated(
+            self._cluster.invariants.report_violation(
                 f"{server.name} leaves {min(wrong)} out of the history of {key}, or tells another"
             )
 
@@ -153,11 +157,11 @@ class Reader:
         )
         self._cluster.backups += 1
         if index < wanted:
-            self._cluster.watch.violated(
+            self._cluster.invariants.report_violation(
                 f"a backup of {server.name} ends with entry {index}, and {wanted} was applied"
             )
 
 
-def _ended(task: Any) -> None:
+def _raise_task_error(task: Any) -> None:
     if not task.cancelled() and (error := task.exception()) is not None:
         raise error

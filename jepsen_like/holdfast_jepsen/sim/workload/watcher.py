@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from holdfast_jepsen.rng import Rng
     from holdfast_jepsen.sim.nodes import Nodes
 
-RECORDS_A_LOOK = 50
+RECORDS_PER_POLL = 50
 
 
 class Watcher:
@@ -24,36 +24,38 @@ class Watcher:
     `events` maps each revision to its event, and is shared by all watchers of a run.
     """
 
-    def __init__(self, name: str, cluster: Nodes, rng: Rng, story: dict[int, EventRecord]) -> None:
+    def __init__(self, name: str, cluster: Nodes, rng: Rng, events: dict[int, EventRecord]) -> None:
         self.name = name
-        self.seen = 0
+        self.last_revision = 0
         self._cluster = cluster
         self._rng = rng
-        self._story = story
+        self._events = events
 
     def start(self) -> None:
         """Start polling for events at random intervals."""
-        self._cluster.world.after(self._pause(), self._look)
+        self._cluster.world.after(self._pause(), self._poll)
 
     def _pause(self) -> int:
         return self._rng.between(20, 400) * MILLISECOND * self._cluster.world.pace
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         server = self._rng.choice(self._cluster.servers)
         if server.node is not None and server.actor is not None and server.node.is_table_readable:
             event_log = server.node.machine.event_log
             try:
-                self._take(server.name, event_log.read(self.seen, RECORDS_A_LOOK))
+                self._check_records(
+                    server.name, event_log.read(self.last_revision, RECORDS_PER_POLL)
+                )
             except NoLongerKept:
-                self.seen = event_log.first_revision - 1
-        self._cluster.world.after(self._pause(), self._look)
+                self.last_revision = event_log.first_revision - 1
+        self._cluster.world.after(self._pause(), self._poll)
 
-    def _take(self, server: str, records: list[EventRecord]) -> None:
-        violated = self._cluster.watch.violated
+    def _check_records(self, server: str, records: list[EventRecord]) -> None:
+        violated = self._cluster.invariants.report_violation
         for record in records:
-            if record.revision != self.seen + 1:
-                violated(f"{server} told {self.name} {record.revision} after {self.seen}")
-            self.seen = record.revision
-            known = self._story.setdefault(record.revision, record)
+            if record.revision != self.last_revision + 1:
+                violated(f"{server} told {self.name} {record.revision} after {self.last_revision}")
+            self.last_revision = record.revision
+            known = self._events.setdefault(record.revision, record)
             if known != record:
                 violated(f"{server} says that {record.revision} was {record}, not {known}")

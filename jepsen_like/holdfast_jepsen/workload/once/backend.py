@@ -23,7 +23,7 @@ from holdfast_jepsen.workload.once.provider import Behaviour, Provider
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from holdfast_jepsen.workload.parameters import Mix
+    from holdfast_jepsen.workload.parameters import WorkloadParameters
 
 CURRENCY: Final = "EUR"
 BOOKED: Final = "booked"
@@ -50,7 +50,7 @@ class Delivery:
 class Backend:
     """Serves the workers' requests, and collects the evidence for the checker."""
 
-    def __init__(self, mix: Mix, seed: int, now: Callable[[], int]) -> None:
+    def __init__(self, mix: WorkloadParameters, seed: int, now: Callable[[], int]) -> None:
         from holdfast_ledger import Ledger  # SQLAlchemy is slow to import, and few runs need it
 
         lease_ns = mix.ttl_ms[0] * MILLISECOND
@@ -60,7 +60,7 @@ class Backend:
         self.worker_faults: Counter[tuple[str, str]] = Counter()
         """The number of injected worker faults, by kind and step."""
         self._now = now
-        self._get_or_open_ledger = Ledger("sqlite://")
+        self._ledger = Ledger("sqlite://")
         self._outcomes: dict[str, list[str]] = {}
         self._altered_outcomes: dict[str, list[str]] = {}
         self._is_open = True
@@ -87,9 +87,7 @@ class Backend:
         """Search for the attempt `token` as an operator does, book what is found, and return its reference or an empty string."""
         reference = self.provider.search(order, token + 1)
         if reference:
-            self._book(
-                order, order.customer, self._get_or_open_ledger.floor(order.customer) or token
-            )
+            self._book(order, order.customer, self._ledger.floor(order.customer) or token)
         return reference
 
     def stop_orders(self) -> list[Order]:
@@ -118,14 +116,14 @@ class Backend:
         )
         audit.counts.update(self.provider.counts)
         try:
-            self._get_or_open_ledger.check_balanced()
+            self._ledger.check_balanced()
         except Unbalanced as error:
             audit.violations.append(str(error))
         return audit
 
     def close(self) -> None:
         """Close the ledger."""
-        self._get_or_open_ledger.close()
+        self._ledger.close()
 
     def _book(self, order: Order, key: str, fence: int) -> str:
         from holdfast_ledger import Duplicate, NotCaptured, RefundRefused
@@ -139,9 +137,9 @@ class Backend:
         }
         try:
             if order.action == COLLECT:
-                self._get_or_open_ledger.capture(key, **row)
+                self._ledger.capture(key, **row)
             else:
-                self._get_or_open_ledger.refund(key, **row, refund_id=order.action)
+                self._ledger.refund(key, **row, refund_id=order.action)
         except Duplicate:
             return BOOKED
         except (Stale, NotCaptured, RefundRefused) as refusal:
@@ -150,9 +148,9 @@ class Backend:
 
     def _booked_amount(self, order: Order) -> int | None:
         if order.action == COLLECT:
-            row = self._get_or_open_ledger.payment(order.payment)
+            row = self._ledger.payment(order.payment)
         else:
-            row = self._get_or_open_ledger.payment(order.payment, "refund", refund_id=order.action)
+            row = self._ledger.payment(order.payment, "refund", refund_id=order.action)
         return None if row is None else row.amount
 
     def _acknowledge(self, order: Order, outcome: str) -> None:

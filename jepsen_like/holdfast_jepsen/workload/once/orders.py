@@ -12,11 +12,11 @@ if TYPE_CHECKING:
 
 REFUNDS: Final = ("refund-1", "refund-2")
 """Two partial refunds of the same amount, which only their ids distinguish."""
-WINDOW: Final = 3
+DELIVERY_WINDOW: Final = 3
 """The number of visible messages from which a delivery is drawn. It is small, so that duplicates run concurrently."""
-RECOVERABLE: Final = 0.7
+RECOVERABLE_SHARE: Final = 0.7
 """The share of orders whose handler has a `recover` function."""
-ALTERED: Final = 0.3
+ALTERED_SHARE: Final = 0.3
 """Share of the finished orders that are sent again with another amount."""
 
 
@@ -46,10 +46,10 @@ class OrderQueue:
 
     def take(self, now: int) -> Order:
         """Deliver a message, and hide it until its redelivery."""
-        while len(visible := [m for m in self._messages if m.visible_at <= now]) < WINDOW:
+        while len(visible := [m for m in self._messages if m.visible_at <= now]) < DELIVERY_WINDOW:
             customer, amount = self._rng.choice(self._customers), self._rng.between(300, 9_000)
             self._publish(f"p{len(self.orders) + 1}", COLLECT, customer, amount)
-        message = self._rng.choice(visible[:WINDOW])
+        message = self._rng.choice(visible[:DELIVERY_WINDOW])
         message.visible_at = now + self._redelivery_ns
         return message.order
 
@@ -65,10 +65,10 @@ class OrderQueue:
         if order.action == COLLECT:
             for action in REFUNDS:
                 self._publish(order.payment, action, order.customer, order.amount // 3)
-        if self._rng.chance(ALTERED):
+        if self._rng.chance(ALTERED_SHARE):
             self._messages.append(_Message(replace(order, amount=order.amount + 1)))
 
     def _publish(self, payment: str, action: str, customer: str, amount: int) -> None:
-        order = Order(payment, action, customer, amount, self._rng.chance(RECOVERABLE))
+        order = Order(payment, action, customer, amount, self._rng.chance(RECOVERABLE_SHARE))
         self.orders[order.key] = order
         self._messages += [_Message(order), _Message(order)]

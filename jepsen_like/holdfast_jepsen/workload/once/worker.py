@@ -30,7 +30,7 @@ LIBRARY_CALLS: Final = {
     recorder.COMPLETE: "complete",
     recorder.RELEASE: "release",
 }
-RETRIED: Final = (
+RETRYABLE_ERRORS: Final = (
     HandlerError,
     holdfast.NotAcquired,
     holdfast.LockLost,
@@ -125,7 +125,7 @@ class Worker:
                 handlers = Handlers(library, send, self._handler_step, context, wait, latency)
                 outcome = await self._run_handler(handlers, order)
             await self._handler_step("before acknowledgement")
-        except RETRIED:
+        except RETRYABLE_ERRORS:
             return False
         await send(Request("acknowledge", order, text=outcome))
         return True

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from holdfast.table import RenewSession
-from holdfast_jepsen.sim.checker.latency import PaceOfAnswers
+from holdfast_jepsen.sim.checker.latency import LatencyChecker
 from holdfast_jepsen.units import MILLISECOND, SECOND
 
 
@@ -20,15 +20,15 @@ def test_a_late_answer_needs_a_reason(took_ms: int, stood_still_at: int, is_wron
     """That a node stood still during the call is one, however short that was."""
     begun = 10 * SECOND
     said: list[str] = []
-    actor = SimpleNamespace(stood_still_at=stood_still_at)
+    actor = SimpleNamespace(pause_ends_at=stood_still_at)
     server: Any = SimpleNamespace(
-        name="n1", calls={}, sync_slowdown=1, handed_over_at=0, actor=actor
+        name="n1", calls={}, sync_slowdown=1, transfer_requested_at=0, actor=actor
     )
     cluster: Any = SimpleNamespace(
         world=SimpleNamespace(now=begun + took_ms * MILLISECOND, pace=1),
         mix=SimpleNamespace(crowd=0),
         servers=[server],
-        watch=SimpleNamespace(violated=said.append),
+        invariants=SimpleNamespace(report_violation=said.append),
     )
-    PaceOfAnswers(cluster, lambda period: [server]).served(server, RenewSession("s"), begun)
+    LatencyChecker(cluster, lambda period: [server]).check_request(server, RenewSession("s"), begun)
     assert bool(said) is is_wrong
