@@ -25,7 +25,8 @@ from holdfast_jepsen.workload.catalog import WORKLOADS
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from holdfast_jepsen.sim.run import RunOptions, RunResult
+    from holdfast_jepsen.sim.options import RunOptions
+    from holdfast_jepsen.sim.run import RunResult
     from holdfast_jepsen.sim.summary import RunSummary
 
 EXAMPLES: Final = """\
@@ -109,6 +110,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
             default="",
             help="run this workload instead of the one that the seed draws",
         )
+        each.add_argument(
+            "--scenario", type=_validate_scenario, help="steer every seed into this scenario"
+        )
     for each in (sim, replay, stock):
         each.add_argument(
             "--fault-seconds",
@@ -117,6 +121,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
             help="virtual time with faults, of a run at the shipped periods; others last longer",
         )
     options = parser.parse_args(arguments)
+    if vars(options).get("scenario") and (options.nemesis or options.workload or options.stock):
+        parser.error("a scenario selects its own faults, workload and engine; give it alone")
     try:
         return _run(options)
     except ModuleNotFoundError as error:
@@ -125,6 +131,15 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except Exception:  # noqa: BLE001 - a harness error makes the verdict unknown, not invalid
         traceback.print_exc()
     return EXIT_CODES["unknown"]
+
+
+def _validate_scenario(name: str) -> str:
+    """Validate a `--scenario` argument, so that argparse reports unknown names."""
+    from holdfast_jepsen.sim.reach import SCENARIOS
+
+    if name not in SCENARIOS:
+        raise argparse.ArgumentTypeError(f"{name!r} is unknown; choose from {', '.join(SCENARIOS)}")
+    return name
 
 
 def _run(options: argparse.Namespace) -> int:
@@ -238,6 +253,7 @@ def _run_replay(options: argparse.Namespace) -> int:
     if options.mutant:
         run_options = mutants.BY_NAME[options.mutant].run_options().with_nemesis(options.nemesis)
         run_options.workload = options.workload or run_options.workload
+        run_options.scenario = options.scenario or run_options.scenario
     if options.only is not None:
         numbers = tuple(int(each) for each in options.only.split(",") if each.isdigit())
         run_options = replace(run_options, only=numbers)
@@ -249,6 +265,7 @@ def _run_replay(options: argparse.Namespace) -> int:
     )
     print(
         f"seed {outcome.seed}: {outcome.workload} on {outcome.nodes} nodes, {len(outcome.plan)} faults"
+        + (f", scenario {outcome.scenario}" if outcome.scenario else "")
     )
     for number, fault in enumerate(outcome.plan):
         print(f"{number if run_options.only is None else run_options.only[number]:4} {fault}")
@@ -258,6 +275,8 @@ def _run_replay(options: argparse.Namespace) -> int:
     )
     if outcome.payments:
         print(payments.format_counts(outcome.payments))
+    for situation, count in outcome.situations.items():
+        print(f"{count:8}  {situation}")
     print(f"trace {outcome.trace_hash}")
     command = _format_replay_command(options.seed, options)
     command += f" --mutant {options.mutant}" if options.mutant else ""
@@ -318,9 +337,12 @@ def _run_scoreboard(options: argparse.Namespace) -> int:
 
 
 def _make_options_factory(options: argparse.Namespace) -> Callable[[], RunOptions]:
-    """Return a factory for the run options that `--stock`, `--nemesis` and `--workload` select."""
+    """Return a factory for the run options that `--stock`, `--nemesis`, `--workload` and `--scenario` select."""
     return stock_comparison.run_options_factory(
-        options.nemesis, is_stock=options.stock, workload=options.workload
+        options.nemesis,
+        is_stock=options.stock,
+        workload=options.workload,
+        scenario=options.scenario,
     )
 
 
@@ -329,6 +351,7 @@ def _format_replay_command(seed: int, options: argparse.Namespace) -> str:
     command = stock_comparison.replay_command(
         seed, options.nemesis, is_stock=options.stock, fault_seconds=options.fault_seconds
     )
+    command += f" --scenario {options.scenario}" if options.scenario else ""
     return f"{command} --workload {options.workload}" if options.workload else command
 
 

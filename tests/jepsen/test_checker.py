@@ -63,14 +63,14 @@ def already_done(called: int, returned: int, token: int) -> Operation:
     return Operation("d", "acquire", (KEY,), "d", called, returned, "done", done=token)
 
 
-def test_honest_histories_are_ok() -> None:
+def test_checker_accepts_histories_of_correct_lock() -> None:
     """Whatever a real lock answers is explained, without search being given up."""
     for seed in range(300):
         history = honest(Rng(seed, "honest"), 40)
         assert answer(history) == "ok", seed
 
 
-def test_it_agrees_with_brute_force() -> None:
+def test_checker_agrees_with_brute_force() -> None:
     """On small histories, honest and tampered with, the answer is that of trying every order; with and without a replay first."""
     seen = {"ok": 0, "illegal": 0}
     for seed in range(1500):
@@ -84,7 +84,7 @@ def test_it_agrees_with_brute_force() -> None:
     assert min(seen.values()) > 300, seen
 
 
-def test_it_agrees_with_brute_force_on_every_kind_of_hold() -> None:
+def test_checker_agrees_with_brute_force_on_all_lock_modes() -> None:
     """The same for readers, writers, semaphores and completed work on one key, with sessions that are closed and acquires that are
     cancelled."""
     seen = {"ok": 0, "illegal": 0}
@@ -99,7 +99,7 @@ def test_it_agrees_with_brute_force_on_every_kind_of_hold() -> None:
     assert min(seen.values()) > 400, seen
 
 
-def test_it_agrees_with_brute_force_on_keys_that_requests_join() -> None:
+def test_checker_agrees_with_brute_force_on_multi_key_requests() -> None:
     """The same on two keys, some asked for together: nothing is called illegal that an order explains; and nothing passes that none
     does, unless a reader of both keys was seen by nobody, who is looked for on each key alone."""
     seen = {"ok": 0, "illegal": 0, "illegal together": 0}
@@ -124,7 +124,7 @@ def test_it_agrees_with_brute_force_on_keys_that_requests_join() -> None:
     assert seen["illegal together"] > 5, seen
 
 
-def test_honest_histories_of_every_kind_are_ok() -> None:
+def test_checker_accepts_correct_histories_of_all_lock_modes() -> None:
     """Whatever a real lock answers to readers, writers, permits and completions is explained."""
     for seed in range(300):
         assert answer(honest_of_kinds(Rng(seed, "honest kinds"), 60)) == "ok", seed
@@ -154,7 +154,7 @@ TORN = {
 
 
 @pytest.mark.parametrize("name", TORN)
-def test_what_each_key_would_explain_and_no_moment_does_is_rejected(name: str) -> None:
+def test_checker_rejects_history_linearizable_only_per_key(name: str) -> None:
     """All or none: an answer about several keys is true of all of them at one moment."""
     history = History(list(TORN[name]), list(LONG))
     for key in BOTH:
@@ -165,7 +165,7 @@ def test_what_each_key_would_explain_and_no_moment_does_is_rejected(name: str) -
     assert not brute_force(history)
 
 
-def test_an_operator_who_finds_a_hold_gone_does_not_show_it_alive() -> None:
+def test_checker_accepts_force_of_already_expired_hold() -> None:
     """He saw it at a node that was behind; since then its lease has ended, and others have had the key."""
     force = Operation("operator", "force", (KEY,), "a", 90, 95, "not_held", token=1)
     force.holders = (ObservedHolder(1, "a"),)
@@ -173,7 +173,7 @@ def test_an_operator_who_finds_a_hold_gone_does_not_show_it_alive() -> None:
     assert answer(History(asked, [Lease("a", 0, 20), Lease("b", 50, 1_000_000)])) == "ok"
 
 
-def test_keys_that_nothing_joins_are_judged_alone() -> None:
+def test_independent_keys_are_checked_separately() -> None:
     """a and b are joined by c; d stands alone."""
     asked = (("a", "c"), ("d",), ("c", "b"))
     history = History([of(keys, acquire("s", 0, 9, n)) for n, keys in enumerate(asked, 1)])
@@ -212,12 +212,12 @@ REJECTED = {
 
 
 @pytest.mark.parametrize("name", REJECTED)
-def test_what_no_lock_would_answer_is_rejected(name: str) -> None:
+def test_checker_rejects_histories_that_violate_lock_model(name: str) -> None:
     """Each of these histories breaks one rule of the model."""
     assert answer(History(list(REJECTED[name]), list(LONG))) == "illegal"
 
 
-def test_a_lease_may_end_but_never_early() -> None:
+def test_checker_rejects_grant_before_previous_lease_can_expire() -> None:
     """Another grant is right once the lease may have ended, and wrong before."""
     for at, expected in ((98, "illegal"), (101, "ok")):
         history = History(
@@ -226,7 +226,7 @@ def test_a_lease_may_end_but_never_early() -> None:
         assert answer(history) == expected
 
 
-def test_a_result_is_not_forgotten_early() -> None:
+def test_checker_rejects_grant_before_result_retention_ends() -> None:
     """A grant after a completion is right once the result may have been forgotten, and wrong before."""
     for at, expected in ((1_000, "illegal"), (1_004, "ok")):
         history = History(
@@ -236,7 +236,7 @@ def test_a_result_is_not_forgotten_early() -> None:
         assert answer(history) == expected
 
 
-def test_a_completion_without_an_answer_may_be_told_of() -> None:
+def test_unacknowledged_completion_may_explain_later_refusal() -> None:
     """It explains a refusal that names it, from its call on and not before; and a grant, if it never happened."""
     history = [acquire("a", 0, 1, 1), completed("a", 2, 3, 1, 9), already_done(5, 6, 1)]
     history[1].result, history[1].returned = "unknown", None
@@ -253,7 +253,7 @@ def test_an_unacknowledged_grant_may_be_seen_by_others() -> None:
     assert answer(History([acquire("a", 7, None), held(5, 6, 9, "a")])) == "illegal"
 
 
-def test_a_search_that_is_given_up_is_unknown() -> None:
+def test_exhausted_search_budget_gives_unknown_verdict() -> None:
     """Unknown is never taken for ok: the last answer of this history is wrong."""
     history = honest(Rng(1, "long"), 200)
     lost = release("a", 5_002, 5_003, 999, "not_held")
@@ -263,7 +263,7 @@ def test_a_search_that_is_given_up_is_unknown() -> None:
     assert {v.answer for v in linearizability.check(history, steps_max=10)} == {"unknown"}
 
 
-def test_tokens_are_compared_over_all_keys() -> None:
+def test_token_order_is_checked_across_keys() -> None:
     """A grant that was known before another was asked for has the smaller token."""
     one = Operation("a", "acquire", ("x",), "a", 0, 1, "ok", token=5)
     other = Operation("b", "acquire", ("y",), "b", 2, 3, "ok", token=4)
@@ -272,7 +272,7 @@ def test_tokens_are_compared_over_all_keys() -> None:
     assert not ordering.check_token_order(History([one, other]))
 
 
-def test_two_beliefs_in_one_key_are_a_violation() -> None:
+def test_overlapping_client_side_holds_of_one_key_are_violation() -> None:
     """Clients must not trust a hold at the same moment, whatever the log says."""
     one, other = Belief("a", "k", 1, 0, 100), Belief("b", "k", 2, 100, 200)
     assert not ordering.check_mutual_exclusion(History(beliefs=[one, other]))
@@ -280,7 +280,7 @@ def test_two_beliefs_in_one_key_are_a_violation() -> None:
     assert len(ordering.check_mutual_exclusion(History(beliefs=[one, other]))) == 1
 
 
-def test_a_grant_that_arrives_after_an_operator_ended_it_is_no_belief() -> None:
+def test_grant_delivered_after_force_release_is_not_counted_as_held() -> None:
     """Its fence protects the resource. A hold that was forced out later counts until then."""
     late, next_one = Belief("a", "k", 1, 50, 90), Belief("b", "k", 2, 20, 95)
     force = Operation("operator", "force", ("k",), "a", 10, 15, "ok", token=1)
@@ -307,14 +307,14 @@ def waited(session: str, called: int, queued: int | None, token: int) -> Operati
     return each
 
 
-def test_whoever_came_later_must_not_be_granted_first() -> None:
+def test_fifo_checker_detects_overtaken_waiter() -> None:
     """b asked when a certainly waited already, and got the smaller token, whether or not b waited itself."""
     for other in (waited("b", 21, None, 4), waited("b", 21, 30, 4)):
         history = History([waited("a", 10, 20, 5), other])
         assert len(ordering.check_queue_order(history)) == 1
 
 
-def test_a_race_of_two_waiters_may_end_either_way() -> None:
+def test_fifo_checker_allows_either_order_for_concurrent_waiters() -> None:
     """Whoever asked before the place of the other was known may have come first; other keys are other queues; and who was not
     seen waiting is not judged."""
     elsewhere = waited("b", 21, 30, 4)
@@ -325,7 +325,7 @@ def test_a_race_of_two_waiters_may_end_either_way() -> None:
     assert ordering.check_queue_order(nobody_knows) == []
 
 
-def test_a_request_for_several_keys_waits_in_every_queue() -> None:
+def test_fifo_checker_tracks_multi_key_request_in_every_queue() -> None:
     """b overtakes a on the second of its keys."""
     several = waited("a", 10, 20, 5)
     several.keys = ("first", KEY)

@@ -10,7 +10,8 @@ from holdfast_coordinator.raft.snapshot import snapshot_transfer
 from holdfast_jepsen.nemesis.schedule import KINDS
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.sim import sizes
-from holdfast_jepsen.sim.run import RunOptions, RunResult, run
+from holdfast_jepsen.sim.options import RunOptions
+from holdfast_jepsen.sim.run import RunResult, run
 from holdfast_jepsen.workload.catalog import BASIC_WORKLOADS, RARE_WORKLOADS
 from holdfast_jepsen.workload.redis_port import REDIS_PORT
 
@@ -39,7 +40,7 @@ def fires(kinds: tuple[str, ...], workload: str = "") -> set[str]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("group", range(0, len(KINDS), TOGETHER))
-def test_every_kind_has_an_effect_within_a_few_seeds(group: int) -> None:
+def test_every_fault_kind_fires_within_few_seeds(group: int) -> None:
     """A kind that never fires is a fault of which nothing is known; and no run is anything but valid under it."""
     kinds = KINDS[group : group + TOGETHER]
     assert fires(kinds) == set(kinds)
@@ -47,7 +48,7 @@ def test_every_kind_has_an_effect_within_a_few_seeds(group: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("workload", [*BASIC_WORKLOADS, *RARE_WORKLOADS, REDIS_PORT])
-def test_pieces_of_snapshots_are_lost_under_every_workload(workload: str) -> None:
+def test_snapshot_chunk_loss_fires_under_every_workload(workload: str) -> None:
     """Whatever clients do, a node that comes back needs a snapshot, and loses some of its pieces on the way."""
     assert fires(("lost-chunks",), workload) == {"lost-chunks"}
 
@@ -58,13 +59,13 @@ def test_a_cluster_of_two_versions_is_upgraded_node_by_node() -> None:
     assert fires(("upgrade", "kill")) == {"upgrade", "kill"}
 
 
-def test_sizes_are_drawn_and_given_back() -> None:
+def test_size_constants_are_randomized_per_seed_and_restored() -> None:
     """Within a run the product's own sizes are those of the seed; after it they are as shipped."""
     with sizes.patch_thresholds(tuple(choices[0] for _, _, choices in sizes.SIZES)):
         assert snapshot_transfer.SNAPSHOT_CHUNK_BYTES == 128
         assert batcher.OPERATIONS_PER_ENTRY_MAX == 1
     assert snapshot_transfer.SNAPSHOT_CHUNK_BYTES == messages.SNAPSHOT_CHUNK_BYTES
     assert batcher.OPERATIONS_PER_ENTRY_MAX > 3
-    drawn = {sizes.draw(Rng(seed, "sizes")) for seed in range(300)}
+    drawn = {sizes.draw(Rng(seed, "sizes"), {}) for seed in range(300)}
     for place, (_, _, choices) in enumerate(sizes.SIZES):
         assert {each[place] for each in drawn} == set(choices)

@@ -14,7 +14,8 @@ from holdfast_coordinator.raft.storage.journal import Journal
 from holdfast_jepsen.doubles.memory_disk import MemoryFile
 from holdfast_jepsen.nemesis.schedule import Fault
 from holdfast_jepsen.sim.checker.raft_invariants import RaftInvariants, _DurableLog
-from holdfast_jepsen.sim.run import RunOptions, RunResult, run
+from holdfast_jepsen.sim.options import RunOptions
+from holdfast_jepsen.sim.run import RunResult, run
 from holdfast_jepsen.units import SECOND
 
 NAMES = ("n1", "n2", "n3")
@@ -41,7 +42,7 @@ def run_with(owner: type, name: str, value: Any) -> RunResult:
 @pytest.mark.parametrize(
     "command", [ENTRY_APPLICATION + b"b", ENTRY_NO_OP, ENTRY_ADMIT + bytes(16) + b"n1"]
 )
-def test_one_index_and_term_is_one_entry_of_whatever_type(command: bytes) -> None:
+def test_log_matching_check_compares_entries_of_every_type(command: bytes) -> None:
     """An entry of the machine and a no-op of one index and term differ as much as two entries of the machine do."""
     seen = watch()
     seen.on_append("n1", 5, 2, ENTRY_APPLICATION + b"a", 2)
@@ -51,7 +52,7 @@ def test_one_index_and_term_is_one_entry_of_whatever_type(command: bytes) -> Non
     assert seen.violations == ["n3 has another entry 5 of term 2 than somebody else"]
 
 
-def test_what_stands_in_place_of_a_snapshot_is_no_entry() -> None:
+def test_log_matching_check_skips_snapshot_placeholder_entry() -> None:
     """A log that begins anew begins with an entry that nobody sent; what follows it is compared."""
     seen = watch()
     seen.on_append("n1", 5, 2, ENTRY_APPLICATION + b"a", 2)
@@ -61,7 +62,7 @@ def test_what_stands_in_place_of_a_snapshot_is_no_entry() -> None:
     assert seen.violations == ["n3 has entry 5 of term 2 after one of term 1"]
 
 
-def test_a_node_may_die_while_a_snapshot_takes_the_place_of_its_log() -> None:
+def test_crash_during_snapshot_install_is_not_violation() -> None:
     """Between the two it has no entry at all, and nothing to remember it by."""
     seen = watch()
     engine = SimpleNamespace(journal=[], kernel=object(), store=None)
@@ -71,7 +72,7 @@ def test_a_node_may_die_while_a_snapshot_takes_the_place_of_its_log() -> None:
     assert seen.violations == []
 
 
-def test_a_committed_entry_is_not_cut_away() -> None:
+def test_truncating_committed_entry_is_violation() -> None:
     """Whoever has it never drops it for the sake of a leader; another entry of its index goes."""
     seen = watch()
     seen.committed[7] = 3
@@ -89,7 +90,7 @@ def disk_with(*terms: int) -> Any:
     return SimpleNamespace(engine=SimpleNamespace(journal=journal, store=None))
 
 
-def test_a_longer_log_with_another_entry_is_no_copy() -> None:
+def test_conflicting_longer_log_does_not_count_toward_durable_quorum() -> None:
     """Two disks that go on behind the entry count only if that entry is the committed one."""
     seen = watch()
     seen.servers = {"n1": disk_with(1, 2), "n2": disk_with(1, 1, 3), "n3": disk_with(1)}
@@ -101,7 +102,7 @@ def test_a_longer_log_with_another_entry_is_no_copy() -> None:
     assert seen.violations == []
 
 
-def test_a_disk_that_was_lost_counts_until_its_successor_is_admitted() -> None:
+def test_lost_disk_counts_toward_quorum_until_replacement_is_admitted() -> None:
     """Its acknowledgement was true, and may be on its way to the leader still; once the leader knows better, it is not counted."""
     seen = watch()
     seen.servers = {"n1": disk_with(1, 2), "n2": disk_with(), "n3": disk_with(1)}
@@ -114,18 +115,18 @@ def test_a_disk_that_was_lost_counts_until_its_successor_is_admitted() -> None:
     assert seen.violations == ["entry 6 of term 2 was committed with 1 copies on disk"]
 
 
-def test_the_disk_is_asked_and_not_the_journal() -> None:
+def test_durability_check_reads_disk_instead_of_trusting_journal() -> None:
     """A journal that calls durable what no sync has reached is found at once: nobody has to lose power for it."""
     outcome = run_with(MemoryFile, "sync", lambda file: None)
     assert outcome.reasons[0].endswith("for synced, and its disk has something else")
 
 
-def test_an_honest_product_is_not_accused() -> None:
+def test_unmodified_journal_passes_durability_check() -> None:
     """The control of the above."""
     assert run_with(Journal, "is_failed_or_closed", Journal.is_failed_or_closed).verdict == "valid"
 
 
-def test_the_harness_syncs_nothing_in_place_of_the_product(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_harness_does_not_fsync_on_behalf_of_product(monkeypatch: pytest.MonkeyPatch) -> None:
     """A kernel that cuts its log and does not sync is left with a journal that has something to write."""
     is_dirty: list[bool] = []
     cut_log = Kernel.compact_log

@@ -16,7 +16,9 @@ from holdfast_jepsen.units import MILLISECOND, SECOND
     ("took_ms", "stood_still_at", "is_wrong"),
     [(170, 0, False), (190, 0, True), (190, 10 * SECOND + 1, False)],
 )
-def test_a_late_answer_needs_a_reason(took_ms: int, stood_still_at: int, is_wrong: bool) -> None:
+def test_slow_response_is_violation_unless_node_was_paused(
+    took_ms: int, stood_still_at: int, is_wrong: bool
+) -> None:
     """That a node stood still during the call is one, however short that was."""
     begun = 10 * SECOND
     said: list[str] = []

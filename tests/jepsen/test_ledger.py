@@ -12,7 +12,8 @@ from holdfast_jepsen.history.history import Operation
 from holdfast_jepsen.history.payments import Write
 from holdfast_jepsen.live import ledger as live
 from holdfast_jepsen.rng import Rng
-from holdfast_jepsen.sim.run import RunOptions, run
+from holdfast_jepsen.sim.options import RunOptions
+from holdfast_jepsen.sim.run import run
 from holdfast_jepsen.workload import catalog as mixes
 from holdfast_jepsen.workload.ledger import FENCED, UNFENCED, MessageQueue
 
@@ -34,7 +35,7 @@ def granted(process: str, token: int) -> Operation:
 
 
 @pytest.mark.slow
-def test_payments_are_captured_once_through_the_fence() -> None:
+def test_fencing_prevents_double_capture_under_pauses() -> None:
     """Workers stall for longer than their lease, writes are late, messages come twice: the books are right."""
     for seed in (0, 1):
         outcome = run(
@@ -68,13 +69,15 @@ def test_without_the_fence_a_payment_is_captured_twice() -> None:
         ([write("b", "p1", 1)], "fence 1 of b, which was not granted it"),
     ],
 )
-def test_what_no_ledger_should_take_is_told(writes: list[Write], told: str) -> None:
+def test_ledger_checker_reports_invalid_fences_and_double_captures(
+    writes: list[Write], told: str
+) -> None:
     """A falling fence, a payment twice, a fence that was never granted, and one that was granted to somebody else."""
     history = History([granted("a", 1), granted("b", 2)])
     assert any(told in sentence for sentence in checker.check(history, writes, ()))
 
 
-def test_what_a_ledger_refused_is_no_fault() -> None:
+def test_ledger_checker_ignores_refused_writes() -> None:
     """A stale or duplicate capture that was refused changed nothing."""
     history = History([granted("a", 1), granted("b", 2)])
     writes = [write("b", "p1", 2), write("a", "p1", 1, "stale"), write("b", "p1", 2, "duplicate")]
@@ -86,14 +89,14 @@ def test_a_settled_payment_must_have_been_captured() -> None:
     assert checker.check(History(), [], {"p1"}) == ["payment p1 was settled and never captured"]
 
 
-def test_a_message_that_nobody_settles_comes_again() -> None:
+def test_unsettled_message_is_redelivered() -> None:
     """The queue delivers at least once: after its time the same message is delivered to the next who asks."""
     messages = MessageQueue(("k",), Rng(1, "messages"), redelivery_ns=10)
     first = messages.take(0)
     assert first in [messages.take(11) for _ in range(30)]
 
 
-def test_what_the_ledger_of_a_live_run_decided_is_read_back_in_its_order(tmp_path: Path) -> None:
+def test_live_ledger_writes_are_read_back_in_commit_order(tmp_path: Path) -> None:
     """Two workers share one file: captures in the order of the transactions with whoever had the token, then the floors; and the
     control takes a payment twice."""
     mix = mixes.make(FENCED, Rng(1, "mix"))

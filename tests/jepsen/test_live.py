@@ -39,7 +39,7 @@ ARRIVES_SECONDS = 30.0
 """A bound for a busy machine, not a figure."""
 
 
-def test_a_plan_makes_every_kind_before_any_comes_again() -> None:
+def test_fault_plan_uses_every_kind_before_repeating() -> None:
     """The same seed draws the same faults, each within its time, and none is left out by chance."""
     kinds = live_schedule.parse_kinds(["kill", "partition"])
     faults = live_schedule.draw(Rng(3, "live faults"), begin=0, end=120 * SECOND, kinds=kinds)
@@ -50,7 +50,7 @@ def test_a_plan_makes_every_kind_before_any_comes_again() -> None:
     assert all(fault.at + fault.duration <= 120 * SECOND for fault in faults)
 
 
-def test_all_faults_are_those_that_can_be_made_here() -> None:
+def test_nemesis_all_skips_faults_unavailable_on_host() -> None:
     """What this machine lacks is left out of `all`, and told; asked for by its name it is refused."""
     said: list[str] = []
     kinds = select_fault_kinds(["all"], {"loss": "no netem"}, said.append)
@@ -60,7 +60,7 @@ def test_all_faults_are_those_that_can_be_made_here() -> None:
         select_fault_kinds(["all", "loss"], {"loss": "no netem"}, said.append)
 
 
-def test_at_most_one_disk_of_a_run_is_lost() -> None:
+def test_fault_plan_wipes_at_most_one_disk() -> None:
     """A second one could take what the first one had shared with a majority."""
     kinds = live_schedule.parse_kinds(["wipe", "power"])
     faults = live_schedule.draw(Rng(3, "live faults"), begin=0, end=120 * SECOND, kinds=kinds)
@@ -68,7 +68,7 @@ def test_at_most_one_disk_of_a_run_is_lost() -> None:
     assert len(faults) > 10
 
 
-def test_each_life_of_a_client_has_a_clock_of_its_own() -> None:
+def test_client_clock_runs_and_sleeps_at_its_own_rate() -> None:
     """It runs wrong by as much as leases allow for, and its sleeps are on it."""
     rates = [draw_rate(Rng(seed)) for seed in range(100)]
     assert len(set(rates)) == 100
@@ -79,7 +79,7 @@ def test_each_life_of_a_client_has_a_clock_of_its_own() -> None:
     assert clock.now() >= began + 60.0
 
 
-def test_a_nemesis_is_a_group_or_a_kind_and_anything_else_is_refused() -> None:
+def test_nemesis_name_must_be_known_group_or_kind() -> None:
     """`pause-client` is one kind; `clients` are three; a name that nobody knows says what there is."""
     assert live_schedule.parse_kinds(["pause-client"]) == ("pause-client",)
     assert live_schedule.parse_kinds(["clients"]) == live_schedule.GROUPS["clients"]
@@ -88,7 +88,7 @@ def test_a_nemesis_is_a_group_or_a_kind_and_anything_else_is_refused() -> None:
         live_schedule.parse_kinds(["earthquake"])
 
 
-async def test_a_link_of_namespaces_is_cut_in_one_direction_and_mended() -> None:
+async def test_namespace_link_is_cut_one_way_and_healed() -> None:
     """n1 no longer reaches n2, which still reaches n1; afterwards as before, and no namespace is left. (Root only.)"""
     if (reason := namespaces.unavailable_reason()) is not None:
         assert reason  # then `auto` takes proxies, and says why: see the smoke
@@ -104,7 +104,7 @@ async def test_a_link_of_namespaces_is_cut_in_one_direction_and_mended() -> None
     assert list(namespaces.RUN_NETNS.glob(f"{namespaces.PREFIX}{os.getpid()}-*")) == []
 
 
-async def test_a_cut_proxy_holds_back_what_is_sent_until_it_is_mended() -> None:
+async def test_partitioned_proxy_buffers_data_until_healed() -> None:
     """Nothing arrives over a cut link, in that direction only; what was held back arrives in order when it is mended."""
     async with ProxyNetwork(NAMES) as network:
         got: asyncio.Queue[bytes] = asyncio.Queue(maxsize=100)
@@ -138,7 +138,7 @@ async def test_a_cut_proxy_holds_back_what_is_sent_until_it_is_mended() -> None:
         server.close()
 
 
-def test_what_a_killed_client_had_asked_for_is_unknown(tmp_path: Path) -> None:
+def test_pending_request_of_killed_client_is_recorded_as_unknown(tmp_path: Path) -> None:
     """time 0: it asks; time 1: it is killed. The file has the request, and the last word about each thing."""
     kept = PersistentHistory(tmp_path / "c1.jsonl")
     session = session_ref("c1-0123456789abcdef")
@@ -161,7 +161,7 @@ def test_what_a_killed_client_had_asked_for_is_unknown(tmp_path: Path) -> None:
     kept.close(5)
 
 
-async def test_each_act_has_its_own_time() -> None:
+async def test_overlapping_faults_record_their_own_start_times() -> None:
     """Of two faults that overlap, the one that ends first says nothing of when the other began; one without effect says so."""
     now = 0
     ended = asyncio.Event()
@@ -192,7 +192,7 @@ async def test_each_act_has_its_own_time() -> None:
     assert nemesis.fired == {"kill": 1}
 
 
-async def test_who_is_down_already_is_not_killed_again_but_another() -> None:
+async def test_kill_fault_skips_nodes_that_are_already_down() -> None:
     """A disk is lost once in a run: were its node down by chance, the run would prove nothing."""
     running = {"n2", "n3"}
 
@@ -209,7 +209,7 @@ async def test_who_is_down_already_is_not_killed_again_but_another() -> None:
     assert await nemesis._send_sigkill(NAMES, fault) == []
 
 
-async def test_a_node_has_one_fault_of_its_queue_at_a_time() -> None:
+async def test_delay_and_loss_faults_on_one_node_are_serialized() -> None:
     """Delay and loss share the queue of a node: the second waits, and neither ends the other."""
     seen: list[tuple[str, int]] = []
 
@@ -224,7 +224,7 @@ async def test_a_node_has_one_fault_of_its_queue_at_a_time() -> None:
     async def disturbed(name: str) -> int:
         return 1
 
-    network = SimpleNamespace(slow=slow, set_loss=lose, count_impaired=disturbed)
+    network = SimpleNamespace(set_delay=slow, set_loss=lose, count_impaired=disturbed)
     cluster = SimpleNamespace(names=("n1",), network=network)
     nemesis = ClusterNemesis(cluster, None, None, {}, lambda line: None, lambda: 0)  # type: ignore[arg-type]
     faults = [Fault(0, kind, 1, 1) for kind in ("slow-links", "loss")]
@@ -234,7 +234,7 @@ async def test_a_node_has_one_fault_of_its_queue_at_a_time() -> None:
     assert nemesis.acts[0][2] == "n1: sent over a narrow link"
 
 
-def test_lost_packets_are_proved_by_those_that_were_dropped() -> None:
+def test_packet_loss_fault_is_confirmed_by_drop_counter() -> None:
     """As `tc -s -j` tells: packets that passed through a queue that loses some prove nothing."""
     counts = {"packets": 9, "drops": 0, "overlimits": 3}
     netem = {**counts, "kind": "netem"}
@@ -245,7 +245,7 @@ def test_lost_packets_are_proved_by_those_that_were_dropped() -> None:
     assert netem[namespaces._impairment_counter({**netem, "kind": "tbf", "options": {}})] == 3
 
 
-async def test_a_client_that_ended_by_itself_is_told_of(tmp_path: Path) -> None:
+async def test_unexpected_client_exit_is_reported(tmp_path: Path) -> None:
     """Also if a fault has put another in its place before the run is over."""
 
     async def ends(status: int) -> asyncio.subprocess.Process:
@@ -263,7 +263,7 @@ async def test_a_client_that_ended_by_itself_is_told_of(tmp_path: Path) -> None:
     assert clients.harness_errors == ["a client ended with 3: see clients.log"]
 
 
-async def test_a_client_that_had_only_just_been_started_is_no_fault(tmp_path: Path) -> None:
+async def test_stopping_freshly_started_client_is_not_reported_as_crash(tmp_path: Path) -> None:
     """A fault replaced one at the end of the run: it is told to end before it listens for that."""
     clients = ClientPool(tmp_path, count=1, workload="", seed=1, urls=[], began=0)
     clients._slots = [
@@ -274,7 +274,7 @@ async def test_a_client_that_had_only_just_been_started_is_no_fault(tmp_path: Pa
 
 
 @pytest.mark.cluster
-async def test_a_client_that_ends_sends_nothing_that_is_not_in_its_history(tmp_path: Path) -> None:
+async def test_stopped_client_sends_no_unrecorded_requests(tmp_path: Path) -> None:
     """Told to end in the middle of its work it is gone at once, and leaves its holds to their leases. What it gave back after the
     end of its history looked like a lease that ended early. (A grant that it was not told of is given back by the node.)"""
     async with LocalCluster(tmp_path, nodes=1) as cluster, aiohttp.ClientSession() as http:
@@ -299,7 +299,7 @@ async def test_a_client_that_ends_sends_nothing_that_is_not_in_its_history(tmp_p
     assert (tmp_path / "clients.log").read_text() == ""
 
 
-def test_a_mutant_that_no_fault_can_show_is_no_control_of_a_live_run() -> None:
+def test_live_mutant_requires_fault_that_can_expose_it() -> None:
     """A node would not be changed by it, or nobody would see, and the run would be valid for that reason."""
     assert mutant.is_available("fast-time", ["kill"])
     assert not mutant.is_available("sync-does-nothing", ["power"])
@@ -321,52 +321,53 @@ def busy_history() -> History:
 
 def verdict_of(history: History, **changes: object) -> judge.LiveVerdict:
     asked: dict[str, object] = {
-        "told": {}, "failures": [], "missing": [], "planned": Counter(kill=1), "fired": Counter(kill=1),
-        "phases": (2 * SECOND, 8 * SECOND, 10 * SECOND), "broken": [], **changes,
+        "events": {}, "failures": [], "missing": [], "planned": Counter(kill=1), "fired": Counter(kill=1),
+        "phases": (2 * SECOND, 8 * SECOND, 10 * SECOND), "harness_errors": [], **changes,
     }  # fmt: skip
     return judge.check_run(history, **asked)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(
-    ("changes", "answer", "told"),
+    ("changes", "answer", "reason"),
     [
         ({}, "valid", ""),
         ({"fired": Counter()}, "unknown", "no kill had an effect"),
         ({"planned": Counter()}, "unknown", "too short for any fault"),
         ({"phases": (2 * SECOND, 11 * SECOND, 14 * SECOND)}, "unknown", "0.0 answers a second after"),
-        ({"broken": ["a client ended with 1"]}, "unknown", "a client ended"),
+        ({"harness_errors": ["a client ended with 1"]}, "unknown", "a client ended"),
         ({"missing": ["k3"]}, "invalid", "not every key could be had: k3"),
         ({"failures": ["n1 ended by itself with 1"]}, "invalid", "n1 ended by itself"),
     ],
 )  # fmt: skip
-def test_a_run_that_proves_nothing_is_not_valid(
-    changes: dict[str, object], answer: str, told: str
+def test_inconclusive_run_gets_unknown_verdict(
+    changes: dict[str, object], answer: str, reason: str
 ) -> None:
     """What is wrong with the product is invalid; a doubt about the run is unknown; only without either it is valid."""
     verdict = verdict_of(busy_history(), **changes)
     assert verdict.verdict == answer
-    assert told in " ".join(verdict.reasons)
+    assert reason in " ".join(verdict.reasons)
 
 
-def test_what_is_older_than_the_trail_is_not_asked_of_it() -> None:
+def test_event_log_check_ignores_grants_older_than_retention() -> None:
     """The event log keeps the last grants only: that it lacks the older ones is no lie, that it lacks a newer one is."""
     history = busy_history()
     told = story_of(range(11, 21))
-    assert verdict_of(history, told=told).verdict == "valid"
+    assert verdict_of(history, events=told).verdict == "valid"
     del told[2 * 15]
     assert (
-        "token 15 was granted, and watchers were not told" in verdict_of(history, told=told).reasons
+        "token 15 was granted, and watchers were not events"
+        in verdict_of(history, events=told).reasons
     )
 
 
-def test_an_end_that_watchers_were_not_told_is_found() -> None:
+def test_release_missing_from_watch_events_is_detected() -> None:
     """A release that was answered before somebody asked for what was granted next is told too; only the last may be missing."""
     told = story_of(range(11, 21))
     del told[2 * 20 + 1]
-    assert verdict_of(busy_history(), told=told).verdict == "valid"
+    assert verdict_of(busy_history(), events=told).verdict == "valid"
     del told[2 * 15 + 1]
-    assert verdict_of(busy_history(), told=told).reasons == [
-        "token 15 was released, and watchers were not told"
+    assert verdict_of(busy_history(), events=told).reasons == [
+        "token 15 was released, and watchers were not events"
     ]
 
 

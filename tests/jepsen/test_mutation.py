@@ -25,7 +25,7 @@ def texts(source: str) -> set[str]:
     return {each.before_and_after(source)[1] for each in find_mutations("a.py", source)}
 
 
-def test_it_changes_what_decides() -> None:
+def test_mutator_changes_comparisons_constants_operators_and_statements() -> None:
     """Comparisons, conditions, numbers, operators, order, and whether a statement is there."""
     source = "def f(a, b):\n    if a < b + 1:\n        a.go()\n"
     assert {
@@ -48,12 +48,12 @@ def test_it_changes_what_decides() -> None:
         'log.info("x", a=a + 1)',
     ],
 )
-def test_it_leaves_alone_what_nobody_would_notice(line: str) -> None:
+def test_mutator_skips_strings_logging_and_assertions(line: str) -> None:
     """Words, log lines, assertions, and why an error was raised."""
     assert texts(f"def f(a):\n    {line}\n") == set()
 
 
-def test_two_values_may_be_stored_in_any_order() -> None:
+def test_mutator_does_not_swap_side_effect_free_assignments() -> None:
     """Unless something runs for it: a function, or what an attribute is in truth."""
     source = """
 class C:
@@ -75,19 +75,19 @@ class C:
     assert swaps("two", "a") == 1
 
 
-def test_a_number_below_zero_is_none() -> None:
+def test_negative_sentinel_mutates_only_to_zero_unlike_index() -> None:
     """Another one says the same; a position is something else."""
     assert texts("def f():\n    return -1\n") == {"return (0)"}
     assert texts("def f(a):\n    return a[-1]\n") == {"return a[-(2)]", "return a[-(0)]"}
 
 
-def test_a_bound_is_a_choice() -> None:
+def test_mutator_skips_large_named_constants() -> None:
     """A number of ten or more that only has a name; a small one decides."""
     assert texts("ENTRIES_MAX = 64\n") == set()
     assert texts("FIRST = 1\n") == {"FIRST = (2)", "FIRST = (0)"}
 
 
-def test_every_change_of_the_core_is_where_it_says() -> None:
+def test_mutations_all_alter_source_and_mostly_compile() -> None:
     """Of one file, all of them: the rest of it stays as it is, and nearly all can be compiled."""
     path = "client/holdfast/table/repeats.py"
     source = targets.read_sources()[path]
@@ -120,7 +120,7 @@ def f_with(switches: Switches, *wanted: str) -> tuple[Any, dict[str, int]]:
     return known["f"], {after: number for number, after in enumerate(wanted, 1)}
 
 
-def test_a_mutant_is_met_when_it_first_makes_a_difference() -> None:
+def test_mutant_is_marked_reached_when_behavior_first_differs() -> None:
     """A comparison not before both forms differ; a statement when it is reached; a name where it is used."""
     switches, met = Switches(), []
     switches.on_reached = lambda number: met.append(number) is not None
@@ -132,7 +132,7 @@ def test_a_mutant_is_met_when_it_first_makes_a_difference() -> None:
     assert met[-1] == numbers["if (a <= b):"]
 
 
-def test_one_mutant_acts_at_a_time() -> None:
+def test_only_activated_mutant_changes_behavior() -> None:
     """And none as long as nobody switches it on."""
     switches = Switches()
     f, _ = f_with(switches, "if (a >= b):", "into.sort() into.append(a)")
@@ -143,7 +143,7 @@ def test_one_mutant_acts_at_a_time() -> None:
     assert found == {0: [1, 4, 5], 1: [5, 4], 2: [4, 5, 1]}
 
 
-def test_the_core_with_switches_does_what_it_did() -> None:
+def test_instrumented_core_without_active_mutant_gives_same_trace() -> None:
     """A simulated run is the same run, event for event."""
     chosen = dict(command._sample(targets.read_sources(), 60, 1))
     trial = Campaign(chosen, targets.read_sources(), ResultLog(Path("nowhere"), ""), print)
@@ -175,7 +175,7 @@ def breaks(say: Callable[[int], None]) -> None:
 
 
 @FORKS
-def test_a_mutant_lives_in_a_process_of_its_own() -> None:
+def test_mutant_is_isolated_in_child_process() -> None:
     """Holdfast is imported anew there, with the change in it; here everything stays as it was."""
     source = targets.read_sources()[LIMITS]
     text = source.replace("INCARNATION_BITS: Final = 40", "INCARNATION_BITS: Final = 39")
@@ -207,13 +207,13 @@ def test_the_quick_tests_run_under_the_mutant() -> None:
 
 
 @FORKS
-def test_a_mutant_that_breaks_says_why() -> None:
+def test_crashing_mutant_reports_its_exception() -> None:
     """It is found by that; it is not taken for one that survived."""
     assert list(child_process.run_in_child(breaks)) == ["it breaks: OSError('no')"]
 
 
 @FORKS
-def test_seeds_judge_a_mutant_from_where_they_meet_it(tmp_path: Path) -> None:
+def test_seeds_kill_harmful_mutant_and_pass_equivalent_mutant(tmp_path: Path) -> None:
     """One grants a lock that others hold. The other makes no difference, and its run is a valid one to the end."""
     wanted = {
         "if occupant is not None and (can_share_or_recover_key(occupant, terms)):": "client/holdfast/table/table.py",
@@ -238,7 +238,7 @@ def result(path: str, **found: str) -> MutantResult:
     return MutantResult(path, path, 1, "1", "2", targets.SEVERITY.get(path, 0), judged)
 
 
-def test_the_score_names_the_most_dangerous_first_and_counts_equivalents_apart() -> None:
+def test_mutation_score_ranks_by_risk_and_excludes_equivalent_mutants() -> None:
     """What made no difference is in no percentage."""
     views, table, same = (f"client/holdfast/table/{name}.py" for name in ("views", "table", "same"))
     results = [result(views), result(table), result(same), result("found", tests="a test")]
@@ -249,7 +249,7 @@ def test_the_score_names_the_most_dangerous_first_and_counts_equivalents_apart()
     assert lines[4] == "found: 1 of 3 (33.3 %)"
 
 
-def test_every_equivalent_is_of_a_line_that_exists() -> None:
+def test_listed_equivalent_mutants_match_source_and_have_reasons() -> None:
     """And has its reason: a line that was changed is judged anew."""
     sources = targets.read_sources()
     for (path, before), reasons in command._load_equivalents(command.EQUIVALENTS).items():

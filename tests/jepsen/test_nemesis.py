@@ -15,7 +15,8 @@ from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.sim.nemesis.nemesis import Nemesis
 from holdfast_jepsen.sim.net.messages import Network
 from holdfast_jepsen.sim.node import disk_faults
-from holdfast_jepsen.sim.run import RunOptions, RunResult, run
+from holdfast_jepsen.sim.options import RunOptions
+from holdfast_jepsen.sim.run import RunResult, run
 from holdfast_jepsen.sim.world import Actor, World
 from holdfast_jepsen.units import MILLISECOND, SECOND
 
@@ -40,7 +41,7 @@ class Machine:
     def set_trap(self, trap: Any) -> None:
         self.trap = trap
 
-    def lift_traps(self) -> None:
+    def clear_trap(self) -> None:
         self.trap = None
 
     def set_rate(self, rate: float) -> None:
@@ -89,7 +90,7 @@ def fault(kind: str, at: float, duration: float, draw: int = 1) -> Fault:
         ("swizzle", lambda cluster: len(cluster.network._blocked)),
     ],
 )  # fmt: skip
-def test_the_first_fault_that_ends_leaves_the_other_in_place(kind: str, read: Any) -> None:
+def test_overlapping_faults_stay_active_until_last_one_ends(kind: str, read: Any) -> None:
     """Two of a kind overlap: what they put in place is there until the second ends too, and then it is gone."""
     _, cluster = nemesis_of(fault(kind, 2, 3), fault(kind, 4, 3))
     cluster.world.run(5 * SECOND + 3 * SECOND // 2)
@@ -99,7 +100,7 @@ def test_the_first_fault_that_ends_leaves_the_other_in_place(kind: str, read: An
 
 
 @pytest.mark.parametrize("kind", ["reset", "supersede"])
-def test_a_connection_that_is_not_there_is_not_hit(kind: str) -> None:
+def test_connection_fault_fires_only_if_connection_exists(kind: str) -> None:
     """It counts where there is one to break, and only there."""
     for connects, times in ((False, 0), (True, 1)):
         nemesis, cluster = nemesis_of(fault(kind, 2, 1), connects=connects)
@@ -107,7 +108,7 @@ def test_a_connection_that_is_not_there_is_not_hit(kind: str) -> None:
         assert nemesis.fired[kind] == times
 
 
-def test_a_fault_of_messages_that_hit_none_before_its_end_has_not_fired() -> None:
+def test_message_fault_fires_only_if_it_affects_message() -> None:
     """The next one that hits a message counts for itself alone."""
     faults = fault("slow-links", 2, 1), fault("slow-links", 5, 5)
     nemesis, cluster = nemesis_of(*faults, connects=True)
@@ -120,21 +121,21 @@ def test_a_fault_of_messages_that_hit_none_before_its_end_has_not_fired() -> Non
 
 
 @pytest.mark.parametrize(("kind", "hit"), [("minority", 1), ("majority", 2), ("all", 3)])
-def test_several_machines_stand_still_together(kind: str, hit: int) -> None:
+def test_multi_node_pause_stops_expected_number_of_nodes(kind: str, hit: int) -> None:
     """As many as the kind says."""
     _, cluster = nemesis_of(fault(f"pause-{kind}", 2, 3))
     cluster.world.run(4 * SECOND)
     assert sum(each.actor.is_paused for each in cluster.servers) == hit
 
 
-def test_a_majority_seldom_fails_before_the_cluster_has_recovered() -> None:
+def test_most_back_to_back_majority_outages_are_skipped() -> None:
     """Of many outages within which nothing is answered most are left out."""
     nemesis, cluster = nemesis_of(*(fault("pause-all", 2 + n, 0.5, draw=n) for n in range(50)))
     cluster.world.run(60 * SECOND)
     assert 1 < nemesis.fired["pause-all"] < 25
 
 
-def test_wider_faults_come_in_place_of_narrow_ones() -> None:
+def test_plan_draws_all_fault_kinds_unless_kinds_are_given() -> None:
     """Where the seed draws the kinds, all are drawn by one or another; where they are given, they are these."""
     drawn = [
         each for seed in range(99) for each in schedule.draw(Rng(seed), begin=0, end=SECOND * 20)
@@ -148,7 +149,7 @@ def test_wider_faults_come_in_place_of_narrow_ones() -> None:
 
 
 @pytest.mark.parametrize("kind", ["pause", "skew", "strobe", "wall-jump", "slow-disk", "kill"])
-def test_a_machine_that_is_down_is_not_hit(kind: str) -> None:
+def test_fault_on_stopped_node_does_not_fire(kind: str) -> None:
     """What happens to a process that does not run is nothing."""
     nemesis, cluster = nemesis_of(fault(kind, 2, 1))
     for server in cluster.servers:
@@ -157,14 +158,14 @@ def test_a_machine_that_is_down_is_not_hit(kind: str) -> None:
     assert nemesis.fired[kind] == 0
 
 
-def test_who_is_paused_is_not_paused_again() -> None:
+def test_pause_of_paused_node_is_not_counted() -> None:
     """A pause within another one changes nothing, and is not counted."""
     nemesis, cluster = nemesis_of(fault("pause", 2, 3), fault("pause", 3, 1))
     cluster.world.run(6 * SECOND)
     assert nemesis.fired["pause"] == 1
 
 
-def test_a_trap_that_has_not_sprung_stays_for_a_while() -> None:
+def test_untriggered_failpoint_is_kept_then_expires() -> None:
     """Another one is not laid over it; and where nobody ever passes it is taken away."""
     _, cluster = nemesis_of(fault("kill-at-point", 2, 1), fault("kill-at-point", 3, 1))
     cluster.world.run(2 * SECOND)
@@ -175,7 +176,7 @@ def test_a_trap_that_has_not_sprung_stays_for_a_while() -> None:
     assert [each.trap for each in cluster.servers] == [None, None, None]
 
 
-def test_a_full_disk_counts_once() -> None:
+def test_full_disk_fault_is_counted_once() -> None:
     """However many calls it refuses."""
     told: list[None] = []
     error = disk_faults.full_disk(lambda: told.append(None))
@@ -186,7 +187,7 @@ def test_a_full_disk_counts_once() -> None:
 
 
 @pytest.mark.parametrize("is_synced", [True, False])
-def test_a_file_decays_whether_or_not_it_is_on_the_platter_yet(*, is_synced: bool) -> None:
+def test_file_corruption_fault_affects_synced_and_unsynced_files(*, is_synced: bool) -> None:
     """time 0: a process writes a file; time 1: it is killed; time 2: the file, which may be in the cache alone, ends early."""
     disk, path = MemoryDisk(), Path("data")
     file = disk.open_directory(path).create("a")
@@ -203,7 +204,7 @@ def test_a_file_decays_whether_or_not_it_is_on_the_platter_yet(*, is_synced: boo
         assert disk.copy_after_power_cut().file_contents(path, "a") == left
 
 
-def test_a_crash_at_a_step_counts_when_it_comes_to_that_step() -> None:
+def test_crash_point_fault_fires_only_when_step_is_reached() -> None:
     """Planned for a node that has nothing to write any more, it has not fired; among nodes at work it has."""
     told: list[None] = []
     crash = disk_faults.crash_before_operation(2, lambda: told.append(None))

@@ -16,7 +16,8 @@ from holdfast_jepsen.command import main
 from holdfast_jepsen.history.payments import COLLECT, DECLINED, Movement, Order
 from holdfast_jepsen.mutation.scoreboard.mutants import BY_NAME
 from holdfast_jepsen.rng import Rng
-from holdfast_jepsen.sim.run import RunOptions, run
+from holdfast_jepsen.sim.options import RunOptions
+from holdfast_jepsen.sim.run import run
 from holdfast_jepsen.workload.once import CONTROL, ONCE
 from holdfast_jepsen.workload.once.provider import Behaviour, Provider
 from holdfast_jepsen.workload.once.worker import FAULTS
@@ -74,7 +75,7 @@ def test_disagreeing_records_are_reported(
     ("key_lifetime", "searches", "uncovered", "violations"),
     [(0, True, 1, 0), (math.inf, True, 0, 0), (0, False, 0, 1)],
 )
-def test_only_a_request_that_arrives_after_an_empty_search_is_uncovered(
+def test_only_charge_arriving_after_empty_recovery_search_is_outside_guarantee(
     key_lifetime: float, searches: bool, uncovered: int, violations: int
 ) -> None:
     """Token 1 reaches the provider after token 2. A remembered key prevents the second charge; a missing search is a violation."""
@@ -136,7 +137,7 @@ def test_the_handler_made_of_lock_and_complete_charges_twice(
         ("key-per-attempt", "different idempotency keys"),
     ],
 )
-def test_the_books_expose_a_mutant(mutant: str, violation: str) -> None:
+def test_payment_checker_detects_mutant(mutant: str, violation: str) -> None:
     """The payment checker itself finds it. The slower mutants are left to the scoreboard."""
     run_options = BY_NAME[mutant].run_options()
     outcomes = (run(seed, run_options=run_options, fault_seconds=3.0) for seed in range(SEEDS_MAX))
@@ -146,7 +147,7 @@ def test_the_books_expose_a_mutant(mutant: str, violation: str) -> None:
 @pytest.mark.slow
 @pytest.mark.cluster
 @pytest.mark.timeout(740)
-def test_the_books_agree_on_real_processes(tmp_path: Path) -> None:
+def test_provider_and_ledger_agree_on_real_processes(tmp_path: Path) -> None:
     """Workers inject their own faults while the leader is killed."""
     options = ("--workload", ONCE, "--nemesis", "kill-leader", "--time", "3", "--seed", "8")
     done = live(*options, out=tmp_path)

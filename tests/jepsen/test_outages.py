@@ -10,11 +10,12 @@ import pytest
 
 from holdfast_jepsen.mutation.scoreboard.mutants import BY_NAME
 from holdfast_jepsen.nemesis import schedule
-from holdfast_jepsen.nemesis.generators import draw_outages
+from holdfast_jepsen.nemesis.generators import ORDINARY_OUTAGE_KINDS, draw_outages
 from holdfast_jepsen.nemesis.schedule import Fault
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.sim.nemesis import outages
-from holdfast_jepsen.sim.run import OUTAGE_STRETCH, WARM_UP, RunOptions, RunResult, run
+from holdfast_jepsen.sim.options import RunOptions
+from holdfast_jepsen.sim.run import OUTAGE_STRETCH, WARM_UP, RunResult, run
 from holdfast_jepsen.units import SECOND
 
 pytestmark = pytest.mark.timeout(300)
@@ -68,7 +69,7 @@ def run_faults(faults: tuple[Fault, ...], run_options: RunOptions | None = None)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mutant", SCENARIOS)
-def test_the_promise_holds_and_breaks_without_its_defence(mutant: str) -> None:
+def test_availability_holds_under_outage_and_fails_with_defence_reverted(mutant: str) -> None:
     faults, violation = SCENARIOS[mutant]
     shipped = run_faults(faults)
     assert shipped.verdict == "valid", shipped.reasons
@@ -79,7 +80,7 @@ def test_the_promise_holds_and_breaks_without_its_defence(mutant: str) -> None:
 
 
 @pytest.mark.slow
-def test_nothing_is_promised_without_a_quorum_and_a_run_on_sockets_is_repeatable() -> None:
+def test_run_without_quorum_grants_nothing_and_is_deterministic() -> None:
     """The clients get no grant for 3 s. The second run has its objects at other addresses."""
     faults = (
         fault("haproxy", 2, 0),
@@ -94,8 +95,8 @@ def test_nothing_is_promised_without_a_quorum_and_a_run_on_sockets_is_repeatable
     assert first.trace_hash == second.trace_hash
 
 
-def test_every_outage_is_drawn_but_never_a_proxy_with_a_move() -> None:
+def test_plans_cover_every_outage_but_never_combine_proxy_and_move() -> None:
     plans = [draw_outages(Rng(seed), begin=0, end=40 * SECOND) for seed in range(100)]
     drawn = [{each.kind for each in faults} for faults in plans]
-    assert set().union(*drawn) == {*schedule.OUTAGE_KINDS, *outages.ALSO_DRAWN}
+    assert set().union(*drawn) == {*schedule.OUTAGE_KINDS, *ORDINARY_OUTAGE_KINDS}
     assert all(len(kinds & {schedule.MOVE, *schedule.PROXY_KINDS}) <= 1 for kinds in drawn)

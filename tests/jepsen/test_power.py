@@ -71,7 +71,7 @@ def take(directory: Directory, step: tuple[object, ...]) -> None:
 
 
 @given(STEPS)
-def test_it_loses_what_the_disk_in_memory_loses(
+def test_volatile_disk_loses_same_data_as_simulated_disk(
     tmp_path_factory: pytest.TempPathFactory, steps: list[tuple[object, ...]]
 ) -> None:
     """The same steps on both: the process sees the same files, and so does the next one after a loss of power."""
@@ -88,7 +88,9 @@ def test_it_loses_what_the_disk_in_memory_loses(
     shutil.rmtree(path.parent)
 
 
-def test_whoever_ends_the_process_knows_what_was_lost(tmp_path: Path) -> None:
+def test_unsynced_write_count_is_visible_outside_process_and_resets_on_restart(
+    tmp_path: Path,
+) -> None:
     """Writes that are held back are counted beside the directory; of an older life nothing is."""
     directory = VolatileDisk().open_directory(tmp_path / "n1")
     replace_file(directory, "vote", b"for n2")

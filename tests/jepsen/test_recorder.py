@@ -74,7 +74,7 @@ NOT_HELD = (409, {"code": "not_held", "detail": ""})
 
 
 @pytest.mark.parametrize(("later", "reports"), [(HELD, 1), (NOT_SENT, 0), (SILENCE, 0)])
-async def test_only_answered_retries_count_as_needless(later: Any, reports: int) -> None:
+async def test_only_answered_retries_count_as_redundant(later: Any, reports: int) -> None:
     """A stalled client can miss its answer, and then try many dead nodes."""
     history = History()
     recorder = made(history, Script(HELD, *[later] * 6))
@@ -83,7 +83,7 @@ async def test_only_answered_retries_count_as_needless(later: Any, reports: int)
     assert len(history.client_violations) == reports
 
 
-async def test_all_attempts_under_one_name_are_one_operation() -> None:
+async def test_retries_of_one_request_are_recorded_as_one_operation() -> None:
     """Silence, no leader, nobody there, and at last a grant: called first, returned last, known by the session's reference."""
     operation = await recorded(ACQUIRE, ACQUIRING, SILENCE, BUSY, NOT_SENT, GRANTED)
     assert (operation.kind, operation.result, operation.token) == ("acquire", "ok", 7)
@@ -96,15 +96,13 @@ async def test_all_attempts_under_one_name_are_one_operation() -> None:
 
 
 @pytest.mark.parametrize("told", [(SILENCE,), (UNKNOWN,), (BUSY,), (NOT_SENT,), (SILENCE, BUSY)])
-async def test_what_says_nothing_definite_leaves_it_open(told: tuple[Any, ...]) -> None:
+async def test_indefinite_response_leaves_operation_unknown(told: tuple[Any, ...]) -> None:
     """Who was told what is for the library to say; the history counts an operation without a return as unknown."""
     operation = await recorded(ACQUIRE, ACQUIRING, *told)
     assert (operation.result, operation.returned) == ("pending", None)
 
 
-async def test_a_refusal_after_silence_is_definite_only_if_it_is_remembered_under_the_name() -> (
-    None
-):
+async def test_refusal_after_timeout_is_definite_only_if_stored_for_request_id() -> None:
     """`held` is the outcome of the request itself. A limit may have been reached after the first attempt was granted and ended."""
     held = await recorded(ACQUIRE, ACQUIRING, SILENCE, HELD)
     assert (held.result, held.holders) == ("held", (ObservedHolder(5, "s"),))
@@ -113,20 +111,20 @@ async def test_a_refusal_after_silence_is_definite_only_if_it_is_remembered_unde
     assert (await recorded(ACQUIRE, ACQUIRING, BUSY, LIMIT)).result == "refused"
 
 
-async def test_a_release_that_finds_no_hold_may_have_been_done_by_an_attempt_before() -> None:
+async def test_not_held_after_timed_out_release_is_recorded_as_unknown() -> None:
     """Only without such an attempt does `not_held` say that the hold had ended."""
     assert (await recorded(RELEASE, RELEASING, NOT_HELD)).result == "not_held"
     assert (await recorded(RELEASE, RELEASING, SILENCE, NOT_HELD)).result == "unknown"
     assert (await recorded(RELEASE, RELEASING, SILENCE, (200, {"released": True}))).result == "ok"
 
 
-async def test_two_tokens_for_one_request_are_not_passed_over() -> None:
+async def test_two_tokens_for_one_request_raise_assertion() -> None:
     other = (200, {"token": 8, "fence": 8, "remaining_ms": 900})
     with pytest.raises(AssertionError, match="two tokens"):
         await recorded(ACQUIRE, ACQUIRING, GRANTED, other)
 
 
-async def test_a_lease_counts_from_the_sending_and_lasts_as_the_cluster_says() -> None:
+async def test_lease_is_recorded_from_send_time_with_server_reported_duration() -> None:
     """Only an acknowledged opening or renewal begins one. An opening that finds an old session has what remains of it."""
     history, script = (
         History(),
@@ -143,7 +141,7 @@ async def test_a_lease_counts_from_the_sending_and_lasts_as_the_cluster_says() -
     assert history.operations == []
 
 
-async def test_nothing_is_sent_or_written_down_for_a_process_that_is_gone() -> None:
+async def test_killed_client_sends_and_records_nothing() -> None:
     """Its code may still clean up behind itself; a killed process releases nothing."""
     history, script = History(), Script()
     recorder = made(history, script)
@@ -152,7 +150,7 @@ async def test_nothing_is_sent_or_written_down_for_a_process_that_is_gone() -> N
     assert (history.operations, script.now) == ([], 0)
 
 
-async def test_closing_and_cancelling_are_what_may_end_holds() -> None:
+async def test_close_and_cancel_are_recorded_as_hold_ending_operations() -> None:
     """A cancel names its acquire, whether it is answered or not."""
     cancel = await recorded(CANCEL, {"session": SESSION, "request_id": 3}, SILENCE)
     assert (cancel.kind, cancel.request, cancel.returned) == ("cancel", 3, None)
@@ -166,7 +164,7 @@ def grant(token: int, called: int, session: str, request: int) -> Operation:
     )
 
 
-def test_a_cancel_excuses_no_other_hold_of_its_session() -> None:
+def test_cancel_does_not_end_other_holds_of_session() -> None:
     """Time 1: request 1 of session a is cancelled. Time 10: request 2 is granted. Time 20: b is granted the same key, though the
     lease of a is good for a minute. Were the cancel one of the whole session, nobody would be wrong."""
     history = History(leases=[Lease("a", 0, 60 * SECOND)])
@@ -180,7 +178,7 @@ def test_a_cancel_excuses_no_other_hold_of_its_session() -> None:
     assert [each.answer for each in linearizability.check(history)] == ["ok"]
 
 
-def test_a_release_is_acknowledged_again_after_a_close() -> None:
+def test_release_acknowledged_after_session_close_is_legal() -> None:
     """Time 10: granted to a, who closes the session at 20 and releases as well. Time 25: b is granted the key. Time 30: the
     release is answered: what the close has released is released. Without the close, a would have to hold it until then."""
     history = History(leases=[Lease("a", 0, 60 * SECOND), Lease("b", 0, 60 * SECOND)])
@@ -191,7 +189,7 @@ def test_a_release_is_acknowledged_again_after_a_close() -> None:
     assert [each.answer for each in linearizability.check(history)] == ["ok"]
 
 
-def test_a_grant_in_the_log_that_nobody_was_told_of_is_found() -> None:
+def test_logged_grant_without_matching_acquire_is_detected() -> None:
     """Two acquires, one refused and one unknown: the log may hold one grant beside those that were answered, and not two; and not
     one of another key."""
     unknown = grant(0, 10, "a", 2)
@@ -209,7 +207,7 @@ def test_a_grant_in_the_log_that_nobody_was_told_of_is_found() -> None:
     )
 
 
-async def test_a_session_that_is_called_over_before_its_lease_can_have_ended_is_found() -> None:
+async def test_premature_session_expiry_is_detected() -> None:
     """Opened for a minute, and refused after a second: no client would notice anything but that its lock is lost."""
     history, script = (
         History(),

@@ -34,7 +34,7 @@ def outcome_of(history: History, culprits: tuple[Operation, ...] = ()) -> RunRes
     )
 
 
-def test_the_page_escapes_what_the_run_said_and_needs_no_network() -> None:
+def test_html_report_escapes_markup_and_is_self_contained() -> None:
     """A name with markup stays text; nothing on the page is fetched from anywhere."""
     one = Operation("c1", "acquire", ("<b>",), "s1", 1, 2, "ok", 7)
     text = render_page(summarize_simulated_run(outcome_of(History([one])), "replay 5"))
@@ -44,7 +44,7 @@ def test_the_page_escapes_what_the_run_said_and_needs_no_network() -> None:
     assert "src=" not in text
 
 
-def test_the_page_shows_the_shortest_beginning_that_no_order_explains() -> None:
+def test_report_shows_shortest_non_linearizable_prefix() -> None:
     """time 0: a holds the key; time 1: b is granted it, which nothing explains; time 2: what follows is no part of the proof."""
     history = History(
         [
@@ -66,7 +66,7 @@ def test_the_page_shows_the_shortest_beginning_that_no_order_explains() -> None:
     assert "2 operations" in text
 
 
-def test_the_page_shows_keys_together_that_no_moment_explains() -> None:
+def test_report_groups_keys_of_multi_key_violation() -> None:
     """time 0: a holds y; time 2: c asks for x and y; time 10: b is granted x, after c by its token; time 20: a gives y back.
     So c had both, but never at once. What b does later is no part of the proof."""
     history = History(
@@ -88,12 +88,12 @@ def test_the_page_shows_keys_together_that_no_moment_explains() -> None:
     assert "<td>acquire x, y</td>" in text
 
 
-def test_a_history_that_an_order_explains_has_no_illegal_beginning() -> None:
+def test_linearizable_history_has_no_illegal_prefix() -> None:
     """Nothing is called a violation that is none."""
     assert smallest_illegal_prefix(honest(Rng(4, "honest"), 40), ("k",)) is None
 
 
-def test_every_operation_takes_effect_within_its_time() -> None:
+def test_linearization_points_lie_between_call_and_return() -> None:
     """The points of an honest history are in the order of the checker, none before its call, none after its return."""
     history = honest(Rng(4, "honest"), 60)
     for key, points in compute_points_by_key(linearizability.check(history)).items():
@@ -105,7 +105,7 @@ def test_every_operation_takes_effect_within_its_time() -> None:
     assert assign_points([]) == []
 
 
-def test_bars_that_overlap_are_put_beneath_each_other() -> None:
+def test_overlapping_timeline_bars_get_separate_lanes() -> None:
     """Two at once need two lanes; the third takes the one that is free again."""
     bars = [Bar(0, 10, "", ""), Bar(5, 15, "", ""), Bar(11, 20, "", "")]
     placed, lanes = pack_lanes(bars, 0)
@@ -113,7 +113,7 @@ def test_bars_that_overlap_are_put_beneath_each_other() -> None:
     assert lanes == 2
 
 
-def test_sim_writes_a_page_for_an_invalid_seed(
+def test_sim_writes_html_report_for_invalid_seed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The seed runs again for its page, and the exit code stays that of an invalid run."""

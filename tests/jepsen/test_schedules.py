@@ -12,7 +12,8 @@ from holdfast_jepsen.mutation.scoreboard.mutants import BY_NAME
 from holdfast_jepsen.nemesis.schedule import KINDS, Fault
 from holdfast_jepsen.sim import corpus
 from holdfast_jepsen.sim.corpus import CorpusEntry
-from holdfast_jepsen.sim.run import RunOptions, run
+from holdfast_jepsen.sim.options import RunOptions
+from holdfast_jepsen.sim.run import run
 from holdfast_jepsen.units import MILLISECOND, SECOND
 
 CORPUS = Path(__file__).parent / "corpus"
@@ -32,7 +33,7 @@ SCHEDULES = st.lists(FAULTS, max_size=12).map(lambda faults: sorted(faults, key=
 
 
 @pytest.mark.parametrize("path", sorted(CORPUS.glob("*.json")), ids=lambda path: path.stem)
-def test_a_kept_run_is_valid(path: Path) -> None:
+def test_regression_corpus_runs_are_not_invalid(path: Path) -> None:
     """What was found once, and mended, stays mended."""
     outcome = corpus.read(path).run()
     assert outcome.verdict != "invalid", outcome.reasons
@@ -41,7 +42,7 @@ def test_a_kept_run_is_valid(path: Path) -> None:
 @pytest.mark.slow
 @settings(max_examples=12, deadline=None, suppress_health_check=list(HealthCheck))
 @given(seed=st.integers(0, 63), schedule=SCHEDULES)
-def test_drawn_schedules_are_valid(seed: int, schedule: list[Fault]) -> None:
+def test_generated_fault_schedules_cause_no_violation(seed: int, schedule: list[Fault]) -> None:
     """No drawn schedule of faults breaks a promise. The shortest story that does is written to the corpus."""
     kept = CorpusEntry(seed, SECONDS, plan=tuple(schedule), why="found by Hypothesis")
     outcome = kept.run()
@@ -50,7 +51,7 @@ def test_drawn_schedules_are_valid(seed: int, schedule: list[Fault]) -> None:
     assert outcome.verdict != "invalid", outcome.reasons
 
 
-def test_a_kept_run_is_read_as_it_was_written(tmp_path: Path) -> None:
+def test_corpus_entry_round_trips_and_rejects_unknown_fault(tmp_path: Path) -> None:
     """Seed, faults, workload and reason survive; a fault that does not exist is refused."""
     path = tmp_path / "kept.json"
     for kept in (
@@ -64,7 +65,7 @@ def test_a_kept_run_is_read_as_it_was_written(tmp_path: Path) -> None:
         corpus.read(path)
 
 
-def test_a_schedule_is_what_the_run_does() -> None:
+def test_explicit_schedule_replaces_random_fault_plan() -> None:
     """A listed plan takes the place of the drawn one, stretched with everything else."""
     plan = (Fault(2500 * MILLISECOND, "kill-leader", 300 * MILLISECOND, 1),)
     outcome = run(5, run_options=RunOptions(plan=plan, pace=20), fault_seconds=2.0)
@@ -72,7 +73,7 @@ def test_a_schedule_is_what_the_run_does() -> None:
     assert outcome.fired == {"kill-leader": 1}
 
 
-def test_a_broken_product_fails_under_a_schedule() -> None:
+def test_power_loss_schedule_detects_missing_fsync() -> None:
     """The control of the above: with a disk that syncs nothing, one loss of power of all nodes is found."""
     plan = (Fault(3 * SECOND, "power-all", 200 * MILLISECOND, 1),)
     around = BY_NAME["sync-does-nothing"].run_options().around

@@ -31,7 +31,7 @@ ROOT = Path(__file__).parents[2]
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", FOUND_WITHIN)
-def test_a_mutant_is_found(name: str) -> None:
+def test_simulator_detects_mutant_within_seed_budget(name: str) -> None:
     """Within so many seeds a run under this mutant is invalid."""
     seed, why = find_killing_seed(BY_NAME[name], FOUND_WITHIN[name], fault_seconds=4.0)
     assert seed is not None, f"{name} survived"
@@ -48,7 +48,7 @@ def test_every_simulated_mutant_replaces_something_that_exists() -> None:
             pytest.fail(f"{mutant.name} no longer fits the product: {error!r}")
 
 
-def test_every_deviation_and_guarantee_has_a_mutant() -> None:
+def test_every_audit_deviation_and_guarantee_has_mutant() -> None:
     """Of the audit all but D18, which is about strangers and not about faults; and G1 to G11."""
     weakened = ",".join(each.weakens for each in (*MUTANTS, *UNIT_TESTED_MUTANTS))
     found = set(re.findall(r"[DG]\d+", weakened))
@@ -67,7 +67,7 @@ def test_the_tests_that_the_scoreboard_runs_exist(test: str) -> None:
         assert re.search(rf"^\s*(?:class|def|async def) {name}\b", text, re.MULTILINE), name
 
 
-def test_a_mutant_of_a_test_is_put_in_place_and_taken_away() -> None:
+def test_mutant_patch_is_applied_and_reverted() -> None:
     """What it changes is there for the time of the block, and as before afterwards."""
     for mutant in UNIT_TESTED_MUTANTS:
         if mutant.patch is None:
@@ -79,7 +79,7 @@ def test_a_mutant_of_a_test_is_put_in_place_and_taken_away() -> None:
         assert owner.__dict__[name] is before
 
 
-def test_a_test_that_breaks_has_found_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_test_error_does_not_count_as_killed_mutant(monkeypatch: pytest.MonkeyPatch) -> None:
     """A failed assertion is a verdict, a TypeError is none: the mutant does not fit the product any more."""
     assert is_kill(AssertionError())
     assert is_kill(pytest.fail.Exception("DID NOT RAISE"))
@@ -97,14 +97,14 @@ def test_a_test_that_breaks_has_found_nothing(monkeypatch: pytest.MonkeyPatch) -
     assert row.why.endswith(" cannot be run")
 
 
-def test_a_mutant_that_does_not_exist_is_not_found(capsys: pytest.CaptureFixture[str]) -> None:
+def test_unknown_mutant_name_exits_2(capsys: pytest.CaptureFixture[str]) -> None:
     """A mistyped name is no success: nothing was looked for."""
     assert main(["scoreboard", "grants-twice", "grants-thrice"]) == 2
     assert capsys.readouterr().err == "there is no mutant grants-thrice\n"
 
 
 @pytest.mark.slow
-def test_a_test_finds_its_mutant_and_nothing_else() -> None:
+def test_targeted_test_fails_only_with_its_mutant() -> None:
     """One of the quick ones: it passes without the mutant, and fails with it."""
     mutant = unit_tested_mutants.by_name()["one-by-one"]
     assert unit_tested_mutants.is_killed(mutant)

@@ -7,7 +7,8 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
 from holdfast_jepsen.sim import shrink as shrinking
-from holdfast_jepsen.sim.run import RunOptions, run
+from holdfast_jepsen.sim.options import RunOptions
+from holdfast_jepsen.sim.run import run
 from holdfast_jepsen.sim.shrink import shrink
 
 if TYPE_CHECKING:
@@ -16,7 +17,7 @@ if TYPE_CHECKING:
 COUNT = 20
 
 
-def test_what_the_violation_does_not_need_is_taken_away(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_shrinker_removes_faults_irrelevant_to_violation(monkeypatch: pytest.MonkeyPatch) -> None:
     """A run that is invalid whenever faults 3 and 17 are in it shrinks to these two, within the bound of runs."""
     tried: list[tuple[int, ...]] = []
 
@@ -36,7 +37,7 @@ def test_what_the_violation_does_not_need_is_taken_away(monkeypatch: pytest.Monk
     assert len(tried) == 5  # the first one counts the faults
 
 
-def test_a_run_can_be_made_with_some_of_its_faults_alone() -> None:
+def test_only_option_replays_subset_of_faults() -> None:
     """`only` keeps the faults as the seed drew them, each with its time and its own draw, and makes no others."""
     paused = RunOptions(kinds=("pause",))
     whole = run(11, run_options=paused, fault_seconds=3.0).plan

@@ -55,7 +55,7 @@ def trace_hash_elsewhere(seed: int, hash_seed: str, python: str = sys.executable
 
 
 @pytest.mark.slow
-def test_a_seed_is_one_run() -> None:
+def test_same_seed_gives_same_trace_across_processes_and_interpreters() -> None:
     """The same seed gives the same trace, event for event, in every process, under every hash seed, and on every interpreter that
     is here; the others are named in the output."""
     usable, absent = interpreters()
@@ -68,20 +68,20 @@ def test_a_seed_is_one_run() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", CORPUS)
-def test_a_kept_seed_is_valid(seed: int) -> None:
+def test_regression_seeds_stay_valid(seed: int) -> None:
     """What was valid once, or was found and mended, stays valid."""
     outcome = run(seed, fault_seconds=SECONDS)
     assert outcome.verdict == "valid", outcome.reasons
 
 
-def test_the_generator_is_ours() -> None:
+def test_rng_output_is_pinned_and_streams_are_independent() -> None:
     """The numbers of a seed are the same on every interpreter, for ever; streams do not disturb each other."""
     stream = Rng(1, "a")
     assert [stream.bits(), stream.bits()] == [9868800280270855591, 9679365355088788091]
     assert Rng(1, "b").bits() != Rng(1, "a").bits() != Rng(2, "a").bits()
 
 
-def test_a_plan_is_data() -> None:
+def test_fault_plan_is_deterministic_sorted_and_within_bounds() -> None:
     """The same seed draws the same faults, in order of time, within the time that they are given."""
     faults = schedule.draw(Rng(5, "faults"), begin=10, end=SECOND * 20)
     assert faults == schedule.draw(Rng(5, "faults"), begin=10, end=SECOND * 20)
@@ -89,7 +89,7 @@ def test_a_plan_is_data() -> None:
     assert all(10 <= f.at < SECOND * 20 and f.kind in schedule.KINDS for f in faults)
 
 
-def test_a_paused_actor_catches_up_in_order_and_a_killed_one_never() -> None:
+def test_paused_actor_runs_callbacks_late_and_killed_actor_never() -> None:
     """What is due during a pause happens afterwards, in order; what is due after a kill does not happen."""
     world = World()
     actor = Actor(world, "a", clock=lambda: world.now, rate=1.0)
@@ -104,7 +104,7 @@ def test_a_paused_actor_catches_up_in_order_and_a_killed_one_never() -> None:
     assert seen == [("one", 55), ("two", 55), ("three", 100)]
 
 
-def test_what_a_dead_process_begins_never_happens() -> None:
+def test_task_created_by_killed_actor_never_runs() -> None:
     """Its code may go on for a moment, out of what it was in the middle of."""
     world = World()
     actor = Actor(world, "a", clock=lambda: world.now, rate=1.0)
@@ -120,7 +120,7 @@ def test_what_a_dead_process_begins_never_happens() -> None:
     assert (seen, inspect.getcoroutinestate(coro)) == ([], inspect.CORO_CLOSED)
 
 
-def test_what_takes_time_within_a_turn_delays_all_that_follows() -> None:
+def test_time_spent_in_loop_turn_delays_later_timers() -> None:
     """Two things of one turn take 30 and 20 nanoseconds: the process has come to 60 then, its timer counts from there, and its next
     turn is not before."""
     world = World()
@@ -140,7 +140,7 @@ def test_what_takes_time_within_a_turn_delays_all_that_follows() -> None:
 
 
 @pytest.mark.parametrize("delay", [0, 1])
-def test_what_goes_in_a_circle_ends_the_run(delay: int) -> None:
+def test_livelock_aborts_simulation(delay: int) -> None:
     """A product that never lets time pass is found out, whether it asks again at once or a nanosecond later."""
     world = World()
 
@@ -152,7 +152,9 @@ def test_what_goes_in_a_circle_ends_the_run(delay: int) -> None:
         world.run(SECOND)
 
 
-def test_replay_tells_the_story(capsys: pytest.CaptureFixture[str], tmp_path) -> None:
+def test_replay_prints_plan_hash_and_verdict_and_writes_trace(
+    capsys: pytest.CaptureFixture[str], tmp_path
+) -> None:
     """Plan, trace hash and verdict are printed; trace and history are written where they are asked for."""
     assert main(["replay", "11", "--fault-seconds", "6", "--out", str(tmp_path)]) == 0
     printed = capsys.readouterr().out

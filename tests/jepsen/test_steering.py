@@ -8,7 +8,8 @@ from holdfast_jepsen.mutation.scoreboard.mutants import BY_NAME
 from holdfast_jepsen.mutation.scoreboard.runner import find_killing_seed
 from holdfast_jepsen.mutation.scoreboard.steered_mutants import STEERED_MUTANTS, SteeredMutant
 from holdfast_jepsen.nemesis.schedule import STEERED_KINDS
-from holdfast_jepsen.sim.run import RunOptions, run
+from holdfast_jepsen.sim.options import RunOptions
+from holdfast_jepsen.sim.run import run
 
 pytestmark = pytest.mark.slow
 SYMPTOMS = {
@@ -18,7 +19,7 @@ SYMPTOMS = {
 }
 
 
-def test_steered_seeds_reach_every_situation() -> None:
+def test_steered_seeds_reach_every_rare_raft_scenario() -> None:
     """A script counts only when the nodes' logs show its situation. One seed is usually enough."""
     run_options = RunOptions(
         steered_share=1.0, size=3, pace=20, workload="hot-key", model_checked_share=0.0
@@ -34,7 +35,7 @@ def test_steered_seeds_reach_every_situation() -> None:
 
 
 @pytest.mark.parametrize("mutant", STEERED_MUTANTS, ids=lambda each: each.name)
-def test_a_matching_mistake_is_found_within_a_few_seeds(mutant: SteeredMutant) -> None:
+def test_steered_seeds_detect_matching_mutant(mutant: SteeredMutant) -> None:
     seed, why = find_killing_seed(BY_NAME[mutant.name], 5, fault_seconds=5.0)
     assert seed is not None, f"{mutant.name} survived"
     assert any(symptom in why for symptom in SYMPTOMS[mutant.kind]), why

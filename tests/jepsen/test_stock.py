@@ -9,7 +9,8 @@ from holdfast_jepsen.command import main
 from holdfast_jepsen.mutation.scoreboard import stock_comparison
 from holdfast_jepsen.nemesis.schedule import Fault, parse_kinds
 from holdfast_jepsen.sim.node import stock_engine
-from holdfast_jepsen.sim.run import RunOptions, RunResult, run
+from holdfast_jepsen.sim.options import RunOptions
+from holdfast_jepsen.sim.run import RunResult, run
 from holdfast_jepsen.units import SECOND
 
 pytestmark = pytest.mark.timeout(120)
@@ -18,7 +19,7 @@ POWER_FAILS = (Fault(4 * SECOND, "power-all", SECOND // 2, 1),)
 SEED = 2
 
 
-def test_without_faults_the_stock_library_serves_every_client() -> None:
+def test_stock_pysyncobj_is_valid_without_faults() -> None:
     """What is invalid later is not the fault of how it is driven."""
     outcome = run(SEED, run_options=stock_engine.stock_run_options(plan=()), fault_seconds=3.0)
     assert outcome.verdict == "valid", outcome.reasons
@@ -39,7 +40,7 @@ def shielded() -> RunResult:
     return run(SEED, run_options=RunOptions(plan=POWER_FAILS), fault_seconds=3.0)
 
 
-def test_a_loss_of_power_takes_what_the_stock_library_had_promised_and_nothing_from_ours(
+def test_power_loss_breaks_stock_pysyncobj_but_not_holdfast(
     bare: RunResult, shielded: RunResult
 ) -> None:
     """Clients see it: what they were told about a key fits no order of events."""
@@ -49,7 +50,7 @@ def test_a_loss_of_power_takes_what_the_stock_library_had_promised_and_nothing_f
     assert any(reason.startswith("key ") for reason in bare.reasons), bare.reasons
 
 
-def test_a_stock_run_is_the_same_each_time_and_leaves_the_library_as_it_was() -> None:
+def test_stock_run_is_deterministic_and_restores_patched_modules() -> None:
     """Time, chance and files are names of the library's modules, which the product uses in the same process."""
     names = syncobj.monotonicTime, syncobj.random, syncobj.createPoller, journal.ResizableFile
     hashes = {
@@ -65,7 +66,7 @@ def test_a_stock_run_is_the_same_each_time_and_leaves_the_library_as_it_was() ->
     )
 
 
-def test_a_row_names_the_first_seed_that_was_invalid_and_how_to_see_it(
+def test_comparison_row_gives_first_invalid_seed_and_replay_command(
     bare: RunResult, shielded: RunResult
 ) -> None:
     """Where the shield is, nothing is to be seen."""
@@ -91,7 +92,7 @@ def test_a_stock_seed_can_be_replayed(capsys: pytest.CaptureFixture[str]) -> Non
     assert (code, outcome.verdict) == (1, "invalid")
 
 
-def test_a_nemesis_names_groups_and_kinds() -> None:
+def test_nemesis_option_expands_groups_and_kinds_in_order() -> None:
     """Each once, in the order in which they were asked for."""
     assert parse_kinds("power,power-all,reset") == ("power", "power-all", "reset")
     assert parse_kinds("none") is None

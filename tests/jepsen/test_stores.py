@@ -65,7 +65,7 @@ def test_a_postgresql_that_crashes_keeps_its_locks(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.cluster
 @pytest.mark.timeout(740)
-def test_to_a_server_that_a_user_names_nothing_is_done(tmp_path: Path, redis_url: str) -> None:
+def test_user_supplied_server_gets_no_server_faults(tmp_path: Path, redis_url: str) -> None:
     """Only clients are disturbed, whatever is asked for; and one Redis without a failover does what a lock has to."""
     done = live(
         "--store", redis_url, "--nemesis", "all", "--time", "3", "--seed", "1", out=tmp_path
@@ -76,7 +76,7 @@ def test_to_a_server_that_a_user_names_nothing_is_done(tmp_path: Path, redis_url
 
 
 @pytest.mark.usefixtures("redis_server")
-async def test_a_primary_lives_while_nobody_wants_a_lock(
+async def test_failover_fault_does_not_fire_without_unreplicated_grant(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """Without a grant that the replica lacks a failover would show nothing, and must not count."""
@@ -90,7 +90,7 @@ async def test_a_primary_lives_while_nobody_wants_a_lock(
     assert noted == []
 
 
-def test_each_store_has_its_faults_and_an_unknown_one_is_refused() -> None:
+def test_fault_groups_are_per_store_and_unknown_store_is_rejected() -> None:
     """What cannot be done to a store is no nemesis of it."""
     assert live_schedule.parse_kinds(["all"], stores.fault_groups("redis")) == (
         "failover", "pause-client", "crash-client",
@@ -101,7 +101,7 @@ def test_each_store_has_its_faults_and_an_unknown_one_is_refused() -> None:
         stores.fault_groups("etcd")
 
 
-async def test_what_is_not_installed_is_told_with_how_to_install_it(
+async def test_missing_store_dependency_gives_install_hint(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """The harness needs neither Redis nor PostgreSQL until somebody asks for one."""
@@ -112,7 +112,7 @@ async def test_what_is_not_installed_is_told_with_how_to_install_it(
                 pass
 
 
-def test_a_store_is_held_to_the_order_of_tokens_that_it_promises() -> None:
+def test_token_order_is_checked_only_where_store_guarantees_it() -> None:
     """Redis promises one until it loses data, PostgreSQL for ever."""
     redis, postgres = (
         parse_store_address("redis://host"),
@@ -126,14 +126,14 @@ def test_a_store_is_held_to_the_order_of_tokens_that_it_promises() -> None:
 
 
 @pytest.mark.parametrize("workload", STORE_WORKLOADS)
-def test_a_workload_asks_a_store_for_nothing_that_only_a_cluster_has(workload: str) -> None:
+def test_store_workloads_omit_cluster_only_features(workload: str) -> None:
     """No readers, no permits, no completions, no lock without a session, no lease below the least."""
     mix = live_workload_parameters(workload, 1, on_store=True)
     assert (mix.shared, mix.limit, mix.complete, mix.implicit) == (0, 0, 0, 0)
     assert wire.TTL_MS_MIN <= mix.ttl_ms[0] <= mix.ttl_ms[1]
 
 
-def test_one_token_of_two_sessions_is_two_holds() -> None:
+def test_token_reused_by_two_sessions_counts_as_two_holds() -> None:
     """A store that has lost its counter grants a token again: two clients hold the key, and the second grant is shown."""
     one, other = Belief("a", "k", 7, 0, 100), Belief("b", "k", 7, 50, 150)
     assert len(ordering.check_mutual_exclusion(History(beliefs=[one, other]))) == 1
@@ -143,7 +143,7 @@ def test_one_token_of_two_sessions_is_two_holds() -> None:
     assert (verdict.answer, verdict.culprits) == ("illegal", (second,))
 
 
-async def test_clients_are_led_to_whoever_took_over() -> None:
+async def test_proxy_routes_clients_to_new_primary() -> None:
     """The address stays; who connects to it finds another server."""
     async with ProxyNetwork(("r1", "r2"), one_port=True) as network:
 
@@ -169,7 +169,7 @@ async def test_clients_are_led_to_whoever_took_over() -> None:
             server.close()
 
 
-async def test_a_fault_of_a_server_is_noted_when_it_is_made() -> None:
+async def test_server_fault_is_recorded_at_injection_time() -> None:
     """The report shows what was done when, also if it goes on for longer."""
     now = 5
 

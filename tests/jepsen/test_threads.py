@@ -34,7 +34,7 @@ def test_no_interleaving_breaks_an_invariant():
     assert [each for each in (*FAULTS, *filter(None, SIGNALS), *ERRORS) if not reached[each]] == []
 
 
-def test_a_seed_determines_its_run():
+def test_thread_interleaving_is_deterministic_per_seed():
     assert [run_seed(seed) for seed in range(8)] == [run_seed(seed) for seed in range(8)]
 
 
@@ -93,6 +93,6 @@ def forget_an_interrupted_acquire(monkeypatch):
         (forget_an_interrupted_acquire, "stranded"),
     ],
 )
-def test_the_same_seeds_find_a_planted_mistake(monkeypatch, plant, violation):
+def test_interleaving_seeds_detect_planted_bug(monkeypatch, plant, violation):
     plant(monkeypatch)
     assert any(violation in each for seed in SEEDS for each in run_seed(seed).violations)

@@ -46,9 +46,9 @@ EXTEND = Transaction(2, (), (("a", "expire"),), None, 10, 11, ())
         ([take(1, "a", "b", None, times=(5, 0)), read("a", "value", 1, at=0)], "illegal"),
     ],
 )
-def test_verdicts(history, answer):
+def test_checker_accepts_serial_histories_and_rejects_anomalies(history, answer):
     assert check(history)[0] == answer
 
 
-def test_a_search_that_is_given_up_is_not_a_pass():
+def test_exhausted_search_budget_gives_unknown_verdict():
     assert check([take(1, "a", "b", 0), take(2, "b", "a", 1)], steps_max=1)[0] == "unknown"

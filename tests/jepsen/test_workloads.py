@@ -9,7 +9,8 @@ import pytest
 from holdfast.table import redis_rules
 from holdfast_coordinator.redis.view import KeyspaceView
 from holdfast_jepsen.rng import Rng
-from holdfast_jepsen.sim.run import RunOptions, run
+from holdfast_jepsen.sim.options import RunOptions
+from holdfast_jepsen.sim.run import run
 from holdfast_jepsen.workload import catalog
 from holdfast_jepsen.workload.careless import CARELESS
 from holdfast_jepsen.workload.redis_port import REDIS_PORT
@@ -18,7 +19,7 @@ pytestmark = pytest.mark.timeout(300)
 SECONDS = 4.0
 
 
-def test_every_workload_is_drawn() -> None:
+def test_seeds_select_every_workload_except_controls() -> None:
     """All but the controls, which are invalid by design; those of a stream of their own more seldom."""
     drawn = Counter(catalog.draw(Rng(n, "run"), Rng(n, "ledgers")).name for n in range(3000))
     seldom = (*catalog.RARE_WORKLOADS, REDIS_PORT)
@@ -33,7 +34,7 @@ def test_every_workload_is_drawn() -> None:
 
 
 @pytest.mark.slow
-def test_a_storm_renews_many_sessions_at_once() -> None:
+def test_renewal_storm_workload_renews_many_sessions_at_once() -> None:
     """Many sessions of a crowd are renewed in one instant, again and again, although faults replace some of them."""
     run_options = RunOptions(workload=catalog.RENEW_STORM, kinds=("kill-leader", "pause-client"))
     outcome = run(1, run_options=run_options, fault_seconds=SECONDS)
@@ -43,7 +44,7 @@ def test_a_storm_renews_many_sessions_at_once() -> None:
 
 
 @pytest.mark.slow
-def test_careless_callers_walk_away_end_sessions_and_release_too_late() -> None:
+def test_careless_workload_cancels_closes_sessions_and_releases_late() -> None:
     """Each of it is in the history, and harms nobody."""
     run_options = RunOptions(workload=CARELESS, kinds=("kill-leader", "pause"))
     outcome = run(3, run_options=run_options, fault_seconds=SECONDS)
@@ -68,7 +69,7 @@ def test_redis_clients_and_the_library_take_the_same_locks() -> None:
 
 
 @pytest.mark.slow
-def test_a_redis_port_that_answers_before_the_log_does_is_found(
+def test_checker_detects_stale_reads_on_redis_port(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Planted: what only reads is answered from the table as applied at this node, however old that is."""
@@ -80,7 +81,7 @@ def test_a_redis_port_that_answers_before_the_log_does_is_found(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("condition", ["is_read_current", "is_listing_current"])
-def test_a_redis_transaction_that_skips_a_condition_is_found(monkeypatch, condition) -> None:
+def test_checker_detects_redis_transaction_that_skips_condition(monkeypatch, condition) -> None:
     """Planted: the table applies writes although what their script has read is outdated."""
     monkeypatch.setattr(redis_rules, condition, lambda *_: True)
     run_options = RunOptions(workload=REDIS_PORT, kinds=("pause",), model_checked_share=0.0)

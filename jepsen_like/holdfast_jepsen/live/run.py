@@ -354,7 +354,7 @@ async def _run_phases(
         planned=Counter(fault.kind for fault in faults),
         fired=nemesis.fired,
         phases=phases,
-        broken=[*clients.harness_errors, *afterwards.doubts],
+        harness_errors=[*clients.harness_errors, *afterwards.doubts],
         tokens_rise=subject.tokens_rise,
     )
     shifted = [_shifted(fault, begin) for fault in faults]

@@ -16,7 +16,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from holdfast_jepsen.nemesis.schedule import KINDS, Fault
-from holdfast_jepsen.sim.run import RunOptions, RunResult, run
+from holdfast_jepsen.sim.options import RunOptions
+from holdfast_jepsen.sim.run import RunResult, run
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -46,6 +47,7 @@ class CorpusEntry:
             pace=self.pace,
             kinds=self.kinds,
             plan=self.plan,
+            scenario="",
         )
         return run(self.seed, run_options=run_options, fault_seconds=self.fault_seconds)
 

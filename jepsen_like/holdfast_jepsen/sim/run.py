@@ -16,7 +16,7 @@ import multiprocessing
 import time
 import traceback
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import structlog
 
@@ -34,7 +34,7 @@ from holdfast_jepsen.history import History
 from holdfast_jepsen.nemesis import generators, schedule
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.sim import pace as paces
-from holdfast_jepsen.sim import restore, sizes
+from holdfast_jepsen.sim import probes, reach, restore, sizes
 from holdfast_jepsen.sim.checker.availability import AvailabilityChecker, AvailabilityViolation
 from holdfast_jepsen.sim.client import SimClient
 from holdfast_jepsen.sim.cluster import Cluster, session_ref
@@ -45,6 +45,7 @@ from holdfast_jepsen.sim.net.proxy import PROXIES
 from holdfast_jepsen.sim.node.message_engine import MessageEngine
 from holdfast_jepsen.sim.node.server import NodeSettings
 from holdfast_jepsen.sim.node.stream_engine import StreamEngine
+from holdfast_jepsen.sim.options import RunOptions
 from holdfast_jepsen.sim.workload import random_operations
 from holdfast_jepsen.sim.workload.admin_calls import check_admin_requests
 from holdfast_jepsen.sim.workload.inspection import InspectionWorkload
@@ -76,8 +77,6 @@ NEEDS_MESSAGES = ("lost-chunks", "duplicates", *schedule.STEERED_KINDS)
 """The faults that act on individual messages, and so cannot run on a network of byte streams."""
 NEEDS_CHANGES = (*schedule.MEMBERSHIP_KINDS, schedule.MOVE, "truncated-members")
 """Faults that need a cluster whose members can change."""
-STEERED_RUN_SHARE = 0.1
-"""The share of the seeds whose faults are the scripts of `sim.nemesis.steering`."""
 STREAM_ENGINE_SHARE = 0.5
 """The share of the runs that use the product's Raft driver and transport on byte streams, if their faults allow it."""
 STOPPED_MINORITY_SHARE = 0.4
@@ -88,14 +87,6 @@ RESTORE_RUN_SHARE = 0.3
 """The share of the runs that end with a restore from a backup."""
 FORCE_RELEASE_RUN_SHARE, FORCE_RELEASE_CHANCE = 0.3, 0.1
 """The share of the runs in which an operator force-releases locks, and the chance that it does so at each poll."""
-MODEL_CHECKED_RUN_SHARE = 0.5
-"""The share of the runs that check every log entry against the reference model, which makes events about 20 % slower."""
-MEMBERSHIP_RUN_SHARE = 0.2
-"""The share of the runs with membership changes."""
-LIMIT_CHANGE_RUN_SHARE = 0.25
-"""The share of the runs in which the limits and quotas change. These runs are also checked against the reference model."""
-OUTAGE_RUN_SHARE = 0.125
-"""The share of the seeds that are outage runs (`sim.nemesis.outages`)."""
 OUTAGE_STRETCH = 2
 """The factor by which the fault phase of an outage run is longer."""
 OUTAGE_CLIENTS = 2
@@ -111,51 +102,6 @@ OPERATIONS_AFTER_MIN = 2
 
 The minimums are low because a queue of slow clients completes only about thirty operations in a run, and most faults stall it.
 """
-
-
-@dataclass(slots=True)
-class RunOptions:
-    """The options of a simulated run: overrides of what the seed would draw, and hooks that install mutants or stock parts."""
-
-    settings: Callable[[NodeSettings], NodeSettings] = lambda settings: settings
-    """Transforms the node settings that were drawn from the seed."""
-    client_class: type[SimClient] = SimClient
-    size: int = 0
-    """The number of nodes, or 0 to draw it from the seed."""
-    workload: str = ""
-    """The name of the workload, or empty to draw it from the seed."""
-    pace: int = 0
-    """The factor on every period, or 0 to draw it from the seed."""
-    kinds: tuple[str, ...] = ()
-    """The only kinds of fault to inject, in quick succession, or empty to draw them from the seed."""
-    only: tuple[int, ...] | None = None
-    """The indexes of the scheduled faults to keep, or None to keep all."""
-    plan: tuple[schedule.Fault, ...] | None = None
-    """An explicit fault schedule with times at pace 1, or None to draw it from the seed."""
-    membership_share: float = MEMBERSHIP_RUN_SHARE
-    """The share of the runs with membership changes, unless the faults are given."""
-    limit_change_share: float = LIMIT_CHANGE_RUN_SHARE
-    """The share of the runs with changes of the limits, unless the faults are given."""
-    steered_share: float = STEERED_RUN_SHARE
-    """The share of the runs with scripted faults (`sim.nemesis.steering`), unless the faults are given."""
-    around: Callable[[], contextlib.AbstractContextManager[Any]] = contextlib.nullcontext
-    """Creates a context manager that encloses the run, for example to patch in a mutant."""
-    model_checked_share: float = MODEL_CHECKED_RUN_SHARE
-    """The share of the runs that are checked against the reference model."""
-    outage_share: float = OUTAGE_RUN_SHARE
-    """The share of the seeds that are outage runs, unless the faults, the pace or the workload are given."""
-
-    def is_outage_run(self, seed: int) -> bool:
-        """Return whether this seed is an outage run: shipped periods and sizes, long faults, and the availability checker."""
-        if self.kinds or self.plan is not None:
-            named = {*self.kinds, *(fault.kind for fault in self.plan or ())}
-            return not named.isdisjoint(schedule.OUTAGE_KINDS)
-        return not self.pace and not self.workload and Rng(seed, "outage").chance(self.outage_share)
-
-    def with_nemesis(self, nemesis: str) -> RunOptions:
-        """Return a copy of these options with the faults that a value of `--nemesis` selects."""
-        kinds = schedule.parse_kinds(nemesis)
-        return replace(self, only=()) if kinds is None else replace(self, kinds=kinds or self.kinds)
 
 
 @dataclass(slots=True)
@@ -187,6 +133,10 @@ class RunResult:
     """The CPU time of the run, or 0 if it was not measured."""
     payments: Counter[str] = field(default_factory=collections.Counter)
     """The counts of `checker.payments`, under the `once` workload."""
+    scenario: str = ""
+    """The name of the scenario of `sim.reach` that the run followed, if any."""
+    situations: Counter[str] = field(default_factory=collections.Counter)
+    """The number of times that the run met each probed situation."""
 
 
 def run(
@@ -205,14 +155,23 @@ def run(
         fault_seconds: The length of the fault phase at pace 1.
     """
     run_options = run_options or RunOptions()
-    with _silence_logs(), run_options.around():
+    scenario = run_options.scenario
+    if scenario is None:
+        scenario = reach.choose_scenario(seed) if run_options.is_left_to_seed else ""
+    if scenario:
+        run_options = run_options.with_scenario(reach.SCENARIOS[scenario])
+    with _silence_logs(), run_options.around(), probes.count_situations(reach.PROBES) as situations:
         gc_was_on = gc.isenabled()
         gc.disable()  # a run makes many small objects but few cycles, so collect between runs
         try:
-            return _run(seed, run_options, keep_trace, int(fault_seconds * SECOND))
+            result = _run(seed, run_options, keep_trace, int(fault_seconds * SECOND))
         finally:
             if gc_was_on:
                 gc.enable()
+        if violations := run_options.also_check(seed):
+            result.verdict, result.reasons = "invalid", violations + result.reasons
+    result.scenario, result.situations = scenario, situations
+    return result
 
 
 def run_many(
@@ -257,7 +216,8 @@ def _run(seed: int, run_options: RunOptions, keep_trace: bool, faults: int) -> R
     with contextlib.ExitStack() as stack:
         if not is_outage:
             stack.enter_context(paces.scale_periods(pace))
-            stack.enter_context(sizes.patch_thresholds(sizes.draw(Rng(seed, "sizes"))))
+            drawn = sizes.draw(Rng(seed, "sizes"), run_options.thresholds)
+            stack.enter_context(sizes.patch_thresholds(drawn))
         if pace == 1:
             stack.enter_context(http_stack.simulated_sockets())
         return _run_in_new_world(seed, run_options, keep_trace, pace, faults)
@@ -308,7 +268,7 @@ def _build_cluster(
         seed,
         size=run_options.size or size,
         settings=varied,
-        mix=mix.at_pace(pace),
+        mix=run_options.parameters(mix, Rng(seed, "parameters")).at_pace(pace),
         carry=codec.round_trip if rng.chance(0.25) else None,
         client_class=run_options.client_class,
         on_sockets=pace == 1 and varied.engine_class in CORRECTED_ENGINES,
@@ -349,6 +309,7 @@ def _run_phases(seed: int, run_options: RunOptions, world: World, faults: int) -
     phases: list[int] = []
     final_check: _FinalCheck | None = None
     try:
+        run_options.on_start(cluster, Rng(seed, "scenario"))
         cluster.start()
         if is_outage:
             availability.start()
@@ -443,6 +404,7 @@ def _draw_schedule(
         plan = generators.draw_outages(
             Rng(seed, "outages"), begin=begin, end=end, kinds=run_options.kinds
         )
+    plan += run_options.more_faults(Rng(seed, "more faults"), begin=begin, end=end, pace=pace)
     if run_options.plan is not None:
         plan = [replace(f, at=f.at * pace, duration=f.duration * pace) for f in run_options.plan]
     if run_options.only is not None:

@@ -10,7 +10,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
-from holdfast_jepsen.sim.run import FAULT_SECONDS, RunOptions, run
+from holdfast_jepsen.sim.options import RunOptions
+from holdfast_jepsen.sim.run import FAULT_SECONDS, run
 
 if TYPE_CHECKING:
     from collections.abc import Callable

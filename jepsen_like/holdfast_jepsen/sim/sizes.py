@@ -36,7 +36,7 @@ from holdfast_coordinator.raft.transport import peer_network as transport
 from holdfast_jepsen.checker.reference_model import ReferenceModelChecker
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Mapping
 
     from holdfast.table.limits import Limits
     from holdfast_jepsen.rng import Rng
@@ -98,9 +98,11 @@ QUOTAS: Final = (
 )
 
 
-def draw(rng: Rng) -> tuple[int, ...]:
-    """Draw one value for each threshold in `SIZES`."""
-    return tuple(rng.choice(choices) for _, _, choices in SIZES)
+def draw(rng: Rng, given: Mapping[str, int]) -> tuple[int, ...]:
+    """Draw one value for each threshold in `SIZES`, and replace those that are `given` by name."""
+    if unknown := given.keys() - {name for _, name, _ in SIZES}:
+        raise ValueError(f"there is no threshold {min(unknown)}; add it to SIZES")
+    return tuple(given.get(name, rng.choice(choices)) for _, name, choices in SIZES)
 
 
 def draw_limits(rng: Rng) -> dict[str, Any]:

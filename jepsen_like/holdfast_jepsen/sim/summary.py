@@ -1,7 +1,8 @@
 """Summarizes many runs: the overall verdict, the seeds, the virtual hours at each pace, and fault coverage by workload.
 
-The verdict is not valid if any seed is unknown, or if a kind of fault was scheduled often but never fired. Only `SummaryWriter`
-does I/O. It records each seed as it finishes, so that a killed batch still leaves its results.
+The verdict is not valid if any seed is unknown, if a kind of fault was scheduled often but never fired, or if a full round of
+scenarios missed a probed situation. Only `SummaryWriter` does I/O. It records each seed as it finishes, so that a killed batch
+still leaves its results.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from holdfast_jepsen.checker import payments
+from holdfast_jepsen.sim import reach
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -40,6 +42,11 @@ class RunSummary:
     virtual: Counter[int] = field(default_factory=Counter)
     """The simulated time in whole seconds, by pace."""
     payments: Counter[str] = field(default_factory=Counter)
+    situations: Counter[str] = field(default_factory=Counter)
+    """The number of times that each probed situation was met."""
+    situation_runs: Counter[str] = field(default_factory=Counter)
+    """The number of runs that met each probed situation."""
+    scenarios: set[str] = field(default_factory=set)
     cpu_seconds: float = 0.0
     first: int | None = None
     last: int = 0
@@ -54,6 +61,9 @@ class RunSummary:
         for kind, count in outcome.fired.items():
             self.fired[kind, outcome.workload] += count
         self.points += outcome.points
+        self.situations += outcome.situations
+        self.situation_runs.update(outcome.situations.keys())
+        self.scenarios.add(outcome.scenario)
         self.payments.update(outcome.payments)
         self.virtual[outcome.pace] += round(outcome.virtual_seconds)
         self.cpu_seconds += outcome.cpu_seconds
@@ -81,19 +91,36 @@ class RunSummary:
         ]
 
     @property
+    def never_met(self) -> list[str]:
+        """Return the probed situations that no run met. Until a full round of seeds has run every scenario, none is required."""
+        is_round = self.verdicts.total() >= reach.SEEDS_PER_ROUND
+        if not is_round or not self.scenarios >= reach.SCENARIOS.keys():
+            return []
+        return [each for each in self._situation_names if not self.situations[each]]
+
+    @property
+    def _situation_names(self) -> list[str]:
+        return list(dict.fromkeys(probe.situation for probe in reach.PROBES))
+
+    @property
     def verdict(self) -> str:
         """Return the worst verdict of any run, in the order valid, unknown, invalid.
 
-        The verdict is unknown instead of valid if there were no runs, or if an often scheduled kind of fault never fired.
+        The verdict is unknown instead of valid if there were no runs, or if a fault or a situation is missing from them.
         """
         if not self.verdicts:
             return "unknown"
         worst = max(self.verdicts, key=VERDICT_SEVERITY.__getitem__)
-        return "unknown" if worst == "valid" and self.never_fired else worst
+        return "unknown" if worst == "valid" and (self.never_fired or self.never_met) else worst
 
     def format_lines(self, elapsed: float) -> list[str]:
         """Return the summary as lines of text. `elapsed` is the wall-clock time of all runs, in seconds."""
-        found = [*self._coverage(), ""]
+        found = [*self._coverage(), "", f"{'times':>8}{'runs':>6}  situation"]
+        found += [
+            f"{self.situations[each]:8}{self.situation_runs[each]:6}  {each}"
+            for each in self._situation_names
+        ]
+        found.append("")
         for kind in sorted({kind for kind, _ in self.points}):
             at = (
                 f"{point} {n}" for (each, point), n in sorted(self.points.items()) if each == kind
@@ -103,6 +130,7 @@ class RunSummary:
             found.append(payments.format_counts(self.payments))
         found += [f"not valid: {each}" for each in self.failures]
         found += [f"never fired, so nothing is known of it: {each}" for each in self.never_fired]
+        found += [f"never met, so nothing is known of it: {each}" for each in self.never_met]
         counts = ", ".join(f"{n} {verdict}" for verdict, n in sorted(self.verdicts.items()))
         found.append(f"{sum(self.verdicts.values())} seeds, {self.first} to {self.last}: {counts}")
         for pace, seconds in sorted(self.virtual.items()):
@@ -165,4 +193,5 @@ class SummaryWriter:
 
 def describe_failure(outcome: RunResult) -> str:
     """Describe an invalid or unknown run in one line, with its first reason."""
-    return f"seed {outcome.seed} is {outcome.verdict} ({outcome.workload}, {outcome.nodes} nodes): {outcome.reasons[0]}"
+    kind = outcome.scenario or outcome.workload
+    return f"seed {outcome.seed} is {outcome.verdict} ({kind}, {outcome.nodes} nodes): {outcome.reasons[0]}"

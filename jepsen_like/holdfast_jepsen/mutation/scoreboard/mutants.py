@@ -35,7 +35,7 @@ from holdfast_jepsen.mutation.scoreboard.once_mutants import ONCE_MUTANTS
 from holdfast_jepsen.mutation.scoreboard.outage_mutants import OUTAGE_MUTANTS
 from holdfast_jepsen.mutation.scoreboard.steered_mutants import STEERED_MUTANTS
 from holdfast_jepsen.sim.client import SimClient, SimTransport
-from holdfast_jepsen.sim.run import RunOptions
+from holdfast_jepsen.sim.options import RunOptions
 from holdfast_jepsen.workload.once import ONCE
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ from holdfast_coordinator.raft.core.slow_leader import SlowLeaderTransfer
 from holdfast_coordinator.raft.core.timeouts import AdaptiveTimeouts
 from holdfast_coordinator.stalls.detector import StallDetector
 from holdfast_jepsen.nemesis.schedule import MOVE
-from holdfast_jepsen.sim.run import RunOptions
+from holdfast_jepsen.sim.options import RunOptions
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -17,7 +17,8 @@ from holdfast_jepsen.exit_codes import EXIT_CODES
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from holdfast_jepsen.sim.run import RunOptions, RunResult
+    from holdfast_jepsen.sim.options import RunOptions
+    from holdfast_jepsen.sim.run import RunResult
 
 FAULT_SETS: Final = ("none", "partition,slow,pause", "partition,kill", "partition,power", "")
 """The `--nemesis` values to compare, from no faults to those that each seed draws. The first three lose no disk writes."""
@@ -143,17 +144,13 @@ def replay_command(seed: int, nemesis: str, *, is_stock: bool, fault_seconds: fl
     return command + (f" --nemesis {nemesis}" if nemesis else "")
 
 
-def run_options_factory(
-    nemesis: str, *, is_stock: bool, workload: str = ""
-) -> Callable[[], RunOptions]:
-    """Return a picklable factory of run options for the given faults, engine and workload."""
-    return functools.partial(_make, nemesis, is_stock=is_stock, workload=workload)
+def run_options_factory(nemesis: str, *, is_stock: bool, **more: Any) -> Callable[[], RunOptions]:
+    """Return a picklable factory of run options for the given faults and engine. `more` sets other fields of `RunOptions`."""
+    return functools.partial(_create_run_options, nemesis, is_stock=is_stock, **more)
 
 
-def _make(nemesis: str, *, is_stock: bool, workload: str) -> RunOptions:
-    from holdfast_jepsen.sim.node import stock_engine as stock
-    from holdfast_jepsen.sim.run import RunOptions
+def _create_run_options(nemesis: str, *, is_stock: bool, **more: Any) -> RunOptions:
+    from holdfast_jepsen.sim.node.stock_engine import stock_run_options
+    from holdfast_jepsen.sim.options import RunOptions
 
-    return (stock.stock_run_options if is_stock else RunOptions)(workload=workload).with_nemesis(
-        nemesis
-    )
+    return (stock_run_options if is_stock else RunOptions)(**more).with_nemesis(nemesis)

@@ -38,7 +38,7 @@ from holdfast_coordinator.raft.membership.peers import HandshakeVerdict, PeerReg
 from holdfast_coordinator.raft.storage.disk import TEMPORARY_SUFFIX, read_file
 from holdfast_jepsen.sim.node import disk_faults
 from holdfast_jepsen.sim.node.message_engine import DATA_DIR, MessageEngine
-from holdfast_jepsen.sim.run import RunOptions
+from holdfast_jepsen.sim.options import RunOptions
 from holdfast_jepsen.sim.world import cancel
 from holdfast_jepsen.units import SECOND
 

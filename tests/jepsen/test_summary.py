@@ -41,7 +41,7 @@ def total(*outcomes: RunResult) -> RunSummary:
     return tally
 
 
-def test_one_seed_decides_for_all() -> None:
+def test_overall_verdict_is_worst_seed_verdict() -> None:
     """Unknown outweighs valid, invalid outweighs both, and nothing is known of no seed at all."""
     valid, unknown, invalid = outcome(1), outcome(2, "unknown"), outcome(3, "invalid")
     assert total(valid).verdict == "valid"
@@ -50,7 +50,7 @@ def test_one_seed_decides_for_all() -> None:
     assert total().verdict == "unknown"
 
 
-def test_a_fault_that_never_fired_makes_all_unknown() -> None:
+def test_planned_fault_that_never_fired_makes_verdict_unknown() -> None:
     """Planned so often, it must have had an effect once; under each workload, where it was planned so often there."""
     never = outcome(1, planned=NEVER_FIRED_MIN)
     assert total(never).verdict == "unknown"
@@ -59,7 +59,7 @@ def test_a_fault_that_never_fired_makes_all_unknown() -> None:
     assert total(outcome(1, planned=NEVER_FIRED_MIN - 1)).verdict == "valid"
 
 
-def test_hours_are_told_for_each_pace() -> None:
+def test_summary_reports_virtual_hours_per_time_scale() -> None:
     """Hours at stretched periods and hours at those as shipped are different things."""
     lines = total(outcome(5), outcome(6), outcome(7, pace=1)).format_lines(10.0)
     assert "3 seeds, 5 to 7: 3 valid" in lines
@@ -68,7 +68,7 @@ def test_hours_are_told_for_each_pace() -> None:
     assert lines[-1] == "verdict: valid"
 
 
-def test_named_points_are_told_by_kind() -> None:
+def test_summary_lists_kill_and_pause_points_by_kind() -> None:
     """Where processes died, and where they stood still."""
     one, other = outcome(1, fired=2), outcome(2)
     other.points = Counter(

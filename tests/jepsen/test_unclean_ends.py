@@ -46,7 +46,7 @@ FORGOTTEN = Operation("c2", "acquire", K, "s2", 0, token=2, require_clean=True, 
         (FORGOTTEN, [ended(2, 1, "expired"), granted(3, 2)], False),
     ],
 )
-def test_what_is_asked_for_an_unclean_end_is_done(
+def test_checker_enforces_unclean_end_policies(
     asked: Operation, then: list[EventRecord], is_wrong: bool
 ) -> None:
     """Where the story is whole."""
@@ -55,7 +55,9 @@ def test_what_is_asked_for_an_unclean_end_is_done(
 
 
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
-def test_a_seed_reaches_branches(capsys: pytest.CaptureFixture[str]) -> None:
+def test_branch_coverage_report_lists_unreached_branches(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     """Those that it does not reach are listed."""
     branches.run(argparse.Namespace(seeds=1, start=10, only="table/quotas"))
     *left, said = capsys.readouterr().out.splitlines()

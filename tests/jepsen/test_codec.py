@@ -12,7 +12,7 @@ APPEND = Append(3, 1, 7, 2, 99, ((3, ENTRY_APPLICATION + b"an entry" * 20),))
 
 
 @pytest.mark.parametrize(("kind", "content"), [("raft", [Vote(3), APPEND]), ("application", b"x")])
-def test_a_damaged_frame_is_refused_and_another_arrives(
+def test_corrupted_frame_is_rejected_and_intact_frame_is_accepted(
     kind: str, content: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Flipped, cut, swapped or repeated, it is never the frame that was sent; and what is accepted is what was sent."""
@@ -21,7 +21,7 @@ def test_a_damaged_frame_is_refused_and_another_arrives(
     assert codec.round_trip_corrupted(kind, content, Rng(1)) == content
 
 
-def test_damage_is_of_every_sort() -> None:
+def test_frame_corruption_shortens_extends_and_reorders_bytes() -> None:
     """Frames come out shorter, longer, and of the same length with other bytes; none comes out whole."""
     frame = bytes(range(100))
     found = [codec.corrupt_frame(frame, Rng(seed)) for seed in range(200)]

@@ -43,21 +43,21 @@ def log() -> Log:
     return Log()
 
 
-def test_nothing_is_wrong_with_a_healthy_table(log: Log) -> None:
+def test_referee_accepts_correct_lock_table(log: Log) -> None:
     for number in range(1, 20):
         held = log.apply(Acquire(("k",), f"session-{number}", 1_000))
         assert log.judge(*held) == []
         assert log.judge(*log.apply(Release(f"session-{number}", number))) == []
 
 
-def test_another_answer_than_the_model_gives_is_wrong(log: Log) -> None:
+def test_referee_reports_response_differing_from_model(log: Log) -> None:
     payload, outcomes = log.apply(Acquire(("k",), "session", 1_000))
     lied: Answers = [(origin, Refused("held", "")) for origin, _ in outcomes]  # type: ignore[arg-type]
     (wrong,) = log.judge(payload, lied)
     assert "is answered with" in wrong
 
 
-def test_another_answer_than_the_first_replica_gave_is_wrong(log: Log) -> None:
+def test_referee_reports_response_differing_between_replicas(log: Log) -> None:
     payload, outcomes = log.apply(Acquire(("k",), "session", 1_000))
     assert log.judge(payload, outcomes) == []
     assert log.judge(payload, list(outcomes)) == []
@@ -65,7 +65,7 @@ def test_another_answer_than_the_first_replica_gave_is_wrong(log: Log) -> None:
     assert "other outcomes here" in wrong
 
 
-def test_a_table_that_shows_something_else_is_wrong(log: Log) -> None:
+def test_referee_reports_table_state_differing_from_model(log: Log) -> None:
     for number in range(1, 8):
         assert log.judge(*log.apply(Acquire((f"k{number}",), f"session-{number}", 1_000))) == []
     answered = log.apply(Acquire(("k",), "session", 1_000))

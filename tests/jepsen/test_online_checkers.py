@@ -43,7 +43,7 @@ def grant(
     return Granted(token, token, ("k",), mode, "s", 1000, (before,), horizon)
 
 
-def test_a_grant_names_the_hold_before_it_or_says_that_it_may_have_forgotten_it() -> None:
+def test_grant_must_report_previous_hold_unless_beyond_horizon() -> None:
     """Also after a restore, whose backup does not know the last holds."""
     pasts = PreviousHoldChecker()
     assert pasts.check_grant(grant(1)) is None
@@ -52,7 +52,7 @@ def test_a_grant_names_the_hold_before_it_or_says_that_it_may_have_forgotten_it(
     assert pasts.check_grant(grant(9, 2)) == "token 9 of k does not say that token 5 was before it"
 
 
-def test_shared_holds_end_in_any_order() -> None:
+def test_any_shared_hold_may_be_reported_as_previous() -> None:
     """So the one that ended last may be any of them."""
     pasts = PreviousHoldChecker()
     for token in (1, 2, 3):
@@ -60,7 +60,7 @@ def test_shared_holds_end_in_any_order() -> None:
     assert pasts.check_grant(grant(4, 1)) is None
 
 
-def test_a_grant_says_the_same_when_it_is_asked_for_again() -> None:
+def test_repeated_grant_must_report_same_previous_hold() -> None:
     """A worker that repeats its request must not be told that nobody was before it."""
     pasts = PreviousHoldChecker()
     assert pasts.check_grant(grant(2, 1)) is None
@@ -68,7 +68,7 @@ def test_a_grant_says_the_same_when_it_is_asked_for_again() -> None:
     assert "and again with" in str(pasts.check_grant(grant(2)))
 
 
-def test_a_lock_that_is_over_is_in_no_book_of_the_library() -> None:
+def test_ended_hold_must_not_remain_in_client_state() -> None:
     """Else it would be renewed, and lost once more."""
     session = SimpleNamespace(active_holds=lambda: [SimpleNamespace(token=7)])
     core = SimpleNamespace(
@@ -116,7 +116,7 @@ def cluster(*, leader: str | None, well: tuple[str, ...] = NAMES) -> Any:
 
 
 @pytest.mark.parametrize(("leader", "says"), [("n1", None), (None, "have had no leader")])
-def test_a_majority_that_is_well_has_a_leader(leader: str | None, says: str | None) -> None:
+def test_healthy_quorum_without_leader_is_violation(leader: str | None, says: str | None) -> None:
     """With the third node dead."""
     seen = cluster(leader=leader, well=("n1", "n2"))
     seen.liveness.start()
@@ -125,7 +125,7 @@ def test_a_majority_that_is_well_has_a_leader(leader: str | None, says: str | No
     assert violations == [] if says is None else says in violations[0]
 
 
-def test_between_two_leaders_there_is_none_if_the_first_gave_it_away() -> None:
+def test_brief_leaderless_period_after_transfer_is_tolerated() -> None:
     """Whoever looks in that moment has seen nothing wrong; some seconds later there has to be one."""
     seen = cluster(leader=None)
     seen.servers[0].transfer_requested_at = 3 * SECOND
@@ -136,7 +136,7 @@ def test_between_two_leaders_there_is_none_if_the_first_gave_it_away() -> None:
     assert "have had no leader" in seen.invariants.violations[0]
 
 
-def test_a_leader_of_a_majority_commits() -> None:
+def test_leader_with_healthy_quorum_must_advance_commit_index() -> None:
     """What stood at the end of its log some seconds ago."""
     seen = cluster(leader="n1")
     seen.servers[0].engine.kernel.last_index = 6
@@ -148,7 +148,9 @@ def test_a_leader_of_a_majority_commits() -> None:
 
 
 @pytest.mark.parametrize(("well", "count"), [(NAMES, 1), (("n1",), 0)])
-def test_a_leader_that_a_majority_hears_is_not_deposed(well: tuple[str, ...], count: int) -> None:
+def test_deposing_leader_with_healthy_quorum_is_violation(
+    well: tuple[str, ...], count: int
+) -> None:
     """One that only hears itself is, and should be."""
     seen = cluster(leader="n1", well=well)
     seen.world.run(9 * SECOND)
@@ -156,7 +158,7 @@ def test_a_leader_that_a_majority_hears_is_not_deposed(well: tuple[str, ...], co
     assert len(seen.invariants.violations) == count
 
 
-def test_a_grant_whose_caller_has_gone_is_released_soon() -> None:
+def test_unreleased_grant_of_disconnected_caller_is_violation() -> None:
     """Long before its lease ends, if the node was told."""
     seen = cluster(leader="n1")
     hold = SimpleNamespace(session="s", owner=None, context=None, keys=("k",))
@@ -178,7 +180,7 @@ def test_a_grant_whose_caller_has_gone_is_released_soon() -> None:
 
 
 @pytest.mark.parametrize("applied", [7, 6])
-def test_a_read_shows_what_was_committed_before_it(applied: int) -> None:
+def test_read_missing_committed_entries_is_violation(applied: int) -> None:
     """A node that answers without asking the cluster answers from the past."""
 
     async def barrier() -> Machine:
@@ -218,7 +220,7 @@ def used_machine() -> Machine:
     return machine
 
 
-def test_a_restored_state_contradicts_nothing() -> None:
+def test_restored_state_must_not_reuse_tokens_or_revisions() -> None:
     """The backup as it is would grant tokens, and tell revisions, a second time."""
     machine = used_machine()
     before = restore._verify_event_log(machine.event_log)
@@ -231,7 +233,7 @@ def test_a_restored_state_contradicts_nothing() -> None:
     assert seen.invariants.violations == []
 
 
-def test_the_history_of_a_restored_cluster_is_linked_to_the_one_before() -> None:
+def test_broken_history_hash_chain_after_restore_is_violation() -> None:
     """A block whose predecessor is another one is found."""
     machine = used_machine()
     before, head = restore._verify_event_log(machine.event_log)

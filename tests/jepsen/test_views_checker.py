@@ -37,7 +37,7 @@ def machine() -> Machine:
     return found
 
 
-def test_what_is_shown_rightly_is_right(machine: Machine) -> None:
+def test_view_checker_accepts_correct_views(machine: Machine) -> None:
     state = machine.state
     assert [
         *views.check_top_queries(state, 1, 1),
@@ -46,7 +46,7 @@ def test_what_is_shown_rightly_is_right(machine: Machine) -> None:
     assert [*views.check_explanation(state, "k0"), *views.check_explanation(state, "k1")] == []
 
 
-def test_what_is_missing_on_a_page_or_among_the_first_is_seen(machine: Machine) -> None:
+def test_view_checker_detects_missing_listing_entries(machine: Machine) -> None:
     scan = KeyPageScan(IN_USE, ("",), None, 100)
     while not scan.step(machine.state):
         pass
@@ -58,7 +58,7 @@ def test_what_is_missing_on_a_page_or_among_the_first_is_seen(machine: Machine) 
     assert wrong.startswith("the first sessions")
 
 
-def test_a_hold_that_is_in_the_way_and_not_named_is_seen(machine: Machine) -> None:
+def test_view_checker_detects_blocker_missing_from_explain(machine: Machine) -> None:
     with mock.patch.object(product_views, "blocking_holds", return_value=iter(())):
         [wrong] = views.check_explanation(machine.state, "k1")
     assert "waits for" in wrong
@@ -75,7 +75,7 @@ def test_a_hold_that_is_in_the_way_and_not_named_is_seen(machine: Machine) -> No
         (LossCode.FORCED, 1.0, False),
     ],
 )
-def test_a_holder_has_the_time_that_was_agreed_on_and_a_warning(
+def test_premature_or_unwarned_lock_loss_is_violation(
     code: LossCode, had: float, is_wrong: bool
 ) -> None:
     clock: Any = SimpleNamespace(now=lambda: 0.0)
@@ -95,7 +95,7 @@ def test_a_holder_has_the_time_that_was_agreed_on_and_a_warning(
     assert wrong == []
 
 
-def test_a_transport_that_loses_messages_is_seen() -> None:
+def test_transport_that_drops_messages_is_detected() -> None:
     """Raft would go on all the same, only slower."""
     send, sent = PeerNetwork.send_messages, [0]
 
