@@ -75,14 +75,14 @@ SETTINGS: Final[dict[str, SettingDoc]] = {
     "data_dir": SettingDoc(
         "directory",
         "relative to this file; `~` is the home folder",
-        "Each node uses `<data_dir>/<name>`. Use a local disk with power-loss protection, because every grant waits for fdatasync.",
+        "Each node uses `<data_dir>/<name>`. Use a local disk with power-loss protection.",
     ),
     "nodes[]": SettingDoc(
         "list", f"1 to {NODES_MAX}", f"All nodes of the cluster; see below. {_SAME_ON_ALL_NODES}"
     ),
     "nodes[].name": SettingDoc(
         "name",
-        NAME_RULE,
+        "as `cluster`",
         "Identifies the node and cannot change. Names must differ in more than case, because each is a folder.",
     ),
     "nodes[].http": SettingDoc(
@@ -186,7 +186,7 @@ SETTINGS: Final[dict[str, SettingDoc]] = {
     ),
     "quotas[].name": SettingDoc(
         "name",
-        NAME_RULE,
+        "as `cluster`",
         "Name in metrics. Default: its place in this list, from 1. Metrics do not contain prefixes and owners.",
     ),
     "quotas[].sessions": SettingDoc("sessions", POSITIVE_RANGE, "Open sessions. Only with `owner`."),
@@ -305,7 +305,7 @@ def _limit_rows(owner: type) -> list[tuple[str, str, str, str, str]]:
             each.name,
             infer_unit(each.name),
             _format_number(each.default),
-            str(LIMIT_RANGES.get(each.name, POSITIVE_RANGE)),
+            str(LIMIT_RANGES.get(each.name, "")),
             docs[each.name],
         )
         for each in dataclasses.fields(owner)
@@ -329,7 +329,7 @@ def _find_description(field: SettingField) -> str:
         if each is not None and name in (docs := attribute_docstrings(each)):
             return docs[name]
     raise UndocumentedSetting(
-        f"{field.path}: put a docstring below it in {struct and struct.__name__}, or add it to page.SETTINGS"
+        f"{field.path}: put a docstring below it in {struct and struct.__name__}, or add it to SETTINGS"
     )
 
 
@@ -384,7 +384,7 @@ def _format_number(value: Any) -> str:
 
 
 def _render_table(rows: list[tuple[str, str, str, str, str]]) -> str:
-    lines = ["| setting | unit | default | limits | meaning |", "| --- | --- | --- | --- | --- |"]
+    lines = ["| setting | unit | default | limits | meaning |", "|---|---|---|---|---|"]
     for name, *cells in rows:
         escaped = [cell.replace("|", "\\|") for cell in cells]
         lines.append(f"| `{name}` | {' | '.join(escaped)} |")

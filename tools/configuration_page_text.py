@@ -16,30 +16,17 @@ All nodes read the same YAML file, `cluster.yml` (`--config`, or `HOLDFAST_CONFI
 * Numbers are in the unit at the end of the name (`heartbeat_ms: 150`), and whole except for `retention_days`. Numbers that
   begin with a zero are refused, because YAML reads them in another base.
 
-`holdfast config check [FILE]` checks the file without starting a node:
-
-```
-$ holdfast config check
-holdfast: cluster.yml:19: $.timing.heartbeet_ms: there is no such setting; did you mean 'heartbeat_ms'?
-```
-
-It exits with 0 if a node can start with the file, and with 2 if not. Warnings are on standard error.
+`holdfast config check [FILE]` checks the file without starting a node, and exits with 2 if a node cannot start with it.
 
 ## Number of nodes
 
-| nodes | can be lost |
-| --- | --- |
-| 1 (for development) | 0 |
-| 3 | 1 |
-| 5 | 2 |
-| 7 | 3 |
-
+Three nodes tolerate the loss of one, five of two, and seven of three. A single node is for development.
 An even number tolerates no more losses than the odd number below it, and each grant waits for one disk more.
 
 ## Environment variables
 
 | variable | replaces |
-| --- | --- |
+|---|---|
 | `HOLDFAST_SECRET_FILE` | `secret` and `secret_file`: a file with the cluster secret, such as a systemd credential |
 | `HOLDFAST_SECRET` | the same, with the secret itself. Set only one of the two; an empty variable counts as not set |
 | `HOLDFAST_SECONDARY_SECRET_FILE`, `HOLDFAST_SECONDARY_SECRET` | `secondary_secret` and `secondary_secret_file`, in the same way |
@@ -51,7 +38,7 @@ Keys of certificates are always files. Secrets never appear in output, logs or e
 ## Changing a setting
 
 | setting | takes effect |
-| --- | --- |
+|---|---|
 | `access`, the secrets, `acquires_per_second` and `name` of a quota, addresses of other nodes | on reload |
 | [replicated limits](#replicated-limits) and the rest of `quotas` | with `holdfast limits` |
 | all others | when the node restarts |
@@ -69,12 +56,10 @@ It refuses a file that
 The log event `config_reloaded` lists what has changed, and what `needs_restart`.
 
 ## The file
-
-`cluster` and `nodes` must be the same on every node.
 """
 
 SECTION_INTROS: Final = {
-    "nodes[]": "Use three, five or seven nodes. Their order does not matter.",
+    "nodes[]": "Their order does not matter.",
     "raft_tls": "`holdfast config check` checks the files on its machine, and warns of certificates that expire soon.",
     "timing": """\
 Raise all three together if the nodes are far apart or their machines pause. Lower values shorten the pause after a
@@ -84,6 +69,7 @@ leader has died, but cause needless elections when it was only slow.""",
     "log": "See the [list of log events](../operations/operators.md#the-log).",
     "limits": """\
 A request beyond a limit gets 429 `limit_reached` (413 if it is too large, 400 for a single value) with the name of the limit.
+Each limit is at least 1, unless its row says otherwise.
 """,
     "limits.machine": """\
 ### Replicated limits
