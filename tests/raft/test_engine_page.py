@@ -25,9 +25,8 @@ from holdfast_jepsen.doubles.memory_cluster import VirtualClock
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs" / "internals" / "engine.md").read_text()
 RAFT = ROOT / "coordinator" / "holdfast_coordinator" / "raft"
-SECTIONS = {
-    int(number): text
-    for number, text in re.findall(r"^### D(\d+)\. (.*?)(?=^##|\Z)", PAGE, re.DOTALL | re.MULTILINE)
+ROWS = {
+    int(number): row for number, row in re.findall(r"^\| D(\d+) \| (.*) \|$", PAGE, re.MULTILINE)
 }
 TESTS = sorted(set(re.findall(r"`(tests/[\w/]+\.py(?:::\w+)*)`", PAGE)))
 MODULES = "|".join(sorted(path.stem for path in RAFT.rglob("[a-z]*.py")))
@@ -50,24 +49,23 @@ def names_in(path: Path) -> dict[str, set[str]]:
     return found
 
 
-def test_every_deviation_has_one_section() -> None:
-    assert re.findall(r"^### D(\d+)\.", PAGE, re.MULTILINE) == [str(n) for n in range(1, 38)]
+def test_every_deviation_has_one_row() -> None:
+    assert re.findall(r"^\| D(\d+) \|", PAGE, re.MULTILINE) == [str(n) for n in range(1, 38)]
 
 
 @pytest.mark.parametrize("number", range(1, 38))
-def test_a_section_says_what_happens_whether_it_loses_and_what_we_do_and_names_a_test(
-    number: int,
-) -> None:
-    section = SECTIONS[number]
-    parts = re.findall(r"^\*\*(.+?)\*\*", section, re.MULTILINE)
-    assert parts == ["Stock.", "Can lose data:", "Here.", "Tests."]
-    assert re.search(r"`tests/[\w/]+\.py::\w+", section.partition("**Tests.**")[2])
+def test_a_row_gives_the_deviation_its_risk_the_correction_and_a_test(number: int) -> None:
+    deviation, can_lose_data, correction, tests = ROWS[number].split(" | ")
+    assert deviation.endswith(".")
+    assert can_lose_data in {"yes", "no"}
+    assert correction.endswith(".")
+    assert re.search(r"`tests/[\w/]+\.py::\w+", tests)
 
 
 @pytest.mark.parametrize("number", range(1, 38))
-def test_a_section_names_a_test_that_shows_the_stock_library_failing(number: int) -> None:
+def test_a_row_names_a_test_that_shows_the_stock_library_failing(number: int) -> None:
     """Each of the 37 is shown, none is only told: by a test with "stock" in its name, or in a class that has one."""
-    cited = [each.split("::") for each in re.findall(r"`(tests/[^`]+)`", SECTIONS[number])]
+    cited = [each.split("::") for each in re.findall(r"`(tests/[^`]+)`", ROWS[number])]
     names = set[str]()
     for file, *path in cited:
         names |= {path[-1]} if path else set()

@@ -1,4 +1,4 @@
-"""The bytes of docs/reference/stream.md are what a node takes and says."""
+"""docs/reference/stream.md and the frames of exchange.txt match a running node."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 PAGE = (Path(__file__).parents[3] / "docs" / "reference" / "stream.md").read_text()
+EXCHANGE = Path(__file__).with_name("exchange.txt").read_text()
 PROSE = " ".join(PAGE.split())
 """The page as one line, so that its line breaks do not matter."""
 
@@ -30,16 +31,21 @@ class Shown(NamedTuple):
     data: bytes
 
 
-def shown() -> Iterator[Shown]:
-    for block in re.findall(r"^```text\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL):
-        for each in re.findall(r"^([<>]) (.*)\n((?: {4}[0-9a-f ]+\n)+)", block, re.MULTILINE):
-            yield Shown(each[0], json.loads(each[1]), bytes.fromhex(each[2]))
+def shown(text: str) -> Iterator[Shown]:
+    for each in re.findall(r"^([<>]) (.*)\n((?: {4}[0-9a-f ]+\n)+)", text, re.MULTILINE):
+        yield Shown(each[0], json.loads(each[1]), bytes.fromhex(each[2]))
+
+
+def test_the_frames_on_the_page_come_from_the_replayed_exchange():
+    excerpt = list(shown(PAGE))
+    assert excerpt
+    assert excerpt == [frame for frame in shown(EXCHANGE) if frame in excerpt]
 
 
 async def test_the_exchange_is_what_a_node_says(caller):
     """Byte for byte, in this order, on one connection. What the page shows in one frame may come in two, if something else is
     decided in between."""
-    frames = list(shown())
+    frames = list(shown(EXCHANGE))
     assert len(frames) > 20
     async with caller.http.ws_connect(caller.url + numbers.STREAM_PATH) as socket:
         for frame in frames:
@@ -58,7 +64,7 @@ async def test_the_exchange_is_what_a_node_says(caller):
 
 def test_the_bytes_are_what_the_lines_above_them_say():
     """So that a reader may believe the JSON."""
-    for frame in shown():
+    for frame in shown(EXCHANGE):
         assert msgpack.unpackb(frame.data) == frame.value
 
 
