@@ -40,7 +40,7 @@ class NotSent(Exception):
 
     Attributes:
         is_lasting: Whether an immediate retry would fail in the same way.
-        may_come: Whether the cause could be a cluster that is still starting.
+        may_be_starting: Whether the cause could be a cluster that is still starting.
         remedy: Advice for the user, or an empty string.
     """
 

@@ -1,7 +1,7 @@
 """The interface of the SQL and Redis stores: calls, results and errors.
 
 Contract:
-* A call returns, or raises `Refusal` (rejected), `NotSent` (certainly had no effect) or `NoAnswer` (may have taken effect).
+* A call returns, or raises `Refusal` (rejected), `NotSent` (certainly had no effect) or `NoResponse` (may have taken effect).
 * Arguments have already been validated.
 * A session id is secret. Other clients see a hash of it, which cannot be reversed because ids are random.
 """
@@ -196,7 +196,7 @@ def build_queued_view(session: str, owner: str | None, keys: list[str], left_ms:
 class Store(Protocol):
     """The session and lock operations that every SQL or Redis backend implements.
 
-    Each call takes effect at most once, and may raise `Refusal`, `NotSent` or `NoAnswer`.
+    Each call takes effect at most once, and may raise `Refusal`, `NotSent` or `NoResponse`.
     """
 
     name: str

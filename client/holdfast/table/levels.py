@@ -4,18 +4,18 @@ Invariant: code that decides or writes something in another way than at an earli
 the version of the program. So an old and a new version that apply one log at one level are in the same state, byte by byte,
 also in their snapshots; and a version that does not know a level never reads data of that level.
 
-    level  since  what it brings
-    1      0.1    entries of version 1, snapshots of version 2
-    2      0.1    entries say at which level they were written; the state and its snapshots (version 3) know their level
-    3      0.1    a refusal names a hundred holders, or deadlock edges, at most; a force-release can be confined to prefixes;
-                  a lease can be reset, and a hold be replaced (the Redis port)
-    4      0.1    cluster membership is recorded and changed in the log (raft/membership/reconfiguration.py)
-    5      0.1    attempts (`once`); releases with an outcome; completing some keys of a hold; resolving a key as done
-    6      0.1    Redis keys are records without a session (`redis_migration.py`); Redis transactions, scripts and databases
-    7      0.1    done records and unclean ends are in a store (`stored_records.py`); the limits are state and change in the log
+    level  what it brings
+    1      entries of version 1, snapshots of version 2
+    2      entries say at which level they were written; the state and its snapshots (version 3) know their level
+    3      a refusal names a hundred holders, or deadlock edges, at most; a force-release can be confined to prefixes;
+           a lease can be reset, and a hold be replaced (the Redis port)
+    4      cluster membership is recorded and changed in the log (raft/membership/reconfiguration.py)
+    5      attempts (`once`); releases with an outcome; completing some keys of a hold; resolving a key as done
+    6      Redis keys are records without a session (`redis_migration.py`); Redis transactions, scripts and databases
+    7      done records and unclean ends are in a store (`stored_records.py`); the limits are state and change in the log
 
 An entry of a higher level raises the state to it, before anything else in the entry. The leader's node decides when to write such
-an entry (`peer_levels.py`); see docs/operations/upgrading.md.
+an entry (`peer_levels.py`); docs/operations/upgrading.md gives the release of each level.
 """
 
 from __future__ import annotations

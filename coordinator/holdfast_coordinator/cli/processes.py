@@ -125,7 +125,7 @@ class SubprocessLauncher:
 def build_serve_command(config: Path, *, bootstrap: bool) -> tuple[str, ...]:
     """Build the `holdfast serve` command line for the current Python interpreter.
 
-    `-P` keeps a holdfast.py in the working directory from shadowing the package.
+    `-P` keeps a module named `holdfast` in the working directory from shadowing the package.
     """
     serve = (sys.executable, "-P", "-m", "holdfast", "serve")
     options = ("--bootstrap",) if bootstrap else ()

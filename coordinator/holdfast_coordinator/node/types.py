@@ -170,7 +170,7 @@ class NodePort(Protocol):
 
     @property
     def machine(self) -> Machine:
-        """The local replica of the lock table; access raises `HalfApplied` while an entry is partly applied."""
+        """The local replica of the lock table; access raises `HalfAppliedError` while an entry is partly applied."""
 
     @property
     def is_table_readable(self) -> bool:
