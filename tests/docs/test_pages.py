@@ -12,6 +12,8 @@ from typing import Any
 
 import pytest
 
+from holdfast.stores.memory import store as memory
+
 ROOT = Path(__file__).parents[2]
 README = ROOT / "README.md"
 PAGES = sorted(
@@ -74,6 +76,16 @@ def test_the_readme_begins_with_what_it_is_and_how_to_begin() -> None:
         assert shown in screen
     targets = set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
     assert set(re.findall(r"`?make ([a-z-]+)", README.read_text())) <= targets
+
+
+def test_home_page_example_prints_the_output_shown(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(memory, "_tables", {})  # no results of earlier tests
+    page = ROOT / "docs" / "index.md"
+    (program,), (output,) = blocks(page, "python"), blocks(page, "text")
+    exec(compile(program, page.name, "exec", dont_inherit=True), {})  # noqa: S102 - our own page
+    assert capsys.readouterr().out == output
 
 
 def test_the_handler_of_the_readme_is_short() -> None:
