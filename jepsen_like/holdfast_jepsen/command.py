@@ -93,7 +93,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         help="independent searches for each mutant",
     )
     board.add_argument("--no-stock", action="store_true", help="leave out the unchanged library")
-    board.add_argument("--table", type=Path, help="also write the scoreboard to this Markdown file")
+    board.add_argument("--table", type=Path, help="also write a summary to this Markdown file")
     board.add_argument("names", nargs="*", help="only these mutants")
     live_command.add_to(commands)
     mutation.add_to(commands)

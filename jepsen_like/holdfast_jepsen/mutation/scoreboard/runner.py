@@ -7,10 +7,11 @@ comes from running a test that shows the same failure in unmodified pysyncobj.
 from __future__ import annotations
 
 import os
+import re
 import statistics
 import sys
-import textwrap
 import time
+from collections import Counter
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
@@ -38,25 +39,25 @@ STALE_MUTANT_ERRORS = (
     "ImportError(",
 )
 """Exceptions that show that a mutant no longer fits the product's code, when a violation or a node's crash names one."""
-REASON_CHARS_MAX = 160
-"""The maximum length of a violation message in the Markdown table."""
 SEARCH_SECONDS_MAX = 600.0
 """The CPU time limit of one search for a killing seed."""
-
-
-HEAD = """\
+GROUP_TITLES = {"D": "corrections to pysyncobj", "G": "guarantees G1 to G11"}
+PAGE = """\
 # The scoreboard
 
-Written by `holdfast-jepsen scoreboard --starts {starts} --table docs/internals/scoreboard.md`.
-What it means: [How Holdfast is tested](testing.md).
-Seeds, and seconds of one core, are medians over {starts} hunts that begin at different seeds; beside them the slowest hunt.
-A row that is found by a test says which (one process, with the start of its interpreter). `stock`: the unchanged pysyncobj
-was seen failing so.
+The scoreboard shows that the tests can fail. Each of its [mutants](testing.md#planted-bugs) disables one safeguard, and must be
+killed by a simulated run or by a named test.
+
+{table}
+
+{total}
+
+```sh
+holdfast-jepsen scoreboard                      # prints each mutant and the violation or test that killed it
+holdfast-jepsen scoreboard votes-forgotten      # one mutant
+holdfast-jepsen scoreboard --starts {starts} --table docs/internals/scoreboard.md    # wrote this page
+```
 """
-COLUMNS = (
-    "| mutant | weakens | what is wrong | found | seeds | seconds | slowest | stock | what gave it away |",
-    "| --- | --- | --- | --- | --- | --- | --- | --- | --- |",
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +66,6 @@ class Row:
 
     name: str
     weakens: str
-    description: str
     found: bool
     by: str
     seeds: float
@@ -111,7 +111,6 @@ def score_by_simulation(mutant: Mutant, seeds: int, starts: Sequence[int]) -> Ro
     return Row(
         mutant.name,
         mutant.weakens,
-        mutant.description,
         is_found,
         "run",
         statistics.median(tried),
@@ -130,8 +129,7 @@ def score_by_test(mutant: UnitTestedMutant, passes_without: bool | None) -> Row:
         is_found, why = False, str(error)
     seconds = _seconds_of_children() - began
     by = "test" if mutant.patch is not None else "absent"
-    name, weakens, story = mutant.name, mutant.weakens, mutant.description
-    return Row(name, weakens, story, is_found, by, 0, seconds, seconds, why)
+    return Row(mutant.name, mutant.weakens, is_found, by, 0, seconds, seconds, why)
 
 
 def _seconds_of_children() -> float:
@@ -148,7 +146,7 @@ def run_scoreboard(
     with_stock: bool = True,
     table: Path | None = None,
 ) -> int:
-    """Run the named mutants, or all, and print the scoreboard. Also write it as Markdown to `table`, if given.
+    """Run the named mutants, or all, and print the scoreboard. Also write a Markdown summary to `table`, if given.
 
     Returns:
         The exit code: 0 if all mutants were killed, 1 if one survived, 2 if a name is unknown.
@@ -183,7 +181,8 @@ def run_scoreboard(
         rows.append(row)
         print(
             f"{row.name:24}{row.weakens:9}{'yes' if row.found else 'NO':7}{row.by:8}{row.seeds:6.0f}"
-            f"{row.seconds:9.1f}{row.slowest:9.1f}  {row.stock:7}{row.why[:100]}",
+            f"{row.seconds:9.1f}{row.slowest:9.1f}  {row.stock:7}{row.why[:100]}\n"
+            f"    {mutant.description}",
             flush=True,
         )
     total = _total(rows)
@@ -200,29 +199,29 @@ def _total(rows: Sequence[Row]) -> list[str]:
     if runs:
         slowest = max(runs, key=lambda row: row.slowest)
         lines.append(
-            f"median of the runs: {statistics.median(row.seconds for row in runs):.1f} s of one core; "
-            f"the slowest hunt: {slowest.slowest:.1f} s ({slowest.name})"
+            f"The median search took {statistics.median(row.seconds for row in runs):.1f} CPU seconds, "
+            f"and the slowest {slowest.slowest:.1f} ({slowest.name})."
         )
     survived = f"{len(survivors)} survived{': ' if survivors else ''}{', '.join(survivors)}"
-    return [*lines, f"{len(rows)} mutants, {survived}"]
+    return [*lines, f"{len(rows)} mutants, {survived}."]
 
 
 def render_page(rows: Sequence[Row], starts: int, total: Sequence[str]) -> str:
-    """Render the scoreboard as a Markdown page."""
-    head = [*HEAD.format(starts=starts).splitlines(), "", f"{'; '.join(total)}.", ""]
-    return "\n".join([*head, *COLUMNS, *map(_line, rows)]) + "\n"
-
-
-def _line(row: Row) -> str:
-    """Render one scoreboard row as a line of a Markdown table."""
-    by_run = row.by == "run"
-    how = {"run": "yes", "test": "yes, by test", "absent": "impossible, watched by test"}[row.by]
-    why = (
-        textwrap.shorten(row.why.replace("|", "/"), REASON_CHARS_MAX) if by_run else f"`{row.why}`"
-    )
-    cells = (row.name, row.weakens, row.description, how if row.found else "**NO**", f"{row.seeds:.0f}" if by_run else "",
-             f"{row.seconds:.1f}", f"{row.slowest:.1f}", row.stock, why)  # fmt: skip
-    return f"| {' | '.join(cells)} |"
+    """Render a summary of the scoreboard as a Markdown page, with one line for each group of safeguards."""
+    groups: dict[str, list[Row]] = {}
+    for row in rows:
+        letter = re.match(r"[DG](?=\d)", row.weakens)
+        groups.setdefault(GROUP_TITLES[letter[0]] if letter else row.weakens, []).append(row)
+    lines = [
+        "| safeguards | mutants | killed by a run | seeds needed, at most | killed by a test | impossible, guarded by a test |",
+        "| --- | ---: | ---: | ---: | ---: | ---: |",
+    ]
+    for title, group in groups.items():
+        kills = Counter(row.by for row in group if row.found)
+        seeds = round(max(row.seeds for row in group))
+        cells = (title, len(group), kills["run"], seeds, kills["test"], kills["absent"])
+        lines.append(f"| {' | '.join(str(cell or '') for cell in cells)} |")
+    return PAGE.format(table="\n".join(lines), total=" ".join(total), starts=starts)
 
 
 def _order(mutant: Mutant | UnitTestedMutant) -> tuple[str, int, str]:
