@@ -19,7 +19,6 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import functools
 import hashlib
 import itertools
 import json
@@ -42,11 +41,12 @@ import holdfast
 from holdfast.errors import HoldfastError
 from holdfast.fencing import Stale
 from holdfast.table.levels import HIGHEST_LEVEL
+from holdfast_coordinator.local_cluster import LocalCluster, LocalClusterError
 from holdfast_jepsen.live.namespaces import NamespaceNetwork, unavailable_reason
 from holdfast_ledger import Duplicate, Ledger
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Awaitable, Callable, Sequence
 
 NODES: Final = ("n1", "n2", "n3")
 JOINING: Final = ("n4", "n5")
@@ -88,15 +88,13 @@ async def until(what: str, true: Callable[[], Awaitable[bool]]) -> None:
         await asyncio.sleep(0.05)
 
 
-class Day:
+class Day(LocalCluster):
     """Two clusters, their papers, and what happens to them."""
 
     def __init__(self, directory: Path, network: NamespaceNetwork) -> None:
-        self.directory = directory
         self.network = network
         self.places = {name: name for name in NODES}
         """Node to machine."""
-        self.running: dict[str, asyncio.subprocess.Process] = {}
         self.nodes_ca, self.http_ca = trustme.CA(), trustme.CA()
         self.worker, self.operator = secrets.token_urlsafe(32), secrets.token_urlsafe(32)
         self.secret = secrets.token_hex(32)
@@ -105,6 +103,7 @@ class Day:
         self.has_users = _others_can_run_python(directory)
         self.http_ca.cert_pem.write_to_path(directory / "http-ca.pem")
         self.tls = holdfast.tls_context(ca_file=directory / "http-ca.pem")
+        super().__init__(directory, nodes=len((*NODES, *JOINING, LAST)), tls=self.tls)
 
     # -- papers ------------------------------------------------------------------------------------------------------------
 
@@ -184,39 +183,23 @@ class Day:
 
     # -- processes ---------------------------------------------------------------------------------------------------------
 
-    async def spawn(self, node: str, *options: str) -> None:
-        machine = self.places[node]
+    def build_command(self, name: str) -> Sequence[str]:
+        """Run the node in its machine's namespace and directory, as that machine's user."""
+        machine = self.places[name]
         user = FIRST_USER + MACHINES.index(machine)
         as_user = (
             ("--reuid", str(user), "--regid", str(user), "--clear-groups") if self.has_users else ()
         )
-        command = (*self.network.command_prefix(machine), "setpriv", "--pdeathsig", "KILL", *as_user,
-                   sys.executable, "-m", "holdfast", "serve", "--node", node,
-                   "--config", str(self.home(machine) / "cluster.yml"), *options)  # fmt: skip
-        with (self.directory / f"{node}.log").open("ab") as log:
-            self.running[node] = await asyncio.create_subprocess_exec(
-                *command,
-                stdout=log,
-                stderr=log,
-                stdin=asyncio.subprocess.DEVNULL,
-                cwd=self.home(machine),
-            )
+        home = self.home(machine)
+        return (*self.network.command_prefix(machine), "env", f"--chdir={home}",
+                "setpriv", "--pdeathsig", "KILL", *as_user, sys.executable, "-m", "holdfast",
+                "serve", "--node", name, "--config", str(home / "cluster.yml"))  # fmt: skip
 
-    async def start(self, *nodes: str, options: tuple[str, ...] = ()) -> None:
-        for node in nodes:
-            await self.spawn(node, *options)
-        for node in nodes:
-            await until(f"{node} is ready", functools.partial(self.is_ready, node))
+    async def bootstrap(self) -> None:
+        await self._spawn_nodes_and_wait_ready(NODES, "--bootstrap")
 
     async def end(self, node: str, number: signal.Signals = signal.SIGTERM) -> None:
-        process = self.running.pop(node)
-        process.send_signal(number)
-        await asyncio.wait_for(process.wait(), WITHIN_SECONDS)
-
-    async def stop(self) -> None:
-        for node in list(self.running):
-            if self.running[node].returncode is None:
-                await self.end(node)
+        await asyncio.wait_for(self.kill(node, number), WITHIN_SECONDS)
 
     async def command(self, *arguments: str, exit_codes: tuple[int, ...] = (0,)) -> str:
         """What one `holdfast` of the operator prints. Raises Failed."""
@@ -252,8 +235,8 @@ class Day:
 
     # -- asking ------------------------------------------------------------------------------------------------------------
 
-    def url(self, node: str) -> str:
-        return f"https://{self.network.client_address(self.places[node])}"
+    def url(self, name: str) -> str:
+        return f"https://{self.network.client_address(self.places[name])}"
 
     @property
     def endpoints(self) -> str:
@@ -273,11 +256,6 @@ class Day:
                 return body if response.status == 200 else None
         except (aiohttp.ClientError, TimeoutError, OSError):
             return None
-
-    async def is_ready(self, node: str) -> bool:
-        if self.running[node].returncode is not None:
-            raise Failed(f"{node} ended: {(self.directory / f'{node}.log').read_text()[-800:]}")
-        return await self.get(node, "/readyz") is not None
 
     async def leader(self) -> str:
         found = ""
@@ -419,9 +397,9 @@ async def replace_a_node(day: Day) -> None:
     day.furnish("n3")
     paths = [day.write_config(node, epoch=1, level=LEVEL) for node in NODES]
     command = asyncio.ensure_future(day.command("replace-node", "n3", "--config", str(paths[0])))
-    await day.spawn("n3")
+    await day.start_without_waiting("n3")
     await command
-    await until("n3 is ready", lambda: day.is_ready("n3"))
+    await day.wait_ready("n3")
 
 
 async def rotate_certificates(day: Day) -> None:
@@ -503,7 +481,7 @@ async def join(day: Day, node: str) -> None:
     day.places[node] = node
     day.furnish(node)
     path = day.write_config(node, epoch=1)
-    await day.spawn(node)
+    await day.start_without_waiting(node)
     asked = ("--config", str(path), "--endpoints", day.endpoints)
     await day.command("members", "add", node, *asked)
 
@@ -528,7 +506,8 @@ async def leave_the_last_founder(day: Day) -> None:
 
 async def restore(day: Day, work: Work) -> None:
     """Into a second cluster, on other machines. The first one is stopped."""
-    await day.stop()
+    for node in day.running:
+        await day.end(node)
     day.places = {"n1": "m1", "n2": "m2", "n3": "m3"}
     for node in NODES:
         day.furnish(node)
@@ -579,7 +558,7 @@ async def a_day(day: Day, ledger: Ledger) -> list[str]:
     for node in NODES:
         day.furnish(node)
         day.write_config(node, level=LEVEL)
-    await day.start(*NODES, options=("--bootstrap",))
+    await day.bootstrap()
     work = Work(day, ledger)
     watching, morning = asyncio.Event(), asyncio.Event()
     watch = asyncio.ensure_future(work.hold_the_night_watch(watching, morning))
@@ -644,7 +623,7 @@ async def main(keep: Path | None) -> int:
             )
         try:
             wrong = await a_day(day, ledger)
-        except Failed as failed:
+        except (Failed, LocalClusterError) as failed:
             wrong = [str(failed)]
         for sentence in wrong:
             say(f"WRONG: {sentence}")

@@ -281,19 +281,13 @@ def peer_frames(level: int) -> dict[str, str]:
     return {name: data.hex() for name, data in made.items()}
 
 
-class KeptCluster(LocalCluster):
-    """Its name is part of its files, so it is always the same."""
-
-    def _render_config(self) -> str:
-        lines = super()._render_config().splitlines()
-        return "\n".join([f"cluster: {CLUSTER}", *lines[1:]]) + "\n"
-
-
 async def data_directories(directory: Path, level: int) -> dict[str, Any]:
     """Run three nodes, hold locks, and stop them. What was held."""
     settings = f"{SETTINGS}\nformat_level_max: {level}"
     async with (
-        KeptCluster(directory, settings=settings, redis=level >= REDIS_KEYS_LEVEL) as cluster,
+        LocalCluster(
+            directory, name=CLUSTER, settings=settings, redis=level >= REDIS_KEYS_LEVEL
+        ) as cluster,
         aiohttp.ClientSession() as http,
     ):
 

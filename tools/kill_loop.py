@@ -28,13 +28,12 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
-import os
 import random
 import shutil
 import sys
 import tempfile
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeVar
@@ -481,18 +480,8 @@ class KillLoop:
 class PoweredCluster(LocalCluster):
     """A cluster whose nodes lose their unsynced writes when they are killed."""
 
-    async def _spawn(self, name: str, *options: str) -> None:
-        serve = ("serve", "--node", name, "--config", str(self.config_path))
-        with (self.directory / f"{name}.log").open("ab") as output:
-            self._processes[name] = await asyncio.create_subprocess_exec(
-                *POWERED_NODE,
-                *serve,
-                *("--supervised-by", str(os.getpid()), *options),
-                stdin=asyncio.subprocess.DEVNULL,
-                stdout=output,
-                stderr=output,
-                start_new_session=True,
-            )
+    def build_command(self, name: str) -> Sequence[str]:
+        return (*POWERED_NODE, *self.build_arguments(name, self.config_path))
 
 
 async def kill_loop(options: argparse.Namespace, directory: Path) -> int:

@@ -22,6 +22,7 @@ import itertools
 import os
 import sys
 import tempfile
+from collections.abc import Sequence
 from pathlib import Path
 from signal import Signals
 from typing import Any, Final
@@ -49,13 +50,9 @@ class Mixed(LocalCluster):
         self.older = set(self.names)
         self._path = f"{checkout}/client:{checkout}/coordinator"
 
-    async def _spawn(self, name: str, *options: str) -> None:
-        """Several at once, so what the variable was before is not read here."""
-        if name in self.older:
-            os.environ["PYTHONPATH"] = self._path
-        else:
-            os.environ.pop("PYTHONPATH", None)
-        await super()._spawn(name, *options)
+    def build_command(self, name: str) -> Sequence[str]:
+        older = ("env", f"PYTHONPATH={self._path}") if name in self.older else ()
+        return (*older, *super().build_command(name))
 
 
 class Records:
@@ -156,7 +153,6 @@ def say(sentence: str) -> None:
 
 async def is_backup_whole(backup: Path, records: Records, keys: list[str]) -> bool:
     """Restore a backup into a new cluster of this version, and verify the records of `keys` there."""
-    os.environ.pop("PYTHONPATH", None)
 
     def restore(config_path: Path) -> None:
         backups.restore(backup, load(config_path, {}), (), keep_holds=False)

@@ -2,26 +2,51 @@
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
 import json
-import os
 import secrets
 import ssl
 import subprocess
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-import aiohttp
-
 import holdfast
+from holdfast_coordinator.local_cluster import LocalCluster
 from peers.delays import SLOW_SYNC_COMMAND
-from peers.processes import Processes, find_free_ports
+from peers.processes import Processes, ServerError
 
 NAMES: Final = ("n1", "n2", "n3")
+HOLDFAST: Final = (sys.executable, "-m", "holdfast")
+
+
+class Nodes(LocalCluster):
+    """A local cluster whose nodes run under `launcher`, and may reach each other through a relay."""
+
+    starts_new_sessions = False  # like the other servers, which would otherwise get less of the CPU
+
+    def __init__(self, directory: Path, launcher: Sequence[str], **options: Any) -> None:
+        super().__init__(directory, name="bench", redis=True, **options)
+        self._launcher = launcher
+        self._relayed: dict[str, int] = {}
+
+    async def start_relay(self, processes: Processes) -> None:
+        """Start a delaying relay in front of each node's Raft port."""
+        ports = [_parse_port(self._raft[name]) for name in self.names]
+        listening = await processes.start_relay(ports, self.directory)
+        self._relayed = dict(zip(self.names, listening, strict=True))
+
+    def build_command(self, name: str) -> Sequence[str]:
+        """Write the node's own configuration, in which its peers have their relayed addresses."""
+        text = self.config_path.read_text()
+        for peer, port in self._relayed.items():
+            if peer != name:
+                text = text.replace(self._raft[peer], f"127.0.0.1:{port}")
+        config = self.directory / f"{name}.yml"
+        config.write_text(text)
+        return (*self._launcher, *HOLDFAST, *self.build_arguments(name, config))
 
 
 @dataclass
@@ -45,50 +70,35 @@ class Server:
     title = "Holdfast"
 
     def __post_init__(self) -> None:
-        self._processes = Processes()
+        self._relay = Processes()
+        self._nodes: Nodes | None = None
         self._token = secrets.token_urlsafe(32) if self.restricted else None
         self._ca: str | None = None
-        self._http, self._raft, self._redis = (find_free_ports(len(NAMES)) for _ in range(3))
 
     def missing(self) -> str | None:
         return None
 
     async def start(self, directory: Path) -> None:
         settings = self._build_settings(directory)
-        dialed = (
-            await self._processes.start_relay(self._raft, directory) if self.delayed else self._raft
+        variables = [f"{name}={value}" for name, value in self.environment.items()]
+        self._nodes = Nodes(
+            directory,
+            ["env", *variables, *(SLOW_SYNC_COMMAND if self.delayed else ())],
+            settings="\n".join(f"{key}: {json.dumps(value)}" for key, value in settings.items()),
+            tls=ssl.create_default_context(cafile=self._ca) if self._ca else None,
+            before_start=self._restore_backup,
         )
-        command = (sys.executable, "-m", "holdfast")
-        for name in NAMES:
-            nodes = [
-                {
-                    "name": peer,
-                    "http": f"127.0.0.1:{self._http[at]}",
-                    "raft": f"127.0.0.1:{(self._raft if peer == name else dialed)[at]}",
-                    "redis": f"127.0.0.1:{self._redis[at]}",
-                }
-                for at, peer in enumerate(NAMES)
-            ]
-            config = directory / f"{name}.yml"
-            config.write_text(json.dumps({**settings, "nodes": nodes}))
-            if self.backup is not None and name == NAMES[0]:
-                restore = [*command, "restore", self.backup, "--config", config, "--holds", "drop"]
-                await asyncio.to_thread(subprocess.run, restore, check=True, capture_output=True)
-            await self._processes.spawn(
-                name,
-                [*(SLOW_SYNC_COMMAND if self.delayed else ()), *command, "serve", "--node", name,
-                 "--config", config, "--supervised-by", os.getpid(), "--bootstrap"],
-                directory,
-                env={**os.environ, **self.environment},
-            )  # fmt: skip
-        await self._processes.until(self._is_ready, "the nodes are not ready")
+        if self.delayed:
+            await self._nodes.start_relay(self._relay)
+        await self._nodes.__aenter__()
+
+    def _restore_backup(self, config: Path) -> None:
+        if self.backup is not None:
+            restore = [*HOLDFAST, "restore", self.backup, "--config", config, "--holds", "drop"]
+            subprocess.run(list(map(str, restore)), check=True, capture_output=True)  # noqa: S603 - our command
 
     def _build_settings(self, directory: Path) -> dict[str, Any]:
-        settings: dict[str, Any] = {
-            "cluster": "bench",
-            "data_dir": "data",
-            "redis_databases": "separate",
-        }
+        settings: dict[str, Any] = {}
         if self.backup is not None:
             settings["incarnation"] = 1
         if self._token is not None:
@@ -105,38 +115,32 @@ class Server:
             settings |= {"http_tls": files, "raft_tls": {**files, "ca": self._ca}}
         return settings
 
-    async def _is_ready(self) -> bool:
-        tls = ssl.create_default_context(cafile=self._ca) if self._ca else True
-        async with aiohttp.ClientSession() as http:
-            for url in self.address["endpoints"]:
-                try:
-                    async with http.get(f"{url}/readyz", ssl=tls) as response:
-                        if response.status != 200:
-                            return False
-                except aiohttp.ClientConnectionError:
-                    return False
-        return True
-
     @property
     def address(self) -> dict[str, Any]:
-        scheme = "https" if self.tls else "http"
-        endpoints = [f"{scheme}://127.0.0.1:{port}" for port in self._http]
+        if self._nodes is None:
+            raise ServerError("Holdfast has no address yet; start it first")
         return {
-            "endpoints": endpoints,
+            "endpoints": self._nodes.endpoints.split(","),
             "token": self._token,
             "ca": self._ca,
-            "redis_ports": self._redis,
+            "redis_ports": [_parse_port(each) for each in self._nodes.redis.values()],
         }
 
     @property
     def pids(self) -> list[int]:
-        return self._processes.pids
+        return [] if self._nodes is None else list(map(self._nodes.pid, self._nodes.running))
 
     def version(self) -> str:
         return holdfast.__version__
 
     async def stop(self) -> None:
-        await self._processes.stop()
+        if self._nodes is not None:
+            await self._nodes.stop()
+        await self._relay.stop()
+
+
+def _parse_port(address: str) -> int:
+    return int(address.rpartition(":")[2])
 
 
 def _issue_certificates(directory: Path) -> str:

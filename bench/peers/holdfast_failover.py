@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
-import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -49,14 +47,8 @@ class Holdfast(LocalCluster):
         directory.mkdir()
         self.disks = {name: SlowDisk(directory / f"{name}.disk") for name in self.names}
 
-    async def _spawn(self, name: str, *options: str) -> None:
-        serve = (sys.executable, "-m", "holdfast", "serve", "--node", name)
-        with (self.directory / f"{name}.log").open("ab") as output:
-            self._processes[name] = await asyncio.create_subprocess_exec(
-                *self.disks[name].launcher, *serve, "--config", str(self.config_path),
-                "--supervised-by", str(os.getpid()), *options,
-                stdin=asyncio.subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True,
-            )  # fmt: skip
+    def build_command(self, name: str) -> Sequence[str]:
+        return (*self.disks[name].launcher, *super().build_command(name))
 
     @contextlib.asynccontextmanager
     async def connect(self) -> AsyncIterator[HoldfastUser]:

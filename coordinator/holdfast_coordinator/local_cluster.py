@@ -14,7 +14,7 @@ import random
 import socket
 import ssl
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from signal import Signals
 from typing import Final, Self
@@ -38,6 +38,9 @@ class LocalClusterError(Exception):
 class LocalCluster:
     """A cluster of local node processes, started and stopped as an async context manager."""
 
+    starts_new_sessions = True
+    """Whether each node gets a session of its own, rather than a process group. Linux may share the CPU by session."""
+
     def __init__(
         self,
         directory: Path,
@@ -47,6 +50,7 @@ class LocalCluster:
         tls: ssl.SSLContext | None = None,
         redis: bool = False,
         before_start: Callable[[Path], object] = lambda config_path: None,
+        name: str | None = None,
     ) -> None:
         """Choose ports for a local cluster without starting it.
 
@@ -57,7 +61,9 @@ class LocalCluster:
             tls: The client context to use if `settings` enables `http_tls`.
             redis: Whether each node also listens for Redis clients.
             before_start: Called with the path of cluster.yml before the start, for example to restore a backup.
+            name: The cluster's name, which existing data directories must match; by default a random one.
         """
+        self._name = name or f"local-{os.urandom(4).hex()}"
         self._tls = tls
         self._before_start = before_start
         self.directory = directory
@@ -157,6 +163,15 @@ class LocalCluster:
         """Return the path of a node's data directory."""
         return self.directory / "data" / name
 
+    def build_command(self, name: str) -> Sequence[str]:
+        """Return the command that runs a node; a subclass may run it under another program."""
+        return (sys.executable, "-m", "holdfast", *self.build_arguments(name, self.config_path))
+
+    def build_arguments(self, name: str, config_path: Path) -> Sequence[str]:
+        """Return the `holdfast` arguments for a node that exits even if this process is killed."""
+        supervised = ("--supervised-by", str(os.getpid()))
+        return ("serve", "--node", name, "--config", str(config_path), *supervised)
+
     async def _spawn_nodes_and_wait_ready(self, names: Iterable[str], *options: str) -> None:
         names = tuple(names)
         await asyncio.gather(*(self._spawn(name, *options) for name in names))
@@ -198,7 +213,7 @@ class LocalCluster:
         raise LocalClusterError(f"node {name} is not ready: {self._read_log_tail(name)}")
 
     def _render_config(self) -> str:
-        lines = [f"cluster: local-{os.urandom(4).hex()}", "data_dir: ./data", "nodes:"]
+        lines = [f"cluster: {self._name}", "data_dir: ./data", "nodes:"]
         lines += [
             f"  - {{name: {name}, http: '{self._http[name]}', raft: '{self._raft[name]}'{self._format_redis_yaml_field(name)}}}"
             for name in self.names
@@ -211,17 +226,16 @@ class LocalCluster:
         return f", redis: '{self.redis[name]}'" if name in self.redis else ""
 
     async def _spawn(self, name: str, *options: str) -> None:
-        # The nodes must exit even if this process is killed.
-        supervised = ("--supervised-by", str(os.getpid()))
-        serve = (sys.executable, "-m", "holdfast", "serve", "--node", name)
-        command = (*serve, "--config", str(self.config_path), *supervised, *options)
+        command = (*self.build_command(name), *options)
         with (self.directory / f"{name}.log").open("ab") as output:
             self._processes[name] = await asyncio.create_subprocess_exec(
                 *command,
                 stdin=asyncio.subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
-                start_new_session=True,  # Ctrl-C goes to the owner of the cluster, which then ends it
+                # Either way, Ctrl-C goes to the owner of the cluster, which then ends it.
+                start_new_session=self.starts_new_sessions,
+                process_group=None if self.starts_new_sessions else 0,
             )
 
     def _read_log_tail(self, name: str) -> str:
