@@ -26,6 +26,7 @@ from holdfast.stores.memory.transport import MemoryTransport
 from holdfast.table import Acquire, Cancel, Granted, Limits, OpenSession, Release
 from holdfast.testing.clock import VirtualClock, VirtualTime
 from holdfast_jepsen.raw_calls import raw_call
+from kit.waiting import WITHIN_SECONDS
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterator
@@ -56,8 +57,6 @@ HTTP = {
 
 
 SOMEBODY_ELSE = "somebody-elses-session"
-
-PATIENCE_SECONDS = 50.0
 
 
 class ManualClock:
@@ -99,15 +98,6 @@ class ManualClock:
         for instant, block in list(self._timeouts):
             if instant <= self._now and not block.expired() and block.when() is None:
                 block.reschedule(asyncio.get_running_loop().time())
-
-
-async def until(condition: Callable[[], object]) -> None:
-    """Let the loop run until it is so. The bound only turns a hang into a failure; sockets need real time."""
-    loop = asyncio.get_running_loop()
-    give_up_at = loop.time() + PATIENCE_SECONDS
-    while not condition():
-        assert loop.time() < give_up_at, "it never came true"
-        await asyncio.sleep(0)
 
 
 @dataclass
@@ -318,15 +308,11 @@ class Kit:
     clients: list[AsyncClient] = field(default_factory=list)
 
     async def drive(self, condition: Callable[[], object], by: float = 0.05) -> None:
-        """Let time pass in small pieces until it is so."""
-
-        def passes() -> object:
-            if condition():
-                return True
-            self.clock.advance(by)
-            return False
-
-        await until(passes)
+        """Advance the virtual clock by `by` seconds in every turn of the loop until `condition` holds."""
+        async with asyncio.timeout(WITHIN_SECONDS):
+            while not condition():
+                self.clock.advance(by)
+                await asyncio.sleep(0)
 
     def client(self, *, urls: list[str] | None = None, **settings: Any) -> AsyncClient:
         endpoints = tuple(urls or self.cluster.urls)
@@ -384,8 +370,3 @@ def threaded_cluster() -> Iterator[FakeCluster]:
 @pytest.fixture
 def step() -> type[Step]:
     return Step
-
-
-@pytest.fixture
-def eventually() -> Callable[[Callable[[], object]], Any]:
-    return until

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 import holdfast
+from kit.waiting import until
 
 ACQUIRE = "locks/acquire"
 
@@ -47,11 +48,11 @@ async def test_several_keys_are_one_grant(kit: Any) -> None:
     assert kit.cluster.holds == {}
 
 
-async def test_the_body_never_runs_without_the_lock(kit: Any, eventually: Any) -> None:
+async def test_the_body_never_runs_without_the_lock(kit: Any) -> None:
     """A held lock raises, and says who holds it and how many wait."""
     token = kit.cluster.take("k")
     waiting = [asyncio.create_task(kit.client().acquire_lock("k", wait=60)) for _ in range(2)]
-    await eventually(lambda: len(kit.cluster.waiters) == 2)
+    await until(lambda: len(kit.cluster.waiters) == 2)
     with pytest.raises(holdfast.NotAcquired) as refused:
         async with kit.client().lock("k"):
             pytest.fail("the body ran without the lock")
@@ -111,7 +112,7 @@ async def test_request_ids_count_up_and_are_settled(kit: Any) -> None:
 
 @pytest.mark.parametrize("fault", ["before", "after", "silent", "504", "proxy"])
 async def test_a_lost_reply_is_asked_for_again_under_the_same_id(
-    kit: Any, step: Any, eventually: Any, fault: str
+    kit: Any, step: Any, fault: str
 ) -> None:
     """Whether the request was lost or its reply: asked again elsewhere, it acts once, and the token is the one it got."""
     client = kit.client()
@@ -130,7 +131,7 @@ async def test_a_lost_reply_is_asked_for_again_under_the_same_id(
         }[fault]
     kit.cluster.script(ACQUIRE, fault_step)
     asking = asyncio.create_task(client.acquire_lock("k"))
-    await eventually(lambda: len(kit.cluster.calls(ACQUIRE)) == 2)
+    await until(lambda: len(kit.cluster.calls(ACQUIRE)) == 2)
     if fault == "silent":
         kit.clock.advance(3.0)
     assert await asking is True
@@ -141,9 +142,7 @@ async def test_a_lost_reply_is_asked_for_again_under_the_same_id(
 
 
 @pytest.mark.parametrize("code", ["no_leader", "overloaded"])
-async def test_a_busy_cluster_is_asked_again_after_a_pause(
-    kit: Any, step: Any, eventually: Any, code: str
-) -> None:
+async def test_a_busy_cluster_is_asked_again_after_a_pause(kit: Any, step: Any, code: str) -> None:
     """A refusal that took no effect is not the caller's business as long as there is time."""
     client = kit.client()
     await client.acquire_lock("warm")
@@ -151,8 +150,8 @@ async def test_a_busy_cluster_is_asked_again_after_a_pause(
     kit.cluster.script(ACQUIRE, busy, busy)
     asking = asyncio.create_task(client.acquire_lock("k"))
     for asked in (2, 3):
-        await eventually(lambda asked=asked: len(kit.cluster.calls(ACQUIRE)) == asked)
-        await eventually(lambda: pause_has_begun(kit))
+        await until(lambda asked=asked: len(kit.cluster.calls(ACQUIRE)) == asked)
+        await until(lambda: pause_has_begun(kit))
         kit.clock.advance(0.29)
         assert not asking.done()
         kit.clock.advance(0.02)
@@ -195,7 +194,7 @@ async def test_silence_does_not_hide_that_there_is_no_leader(kit: Any, step: Any
 
 
 async def test_an_outcome_that_stays_unknown_is_said_to_be_and_withdrawn(
-    kit: Any, step: Any, eventually: Any
+    kit: Any, step: Any
 ) -> None:
     """Never a refusal; and what it may have got is given back in the background, under the same id."""
     client = kit.client(timeout=5.0)
@@ -205,12 +204,12 @@ async def test_an_outcome_that_stays_unknown_is_said_to_be_and_withdrawn(
     await kit.drive(asking.done, by=0.01)
     with pytest.raises(holdfast.UnknownOutcome, match="'k' may have been acquired"):
         await asking
-    await eventually(lambda: "k" not in kit.cluster.holds)
+    await until(lambda: "k" not in kit.cluster.holds)
     assert kit.cluster.calls("locks/cancel")[0].body["request_id"] == 2
 
 
 async def test_unknown_stays_unknown_if_the_repeat_is_refused_at_the_door(
-    kit: Any, step: Any, eventually: Any
+    kit: Any, step: Any
 ) -> None:
     """A credential that is refused on the repeat says nothing about the first attempt, which took effect."""
     client = kit.client()
@@ -218,7 +217,7 @@ async def test_unknown_stays_unknown_if_the_repeat_is_refused_at_the_door(
     kit.cluster.script(ACQUIRE, step(loses_reply=True), step(refuse="unauthenticated"))
     with pytest.raises(holdfast.UnknownOutcome):
         await client.acquire_lock("k")
-    await eventually(lambda: "k" not in kit.cluster.holds)
+    await until(lambda: "k" not in kit.cluster.holds)
 
 
 @pytest.mark.parametrize(
@@ -240,27 +239,27 @@ async def test_refusals_have_types(
     assert getattr(refused.value, name) == value
 
 
-async def test_a_waiter_is_granted_when_the_holder_releases(kit: Any, eventually: Any) -> None:
+async def test_a_waiter_is_granted_when_the_holder_releases(kit: Any) -> None:
     """The wait is the cluster's: one call stays open, nobody polls."""
     kit.cluster.take("k")
     asking = asyncio.create_task(kit.client().acquire_lock("k", wait=20))
-    await eventually(lambda: kit.cluster.waiters)
+    await until(lambda: kit.cluster.waiters)
     assert kit.cluster.calls(ACQUIRE)[0].body["wait_ms"] == 20_000
     kit.cluster.give("k")
     assert await asking is True
     assert len(kit.cluster.calls(ACQUIRE)) == 1
 
 
-async def test_a_long_wait_keeps_its_place(kit: Any, eventually: Any) -> None:
+async def test_a_long_wait_keeps_its_place(kit: Any) -> None:
     """Well before the call ends it is asked again under the same id through another node; the superseded call is ignored."""
     kit.cluster.take("k")
     client = kit.client(ttl=600.0)
     asking = asyncio.create_task(client.acquire_lock("k", wait=100))
     for asked in range(1, 6):
-        await eventually(lambda asked=asked: len(kit.cluster.calls(ACQUIRE)) == asked)
-        await eventually(lambda: kit.cluster.waiters)
+        await until(lambda asked=asked: len(kit.cluster.calls(ACQUIRE)) == asked)
+        await until(lambda: kit.cluster.waiters)
         kit.clock.advance(10.0)
-    await eventually(lambda: len(kit.cluster.calls(ACQUIRE)) == 6)
+    await until(lambda: len(kit.cluster.calls(ACQUIRE)) == 6)
     calls = kit.cluster.calls(ACQUIRE)
     assert {each.body["request_id"] for each in calls} == {1}
     assert {each.body["wait_ms"] for each in calls} == {30_000}
@@ -270,15 +269,15 @@ async def test_a_long_wait_keeps_its_place(kit: Any, eventually: Any) -> None:
     assert await asking is True
 
 
-async def test_a_wait_that_ends_too_early_goes_on_under_a_new_id(kit: Any, eventually: Any) -> None:
+async def test_a_wait_that_ends_too_early_goes_on_under_a_new_id(kit: Any) -> None:
     """`wait_timeout` with time left is no answer yet; with none left it is the answer."""
     kit.cluster.take("k")
     client = kit.client()
     asking = asyncio.create_task(client.acquire_lock("k", wait=5))
-    await eventually(lambda: kit.cluster.waiters)
+    await until(lambda: kit.cluster.waiters)
     kit.clock.advance(2.0)
     kit.cluster.time_out(kit.cluster.waiters[0])
-    await eventually(lambda: kit.cluster.waiters)
+    await until(lambda: kit.cluster.waiters)
     assert [each.body["request_id"] for each in kit.cluster.calls(ACQUIRE)] == [1, 2]
     assert kit.cluster.calls(ACQUIRE)[1].body["wait_ms"] == 3000
     kit.clock.advance(3.0)
@@ -299,14 +298,12 @@ async def test_a_busy_node_does_not_make_a_wait_longer(kit: Any, step: Any) -> N
     assert kit.clock.now() - began < 5.0
 
 
-async def test_a_node_that_dies_under_a_waiter_is_replaced(
-    kit: Any, step: Any, eventually: Any
-) -> None:
+async def test_a_node_that_dies_under_a_waiter_is_replaced(kit: Any, step: Any) -> None:
     """The connection breaks: asked again elsewhere at once, under the same id."""
     kit.cluster.take("k")
     kit.cluster.script(ACQUIRE, step(acts=False, loses_reply=True))
     asking = asyncio.create_task(kit.client().acquire_lock("k", wait=20))
-    await eventually(lambda: kit.cluster.waiters)
+    await until(lambda: kit.cluster.waiters)
     calls = kit.cluster.calls(ACQUIRE)
     assert len(calls) == 2
     assert calls[0].body == calls[1].body
@@ -314,38 +311,38 @@ async def test_a_node_that_dies_under_a_waiter_is_replaced(
     assert await asking is True
 
 
-async def test_a_cancelled_waiter_leaves_the_queue(kit: Any, eventually: Any) -> None:
+async def test_a_cancelled_waiter_leaves_the_queue(kit: Any) -> None:
     """Cancelling the acquire withdraws it, and it is a plain cancellation for the caller."""
     kit.cluster.take("k")
     client = kit.client()
     asking = asyncio.create_task(client.acquire_lock("k", wait=20))
-    await eventually(lambda: kit.cluster.waiters)
+    await until(lambda: kit.cluster.waiters)
     asking.cancel()
     with pytest.raises(asyncio.CancelledError):
         await asking
-    await eventually(lambda: not kit.cluster.waiters)
-    await eventually(lambda: not client._core.sessions._shared.ids.unsettled)
+    await until(lambda: not kit.cluster.waiters)
+    await until(lambda: not client._core.sessions._shared.ids.unsettled)
 
 
-async def test_a_cancelled_acquire_strands_no_lock(kit: Any, step: Any, eventually: Any) -> None:
+async def test_a_cancelled_acquire_strands_no_lock(kit: Any, step: Any) -> None:
     """Granted by the cluster while the caller went away: given back."""
     client = kit.client()
     await client.acquire_lock("warm")
     kit.cluster.script(ACQUIRE, step(gate=kit.cluster.gate()))
     asking = asyncio.create_task(client.acquire_lock("k"))
-    await eventually(lambda: "k" in kit.cluster.holds)
+    await until(lambda: "k" in kit.cluster.holds)
     asking.cancel()
     with pytest.raises(asyncio.CancelledError):
         await asking
-    await eventually(lambda: "k" not in kit.cluster.holds)
+    await until(lambda: "k" not in kit.cluster.holds)
 
 
-async def test_a_withdrawal_is_insisted_on(kit: Any, step: Any, eventually: Any) -> None:
+async def test_a_withdrawal_is_insisted_on(kit: Any, step: Any) -> None:
     """Lost or refused for now, it is sent again until it is acknowledged."""
     kit.cluster.take("k")
     client = kit.client()
     asking = asyncio.create_task(client.acquire_lock("k", wait=20))
-    await eventually(lambda: kit.cluster.waiters)
+    await until(lambda: kit.cluster.waiters)
     kit.cluster.script(
         "locks/cancel",
         step(acts=False, loses_reply=True),
@@ -361,7 +358,7 @@ PASSING = ["unauthenticated", "limit_reached"]
 
 @pytest.mark.parametrize("code", PASSING)
 async def test_a_withdrawal_that_is_refused_for_a_reason_that_may_pass_is_insisted_on(
-    kit: Any, step: Any, eventually: Any, code: str
+    kit: Any, step: Any, code: str
 ) -> None:
     """The hold that it may have got would be renewed until the client is closed. Its id is settled when it is withdrawn."""
     client = kit.client()
@@ -369,11 +366,11 @@ async def test_a_withdrawal_that_is_refused_for_a_reason_that_may_pass_is_insist
     kit.cluster.script(ACQUIRE, step(gate=kit.cluster.gate()))
     kit.cluster.script("locks/cancel", *[step(refuse=code)] * 3)
     asking = asyncio.create_task(client.acquire_lock("k"))
-    await eventually(lambda: "k" in kit.cluster.holds)
+    await until(lambda: "k" in kit.cluster.holds)
     asking.cancel()
     with pytest.raises(asyncio.CancelledError):
         await asking
-    await eventually(lambda: kit.cluster.calls("locks/cancel"))
+    await until(lambda: kit.cluster.calls("locks/cancel"))
     session = client._core.sessions._shared
     await kit.drive(lambda: "k" not in kit.cluster.holds or not session.ids.unsettled)
     assert "k" not in kit.cluster.holds
@@ -411,9 +408,7 @@ async def test_a_release_that_is_refused_for_a_reason_that_may_pass_is_insisted_
     assert len(kit.cluster.calls("locks/release")) == 4
 
 
-async def test_a_release_of_what_is_over_is_not_insisted_on(
-    kit: Any, step: Any, eventually: Any
-) -> None:
+async def test_a_release_of_what_is_over_is_not_insisted_on(kit: Any, step: Any) -> None:
     """`not_held` says that there is nothing left to release."""
     client = kit.client()
     kit.cluster.script("locks/release", step(refuse="not_held", extra={"ended": "expired"}))
@@ -424,7 +419,7 @@ async def test_a_release_of_what_is_over_is_not_insisted_on(
     assert len(kit.cluster.calls("locks/release")) == 1
 
 
-async def test_a_cancelled_release_is_completed(kit: Any, step: Any, eventually: Any) -> None:
+async def test_a_cancelled_release_is_completed(kit: Any, step: Any) -> None:
     """Whoever cancels the `finally` does not strand the lock."""
     client = kit.client()
     gate = kit.cluster.gate()
@@ -432,18 +427,16 @@ async def test_a_cancelled_release_is_completed(kit: Any, step: Any, eventually:
     assert await client.acquire_lock("k")
 
     releasing = asyncio.create_task(client.release_lock("k"))
-    await eventually(lambda: kit.cluster.calls("locks/release"))
+    await until(lambda: kit.cluster.calls("locks/release"))
     releasing.cancel()
     with pytest.raises(asyncio.CancelledError):
         await releasing
     assert "k" in kit.cluster.holds
     gate.set()
-    await eventually(lambda: "k" not in kit.cluster.holds)
+    await until(lambda: "k" not in kit.cluster.holds)
 
 
-async def test_release_returns_false_instead_of_raising(
-    kit: Any, step: Any, eventually: Any
-) -> None:
+async def test_release_returns_false_instead_of_raising(kit: Any, step: Any) -> None:
     """Nothing out of a `finally`; and the release goes on in the background."""
     client = kit.client(timeout=1.0)
     assert await client.acquire_lock("k")
@@ -466,13 +459,13 @@ async def test_a_session_that_ended_while_idle_is_replaced(kit: Any) -> None:
     assert kit.cluster.calls(ACQUIRE)[-1].body["request_id"] == 1
 
 
-async def test_a_session_that_ends_under_a_waiter_is_replaced(kit: Any, eventually: Any) -> None:
+async def test_a_session_that_ends_under_a_waiter_is_replaced(kit: Any) -> None:
     """It queues again, through a new session, for the time that is left."""
     kit.cluster.take("k")
     asking = asyncio.create_task(kit.client().acquire_lock("k", wait=8))
-    await eventually(lambda: kit.cluster.waiters)
+    await until(lambda: kit.cluster.waiters)
     kit.cluster.expire()
-    await eventually(lambda: kit.cluster.waiters)
+    await until(lambda: kit.cluster.waiters)
     kit.cluster.give("k")
     assert await asking is True
 
@@ -499,9 +492,7 @@ async def test_sessions_that_keep_ending_are_reported(kit: Any, step: Any) -> No
         await asking
 
 
-async def test_a_grant_that_comes_too_late_is_given_back(
-    kit: Any, step: Any, eventually: Any
-) -> None:
+async def test_a_grant_that_comes_too_late_is_given_back(kit: Any, step: Any) -> None:
     """The answer took longer than the lease: never entered; the lock is asked for again in a new session."""
     client = kit.client(ttl=2.0, timeout=60.0)
     await client.acquire_lock("warm")
@@ -514,31 +505,31 @@ async def test_a_grant_that_comes_too_late_is_given_back(
             entered.append(grant)
 
     working = asyncio.create_task(work())
-    await eventually(lambda: "k" in kit.cluster.holds)
+    await until(lambda: "k" in kit.cluster.holds)
     late_token = kit.cluster.last_token
     kit.clock._now += 2.5  # the machine was suspended: no timer ran
     gate.set()
     await working
     assert entered[0].token > late_token
-    await eventually(lambda: "k" not in kit.cluster.holds)
+    await until(lambda: "k" not in kit.cluster.holds)
 
 
-async def test_a_lock_with_a_ttl_has_a_session_of_its_own(kit: Any, eventually: Any) -> None:
+async def test_a_lock_with_a_ttl_has_a_session_of_its_own(kit: Any) -> None:
     """It is renewed by itself, and gone with the lock."""
     client = kit.client()
     async with client.lock("k", ttl=60.0) as grant:
         assert grant.remaining() > 50
         assert list(kit.cluster.sessions.values()) == [60_000]
-    await eventually(lambda: not kit.cluster.sessions)
+    await until(lambda: not kit.cluster.sessions)
     kit.cluster.take("k")
     with pytest.raises(holdfast.NotAcquired):
         async with client.lock("k", ttl=60.0):
             pytest.fail("entered")
-    await eventually(lambda: not kit.cluster.sessions)
+    await until(lambda: not kit.cluster.sessions)
 
 
 async def test_a_long_wait_does_not_make_the_cluster_remember_for_ever(
-    kit: Any, eventually: Any, monkeypatch: pytest.MonkeyPatch
+    kit: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Too many outcomes behind one old wait: new acquires get a fresh session, the old one lives as long as it is needed."""
     monkeypatch.setattr("holdfast.sessions.session.RETAINED_OUTCOMES_MAX", 3)
@@ -547,10 +538,10 @@ async def test_a_long_wait_does_not_make_the_cluster_remember_for_ever(
 
     async def wait_for_k() -> None:
         async with client.lock("k", wait=30):
-            await eventually(lambda: len(kit.cluster.sessions) == 2)
+            await until(lambda: len(kit.cluster.sessions) == 2)
 
     waiting = asyncio.create_task(wait_for_k())
-    await eventually(lambda: kit.cluster.waiters)
+    await until(lambda: kit.cluster.waiters)
     for number in range(6):
         assert await client.acquire_lock(f"k{number}")
     assert len(kit.cluster.sessions) == 2
@@ -558,7 +549,7 @@ async def test_a_long_wait_does_not_make_the_cluster_remember_for_ever(
         assert await client.release_lock(f"k{number}")
     kit.cluster.give("k")
     await waiting
-    await eventually(lambda: len(kit.cluster.sessions) == 1)
+    await until(lambda: len(kit.cluster.sessions) == 1)
 
 
 async def test_closing_releases_everything(kit: Any) -> None:
@@ -575,12 +566,12 @@ async def test_closing_releases_everything(kit: Any) -> None:
     await client.aclose()
 
 
-async def test_closing_ends_a_wait(kit: Any, eventually: Any) -> None:
+async def test_closing_ends_a_wait(kit: Any) -> None:
     """A task that waits hears of it at once."""
     kit.cluster.take("k")
     client = kit.client()
     asking = asyncio.create_task(client.acquire_lock("k", wait=None))
-    await eventually(lambda: kit.cluster.waiters)
+    await until(lambda: kit.cluster.waiters)
     await client.aclose()
     with pytest.raises(holdfast.ClientClosed):
         await asking

@@ -12,6 +12,7 @@ import holdfast
 from holdfast.connection.transport import NotSent, Response
 from holdfast.grant import guaranteed_lease_seconds, suggest_ttl
 from holdfast.sessions.lease import HoldTimeLimit, Lease
+from kit.waiting import until
 
 RENEW = "sessions/renew"
 
@@ -109,12 +110,12 @@ async def test_a_loop_that_stood_still_does_not_renew_past_the_bound(kit: Any) -
     assert kit.cluster.calls(RENEW) == []
 
 
-async def test_an_orderly_end_before_the_bound_is_a_release(kit: Any, eventually: Any) -> None:
+async def test_an_orderly_end_before_the_bound_is_a_release(kit: Any) -> None:
     """The bound costs nothing to whoever keeps it, and the session goes with the lock."""
     client = kit.client(ttl=9.0)
     async with client.lock("k", max_hold=5.0, progress_within=3.0):
         pass
-    await eventually(lambda: len(kit.cluster.calls("sessions/close")) == 1)
+    await until(lambda: len(kit.cluster.calls("sessions/close")) == 1)
     assert kit.cluster.holds == {}
     assert await client.acquire_lock("k", max_hold=5.0) is True
     kit.clock.advance(5.1)

@@ -12,6 +12,7 @@ import pytest
 
 import holdfast
 from holdfast.key_templates import KeyTemplates
+from kit.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator
@@ -113,7 +114,7 @@ class TestAsync:
         with pytest.raises(LookupError):
             holdfast.current_grant()
 
-    async def test_what_happens_when_it_is_held(self, kit: Any, eventually: Any) -> None:
+    async def test_what_happens_when_it_is_held(self, kit: Any) -> None:
         """Raise, skip, wait, wait for a while."""
         hf, ran = kit.client(), []
 
@@ -127,12 +128,12 @@ class TestAsync:
         assert await hf.locked("{key}", on_held="skip")(work)("k") is None
         assert ran == []
         bounded = asyncio.create_task(hf.locked("{key}", on_held="skip", wait=5.0)(work)("k"))
-        await eventually(lambda: len(kit.cluster.waiters) == 1)
+        await until(lambda: len(kit.cluster.waiters) == 1)
         kit.cluster.time_out(kit.cluster.waiters[0])
         kit.clock._now += 10.0
         assert await bounded is None
         waiting = asyncio.create_task(hf.locked("{key}", on_held="wait")(work)("k"))
-        await eventually(lambda: len(kit.cluster.waiters) == 1)
+        await until(lambda: len(kit.cluster.waiters) == 1)
         kit.cluster.give("k")
         assert await waiting == "done"
         assert ran == ["k"]
@@ -200,7 +201,7 @@ class TestAsync:
         with pytest.raises(holdfast.LockLost):
             await work()
 
-    async def test_calls_at_once_have_grants_of_their_own(self, kit: Any, eventually: Any) -> None:
+    async def test_calls_at_once_have_grants_of_their_own(self, kit: Any) -> None:
         """`current_grant` is the caller's, not the last one's."""
         hf = kit.client()
 

@@ -17,9 +17,9 @@ import pytest
 
 import holdfast
 from holdfast.blocking import loop_thread
+from kit.waiting import block_until, until
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
     from pathlib import Path
 
 
@@ -39,9 +39,7 @@ def is_quiet() -> bool:
     return not any("holdfast" in each.get_name() for each in asyncio.all_tasks())
 
 
-async def test_a_dropped_client_is_closed_when_it_is_collected(
-    cluster: Any, eventually: Any
-) -> None:
+async def test_a_dropped_client_is_closed_when_it_is_collected(cluster: Any) -> None:
     """Forgotten without `aclose`: its session must not be renewed for ever by tasks that nobody can reach."""
     client = holdfast.connect(cluster.urls)
     assert await client.acquire_lock("k")
@@ -49,11 +47,11 @@ async def test_a_dropped_client_is_closed_when_it_is_collected(
     del client
     gc.collect()
     assert gone() is None
-    await eventually(lambda: not cluster.holds)
-    await eventually(is_quiet)
+    await until(lambda: not cluster.holds)
+    await until(is_quiet)
 
 
-async def test_a_client_in_use_is_not_collected(cluster: Any, eventually: Any) -> None:
+async def test_a_client_in_use_is_not_collected(cluster: Any) -> None:
     """A block keeps its client, though nothing else does."""
 
     def lock() -> Any:
@@ -64,10 +62,10 @@ async def test_a_client_in_use_is_not_collected(cluster: Any, eventually: Any) -
         await asyncio.sleep(0)
         assert cluster.holds["k"][0] == grant.token
         assert not grant.is_lost
-    await eventually(lambda: not cluster.holds)
+    await until(lambda: not cluster.holds)
     gc.collect()
-    await eventually(lambda: cluster.calls("sessions/close"))
-    await eventually(is_quiet)
+    await until(lambda: cluster.calls("sessions/close"))
+    await until(is_quiet)
 
 
 def test_a_client_that_outlives_its_loop_is_dropped_quietly(
@@ -162,11 +160,7 @@ def test_sigterm_releases(threaded_cluster: Any, script: str) -> None:
     assert process.stdout.readline() == "holding\n"
     assert {"plain", "block"} <= set(threaded_cluster.holds)
     if script is SIGTERM_WAITING:
-        for _ in range(1000):  # another process: polled, with a bound
-            if threaded_cluster.waiters:
-                break
-            threading.Event().wait(0.01)
-        assert threaded_cluster.waiters
+        block_until(lambda: threaded_cluster.waiters)
     process.send_signal(signal.SIGTERM)
     out, err = process.communicate(timeout=50)
     assert (out, err, process.returncode) == ("unwound\n", "", 143)
@@ -431,9 +425,7 @@ sys.stdin.readline()
 """
 
 
-def test_the_end_of_the_process_does_not_wait_for_a_dead_cluster(
-    threaded_cluster: Any, eventually: Callable[..., Any]
-) -> None:
+def test_the_end_of_the_process_does_not_wait_for_a_dead_cluster(threaded_cluster: Any) -> None:
     """Five clients whose cluster has gone end together within the bound of one, not after the sum."""
     process = subprocess.Popen(  # noqa: S603 - our own script
         [sys.executable, "-c", DEAD_CLUSTER, threaded_cluster.urls[0]],

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 import holdfast
+from kit.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -50,8 +51,7 @@ def test_a_lock_may_be_kept_from_loop_to_loop(
         renewed = len(threaded_cluster.calls("sessions/renew"))
         grant._hold.lease.renewed_at -= 10.0  # it is due
         await hf.status()
-        while len(threaded_cluster.calls("sessions/renew")) == renewed:  # noqa: ASYNC110 - the turn itself is meant
-            await asyncio.sleep(0)
+        await until(lambda: len(threaded_cluster.calls("sessions/renew")) != renewed)
         return bool(await hf.acquire_lock("k"))
 
     assert asyncio.run(work()) is False
@@ -94,8 +94,7 @@ def test_what_was_being_taken_back_is_taken_back_on_the_next_loop(
         threaded_cluster.script("locks/acquire", Step(loses_reply=True))
         threaded_cluster.script("locks/cancel", *[Step(acts=False, refuse="no_leader")] * 1000)
         asking = asyncio.create_task(hf.acquire_lock("k"))
-        while "k" not in threaded_cluster.holds:  # noqa: ASYNC110 - the turn itself is meant
-            await asyncio.sleep(0)
+        await until(lambda: "k" in threaded_cluster.holds)
         asking.cancel()
 
     asyncio.run(give_up())
@@ -104,8 +103,7 @@ def test_what_was_being_taken_back_is_taken_back_on_the_next_loop(
 
     async def go_on() -> None:
         await hf.status()
-        while threaded_cluster.holds:  # noqa: ASYNC110 - the turn itself is meant
-            await asyncio.sleep(0)
+        await until(lambda: not threaded_cluster.holds)
 
     asyncio.run(asyncio.wait_for(go_on(), 10))
 

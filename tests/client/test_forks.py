@@ -9,18 +9,24 @@ from pathlib import Path
 
 import pytest
 
-from holdfast_coordinator.local_cluster import LocalCluster
+from kit.cluster import ClusterFactory
 from kit.forking import run_program
 
 pytestmark = [
-    pytest.mark.cluster,
     pytest.mark.skipif(sys.platform != "linux", reason="the programs inspect /proc"),
 ]
 
 PROGRAM = Path(__file__).with_name("fork_program.py")
 
 
-@pytest.fixture(params=["memory", "sqlite", "postgres", "redis"])
+@pytest.fixture(
+    params=[
+        "memory",
+        "sqlite",
+        pytest.param("postgres", marks=pytest.mark.needs("postgres_server")),
+        pytest.param("redis", marks=pytest.mark.needs("redis_server")),
+    ]
+)
 def address(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     local = {"memory": "memory://", "sqlite": f"sqlite:///{tmp_path}/locks.db"}
     return local.get(request.param) or request.getfixturevalue(f"{request.param}_url")
@@ -32,10 +38,10 @@ def test_forked_store_clients_work_and_parent_keeps_lock_and_connections(address
 
 
 async def test_forked_cluster_clients_work_and_parent_keeps_lock_and_connections(
-    tmp_path: Path,
+    new_cluster: ClusterFactory,
 ) -> None:
     """The same holds for a cluster, with the stream, a direct stream, plain HTTP and a watch."""
-    async with LocalCluster(tmp_path, nodes=1) as cluster:
+    async with new_cluster(nodes=1) as cluster:
         await asyncio.to_thread(run_program, PROGRAM, "clients", cluster.endpoints)
 
 

@@ -13,8 +13,6 @@ import holdfast
 PROGRAM = Path(__file__).with_name("gevent_program.py")
 BASICS = ("several_clients", "greenlets_are_separate_holders", "callbacks_run_on_the_main_hub")
 
-pytestmark = pytest.mark.slow
-
 
 def run_python(*arguments: str | Path) -> str:
     """Run Python and return its output, asserting that it succeeded without a traceback."""
@@ -25,7 +23,6 @@ def run_python(*arguments: str | Path) -> str:
     return ran.stdout
 
 
-@pytest.mark.cluster
 @pytest.mark.parametrize("when", ["first", "after-import", "after-fork"])
 def test_the_client_works_whenever_gevent_patches(when: str, cluster_endpoints: str) -> None:
     scenarios = () if when == "first" else (*BASICS, "exit_releases_locks")

@@ -10,6 +10,7 @@ from aiohttp import web
 
 import holdfast
 from holdfast.errors import LossCode
+from kit.waiting import until
 
 RENEW, RELEASE = "sessions/renew", "locks/release"
 COMPLETE, CHECKPOINT = "locks/complete", "locks/checkpoint"
@@ -126,7 +127,7 @@ async def test_values_that_cannot_be_kept_are_refused_at_once(kit: Any) -> None:
 
 
 async def test_a_hold_that_an_operator_ended_is_lost_with_the_next_renewal(
-    kit: Any, step: Any, eventually: Any
+    kit: Any, step: Any
 ) -> None:
     """Its body is cancelled, `on_lost` called, and its token released, which tells the cluster that we know; the session and its
     other locks go on."""
@@ -140,15 +141,15 @@ async def test_a_hold_that_an_operator_ended_is_lost_with_the_next_renewal(
                 await asyncio.get_running_loop().create_future()
         assert lost.value.code == LossCode.FORCED
         assert "operator" in lost.value.reason
-        await eventually(lambda: told == [grant])
-        await eventually(lambda: len(kit.cluster.calls(RELEASE)) == 1)
+        await until(lambda: told == [grant])
+        await until(lambda: len(kit.cluster.calls(RELEASE)) == 1)
         assert kit.cluster.calls(RELEASE)[0].body["token"] == grant.token
         assert other.remaining() > 0
 
 
 @pytest.mark.parametrize("how", ["renewal", "checkpoint"])
 async def test_a_lock_that_is_taken_anew_after_a_loss_is_released_by_name(
-    kit: Any, step: Any, eventually: Any, how: str
+    kit: Any, step: Any, how: str
 ) -> None:
     """What was lost is out of the books: the fence and the release by name are those of the new hold, in the same task."""
     client = kit.client(ttl=9.0)
@@ -157,7 +158,7 @@ async def test_a_lock_that_is_taken_anew_after_a_loss_is_released_by_name(
     if how == "renewal":
         kit.cluster.script(RENEW, step(extra={"forced": [lost.token]}))
         kit.clock.advance(3.1)
-        await eventually(lambda: lost.is_lost)
+        await until(lambda: lost.is_lost)
     else:
         kit.cluster.script(CHECKPOINT, not_held(step, "expired"))
         with pytest.raises(holdfast.LockLost):
@@ -171,28 +172,24 @@ async def test_a_lock_that_is_taken_anew_after_a_loss_is_released_by_name(
     assert not kit.cluster.holds
 
 
-async def test_a_forced_token_that_nobody_knows_is_acknowledged_too(
-    kit: Any, step: Any, eventually: Any
-) -> None:
+async def test_a_forced_token_that_nobody_knows_is_acknowledged_too(kit: Any, step: Any) -> None:
     """Else the cluster would tell it for ever."""
     client = kit.client(ttl=9.0)
     async with client.lock("k"):
         kit.cluster.script(RENEW, step(extra={"forced": [999]}))
         kit.clock.advance(3.1)
-        await eventually(lambda: len(kit.cluster.calls(RELEASE)) == 1)
+        await until(lambda: len(kit.cluster.calls(RELEASE)) == 1)
         assert kit.cluster.calls(RELEASE)[0].body["token"] == 999
 
 
-async def test_a_grant_that_was_forced_while_it_was_on_its_way_is_lost(
-    kit: Any, step: Any, eventually: Any
-) -> None:
+async def test_a_grant_that_was_forced_while_it_was_on_its_way_is_lost(kit: Any, step: Any) -> None:
     """A renewal told of it before anybody knew the grant: the cluster must tell it again, or it is believed in for ever."""
     client = kit.client(ttl=3.0)
     async with client.lock("warm"):
         gate = kit.cluster.gate()
         kit.cluster.script("locks/acquire", step(gate=gate))
         asking = asyncio.create_task(client.acquire_lock("k"))
-        await eventually(lambda: "k" in kit.cluster.holds)
+        await until(lambda: "k" in kit.cluster.holds)
         token = kit.cluster.give("k")
 
         def forced() -> dict[str, Any]:
@@ -200,7 +197,7 @@ async def test_a_grant_that_was_forced_while_it_was_on_its_way_is_lost(
 
         kit.cluster.script(RENEW, step(extra=forced()))
         kit.clock.advance(1.1)
-        await eventually(lambda: len(kit.cluster.calls(RENEW)) == 1)
+        await until(lambda: len(kit.cluster.calls(RENEW)) == 1)
         for _ in range(30):
             await asyncio.sleep(0)
         gate.set()
@@ -208,10 +205,10 @@ async def test_a_grant_that_was_forced_while_it_was_on_its_way_is_lost(
         grant = client.grant_of("k")
         kit.cluster.script(RENEW, step(extra=forced()))
         kit.clock.advance(1.1)
-        await eventually(lambda: len(kit.cluster.calls(RENEW)) == 2)
-        await eventually(lambda: grant.is_lost)
+        await until(lambda: len(kit.cluster.calls(RENEW)) == 2)
+        await until(lambda: grant.is_lost)
         assert grant.lost_code == LossCode.FORCED
-        await eventually(lambda: len(kit.cluster.calls(RELEASE)) == 1)
+        await until(lambda: len(kit.cluster.calls(RELEASE)) == 1)
 
 
 def test_the_blocking_face_does_the_same(threaded_cluster: Any, step: Any) -> None:

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 import holdfast
+from kit.waiting import until
 
 RENEW = "sessions/renew"
 
@@ -22,7 +23,7 @@ async def turns(count: int = 30) -> None:
         await asyncio.sleep(0)
 
 
-async def test_one_renewal_for_however_many_locks(kit: Any, eventually: Any) -> None:
+async def test_one_renewal_for_however_many_locks(kit: Any) -> None:
     """After a third of the TTL, and it moves the deadline of every grant."""
     client = kit.client(ttl=9.0)
     async with client.lock("a") as first, client.lock("b") as second:
@@ -30,36 +31,34 @@ async def test_one_renewal_for_however_many_locks(kit: Any, eventually: Any) -> 
         await turns()
         assert renewals(kit) == 0
         kit.clock.advance(0.2)
-        await eventually(lambda: first.remaining() > 8.8)
+        await until(lambda: first.remaining() > 8.8)
         assert second.remaining() == first.remaining()
         assert renewals(kit) == 1
 
 
-async def test_the_deadline_counts_from_the_send_of_a_renewal(
-    kit: Any, step: Any, eventually: Any
-) -> None:
+async def test_the_deadline_counts_from_the_send_of_a_renewal(kit: Any, step: Any) -> None:
     """An answer that takes a second makes nobody believe a second longer."""
     client = kit.client(ttl=9.0)
     async with client.lock("k") as grant:
         gate = kit.cluster.gate()
         kit.cluster.script(RENEW, step(gate=gate))
         kit.clock.advance(3.1)
-        await eventually(lambda: renewals(kit) == 1)
+        await until(lambda: renewals(kit) == 1)
         kit.clock.advance(1.0)
         gate.set()
-        await eventually(lambda: grant.remaining() > 5.0)
+        await until(lambda: grant.remaining() > 5.0)
         assert grant.remaining() == pytest.approx(9.0 * 0.99 - 0.01 - 1.0)
 
 
-async def test_a_silent_node_does_not_cost_the_lease(kit: Any, step: Any, eventually: Any) -> None:
+async def test_a_silent_node_does_not_cost_the_lease(kit: Any, step: Any) -> None:
     """A renewal that gets no answer is sent again, through another node."""
     client = kit.client(ttl=9.0)
     async with client.lock("k") as grant:
         kit.cluster.script(RENEW, step(acts=False, gate=kit.cluster.gate(), loses_reply=True))
         kit.clock.advance(3.1)
-        await eventually(lambda: renewals(kit) == 1)
+        await until(lambda: renewals(kit) == 1)
         kit.clock.advance(1.5)
-        await eventually(lambda: grant.remaining() > 8.8)
+        await until(lambda: grant.remaining() > 8.8)
         first, second = kit.cluster.calls(RENEW)
         assert first.node != second.node
 
@@ -119,7 +118,7 @@ async def test_at_risk_comes_before_lost(kit: Any, step: Any) -> None:
     assert working.cancelling() == 0
 
 
-async def test_a_renewal_in_time_ends_the_risk(kit: Any, step: Any, eventually: Any) -> None:
+async def test_a_renewal_in_time_ends_the_risk(kit: Any, step: Any) -> None:
     """Warned once for each time; the body goes on."""
     told: list[float] = []
     client = kit.client(ttl=9.0)
@@ -132,7 +131,7 @@ async def test_a_renewal_in_time_ends_the_risk(kit: Any, step: Any, eventually: 
         await kit.drive(lambda: not (grant.remaining() < 8.0), by=0.05)
 
 
-async def test_the_cluster_says_that_it_is_over(kit: Any, eventually: Any) -> None:
+async def test_the_cluster_says_that_it_is_over(kit: Any) -> None:
     """An ended session is lost at once, not at the deadline; async callbacks are awaited."""
     told = asyncio.Event()
 
@@ -184,7 +183,7 @@ async def test_an_exception_of_the_body_is_not_hidden(kit: Any) -> None:
             raise KeyError("stale")
 
 
-async def test_the_caller_s_own_cancellation_wins(kit: Any, eventually: Any) -> None:
+async def test_the_caller_s_own_cancellation_wins(kit: Any) -> None:
     """Cancelled from outside and lost at the same time: it stays a cancellation."""
     client = kit.client(ttl=9.0)
     entered = asyncio.Event()
@@ -203,7 +202,7 @@ async def test_the_caller_s_own_cancellation_wins(kit: Any, eventually: Any) -> 
     assert working.cancelled()
 
 
-async def test_cancelling_the_body_releases(kit: Any, eventually: Any) -> None:
+async def test_cancelling_the_body_releases(kit: Any) -> None:
     """A plain cancellation gives the lock back and stays what it is."""
     client = kit.client()
     entered = asyncio.Event()
@@ -218,7 +217,7 @@ async def test_cancelling_the_body_releases(kit: Any, eventually: Any) -> None:
     working.cancel()
     with pytest.raises(asyncio.CancelledError):
         await working
-    await eventually(lambda: not kit.cluster.holds)
+    await until(lambda: not kit.cluster.holds)
 
 
 async def test_a_timeout_around_the_block_is_a_timeout(kit: Any) -> None:
@@ -252,15 +251,13 @@ async def test_a_lost_session_that_held_nothing_is_closed(kit: Any, step: Any) -
     await kit.drive(lambda: kit.cluster.calls("sessions/close"), by=0.05)
 
 
-async def test_a_session_that_the_cluster_ended_is_not_renewed_any_more(
-    kit: Any, eventually: Any
-) -> None:
+async def test_a_session_that_the_cluster_ended_is_not_renewed_any_more(kit: Any) -> None:
     """One renewal learns of the end; asking on for ever would be a leak."""
     client = kit.client(ttl=9.0)
     assert await client.acquire_lock("k")
     kit.cluster.expire()
     kit.clock.advance(3.1)
-    await eventually(lambda: len(client._core.sessions) == 0)
+    await until(lambda: len(client._core.sessions) == 0)
     for _ in range(20):
         kit.clock.advance(3.0)
         await turns()
@@ -285,7 +282,7 @@ async def test_closing_the_client_under_a_body_is_a_loss(kit: Any) -> None:
 
 
 async def test_what_was_released_before_is_not_left_to_expire_with_the_rest(
-    kit: Any, step: Any, eventually: Any
+    kit: Any, step: Any
 ) -> None:
     """A release is on its way when the client is closed under a thread that goes on, whose lock keeps the session."""
     client, release = kit.client(), "locks/release"
@@ -295,7 +292,7 @@ async def test_what_was_released_before_is_not_left_to_expire_with_the_rest(
     kit.cluster.script(release, silent, silent)
     releasing = asyncio.create_task(client.release_lock("k"))
     for count in (1, 2):
-        await eventually(lambda count=count: len(kit.cluster.calls(release)) == count)
+        await until(lambda count=count: len(kit.cluster.calls(release)) == count)
         releasing.cancel()
     client._core.sessions._select_holds_to_keep = lambda _: [working._hold]
     await client.aclose()
@@ -303,7 +300,7 @@ async def test_what_was_released_before_is_not_left_to_expire_with_the_rest(
 
 
 async def test_a_callback_that_fails_is_logged_and_harms_nothing(
-    kit: Any, caplog: pytest.LogCaptureFixture, eventually: Any
+    kit: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Somebody else's mistake does not keep the body alive."""
 
@@ -315,7 +312,7 @@ async def test_a_callback_that_fails_is_logged_and_harms_nothing(
         async with client.lock("k", on_lost=on_lost):
             client._core.sessions._shared.end("for a test")
             await asyncio.Event().wait()
-    await eventually(lambda: "callback failed" in caplog.text)
+    await until(lambda: "callback failed" in caplog.text)
 
 
 async def test_a_lock_object_is_entered_once_at_a_time(kit: Any) -> None:

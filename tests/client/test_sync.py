@@ -22,6 +22,7 @@ from holdfast.client import Ports
 from holdfast.options import DEFAULTS
 from holdfast.sessions.hold import MANUAL
 from holdfast.sessions.holds import HoldRegistry
+from kit.waiting import block_until
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -149,11 +150,11 @@ def test_an_interrupted_wait_gives_up_its_place(
 ) -> None:
     """Ctrl-C while waiting: the waiter is withdrawn."""
     threaded_cluster.take("k")
-    core = hf._ensure_loop_thread()
+    hf._ensure_loop_thread()
     on_signal(interrupt)
     knock = threading.Thread(
         target=lambda: (
-            wait_for(core, lambda: threaded_cluster.waiters),
+            block_until(lambda: threaded_cluster.waiters),
             os.kill(os.getpid(), signal.SIGUSR1),
         )
     )
@@ -161,7 +162,7 @@ def test_an_interrupted_wait_gives_up_its_place(
     with pytest.raises(Interrupted):
         hf.acquire_lock("k", wait=20)
     knock.join()
-    wait_for(core, lambda: not threaded_cluster.waiters)
+    block_until(lambda: not threaded_cluster.waiters)
     assert hf.acquire_lock("k") is False
 
 
@@ -175,7 +176,7 @@ def test_an_interruption_just_after_the_grant_gives_it_back(hf: Any, threaded_cl
     core._loop.call_soon_threadsafe(call.start)
     assert call.done.get(timeout=50)[0].state == "granted"
     core._loop.call_soon_threadsafe(call.cancel_or_undo)
-    wait_for(core, lambda: not threaded_cluster.holds)
+    block_until(lambda: not threaded_cluster.holds)
 
 
 def test_a_signal_handler_may_use_the_client(
@@ -229,17 +230,6 @@ def test_a_signal_handler_may_be_the_first_to_use_the_client(
     assert threaded_cluster.holds == {}
 
 
-def wait_for(core: Any, condition: Any) -> None:
-    """Until it is so, a turn of the client's loop at a time."""
-    for _ in range(100_000):
-        if condition():
-            return
-        turn = threading.Event()
-        core._loop.call_soon_threadsafe(turn.set)
-        turn.wait(50)
-    pytest.fail("it never came true")
-
-
 def test_closing(threaded_cluster: Any) -> None:
     """Releases, ends the thread, wakes who waits, and refuses further use."""
     hf = holdfast.connect_sync(threaded_cluster.urls)
@@ -248,7 +238,7 @@ def test_closing(threaded_cluster: Any) -> None:
     thread = hf._ensure_loop_thread()._thread
     with ThreadPoolExecutor(1) as pool:
         waiting = pool.submit(hf.acquire_lock, "k", 60)
-        wait_for(hf._thread, lambda: threaded_cluster.waiters)
+        block_until(lambda: threaded_cluster.waiters)
         hf.close()
         with pytest.raises(holdfast.ClientClosed):
             waiting.result(50)
@@ -280,7 +270,7 @@ def test_a_thread_that_goes_on_keeps_its_locks_when_the_client_is_closed(
         working = pool.submit(collect)
         assert is_working.wait(50)
         waiting = pool.submit(hf.acquire_lock, "taken", 60)
-        wait_for(hf._thread, lambda: threaded_cluster.waiters)
+        block_until(lambda: threaded_cluster.waiters)
         assert hf.acquire_lock("of the thread that closes")
         hf.close()
         left = set(threaded_cluster.holds), list(threaded_cluster.waiters)

@@ -15,6 +15,7 @@ import pytest
 
 import holdfast
 from holdfast.fencing import MemoryGuard, Stale
+from kit.waiting import until
 
 if TYPE_CHECKING:
     from holdfast.testing import Cluster
@@ -61,8 +62,7 @@ class TestLosing:
         hf = cluster.connect(ttl=10.0)
         sent_at = cluster.now()
         entering = asyncio.create_task(hf.acquire_lock("k"))
-        while not cluster._node.query_table(lambda machine: machine.state.sessions):  # noqa: ASYNC110
-            await asyncio.sleep(0)  # the turn itself is meant
+        await until(lambda: cluster._node.query_table(lambda machine: bool(machine.state.sessions)))
         cluster.pause(hf)  # the cluster has opened the session, and the answer is on its way
         await cluster.advance(3.0)
         cluster.resume(hf)

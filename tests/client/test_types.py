@@ -33,8 +33,8 @@ def pyright(*arguments: str, cwd: Path = ROOT) -> dict[str, Any]:
     return answer
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(180)
+@pytest.mark.usefixtures("external_programs")
 def test_every_public_symbol_has_a_known_type() -> None:
     """`pyright --verifytypes holdfast`: nothing unknown, nothing left to inference."""
     told = pyright("--verifytypes", "holdfast", "--ignoreexternal")["typeCompleteness"]
@@ -139,8 +139,8 @@ async def misuses() -> None:
 """
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(180)
+@pytest.mark.usefixtures("external_programs")
 def test_types_are_what_the_documents_say(tmp_path: Path) -> None:
     """A user's correct code has no errors under pyright; each misuse has one, on its line."""
     (tmp_path / "uses.py").write_text(USES)

@@ -15,6 +15,7 @@ from aiohttp import web
 import holdfast
 from holdfast.connection.sse import EVENT_BYTES_MAX, MalformedEventStream, SseParser
 from holdfast.watch import IDLE_TIMEOUT_SECONDS
+from kit.waiting import until
 
 EVENTS = "events"
 
@@ -106,7 +107,7 @@ async def test_a_sign_of_life_moves_the_revision_on(kit: Any, step: Any) -> None
         assert watch.revision == 90
 
 
-async def test_a_dead_connection_is_noticed(kit: Any, step: Any, eventually: Any) -> None:
+async def test_a_dead_connection_is_noticed(kit: Any, step: Any) -> None:
     """A node that is silent for longer than its signs of life are apart is left."""
     never = kit.cluster.gate()
 
@@ -120,9 +121,9 @@ async def test_a_dead_connection_is_noticed(kit: Any, step: Any, eventually: Any
     kit.cluster.script(EVENTS, step(handler=silent), stream(step, at(4), record(5)))
     async with kit.client().watch() as watch:
         taking = asyncio.create_task(take(watch, 1))
-        await eventually(lambda: any(kit.clock._timeouts))
+        await until(lambda: any(kit.clock._timeouts))
         kit.clock.advance(IDLE_TIMEOUT_SECONDS)
-        await eventually(taking.done)
+        await until(taking.done)
         assert await taking == [5]
 
 

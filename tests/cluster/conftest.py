@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from holdfast_coordinator.local_cluster import LocalCluster
+from kit.cluster import ClusterFactory
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -20,10 +21,8 @@ def runner() -> Iterator[asyncio.Runner]:
 
 
 @pytest.fixture(scope="module")
-def cluster(
-    runner: asyncio.Runner, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[LocalCluster]:
-    cluster = LocalCluster(tmp_path_factory.mktemp("cluster"))
+def cluster(runner: asyncio.Runner, new_shared_cluster: ClusterFactory) -> Iterator[LocalCluster]:
+    cluster = new_shared_cluster()
     runner.run(cluster.__aenter__())
     yield cluster
     runner.run(cluster.stop())

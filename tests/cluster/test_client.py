@@ -3,35 +3,33 @@
 from __future__ import annotations
 
 import asyncio
-from pathlib import Path
 
 import aiohttp
 import pytest
 
 import holdfast
-from holdfast_coordinator.local_cluster import LocalCluster
+from kit.cluster import ClusterFactory
+from kit.waiting import until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.timeout(240)
 
 KEY = "1234collectPayment"
 
 
 async def test_a_hold_survives_the_death_of_the_leader_and_the_next_token_is_higher(
-    tmp_path: Path,
+    new_cluster: ClusterFactory,
 ) -> None:
     """time 0: a client holds the lock and another waits; time 1: the leader is killed; time 2: the first releases, the other is
     granted, and neither has noticed more than a delay."""
     async with (
-        LocalCluster(tmp_path) as cluster,
+        new_cluster() as cluster,
         holdfast.connect(cluster.endpoints, ttl=60.0, timeout=60.0) as first,
         holdfast.connect(cluster.endpoints, ttl=60.0, timeout=60.0) as second,
     ):
         async with first.lock(KEY) as grant:
             waiting = asyncio.ensure_future(second.acquire_lock(KEY, wait=60.0))
-            while not (await first.read_lock(KEY)).waiters:
-                pass  # each round is a linearizable read over the network
-            while (leader := (await first.status()).leader) is None:
-                pass
+            await until(lambda: first.read_lock(KEY), lambda lock: lock.waiters)
+            leader = (await until(first.status, lambda status: status.leader is not None)).leader
             await cluster.kill(leader)
             assert not grant.is_lost
         assert await waiting
@@ -44,10 +42,12 @@ async def test_a_hold_survives_the_death_of_the_leader_and_the_next_token_is_hig
         assert await asyncio.create_task(_release(second))
 
 
-async def test_a_worker_that_hangs_is_recorded_as_one_that_died(tmp_path: Path) -> None:
+async def test_a_worker_that_hangs_is_recorded_as_one_that_died(
+    new_cluster: ClusterFactory,
+) -> None:
     """`max_hold` passes: the body is cancelled, nothing is renewed any more, and the next holder is told `expired`."""
     async with (
-        LocalCluster(tmp_path) as cluster,
+        new_cluster() as cluster,
         holdfast.connect(cluster.endpoints, ttl=3.0) as hung,
         holdfast.connect(cluster.endpoints) as other,
     ):
@@ -63,8 +63,8 @@ async def _release(client: holdfast.AsyncClient) -> bool:
     return await client.release_lock(KEY)
 
 
-async def test_the_blocking_face_is_the_same_thing(tmp_path: Path) -> None:
-    async with LocalCluster(tmp_path) as cluster:
+async def test_the_blocking_face_is_the_same_thing(new_cluster: ClusterFactory) -> None:
+    async with new_cluster() as cluster:
         tokens = await asyncio.to_thread(_two_blocking_clients, cluster.endpoints)
         assert tokens == [1, 2]
         async with aiohttp.ClientSession() as http:

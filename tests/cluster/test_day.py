@@ -10,15 +10,14 @@ from pathlib import Path
 import pytest
 
 from holdfast_jepsen.live.namespaces import unavailable_reason
-from kit.absent import cannot_run
+from kit.requirements import cannot_run
 
 DAY = Path(__file__).parents[2] / "tools" / "day.py"
 STEPS = 12
 
 
-@pytest.mark.cluster
-@pytest.mark.slow
 @pytest.mark.timeout(400)
+@pytest.mark.usefixtures("node_processes", "root_privileges")
 def test_no_lock_is_lost_and_no_payment_doubled_in_a_day(tmp_path: Path) -> None:
     """With HTTPS, mutual TLS between the nodes, identities and rights, each node in a namespace of its own."""
     if (reason := unavailable_reason()) is not None:

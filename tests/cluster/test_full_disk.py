@@ -12,11 +12,12 @@ import aiohttp
 import pytest
 
 import holdfast
-from holdfast_coordinator.local_cluster import LocalCluster
 from holdfast_jepsen.live.small_disk import SmallDisk
+from kit.cluster import ClusterFactory
+from kit.nodes import acquire_with_retries
 from kit.waiting import until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.timeout(300)
 
 DISK_BYTES = 6 << 20
 """Room for one reservation of the journal (4 MiB) and a little more, but not for the next."""
@@ -45,22 +46,21 @@ async def acquire(http: aiohttp.ClientSession, url: str, number: int) -> int:
     """Take many long keys at once; the token."""
     keys = [f"{number}/{place}/".ljust(KEY_CHARS, "x") for place in range(KEYS)]
     body = {"keys": keys, "ttl_ms": 60_000}
-    async with asyncio.timeout(60):
-        while True:
-            async with http.post(f"{url}/v1/locks/acquire", json=body) as response:
-                answer = await response.json()
-                if response.status == 200:
-                    release = {"token": answer["token"], "session": answer["session"]}
-                    async with http.post(f"{url}/v1/locks/release", json=release) as released:
-                        await released.read()
-                    return int(answer["token"])
+    grant = await acquire_with_retries(http, url, body)
+    release = {"token": grant["token"], "session": grant["session"]}
+    async with http.post(f"{url}/v1/locks/release", json=release) as released:
+        await released.read()
+    return int(grant["token"])
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can mount a small file system")
-async def test_the_node_stops_with_exit_code_1_and_the_others_go_on(small_disk: Path) -> None:
+@pytest.mark.usefixtures("root_privileges")
+async def test_the_node_stops_with_exit_code_1_and_the_others_go_on(
+    small_disk: Path, new_cluster: ClusterFactory
+) -> None:
     """time 0: the journal of n3 needs more space than there is; time 1: n3 says so and ends, as an error and not by a signal;
     time 2: the others grant as before."""
-    async with LocalCluster(small_disk) as cluster, aiohttp.ClientSession() as http:
+    async with new_cluster(small_disk) as cluster, aiohttp.ClientSession() as http:
         ending = asyncio.ensure_future(cluster.wait_for_exit("n3"))
         number = token = 0
         while not ending.done():
@@ -76,10 +76,13 @@ async def test_the_node_stops_with_exit_code_1_and_the_others_go_on(small_disk: 
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can mount a small file system")
-async def test_a_disk_that_fills_up_under_the_store_loses_no_done_record(tmp_path: Path) -> None:
+@pytest.mark.usefixtures("root_privileges")
+async def test_a_disk_that_fills_up_under_the_store_loses_no_done_record(
+    tmp_path: Path, new_cluster: ClusterFactory
+) -> None:
     """A lone node has no peer to recover from. Its next store does not fit, and it is killed on the full disk."""
     settings = "snapshots: {after_entries: 40, keep_entries: 5}"
-    cluster, data = LocalCluster(tmp_path, nodes=1, settings=settings), tmp_path / "data" / "n1"
+    cluster, data = new_cluster(nodes=1, settings=settings), tmp_path / "data" / "n1"
     charges: list[int] = []
 
     def stores() -> set[str]:
@@ -109,7 +112,7 @@ async def test_a_disk_that_fills_up_under_the_store_loses_no_done_record(tmp_pat
                 await pay(len(charges))
                 return condition()
 
-            await until(pay_and_check, 120)
+            await until(pay_and_check, seconds_max=120)
 
         await pay_until(stores)
         disk.fill()

@@ -13,10 +13,10 @@ import pytest
 import trustme
 
 import holdfast
-from holdfast_coordinator.local_cluster import LocalCluster
+from kit.cluster import ClusterFactory
 from kit.command import holdfast_command
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.timeout(240)
 
 TRIES = 10
 UNREACHABLE = 69
@@ -63,7 +63,7 @@ def gets_a_stream_of_its_own(endpoints: str, tls: object) -> bool:
 
 
 async def test_workers_and_operators_over_https_through_a_failover_and_new_certificates(
-    tmp_path: Path,
+    tmp_path: Path, new_cluster: ClusterFactory
 ) -> None:
     """A worker locks by its certificate, keeps its lock while the leader is killed, and is seen by an operator with a bearer token,
     who forces it out. Then every node has a certificate of another CA, without a restart. Whoever is nobody gets nothing."""
@@ -85,7 +85,7 @@ async def test_workers_and_operators_over_https_through_a_failover_and_new_certi
         "HOLDFAST_BEARER_FILE": str(tmp_path / "bearer"),
         "HOLDFAST_CA_FILE": str(tmp_path / "ca.pem"),
     }
-    async with LocalCluster(tmp_path, settings=SETTINGS, tls=probe) as cluster:
+    async with new_cluster(settings=SETTINGS, tls=probe) as cluster:
         assert cluster.endpoints.startswith("https://")
         environ["HOLDFAST_ENDPOINTS"] = cluster.endpoints
         assert await asyncio.to_thread(gets_a_stream_of_its_own, cluster.endpoints, shown)

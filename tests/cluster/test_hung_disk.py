@@ -13,7 +13,6 @@ import pytest
 from click.testing import CliRunner
 
 from holdfast.cli.app import command
-from holdfast_coordinator.local_cluster import LocalCluster
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -29,13 +28,14 @@ os.fdatasync = fdatasync
 """A `sitecustomize` module with which every sync waits while the test locks the file `gate`."""
 
 
-@pytest.mark.cluster
-async def test_a_node_with_a_hung_disk_fails_fast_and_resumes(tmp_path: Path, monkeypatch):
+async def test_a_node_with_a_hung_disk_fails_fast_and_resumes(
+    tmp_path: Path, monkeypatch, new_cluster
+):
     gate = tmp_path / "gate"
     gate.touch()
     (tmp_path / "sitecustomize.py").write_text(GATED_SYNC.format(gate=str(gate)))
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
-    async with LocalCluster(tmp_path, nodes=1) as cluster, aiohttp.ClientSession() as http:
+    async with new_cluster(nodes=1) as cluster, aiohttp.ClientSession() as http:
 
         async def acquire(key: str) -> int:
             body = {"key": key, "ttl_ms": 60_000}

@@ -18,7 +18,7 @@ KILL_LOOP = Path(__file__).parents[2] / "tools" / "kill_loop.py"
 
 def marked(test: Any) -> Any:
     """Starts real processes, and may take its time on a busy machine."""
-    return pytest.mark.cluster(pytest.mark.slow(pytest.mark.timeout(270)(test)))
+    return pytest.mark.usefixtures("node_processes")(pytest.mark.timeout(270)(test))
 
 
 @pytest.fixture(scope="module")

@@ -13,7 +13,6 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 pytestmark = [
-    pytest.mark.cluster,
     pytest.mark.timeout(240),
     pytest.mark.skipif(not sys.platform.startswith("linux"), reason="the kernel tells the nodes"),
 ]
@@ -32,6 +31,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.usefixtures("node_processes")
 async def test_nodes_end_with_the_program_that_started_them(tmp_path: Path) -> None:
     """`holdfast demo` that is killed leaves no cluster behind."""
     program = await asyncio.create_subprocess_exec(

@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import json
-from pathlib import Path
 from typing import Any
 
 import pytest
 
 import holdfast
 from holdfast_coordinator.local_cluster import LocalCluster
+from kit.cluster import ClusterFactory
 from kit.command import holdfast_command
-from kit.load import WITHIN_SECONDS, load, more_than
+from kit.nodes import load
+from kit.waiting import WITHIN_SECONDS, until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.timeout(300)
 
 
 async def members(cluster: LocalCluster, *arguments: object) -> tuple[int, str]:
@@ -49,10 +50,12 @@ async def voters(cluster: LocalCluster) -> set[str]:
     return {each["name"] for each in view["nodes"] if each["votes"]}
 
 
-async def test_three_nodes_become_five_lose_two_and_become_three_others(tmp_path: Path) -> None:
+async def test_three_nodes_become_five_lose_two_and_become_three_others(
+    new_cluster: ClusterFactory,
+) -> None:
     """A lock is held all the time, others come and go, and no grant is lost or given twice."""
     lost: list[str] = []
-    async with LocalCluster(tmp_path) as cluster:
+    async with new_cluster() as cluster:
         # As the deployment kit does it: both come at once, and are told to found a cluster, which they do not.
         for name in ("n4", "n5"):
             cluster.add_node_to_config(name)
@@ -69,9 +72,10 @@ async def test_three_nodes_become_five_lose_two_and_become_three_others(tmp_path
             client.lock("held", on_lost=lambda _: lost.append("held")) as held,
             load(client) as tokens,
         ):
-            await more_than(tokens, 20)
+            await until(lambda: len(tokens) > 20)
             await asyncio.gather(cluster.kill("n1"), cluster.kill("n2"))
-            await more_than(tokens, len(tokens) + 20)
+            granted = len(tokens)
+            await until(lambda: len(tokens) > granted + 20)
             status, said = await members(cluster, "remove", "n4")
             assert (status, "leave no quorum" in said or "remove the leader" in said) == (
                 1,
@@ -83,7 +87,8 @@ async def test_three_nodes_become_five_lose_two_and_become_three_others(tmp_path
             await add(cluster, "n6")
             await remove(cluster, "n3")
             await cluster.kill("n3")
-            await more_than(tokens, len(tokens) + 20)
+            granted = len(tokens)
+            await until(lambda: len(tokens) > granted + 20)
             assert await voters(cluster) == {"n4", "n5", "n6"}
             assert tokens == sorted(set(tokens)), "tokens rise, across all of it"
             assert lost == []

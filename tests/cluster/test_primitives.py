@@ -12,11 +12,12 @@ import pytest
 import holdfast
 from holdfast.verifying import verify
 from holdfast_coordinator.local_cluster import LocalCluster
+from kit.waiting import until
 
 if TYPE_CHECKING:
     pass
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.timeout(240)
 
 
 def test_the_blocking_face_has_all_of_it(cluster: LocalCluster) -> None:
@@ -99,8 +100,7 @@ def test_two_tasks_with_the_same_text_are_not_one(
                 async with hf.lock("same/j", context="collect") as grant:
                     held.set()
                     await waiting.wait()
-                    while not (await hf.read_lock("same/j")).waiters:
-                        pass  # each round is a linearizable read over the network
+                    await until(lambda: hf.read_lock("same/j"), lambda lock: lock.waiters)
                     assert grant.remaining() > 0
 
             holding = asyncio.create_task(holder())

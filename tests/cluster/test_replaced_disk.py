@@ -2,42 +2,30 @@
 
 from __future__ import annotations
 
-import asyncio
 import shutil
-from pathlib import Path
 from typing import Any
 
 import aiohttp
 import pytest
 
-from holdfast_coordinator.local_cluster import LocalCluster
+from kit.cluster import ClusterFactory
 from kit.command import holdfast_command
-from kit.leader import leader_of, stop_the_leader
-from kit.readiness import readiness
+from kit.nodes import acquire_with_retries, leader_of, readiness, stop_the_leader
+from kit.waiting import until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
-
-
-async def until_logged(cluster: LocalCluster, name: str, words: str) -> None:
-    async with asyncio.timeout(60):
-        while words not in cluster.log(name):  # noqa: ASYNC110 - another process writes it
-            await asyncio.sleep(0.05)
+pytestmark = pytest.mark.timeout(300)
 
 
 async def acquire(http: aiohttp.ClientSession, url: str, key: str) -> dict[str, Any]:
-    body = {"key": key, "ttl_ms": 60_000}
-    async with asyncio.timeout(60):
-        while True:
-            async with http.post(f"{url}/v1/locks/acquire", json=body) as response:
-                if response.status == 200:
-                    grant: dict[str, Any] = await response.json()
-                    return grant
+    return await acquire_with_retries(http, url, {"key": key, "ttl_ms": 60_000})
 
 
-async def test_an_empty_directory_is_refused_until_it_is_admitted(tmp_path: Path) -> None:
+async def test_an_empty_directory_is_refused_until_it_is_admitted(
+    new_cluster: ClusterFactory,
+) -> None:
     """time 0: n3's disk is lost; time 1: it comes back empty, all refuse it, and it says why; time 2: replace-node; time 3: it has
     caught up; time 4: another node dies, and the two that are left go on granting, with higher tokens."""
-    async with LocalCluster(tmp_path) as cluster, aiohttp.ClientSession() as http:
+    async with new_cluster() as cluster, aiohttp.ClientSession() as http:
         before = await acquire(http, cluster.url("n1"), "a")
         status, said = await holdfast_command(
             "replace-node", "n3", "--endpoints", cluster.endpoints
@@ -47,9 +35,9 @@ async def test_an_empty_directory_is_refused_until_it_is_admitted(tmp_path: Path
         await cluster.kill("n3")
         shutil.rmtree(cluster.data_dir("n3"))
         await cluster.start_without_waiting("n3")
-        await until_logged(cluster, "n3", "refuses this node")
+        await until(lambda: "refuses this node" in cluster.log("n3"))
         assert "holdfast replace-node n3" in cluster.log("n3")
-        await until_logged(cluster, "n1", "n1 refuses n3")
+        await until(lambda: "n1 refuses n3" in cluster.log("n1"))
         assert await readiness(http, cluster.url("n3")) == 503
         status, said = await holdfast_command(
             "replace-node", "n9", "--endpoints", cluster.endpoints
@@ -71,9 +59,11 @@ async def test_an_empty_directory_is_refused_until_it_is_admitted(tmp_path: Path
         assert (await acquire(http, cluster.url("n3"), "c"))["token"] > after["token"]
 
 
-async def test_step_down_moves_the_leadership_and_sigterm_does_too(tmp_path: Path) -> None:
+async def test_step_down_moves_the_leadership_and_sigterm_does_too(
+    new_cluster: ClusterFactory,
+) -> None:
     """By the command, and by stopping the leader in an orderly way."""
-    async with LocalCluster(tmp_path) as cluster, aiohttp.ClientSession() as http:
+    async with new_cluster() as cluster, aiohttp.ClientSession() as http:
         first = await leader_of(cluster, http)
         status, said = await holdfast_command("step-down", "--endpoints", cluster.endpoints)
         assert status == 0, said

@@ -4,24 +4,26 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-from pathlib import Path
 
 import pytest
 
 import holdfast
-from holdfast_coordinator.local_cluster import LocalCluster
+from kit.cluster import ClusterFactory
 from kit.command import holdfast_command
-from kit.load import WITHIN_SECONDS, load, more_than
+from kit.nodes import load
+from kit.waiting import WITHIN_SECONDS, until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.timeout(300)
 
 
-async def test_a_node_moves_to_another_machine_and_no_lock_is_lost(tmp_path: Path) -> None:
+async def test_a_node_moves_to_another_machine_and_no_lock_is_lost(
+    new_cluster: ClusterFactory,
+) -> None:
     """time 0: n3's machine dies; time 1: every machine gets the new file, and the command begins; time 2: n3 starts at its new
     address, with an empty directory; time 3: it has caught up; time 4: n1 dies, and n2 and n3 are a majority."""
     lost: list[str] = []
     async with (
-        LocalCluster(tmp_path) as cluster,
+        new_cluster() as cluster,
         holdfast.connect(cluster.endpoints, ttl=60, timeout=60, owner="operator") as client,
         client.lock("held", on_lost=lambda _: lost.append("held")) as held,
         load(client) as tokens,
@@ -36,7 +38,7 @@ async def test_a_node_moves_to_another_machine_and_no_lock_is_lost(tmp_path: Pat
 
         replacing = asyncio.ensure_future(holdfast_command(*command))
         before = len(tokens)
-        await more_than(tokens, before + 20)
+        await until(lambda: len(tokens) > before + 20)
         await cluster.start_without_waiting("n3")
         status, said = await replacing
         assert (status, "n3 has caught up" in said) == (0, True), said
@@ -45,7 +47,7 @@ async def test_a_node_moves_to_another_machine_and_no_lock_is_lost(tmp_path: Pat
 
         await cluster.kill("n1")
         before = len(tokens)
-        await more_than(tokens, before + 20)
+        await until(lambda: len(tokens) > before + 20)
         assert tokens == sorted(set(tokens)), "tokens rise, across all of it"
         assert lost == []
         assert (await client.read_lock("held")).holders[0].token == held.token

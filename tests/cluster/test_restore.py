@@ -17,14 +17,15 @@ from holdfast.fencing import Stale
 from holdfast_coordinator.bootstrap_check import is_awaiting_admission
 from holdfast_coordinator.local_cluster import LocalCluster
 from holdfast_ledger import Duplicate, Ledger
+from kit.cluster import ClusterFactory
 from kit.command import holdfast_command
-from kit.readiness import readiness
+from kit.nodes import acquire_with_retries, readiness
 from kit.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.timeout(300)
 
 SAMPLE = 10
 """Of the first grants, which the backup has, and of the last, which it has not, so many are asked for again."""
@@ -61,12 +62,7 @@ class Worker:
 
 async def acquire(http: aiohttp.ClientSession, url: str, key: str) -> dict[str, Any]:
     body = {"key": key, "ttl_ms": 2_000, "wait_ms": 10_000}
-    async with asyncio.timeout(WITHIN_SECONDS):
-        while True:
-            async with http.post(f"{url}/v1/locks/acquire", json=body) as response:
-                answer: dict[str, Any] = await response.json()
-                if response.status == 200:
-                    return answer
+    return await acquire_with_retries(http, url, body)
 
 
 @contextlib.asynccontextmanager
@@ -83,20 +79,20 @@ async def working(worker: Worker, first: int) -> AsyncIterator[None]:
     task = asyncio.ensure_future(work())
     try:
         yield
-        async with asyncio.timeout(WITHIN_SECONDS):
-            while len(worker.grants) < began + 20:  # noqa: ASYNC110 - nodes and a ledger decide when
-                await asyncio.sleep(0.02)
+        await until(lambda: len(worker.grants) >= began + 20, seconds_max=WITHIN_SECONDS)
     finally:
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
 
 
-async def test_a_restored_cluster_serves_and_only_what_is_new_is_accepted(tmp_path: Path) -> None:
+async def test_a_restored_cluster_serves_and_only_what_is_new_is_accepted(
+    tmp_path: Path, new_cluster: ClusterFactory
+) -> None:
     """time 0: a backup under load; time 1: the cluster goes on; time 2: it is lost; time 3: the backup is restored, and the cluster
     serves; time 4: the ledger takes what is new and refuses what is old; time 5: a node of the old cluster comes back: in vain."""
     file = tmp_path / "the.backup"
     async with (
-        LocalCluster(tmp_path / "cluster") as cluster,
+        new_cluster(tmp_path / "cluster") as cluster,
         aiohttp.ClientSession() as http,
     ):
         with Ledger(f"sqlite:///{tmp_path / 'ledger.db'}") as ledger:

@@ -15,13 +15,14 @@ from redis import asyncio as redis
 import holdfast
 from holdfast_coordinator.config import load as load_config
 from holdfast_coordinator.local_cluster import LocalCluster
-from kit.load import load, more_than
+from kit.cluster import ClusterFactory
+from kit.nodes import load
 from kit.waiting import until
 
 if TYPE_CHECKING:
-    from pathlib import Path
+    pass
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.timeout(300)
 
 OLD, NEW = "the-old-secret-of-the-cluster", "the-new-secret-of-the-cluster"
 ANN = "ann"
@@ -84,12 +85,14 @@ async def rotate_the_secret(cluster: LocalCluster) -> None:
         await send_sighup(cluster)
 
 
-async def test_settings_change_without_a_lost_lock_or_an_election(tmp_path: Path) -> None:
+async def test_settings_change_without_a_lost_lock_or_an_election(
+    new_cluster: ClusterFactory,
+) -> None:
     """In the end a node joins with only the new secret, and with limits under which the log would replay differently."""
     timing = "timing: {heartbeat_ms: 200, election_ms_min: 1000, election_ms_max: 1300}\n"
     settings = f"{timing}secret: {OLD}\n{access('ann', 'bob')}limits: {{sessions_max: 500}}"
     async with (
-        LocalCluster(tmp_path, settings=settings, redis=True) as cluster,
+        new_cluster(settings=settings, redis=True) as cluster,
         holdfast.connect(cluster.endpoints, ttl=60, timeout=60, token=ANN) as client,
         client.lock("held") as held,
     ):
@@ -98,7 +101,8 @@ async def test_settings_change_without_a_lost_lock_or_an_election(tmp_path: Path
         async with load(client) as tokens:
             await revoke_a_redis_client(cluster)
             await rotate_the_secret(cluster)
-            await more_than(tokens, len(tokens) + 5)
+            granted = len(tokens)
+            await until(lambda granted=granted: len(tokens) > granted + 5)
         assert not any("limits_differ_from_file" in cluster.log(name) for name in cluster.names)
         edit(cluster, "sessions_max: 500", "keys_held_max: 1")
         cluster.add_node_to_config("n4")

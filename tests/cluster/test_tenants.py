@@ -12,18 +12,22 @@ import pytest
 
 import holdfast
 from holdfast.runtime.boot_clock import boot_seconds
-from holdfast_coordinator.local_cluster import LocalCluster
+from kit.cluster import ClusterFactory
+from kit.waiting import until
 
 if TYPE_CHECKING:
-    from pathlib import Path
+    pass
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.timeout(240)
 
 CROWD = 2_000
 """Acquires that wait for one key: more than a node takes in at once."""
 WAIT_SECONDS = 0.2
 SENT_AWAY_SECONDS = 5.0
 """For so long a full node may send somebody away who has the time."""
+TIMING = "timing: {election_ms_min: 5000, election_ms_max: 6000}"
+"""The crowd must fill the node before it misses its frozen peers. From then on it refuses with `no_leader` and never fills.
+The default timeouts leave half a second for that, which a busy machine does not meet."""
 
 
 def bearer(name: str) -> str:
@@ -50,13 +54,15 @@ async def vain_wait_seconds(client: holdfast.AsyncClient, key: str) -> float:
     return boot_seconds() - begun
 
 
-async def test_the_crowd_of_one_tenant_keeps_no_other_from_a_free_key(tmp_path: Path) -> None:
+async def test_the_crowd_of_one_tenant_keeps_no_other_from_a_free_key(
+    new_cluster: ClusterFactory,
+) -> None:
     """`many` sends 2,000 acquires to a node that can commit nothing, until it is full and refuses some. It takes an acquire of
     `few` all the same, and grants it as soon as there is a majority. A wait of 0.2 seconds then ends before the five seconds for
     which a full node sends callers away."""
     settings = f"access:\n  metrics_open: true\n  identities:{identity('many')}{identity('few')}"
     async with (
-        LocalCluster(tmp_path, settings=settings) as cluster,
+        new_cluster(settings=f"{TIMING}\n{settings}") as cluster,
         holdfast.connect(cluster.url("n1"), token=bearer("many"), ttl=60) as many,
         holdfast.connect(cluster.url("n1"), token=bearer("few"), ttl=60) as few,
         aiohttp.ClientSession(headers={"Authorization": f"Bearer {bearer('few')}"}) as http,
@@ -81,8 +87,7 @@ async def test_the_crowd_of_one_tenant_keeps_no_other_from_a_free_key(tmp_path: 
         for other in ("n2", "n3"):
             cluster.signal(other, Signals.SIGSTOP)
         crowd = [asyncio.create_task(waits(many, "many/1")) for _ in range(CROWD)]
-        while not await is_full():
-            pass
+        await until(is_full)
         free = asyncio.create_task(
             post("locks/acquire", session=session, request_id=1, key="few/free")
         )

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from pathlib import Path
 from typing import Any
 
 import aiohttp
 import pytest
 
 from holdfast_coordinator.local_cluster import LocalCluster
+from kit.cluster import ClusterFactory
+from kit.waiting import until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.timeout(300)
 
 KEY = "1234collectPayment"
 WITHIN_SECONDS = 40.0
@@ -45,11 +46,13 @@ class Caller:
     async def leader(self) -> str:
         """The leader that a majority of the running nodes names."""
         names = self.cluster.running
-        while True:
+
+        async def find_leader() -> str | None:
             seen = [(await self.get(name, "/v1/cluster"))["leader"] for name in names]
-            for name in names:
-                if seen.count(name) * 2 > len(self.cluster.names):
-                    return name
+            quorum = len(self.cluster.names) // 2 + 1
+            return next((name for name in names if seen.count(name) >= quorum), None)
+
+        return await until(find_leader)
 
     async def holders(self, node: str) -> list[dict[str, Any]]:
         holders: list[dict[str, Any]] = (await self.get(node, f"/v1/locks?key={KEY}"))["holders"]
@@ -59,24 +62,21 @@ class Caller:
         waiters: list[dict[str, Any]] = (await self.get(node, f"/v1/locks?key={KEY}"))["waiters"]
         return waiters
 
-    async def until_waiting(self, node: str) -> None:
-        while not await self.waiters(node):
-            pass  # each round is a linearizable read over the network
-
 
 @pytest.fixture
-async def caller(tmp_path: Path) -> AsyncIterator[Caller]:
-    async with LocalCluster(tmp_path) as cluster, aiohttp.ClientSession() as http:
+async def caller(new_cluster: ClusterFactory) -> AsyncIterator[Caller]:
+    async with new_cluster() as cluster, aiohttp.ClientSession() as http:
         yield Caller(cluster, http)
 
 
 async def granted_within(caller: Caller, node: str, seconds: float) -> dict[str, Any]:
     """Ask until granted, as a client does that is told `no_leader` or `held`."""
-    async with asyncio.timeout(seconds):
-        while True:
-            status, body = await caller.acquire(node, ttl_ms=20_000, wait_ms=1_000)
-            if status == 200:
-                return body
+    _, grant = await until(
+        lambda: caller.acquire(node, ttl_ms=20_000, wait_ms=1_000),
+        lambda response: response[0] == 200,
+        seconds_max=seconds,
+    )
+    return grant
 
 
 async def test_one_caller_gets_token_1_and_the_next_is_told_that_it_is_held(caller: Caller) -> None:
@@ -94,7 +94,7 @@ async def test_a_waiting_acquire_is_granted_at_the_release_and_a_dead_holder_fre
     """The second grant follows the release; the third follows the end of a lease that nobody renewed."""
     _, first = await caller.acquire("n1", ttl_ms=20_000)
     waiting = asyncio.ensure_future(caller.acquire("n2", ttl_ms=1_000, wait_ms=20_000))
-    await caller.until_waiting("n3")
+    await until(lambda: caller.waiters("n3"))
     assert await caller.release("n3", first) == 200
     status, second = await waiting
     assert (status, second["token"]) == (200, 2)
@@ -141,12 +141,12 @@ async def test_held_locks_survive_the_death_of_all_nodes(caller: Caller) -> None
 async def test_a_caller_that_disconnects_while_waiting_never_gets_the_lock(caller: Caller) -> None:
     _, grant = await caller.acquire("n1", ttl_ms=20_000)
     waiting = asyncio.ensure_future(caller.acquire("n2", ttl_ms=20_000, wait_ms=20_000))
-    await caller.until_waiting("n1")
+    await until(lambda: caller.waiters("n1"))
     waiting.cancel()
     await asyncio.gather(waiting, return_exceptions=True)
-    async with asyncio.timeout(WITHIN_SECONDS):
-        while await caller.waiters("n1"):
-            pass  # each round is a linearizable read over the network
+    await until(
+        lambda: caller.waiters("n1"), lambda waiters: not waiters, seconds_max=WITHIN_SECONDS
+    )
     assert await caller.release("n1", grant) == 200
     assert await caller.holders("n3") == []
 
@@ -160,10 +160,10 @@ async def test_a_node_that_is_killed_while_a_caller_waits_leaves_no_unknown_lock
     follower = next(name for name in caller.cluster.names if name != leader)
     _, grant = await caller.acquire(leader, ttl_ms=20_000)
     waiting = asyncio.ensure_future(caller.acquire(follower, ttl_ms=1_000, wait_ms=20_000))
-    await caller.until_waiting(leader)
+    await until(lambda: caller.waiters(leader))
     await caller.cluster.kill(follower)
     await asyncio.gather(waiting, return_exceptions=True)
     assert await caller.release(leader, grant) == 200
-    async with asyncio.timeout(WITHIN_SECONDS):
-        while await caller.holders(leader):
-            pass  # each round is a linearizable read over the network
+    await until(
+        lambda: caller.holders(leader), lambda holders: not holders, seconds_max=WITHIN_SECONDS
+    )

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from datetime import UTC, datetime
 from pathlib import Path
 from signal import Signals
@@ -11,10 +10,10 @@ import aiohttp
 import pytest
 import trustme
 
-from holdfast_coordinator.local_cluster import LocalCluster
-from kit.leader import leader_of
+from kit.cluster import ClusterFactory
+from kit.nodes import acquire_with_retries, leader_of
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.timeout(300)
 
 SETTINGS = "raft_tls:\n  ca: ca.pem\n  certificate: tls/{node}.pem\n  key: tls/{node}.key"
 
@@ -28,17 +27,12 @@ def issue(ca: trustme.CA, directory: Path, node: str, *, ends: datetime | None =
 
 async def acquire(http: aiohttp.ClientSession, url: str, key: str) -> int:
     """The token of a grant; asked for until there is one."""
-    async with asyncio.timeout(60):
-        while True:
-            body = {"key": key, "ttl_ms": 20_000, "wait_ms": 1_000}
-            async with http.post(f"{url}/v1/locks/acquire", json=body) as response:
-                answer = await response.json(content_type=None)
-                if response.status == 200:
-                    return int(answer["token"])
+    body = {"key": key, "ttl_ms": 20_000, "wait_ms": 1_000}
+    return int((await acquire_with_retries(http, url, body))["token"])
 
 
 async def test_a_cluster_over_tls_grants_fails_over_and_refuses_an_expired_certificate(
-    tmp_path: Path,
+    tmp_path: Path, new_cluster: ClusterFactory
 ) -> None:
     """Every node grants; the leader is killed, and the others go on; it comes back with an expired certificate and does not start,
     and with a good one it does. No frame is ever rejected."""
@@ -48,7 +42,7 @@ async def test_a_cluster_over_tls_grants_fails_over_and_refuses_an_expired_certi
     for node in ("n1", "n2", "n3"):
         issue(ca, tmp_path, node)
     async with (
-        LocalCluster(tmp_path, settings=SETTINGS) as cluster,
+        new_cluster(settings=SETTINGS) as cluster,
         aiohttp.ClientSession() as http,
     ):
         tokens = [await acquire(http, cluster.url(node), f"key {node}") for node in cluster.names]

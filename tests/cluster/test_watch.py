@@ -9,21 +9,22 @@ import aiohttp
 import pytest
 
 from holdfast_coordinator.local_cluster import LocalCluster
-from kit.leader import leader_of
+from kit.cluster import ClusterFactory
+from kit.nodes import acquire_with_retries, leader_of
+from kit.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
-    from pathlib import Path
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.timeout(300)
 
 SECONDS_MAX = 60.0
 """For one election and what follows it, with room for a busy machine."""
 
 
 @pytest.fixture
-async def cluster(tmp_path: Path) -> AsyncIterator[LocalCluster]:
-    async with LocalCluster(tmp_path) as cluster:
+async def cluster(new_cluster: ClusterFactory) -> AsyncIterator[LocalCluster]:
+    async with new_cluster() as cluster:
         yield cluster
 
 
@@ -35,12 +36,7 @@ async def http() -> AsyncIterator[aiohttp.ClientSession]:
 
 async def _acquired(http: aiohttp.ClientSession, url: str, key: str) -> dict[str, Any]:
     """Granted, after as many calls as it takes while there is no leader."""
-    while True:
-        body = {"key": key, "ttl_ms": 60_000}
-        async with http.post(f"{url}/v1/locks/acquire", json=body) as response:
-            if response.status == 200:
-                grant: dict[str, Any] = await response.json()
-                return grant
+    return await acquire_with_retries(http, url, {"key": key, "ttl_ms": 60_000})
 
 
 async def _follow(
@@ -102,13 +98,13 @@ async def test_the_trail_is_the_same_on_every_node_and_outlives_all_of_them(
     for name in cluster.names:
         await cluster.kill(name)
     await cluster.start(*cluster.names)
-    async with asyncio.timeout(SECONDS_MAX):
-        while True:
-            body = {"key": "payments/77", "ttl_ms": 60_000}
-            async with http.post(f"{urls[2]}/v1/locks/acquire", json=body) as response:
-                problem = await response.json(content_type=None)
-            if problem["code"] != "no_leader":
-                break
+
+    async def acquire_done_key() -> dict[str, Any]:
+        body = {"key": "payments/77", "ttl_ms": 60_000}
+        async with http.post(f"{urls[2]}/v1/locks/acquire", json=body) as response:
+            return await response.json(content_type=None)
+
+    problem = await until(acquire_done_key, lambda problem: problem["code"] != "no_leader")
     assert (problem["code"], problem["closed"]["result"]) == ("already_done", "c-9")
     async with http.get(f"{urls[2]}/v1/history/export") as response:
         assert await response.read() == exports[0]

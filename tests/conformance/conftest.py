@@ -18,7 +18,8 @@ import pytest
 import holdfast
 from holdfast.stores.address import capabilities_of
 from holdfast_jepsen.raw_calls import RawResponse, raw_call
-from kit.cluster import run_cluster
+from kit.cluster import ClusterFactory, run_in_background
+from kit.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
@@ -30,6 +31,11 @@ STORES = ("memory", "sqlite", "postgres", "redis", "cluster", "plain")
 """`cluster` is asked over the stream, as by default; `plain` is the same cluster, asked by a request for each call."""
 NETWORKED = ("postgres", "redis", "cluster", "plain")
 CLUSTERS = ("cluster", "plain")
+NEEDS = {
+    "postgres": "postgres_server",
+    "redis": "redis_server",
+    **dict.fromkeys(CLUSTERS, "node_processes"),
+}
 COLUMNS = (*STORES, "testing")
 """A module may name its own `STORES`. `testing` is `holdfast.testing`, which has no address."""
 WHOLE = ("memory", *CLUSTERS)
@@ -39,22 +45,26 @@ TTL_SECONDS = 1.0
 """The shortest that there is: whoever waits for a lease to end waits for so long."""
 
 
+@pytest.hookimpl(tryfirst=True)
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    """Parametrize by store. Without `tryfirst`, its place in a test id would depend on when pytest loads this file."""
     if "store" not in metafunc.fixturenames:
         return
     names = NETWORKED if "proxied" in metafunc.fixturenames else STORES
     names = WHOLE if "whole_table" in metafunc.fixturenames else names
     names = getattr(metafunc.module, "STORES", names)
-    marks: dict[str, Any] = {each: [pytest.mark.cluster] for each in CLUSTERS}
+    marks = {store: pytest.mark.needs(fixture) for store, fixture in NEEDS.items()}
     metafunc.parametrize(
-        "store", [pytest.param(each, marks=marks.get(each, [])) for each in names], scope="function"
+        "store", [pytest.param(each, marks=marks.get(each, ())) for each in names], scope="function"
     )
 
 
 @pytest.fixture(scope="package")
-def cluster_endpoints(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+def cluster_endpoints(new_shared_cluster: ClusterFactory) -> Iterator[str]:
     """One cluster for all modules of this folder."""
-    yield from run_cluster(tmp_path_factory)
+    cluster = new_shared_cluster()
+    with run_in_background(cluster):
+        yield cluster.endpoints
 
 
 @pytest.fixture
@@ -138,14 +148,6 @@ class Raw:
 @pytest.fixture
 def raw(clients: Callable[..., holdfast.AsyncClient]) -> Raw:
     return Raw(clients())
-
-
-async def until(condition: Callable[[], Awaitable[object]]) -> None:
-    """Ask another process until it is so; each round is a call to the store. Bounded."""
-    loop = asyncio.get_running_loop()
-    give_up_at = loop.time() + PATIENCE_SECONDS
-    while not await condition():
-        assert loop.time() < give_up_at, "it never came true"
 
 
 @pytest.fixture

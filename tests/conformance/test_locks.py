@@ -10,6 +10,7 @@ import pytest
 
 import holdfast
 from holdfast.stores.capabilities import Fairness
+from kit.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -182,8 +183,9 @@ async def test_a_dead_waiter_holds_up_nobody_for_longer_than_its_lease(
 
     async def queue_has(length: int) -> None:
         """Or the dead one is out of it already, on a busy machine."""
-        while (await other.read_lock(key)).queue_length < length and not asking.done():
-            pass  # each round is a call to the store
+        await until(
+            lambda: other.read_lock(key), lambda lock: lock.queue_length >= length or asking.done()
+        )
 
     await queue_has(1)
     waiting = asyncio.create_task(other.acquire_lock(key, wait=30.0))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import re
 from typing import TYPE_CHECKING
 
@@ -10,6 +9,7 @@ import pytest
 
 import holdfast
 from kit.proxy import Proxy
+from kit.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable
@@ -42,9 +42,8 @@ async def proxied(address: str) -> AsyncIterator[tuple[Proxy, str]]:
 
 async def takes(client: holdfast.AsyncClient, key: str) -> bool:
     """A client of so little patience is asked again where a busy machine was too slow for it."""
-    while True:
-        with contextlib.suppress(holdfast.Unreachable, holdfast.UnknownOutcome):
-            return await client.acquire_lock(key)
+    undecided = (holdfast.Unreachable, holdfast.UnknownOutcome)
+    return await until(lambda: client.acquire_lock(key), lambda _: True, ignoring=undecided)
 
 
 async def test_a_lost_reply_is_asked_for_again_and_acts_once(
@@ -83,8 +82,7 @@ async def test_an_outcome_that_stays_unknown_is_said_to_be_and_ends_with_the_ses
     """The answer is lost and nobody can be asked any more: `UnknownOutcome`, never a refusal; whatever was got is not stranded."""
     proxy, address = proxied
     client = clients(address, ttl=4.0, timeout=PATIENCE_SECONDS)
-    while not await takes(client, f"{key}/warm"):
-        pass
+    await until(lambda: takes(client, f"{key}/warm"))
     proxy.lose_reply_to(DECIDES[store], then_dead=True)
     with pytest.raises(holdfast.UnknownOutcome):
         await client.acquire_lock(key)
@@ -101,8 +99,7 @@ async def test_after_an_outage_the_unknown_acquire_is_withdrawn(
     """The store can be asked again before the session has ended: the client takes back what it may have got."""
     proxy, address = proxied
     client = clients(address, ttl=30.0, timeout=PATIENCE_SECONDS)
-    while not await takes(client, f"{key}/warm"):
-        pass
+    await until(lambda: takes(client, f"{key}/warm"))
     proxy.lose_reply_to(DECIDES[store], then_dead=True)
     with pytest.raises(holdfast.UnknownOutcome):
         await client.acquire_lock(key)

@@ -20,11 +20,10 @@ import holdfast.testing
 from holdfast.fencing.idempotency import idempotency_uuid
 from holdfast.stores.memory import node as memory_node
 from holdfast.table import Limits
-from holdfast_coordinator.local_cluster import LocalCluster
+from kit.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Coroutine
-    from pathlib import Path
 
     Handler = Callable[..., Coroutine[Any, Any, Any]]
 
@@ -145,11 +144,6 @@ class Site(contextlib.AsyncExitStack):
         if self.simulated is not None:
             await self.simulated.advance(seconds)
 
-    async def until(self, key: str, condition: Callable[[holdfast.LockInfo], object]) -> None:
-        async with asyncio.timeout(PATIENCE_SECONDS):
-            while not condition(await self.hf.read_lock(key)):
-                pass
-
     async def closure(self, key: str) -> holdfast.Closure:
         closed = (await self.hf.read_lock(key)).closed
         assert closed is not None
@@ -220,7 +214,7 @@ async def test_concurrent_duplicates_wait_and_share_one_charge(
     duplicates = asyncio.gather(
         *(site.once(each, provider.charge, **options)(key, 5) for each in (style, *STYLES))
     )
-    await site.until(key, lambda lock: lock.queue_length == 3)
+    await until(lambda: site.hf.read_lock(key), lambda lock: lock.queue_length == 3)
     stall.resume()
     with pytest.raises(error) if error else contextlib.nullcontext():
         assert await first == Receipt(1, 5)
@@ -234,7 +228,7 @@ async def test_a_duplicate_waits_no_longer_than_wait(site: Site, style: str, key
     provider, stall = Provider(), Stall()
     first = await stall.start(site.once(style, provider.charge, stall)(key, 5))
     duplicate = asyncio.create_task(site.once(style, provider.charge, wait=0.05)(key, 5))
-    await site.until(key, lambda lock: lock.queue_length or duplicate.done())
+    await until(lambda: site.hf.read_lock(key), lambda lock: lock.queue_length or duplicate.done())
     await site.elapse(1.0)
     with pytest.raises(holdfast.NotAcquired) as refused:
         await duplicate
@@ -357,7 +351,7 @@ async def test_results_and_leases_expire_but_doubt_does_not(site: Site, key: str
             await calls[style]
         assert await collect(f"{key}/{style}", 5) == Receipt(9, 5)
 
-    await site.until(f"{key}/done", lambda lock: lock.closed is None)
+    await until(lambda: site.hf.read_lock(f"{key}/done"), lambda lock: lock.closed is None)
     assert await brief(f"{key}/done", 6) == Receipt(5, 6)
     with pytest.raises(holdfast.InDoubt):
         await brief(f"{key}/doubt", 5)
@@ -380,14 +374,16 @@ def limit_pages(connection: Any) -> None:
 
 
 async def test_without_room_the_body_does_not_run(
-    store: str, address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    store: str, address: str, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> None:
     """The lock table has reached `done_max`, or the database's disk is full. Stored results stay available."""
     monkeypatch.setattr(memory_node, "Limits", lambda: Limits(done_max=2))
     provider = Provider()
     async with contextlib.AsyncExitStack() as stack:
         if store == "cluster":
-            small = LocalCluster(tmp_path, nodes=1, settings="limits:\n  done_max: 2\n")
+            small = request.getfixturevalue("new_cluster")(
+                nodes=1, settings="limits:\n  done_max: 2\n"
+            )
             address = (await stack.enter_async_context(small)).endpoints
         site = await stack.enter_async_context(Site(store, address))
         receipts = [await site.once(style, provider.charge)(style, 5) for style in STYLES]

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 STORES = ("sqlite", "postgres", "cluster")
 WORKER = Path(__file__).with_name("once_worker.py")
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.timeout(180)
 
 
 @pytest.fixture

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import re
 from typing import TYPE_CHECKING, Any
@@ -15,8 +14,9 @@ import pytest
 import holdfast
 from holdfast_jepsen.servers.postgres import PostgresServer
 from kit.pgbouncer import PgBouncer
+from kit.postgres import Standby
 from kit.proxy import Proxy
-from kit.standby import Standby
+from kit.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterator
@@ -44,7 +44,7 @@ async def connect() -> AsyncIterator[Connect]:
 
 
 @pytest.fixture
-def primary() -> Iterator[PostgresServer]:
+def primary(external_programs: None) -> Iterator[PostgresServer]:
     with PostgresServer(FAST) as server:
         yield server
 
@@ -55,9 +55,8 @@ def through(proxy: Proxy, server: PostgresServer) -> str:
 
 async def decided(client: holdfast.AsyncClient, key: str) -> bool:
     """An acquire whose outcome is known: the time of the first may be over in the middle of its last attempt."""
-    while True:
-        with contextlib.suppress(holdfast.UnknownOutcome):
-            return await client.acquire_lock(key)
+    undecided = (holdfast.UnknownOutcome,)
+    return await until(lambda: client.acquire_lock(key), lambda _: True, ignoring=undecided)
 
 
 async def token_of(client: holdfast.AsyncClient, key: str) -> int:
@@ -120,7 +119,7 @@ async def test_a_name_that_leads_to_a_reader_for_a_moment_costs_that_moment(
 
 
 @pytest.fixture
-def bouncer(postgres_server: PostgresServer) -> Iterator[PgBouncer]:
+def bouncer(postgres_server: PostgresServer, external_programs: None) -> Iterator[PgBouncer]:
     with PgBouncer(postgres_server) as started:
         yield started
 
@@ -138,12 +137,6 @@ def listening(url: str) -> bool:
             "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND query LIKE 'LISTEN%'"
         ).fetchone()
     return found != (0,)
-
-
-async def until_somebody_listens(url: str) -> None:
-    async with asyncio.timeout(PATIENCE_SECONDS):
-        while not await asyncio.to_thread(listening, url):
-            pass  # each round is a call to the database
 
 
 async def test_behind_pgbouncer_one_holder_at_a_time(pooled: str, connect: Connect) -> None:
@@ -172,8 +165,7 @@ async def test_behind_pgbouncer_nothing_is_left_for_others(
     holder, waiter = connect(pooled), connect(pooled)
     assert await holder.acquire_lock("k")
     waiting = asyncio.create_task(waiter.acquire_lock("k", wait=PATIENCE_SECONDS))
-    while not (await holder.read_lock("k")).queue_length:
-        pass  # each round is a call to the database
+    await until(lambda: holder.read_lock("k"), lambda lock: lock.queue_length)
     assert await holder.release_lock("k")
     assert await waiting
     with psycopg.connect(pooled.replace("+psycopg", ""), prepare_threshold=None) as other:
@@ -191,7 +183,7 @@ async def test_a_waiter_behind_pgbouncer_listens_at_the_server_itself(
     holder, waiter = connect(pooled), connect(f"{pooled}?direct={found[0]}")
     assert await holder.acquire_lock("k")
     waiting = asyncio.create_task(waiter.acquire_lock("k", wait=PATIENCE_SECONDS))
-    await until_somebody_listens(postgres_url)
+    await until(lambda: asyncio.to_thread(listening, postgres_url))
     assert await holder.release_lock("k")
     assert await waiting
 
@@ -218,7 +210,7 @@ async def test_waiters_listen_whatever_the_address_says_and_no_password_is_logge
     holder, waiter = connect(address), connect(address)
     assert await holder.acquire_lock("k")
     waiting = asyncio.create_task(waiter.acquire_lock("k", wait=PATIENCE_SECONDS))
-    await until_somebody_listens(postgres_url)
+    await until(lambda: asyncio.to_thread(listening, postgres_url))
     assert await holder.release_lock("k")
     assert await waiting
     assert not caplog.records

@@ -22,8 +22,9 @@ from holdfast.stores.fence_recovery import FOLLOWS_CLOCK_FROM
 from holdfast.stores.redis.functions import PREFIX
 from holdfast_jepsen.servers import CannotStart
 from holdfast_jepsen.servers.redis import RedisServer
-from kit.absent import cannot_run
 from kit.proxy import Proxy
+from kit.requirements import cannot_run
+from kit.waiting import block_until, until
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterator
@@ -42,7 +43,7 @@ TTL_SECONDS = 3.0
 
 
 @pytest.fixture
-def server() -> Iterator[RedisServer]:
+def server(external_programs: None) -> Iterator[RedisServer]:
     with contextlib.ExitStack() as stack:
         try:
             started = stack.enter_context(RedisServer())
@@ -152,10 +153,10 @@ async def test_a_holder_whose_lock_is_gone_learns_of_it_at_its_next_renewal(
         await lost
         assert len(renewals) <= seen + 1  # one may have been on its way
         await first.aclose()
-        while admin.zcard(f"{PREFIX}deadlines") > 1:
-            await connect().read_lock(
-                "k"
-            )  # each round is a call to the server, which ends what is over
+        # Each call makes the server end the sessions that have expired.
+        await until(
+            lambda: connect().read_lock("k"), lambda _: admin.zcard(f"{PREFIX}deadlines") <= 1
+        )
         assert not await connect().acquire_lock("k")
 
 
@@ -212,8 +213,7 @@ async def test_a_replica_that_takes_over_repeats_nothing(
     now; time 2: it grants the same lock with a higher fence, and the first holder loses its own."""
     with RedisServer() as replica, replica.client() as other:
         other.replicaof("127.0.0.1", str(server.port))
-        while other.info("replication")["master_link_status"] != "up":
-            pass  # each round is a call to the server
+        block_until(lambda: other.info("replication")["master_link_status"] == "up")
         async with Proxy(server.port) as address:
             url = f"redis://127.0.0.1:{address.port}/0"
             client = connect(url, ttl=20.0)
@@ -279,8 +279,7 @@ def _a_full_disk(admin: redis.Redis) -> None:
     admin.config_set("save", "3600 1")
     (Path(admin.config_get("dir")["dir"]) / "dump.rdb").mkdir()
     admin.bgsave()
-    while admin.info("persistence")["rdb_last_bgsave_status"] == "ok":
-        pass  # each round is a call to the server
+    block_until(lambda: admin.info("persistence")["rdb_last_bgsave_status"] != "ok")
 
 
 REFUSALS = {
@@ -328,8 +327,7 @@ async def test_a_server_without_memory_keeps_renews_and_takes_back(
     client = connect(on_renewed=lambda left: renewed.set())
     async with client.lock("k") as grant:
         waiting = asyncio.create_task(connect(ttl=60.0).acquire_lock("k", wait=30.0))
-        while not (await client.read_lock("k")).queue_length:
-            pass  # each round is a call to the server
+        await until(lambda: client.read_lock("k"), lambda lock: lock.queue_length)
         _out_of_memory(admin)
         renewed.clear()
         await renewed.wait()
@@ -344,16 +342,16 @@ async def test_a_waiter_stays_in_the_queue_while_the_server_cannot_be_asked(
     client = connect(ttl=60.0)
     assert await client.acquire_lock("k")
     waiting = asyncio.create_task(connect(ttl=60.0).acquire_lock("k", wait=30.0))
-    while not (await client.read_lock("k")).queue_length:
-        pass  # each round is a call to the server
+    await until(lambda: client.read_lock("k"), lambda lock: lock.queue_length)
     with socket.socket() as absent_primary:
         absent_primary.bind(("127.0.0.1", 0))
         admin.replicaof(*absent_primary.getsockname())
         admin.client_kill_filter(_type="pubsub")  # makes the waiter poll
-        while not await asyncio.to_thread(
-            lambda: admin.info("errorstats").get("errorstat_READONLY")
-        ):
-            assert not waiting.done()
+        await until(
+            lambda: asyncio.to_thread(admin.info, "errorstats"),
+            lambda errors: errors.get("errorstat_READONLY") or waiting.done(),
+        )
+        assert not waiting.done()
         admin.replicaof("NO", "ONE")
     assert (await client.read_lock("k")).queue_length == 1
     assert await client.release_lock("k")
@@ -391,8 +389,7 @@ async def test_a_server_that_runs_somebodys_script_refuses_at_once(
     thread = threading.Thread(target=endless)
     thread.start()
     try:
-        while not _is_busy(admin):
-            pass  # each round is a call to the server
+        block_until(lambda: _is_busy(admin))
         async with asyncio.timeout(AT_ONCE_SECONDS):
             with pytest.raises(holdfast.Unreachable, match="busy with another client's script"):
                 await client.acquire_lock("k")

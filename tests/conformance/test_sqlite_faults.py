@@ -130,6 +130,7 @@ with holdfast.connect_sync(sys.argv[1]) as client, client.lock("k"):
 """
 
 
+@pytest.mark.usefixtures("root_privileges")
 async def test_a_file_that_is_mounted_by_itself_is_refused(file: Path, connect: Connect) -> None:
     """Two containers that are given the file and not its folder: each would see its own locks."""
     assert await connect().acquire_lock("k")

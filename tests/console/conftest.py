@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-import pytest
 import pytest_asyncio
 from playwright.async_api import expect
 
 from console.browsing import chromium, program
 from console.scene import Scene
 from holdfast_coordinator.local_cluster import LocalCluster
-from kit.absent import cannot_run
+from kit.cluster import ClusterFactory
+from kit.requirements import cannot_run
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -23,7 +23,7 @@ WAIT_MS = 60_000
 
 
 @pytest_asyncio.fixture(scope="package", loop_scope="session")
-async def browser() -> AsyncIterator[Browser]:
+async def browser(external_programs: None) -> AsyncIterator[Browser]:
     if program() is None:
         cannot_run("chromium", "there is none on the PATH")
     expect.set_options(timeout=WAIT_MS)
@@ -32,8 +32,8 @@ async def browser() -> AsyncIterator[Browser]:
 
 
 @pytest_asyncio.fixture(scope="package", loop_scope="session")
-async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[LocalCluster]:
-    async with LocalCluster(tmp_path_factory.mktemp("console")) as cluster:
+async def cluster(new_shared_cluster: ClusterFactory) -> AsyncIterator[LocalCluster]:
+    async with new_shared_cluster() as cluster:
         yield cluster
 
 

@@ -17,7 +17,6 @@ if TYPE_CHECKING:
 TABS_MAX = 8
 
 pytestmark = [
-    pytest.mark.cluster,
     pytest.mark.timeout(240),  # the first one starts the cluster and the browser
     pytest.mark.asyncio(loop_scope="session"),
 ]

@@ -7,10 +7,7 @@ import hashlib
 import pytest
 from playwright.async_api import expect
 
-from holdfast_coordinator.local_cluster import LocalCluster
-
 pytestmark = [
-    pytest.mark.cluster,
     pytest.mark.timeout(240),  # the first one starts the cluster and the browser
     pytest.mark.asyncio(loop_scope="session"),
 ]
@@ -46,10 +43,10 @@ async def test_an_open_page_goes_on_at_another_node_and_without_a_majority(clust
     await expect(page.get_by_text("start the nodes that are down")).to_have_count(0, timeout=60_000)
 
 
-async def test_a_token_is_asked_for_and_kept_in_the_page_alone(browser, page, tmp_path):
+async def test_a_token_is_asked_for_and_kept_in_the_page_alone(browser, page, new_cluster):
     """It is in no address and in no storage. An identity that may only read cannot force."""
     settings = ACCESS.format(hashlib.sha256(b"the token of ann").hexdigest())
-    async with LocalCluster(tmp_path, nodes=1, settings=settings) as cluster:
+    async with new_cluster(nodes=1, settings=settings) as cluster:
         requested: list[str] = []
         page.on("request", lambda request: requested.append(request.url))
         await page.goto(f"{cluster.url('n1')}/ui/")

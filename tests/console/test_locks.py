@@ -10,7 +10,6 @@ from playwright.async_api import expect
 from console.scene import HOSTILE
 
 pytestmark = [
-    pytest.mark.cluster,
     pytest.mark.timeout(240),  # the first one starts the cluster and the browser
     pytest.mark.asyncio(loop_scope="session"),
 ]

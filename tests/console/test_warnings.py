@@ -7,7 +7,6 @@ import pytest
 from playwright.async_api import expect
 
 pytestmark = [
-    pytest.mark.cluster,
     pytest.mark.timeout(240),  # it may start the cluster and the browser
     pytest.mark.asyncio(loop_scope="session"),
 ]

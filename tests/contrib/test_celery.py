@@ -17,6 +17,7 @@ import holdfast
 from holdfast.contrib import celery as contrib
 from holdfast.contrib import process_owner
 from holdfast.contrib.celery import ATTEMPTS_HEADER, LockedTask, client_of
+from kit.waiting import block_until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -179,10 +180,9 @@ def test_a_lock_that_is_lost_fails_the_task(celery: Running) -> None:
     """The body ran to its end, and another may have run meanwhile: that is no success."""
 
     def loses(task: Any) -> None:
-        grant, again = task.grant, threading.Event()
+        grant = task.grant
         celery.locks.expire_all()
-        while not grant.is_lost:  # the client learns of it at its next renewal
-            again.wait(0.01)
+        block_until(lambda: grant.is_lost)  # the client learns of it at its next renewal
 
     with pytest.raises(holdfast.LockLost):
         celery.send(celery.collect, "k", loses).get(RESULT_WITHIN_SECONDS)

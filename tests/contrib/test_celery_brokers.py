@@ -23,7 +23,6 @@ from kit.rabbitmq import rabbitmq
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 WITHIN_SECONDS = 90
 
@@ -58,7 +57,10 @@ class Worker:
         return [int(self.reports.get(f"charges/{each}") or 0) for each in payments]
 
 
-@pytest.fixture(scope="module", params=["redis", "rabbitmq"])
+@pytest.fixture(
+    scope="module",
+    params=["redis", pytest.param("rabbitmq", marks=pytest.mark.needs("external_programs"))],
+)
 def worker(
     request: pytest.FixtureRequest,
     redis_server: RedisServer,

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     from celery.result import AsyncResult
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.timeout(240)
 
 RESULT_WITHIN_SECONDS = 60
 CUSTOMERS = 2

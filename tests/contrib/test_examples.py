@@ -2,42 +2,33 @@
 
 from __future__ import annotations
 
-import asyncio
 import configparser
 import shlex
 import stat
 import subprocess
 import sys
-import threading
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
 
-from holdfast_coordinator.local_cluster import LocalCluster
+from kit.cluster import ClusterFactory, run_in_background
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.timeout(240)
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 PLACE = "http://n1:7601,http://n2:7601,http://n3:7601"
 
 
 @pytest.fixture(scope="module")
-def endpoints(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """One real node, on a loop of its own, since the tests wait for processes."""
-    loop = asyncio.new_event_loop()
-    thread = threading.Thread(target=loop.run_forever)
-    thread.start()
-    cluster = LocalCluster(tmp_path_factory.mktemp("cluster"), nodes=1)
-    asyncio.run_coroutine_threadsafe(cluster.__aenter__(), loop).result()
-    yield cluster.endpoints
-    asyncio.run_coroutine_threadsafe(cluster.stop(), loop).result()
-    loop.call_soon_threadsafe(loop.stop)
-    thread.join()
-    loop.close()
+def endpoints(new_shared_cluster: ClusterFactory) -> Iterator[str]:
+    """Return the URL of one real node."""
+    cluster = new_shared_cluster(nodes=1)
+    with run_in_background(cluster):
+        yield cluster.endpoints
 
 
 @pytest.fixture

@@ -17,12 +17,11 @@ import pytest
 from celery import Celery
 
 from holdfast_ledger import Ledger
-from kit.uwsgi import build_uwsgi_command
+from kit.web_servers import build_uwsgi_command
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-pytestmark = pytest.mark.cluster
 
 WITHIN_SECONDS = 100
 HERE = Path(__file__).parent
@@ -77,6 +76,7 @@ def test_celery_prefork_with_module_level_ledger_books_every_charge(
     assert_charged_and_booked_once(tmp_path, postgres_url)
 
 
+@pytest.mark.usefixtures("external_programs")
 def test_uwsgi_without_fork_hooks_books_every_charge(tmp_path: Path, postgres_url: str) -> None:
     """Each worker has two threads, which may notice the fork at the same time."""
     urls = {"LEDGER_URL": postgres_url, "LOCKS_URL": f"sqlite:///{tmp_path}/locks.db"}

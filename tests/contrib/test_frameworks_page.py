@@ -16,6 +16,7 @@ from fastapi.testclient import TestClient
 
 import holdfast
 from holdfast.contrib.celery import client_of
+from kit.waiting import block_until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -79,9 +80,7 @@ def test_the_locked_task_of_the_page(programs: dict[str, dict[str, Any]], locks:
 def test_the_application_of_the_page(programs: dict[str, dict[str, Any]]) -> None:
     """It leads, and says so."""
     with TestClient(programs["FastAPI and Starlette"]["app"]) as client:
-        for _ in range(1000):  # each is a round of the application's own loop
-            if client.get("/leader").json():
-                break
+        block_until(lambda: client.get("/leader").json())
         assert client.get("/leader").json() is True
 
 

@@ -21,6 +21,7 @@ import holdfast
 from holdfast.contrib import leading
 from holdfast.contrib.leading import Leadership, lead, stop
 from holdfast.contrib.starlette import leader_lifespan
+from kit.waiting import block_until
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -215,10 +216,9 @@ def test_what_standing_again_would_not_mend_is_reported(
 
     app = Starlette(lifespan=leader_lifespan(locks.address, "x" * 600, work))
     with caplog.at_level(logging.ERROR), TestClient(app) as client:
-        for _ in range(1000):  # each is a round of the application's own loop
-            assert client.get("/").status_code == 404
-            if "has stopped campaigning" in caplog.text:
-                break
+        assert client.get("/").status_code == 404
+        block_until(lambda: "has stopped campaigning" in caplog.text)
+        assert client.get("/").status_code == 404
     assert "has stopped campaigning" in caplog.text
 
 

@@ -15,11 +15,10 @@ import pytest
 
 from holdfast_demo import run_demo, runner
 from holdfast_demo.faults import BODY_STEPS, RECOVERY_STEPS
+from kit.waiting import block_until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.timeout(300)
 
-LOOKS_MAX = 10_000
-"""For a worker that was told to stop: about a second."""
 HAS_PROC = Path("/proc/self/environ").exists()
 
 SMALL = ("--workers", "3", "--messages", "m.jsonl")
@@ -80,21 +79,24 @@ def names_in(folder: Path) -> list[str]:
 def kill_running_workers(demo: asyncio.subprocess.Process, folder: Path) -> None:
     """SIGKILL the workers of `demo` that are not frozen. On a busy machine, SIGSTOP takes a moment to show."""
     processes = processes_of(folder)
-    for _ in range(LOOKS_MAX):
+
+    def read_states() -> dict[int, str]:
         states = {}
         for process in processes:
             with suppress(FileNotFoundError, ProcessLookupError):  # ended by the demo's SIGTERM
                 pid, _, state, parent = (process / "stat").read_text().split()[:4]
                 if int(parent) == demo.pid and b"demo.worker" in (process / "cmdline").read_bytes():
                     states[int(pid)] = state
-        if "T" in states.values():
-            break
+        return states
+
+    states = block_until(read_states, lambda states: "T" in states.values() or not states)
     for pid, state in states.items():
         if state != "T":
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
 
 
+@pytest.mark.usefixtures("node_processes")
 async def test_provider_and_ledger_agree_under_every_fault(tmp_path: Path) -> None:
     """Run the sample as `make demo` does, and also SIGKILL its workers."""
     demo = await start(tmp_path)
@@ -125,6 +127,7 @@ async def test_provider_and_ledger_agree_under_every_fault(tmp_path: Path) -> No
     assert names_in(tmp_path) == []
 
 
+@pytest.mark.usefixtures("node_processes")
 async def test_both_controls_fail(tmp_path: Path) -> None:
     """Without `once` the provider charges twice, and the ledger looks right. Without the fence the ledger books twice."""
     write_messages(tmp_path / "m.jsonl", 4)
@@ -151,6 +154,7 @@ async def test_both_controls_fail(tmp_path: Path) -> None:
     assert names_in(tmp_path) == ["m.jsonl"]
 
 
+@pytest.mark.usefixtures("node_processes")
 async def test_an_interrupted_demo_leaves_nothing_running_not_even_a_frozen_worker(
     tmp_path: Path,
 ) -> None:
@@ -169,6 +173,7 @@ async def test_an_interrupted_demo_leaves_nothing_running_not_even_a_frozen_work
     assert names_in(tmp_path) == ["m.jsonl"]
 
 
+@pytest.mark.usefixtures("node_processes")
 def test_a_demo_that_cannot_continue_says_why(tmp_path, monkeypatch, capfd):
     """It prints the reason and the folder of the logs, not a traceback."""
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
@@ -202,6 +207,7 @@ def test_bad_arguments_start_nothing(tmp_path: Path, capfd: pytest.CaptureFixtur
     assert "line 1 skipped" in said.out
 
 
+@pytest.mark.usefixtures("node_processes")
 async def test_ctrl_c_ends_the_watching_and_not_the_demo(monkeypatch, tmp_path):
     """With `--ui` the cluster runs on for the console. The figures are shown all the same."""
 
@@ -215,6 +221,7 @@ async def test_ctrl_c_ends_the_watching_and_not_the_demo(monkeypatch, tmp_path):
     assert await ended == "the report"
 
 
+@pytest.mark.usefixtures("node_processes")
 async def test_a_demo_that_nobody_reads_ends_as_with_ctrl_c(monkeypatch, tmp_path):
     """`holdfast demo | head`: everything is stopped and removed."""
     read_end, write_end = os.pipe()

@@ -44,6 +44,7 @@ def let_through(path: str) -> bool:
     return seen
 
 
+@pytest.mark.usefixtures("external_programs")
 def test_hadolint_takes_the_dockerfile() -> None:
     """Every rule of it; a waiver would stand in the file with its reason."""
     run("hadolint", "--failure-threshold", "style", str(DOCKERFILE))
@@ -64,7 +65,6 @@ def test_the_engine_sees_what_is_copied_and_nothing_else() -> None:
         assert not let_through(other), other
 
 
-@pytest.mark.slow
 def test_the_image_can_be_built_from_what_is_copied(tmp_path: Path) -> None:
     """The step that could fail is run here: a wheel from these files alone, which has the server and its openapi.yaml."""
     for source in copied():
@@ -143,6 +143,7 @@ def rendered(*options: str) -> dict[str, Any]:
     return config
 
 
+@pytest.mark.usefixtures("external_programs")
 def test_compose_takes_the_file() -> None:
     """Three nodes, each with a volume and a name of its own, and what watches them."""
     services = rendered()["services"]
@@ -160,6 +161,7 @@ def test_compose_takes_the_file() -> None:
             assert port["host_ip"] == "127.0.0.1", "nothing is offered to other machines"
 
 
+@pytest.mark.usefixtures("external_programs")
 def test_compose_has_two_more_nodes_for_who_asks_for_them(tmp_path: Path) -> None:
     """They found nothing, and cluster.yml names them once the two lines are no comments."""
     services = rendered("--profile", "five")["services"]
@@ -173,6 +175,7 @@ def test_compose_has_two_more_nodes_for_who_asks_for_them(tmp_path: Path) -> Non
     assert [str(node.http) for node in config.nodes] == [f"n{each}:7601" for each in range(1, 6)]
 
 
+@pytest.mark.usefixtures("external_programs")
 def test_compose_says_that_the_secret_is_missing() -> None:
     """Rather than start nodes that refuse to run."""
     with pytest.raises(

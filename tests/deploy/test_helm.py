@@ -39,7 +39,7 @@ OF_OPERATORS = {"PodMonitor", "PrometheusRule"}
 
 
 @pytest.fixture(autouse=True)
-def _helm() -> None:
+def _helm(external_programs: None) -> None:
     if helm is None:
         cannot_run("Helm's library", "pip install --group deploy")
 

@@ -52,7 +52,7 @@ STATEFUL_SET = "/apis/apps/v1/namespaces/prod/statefulsets/locks-holdfast"
 
 
 @pytest.fixture(autouse=True)
-def _helm() -> None:
+def _helm(external_programs: None) -> None:
     if helm is None:
         cannot_run("Helm's library", "pip install --group deploy")
 

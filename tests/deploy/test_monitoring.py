@@ -155,12 +155,14 @@ def test_no_panels_overlap_and_each_explains_itself() -> None:
         assert panel["description"].endswith(".")
 
 
+@pytest.mark.usefixtures("external_programs")
 def test_promtool_takes_the_rules_and_their_stories_come_true() -> None:
     """alerts_test.yml: what must, and what must not, come of nodes that die, of elections, of slow disks."""
     run("promtool", "check", "rules", str(ALERTS))
     run("promtool", "test", "rules", "alerts_test.yml", cwd=KIT / "monitoring")
 
 
+@pytest.mark.usefixtures("external_programs")
 def test_promtool_takes_the_queries_of_the_dashboard(tmp_path: Path) -> None:
     """As rules, since promtool reads no dashboards."""
     recorded = [{"record": f"q{n}", "expr": query} for n, query in enumerate(queries())]
@@ -169,6 +171,7 @@ def test_promtool_takes_the_queries_of_the_dashboard(tmp_path: Path) -> None:
     run("promtool", "check", "rules", str(file))
 
 
+@pytest.mark.usefixtures("external_programs")
 def test_promtool_takes_the_configuration_of_the_compose_file(tmp_path: Path) -> None:
     """With the rules beside it, as they are mounted there."""
     config = KIT / "compose" / "prometheus.yml"

@@ -148,8 +148,8 @@ async def test_a_node_whose_housekeeping_has_died_is_not_alive() -> None:
     await node.stop()
 
 
-@pytest.mark.cluster
 @pytest.mark.timeout(240)
+@pytest.mark.usefixtures("node_processes")
 async def test_a_real_node_tells_that_it_serves_lives_and_stops(
     tmp_path: Path, manager: Manager
 ) -> None:

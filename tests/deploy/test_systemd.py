@@ -41,12 +41,14 @@ def here(tmp_path: Path) -> Path:
     return unit
 
 
+@pytest.mark.usefixtures("external_programs")
 def test_systemd_takes_the_unit(here: Path) -> None:
     """`systemd-analyze verify` has nothing to say: no unknown setting, no value that it would pass over."""
     said = run("systemd-analyze", "verify", "--man=no", str(here))
     assert [line for line in said.splitlines() if "holdfast" in line] == []
 
 
+@pytest.mark.usefixtures("external_programs")
 def test_the_check_of_systemd_notices_a_mistake(here: Path) -> None:
     """The check above can fail."""
     here.write_text(here.read_text().replace("ProtectHome=yes", "ProtectHome=perhaps"))
@@ -54,6 +56,7 @@ def test_the_check_of_systemd_notices_a_mistake(here: Path) -> None:
     assert "Failed to parse protect home value" in said
 
 
+@pytest.mark.usefixtures("external_programs")
 def test_the_node_is_shut_in(here: Path) -> None:
     """What a node that was taken over could still reach, by systemd's own reckoning."""
     tool("systemd-analyze")

@@ -16,8 +16,6 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
-
 EXAMPLE = Path(__file__).parents[2] / "examples" / "payments"
 
 

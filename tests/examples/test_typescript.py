@@ -12,13 +12,12 @@ from typing import TYPE_CHECKING
 import pytest
 
 import holdfast
-from holdfast_coordinator.local_cluster import LocalCluster
-from kit.absent import cannot_run
+from kit.cluster import ClusterFactory
+from kit.requirements import cannot_run
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 ROOT = Path(__file__).parents[2]
 KEY = "reports/1"
@@ -34,7 +33,7 @@ export const incomplete: Schemas["AcquireRequest"] = { key: "a" };
 
 
 @pytest.fixture
-def program(tmp_path: Path) -> Path:
+def program(tmp_path: Path, external_programs: None, package_index: None) -> Path:
     """Build a copy of the example with the commands of its README."""
     npm = shutil.which("npm") or cannot_run("lock_clients", "npm is not installed")
     example = tmp_path / "examples" / "typescript"
@@ -70,9 +69,11 @@ async def next_fence(process: asyncio.subprocess.Process) -> int:
     return int(line.split()[-1])
 
 
-async def test_holder_and_waiter_survive_a_leader_kill(program: Path, tmp_path: Path) -> None:
+async def test_holder_and_waiter_survive_a_leader_kill(
+    program: Path, new_cluster: ClusterFactory
+) -> None:
     """Both use the leader, and both outlast their TTL. The holder stops when its hold is forced."""
-    async with LocalCluster(tmp_path) as cluster, holdfast.connect(cluster.endpoints) as hf:
+    async with new_cluster() as cluster, holdfast.connect(cluster.endpoints) as hf:
         leader = (await hf.status()).leader
         assert leader is not None
         names = sorted(cluster.names, key=lambda name: name != leader)

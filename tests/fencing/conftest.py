@@ -162,10 +162,10 @@ class ThroughDriver:
 
 ON_DATABASES = (
     "sqlalchemy on sqlite",
-    "sqlalchemy on postgresql",
+    pytest.param("sqlalchemy on postgresql", marks=pytest.mark.needs("postgres_server")),
     "sqlite3",
-    "psycopg",
-    "psycopg2",
+    pytest.param("psycopg", marks=pytest.mark.needs("postgres_server")),
+    pytest.param("psycopg2", marks=pytest.mark.needs("postgres_server")),
 )
 
 

@@ -39,7 +39,9 @@ def database(name: str, request: pytest.FixtureRequest, folder: Path) -> dict[st
     }
 
 
-@pytest.fixture(params=["sqlite", "postgresql"])
+@pytest.fixture(
+    params=["sqlite", pytest.param("postgresql", marks=pytest.mark.needs("postgres_server"))]
+)
 def project(
     request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[tuple[Any, DbapiGuard]]:

@@ -13,6 +13,7 @@ from sqlalchemy.exc import DBAPIError
 from holdfast.fencing import Stale, postgres
 from holdfast.fencing.dbapi import DbapiGuard
 from holdfast.fencing.sql import SqlGuard, fences_table
+from kit.waiting import block_until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -190,23 +191,19 @@ def test_a_write_that_is_not_committed_keeps_the_next_holder_from_the_floor(
         postgres.present(connection, 33)
         connection.execute(INSERT)
         thread.start()
-        until_somebody_waits(connection)
+        block_until(lambda: is_another_connection_blocked(connection))
     thread.join()
     assert seen == [(4,)]
     with pytest.raises(psycopg.DatabaseError):
         write(connection, 33, INSERT)
 
 
-def until_somebody_waits(connection: Connection) -> None:
-    """Another connection is blocked: only the database can tell."""
-    for _ in range(100_000):
-        waiting = connection.execute(
-            "SELECT 1 FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND datname = current_database()"
-        )
-        connection.execute("SELECT pg_stat_clear_snapshot()")
-        if waiting.fetchone():
-            return
-    raise AssertionError("nobody ever waited")
+def is_another_connection_blocked(connection: Connection) -> bool:
+    waiting = connection.execute(
+        "SELECT 1 FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND datname = current_database()"
+    )
+    connection.execute("SELECT pg_stat_clear_snapshot()")
+    return waiting.fetchone() is not None
 
 
 def test_sqlalchemy_code_that_forgot_is_refused_too(

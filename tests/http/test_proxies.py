@@ -17,7 +17,7 @@ from holdfast.protocol.stalls import Stall, StallCause, format_stall
 from holdfast_coordinator.local_cluster import find_free_ports
 from holdfast_coordinator.node.types import Unknown
 from holdfast_coordinator.stalls.responder import encode_http_refusal
-from kit.reverse_proxies import FILES, ROOT, run_proxy
+from kit.web_servers import FILES, ROOT, run_proxy
 
 ACQUIRE = "/v1/locks/acquire"
 REQUESTS_MAX = 100_000
@@ -27,7 +27,7 @@ pytestmark = pytest.mark.parametrize("name", FILES)
 
 
 @pytest.fixture
-def start_proxy(name, tmp_path: Path):
+def start_proxy(name, tmp_path: Path, external_programs: None):
     @contextlib.asynccontextmanager
     async def start(*node_ports: int):
         async with (

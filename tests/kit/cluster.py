@@ -1,43 +1,73 @@
-"""A real three-node cluster that several tests share, on an event loop of its own.
+"""Fixtures that construct clusters of real node processes.
 
-It does not last for the whole run, because idle nodes would take CPU time from all later tests.
+No cluster lasts for the whole run, because idle nodes would take CPU time from all later tests.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import threading
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
 
 import pytest
 
 from holdfast_coordinator.local_cluster import LocalCluster, LocalClusterError
-from kit.absent import cannot_run
+from kit.requirements import cannot_run
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+    from pathlib import Path
+
+ClusterFactory = Callable[..., LocalCluster]
+"""Takes the options of `LocalCluster`. The cluster runs inside `async with`, or inside `with run_in_background(...)`."""
+
+
+@pytest.fixture
+def new_cluster(node_processes: None, tmp_path: Path) -> Iterator[ClusterFactory]:
+    """Return a factory of clusters for one test, in `tmp_path` by default. The test fails if it leaves nodes running."""
+    clusters: list[LocalCluster] = []
+
+    def build(directory: Path = tmp_path, **options: Any) -> LocalCluster:
+        clusters.append(LocalCluster(directory, **options))
+        return clusters[-1]
+
+    yield build
+    running = [name for cluster in clusters for name in cluster.running]
+    assert not running, f"nodes {running} are still running; use the cluster in `async with`"
+
+
+@pytest.fixture(scope="session")
+def new_shared_cluster(
+    node_processes: None, tmp_path_factory: pytest.TempPathFactory
+) -> ClusterFactory:
+    """Return a factory of clusters for fixtures of a wider scope; each cluster gets a new directory."""
+    return lambda **options: LocalCluster(tmp_path_factory.mktemp("cluster"), **options)
 
 
 @pytest.fixture(scope="module")
-def cluster_endpoints(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """`http://127.0.0.1:...,...`. Tests share it, so each uses keys of its own and leaves the nodes alone."""
-    yield from run_cluster(tmp_path_factory)
+def cluster_endpoints(new_shared_cluster: ClusterFactory) -> Iterator[str]:
+    """Return the URLs of three nodes. A module shares them, so each test uses its own keys and leaves the nodes alone."""
+    cluster = new_shared_cluster()
+    with run_in_background(cluster):
+        yield cluster.endpoints
 
 
-def run_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """Yield the endpoints of a running cluster, for a fixture of any scope."""
+@contextlib.contextmanager
+def run_in_background(cluster: LocalCluster) -> Iterator[asyncio.AbstractEventLoop]:
+    """Run `cluster` during the block, and yield the event loop in another thread on which its coroutines must run."""
     loop = asyncio.new_event_loop()
     thread = threading.Thread(target=loop.run_forever, name="cluster")
     thread.start()
-    cluster = LocalCluster(tmp_path_factory.mktemp("cluster"))
     try:
         try:
             asyncio.run_coroutine_threadsafe(cluster.__aenter__(), loop).result()
         except (LocalClusterError, OSError) as error:
             cannot_run("cluster", str(error))
-        yield cluster.endpoints
-        asyncio.run_coroutine_threadsafe(cluster.stop(), loop).result()
+        yield loop
     finally:
+        asyncio.run_coroutine_threadsafe(cluster.stop(), loop).result()
         loop.call_soon_threadsafe(loop.stop)
         thread.join()
         loop.close()

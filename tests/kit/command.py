@@ -1,12 +1,16 @@
-"""Run the `holdfast` command as a process of its own. It is as it is, but more patient: a busy machine may need more than the five
-seconds after which it gives up."""
+"""Runs the `holdfast` command, in the test's own process or in a child."""
 
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import sys
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
+
+from click.testing import CliRunner, Result
+
+from holdfast.cli.app import command
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -18,12 +22,26 @@ assert connection.REQUEST_TIMEOUT_SECONDS == 5.0
 connection.REQUEST_TIMEOUT_SECONDS = 60.0
 main()
 """
+"""The command with a longer request timeout, since a busy machine may need more than five seconds."""
+
+
+def run(*arguments: object) -> Result:
+    """Run the command in this process."""
+    return CliRunner().invoke(command, [str(each) for each in arguments])
+
+
+def run_for_json(*arguments: object) -> dict[str, Any]:
+    """Run the command in this process with `--json`, require success, and return its output."""
+    result = run(*arguments, "--json")
+    assert result.exit_code == 0, result.stderr
+    output: dict[str, Any] = json.loads(result.stdout)
+    return output
 
 
 async def holdfast_command(
     *arguments: object, environ: Mapping[str, str] | None = None
 ) -> tuple[int, str]:
-    """The exit code, and everything that it printed. `environ`: variables beside those of this process."""
+    """Run the command in a child with the additional variables `environ`, and return its exit code and all its output."""
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-c", PATIENT, *map(str, arguments)),
         env=os.environ | dict(environ or {}),

@@ -14,6 +14,8 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from kit.waiting import block_until
+
 if TYPE_CHECKING:
     from collections.abc import Callable
 
@@ -21,7 +23,6 @@ if TYPE_CHECKING:
 
 WITHIN_SECONDS: Final = 100
 """Only a broken test waits this long."""
-POLL_SECONDS: Final = 0.01
 
 
 def run_program(program: Path, *arguments: object) -> None:
@@ -48,14 +49,16 @@ def _wait_for_idle_threads() -> None:
     """Wait until no other thread runs. One that waits for the interpreter lock at the fork would hang CPython in the child."""
     others = [each for each in threading.enumerate() if each is not threading.current_thread()]
     clocks = [time.pthread_getcpuclockid(each.ident or 0) for each in others]
-    for _ in range(int(WITHIN_SECONDS / POLL_SECONDS)):
-        before = [time.clock_gettime_ns(each) for each in clocks]
-        time.sleep(POLL_SECONDS)  # the scheduler offers no event
+    samples: list[list[int]] = []
+
+    def are_idle() -> bool:
+        """Return whether all sleep, and none has run since the last call, after which the interpreter lock was free."""
         states = [Path(f"/proc/self/task/{each.native_id}/stat").read_text() for each in others]
         is_asleep = all(each.rpartition(") ")[2].startswith("S") for each in states)
-        if is_asleep and before == [time.clock_gettime_ns(each) for each in clocks]:
-            return
-    raise TimeoutError("the other threads never became idle")
+        samples[:] = [*samples[-1:], [time.clock_gettime_ns(each) for each in clocks]]
+        return is_asleep and len(samples) == 2 and samples[0] == samples[1]
+
+    block_until(are_idle, seconds_max=WITHIN_SECONDS)  # the scheduler offers no event
 
 
 FORKS: Final = (os.fork, fork_in_c)

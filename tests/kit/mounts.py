@@ -1,7 +1,7 @@
-"""A Python program to which a file appears at a second path, as `docker run -v /host/locks.db:/data/locks.db` shows it.
+"""Runs a Python program that sees a file at a second path, as with `docker run -v /host/locks.db:/data/locks.db`.
 
-Rule: the file is mounted for this program only, in a namespace that ends with it. Where nobody may do that (a container without
-rights), the program is told by a list of mounts what Linux would have said, and the file at the second path is another one.
+The bind mount is in a namespace that ends with the program. Without the privilege to mount, the program reads a mount table
+that lists such a mount, and the second path is a different file.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ files.MOUNTS = Path(sys.argv.pop(1))
 
 
 def run_where_mounted(file: Path, second: Path, program: str, *arguments: str) -> str:
-    """What `program` prints, on both of its outputs, with `file` at the path `second`, which exists."""
+    """Run `program` with `file` mounted at the existing path `second`, and return its stdout and stderr."""
     may_mount = subprocess.run(["unshare", "--mount", "true"], capture_output=True, check=False)  # noqa: S607 - of the system
     if may_mount.returncode == 0:
         mount = 'mount --bind "$1" "$2"; shift 2; exec "$@"'

@@ -1,7 +1,7 @@
 """PgBouncer on a free port of loopback, in front of a PostgreSQL that a test has started.
 
-Rules: it pools transactions, which is how it is run to save connections, and the way that costs its users most. The program is the
-system's, or Debian's from `tools/get_pgbouncer.sh`; a test that cannot get it FAILS with a sentence. It is ended by its process id.
+It pools transactions, which is the usual mode and the one that restricts its clients most. The program is the system's, or
+Debian's from `tools/get_pgbouncer.sh`. A test that cannot get it fails.
 """
 
 from __future__ import annotations
@@ -9,11 +9,9 @@ from __future__ import annotations
 import os
 import pwd
 import shutil
-import socket
 import subprocess
 import sys
 import tempfile
-import time
 from pathlib import Path
 from signal import SIGINT
 from typing import TYPE_CHECKING, Any, Final, Self
@@ -21,13 +19,12 @@ from typing import TYPE_CHECKING, Any, Final, Self
 from holdfast_coordinator.local_cluster import find_free_ports
 from holdfast_jepsen.servers import stop
 from holdfast_jepsen.servers.postgres import SUPERUSER
-from kit.absent import cannot_run
+from kit.requirements import cannot_run
+from kit.waiting import block_until, is_listening
 
 if TYPE_CHECKING:
     from holdfast_jepsen.servers.postgres import PostgresServer
 
-READY_WITHIN_SECONDS: Final = 60.0
-POLL_SECONDS: Final = 0.02
 GET: Final = Path(__file__).parents[2] / "tools" / "get_pgbouncer.sh"
 BROUGHT: Final = Path(sys.prefix) / "lib" / "pgbouncer"
 
@@ -67,15 +64,11 @@ class PgBouncer:
         stop(self._process, self._directory, SIGINT)
 
     def _wait_ready(self) -> None:
-        for _ in range(int(READY_WITHIN_SECONDS / POLL_SECONDS)):
-            try:
-                socket.create_connection(("127.0.0.1", self.port)).close()
-            except OSError:
-                time.sleep(POLL_SECONDS)  # another process: there is no event to wait for
-            else:
-                return
-        self.__exit__()
-        cannot_run("pgbouncer", "it does not listen")
+        try:
+            block_until(lambda: is_listening(self.port))
+        except TimeoutError as error:
+            self.__exit__()
+            cannot_run("pgbouncer", str(error))
 
 
 def _program(directory: Path) -> Path:

@@ -1,25 +1,27 @@
-"""A real PostgreSQL for the tests: `postgres_url` is the address of an empty database of the test's own.
+"""Real PostgreSQL servers: one for the test run, with an empty database for each test, and a standby.
 
-Rules: the server (`holdfast_jepsen.servers.postgres`) is started once in a test run, and is ended with it.
-`HOLDFAST_TEST_POSTGRES` names another server's database instead (a SQLAlchemy URL; the database is EMPTIED). Its durability is
-switched off: what is tested here is what transactions do, not what the disk does.
+The shared server does not sync, because its tests are about transactions and not about the disk. `HOLDFAST_TEST_POSTGRES` names
+another database instead, as a SQLAlchemy URL; that database is EMPTIED.
 """
 
 from __future__ import annotations
 
 import contextlib
 import os
-from typing import TYPE_CHECKING, Final
+import shutil
+import subprocess
+from typing import TYPE_CHECKING, Any, Final
 
 import psycopg
 import pytest
 
 from holdfast_jepsen.servers import CannotStart
-from holdfast_jepsen.servers.postgres import PostgresServer
-from kit.absent import cannot_run
+from holdfast_jepsen.servers.postgres import SUPERUSER, PostgresServer
+from kit.requirements import cannot_run
+from kit.waiting import block_until
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Sequence
 
 GIVEN: Final = "HOLDFAST_TEST_POSTGRES"
 EPHEMERAL: Final = ("fsync=off", "synchronous_commit=off", "full_page_writes=off")
@@ -27,7 +29,7 @@ EPHEMERAL: Final = ("fsync=off", "synchronous_commit=off", "full_page_writes=off
 
 @pytest.fixture(scope="session")
 def postgres_server() -> Iterator[PostgresServer]:
-    """The server of this test run; a test that needs it fails, loudly, where it cannot be started."""
+    """Return the server of this test run. A test that needs it fails if it cannot be started."""
     with contextlib.ExitStack() as stack:
         try:
             server = stack.enter_context(PostgresServer(EPHEMERAL))
@@ -36,18 +38,64 @@ def postgres_server() -> Iterator[PostgresServer]:
         yield server
 
 
-@pytest.fixture
-def postgres_url(request: pytest.FixtureRequest) -> Iterator[str]:
-    """The SQLAlchemy URL (`postgresql+psycopg://...`) of an empty database."""
-    given = os.environ.get(GIVEN)
-    if given:
-        yield given
-        address = given.replace("postgresql+psycopg://", "postgresql://", 1)
+if os.environ.get(GIVEN):
+
+    @pytest.fixture
+    def postgres_url() -> Iterator[str]:
+        """Return the URL of the given database, which is emptied afterwards."""
+        yield os.environ[GIVEN]
+        address = os.environ[GIVEN].replace("postgresql+psycopg://", "postgresql://", 1)
         with psycopg.connect(address, autocommit=True) as connection:
             connection.execute("DROP SCHEMA public CASCADE")
             connection.execute("CREATE SCHEMA public")
-        return
-    server: PostgresServer = request.getfixturevalue("postgres_server")
-    url = server.new_database()
-    yield url
-    server.drop_database(url)
+
+else:
+
+    @pytest.fixture
+    def postgres_url(postgres_server: PostgresServer) -> Iterator[str]:
+        """Return the SQLAlchemy URL (`postgresql+psycopg://...`) of an empty database."""
+        url = postgres_server.new_database()
+        yield url
+        postgres_server.drop_database(url)
+
+
+class Standby(PostgresServer):
+    """A PostgreSQL that copies a primary, follows it asynchronously, and can take over without its last changes."""
+
+    def __init__(self, primary: PostgresServer, settings: Sequence[str] = ()) -> None:
+        super().__init__(settings)
+        self._primary = primary
+
+    def _initialise(self) -> None:
+        super()._initialise()
+        data = self._directory / "data"
+        shutil.rmtree(data)
+        where = f"postgresql://{SUPERUSER}@127.0.0.1:{self._primary.port}/"
+        copied = subprocess.run(  # noqa: S603 - the server's own program
+            [self._binaries / "pg_basebackup", "--pgdata", data, "--dbname", where, "--write-recovery-conf",
+             "--checkpoint=fast", "--no-sync"],
+            capture_output=True, text=True, check=False, **self._quiet,
+        )  # fmt: skip
+        if copied.returncode != 0:
+            raise CannotStart(f"pg_basebackup: {copied.stderr[-700:]}")
+
+    def catch_up(self) -> None:
+        """Wait until the standby has everything that the primary has written so far."""
+        written = _ask(self._primary, "SELECT pg_current_wal_lsn()::text")
+        block_until(lambda: _ask(self, f"SELECT pg_last_wal_replay_lsn() >= '{written}'"))
+
+    def fall_behind(self) -> None:
+        """Stop receiving changes."""
+        _ask(self, "ALTER SYSTEM SET primary_conninfo = ''", has_answer=False)
+        _ask(self, "SELECT pg_reload_conf()")
+        block_until(lambda: not _ask(self, "SELECT count(*) FROM pg_stat_wal_receiver"))
+
+    def take_over(self) -> None:
+        """Promote the standby to primary."""
+        _ask(self, "SELECT pg_promote()")
+
+
+def _ask(server: PostgresServer, question: str, *, has_answer: bool = True) -> Any:
+    with psycopg.connect(server.url().replace("+psycopg", ""), autocommit=True) as connection:
+        answer = connection.execute(question.encode())
+        return (answer.fetchone() or (None,))[0] if has_answer else None

@@ -1,7 +1,7 @@
-"""A TCP proxy on loopback that breaks a connection at a chosen moment, for what happens when a reply is lost.
+"""A TCP proxy on loopback that cuts a connection at a chosen moment, for tests of lost replies.
 
-Rule: bytes are passed on as they come. `lose_reply_to(pattern)`: the next piece from the client that contains `pattern` is passed
-on, and of the server's answer nothing: the connection is cut when the answer comes. So the server has acted, and nobody knows.
+After `lose_reply_to(pattern)`, the next request that contains `pattern` is forwarded, and the connection is cut when the reply
+arrives. The server has then acted without the client's knowledge.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class Proxy:
         await self._server.wait_closed()
 
     def lose_reply_to(self, pattern: bytes, *, then_dead: bool = False) -> None:
-        """Arm it, once. `then_dead`: afterwards nobody gets through any more, until `revive`."""
+        """Lose one reply. With `then_dead`, also drop all later connections until `revive`."""
         self._pattern = pattern
         self._then_dead = then_dead
 
@@ -59,7 +59,7 @@ class Proxy:
         self.cut()
 
     def die(self) -> None:
-        """Cut what is open and let nobody through."""
+        """Cut all connections and drop new ones."""
         self._is_dead = True
         self.cut()
 
@@ -69,7 +69,7 @@ class Proxy:
         self._server.close()
 
     def revive(self) -> None:
-        """Let them through again."""
+        """Forward new connections again."""
         self._is_dead = False
 
     def cut(self) -> None:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import fcntl
 import os
-import socket
 import subprocess
 import sys
 import tempfile
@@ -17,13 +16,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from holdfast_coordinator.local_cluster import find_free_ports
-from kit.absent import cannot_run
+from kit.requirements import cannot_run
+from kit.waiting import block_until, is_listening
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
 READY_WITHIN_SECONDS: Final = 120.0
-POLL_SECONDS: Final = 0.05
 INSTALLER: Final = Path(__file__).parents[2] / "tools" / "get_rabbitmq.sh"
 PREFIX: Final = Path(sys.prefix) / "rabbitmq"
 NODE: Final = "holdfast@localhost"
@@ -92,18 +91,13 @@ def _serve(command: list[str], port: int, home: Path, env: dict[str, str]) -> It
         ) as process,
     ):
         try:
-            if not _wait_for_port(process, port):
+            with suppress(TimeoutError):  # reported below, with the log
+                block_until(
+                    lambda: process.poll() is not None or is_listening(port),
+                    seconds_max=READY_WITHIN_SECONDS,
+                )
+            if not is_listening(port):
                 cannot_run("rabbitmq", log.read_text(errors="replace")[-2000:])
             yield
         finally:
             process.kill()
-
-
-def _wait_for_port(process: subprocess.Popen[bytes], port: int) -> bool:
-    for _ in range(int(READY_WITHIN_SECONDS / POLL_SECONDS)):
-        with suppress(OSError), socket.create_connection(("127.0.0.1", port)):
-            return True
-        with suppress(subprocess.TimeoutExpired):
-            process.wait(POLL_SECONDS)
-            break
-    return False

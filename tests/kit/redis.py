@@ -1,7 +1,6 @@
-"""A real Redis for the tests: `redis_url` is the address of an empty one.
+"""A real Redis for the test run, emptied for each test.
 
-Rules: the server (`holdfast_jepsen.servers.redis`) is started once in a test run, and is ended with it.
-`HOLDFAST_TEST_REDIS` names another server's database instead, which is EMPTIED.
+`HOLDFAST_TEST_REDIS` names another database instead; that database is EMPTIED.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ import redis
 
 from holdfast_jepsen.servers import CannotStart
 from holdfast_jepsen.servers.redis import RedisServer
-from kit.absent import cannot_run
+from kit.requirements import cannot_run
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -25,7 +24,7 @@ GIVEN: Final = "HOLDFAST_TEST_REDIS"
 
 @pytest.fixture(scope="session")
 def redis_server() -> Iterator[RedisServer]:
-    """The server of this test run; a test that needs it fails, loudly, where it cannot be started."""
+    """Return the server of this test run. A test that needs it fails if it cannot be started."""
     with contextlib.ExitStack() as stack:
         try:
             server = stack.enter_context(RedisServer())
@@ -34,15 +33,19 @@ def redis_server() -> Iterator[RedisServer]:
         yield server
 
 
-@pytest.fixture
-def redis_url(request: pytest.FixtureRequest) -> Iterator[str]:
-    """The URL (`redis://...`) of an empty database."""
-    given = os.environ.get(GIVEN)
-    if given:
-        yield given
-        with redis.Redis.from_url(given) as client:
+if os.environ.get(GIVEN):
+
+    @pytest.fixture
+    def redis_url() -> Iterator[str]:
+        """Return the URL of the given database, which is emptied afterwards."""
+        yield os.environ[GIVEN]
+        with redis.Redis.from_url(os.environ[GIVEN]) as client:
             client.flushdb()
-        return
-    server: RedisServer = request.getfixturevalue("redis_server")
-    server.empty()
-    yield server.url
+
+else:
+
+    @pytest.fixture
+    def redis_url(redis_server: RedisServer) -> str:
+        """Return the URL (`redis://...`) of an empty database."""
+        redis_server.empty()
+        return redis_server.url

@@ -1,4 +1,4 @@
-"""A node on a scripted log, for the tests of what it counts: `metrics_of_a_node`."""
+"""The metrics of a node on a scripted log, for tests that need the name of every metric."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class _Log(ScriptedLog):
 
 
 def metrics_of_a_node() -> Metrics:
-    """Everything that a node counts, each at least once: what has labels has no sample before."""
+    """Return metrics in which everything was counted once, since a labelled metric has no sample before that."""
     log = _Log()
     node = Node(
         "n1",

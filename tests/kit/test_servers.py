@@ -10,7 +10,7 @@ import redis
 
 from holdfast_jepsen.servers import programs
 from holdfast_jepsen.servers.postgres import PostgresServer
-from kit.absent import ACCEPTED, cannot_run
+from kit.requirements import ACCEPTED, cannot_run
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -27,6 +27,7 @@ def test_a_real_postgres_answers_in_an_empty_database(postgres_url: str) -> None
         connection.execute("CREATE TABLE something (key text)")
 
 
+@pytest.mark.usefixtures("external_programs")
 def test_the_server_is_gone_when_its_block_is_left() -> None:
     """No process outlives the tests."""
     with PostgresServer() as server:
@@ -36,6 +37,7 @@ def test_the_server_is_gone_when_its_block_is_left() -> None:
     assert process.poll() is not None
 
 
+@pytest.mark.usefixtures("external_programs")
 def test_postgres_starts_where_only_root_may_enter(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

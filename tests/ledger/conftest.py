@@ -16,7 +16,9 @@ if TYPE_CHECKING:
 sys.path.insert(0, str(Path(__file__).parent))  # the helpers beside the tests
 
 
-@pytest.fixture(params=["sqlite", "postgresql"])
+@pytest.fixture(
+    params=["sqlite", pytest.param("postgresql", marks=pytest.mark.needs("postgres_server"))]
+)
 def target(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     """The URL of a fresh ledger."""
     if request.param == "sqlite":

@@ -13,6 +13,7 @@ from sqlalchemy.exc import DBAPIError, OperationalError
 from holdfast import UnknownOutcome
 from holdfast_ledger import CommitUnknown, Duplicate, Ledger
 from holdfast_ledger.database import ATTEMPTS_MAX
+from kit.waiting import block_until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -153,11 +154,7 @@ def until_somebody_waits(url: str) -> None:
         "SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND datname = current_database()"
     )
     with watcher.connect() as connection:
-        for _ in range(100_000):
-            if connection.execute(waiting).scalar_one():
-                break
-        else:
-            raise AssertionError("nobody ever waited")
+        block_until(lambda: connection.execute(waiting).scalar_one())
     watcher.dispose()
 
 

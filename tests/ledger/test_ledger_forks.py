@@ -10,7 +10,6 @@ import pytest
 from kit.forking import run_program
 
 pytestmark = [
-    pytest.mark.cluster,
     pytest.mark.skipif(sys.platform != "linux", reason="the programs inspect /proc"),
 ]
 

@@ -57,6 +57,7 @@ def test_a_database_without_an_encoding_works(postgres_server: PostgresServer) -
         assert recorded.customer == "größe"
 
 
+@pytest.mark.usefixtures("external_programs")
 def test_behind_pgbouncer_it_captures_and_leaves_nothing(
     postgres_server: PostgresServer, postgres_url: str
 ) -> None:

@@ -28,6 +28,7 @@ def file(tmp_path: Path) -> Path:
     return tmp_path / "ledger.db"
 
 
+@pytest.mark.usefixtures("root_privileges")
 def test_a_file_that_is_mounted_by_itself_captures_nothing_a_second_time(file: Path) -> None:
     """Two containers that are given the file and not its folder would both find the payment missing."""
     with Ledger(file) as ledger:

@@ -28,6 +28,7 @@ from holdfast_coordinator.raft.scheduler import RoundScheduler
 from holdfast_coordinator.raft.transport.peer_connection import SEND_BUFFER_HIGH_BYTES
 from holdfast_coordinator.raft.transport.peer_network import PeerNetwork
 from holdfast_jepsen.doubles.memory_cluster import VirtualClock
+from kit.waiting import until
 
 
 class NoisyHost(RecordingHost):
@@ -98,17 +99,10 @@ class Nodes:
 
     async def leader(self) -> str:
         """Wait until one leads and may say so."""
-        async with asyncio.timeout(50):
-            while True:
-                for name, engine in self.engines.items():
-                    if engine.has_own_term_commit:
-                        return name
-                waits = [asyncio.ensure_future(h.news.wait()) for h in self.hosts.values()]
-                for host in self.hosts.values():
-                    host.news.clear()
-                await asyncio.wait(waits, timeout=0.05, return_when=asyncio.FIRST_COMPLETED)
-                for wait in waits:
-                    wait.cancel()
+        (name, *_) = await until(
+            lambda: [name for name, each in self.engines.items() if each.has_own_term_commit]
+        )
+        return name
 
     async def stop_all(self) -> None:
         for name in list(self.engines):
@@ -165,9 +159,7 @@ async def test_application_messages_arrive_in_order_and_only_when_connected(thre
     with pytest.raises(ValueError, match="over the limit"):
         one.send_to_peer("n2", bytes(one.config.max_entry_bytes + 1))
     await three.stop("n2")
-    async with asyncio.timeout(50):
-        while "n2" in one.connected_peers:  # noqa: ASYNC110 - one round of the loop at a time
-            await asyncio.sleep(0)
+    await until(lambda: "n2" not in one.connected_peers)
     assert not one.send_to_peer("n2", b"x")
 
 
@@ -350,9 +342,7 @@ async def test_d25_after_a_stall_sockets_are_read_before_an_election(three: Node
     kernel = engine._resources.kernel
     engine._scheduler._clock = kernel._clock = kernel._replica.clock = lambda: boot_clock() + 30
     engine.request_round()
-    async with asyncio.timeout(50):
-        while engine.stats.stalls == stalls:  # noqa: ASYNC110 - one round of the loop at a time
-            await asyncio.sleep(0)
+    await until(lambda: engine.stats.stalls != stalls)
     for _ in range(20):
         await asyncio.sleep(0)
     assert engine.stats.kernel.elections == elections

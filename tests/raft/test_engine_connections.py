@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import random
 from pathlib import Path
@@ -27,6 +26,7 @@ from holdfast_coordinator.raft.transport.peer_network import (
     PeerNetwork,
 )
 from holdfast_jepsen.doubles.memory_cluster import VirtualClock
+from kit.waiting import until
 
 
 async def test_nothing_is_replicated_over_a_full_connection(three: Nodes) -> None:  # noqa: F811
@@ -34,9 +34,7 @@ async def test_nothing_is_replicated_over_a_full_connection(three: Nodes) -> Non
     leader = await three.leader()
     slow, quick = (name for name in three.members if name != leader)
     engine = three.engines[leader]
-    async with asyncio.timeout(50):
-        while engine.match_index[slow] < engine.last_index:  # noqa: ASYNC110 - sockets decide
-            await asyncio.sleep(0)
+    await until(lambda: engine.match_index[slow] >= engine.last_index)
     before = three.engines[slow].last_index
     assert engine._resources.network is not None
     engine._resources.network.receiver.on_send_buffer_full(slow)
@@ -82,13 +80,10 @@ async def test_a_peer_that_refuses_is_dialed_less_often_than_one_that_is_away() 
 
     one, two = network("n1", AcceptAllPeers()), network("n2", Closed())
     await one.start()
-    async with asyncio.timeout(50):
-        while len(pauses.drawn) < 3:  # noqa: ASYNC110 - the system refuses when it does
-            await asyncio.sleep(0)
-        assert set(pauses.drawn) == {REDIAL_SECONDS}
-        await two.start()
-        while REFUSED_REDIAL_SECONDS not in pauses.drawn:  # noqa: ASYNC110 - sockets decide
-            await asyncio.sleep(0)
+    await until(lambda: len(pauses.drawn) >= 3)
+    assert set(pauses.drawn) == {REDIAL_SECONDS}
+    await two.start()
+    await until(lambda: REFUSED_REDIAL_SECONDS in pauses.drawn)
     await one.stop()
     await two.stop()
     assert one.connected_peers == two.connected_peers == frozenset()

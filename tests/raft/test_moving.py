@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from holdfast_coordinator.local_cluster import find_free_ports
 from holdfast_coordinator.raft.transport.peer_connection import TransportConfig
 from holdfast_coordinator.raft.transport.peer_network import PeerNetwork
+from kit.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -78,9 +79,7 @@ async def test_an_address_makes_nobody_a_peer() -> None:
     await stranger.start()
     await one.start()
     one.set_peer_address("n2", ("127.0.0.1", new))
-    async with asyncio.timeout(30):
-        while not one.stats.rejected:  # noqa: ASYNC110 - the other end of a socket decides when
-            await asyncio.sleep(0.01)
+    await until(lambda: one.stats.rejected)
     assert not ears.connected
     await one.stop()
     await stranger.stop()

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-import threading
 from typing import TYPE_CHECKING, Any, cast
 
 import aiohttp
@@ -26,7 +25,7 @@ from holdfast.table.levels import HIGHEST_LEVEL, required_level
 from holdfast.table.operations import RedisTransaction, RedisWrite
 from holdfast_coordinator.http import Metrics
 from holdfast_coordinator.http.server.rate_limits import RateLimiter
-from holdfast_coordinator.local_cluster import LocalCluster, LocalClusterError
+from holdfast_coordinator.local_cluster import LocalCluster
 from holdfast_coordinator.node.applied_table import HalfAppliedError
 from holdfast_coordinator.redis.connection import CommandDispatcher
 from holdfast_coordinator.redis.databases import DatabaseMode
@@ -34,8 +33,9 @@ from holdfast_coordinator.redis.handshake import ClientConnectionState
 from holdfast_coordinator.redis.protocol import ErrorReply
 from holdfast_coordinator.redis.requests import SharedRequestServices
 from holdfast_coordinator.redis.signals import ReleaseNotifier
-from kit.absent import cannot_run
-from kit.leader import leader_of
+from kit.cluster import ClusterFactory, run_in_background
+from kit.nodes import leader_of
+from kit.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterator, Sequence
@@ -97,8 +97,7 @@ class OneNode:
         self.apply(Barrier())
 
     async def readable_table(self) -> Machine:
-        while not self.is_table_readable:  # noqa: ASYNC110 - a test changes it
-            await asyncio.sleep(0)
+        await until(lambda: self.is_table_readable)
         return self.machine
 
     async def submit(self, operation: Operation, tenant: str = "") -> Outcome:
@@ -268,27 +267,20 @@ class Cluster:
 async def _have_first_lead(cluster: LocalCluster) -> None:
     """Transfer the leadership until the first node has it."""
     async with aiohttp.ClientSession() as http:
-        while await leader_of(cluster, http) != cluster.names[0]:
+
+        async def is_first_leading() -> bool:
+            if await leader_of(cluster, http) == cluster.names[0]:
+                return True
             async with http.post(f"{cluster.url(cluster.names[1])}/v1/cluster/step-down") as done:
                 await done.read()
+            return False
+
+        await until(is_first_leading)
 
 
 @pytest.fixture(scope="package")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+def cluster(new_shared_cluster: ClusterFactory) -> Iterator[Cluster]:
     """Tests share it, so each uses keys of its own."""
-    loop = asyncio.new_event_loop()
-    thread = threading.Thread(target=loop.run_forever, name="redis-port")
-    thread.start()
-    processes = LocalCluster(tmp_path_factory.mktemp("redis-port"), redis=True)
-    cluster = Cluster(processes, loop)
-    try:
-        try:
-            cluster.do(LocalCluster.__aenter__)
-        except (LocalClusterError, OSError) as error:
-            cannot_run("cluster", str(error))
-        yield cluster
-        cluster.do(LocalCluster.stop)
-    finally:
-        loop.call_soon_threadsafe(loop.stop)
-        thread.join()
-        loop.close()
+    processes = new_shared_cluster(redis=True)
+    with run_in_background(processes) as loop:
+        yield Cluster(processes, loop)

@@ -19,7 +19,7 @@ from subprocess import PIPE, Popen, run
 from typing import TYPE_CHECKING, Final
 
 from archives import unpack
-from kit.absent import cannot_run
+from kit.requirements import cannot_run
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -20,7 +20,7 @@ from redis.backoff import NoBackoff
 
 import holdfast
 from holdfast.cli.app import command
-from holdfast_coordinator.local_cluster import LocalCluster
+from kit.cluster import ClusterFactory
 
 from .libraries import REDIS_PY_WITH_TESTS, STORIES, Libraries, Story
 
@@ -31,11 +31,13 @@ if TYPE_CHECKING:
 
 STORY_SECONDS_MAX = 120
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 
 
 @pytest.fixture(scope="session")
-def libraries(request: pytest.FixtureRequest) -> Libraries:
+def libraries(
+    request: pytest.FixtureRequest, external_programs: None, package_index: None
+) -> Libraries:
     cache = request.config.cache
     assert cache is not None
     return Libraries(cache.mkdir("lock-clients"))
@@ -118,7 +120,9 @@ def test_the_command_tells_the_port_from_a_redis(cluster: Cluster) -> None:
         hf.lock("k", wait=0).__enter__()
 
 
-async def test_tls_and_identities_are_those_of_http(tmp_path: Path) -> None:
+async def test_tls_and_identities_are_those_of_http(
+    tmp_path: Path, new_cluster: ClusterFactory
+) -> None:
     ca, callers, token = trustme.CA(), trustme.CA(), "holdfast_of-a-test"
     for path, issued in (
         ("node", ca.issue_cert("127.0.0.1")),
@@ -138,7 +142,7 @@ access:
       may: [{{rights: [acquire], prefixes: [payments/]}}]
 """
     tls = holdfast.tls_context(ca_file=tmp_path / "ca.pem")
-    async with LocalCluster(tmp_path, nodes=1, settings=settings, tls=tls, redis=True) as local:
+    async with new_cluster(nodes=1, settings=settings, tls=tls, redis=True) as local:
         port = int(local.redis["n1"].rpartition(":")[2])
         how: dict[str, Any] = {"host": "127.0.0.1", "port": port, "ssl": True}
         how["ssl_ca_certs"] = str(tmp_path / "ca.pem")

@@ -15,12 +15,11 @@ import pytest
 import redis
 import redis.asyncio
 
-from holdfast_coordinator.local_cluster import LocalCluster
 from holdfast_jepsen.checker import transactions
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.workload import redis_transactions
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.timeout(180)
 
 
 def test_concurrent_transactions_on_several_keys_are_linearizable(cluster):
@@ -94,8 +93,8 @@ async def find_redis_findings(local):
     ]
 
 
-async def test_shared_databases_are_reported_and_a_node_without_a_quorum_is_unhealthy(tmp_path):
-    async with LocalCluster(tmp_path, redis=True, settings="redis_databases: shared") as local:
+async def test_shared_databases_are_reported_and_a_node_without_a_quorum_is_unhealthy(new_cluster):
+    async with new_cluster(redis=True, settings="redis_databases: shared") as local:
         ports = [int(address.rpartition(":")[2]) for address in local.redis.values()]
         for database, expected in ((1, True), (2, None)):
             async with redis.asyncio.Redis(port=ports[database], db=database) as client:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-
 import pytest
 from structlog.testing import capture_logs
 
@@ -11,6 +9,7 @@ from holdfast.table import Acquire, Barrier, Granted, Limits, Quota, Release
 from holdfast.table.operations import SetRedisDatabases
 from holdfast_coordinator.redis import databases
 from holdfast_coordinator.redis.protocol import NULL_ARRAY, OK
+from kit.waiting import until
 
 from .conftest import OneNode, Port, said
 
@@ -90,8 +89,7 @@ async def test_databases_are_joined_only_when_the_others_are_empty(node, monkeyp
         assert await one("SET", "k", "you", "NX") is None
         assert node.machine.state.redis.has_separate_databases
         node.pass_time(1_000)
-        while node.machine.state.redis.has_separate_databases:  # noqa: ASYNC110 - a timer retries
-            await asyncio.sleep(0)
+        await until(lambda: not node.machine.state.redis.has_separate_databases)
     assert [line["event"] for line in logs] == ["redis_databases_not_set", "redis_databases_set"]
 
 

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import threading
 from typing import TYPE_CHECKING
 
 import pytest
+
+from kit.waiting import block_until
 
 from .dialects import DIALECTS, REFUSED, Connection, Dialect
 
@@ -14,11 +15,10 @@ if TYPE_CHECKING:
 
     from .conftest import Cluster
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.timeout(120)
 
 ANOTHER = "Another"
 """What the values of the second client begin with."""
-PATIENCE_SECONDS = 60
 
 
 class Worker:
@@ -82,14 +82,8 @@ def test_two_clients_of_one_lock(pairs: list[tuple[Worker, Worker]]) -> None:
 
 def test_a_lock_ends_with_its_time(pairs: list[tuple[Worker, Worker]]) -> None:
     assert all(mine.takes(1_000) for mine, _ in pairs)
-    waiting = [yours for _, yours in pairs]
-    give_up = threading.Event()
-    timer = threading.Timer(PATIENCE_SECONDS, give_up.set)
-    timer.start()
-    while waiting:
-        assert not give_up.wait(0.05), "a lock never ended"
-        waiting = [yours for yours in waiting if not yours.takes()]
-    timer.cancel()
+    for _, yours in pairs:
+        block_until(yours.takes)
     for mine, yours in pairs:
         assert not mine.releases()
         assert yours.releases()

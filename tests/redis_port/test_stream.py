@@ -18,6 +18,7 @@ from holdfast_coordinator.redis.stream import (
     RedisConnectionProtocol,
 )
 from holdfast_coordinator.redis.transactions import TransactionState
+from kit.waiting import until
 
 if TYPE_CHECKING:
     from holdfast_coordinator.redis.connection import CommandDispatcher
@@ -192,8 +193,7 @@ async def test_nothing_is_begun_for_a_client_that_takes_no_answers(
     assert connected.told == [b"+a\r\n"]
     monkeypatch.setattr(module, "RESPONSE_SECONDS_MAX", 0)
     stream.pause_writing()
-    while not connected.client.has_session_ended:  # noqa: ASYNC110 - a timer of the loop does it
-        await asyncio.sleep(0)
+    await until(lambda: connected.client.has_session_ended)
     assert connected.told == ["abort"]
 
 
@@ -205,8 +205,7 @@ async def test_a_request_that_has_begun_has_to_come(
     connected.stream.data_received(b"$1\r\na\r\n")
     assert connected.told == [b"+a\r\n"]
     connected.stream.data_received(b"*1\r\n")
-    while not connected.client.has_session_ended:  # noqa: ASYNC110 - a timer of the loop does it
-        await asyncio.sleep(0)
+    await until(lambda: connected.client.has_session_ended)
     assert connected.told == ["abort"]
 
 
@@ -216,9 +215,14 @@ async def test_a_client_has_to_say_who_it_is(monkeypatch: pytest.MonkeyPatch) ->
     stranger, friend = Connected(identity=None), Connected(identity=None)
     friend.client.handshake.identity = "somebody"
     friend.stream.data_received(b"*1\r\n$1\r\na\r\n")
-    while not stranger.client.has_session_ended:
+
+    def send_until_ended() -> bool:
+        if stranger.client.has_session_ended:
+            return True
         stranger.stream.data_received(b"*1\r\n$1\r\na\r\n")
-        await asyncio.sleep(0)
+        return False
+
+    await until(send_until_ended)
     assert stranger.told[-1] == "abort"
     assert friend.told == [b"+a\r\n"]
 

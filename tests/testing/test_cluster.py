@@ -13,9 +13,10 @@ import pytest
 
 import holdfast
 from holdfast.testing import Cluster
+from kit.waiting import block_until
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    pass
 
 
 @pytest.fixture
@@ -263,7 +264,7 @@ class TestBlocking:
         assert hf.acquire_lock("k")
         with ThreadPoolExecutor(1) as pool:
             waiting = pool.submit(other.acquire_lock, "k", 30.0)
-            wait_for(lambda: cluster.waiting("k") == 1)
+            block_until(lambda: cluster.waiting("k") == 1)
             cluster.advance_sync(29.0)
             assert not waiting.done()
             cluster.advance_sync(2.0)
@@ -318,15 +319,6 @@ class TestBlocking:
         assert await hf.acquire_lock("k") is False
         await cluster.advance(120.0)
         assert await hf.acquire_lock("k") is False
-
-
-def wait_for(condition: Callable[[], object]) -> None:
-    """Another thread has to come so far; bounded, and only a turn at a time."""
-    for _ in range(1000):
-        if condition():
-            return
-        threading.Event().wait(0.005)
-    pytest.fail("it never came true")
 
 
 async def test_a_worker_may_sleep_on_the_cluster_s_time(cluster: Cluster) -> None:

@@ -121,7 +121,6 @@ class Upgrade:
         assert [v.why for v in linearizability.check(history) if v.answer == "illegal"] == []
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("seed", "workload"), [(1, "hot-key"), (2, "queue"), (3, "several-keys")])
 def test_an_upgrade_under_load_loses_no_lock_and_then_raises_the_level(
     seed: int, workload: str
@@ -142,7 +141,6 @@ def test_an_upgrade_under_load_loses_no_lock_and_then_raises_the_level(
     assert upgrade.held
 
 
-@pytest.mark.slow
 def test_an_upgrade_that_is_taken_back_half_way_loses_nothing() -> None:
     """Two nodes are upgraded, and go back to the version before: nothing that they wrote is strange to it."""
     upgrade = Upgrade(5, "hot-key")
@@ -154,7 +152,6 @@ def test_an_upgrade_that_is_taken_back_half_way_loses_nothing() -> None:
     assert upgrade.held
 
 
-@pytest.mark.slow
 def test_a_node_that_goes_back_after_the_level_was_raised_stops_itself() -> None:
     """On its own journal or snapshot, with a sentence; the others go on."""
     upgrade = Upgrade(7, "hot-key")

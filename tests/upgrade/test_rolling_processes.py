@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Callable
 from pathlib import Path
 from signal import Signals
 from typing import Any
@@ -17,29 +16,20 @@ import redis.asyncio
 import holdfast
 from holdfast.table.levels import HIGHEST_LEVEL
 from holdfast_coordinator.local_cluster import LocalCluster
-from kit.leader import leader_of, stop_the_leader
+from kit.cluster import ClusterFactory
+from kit.nodes import leader_of, stop_the_leader
+from kit.waiting import until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(240)]
-
-WITHIN_SECONDS = 60.0
-
-
-class Kept(LocalCluster):
-    """The cluster of the kept directories: its name is in its files."""
-
-    def _render_config(self) -> str:
-        return "\n".join(["cluster: kept", *super()._render_config().splitlines()[1:]]) + "\n"
-
-    def hold_at(self, level: int | None) -> None:
-        """For the processes that are started from now on."""
-        self._settings = "" if level is None else f"format_level_max: {level}"
-        self.config_path.write_text(self._render_config())
+pytestmark = pytest.mark.timeout(240)
 
 
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(WITHIN_SECONDS):
-        while not condition():  # noqa: ASYNC110 - other processes decide
-            await asyncio.sleep(0.05)
+def hold_at(cluster: LocalCluster, level: int | None) -> None:
+    """Set or remove `format_level_max` for the nodes that are started from now on."""
+    lines = cluster.config_path.read_text().splitlines()
+    lines = [line for line in lines if not line.startswith("format_level_max:")]
+    if level is not None:
+        lines.append(f"format_level_max: {level}")
+    cluster.config_path.write_text("\n".join([*lines, ""]))
 
 
 class Work:
@@ -58,7 +48,7 @@ class Work:
                 continue  # definite, or withdrawn by the client
 
 
-async def step_down(cluster: Kept, http: aiohttp.ClientSession, work: Work) -> None:
+async def step_down(cluster: LocalCluster, http: aiohttp.ClientSession, work: Work) -> None:
     """`holdfast step-down` names another leader when it returns, and work goes on."""
     before, done = await leader_of(cluster, http), len(work.tokens)
     command = ("-m", "holdfast", "step-down", "--endpoints", cluster.endpoints)
@@ -72,7 +62,7 @@ async def step_down(cluster: Kept, http: aiohttp.ClientSession, work: Work) -> N
     await until(lambda: len(work.tokens) > done)
 
 
-async def restart_each(cluster: Kept, http: aiohttp.ClientSession, work: Work) -> None:
+async def restart_each(cluster: LocalCluster, http: aiohttp.ClientSession, work: Work) -> None:
     """SIGTERM to one after the other, the leader last. Work goes on in between."""
 
     async def start(name: str) -> None:
@@ -92,7 +82,7 @@ async def restart_each(cluster: Kept, http: aiohttp.ClientSession, work: Work) -
 
 
 async def test_the_directories_of_level_1_are_upgraded_node_by_node_under_load(
-    tmp_path: Path,
+    tmp_path: Path, new_cluster: ClusterFactory
 ) -> None:
     """time 0: three nodes that know level 1 only go on where the first version stopped: its locks are held;
     time 1: each is restarted with SIGTERM, to know the next level too; a leader hands over before it stops;
@@ -100,7 +90,7 @@ async def test_the_directories_of_level_1_are_upgraded_node_by_node_under_load(
     time 3: a node that goes back is refused, with a sentence, and the others go on."""
     told = kept.read_json(1, "cluster.json")
     kept.unpack_directories(1, tmp_path)
-    cluster = Kept(tmp_path, settings="format_level_max: 1")
+    cluster = new_cluster(name="kept", settings="format_level_max: 1")
     lost: list[object] = []
     async with (
         cluster,
@@ -114,7 +104,7 @@ async def test_the_directories_of_level_1_are_upgraded_node_by_node_under_load(
             await until(lambda: bool(work.tokens))
             assert min(work.tokens) > max(told["held"].values()), "tokens go on where they were"
             await step_down(cluster, http, work)
-            cluster.hold_at(None)
+            hold_at(cluster, None)
             await restart_each(cluster, http, work)
             raised = f'"format_level": {HIGHEST_LEVEL}'
             await until(lambda: all(raised in cluster.log(name) for name in cluster.names))
@@ -130,7 +120,9 @@ async def test_the_directories_of_level_1_are_upgraded_node_by_node_under_load(
         await release(cluster, http, told)
 
 
-async def test_level_4_is_upgraded_under_load_and_then_serves_once(tmp_path: Path) -> None:
+async def test_level_4_is_upgraded_under_load_and_then_serves_once(
+    tmp_path: Path, new_cluster: ClusterFactory
+) -> None:
     """Below level 5 a failed block still frees its lock, and `once` is refused before its body. Attempts then survive restarts.
 
     Redis locks stay held, with their fences, while their records and the database mode change. The done record, the key in
@@ -138,7 +130,7 @@ async def test_level_4_is_upgraded_under_load_and_then_serves_once(tmp_path: Pat
     """
     kept.unpack_directories(1, tmp_path)
     told = kept.read_json(1, "cluster.json")
-    cluster = Kept(tmp_path, settings="format_level_max: 4", redis=True)
+    cluster = new_cluster(name="kept", settings="format_level_max: 4", redis=True)
     charges, raised = [], f'"format_level": {HIGHEST_LEVEL}'
     async with (
         cluster,
@@ -169,7 +161,7 @@ async def test_level_4_is_upgraded_under_load_and_then_serves_once(tmp_path: Pat
 
         work = Work(client)
         working = asyncio.ensure_future(work.go_on())
-        cluster.hold_at(None)
+        hold_at(cluster, None)
         await restart_each(cluster, http, work)
         await until(lambda: all(raised in cluster.log(name) for name in cluster.names))
         assert await read_redis_locks(cluster) == redis_locks
@@ -195,7 +187,7 @@ async def test_level_4_is_upgraded_under_load_and_then_serves_once(tmp_path: Pat
         await check_held(cluster, http, told)
 
 
-async def leave_records(cluster: Kept, http: aiohttp.ClientSession) -> dict[str, int]:
+async def leave_records(cluster: LocalCluster, http: aiohttp.ClientSession) -> dict[str, int]:
     """Leave a done record, a key in doubt and an unclean end, and return their tokens."""
 
     async def post(call: str, **body: object) -> dict[str, Any]:
@@ -215,7 +207,7 @@ async def leave_records(cluster: Kept, http: aiohttp.ClientSession) -> dict[str,
     return tokens
 
 
-async def write_store(cluster: Kept, http: aiohttp.ClientSession, name: str) -> None:
+async def write_store(cluster: LocalCluster, http: aiohttp.ClientSession, name: str) -> None:
     """Make a node take a snapshot, by asking it for a backup."""
     async with http.post(f"{cluster.url(name)}/v1/cluster/backup") as response:
         assert response.status == 200
@@ -223,7 +215,9 @@ async def write_store(cluster: Kept, http: aiohttp.ClientSession, name: str) -> 
     assert any(cluster.data_dir(name).glob("store-*/records/*.sst"))
 
 
-async def check_records(cluster: Kept, http: aiohttp.ClientSession, tokens: dict[str, int]) -> None:
+async def check_records(
+    cluster: LocalCluster, http: aiohttp.ClientSession, tokens: dict[str, int]
+) -> None:
     """Check that every node knows what `leave_records` left."""
     for name in cluster.names:
         locks = {}
@@ -236,18 +230,18 @@ async def check_records(cluster: Kept, http: aiohttp.ClientSession, tokens: dict
         assert locks["unclean"]["previous"]["ended"] == "forced"
 
 
-def connect_redis(cluster: Kept) -> redis.asyncio.Redis:
+def connect_redis(cluster: LocalCluster) -> redis.asyncio.Redis:
     return redis.asyncio.from_url(f"redis://{cluster.redis['n2']}/1")
 
 
-async def take_redis_locks(cluster: Kept) -> list[Any]:
+async def take_redis_locks(cluster: LocalCluster) -> list[Any]:
     async with connect_redis(cluster) as client:
         assert await client.set("timed", b"\xff", nx=True, ex=3_600)
         assert await client.msetnx({"one": "me", "other": "me"})
     return await read_redis_locks(cluster)
 
 
-async def read_redis_locks(cluster: Kept) -> list[Any]:
+async def read_redis_locks(cluster: LocalCluster) -> list[Any]:
     """Return the value, fence and kind of TTL of each lock, after failing to take it."""
     found = []
     async with connect_redis(cluster) as client:
@@ -258,7 +252,9 @@ async def read_redis_locks(cluster: Kept) -> list[Any]:
     return found
 
 
-async def check_held(cluster: Kept, http: aiohttp.ClientSession, told: dict[str, Any]) -> None:
+async def check_held(
+    cluster: LocalCluster, http: aiohttp.ClientSession, told: dict[str, Any]
+) -> None:
     """What the first version granted, to the token."""
     url = f"{cluster.url('n1')}/v1/locks?prefix=kept/&limit=1000"
     async with http.get(url) as response:
@@ -269,20 +265,20 @@ async def check_held(cluster: Kept, http: aiohttp.ClientSession, told: dict[str,
     assert notes == told["checkpoint"]
 
 
-async def check_refused(cluster: Kept, name: str) -> None:
+async def check_refused(cluster: LocalCluster, name: str) -> None:
     """On the data of a level that it is not to know, a node does not start."""
-    cluster.hold_at(1)
+    hold_at(cluster, 1)
     await cluster.kill(name, Signals.SIGTERM)
     await cluster.start_without_waiting(name)
     assert await cluster.wait_for_exit(name) == 2
     last = cluster.log(name).strip().splitlines()[-1]
     assert "cannot start" in last
     assert "remove format_level_max" in last
-    cluster.hold_at(None)
+    hold_at(cluster, None)
     await cluster.start(name)
 
 
-async def release(cluster: Kept, http: aiohttp.ClientSession, told: dict[str, Any]) -> None:
+async def release(cluster: LocalCluster, http: aiohttp.ClientSession, told: dict[str, Any]) -> None:
     """By the session that took it, before the upgrade."""
     key, token = next(iter(told["held"].items()))
     body = {"session": told["session"], "token": token}

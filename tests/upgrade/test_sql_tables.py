@@ -28,7 +28,9 @@ def release(request: pytest.FixtureRequest) -> Path:
     return folder
 
 
-@pytest.fixture(params=["sqlite", "postgresql"])
+@pytest.fixture(
+    params=["sqlite", pytest.param("postgresql", marks=pytest.mark.needs("postgres_server"))]
+)
 def kept(request: pytest.FixtureRequest, release: Path, tmp_path: Path) -> Callable[[str], str]:
     """`kept("store")`: the address of a database with these tables."""
 
@@ -110,7 +112,9 @@ async def test_earlier_releases_cannot_erase_a_record(kept: Callable[[str], str]
                 await failing()
 
 
-@pytest.mark.parametrize("kept", ["postgresql"], indirect=True)
+@pytest.mark.parametrize(
+    "kept", [pytest.param("postgresql", marks=pytest.mark.needs("postgres_server"))], indirect=True
+)
 async def test_a_role_without_ddl_rights_keeps_its_locks(kept: Callable[[str], str]) -> None:
     """It gets `once` without a restart when the owner has connected, and never keeps records in a schema of its own."""
     url, role = kept("store"), f"Worker-{secrets.token_hex(4)}"

@@ -12,11 +12,17 @@ from click.testing import CliRunner
 import holdfast
 from holdfast.cli.app import command
 
-pytestmark = pytest.mark.cluster
-cluster_only = pytest.mark.parametrize("endpoints", ["cluster_endpoints"], indirect=True)
+CLUSTER = pytest.param("cluster_endpoints", marks=pytest.mark.needs("node_processes"))
+cluster_only = pytest.mark.parametrize("endpoints", [CLUSTER], indirect=True)
 
 
-@pytest.fixture(params=["cluster_endpoints", "sqlite", "postgres_url"])
+@pytest.fixture(
+    params=[
+        CLUSTER,
+        "sqlite",
+        pytest.param("postgres_url", marks=pytest.mark.needs("postgres_server")),
+    ]
+)
 def endpoints(request, tmp_path, monkeypatch) -> str:
     is_file = request.param == "sqlite"
     url = f"sqlite:///{tmp_path}/locks.db" if is_file else request.getfixturevalue(request.param)

@@ -30,6 +30,7 @@ from holdfast.protocol.requests import Request
 from holdfast.protocol.stream_entries import RenewSessionEntry
 from holdfast.runtime.clock import BootClock
 from holdfast_jepsen.raw_calls import build_request
+from kit.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable
@@ -45,13 +46,6 @@ GREETING = [
 def begin_watch(entry: list[Any]) -> list[Any] | None:
     """After revision 7."""
     return [*entry[:2], 7, 1] if entry[0] == numbers.WATCH else None
-
-
-async def until(condition: Callable[[], object]) -> None:
-    """Sockets need real time; the bound only turns a hang into a failure."""
-    async with asyncio.timeout(50):
-        while not condition():  # noqa: ASYNC110 - nobody tells
-            await asyncio.sleep(0)
 
 
 def renewal(session: str = SESSION) -> Request:

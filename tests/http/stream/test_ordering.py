@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 from typing import Any
 
 import aiohttp
 import msgspec
 
 from holdfast.protocol import stream_wire
+from kit.waiting import until
 
 
 async def test_no_operation_overtakes_another(caller: Any, node: Any) -> None:
@@ -30,6 +30,5 @@ async def test_no_operation_overtakes_another(caller: Any, node: Any) -> None:
                 await socket.ping()
             if size == 100:
                 await caller.get("/healthz")  # by then the node waits for more
-        while len(node.submitted) < at:  # noqa: ASYNC110 - the node has no event for it
-            await asyncio.sleep(0)
+        await until(lambda: len(node.submitted) >= at)
     assert [operation.session for operation in node.submitted] == sessions[:at]

@@ -20,6 +20,7 @@ from holdfast_coordinator.http.server.chunked_response import StreamTimeouts
 from holdfast_coordinator.http.stream import connection, endpoint
 from holdfast_coordinator.node.types import Unknown
 from holdfast_jepsen.raw_calls import build_request
+from kit.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -486,9 +487,7 @@ async def test_watches_are_few_and_end_with_their_connection(caller, peer, node)
             f"holdfast_watchers {numbers.WATCHES_MAX}.0"
             in (await caller.get("/metrics")).raw.decode()
         )
-    told = ""
-    while "holdfast_watchers 0.0" not in told:
-        told = (await caller.get("/metrics")).raw.decode()
+    await until(lambda: caller.get("/metrics"), lambda got: b"holdfast_watchers 0.0" in got.raw)
 
 
 async def test_who_comes_back_stands_where_it_stood(caller, peer, node, monkeypatch):
@@ -662,9 +661,7 @@ async def test_who_comes_alone_is_told_if_the_leader_before_leads_again(caller, 
     async with connected(caller):
         node.leader = "n2"
         node.tell()
-    async with asyncio.timeout(50):
-        while "holdfast_streams 0.0" not in (await caller.get("/metrics")).raw.decode():
-            pass  # the node hears of it a moment later
+    await until(lambda: caller.get("/metrics"), lambda got: b"holdfast_streams 0.0" in got.raw)
     node.leader = "n1"
     node.tell()
     async with connected(caller) as peer:

@@ -15,18 +15,12 @@ from holdfast.protocol import stream_wire as numbers
 from holdfast.table import Acquire, Machine, OpenSession, Release
 from holdfast_coordinator.http.server.chunked_response import StreamTimeouts
 from holdfast_coordinator.http.stream import frames
+from kit.waiting import until
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    pass
 
 WORKER = "a-session-that-works"
-
-
-async def until(condition: Callable[[], Awaitable[bool]]) -> None:
-    """The bound only turns a hang into a failure; sockets need real time."""
-    async with asyncio.timeout(50):
-        while not await condition():  # noqa: ASYNC110 - nobody tells
-            await asyncio.sleep(0)
 
 
 async def happen(node: Any, key: str = "k", times: int = 1) -> None:

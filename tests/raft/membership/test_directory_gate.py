@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 import random
 import shutil
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
@@ -14,6 +13,7 @@ from recording_host import RecordingHost
 from holdfast_coordinator.local_cluster import find_free_ports
 from holdfast_coordinator.raft import Engine, EngineConfig
 from holdfast_coordinator.raft.errors import AdminRefused
+from kit.waiting import until
 
 NAMES = ("n1", "n2", "n3")
 
@@ -51,11 +51,6 @@ class Engines:
     def leader(self) -> Engine | None:
         return next((e for e in self.engines.values() if e.has_own_term_commit), None)
 
-    async def until(self, condition: Callable[[], bool]) -> None:
-        async with asyncio.timeout(50):
-            while not condition():  # noqa: ASYNC110 - sockets decide
-                await asyncio.sleep(0.005)
-
 
 @pytest.fixture
 async def cluster(tmp_path: Path) -> AsyncIterator[Engines]:
@@ -63,7 +58,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Engines]:
     engines = Engines(tmp_path)
     for name in NAMES:
         await engines.start(name, bootstrap=True)
-    await engines.until(lambda: engines.leader() is not None)
+    await until(lambda: engines.leader() is not None)
     yield engines
     for name in list(engines.engines):
         await engines.stop(name)
@@ -75,34 +70,34 @@ async def test_a_lost_directory_is_refused_counted_admitted_and_caught_up(cluste
         await cluster.engines["n1"].replace_node("n3")
     await cluster.stop("n3")
     shutil.rmtree(cluster.path / "n3")
-    await cluster.until(lambda: "n3" not in cluster.engines["n1"].connected_peers)
+    await until(lambda: "n3" not in cluster.engines["n1"].connected_peers)
     with pytest.raises(AdminRefused, match="start n3 with its new directory first"):
         await cluster.engines["n1"].replace_node("n3")
     newcomer = await cluster.start("n3", bootstrap=True)
     for name in ("n1", "n2"):
         rejected = cluster.engines[name].stats.frames_rejected
-        await cluster.until(lambda rejected=rejected: rejected["another data directory"] > 0)  # type: ignore[misc]
-    await cluster.until(
+        await until(lambda rejected=rejected: rejected["another data directory"] > 0)  # type: ignore[misc]
+    await until(
         lambda: newcomer.stats.frames_rejected["refused by peer: another data directory"] > 1
     )
     assert newcomer.connected_peers == frozenset()
-    await cluster.until(lambda: cluster.leader() is not None)
+    await until(lambda: cluster.leader() is not None)
     leader = cluster.leader()
     assert leader is not None
     other = next(e for n, e in cluster.engines.items() if e is not leader and n != "n3")
     await other.replace_node("n3")
-    await cluster.until(lambda: newcomer.connected_peers == {"n1", "n2"})
+    await until(lambda: newcomer.connected_peers == {"n1", "n2"})
     cluster.hosts[leader.node].queue.append(b"x")
     leader.request_round()
-    await cluster.until(lambda: cluster.hosts["n3"].payloads == [b"x"])
-    await cluster.until(lambda: leader.match_index["n3"] == leader.last_index)
+    await until(lambda: cluster.hosts["n3"].payloads == [b"x"])
+    await until(lambda: leader.match_index["n3"] == leader.last_index)
 
 
 async def test_the_leadership_moves_when_any_node_is_asked(cluster: Engines) -> None:
     """By a node that does not lead; and by a leader that is about to stop."""
     first = cluster.leader()
     assert first is not None
-    await cluster.until(lambda: all(e.leader == first.node for e in cluster.engines.values()))
+    await until(lambda: all(e.leader == first.node for e in cluster.engines.values()))
     follower = next(e for e in cluster.engines.values() if e is not first)
     second = await follower.step_down()
     assert second != first.node

@@ -23,6 +23,7 @@ from holdfast_coordinator.raft.storage.run_history import Position, Run, RunHist
 from holdfast_coordinator.raft.transport import peer_network, run_frames
 from holdfast_coordinator.raft.transport.frames import ConnectionRejected
 from holdfast_jepsen.doubles.memory_disk import MemoryDisk
+from kit.waiting import until
 
 DATA = Path("/data")
 
@@ -71,13 +72,13 @@ class Copies(Engines):
             return False
 
         terms: set[int] = set()
-        await self.until(is_applied)
+        await until(is_applied)
 
     async def replace(self, name: str) -> str:
         """Ask n1 to replace a node, through elections, and return its refusal or an empty string."""
         async with asyncio.timeout(50):
             while True:
-                await self.until(lambda: self.engines["n1"].leader is not None)
+                await until(lambda: self.engines["n1"].leader is not None)
                 try:
                     await self.engines["n1"].replace_node(name)
                 except AdminRefused as refused:
@@ -111,7 +112,7 @@ async def test_a_copy_without_a_run_elects_nobody_and_is_replaced(
     await cluster.stop("n3")
     cluster.copy("n3")
     await cluster.start("n3")
-    await cluster.until(lambda: "n3" in cluster.engines["n2"].connected_peers)
+    await until(lambda: "n3" in cluster.engines["n2"].connected_peers)
     await cluster.stop("n2")
     await cluster.commit(b"grant")
     await cluster.stop("n1")
@@ -121,9 +122,7 @@ async def test_a_copy_without_a_run_elects_nobody_and_is_replaced(
         await cluster.stop("n3")
     stale = await cluster.start("n3")
     await cluster.start("n2")
-    await cluster.until(
-        lambda: cluster.refused("n2") == cluster.refused("n3") == {"n3": ROLLED_BACK}
-    )
+    await until(lambda: cluster.refused("n2") == cluster.refused("n3") == {"n3": ROLLED_BACK})
     assert (stale.connected_peers, cluster.leader()) == (frozenset(), None)
     assert "n2 has seen a run that the directory does not record" in caplog.text
     assert "n2 refuses n3: the data directory of n3 was rolled back" in caplog.text
@@ -132,13 +131,13 @@ async def test_a_copy_without_a_run_elects_nobody_and_is_replaced(
     await cluster.start("n3")
     assert cluster.refused("n3") == {"n3": ROLLED_BACK}, "it knows before any handshake"
     await cluster.start("n1")
-    await cluster.until(lambda: cluster.leader() is not None and bool(cluster.refused("n1")))
+    await until(lambda: cluster.leader() is not None and bool(cluster.refused("n1")))
     assert "move the directory away" in await cluster.replace("n3")
 
     await cluster.stop("n3")
     shutil.rmtree(cluster.path / "n3")
     await cluster.start("n3")
-    await cluster.until(
+    await until(
         lambda: cluster.refused("n1") == cluster.refused("n2") == {"n3": DIRECTORY_MISMATCH}
     )
     await cluster.replace("n3")
@@ -158,14 +157,14 @@ async def test_a_copy_of_a_running_node_is_refused_after_all_have_restarted(
     await cluster.stop("n1")
     await cluster.start("n1")
     await cluster.start("n3")
-    await cluster.until(lambda: cluster.refused("n1") == {"n3": ROLLED_BACK})
+    await until(lambda: cluster.refused("n1") == {"n3": ROLLED_BACK})
     assert "n1 has seen" in caplog.text
     assert "has seen a run" not in caplog.text
 
     await cluster.stop("n3")
     older = await cluster.start("n3", is_older=True)
     rejected = older.stats.frames_rejected
-    await cluster.until(lambda: rejected[f"refused by peer: {DIRECTORY_MISMATCH}"] > 0)
+    await until(lambda: rejected[f"refused by peer: {DIRECTORY_MISMATCH}"] > 0)
 
 
 async def test_a_downgrade_and_an_upgrade_are_no_rollback(cluster: Copies) -> None:

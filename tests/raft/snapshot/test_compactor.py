@@ -48,6 +48,7 @@ from holdfast_coordinator.raft.storage.journal_reader import (
 )
 from holdfast_jepsen.doubles.memory_cluster import VirtualClock
 from holdfast_jepsen.doubles.memory_disk import DiskOperation
+from kit.waiting import until
 
 OWN = b"\x10"
 
@@ -436,8 +437,7 @@ async def test_a_node_that_stops_ends_the_process(real: Any) -> None:
         (sys.executable, "-c", "import time; time.sleep(60)"), after_entries=1
     )
     compactor.start_if_due()
-    while compactor._process is None:  # noqa: ASYNC110 - another thread starts it
-        await asyncio.sleep(0)
+    await until(lambda: compactor._process is not None)
     await compactor.stop()
     assert compactor._process.returncode == -9
     assert life.failures == []

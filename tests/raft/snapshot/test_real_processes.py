@@ -20,8 +20,10 @@ from holdfast_coordinator.raft.snapshot.snapshots import HEADER_BYTES, parse_sna
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_coordinator.raft.storage.journal import Journal
 from holdfast_coordinator.store.generation import StoreGeneration
+from kit.cluster import ClusterFactory
+from kit.waiting import until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.timeout(300)
 
 SETTINGS = "snapshots: {after_entries: 100, keep_entries: 5}"
 KILLS = 9
@@ -39,8 +41,7 @@ class Locks:
 
     async def receive_chunk(self, node: str) -> None:
         """Until one is granted. A refusal is definite; after an unknown outcome another key is used."""
-        while not await self.try_to_take(node):
-            pass
+        await until(lambda: self.try_to_take(node))
 
     async def try_to_take(self, node: str) -> bool:
         self.number += 1
@@ -65,17 +66,17 @@ class Locks:
                 await asyncio.sleep(0.02)  # other processes start meanwhile
 
     async def until_granted(self, count: int) -> None:
-        async with asyncio.timeout(60):
-            while len(self.granted) < count:  # noqa: ASYNC110 - other processes work meanwhile
-                await asyncio.sleep(0.01)
+        await until(lambda: len(self.granted) >= count)
 
     async def stop(self) -> None:
         """All nodes, once each has everything that was committed: one may be behind by more than the logs of the others keep."""
+
+        async def is_readable(node: str) -> bool:
+            async with self.http.get(f"{self.cluster.url(node)}/v1/locks?key=k") as response:
+                return response.status == 200
+
         for node in self.cluster.names:
-            status = 0
-            while status != 200:
-                async with self.http.get(f"{self.cluster.url(node)}/v1/locks?key=k") as response:
-                    status = response.status
+            await until(lambda node=node: is_readable(node))
         await self.cluster.stop()
 
     def data(self, node: str) -> Path:
@@ -87,15 +88,18 @@ class Locks:
         )
 
     async def until_snapshot_after(self, node: str, index: int, through: str) -> None:
-        async with asyncio.timeout(60):
-            while not [each for each in self.snapshots(node) if each > index]:
-                await self.receive_chunk(through)
-                await asyncio.sleep(0.02)  # other processes work meanwhile
+        async def write_or_find_snapshot() -> bool:
+            if any(each > index for each in self.snapshots(node)):
+                return True
+            await self.receive_chunk(through)
+            return False
+
+        await until(write_or_find_snapshot)
 
 
 @pytest.fixture
-async def locks(tmp_path: Path) -> Any:
-    cluster = LocalCluster(tmp_path, settings=SETTINGS)
+async def locks(new_cluster: ClusterFactory) -> Any:
+    cluster = new_cluster(settings=SETTINGS)
     async with cluster, aiohttp.ClientSession() as http:
         yield Locks(cluster, http)
 

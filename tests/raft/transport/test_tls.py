@@ -32,6 +32,7 @@ from holdfast_coordinator.raft.transport import (
 )
 from holdfast_coordinator.raft.transport.peer_connection import TransportConfig
 from holdfast_coordinator.raft.transport.peer_network import PeerNetwork
+from kit.waiting import until
 
 
 @pytest.fixture
@@ -96,13 +97,6 @@ async def make() -> AsyncIterator[Make]:
     yield make
     for network in made:
         await network.stop()
-
-
-async def until_rejected(network: PeerNetwork, reason: str) -> None:
-    """Its counter says so. Nothing tells when it changes, so each round of the loop looks."""
-    async with asyncio.timeout(50):
-        while not network.stats.rejected[reason]:  # noqa: ASYNC110 - one round of the loop at a time
-            await asyncio.sleep(0)
 
 
 async def test_three_nodes_speak_over_tls(make: Make, authority: Authority) -> None:
@@ -210,11 +204,9 @@ async def test_a_wrong_certificate_keeps_a_node_out(
     with caplog.at_level(logging.WARNING, logger=rejections.__name__):
         for network in (judge, other):
             await network.start()
-        async with asyncio.timeout(50):
-            while judge.stats.rejected[reason] < 2:  # noqa: ASYNC110 - one round of the loop at a time
-                await asyncio.sleep(0.001)
+        await until(lambda: judge.stats.rejected[reason] >= 2)
         if reason != "certificate of another node":
-            await until_rejected(other, tls.OWN_CERTIFICATE_REFUSED)
+            await until(lambda: other.stats.rejected[tls.OWN_CERTIFICATE_REFUSED])
     assert ears.events == other_ears.events == []
     assert set(judge.stats.rejected) == {reason}
     told = [record.getMessage() for record in caplog.records]
@@ -286,8 +278,12 @@ async def test_plain_and_tls_never_meet(
         two, ears_two = make(plain, None)
         await one.start()
         await two.start()
-        await until_rejected(one, tls.NO_TLS if plain == "n1" else rejections.TLS_HANDSHAKE_ABORTED)
-        await until_rejected(two, tls.UNEXPECTED_TLS)
+        await until(
+            lambda: one.stats.rejected[
+                tls.NO_TLS if plain == "n1" else rejections.TLS_HANDSHAKE_ABORTED
+            ]
+        )
+        await until(lambda: two.stats.rejected[tls.UNEXPECTED_TLS])
     assert ears_one.events == ears_two.events == []
     assert len(caplog.records) == 2
     assert all("raft_tls" in record.getMessage() for record in caplog.records)
@@ -318,9 +314,7 @@ async def test_who_was_told_why_and_stays_is_closed(
     stays = await Stranger.connect(network)
     stays.writer.write(b"GET / HTTP/1.1\r\n\r\n")
     assert await stays.reader.readexactly(len(tls.NO_TLS_ALERT)) == tls.NO_TLS_ALERT
-    async with asyncio.timeout(50):
-        while network._unauthenticated:  # noqa: ASYNC110 - the end of a connection that says nothing
-            await asyncio.sleep(0.001)
+    await until(lambda: not network._unauthenticated)
     assert network.stats.rejected == {tls.NO_TLS: 1}
     stays.writer.close()
 

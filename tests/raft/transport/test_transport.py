@@ -23,6 +23,7 @@ from holdfast_coordinator.raft.core.messages import Append, Message, TermNotice
 from holdfast_coordinator.raft.transport import frames, peer_connection, peer_network
 from holdfast_coordinator.raft.transport.peer_connection import FRAME_TARGET_BYTES, TransportConfig
 from holdfast_coordinator.raft.transport.peer_network import PeerNetwork
+from kit.waiting import until
 
 
 @dataclass
@@ -261,9 +262,7 @@ async def test_a_node_of_another_cluster_or_secret_is_no_peer(
     two, ears_two = network("n2", ports)
     await two.start()
     await one.start()
-    async with asyncio.timeout(50):
-        while not (one.stats.rejected[reason] or two.stats.rejected[reason]):  # noqa: ASYNC110 - one round of the loop at a time
-            await asyncio.sleep(0)
+    await until(lambda: one.stats.rejected[reason] or two.stats.rejected[reason])
     await one.stop()
     await two.stop()
     assert ears_one.events == ears_two.events == []

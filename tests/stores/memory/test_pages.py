@@ -29,7 +29,6 @@ async def dead_client(
         yield
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("page", PAGES)
 async def test_the_page_keeps_its_word_in_memory(page: str) -> None:
     """All of its code, in one table."""

@@ -13,6 +13,7 @@ import pytest
 
 import holdfast
 from holdfast.stores.memory.store import get_memory_node
+from kit.waiting import until
 
 ONE_GRANT = """
 import asyncio, sys, holdfast
@@ -173,8 +174,7 @@ def test_a_waiter_on_another_loop_is_woken() -> None:
             async with client.lock("k") as grant:
                 tokens.append(grant.token)
                 thread.start()
-                while not (await client.read_lock("k")).queue_length:
-                    pass  # each round lets the loop run
+                await until(lambda: client.read_lock("k"), lambda lock: lock.queue_length)
                 assert not waits.is_set()
             await asyncio.to_thread(thread.join)
 

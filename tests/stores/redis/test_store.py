@@ -11,6 +11,7 @@ import holdfast
 from holdfast.stores.fence_recovery import FOLLOWS_CLOCK_FROM, next_fence
 from holdfast.stores.redis import scripts as redis_scripts
 from holdfast.stores.redis.functions import PREFIX
+from kit.waiting import until
 
 
 async def test_each_call_is_one_script(redis_url: str) -> None:
@@ -45,8 +46,7 @@ async def test_redis_tells_the_waiter(redis_url: str) -> None:
         for _ in range(5):
             assert await holder.acquire_lock("k")
             waiting = asyncio.create_task(_cycle(other, "k"))
-            while not (await holder.read_lock("k")).queue_length:
-                pass  # each round is a call to the server
+            await until(lambda: holder.read_lock("k"), lambda lock: lock.queue_length)
             started = asyncio.get_running_loop().time()
             assert await holder.release_lock("k")
             await waiting
@@ -59,10 +59,8 @@ async def test_a_waiter_whose_message_is_lost_looks_by_itself(redis_url: str) ->
         async with holdfast.connect(redis_url) as holder, holdfast.connect(redis_url) as other:
             assert await holder.acquire_lock("k")
             waiting = asyncio.create_task(_cycle(other, "k"))
-            while not (await holder.read_lock("k")).queue_length:
-                pass
-            while not server.client_list(_type="pubsub"):
-                await holder.read_lock("k")
+            await until(lambda: holder.read_lock("k"), lambda lock: lock.queue_length)
+            await until(lambda: server.client_list(_type="pubsub"))
             server.client_kill_filter(_type="pubsub")
             assert await holder.release_lock("k")
             await waiting

@@ -11,13 +11,13 @@ from pathlib import Path
 
 import pytest
 
-from kit.absent import cannot_run
+from kit.requirements import cannot_run
 
 ROOT = Path(__file__).parents[3]
 PROGRAM = Path(__file__).parent / "library_program.py"
 INSTALL_SECONDS = 120
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.timeout(240)
 
 
 def admitted() -> str:
@@ -41,6 +41,7 @@ def installed(requirement: str, folder: Path) -> str:
 
 
 @pytest.mark.parametrize("end", ["oldest", "newest"])
+@pytest.mark.usefixtures("package_index")
 def test_the_versions_at_both_ends_work_without_a_warning(
     end: str, redis_url: str, tmp_path: Path
 ) -> None:

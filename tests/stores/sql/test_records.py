@@ -22,6 +22,7 @@ from holdfast.stores.sql import (
 )
 from holdfast.table import Granted
 from holdfast.table.operations import Attempt
+from kit.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -30,10 +31,11 @@ if TYPE_CHECKING:
     from sqlalchemy import Connection, Select, TextClause
 
 SESSION = "the-holder-session"
-PATIENCE_SECONDS = 20.0
 
 
-@pytest.fixture(params=["sqlite", "postgres"])
+@pytest.fixture(
+    params=["sqlite", pytest.param("postgres", marks=pytest.mark.needs("postgres_server"))]
+)
 def url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     if request.param == "sqlite":
         return f"sqlite:///{tmp_path / 'locks.db'}"
@@ -66,14 +68,9 @@ def engine_of(hf: holdfast.AsyncClient) -> Engine:
     return found
 
 
-async def until(engine: Engine, query: Select[Any] | TextClause) -> None:
-    def holds() -> object:
-        with engine.connect() as connection:
-            return connection.execute(query).scalar()
-
-    async with asyncio.timeout(PATIENCE_SECONDS):
-        while not await asyncio.to_thread(holds):
-            pass
+def read_scalar(engine: Engine, query: Select[Any] | TextClause) -> object:
+    with engine.connect() as connection:
+        return connection.execute(query).scalar()
 
 
 async def test_once_commits_before_and_after_the_body(url: str, engine: Engine) -> None:
@@ -157,11 +154,17 @@ async def test_a_worker_that_keeps_its_session_sweeps(
         for key in ("old", "new"):
             async with hf.lock(key) as grant:
                 await grant.complete("r", retain=600)
-        await until(engine, select(func.count() == 0).where(schema.locks.c.key == "old"))
+        await until(
+            lambda: asyncio.to_thread(
+                read_scalar, engine, select(func.count() == 0).where(schema.locks.c.key == "old")
+            )
+        )
         assert (await hf.read_lock("old")).closed is not None
 
 
-@pytest.mark.parametrize("url", ["postgres"], indirect=True)
+@pytest.mark.parametrize(
+    "url", [pytest.param("postgres", marks=pytest.mark.needs("postgres_server"))], indirect=True
+)
 async def test_a_complete_that_waits_for_the_row_sees_the_expiry(engine: Engine) -> None:
     """Complete starts while its session looks alive, and gets the row after another transaction has ended the session."""
     with engine.begin() as connection:
@@ -177,7 +180,11 @@ async def test_a_complete_that_waits_for_the_row_sees_the_expiry(engine: Engine)
         ask = StoreAcquireRequest("the-other-session", 1, ("k1",), 0, -1, None, None)
         assert isinstance(transactions.acquire(connection, ask, True), Refusal)
         late = asyncio.create_task(asyncio.to_thread(complete))
-        await until(engine, text("SELECT count(*) FROM pg_locks WHERE NOT granted"))
+        await until(
+            lambda: asyncio.to_thread(
+                read_scalar, engine, text("SELECT count(*) FROM pg_locks WHERE NOT granted")
+            )
+        )
     with pytest.raises(Refusal, match="expired"):
         await late
 

@@ -25,18 +25,20 @@ from holdfast.stores.sql import (
 from holdfast.stores.sql import reads as looking
 from holdfast.stores.sql.store import SqlStore
 from holdfast.table import Granted, Previous
+from kit.waiting import block_until, until
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Iterator
     from pathlib import Path
 
     from sqlalchemy import Engine
 
-PATIENCE_SECONDS = 20.0
 HOLDER, OTHER = "the-holder-session", "the-other-session"
 
 
-@pytest.fixture(params=["sqlite", "postgres"])
+@pytest.fixture(
+    params=["sqlite", pytest.param("postgres", marks=pytest.mark.needs("postgres_server"))]
+)
 def url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     if request.param == "sqlite":
         return f"sqlite:///{tmp_path / 'locks.db'}"
@@ -56,18 +58,6 @@ def postgres(postgres_url: str) -> Iterator[Engine]:
 
 def ask(session: str, request_id: int = 1, key: str = "k", wait_ms: int = 0) -> StoreAcquireRequest:
     return StoreAcquireRequest(session, request_id, (key,), wait_ms, -1, None, None)
-
-
-def until(condition: Callable[[], object]) -> None:
-    """Ask another process until it is so; each round is a call to it."""
-    give_up = threading.Event()
-    timer = threading.Timer(PATIENCE_SECONDS, give_up.set)
-    timer.start()
-    try:
-        while not condition():
-            assert not give_up.is_set(), "it never came true"
-    finally:
-        timer.cancel()
 
 
 def store_of(client: holdfast.AsyncClient) -> SqlStore:
@@ -96,11 +86,11 @@ def test_a_renewal_that_is_on_its_way_wins_against_a_takeover(postgres: Engine) 
     with postgres.connect() as renewing, autocommit.connect() as watching:
         with renewing.begin():
             session_calls.renew_session(renewing, HOLDER)
-            until(lambda: looking.read_clock_ms(watching) > ends)
+            block_until(lambda: looking.read_clock_ms(watching) > ends)
             taking = threading.Thread(target=take)
             taking.start()
             waiting = text("SELECT count(*) FROM pg_locks WHERE NOT granted")
-            until(lambda: watching.execute(waiting).scalar())
+            block_until(lambda: watching.execute(waiting).scalar())
             assert outcomes == []
         taking.join()
     assert isinstance(outcomes[0], Refusal)
@@ -116,7 +106,7 @@ def test_a_takeover_that_came_first_ends_the_session_for_its_renewal(postgres: E
         assert isinstance(first, Granted)
     with postgres.begin() as connection:
         ends = looking.read_clock_ms(connection) + 1_000
-        until(lambda: looking.read_clock_ms(connection) > ends)
+        block_until(lambda: looking.read_clock_ms(connection) > ends)
     with postgres.begin() as connection:
         granted = transactions.acquire(connection, ask(OTHER), True)
         assert isinstance(granted, Granted)
@@ -182,10 +172,9 @@ async def test_whoever_waits_holds_no_transaction(postgres_url: str) -> None:
     async with holdfast.connect(postgres_url) as holder, holdfast.connect(postgres_url) as other:
         assert await holder.acquire_lock("k")
         waiting = [asyncio.create_task(_hold_briefly(other)) for _ in range(20)]
-        while (await holder.read_lock("k")).queue_length < 20:
-            pass  # each round is a call to the database
+        await until(lambda: holder.read_lock("k"), lambda lock: lock.queue_length >= 20)
         with watching.connect() as connection:
-            await asyncio.to_thread(until, lambda: connection.execute(query).scalar() == 0)
+            await asyncio.to_thread(block_until, lambda: connection.execute(query).scalar() == 0)
         assert await holder.release_lock("k")
         await asyncio.gather(*waiting)
     watching.dispose()
@@ -209,8 +198,7 @@ async def test_postgres_tells_the_waiter(
         for _ in range(5):
             assert await holder.acquire_lock("k")
             asking = asyncio.create_task(_hold_briefly(other))
-            while not (await holder.read_lock("k")).queue_length:
-                pass
+            await until(lambda: holder.read_lock("k"), lambda lock: lock.queue_length)
             event.listen(store_of(other)._engine, "begin", count)
             assert await holder.release_lock("k")
             await asking

@@ -25,7 +25,7 @@ from holdfast_coordinator.raft.membership.peers import PeerRegistry
 from holdfast_coordinator.raft.snapshot.snapshots import write_snapshot
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_coordinator.raft.storage.disk import OsDirectory
-from kit.command_line import run, run_for_json
+from kit.command import run, run_for_json
 
 if TYPE_CHECKING:
     from collections.abc import Callable

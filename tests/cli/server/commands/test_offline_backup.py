@@ -18,7 +18,7 @@ from holdfast_coordinator.raft.core.messages import ENTRY_APPLICATION, ENTRY_NO_
 from holdfast_coordinator.raft.membership.evidence import Evidence, EvidenceFile
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_coordinator.raft.storage.journal import Journal
-from kit.command_line import run, run_for_json
+from kit.command import run, run_for_json
 
 SESSION = "s" * 32
 LIMITS = Limits(sessions_max=1)

@@ -22,7 +22,7 @@ STALE_WRITER = Path(__file__).parents[4] / "docs" / "guide" / "stale_writer.py"
 WITHIN_SECONDS = 120
 """Three interpreters on a busy machine; only a broken test waits this long."""
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.timeout(400)
 
 
 class Up:
@@ -93,6 +93,7 @@ async def cluster_up(folder: Path) -> AsyncIterator[Up]:
         await up.stop()
 
 
+@pytest.mark.usefixtures("node_processes")
 async def test_a_cluster_is_started_used_hurt_and_stopped(tmp_path: Path) -> None:
     """Ready, a stale writer is refused, a lock around a command, a second `up` refuses, a killed node comes back, Ctrl-C."""
     async with cluster_up(tmp_path) as up:

@@ -22,6 +22,7 @@ from holdfast_coordinator.server_certificates import (
     HttpsCertificateFiles,
     ReloadingServerTlsContext,
 )
+from kit.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
@@ -173,16 +174,15 @@ async def test_one_peer_gets_only_its_share(serve: Callable[..., Any], node: Any
     writer.close()
     assert (await caller.get("/healthz")).status == 200
     held.pop()[1].close()
-    for _ in range(1_000):  # until the server has noticed; each try waits for its answer
+
+    async def is_served() -> bool:
         reader, writer = await connect(caller.port, peer=THERE)
-        writer.write(b"GET /healthz HTTP/1.1\r\nHost: n\r\n\r\n")
-        with contextlib.suppress(ConnectionError, asyncio.IncompleteReadError):
-            if b" 200 " in await reader.readuntil(b"}"):
-                break
-        writer.close()
-    else:
-        pytest.fail("the place never became free")
-    for _, each in [*held, (reader, writer)]:
+        with contextlib.closing(writer):
+            writer.write(b"GET /healthz HTTP/1.1\r\nHost: n\r\n\r\n")
+            return b" 200 " in await reader.readuntil(b"}")
+
+    await until(is_served, ignoring=(ConnectionError, asyncio.IncompleteReadError))
+    for _, each in held:
         each.close()
 
 
@@ -293,10 +293,7 @@ async def test_an_answer_that_is_not_taken_ends_the_connection(
         await loop.sock_connect(narrow, (HERE, caller.port))
         get = b"GET /v1/locks?limit=500 HTTP/1.1\r\nHost: n\r\n\r\n"
         await loop.sock_sendall(narrow, get * 20)
-        for _ in range(1_000):
-            if (await ends_of(caller)).get("answer_not_taken"):
-                break
-            await asyncio.sleep(0.01)
+        await until(lambda: ends_of(caller), lambda ends: ends.get("answer_not_taken"))
         assert (await ends_of(caller))["answer_not_taken"] == 1.0
 
 
@@ -416,11 +413,12 @@ async def test_what_is_no_tls_leaves_its_place(
             await ended(reader)
             writer.close()
     async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=context)) as http:
-        for _ in range(1_000):
+
+        async def read_metrics() -> str:
             async with http.get(f"https://{HERE}:{server.port}/metrics") as response:
-                if "holdfast_http_connections 1.0" in await response.text():
-                    return
-    pytest.fail("a place was never left")
+                return await response.text()
+
+        await until(read_metrics, lambda text: "holdfast_http_connections 1.0" in text)
 
 
 # -- pure ------------------------------------------------------------------------------------------------------------------

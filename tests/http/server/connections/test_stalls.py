@@ -29,6 +29,7 @@ from holdfast_coordinator.server_certificates import (
     ReloadingServerTlsContext,
 )
 from holdfast_coordinator.stalls import StallWatchdog, detector, responder, watchdog
+from kit.waiting import until
 
 from .test_https import issue
 
@@ -88,10 +89,7 @@ def acquire(port: int, tls: ssl.SSLContext | None = None):
 
 async def acquire_after_stall(port: int) -> int:
     """Return the first status other than 503; the watchdog refuses until the loop has answered its ping."""
-    for _ in range(10_000):
-        status, _ = await asyncio.to_thread(acquire, port)
-        if status != 503:
-            break
+    status, _ = await until(lambda: asyncio.to_thread(acquire, port), lambda got: got[0] != 503)
     return status
 
 

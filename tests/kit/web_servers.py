@@ -1,6 +1,6 @@
-"""nginx or HAProxy on a free loopback port, running the configuration of deploy/proxies with only the addresses changed.
+"""nginx, HAProxy and uWSGI. The programs are the system's, or come from the scripts in `tools/`; a test that cannot get one fails.
 
-The program is the system's, or Debian's from `tools/get_proxies.sh`. A test that cannot get it fails.
+The proxies run the configurations of deploy/proxies with only the addresses changed.
 """
 
 from __future__ import annotations
@@ -15,7 +15,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from holdfast_coordinator.local_cluster import find_free_ports
-from kit.absent import cannot_run
+from kit.requirements import cannot_run
+from kit.waiting import is_listening, until
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Sequence
@@ -23,8 +24,7 @@ if TYPE_CHECKING:
 ROOT: Final = Path(__file__).parents[2]
 UNPACKED: Final = Path(sys.prefix) / "lib" / "proxies"
 FILES: Final = {"nginx": "nginx.conf", "haproxy": "haproxy.cfg"}
-POLL_SECONDS: Final = 0.02
-POLLS_MAX: Final = 3_000
+UWSGI: Final = Path(sys.prefix) / "lib" / "uwsgi"
 
 
 @contextlib.asynccontextmanager
@@ -38,13 +38,8 @@ async def run_proxy(name: str, directory: Path, node_ports: Sequence[int]) -> As
         stdin=subprocess.DEVNULL,
     )
     try:
-        for _ in range(POLLS_MAX):
-            assert process.returncode is None, f"{name} has exited; see the captured output"
-            with contextlib.suppress(ConnectionRefusedError):
-                _, writer = await asyncio.open_connection("127.0.0.1", port)
-                writer.close()
-                break
-            await asyncio.sleep(POLL_SECONDS)  # another process: there is no event to wait for
+        await until(lambda: process.returncode is not None or is_listening(port))
+        assert process.returncode is None, f"{name} has exited; see the captured output"
         yield port
     finally:
         if process.returncode is None:
@@ -82,3 +77,15 @@ def _find_program(name: str) -> str:
     if result.returncode != 0:
         cannot_run(name, f"{script.name}: {result.stderr.strip()[-300:]}")
     return str(UNPACKED / name)
+
+
+def build_uwsgi_command() -> list[str]:
+    """Return the start of a command line for uWSGI, installing it if necessary."""
+    if not (UWSGI / "uwsgi").exists():
+        script = ROOT / "tools" / "get_uwsgi.sh"
+        result = subprocess.run([script], capture_output=True, text=True, check=False)  # noqa: S603 - our script
+        if result.returncode != 0:
+            cannot_run("uwsgi", f"{script.name}: {result.stderr.strip()[-300:]}")
+    command = ["env", f"LD_LIBRARY_PATH={UWSGI}", str(UWSGI / "uwsgi")]
+    plugins = [f"--plugin={each}" for each in UWSGI.glob("*_plugin.so")]
+    return [*command, *plugins, f"--virtualenv={sys.prefix}"]

@@ -1,0 +1,30 @@
+"""The ids of conformance tests do not depend on how the tests are selected."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+
+STORES = ("memory",)
+
+
+@pytest.fixture(params=["parameter"])
+def second(request: pytest.FixtureRequest) -> str:
+    return request.param
+
+
+def test_id_printed_by_a_full_run_selects_the_test(request, store, second):
+    """A full run loads this folder's conftest.py during collection; a run by id loads it at startup."""
+    command = [sys.executable, "-m", "pytest", "--collect-only", "--quiet", request.node.nodeid]
+    result = subprocess.run(  # noqa: S603 - our own interpreter
+        command,
+        cwd=request.config.rootpath,
+        capture_output=True,
+        text=True,
+        timeout=120,
+        check=False,
+    )
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert f"[{store}-{second}]" in result.stdout

@@ -1,0 +1,13 @@
+"""The test kit: the one place where tests start clusters and servers and wait for conditions.
+
+* `requirements`: the fixtures that show what a test needs besides Python, and the failure when that is missing.
+* `waiting`: `until` and `block_until`, the only polling waits.
+* `cluster`: fixtures that construct clusters of real node processes.
+* `nodes`: helpers for a running cluster: its leader, its readiness, grants over HTTP, and background load.
+* `command`: runs the `holdfast` command, in this process or in a child.
+* `postgres`, `redis`: server fixtures, and a PostgreSQL standby.
+* `pgbouncer`, `rabbitmq`, `web_servers`: other servers. Their tests use the `external_programs` fixture.
+* `proxy`: a TCP proxy that loses replies and cuts connections.
+* `forking`, `mounts`: run test programs that fork, or that see a bind-mounted file.
+* `scripted_node`: the metrics of a node, without a cluster.
+"""
