@@ -14,11 +14,13 @@ ARGS ?=
 # Processes that tests run in: one more than two cores, since many tests wait for a lease to end. With 0 there is none beside pytest
 # itself, for a debugger and for `-s`.
 WORKERS ?= 3
-QUICK_TESTS := tests/table tests/client tests/testing tests/node tests/upgrade/test_formats.py \
-  --ignore tests/table/test_against_reference.py
+PYTEST = $(BIN)/pytest --numprocesses $(WORKERS) --dist worksteal
 # The client's tests for `make newest`, without those that only read the source.
 NEWEST_TESTS := tests/client tests/interruption tests/testing \
   --ignore tests/client/test_types.py --ignore tests/client/test_import_cycles.py
+# The frameworks' tests, without those that start brokers, clusters or web servers.
+NEWEST_CONTRIB_TESTS := tests/contrib \
+  $(foreach name,celery_brokers celery_prefork examples forking_servers,--ignore tests/contrib/test_$(name).py)
 NEWEST_PYTEST := $(VENV)/newest/bin/pytest --numprocesses 2 --dist worksteal --quiet
 # How long `make torture` goes on; it may be left overnight.
 TORTURE_MINUTES ?= 10
@@ -30,24 +32,25 @@ OPTIMIZED_VENV ?= .venv-optimized
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help install setup demo test quick lowest newest check docs format bench bench-publish bench-harness mutants kill torture live day conformance audit clean
+.PHONY: help install setup demo test test-all quick lowest newest check docs format bench bench-publish bench-harness mutants kill torture live day conformance audit clean
 
 help: ## this list
 	@awk -F':.*## ' '/^[a-z-]+:.*## / {printf "  make %-13s %s\n", $$1, $$2}' $(firstword $(MAKEFILE_LIST))
 
 install: $(VENV)/.ready-to-run ## make .venv with the command, the server and the ledger, and nothing else
 
-setup: $(VENV)/.ready-to-develop ## the same, with everything that tests and checks need
+setup: $(VENV)/.ready-with-servers ## the same, with everything that tests and checks need
 
 demo: $(VENV)/.ready-to-run ## run payments through `once` under faults; compare provider and ledger (MESSAGES=file)
 	$(BIN)/holdfast demo $(if $(MESSAGES),--messages "$(MESSAGES)") $(ARGS)
 
-test: $(VENV)/.ready-to-develop ## every test (ARGS="-k name" for some of them)
-	$(BIN)/pytest --numprocesses $(WORKERS) --dist worksteal $(ARGS)
+test: $(VENV)/.ready-to-develop ## the fast tier: three minutes at most, and only Python (ARGS="-k name" for some of it)
+	$(PYTEST) --tier fast $(ARGS)
 
-quick: $(VENV)/.ready-to-develop ## lint, and run the core tests that need no server (under a minute)
-	$(BIN)/ruff check .
-	$(BIN)/pytest --numprocesses 2 --dist worksteal --quiet --exitfirst -m "not slow and not cluster" $(QUICK_TESTS) $(ARGS)
+test-all: $(VENV)/.ready-with-servers ## every test: also PostgreSQL, brokers, browser, proxies, installs and long sweeps
+	$(PYTEST) $(ARGS)
+
+quick: test ## the same as `make test`
 
 lowest: $(VENV)/.ready-to-develop ## install the lowest declared dependency versions and take locks on a cluster
 	$(BIN)/python tools/lowest_versions.py
@@ -55,7 +58,7 @@ lowest: $(VENV)/.ready-to-develop ## install the lowest declared dependency vers
 newest: $(VENV)/.ready-for-newest ## the client's tests on the newest declared Python; conda-forge's if the machine has none
 	@$(VENV)/newest/bin/python --version
 	$(NEWEST_PYTEST) $(NEWEST_TESTS); status=$$?; \
-	$(NEWEST_PYTEST) tests/contrib -m "not cluster" && exit $$status
+	$(NEWEST_PYTEST) $(NEWEST_CONTRIB_TESTS) && exit $$status
 
 # All of them run, whatever the first ones say: one run names everything that is wrong.
 check: $(VENV)/.ready-to-develop ## check style, types, import layers, spelling and security
@@ -91,7 +94,7 @@ bench-harness: $(VENV)/.ready-to-develop ## virtual hours of the simulator an ho
 mutants: $(VENV)/.ready-to-develop ## change the core at random places; count what the quick tests and the simulator find (ARGS="--count 60")
 	$(BIN)/python -m holdfast_jepsen mutants $(ARGS)
 
-conformance: $(VENV)/.ready-to-develop ## one suite on memory, SQLite, PostgreSQL, Redis and a cluster; prints the table
+conformance: $(VENV)/.ready-with-servers ## one suite on memory, SQLite, PostgreSQL, Redis and a cluster; prints the table
 	$(BIN)/pytest tests/conformance $(ARGS)
 
 kill: $(VENV)/.ready-to-develop ## kill -9 of nodes under load, 200 times (ARGS="--all --compaction --minutes 10")
@@ -106,7 +109,7 @@ torture: $(VENV)/.ready-to-develop ## simulate new seeds on two cores for TORTUR
 audit: $(VENV)/.ready-to-develop ## known vulnerabilities of the pinned dependencies (needs an index that tells them)
 	@sh tools/audit.sh $(BIN)/pip-audit constraints.txt
 
-live: $(VENV)/.ready-to-develop ## real nodes on slow disks, killed, paused and cut off; three minutes (ARGS="--nemesis all --time 600 --nodes 5")
+live: $(VENV)/.ready-with-servers ## real nodes on slow disks, killed, paused and cut off; three minutes (ARGS="--nemesis all --time 600 --nodes 5")
 	$(BIN)/python -m holdfast_jepsen live $(ARGS)
 
 day: $(VENV)/.ready-to-develop ## run the operations scenario: upgrade, restore, membership changes (needs root)
@@ -143,14 +146,17 @@ $(VENV)/.ready-to-develop: $(VENV)/.ready-to-run pyproject.toml constraints.txt 
 	@echo "Installing the tools for tests and checks into $(VENV)"
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --upgrade 'pip>=25.1'
 	@$(PIP_INSTALL) --group dev --editable ./jepsen_like
+	@touch $@
+
+$(VENV)/.ready-with-servers: $(VENV)/.ready-to-develop
 	@VENV=$(VENV) tools/get_servers.sh
 	@touch $@
 
-$(VENV)/.ready-for-newest: $(VENV)/.ready-to-develop tools/newest_python.py
+$(VENV)/.ready-for-newest: $(VENV)/.ready-with-servers tools/newest_python.py
 	@$(BIN)/python tools/newest_python.py $(VENV)/newest
 	@touch $@
 
-$(VENV)/.ready-to-measure: $(VENV)/.ready-to-develop pyproject.toml constraints.txt
+$(VENV)/.ready-to-measure: $(VENV)/.ready-with-servers pyproject.toml constraints.txt
 	@echo "Installing what the benchmarks compare with into $(VENV)"
 	@$(PIP_INSTALL) --group bench
 	@touch $@

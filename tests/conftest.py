@@ -13,7 +13,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
-pytest_plugins = ("kit.postgres", "kit.redis", "kit.cluster")
+pytest_plugins = ("kit.requirements", "kit.tiers", "kit.postgres", "kit.redis", "kit.cluster")
 
 settings.register_profile("patient", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("patient")

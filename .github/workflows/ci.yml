@@ -29,7 +29,7 @@ jobs:
       - run: apt-get update -qq && apt-get install -qq bc iproute2 jq nftables
       - run: make setup PYTHON=python
       - run: .ci/install-programs
-      - run: make test
+      - run: make test-all
 
   check:
     runs-on: ubuntu-24.04

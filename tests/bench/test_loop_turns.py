@@ -10,7 +10,7 @@ MEASURE = runpy.run_path(str(Path(__file__).parents[2] / "bench" / "loop_turns.p
 HEARTBEAT_MS = 100
 
 
-async def test_the_largest_requests_leave_the_loop_to_the_heartbeats() -> None:
+async def test_largest_requests_block_event_loop_for_less_than_heartbeat_interval() -> None:
     """In CPU time of the loop: what else the machine does counts for nothing. The end of the session in one go takes longer."""
     gc.freeze()  # a full collection would also visit the objects of all earlier tests
     try:

@@ -16,7 +16,7 @@ def beside(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(str(BENCH))
 
 
-def test_a_round_trip_goes_to_another_process() -> None:
+def test_round_trip_is_measured_against_separate_process() -> None:
     """Both ends on one event loop would take half of the time."""
     import measuring
 
@@ -32,7 +32,9 @@ def test_a_round_trip_goes_to_another_process() -> None:
 @pytest.mark.parametrize(
     ("grants", "gap"), [([9, 13, 14], 3), ([11, 14], 3), ([11, 12, 16], 3), ([9, 16], 5)]
 )
-def test_the_gap_of_a_failover_covers_the_whole_fault(grants: list[float], gap: float) -> None:
+def test_failover_gap_includes_time_before_first_and_after_last_grant(
+    grants: list[float], gap: float
+) -> None:
     """The fault lasts from 10 to 15: the times before its first grant and after its last count too."""
     import failover
 
@@ -43,7 +45,7 @@ def test_the_gap_of_a_failover_covers_the_whole_fault(grants: list[float], gap: 
     ("stolen", "kept"),
     [([0, 0, 0], [0, 1]), ([0, 0.9, 0.1, 0], [0, 2]), ([0.9, 0.3, 0.8, 0.2, 0], [1, 3])],
 )
-async def test_a_round_is_repeated_for_all_if_the_hypervisor_disturbed_one(
+async def test_hypervisor_disturbance_repeats_round_for_all_contenders(
     stolen: list[float], kept: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     import rounds
@@ -59,7 +61,7 @@ async def test_a_round_is_repeated_for_all_if_the_hypervisor_disturbed_one(
         assert [each[name].cycles for each in measured] == kept
 
 
-def test_a_run_of_the_simulator_without_invariants_is_a_whole_one() -> None:
+def test_simulator_run_without_invariants_has_same_events_and_verdict() -> None:
     """The same events, and the same verdict, as with them."""
     import simulator
 

@@ -35,13 +35,13 @@ def shapes(**changed: Any) -> dict[str, Any]:
     return {"comparisons": {"32 processes": {**row, "redis-port": summary(500, 500), **changed}}}
 
 
-def test_the_pages_show_the_published_results(report: Any) -> None:
+def test_performance_page_and_readme_match_published_results(report: Any) -> None:
     before = report.PAGE.read_text(), report.README.read_text()
     report.publish(json.loads(report.PUBLISHED.read_text()))
     assert (report.PAGE.read_text(), report.README.read_text()) == before
 
 
-def test_a_ratio_pairs_the_windows_of_each_round(report: Any) -> None:
+def test_throughput_ratio_is_computed_from_paired_rounds(report: Any) -> None:
     assert report.compute_ratio(summary(10, 400, 90), summary(5, 200, 300))[1] == 2
 
 
@@ -58,13 +58,13 @@ def test_the_terminal_names_missed_targets_and_disturbed_runs(report: Any) -> No
     assert "Other programs used up to 0.40 cores during `shapes`." in text
 
 
-def test_cpu_time_that_the_hypervisor_took_is_named(report: Any) -> None:
+def test_report_warns_of_cpu_time_stolen_by_hypervisor(report: Any) -> None:
     assert "hypervisor" not in report.render_terminal({"shapes": shapes()})
     stolen = shapes(redis=summary(200, 200) | {"stolen_cores": 0.9})
     assert "took up to 0.90 cores during `shapes`." in report.render_terminal({"shapes": stolen})
 
 
-def test_a_repeated_part_keeps_the_others_even_if_one_fails(
+def test_partial_rerun_keeps_other_results_even_if_one_part_fails(
     report: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     import run
@@ -87,7 +87,7 @@ def test_a_repeated_part_keeps_the_others_even_if_one_fails(
     assert "at commit `new`" in page
 
 
-def test_a_stall_counts_against_every_arrival_behind_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stall_adds_latency_to_every_queued_arrival(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(str(BENCH))
     import worker
 

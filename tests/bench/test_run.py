@@ -33,7 +33,7 @@ def run(monkeypatch: pytest.MonkeyPatch) -> Any:
     return run
 
 
-def test_a_program_that_ends_with_an_error_has_failed_whatever_it_wrote(
+def test_benchmark_step_fails_on_nonzero_exit_despite_output(
     run: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """A snapshot that differs from the machine, for one: its pause is worth nothing."""
@@ -43,7 +43,7 @@ def test_a_program_that_ends_with_an_error_has_failed_whatever_it_wrote(
         run.run_step(["program.py"], tmp_path)
 
 
-def test_a_program_that_does_not_end_is_ended_with_the_servers_that_it_started(run: Any) -> None:
+def test_hung_benchmark_step_is_killed_with_its_servers(run: Any) -> None:
     command = [sys.executable, "-c", STUBBORN]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as program:  # noqa: S603 - ours
         assert program.stdout is not None

@@ -98,7 +98,7 @@ def run(name: str, endpoints: str, tmp_path: Path) -> Result:
 
 
 @pytest.mark.parametrize("written", ["{}", "http://{}/", " {} ,"])
-def test_endpoints_are_written_as_for_every_other_command(
+def test_endpoints_are_accepted_with_or_without_scheme(
     node: Node, tmp_path: Path, written: str
 ) -> None:
     """With and without a scheme."""
@@ -109,7 +109,7 @@ def test_endpoints_are_written_as_for_every_other_command(
 
 
 @pytest.mark.parametrize("name", COMMANDS)
-def test_endpoints_that_are_no_urls_are_exit_code_2(tmp_path: Path, name: str) -> None:
+def test_invalid_endpoint_url_exits_2(tmp_path: Path, name: str) -> None:
     """A typing mistake is told before anything is asked."""
     result = run(name, "ftp://127.0.0.1", tmp_path)
     assert result.exit_code == 2
@@ -126,7 +126,7 @@ def test_endpoints_that_are_no_urls_are_exit_code_2(tmp_path: Path, name: str) -
         (503, "no_leader", 69),
     ],
 )
-def test_a_refusal_is_told_and_is_an_exit_code(
+def test_admin_refusal_prints_reason_and_maps_to_exit_code(
     node: Node, tmp_path: Path, name: str, status: int, code: str, exit_code: int
 ) -> None:
     """69 is for who might be reached later; who has no right need not try again."""
@@ -138,14 +138,14 @@ def test_a_refusal_is_told_and_is_an_exit_code(
 
 
 @pytest.mark.parametrize("name", [*COMMANDS, "ui"])
-def test_why_no_node_answered_is_told(node: Node, tmp_path: Path, name: str) -> None:
+def test_wrong_scheme_error_suggests_plain_http(node: Node, tmp_path: Path, name: str) -> None:
     """A wrong scheme looks like a cluster that is down."""
     result = run(name, f"https://{node.address}", tmp_path)
     assert result.exit_code == 69
     assert f"It speaks plain HTTP: write http://{node.address}" in result.stderr
 
 
-def test_members_are_shown_also_by_a_node_of_an_earlier_version(node: Node) -> None:
+def test_members_treats_all_as_voters_when_older_node_omits_roles(node: Node) -> None:
     """It does not say who votes: all do."""
     shown = {"http": "http://n2:7601", "raft": "n2:7701", "match_index": 7}
     members = [
@@ -162,7 +162,9 @@ def test_members_are_shown_also_by_a_node_of_an_earlier_version(node: Node) -> N
     ]
 
 
-def test_an_election_is_waited_for(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_admin_request_is_retried_during_election(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The leader was just removed, or has failed: an operator need not type the command again."""
     monkeypatch.setattr(admin_api, "LEADER_WAIT_SECONDS", 30.0)
     node.refuses(503, "no_leader")
@@ -177,7 +179,7 @@ def test_an_election_is_waited_for(node: Node, monkeypatch: pytest.MonkeyPatch) 
     assert len(node.paths) == 3
 
 
-def test_a_row_is_one_line_where_a_program_reads_it(
+def test_piped_members_table_does_not_wrap_rows(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Or else `grep` finds half of a long name."""
@@ -195,7 +197,7 @@ def test_a_row_is_one_line_where_a_program_reads_it(
     assert any(name in line and "http://h:1" in line for line in shown.stdout.splitlines())
 
 
-async def test_a_change_of_members_that_is_forbidden_is_not_tried_again(node: Node) -> None:
+async def test_forbidden_membership_change_is_not_retried(node: Node) -> None:
     """`members apply` would wait for half an hour; what passes by itself is only told."""
     async with aiohttp.ClientSession() as http:
         world = membership.HttpMembershipApi(http, [f"http://{node.address}"], 9)
@@ -241,7 +243,7 @@ def run_on(words: list[str], *addresses: str) -> Result:
     ("status", "body"),
     [(0, {}), (200, "cut off"), (500, {"code": "internal"}), (502, "a proxy's page"), (504, {})],
 )
-def test_a_request_that_may_have_acted_is_not_repeated_unless_idempotent(
+def test_request_with_unknown_outcome_is_retried_only_if_idempotent(
     node: Node, second: Node, words: list[str], status: int, body: object
 ) -> None:
     node.status, node.body = status, body
@@ -293,7 +295,7 @@ def test_a_refusal_after_a_lost_response_is_reported_as_unknown(
         (404, {"error": "another server's API"}),
     ],
 )
-def test_a_request_that_one_node_declined_goes_to_the_next(
+def test_declined_request_is_retried_on_next_node(
     node: Node, second: Node, status: int, body: object
 ) -> None:
     node.status, node.body = status, body
@@ -343,7 +345,7 @@ def test_an_interrupted_backup_starts_again_at_the_next_node(
     assert (tmp_path / "file").read_text() == '"whole"'
 
 
-async def test_an_admission_that_may_have_acted_stays_unknown_in_later_polls(node: Node) -> None:
+async def test_unknown_admission_outcome_stays_unknown_in_later_polls(node: Node) -> None:
     addresses = {"n1": replacement.NodeAddresses(f"http://{node.address}", "127.0.0.1:1")}
     async with aiohttp.ClientSession() as http:
         api = replacement.HttpReplacementApi(http, addresses, 9)

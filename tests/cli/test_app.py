@@ -42,7 +42,7 @@ def in_new_process(code: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.parametrize("missing", ["click", "rich"])
-def test_without_the_cli_extra_a_sentence_says_what_to_install(missing: str) -> None:
+def test_missing_cli_extra_prints_install_hint(missing: str) -> None:
     """No traceback for somebody who has installed the client only."""
     hide = f"import importlib.util as u; f = u.find_spec; u.find_spec = lambda n: None if n == {missing!r} else f(n); "
     result = in_new_process(hide + "from holdfast.__main__ import main; main()")
@@ -52,7 +52,7 @@ def test_without_the_cli_extra_a_sentence_says_what_to_install(missing: str) -> 
     assert "Traceback" not in result.stderr
 
 
-def test_without_the_server_extra_a_sentence_says_what_to_install(tmp_path: Path) -> None:
+def test_missing_server_extra_prints_install_hint(tmp_path: Path) -> None:
     """`up` in a base install names the extra."""
     file = tmp_path / "cluster.yml"
     file.write_text(CLUSTER % (7601, 7701))
@@ -64,7 +64,7 @@ def test_without_the_server_extra_a_sentence_says_what_to_install(tmp_path: Path
     assert "Traceback" not in result.stderr
 
 
-def test_the_library_loads_neither_server_nor_command_line() -> None:
+def test_library_import_loads_no_server_or_cli_modules() -> None:
     """`import holdfast` in a base install needs nothing of the extras."""
     code = (
         "import sys; import holdfast; "
@@ -73,7 +73,7 @@ def test_the_library_loads_neither_server_nor_command_line() -> None:
     assert in_new_process(code).stdout.strip() == "[]"
 
 
-def test_the_version_is_told() -> None:
+def test_version_option_prints_package_version() -> None:
     """As the distribution has it."""
     assert holdfast.__version__ in invoke("--version").output
 
@@ -162,7 +162,7 @@ def test_status_shows_every_endpoint(monkeypatch: pytest.MonkeyPatch) -> None:
     assert answer["endpoints"][NODE_2] == {"error": "connection refused"}
 
 
-def test_status_shows_members_that_were_not_asked_and_nodes_that_are_none(
+def test_status_shows_unpolled_members_and_non_member_nodes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """One address is enough to see the whole cluster."""
@@ -179,7 +179,7 @@ def test_status_shows_members_that_were_not_asked_and_nodes_that_are_none(
 
 
 @pytest.mark.parametrize("view", [cluster_info(leader=None), holdfast.Unreachable("refused")])
-def test_status_of_a_cluster_that_cannot_grant_is_69(
+def test_status_exits_69_when_cluster_cannot_grant(
     monkeypatch: pytest.MonkeyPatch, view: Any
 ) -> None:
     """A script that waits for the cluster can wait for exit code 0."""
@@ -188,7 +188,7 @@ def test_status_of_a_cluster_that_cannot_grant_is_69(
     assert invoke("status", "--json").exit_code == 69
 
 
-def test_ls_lists_what_begins_with_the_prefix(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ls_filters_by_prefix_and_prints_paging_hint(monkeypatch: pytest.MonkeyPatch) -> None:
     """And says where to go on if there is more."""
     page = holdfast.LockPage(locks=(lock_info("pay/1"),), next="pay/1", raw={"locks": []})
     client = with_client(monkeypatch, list_locks=page)
@@ -200,7 +200,7 @@ def test_ls_lists_what_begins_with_the_prefix(monkeypatch: pytest.MonkeyPatch) -
     assert json.loads(invoke("ls", "--json").stdout) == {"locks": []}
 
 
-def test_show_tells_holder_and_queue(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_show_prints_holder_and_waiters_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
     """In the order in which they will get it."""
     with_client(monkeypatch, read_lock=lock_info("pay/1"))
     output = " ".join(invoke("show", "pay/1").output.split())
@@ -211,13 +211,13 @@ def test_show_tells_holder_and_queue(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "nobody holds it" in invoke("show", "pay/1").output
 
 
-def test_a_key_is_shown_as_it_is(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_show_does_not_interpret_markup_in_key(monkeypatch: pytest.MonkeyPatch) -> None:
     """What looks like markup in a key is no markup."""
     with_client(monkeypatch, read_lock=lock_info("[red]x[/red]", held=False))
     assert "[red]x[/red]: nobody" in invoke("show", "[red]x[/red]").output
 
 
-def test_looking_at_a_cluster_that_is_away_is_69(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_show_exits_69_when_cluster_is_unreachable(monkeypatch: pytest.MonkeyPatch) -> None:
     """With the reason on standard error and nothing on standard output."""
     with_client(monkeypatch, read_lock=holdfast.Unreachable("no node responded"))
     result = invoke("show", "k")
@@ -226,7 +226,7 @@ def test_looking_at_a_cluster_that_is_away_is_69(monkeypatch: pytest.MonkeyPatch
     assert "no node responded" in result.stderr
 
 
-def test_endpoints_that_are_no_urls_are_exit_code_2() -> None:
+def test_invalid_endpoint_url_exits_2() -> None:
     """A typing mistake is told before anything is asked."""
     assert invoke("status", "--endpoints", "ftp://127.0.0.1").exit_code == 2
 
@@ -256,7 +256,7 @@ def test_up_and_config_check_refuse_a_wrong_configuration(tmp_path: Path) -> Non
         assert "no-port" in result.stderr
 
 
-def test_serve_refuses_a_node_that_is_not_in_the_file(cluster_file: Path) -> None:
+def test_serve_rejects_node_missing_from_config(cluster_file: Path) -> None:
     """And says which there are."""
     result = invoke("serve", "--node", "n9", "--config", str(cluster_file))
     assert result.exit_code == 2
@@ -277,7 +277,9 @@ def test_up_with_a_port_in_use_starts_nothing(tmp_path: Path) -> None:
     assert not (tmp_path / "data").exists()
 
 
-def test_demo_passes_its_options_on(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_demo_forwards_options_and_returns_exit_code(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     """And its result is the exit code."""
     asked: dict[str, Any] = {}
 

@@ -34,7 +34,7 @@ LATIN_1 = os.fsdecode("Köln".encode("latin-1"))
     ],
     ids=lambda words: words[0],
 )
-def test_a_word_that_is_no_text_is_refused_with_a_sentence(words: list[str]) -> None:
+def test_non_utf8_argument_exits_2_with_message(words: list[str]) -> None:
     """Exit code 2: with `lock`, 1 would mean that the key is held."""
     result = CliRunner().invoke(command, words)
     assert result.exit_code == 2
@@ -42,7 +42,7 @@ def test_a_word_that_is_no_text_is_refused_with_a_sentence(words: list[str]) -> 
     assert "is not UTF-8" in result.stderr
 
 
-def test_the_command_under_a_lock_may_be_any_bytes(tmp_path: os.PathLike[str]) -> None:
+def test_locked_command_accepts_non_utf8_arguments(tmp_path: os.PathLike[str]) -> None:
     """A file has the name that it has."""
     store = f"sqlite:///{os.fspath(tmp_path)}/locks.db"
     name = os.fspath(tmp_path) + "/" + LATIN_1
@@ -67,14 +67,14 @@ def test_the_command_under_a_lock_may_be_any_bytes(tmp_path: os.PathLike[str]) -
     ],
     ids=" ".join,
 )
-def test_what_is_no_number_of_seconds_is_refused_with_an_example(words: list[str]) -> None:
+def test_invalid_duration_is_rejected_with_example(words: list[str]) -> None:
     """Exit code 2: with `lock`, 1 would mean that the key is held."""
     result = CliRunner().invoke(command, words)
     assert result.exit_code == 2
     assert "is not a number of seconds, such as 30 or 0.5" in result.stderr
 
 
-def test_a_grace_that_no_shell_can_count_is_refused() -> None:
+def test_oversized_grace_period_is_rejected() -> None:
     """The watchdog's shell would fail at such a number, and kill the command at once."""
     result = CliRunner().invoke(command, ["lock", "--grace", "1e300", "k", "--", "true"])
     assert result.exit_code == 2
@@ -82,14 +82,14 @@ def test_a_grace_that_no_shell_can_count_is_refused() -> None:
 
 
 @pytest.mark.parametrize("typed", [["--endpoints", "http://a:1"], ["--endpoints=http://a:1"]])
-def test_an_option_before_the_command_is_told_its_place(typed: list[str]) -> None:
+def test_option_before_subcommand_gets_placement_hint(typed: list[str]) -> None:
     result = CliRunner().invoke(command, [*typed, "ls"])
     assert result.exit_code == 2
     assert "holdfast ls --endpoints" in result.stderr
 
 
 @pytest.mark.parametrize("words", [["lock", "--wiat", "5"], ["lock", "-x"], ["elect", "-n"]])
-def test_an_unknown_option_is_no_key(words: list[str], tmp_path: Path) -> None:
+def test_unknown_option_is_not_parsed_as_lock_key(words: list[str], tmp_path: Path) -> None:
     """Else the program would run under a lock that nobody else takes."""
     store = f"sqlite:///{tmp_path}/locks.db"
     result = CliRunner().invoke(command, [*words, "true"], env={"HOLDFAST_ENDPOINTS": store})
@@ -98,7 +98,7 @@ def test_an_unknown_option_is_no_key(words: list[str], tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("columns", ["80", "200"])
-def test_the_table_of_all_stores_breaks_no_word(
+def test_capabilities_table_does_not_split_words(
     columns: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("COLUMNS", columns)

@@ -58,17 +58,17 @@ async def run(
         return await run_child(words, environment, relay, grace=grace, stopping=stopping)
 
 
-async def test_the_status_of_the_command_is_told() -> None:
+async def test_child_exit_code_is_returned() -> None:
     """3 stays 3."""
     assert await run("exit 3") == 3
 
 
-async def test_death_by_a_signal_is_told_as_the_shell_tells_it() -> None:
+async def test_child_killed_by_signal_maps_to_128_plus_signal() -> None:
     """Signal 9 is 137."""
     assert exit_codes.from_child_return_code(await run("kill -9 $$")) == 137
 
 
-async def test_the_command_has_a_process_group_of_its_own(line: Any) -> None:
+async def test_child_runs_in_own_process_group(line: Any) -> None:
     """So that all that it starts can be signalled with it, and nothing of ours."""
     code = 'import os; print(os.getpgrp() == os.getpid(), file=open(os.environ["SAID"], "w"))'
     assert await run([sys.executable, "-c", code], line) == 0
@@ -85,7 +85,7 @@ def hangup() -> Iterator[None]:
 
 @pytest.mark.usefixtures("hangup")
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1])
-async def test_signals_are_passed_on(line: Any, number: signal.Signals) -> None:
+async def test_signals_are_forwarded_to_child(line: Any, number: signal.Signals) -> None:
     """What a service manager sends to the wrapper reaches the command, which may answer it in its own way."""
     script = f'trap "kill $!; exit 42" {number.value}; {STAND_STILL}'
     task = asyncio.ensure_future(run(script, line))
@@ -94,7 +94,7 @@ async def test_signals_are_passed_on(line: Any, number: signal.Signals) -> None:
     assert await task == 42
 
 
-async def test_a_closed_terminal_ends_nothing_that_was_started_with_nohup() -> None:
+async def test_sighup_is_ignored_under_nohup() -> None:
     """Neither this process nor the command."""
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
@@ -103,7 +103,7 @@ async def test_a_closed_terminal_ends_nothing_that_was_started_with_nohup() -> N
         signal.signal(signal.SIGHUP, before)
 
 
-async def test_cancelled_it_gets_sigterm_and_time_to_clean_up(line: Any) -> None:
+async def test_cancellation_sends_sigterm_and_allows_cleanup(line: Any) -> None:
     """A lost lock stops the command, but lets it put its things in order."""
     told: list[str] = []
     script = f'trap "echo cleaned > $SAID; exit 0" TERM; {STAND_STILL}'
@@ -116,7 +116,7 @@ async def test_cancelled_it_gets_sigterm_and_time_to_clean_up(line: Any) -> None
     assert told == ["stopping"]
 
 
-async def test_cancelled_a_command_that_ignores_sigterm_is_killed(line: Any) -> None:
+async def test_cancellation_kills_child_that_ignores_sigterm(line: Any) -> None:
     """After the grace time nothing of it goes on under a lock that somebody else may hold."""
     task = asyncio.ensure_future(run(STUBBORN, line, grace=0.05))
     assert await line.said() == "up"
@@ -126,7 +126,7 @@ async def test_cancelled_a_command_that_ignores_sigterm_is_killed(line: Any) -> 
 
 
 @needs_pidfd
-async def test_cancelled_what_the_command_has_started_ends_too(line: Any) -> None:
+async def test_cancellation_kills_grandchildren(line: Any) -> None:
     """A grandchild that ignores SIGTERM does not live on when the command itself obeys."""
     task = asyncio.ensure_future(run([sys.executable, "-c", WITH_GRANDCHILD], line))
     grandchild = asyncio.ensure_future(end_of(int(await line.said())))
@@ -137,13 +137,13 @@ async def test_cancelled_what_the_command_has_started_ends_too(line: Any) -> Non
     await grandchild
 
 
-async def test_a_command_that_does_not_exist_is_an_error_of_its_own() -> None:
+async def test_missing_executable_raises_file_not_found() -> None:
     """The caller turns it into 127 and gives the lock back."""
     with pytest.raises(FileNotFoundError):
         await run(["/nonexistent/command"])
 
 
-async def test_signal_handlers_are_gone_afterwards() -> None:
+async def test_signal_relay_restores_handlers_on_exit() -> None:
     """Ctrl-C means what it meant before."""
     with SignalRelay(no_interruption):
         pass
@@ -201,7 +201,7 @@ async def end_of(pid: int) -> None:
 
 @needs_pidfd
 @pytest.mark.parametrize("grace", [30.0, 0.1])
-async def test_the_command_ends_when_its_wrapper_is_killed(line: Any, grace: float) -> None:
+async def test_child_exits_when_wrapper_is_killed(line: Any, grace: float) -> None:
     """Out of memory, or kill -9: nobody works on under a lock that runs out. After the grace time also not who ignores SIGTERM."""
     stubborn = "trap '' TERM; " if grace < 1 else ""
     script = f'{stubborn}echo $$ > "$SAID"; while :; do read nothing < "$NEVER"; done'
@@ -209,12 +209,12 @@ async def test_the_command_ends_when_its_wrapper_is_killed(line: Any, grace: flo
 
 
 @needs_pidfd
-async def test_what_the_command_has_started_ends_too_when_the_wrapper_is_killed(line: Any) -> None:
+async def test_grandchildren_exit_when_wrapper_is_killed(line: Any) -> None:
     """The kernel would end the command itself only."""
     await (await killed_wrapper_of(line, 0.1, sys.executable, "-c", WITH_GRANDCHILD))
 
 
-async def test_what_the_command_leaves_behind_on_purpose_is_left_alone(line: Any) -> None:
+async def test_background_process_survives_normal_child_exit(line: Any) -> None:
     """The command has ended, so the watch over it has, too."""
     script = '(read nothing < "$NEVER") > /dev/null 2>&1 & echo $! > "$SAID"'
     assert await run(["/bin/sh", "-c", script], line, grace=0.1) == 0
@@ -222,7 +222,7 @@ async def test_what_the_command_leaves_behind_on_purpose_is_left_alone(line: Any
     os.kill(left, signal.SIGKILL)  # raises if there is no such process
 
 
-async def test_without_a_shell_the_command_runs_all_the_same(
+async def test_child_runs_when_watchdog_shell_is_missing(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """In an image that has none."""

@@ -24,18 +24,18 @@ EVIL = "a\x1b[2J\x9b2J\u202eb\u2028forged\u200b\nline"
 
 
 @given(text=st.text())
-def test_every_text_becomes_one_printable_line(text: str) -> None:
+def test_escaping_turns_any_text_into_one_printable_line(text: str) -> None:
     assert escape_unprintable(text).isprintable()
     document = json.dumps([text], ensure_ascii=False)
     assert escape_unprintable_in_json(document).isprintable()
     assert json.loads(escape_unprintable_in_json(document)) == [text]
 
 
-def test_what_can_be_read_stays_as_it_is() -> None:
+def test_printable_unicode_is_not_escaped() -> None:
     assert escape_unprintable("größe 支払い/1 'x'") == "größe 支払い/1 'x'"
 
 
-def test_answers_of_the_command_are_escaped(capsys: pytest.CaptureFixture[str]) -> None:
+def test_cli_output_escapes_control_characters(capsys: pytest.CaptureFixture[str]) -> None:
     """A lock whose owner, context and checkpoint would clear the screen; and the same as JSON."""
     holder = {"token": 1, "session_ref": "r", "owner": EVIL, "context": EVIL, "mode": "exclusive"}
     raw = {"key": "k", "holders": [holder], "checkpoint": {"token": 1, "value": EVIL}}
@@ -50,7 +50,7 @@ def test_answers_of_the_command_are_escaped(capsys: pytest.CaptureFixture[str]) 
     assert json.loads(told.out.splitlines()[-1]) == raw
 
 
-def test_the_holder_that_lock_names_forges_no_line(capsys: pytest.CaptureFixture[str]) -> None:
+def test_lock_conflict_message_escapes_holder_fields(capsys: pytest.CaptureFixture[str]) -> None:
     """`holdfast lock -n` tells who holds the key; a checkpoint or a result is told in the same way."""
     holder = holdfast.Holder(1, "r", EVIL, "exclusive", 4.2)
     print_notice(
@@ -61,7 +61,7 @@ def test_the_holder_that_lock_names_forges_no_line(capsys: pytest.CaptureFixture
     assert told.rstrip("\n").isprintable()
 
 
-def test_doctor_forges_no_line(capsys: pytest.CaptureFixture[str]) -> None:
+def test_doctor_escapes_text_reported_by_nodes(capsys: pytest.CaptureFixture[str]) -> None:
     """Names, files and reasons come from the nodes."""
     doctor._print_finding(Finding("answers", "bad", (EVIL,), EVIL, EVIL))
     lines = capsys.readouterr().out.splitlines()
@@ -70,7 +70,7 @@ def test_doctor_forges_no_line(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 @pytest.mark.parametrize("form", ["console", "json"])
-def test_the_log_of_a_node_is_escaped(form: str) -> None:
+def test_node_log_escapes_control_characters(form: str) -> None:
     import structlog
 
     stream = io.StringIO()

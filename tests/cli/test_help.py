@@ -48,12 +48,12 @@ def test_help_fits_into_80_columns(words: tuple[str, ...]) -> None:
 
 
 @pytest.mark.parametrize("words", RUN_SOMETHING)
-def test_what_runs_something_tells_its_exit_codes(words: str) -> None:
+def test_help_lists_exit_codes_for_commands_that_run_processes(words: str) -> None:
     """Scripts depend on them."""
     assert "Exit codes:" in shown(tuple(words.split()), 80)
 
 
-def test_ctrl_c_is_no_error(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ctrl_c_exits_130_without_output(monkeypatch: pytest.MonkeyPatch) -> None:
     """What goes on until somebody ends it says nothing then, and ends like a command that a signal has ended."""
 
     def interrupted(endpoints: str) -> None:
@@ -64,7 +64,9 @@ def test_ctrl_c_is_no_error(monkeypatch: pytest.MonkeyPatch) -> None:
     assert (result.exit_code, result.output.strip()) == (130, "")
 
 
-def test_a_full_disk_is_told_in_a_sentence(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_disk_on_output_prints_error_without_traceback(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """No traceback for `holdfast ls > file`."""
 
     def full(endpoints: str) -> None:
@@ -75,7 +77,7 @@ def test_a_full_disk_is_told_in_a_sentence(monkeypatch: pytest.MonkeyPatch) -> N
     assert (result.exit_code, result.stderr) == (1, "holdfast: file: No space left on device\n")
 
 
-def test_the_output_may_be_closed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_console_tolerates_closed_stdout(monkeypatch: pytest.MonkeyPatch) -> None:
     """`holdfast ls >&-`, for the exit code alone: Python has no standard output then."""
     with monkeypatch.context() as patched:
         for name in ("stdout", "__stdout__"):

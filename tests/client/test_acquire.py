@@ -20,7 +20,7 @@ async def expired(kit: Any, key: str) -> int:
     return int(kit.cluster.last_token)
 
 
-async def test_a_grant_shows_what_the_cluster_said(kit: Any) -> None:
+async def test_grant_exposes_token_fence_keys_previous_and_remaining_time(kit: Any) -> None:
     """Token, fence, keys, how the hold before ended, and how long it is sure."""
     token = await expired(kit, "1234collectPayment")
     async with kit.client().lock("1234collectPayment") as grant:
@@ -35,7 +35,7 @@ async def test_a_grant_shows_what_the_cluster_said(kit: Any) -> None:
     assert kit.cluster.holds == {}
 
 
-async def test_several_keys_are_one_grant(kit: Any) -> None:
+async def test_multi_key_acquire_returns_one_grant(kit: Any) -> None:
     """All or none, one token, and what is known of each key."""
     token = await expired(kit, "order/1")
     async with kit.client().lock(["order/1", "customer/2"]) as grant:
@@ -48,7 +48,7 @@ async def test_several_keys_are_one_grant(kit: Any) -> None:
     assert kit.cluster.holds == {}
 
 
-async def test_the_body_never_runs_without_the_lock(kit: Any) -> None:
+async def test_held_lock_raises_not_acquired_and_body_does_not_run(kit: Any) -> None:
     """A held lock raises, and says who holds it and how many wait."""
     token = kit.cluster.take("k")
     waiting = [asyncio.create_task(kit.client().acquire_lock("k", wait=60)) for _ in range(2)]
@@ -64,7 +64,7 @@ async def test_the_body_never_runs_without_the_lock(kit: Any) -> None:
     assert [each.token for each in refused.value.holders] == [token]
 
 
-async def test_the_two_plain_calls(kit: Any) -> None:
+async def test_acquire_lock_and_release_lock_return_success_as_bool(kit: Any) -> None:
     """True once, False while it is held, True again after the release; a second release is False."""
     first, second = kit.client(), kit.client()
     assert await first.acquire_lock("k") is True
@@ -78,7 +78,7 @@ async def test_the_two_plain_calls(kit: Any) -> None:
     assert await second.acquire_lock("k") is True
 
 
-async def test_a_task_does_not_wait_for_itself(kit: Any) -> None:
+async def test_task_reacquiring_own_lock_is_refused_without_request(kit: Any) -> None:
     """Re-entry is refused at once, even with a wait, and without asking the cluster."""
     client = kit.client()
     async with client.lock("k"):
@@ -90,7 +90,7 @@ async def test_a_task_does_not_wait_for_itself(kit: Any) -> None:
         assert len(kit.cluster.seen) == asked
 
 
-async def test_one_session_for_all_locks_opened_by_the_first(kit: Any) -> None:
+async def test_first_acquire_opens_one_session_for_all_locks(kit: Any) -> None:
     """Looking opens none; any number of concurrent acquires opens one."""
     client = kit.client(owner="worker-3")
     await client.status()
@@ -111,7 +111,7 @@ async def test_request_ids_count_up_and_are_settled(kit: Any) -> None:
 
 
 @pytest.mark.parametrize("fault", ["before", "after", "silent", "504", "proxy"])
-async def test_a_lost_reply_is_asked_for_again_under_the_same_id(
+async def test_lost_response_is_retried_with_same_request_id(
     kit: Any, step: Any, fault: str
 ) -> None:
     """Whether the request was lost or its reply: asked again elsewhere, it acts once, and the token is the one it got."""
@@ -142,7 +142,7 @@ async def test_a_lost_reply_is_asked_for_again_under_the_same_id(
 
 
 @pytest.mark.parametrize("code", ["no_leader", "overloaded"])
-async def test_a_busy_cluster_is_asked_again_after_a_pause(kit: Any, step: Any, code: str) -> None:
+async def test_busy_cluster_is_retried_after_backoff(kit: Any, step: Any, code: str) -> None:
     """A refusal that took no effect is not the caller's business as long as there is time."""
     client = kit.client()
     await client.acquire_lock("warm")
@@ -162,7 +162,7 @@ def pause_has_begun(kit: Any) -> bool:
     return any(0.2 < when - kit.clock.now() <= 0.3 for when, _ in kit.clock._sleepers)
 
 
-async def test_no_cluster_is_unreachable_and_definite(kit: Any) -> None:
+async def test_connection_failure_raises_unreachable(kit: Any) -> None:
     """No connection: nothing can have happened, and the caller is told so."""
     client = kit.client(urls=["http://127.0.0.1:1"], timeout=0.01)
     with pytest.raises(holdfast.Unreachable):
@@ -171,7 +171,9 @@ async def test_no_cluster_is_unreachable_and_definite(kit: Any) -> None:
         await client.status()
 
 
-async def test_a_lock_that_was_not_asked_for_is_not_unknown(kit: Any, step: Any) -> None:
+async def test_failure_before_acquire_is_sent_raises_unreachable_not_unknown_outcome(
+    kit: Any, step: Any
+) -> None:
     """Only the session may have been opened. Nobody has to look into a payment for that."""
     kit.cluster.script("sessions", *[step(loses_reply=True)] * 1000)
     asking = asyncio.create_task(kit.client(timeout=5.0).acquire_lock("k"))
@@ -181,7 +183,7 @@ async def test_a_lock_that_was_not_asked_for_is_not_unknown(kit: Any, step: Any)
     assert kit.cluster.calls(ACQUIRE) == []
 
 
-async def test_silence_does_not_hide_that_there_is_no_leader(kit: Any, step: Any) -> None:
+async def test_timeout_error_includes_earlier_no_leader_refusal(kit: Any, step: Any) -> None:
     """A node has said why, and the last attempt has no time left for an answer. Nobody should look for a slow network."""
     client = kit.client(timeout=5.0)
     await client.acquire_lock("warm")
@@ -193,7 +195,7 @@ async def test_silence_does_not_hide_that_there_is_no_leader(kit: Any, step: Any
         await asking
 
 
-async def test_an_outcome_that_stays_unknown_is_said_to_be_and_withdrawn(
+async def test_unanswered_acquire_raises_unknown_outcome_and_is_withdrawn(
     kit: Any, step: Any
 ) -> None:
     """Never a refusal; and what it may have got is given back in the background, under the same id."""
@@ -208,9 +210,7 @@ async def test_an_outcome_that_stays_unknown_is_said_to_be_and_withdrawn(
     assert kit.cluster.calls("locks/cancel")[0].body["request_id"] == 2
 
 
-async def test_unknown_stays_unknown_if_the_repeat_is_refused_at_the_door(
-    kit: Any, step: Any
-) -> None:
+async def test_outcome_stays_unknown_when_retry_fails_authentication(kit: Any, step: Any) -> None:
     """A credential that is refused on the repeat says nothing about the first attempt, which took effect."""
     client = kit.client()
     await client.acquire_lock("warm")
@@ -229,7 +229,7 @@ async def test_unknown_stays_unknown_if_the_repeat_is_refused_at_the_door(
         ("conflict", holdfast.Refused, "code", "conflict"),
     ],
 )
-async def test_refusals_have_types(
+async def test_refusal_codes_map_to_typed_exceptions(
     kit: Any, step: Any, code: str, kind: type[Exception], name: str, value: object
 ) -> None:
     """What the caller has to mend is in the exception."""
@@ -250,7 +250,7 @@ async def test_a_waiter_is_granted_when_the_holder_releases(kit: Any) -> None:
     assert len(kit.cluster.calls(ACQUIRE)) == 1
 
 
-async def test_a_long_wait_keeps_its_place(kit: Any) -> None:
+async def test_long_wait_is_resent_with_same_id_and_keeps_queue_position(kit: Any) -> None:
     """Well before the call ends it is asked again under the same id through another node; the superseded call is ignored."""
     kit.cluster.take("k")
     client = kit.client(ttl=600.0)
@@ -269,7 +269,7 @@ async def test_a_long_wait_keeps_its_place(kit: Any) -> None:
     assert await asking is True
 
 
-async def test_a_wait_that_ends_too_early_goes_on_under_a_new_id(kit: Any) -> None:
+async def test_early_wait_timeout_is_retried_with_new_request_id(kit: Any) -> None:
     """`wait_timeout` with time left is no answer yet; with none left it is the answer."""
     kit.cluster.take("k")
     client = kit.client()
@@ -285,7 +285,7 @@ async def test_a_wait_that_ends_too_early_goes_on_under_a_new_id(kit: Any) -> No
     assert await asking is False
 
 
-async def test_a_busy_node_does_not_make_a_wait_longer(kit: Any, step: Any) -> None:
+async def test_retry_after_does_not_extend_wait_deadline(kit: Any, step: Any) -> None:
     """It wants to be left alone for five seconds, and the caller waits for two: then it is asked for the last time."""
     client = kit.client()
     assert await client.acquire_lock("warm")
@@ -298,7 +298,7 @@ async def test_a_busy_node_does_not_make_a_wait_longer(kit: Any, step: Any) -> N
     assert kit.clock.now() - began < 5.0
 
 
-async def test_a_node_that_dies_under_a_waiter_is_replaced(kit: Any, step: Any) -> None:
+async def test_waiter_fails_over_to_another_node_with_same_request_id(kit: Any, step: Any) -> None:
     """The connection breaks: asked again elsewhere at once, under the same id."""
     kit.cluster.take("k")
     kit.cluster.script(ACQUIRE, step(acts=False, loses_reply=True))
@@ -337,7 +337,7 @@ async def test_a_cancelled_acquire_strands_no_lock(kit: Any, step: Any) -> None:
     await until(lambda: "k" not in kit.cluster.holds)
 
 
-async def test_a_withdrawal_is_insisted_on(kit: Any, step: Any) -> None:
+async def test_withdrawal_is_retried_until_acknowledged(kit: Any, step: Any) -> None:
     """Lost or refused for now, it is sent again until it is acknowledged."""
     kit.cluster.take("k")
     client = kit.client()
@@ -357,7 +357,7 @@ PASSING = ["unauthenticated", "limit_reached"]
 
 
 @pytest.mark.parametrize("code", PASSING)
-async def test_a_withdrawal_that_is_refused_for_a_reason_that_may_pass_is_insisted_on(
+async def test_withdrawal_is_retried_after_transient_refusal(
     kit: Any, step: Any, code: str
 ) -> None:
     """The hold that it may have got would be renewed until the client is closed. Its id is settled when it is withdrawn."""
@@ -395,7 +395,7 @@ async def test_a_wait_that_overtakes_its_own_release_is_no_deadlock(kit: Any, st
 
 @pytest.mark.parametrize("ttl", [None, 5.0], ids=["shared session", "its own"])
 @pytest.mark.parametrize("code", PASSING)
-async def test_a_release_that_is_refused_for_a_reason_that_may_pass_is_insisted_on(
+async def test_release_is_retried_after_transient_refusal(
     kit: Any, step: Any, code: str, ttl: float | None
 ) -> None:
     """Nobody holds it any more, and its session goes on being renewed: without that the lock would be stranded."""
@@ -408,7 +408,7 @@ async def test_a_release_that_is_refused_for_a_reason_that_may_pass_is_insisted_
     assert len(kit.cluster.calls("locks/release")) == 4
 
 
-async def test_a_release_of_what_is_over_is_not_insisted_on(kit: Any, step: Any) -> None:
+async def test_release_is_not_retried_after_not_held(kit: Any, step: Any) -> None:
     """`not_held` says that there is nothing left to release."""
     client = kit.client()
     kit.cluster.script("locks/release", step(refuse="not_held", extra={"ended": "expired"}))
@@ -470,7 +470,9 @@ async def test_a_session_that_ends_under_a_waiter_is_replaced(kit: Any) -> None:
     assert await asking is True
 
 
-async def test_what_a_session_that_ended_had_asked_for_stays_unknown(kit: Any, step: Any) -> None:
+async def test_outcome_stays_unknown_when_session_ends_after_lost_grant(
+    kit: Any, step: Any
+) -> None:
     """time 0: the lock is granted, and the answer is lost; time 1: the session has ended; time 2: no node opens another.
     That nothing took effect would be a lie."""
     client = kit.client(timeout=5.0)
@@ -483,7 +485,7 @@ async def test_what_a_session_that_ended_had_asked_for_stays_unknown(kit: Any, s
         await asking
 
 
-async def test_sessions_that_keep_ending_are_reported(kit: Any, step: Any) -> None:
+async def test_repeated_session_loss_raises_session_lost(kit: Any, step: Any) -> None:
     """Not for ever: the caller is told that nothing is held."""
     kit.cluster.script(ACQUIRE, *[step(refuse="session_expired")] * 10)
     asking = asyncio.create_task(kit.client().acquire_lock("k"))
@@ -492,7 +494,9 @@ async def test_sessions_that_keep_ending_are_reported(kit: Any, step: Any) -> No
         await asking
 
 
-async def test_a_grant_that_comes_too_late_is_given_back(kit: Any, step: Any) -> None:
+async def test_grant_arriving_after_lease_deadline_is_released_and_reacquired(
+    kit: Any, step: Any
+) -> None:
     """The answer took longer than the lease: never entered; the lock is asked for again in a new session."""
     client = kit.client(ttl=2.0, timeout=60.0)
     await client.acquire_lock("warm")
@@ -528,7 +532,7 @@ async def test_a_lock_with_a_ttl_has_a_session_of_its_own(kit: Any) -> None:
     await until(lambda: not kit.cluster.sessions)
 
 
-async def test_a_long_wait_does_not_make_the_cluster_remember_for_ever(
+async def test_session_is_rotated_when_long_wait_blocks_settling_outcomes(
     kit: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Too many outcomes behind one old wait: new acquires get a fresh session, the old one lives as long as it is needed."""
@@ -552,7 +556,7 @@ async def test_a_long_wait_does_not_make_the_cluster_remember_for_ever(
     await until(lambda: len(kit.cluster.sessions) == 1)
 
 
-async def test_closing_releases_everything(kit: Any) -> None:
+async def test_close_releases_all_locks(kit: Any) -> None:
     """One call ends the session; afterwards the client refuses to be used."""
     client = kit.client()
     assert await client.acquire_lock("a")
@@ -566,7 +570,7 @@ async def test_closing_releases_everything(kit: Any) -> None:
     await client.aclose()
 
 
-async def test_closing_ends_a_wait(kit: Any) -> None:
+async def test_close_fails_pending_wait_with_client_closed(kit: Any) -> None:
     """A task that waits hears of it at once."""
     kit.cluster.take("k")
     client = kit.client()
@@ -577,7 +581,7 @@ async def test_closing_ends_a_wait(kit: Any) -> None:
         await asking
 
 
-async def test_looking(kit: Any) -> None:
+async def test_status_and_lock_reads_parse_responses_with_unknown_fields(kit: Any) -> None:
     """Cluster, one lock, a list; unknown fields of a newer node disturb nothing."""
     client = kit.client(urls=[*kit.cluster.urls, "http://127.0.0.1:1"])
     assert (await client.status()).nodes[0].match_index == 9

@@ -9,7 +9,7 @@ from typing import Any
 from holdfast.runtime.background import BackgroundTasks
 
 
-async def test_a_failure_whose_caller_has_gone_is_not_reported_as_a_defect() -> None:
+async def test_background_failure_after_caller_cancellation_is_not_reported() -> None:
     """time 0: a caller waits for a session to be opened; time 1: the caller is cancelled, the client closed; time 2: the opening
     fails because of that. Nobody is left to look, and there is nothing to report: no traceback appears."""
     reported: list[dict[str, Any]] = []

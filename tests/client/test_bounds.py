@@ -32,7 +32,7 @@ async def turns(count: int = 30) -> None:
         await asyncio.sleep(0)
 
 
-async def test_max_hold_ends_the_hold_however_well_it_is_renewed(kit: Any) -> None:
+async def test_max_hold_ends_hold_despite_successful_renewals(kit: Any) -> None:
     """The body is cancelled at the bound, warned before; the session is not renewed and not closed: it expires, as if the
     worker had died."""
     told: list[tuple[str, float]] = []
@@ -65,7 +65,7 @@ async def test_max_hold_ends_the_hold_however_well_it_is_renewed(kit: Any) -> No
     assert "k" in kit.cluster.holds
 
 
-async def test_progress_keeps_the_hold_and_silence_ends_it(kit: Any) -> None:
+async def test_hold_ends_only_when_progress_reports_stop(kit: Any) -> None:
     """Each sign of progress counts anew; a body that gives none is taken for hung."""
     client = kit.client(ttl=3.0)
     with pytest.raises(holdfast.LockLost) as lost:  # noqa: PT012
@@ -83,7 +83,7 @@ async def test_progress_keeps_the_hold_and_silence_ends_it(kit: Any) -> None:
         grant.progress()
 
 
-async def test_the_bound_of_one_hold_touches_no_other(kit: Any) -> None:
+async def test_hold_bound_does_not_affect_other_holds(kit: Any) -> None:
     """A hung worker loses its lock; whatever else the client holds goes on."""
     client = kit.client(ttl=9.0)
     async with client.lock("fine") as fine:
@@ -95,7 +95,7 @@ async def test_the_bound_of_one_hold_touches_no_other(kit: Any) -> None:
         assert len({each.body["session"] for each in kit.cluster.calls("locks/acquire")}) == 2
 
 
-async def test_a_loop_that_stood_still_does_not_renew_past_the_bound(kit: Any) -> None:
+async def test_stalled_event_loop_does_not_renew_past_hold_bound(kit: Any) -> None:
     """Nothing ran for a while. What runs first afterwards must not be one more renewal."""
     client = kit.client(ttl=60.0)
     with pytest.raises(holdfast.LockLost):  # noqa: PT012
@@ -110,7 +110,7 @@ async def test_a_loop_that_stood_still_does_not_renew_past_the_bound(kit: Any) -
     assert kit.cluster.calls(RENEW) == []
 
 
-async def test_an_orderly_end_before_the_bound_is_a_release(kit: Any) -> None:
+async def test_exit_before_hold_bound_releases_lock(kit: Any) -> None:
     """The bound costs nothing to whoever keeps it, and the session goes with the lock."""
     client = kit.client(ttl=9.0)
     async with client.lock("k", max_hold=5.0, progress_within=3.0):
@@ -124,7 +124,7 @@ async def test_an_orderly_end_before_the_bound_is_a_release(kit: Any) -> None:
     assert await client.release_lock("k") is False
 
 
-async def test_bounds_are_checked_where_they_are_given(kit: Any) -> None:
+async def test_zero_nan_and_infinite_bounds_raise_value_error(kit: Any) -> None:
     """A zero, a NaN and infinity are no bounds."""
     for name in ("max_hold", "progress_within"):
         for wrong in (0.0, -1.0, float("nan"), float("inf")):
@@ -132,7 +132,7 @@ async def test_bounds_are_checked_where_they_are_given(kit: Any) -> None:
                 kit.client().lock("k", **{name: wrong})
 
 
-async def test_a_hold_that_begins_at_risk_is_warned_too(kit: Any, step: Any) -> None:
+async def test_hold_granted_while_lease_is_at_risk_gets_warning(kit: Any, step: Any) -> None:
     """Renewal was already failing when the lock was granted; nobody would warn it otherwise."""
     told: list[float] = []
     client = kit.client(ttl=9.0)
@@ -149,7 +149,7 @@ async def test_a_hold_that_begins_at_risk_is_warned_too(kit: Any, step: Any) -> 
     kit.cluster._steps.clear()
 
 
-async def test_failing_renewals_can_be_seen_before_they_matter(kit: Any, step: Any) -> None:
+async def test_failed_renewals_are_counted_and_named_in_loss_reason(kit: Any, step: Any) -> None:
     """A count that goes back to zero, and the last failure in the reason of the loss."""
     client = kit.client(ttl=9.0)
     with pytest.raises(holdfast.LockLost) as lost:  # noqa: PT012
@@ -166,7 +166,7 @@ async def test_failing_renewals_can_be_seen_before_they_matter(kit: Any, step: A
     assert "attempts failed" in lost.value.reason
 
 
-async def test_unreachable_and_lost_are_different_things(kit: Any, step: Any) -> None:
+async def test_unreachable_cluster_does_not_lose_lock_before_deadline(kit: Any, step: Any) -> None:
     """A cluster that cannot be reached loses nobody's lock before the deadline; new acquires are told, and change nothing."""
     client = kit.client(ttl=9.0, timeout=1.0)
     async with client.lock("k") as grant:
@@ -198,7 +198,7 @@ async def test_the_body_is_cancelled_before_the_cluster_ends_the_lease(kit: Any,
 class TestGuard:
     """`grant.guard(seconds)`: an outside call that could not end within the hold is not started."""
 
-    async def test_it_lets_pass_what_fits_and_refuses_the_rest(self, kit: Any) -> None:
+    async def test_guard_raises_not_enough_time_only_if_lease_is_too_short(self, kit: Any) -> None:
         """The refusal is a sentence with both numbers, and says what to do."""
         async with kit.client(ttl=9.0).lock("k") as grant:
             with grant.guard(5.0) as same:
@@ -210,7 +210,7 @@ class TestGuard:
             assert "8.90 s more" in str(refused.value)
             assert "ttl of" in str(refused.value)
 
-    async def test_the_bare_call_is_a_check(self, kit: Any) -> None:
+    async def test_guard_checks_lease_even_without_with_statement(self, kit: Any) -> None:
         """Whoever forgets `with` is not left unprotected."""
         async with kit.client(ttl=9.0).lock("k") as grant:
             with pytest.raises(holdfast.NotEnoughTime):
@@ -230,7 +230,7 @@ class TestGuard:
             with pytest.raises(holdfast.NotEnoughTime), guard:
                 pytest.fail("started too late")
 
-    async def test_leaving_it_after_a_loss_raises(self, kit: Any) -> None:
+    async def test_guard_exit_after_lock_loss_raises_lock_lost(self, kit: Any) -> None:
         """The call took longer than it said, and the lock is gone: nothing that follows may run. Errors of the call come first."""
         with pytest.raises(holdfast.LockLost):  # noqa: PT012
             async with kit.client(ttl=9.0).lock("k") as grant:
@@ -243,7 +243,7 @@ class TestGuard:
                     kit.clock._now += 20.0
                     raise KeyError
 
-    async def test_a_bound_counts_too(self, kit: Any) -> None:
+    async def test_guard_respects_remaining_max_hold(self, kit: Any) -> None:
         """What is left of `max_hold` is all that is left."""
         async with kit.client(ttl=9.0).lock("k", max_hold=2.0) as grant:
             grant.guard(1.9)
@@ -251,7 +251,7 @@ class TestGuard:
                 grant.guard(2.0)
 
     @pytest.mark.parametrize("ttl", [1.0, 10.0, 60.0, 3600.0])
-    def test_what_is_usable_at_any_moment_really_is(self, ttl: float) -> None:
+    def test_guaranteed_lease_time_remains_just_before_renewal(self, ttl: float) -> None:
         """Just before a renewal is due, at the worst moment, that much is left; and 60 % of the TTL is less (as documented)."""
         lease = Lease.for_new_session(ttl, sent_at=0.0, remaining=ttl)
         assert lease.remaining(lease.renewal_due_at()) == pytest.approx(
@@ -260,7 +260,7 @@ class TestGuard:
         assert ttl < 2 or guaranteed_lease_seconds(ttl) > 0.6 * ttl
         assert guaranteed_lease_seconds(suggest_ttl(ttl)) >= ttl
 
-    async def test_a_guard_is_for_a_number_of_seconds(self, kit: Any) -> None:
+    async def test_guard_rejects_negative_seconds(self, kit: Any) -> None:
         """Not for a negative one."""
         async with kit.client().lock("k") as grant:
             with pytest.raises(ValueError, match="seconds"):
@@ -270,7 +270,7 @@ class TestGuard:
 class TestBound:
     """The pure part."""
 
-    def test_progress_only_moves_the_end_later(self) -> None:
+    def test_progress_extends_bound_up_to_max_hold(self) -> None:
         """And never past `max_hold`."""
         bound = HoldTimeLimit(100.0, max_hold=10.0, progress_within=4.0)
         assert bound.ends_at() == 104.0

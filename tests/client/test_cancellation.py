@@ -97,7 +97,9 @@ STORIES = [block, block_of_its_own_session, plain_calls, wait_for_around_the_cal
 
 @pytest.mark.parametrize("setting", [fresh, warm, contended, losing])
 @pytest.mark.parametrize("story", STORIES)
-async def test_cancelled_at_any_turn(setting: Setting, story: Story) -> None:
+async def test_cancellation_at_any_loop_iteration_leaves_no_lock_or_waiter(
+    setting: Setting, story: Story
+) -> None:
     """Whatever was on its way is taken back, and the next one gets the lock at once."""
     for turn in range(TURNS_MAX):
         async with Cluster() as cluster:
@@ -143,7 +145,7 @@ async def take_turns(*clients: holdfast.AsyncClient) -> None:
 
 
 @pytest.mark.parametrize("setting", [warm, losing])
-async def test_a_cancelled_closing_closes(setting: Setting) -> None:
+async def test_cancelled_aclose_still_releases_locks(setting: Setting) -> None:
     """`aclose` that is cancelled at any turn goes on: what was held is not left to the TTL."""
     for turn in range(TURNS_MAX):
         async with Cluster() as cluster:
@@ -168,7 +170,7 @@ async def test_a_cancelled_closing_closes(setting: Setting) -> None:
 
 
 @pytest.mark.parametrize("after", [n / 20 for n in range(1, 40)])
-async def test_out_of_time_at_any_moment(after: float) -> None:
+async def test_caller_timeout_at_any_moment_leaves_no_lock_or_waiter(after: float) -> None:
     """A caller's own time-out in the middle of lost messages: `TimeoutError`, and nothing stays behind."""
     async with Cluster() as cluster:
         hf, other = cluster.connect(), cluster.connect()
@@ -188,7 +190,7 @@ async def test_out_of_time_at_any_moment(after: float) -> None:
         await left_nothing(cluster, hf, other, turn=0)
 
 
-async def test_a_second_cancellation_during_the_release() -> None:
+async def test_release_completes_despite_second_cancellation() -> None:
     """Ctrl-C twice: the `finally` is cancelled as well, and the release goes on without it."""
     for turn in range(1, 60):
         async with Cluster() as cluster:

@@ -39,7 +39,7 @@ def collect(customer_id: int, amount: int = 1, *more: int, note: str = "", **res
 class TestTemplates:
     """Pure: a function, a template, a call; the keys."""
 
-    def test_arguments_are_found_however_they_are_passed(self) -> None:
+    def test_template_resolves_positional_keyword_default_and_dotted_arguments(self) -> None:
         """By position, by name, by default, behind a dot."""
         keys = KeyTemplates(collect, ["customer:{customer_id}:collect", "{amount}/{note}"])
         assert keys((7,), {"note": "x"}) == ["customer:7:collect", "1/x"]
@@ -75,21 +75,21 @@ class TestTemplates:
             KeyTemplates(collect, template)
 
     @pytest.mark.parametrize("value", [None, "", "a\nb", "a\x00", "\x7f", "\x85", Plain()])
-    def test_a_value_that_makes_no_key_is_refused_at_the_call(self, value: Any) -> None:
+    def test_argument_unusable_as_key_raises_at_call(self, value: Any) -> None:
         """Two payments must not share a lock unnoticed, nor one have a lock of its own in each process. The value, which
         may be personal data, is not repeated."""
         with pytest.raises(ValueError, match="customer_id") as refused:
             KeyTemplates(collect, "customer:{customer_id}")((value,), {})
         assert repr(value) not in str(refused.value) or value in (None, "")
 
-    def test_everything_that_has_a_str_is_rendered_by_it(self) -> None:
+    def test_template_renders_numbers_enums_and_dataclasses_with_str(self) -> None:
         """Numbers, enumerations, dataclasses."""
         keys = KeyTemplates(collect, "{customer_id}")
         assert keys((Kind.CARD,), {}) == ["Kind.CARD"]
         assert keys((1.5,), {}) == ["1.5"]
         assert keys(("zäh/ß",), {}) == ["zäh/ß"]
 
-    def test_a_wrong_call_is_the_function_s_own_error(self) -> None:
+    def test_wrong_call_arguments_raise_functions_own_type_error(self) -> None:
         """As without the decorator."""
         with pytest.raises(TypeError, match="customer_id"):
             KeyTemplates(collect, "{customer_id}")((), {})
@@ -98,7 +98,7 @@ class TestTemplates:
 class TestAsync:
     """The asynchronous API."""
 
-    async def test_it_runs_under_the_lock_of_its_arguments(self, kit: Any) -> None:
+    async def test_async_function_runs_under_lock_keyed_by_its_arguments(self, kit: Any) -> None:
         """The fence is at hand inside, the result comes out, nothing is held afterwards; the function keeps its signature."""
         hf = kit.client()
 
@@ -114,7 +114,9 @@ class TestAsync:
         with pytest.raises(LookupError):
             holdfast.current_grant()
 
-    async def test_what_happens_when_it_is_held(self, kit: Any) -> None:
+    async def test_async_call_on_held_lock_raises_skips_or_waits_as_configured(
+        self, kit: Any
+    ) -> None:
         """Raise, skip, wait, wait for a while."""
         hf, ran = kit.client(), []
 
@@ -138,7 +140,7 @@ class TestAsync:
         assert await waiting == "done"
         assert ran == ["k"]
 
-    async def test_a_key_in_doubt_is_not_skipped_in_silence(
+    async def test_skipping_in_doubt_key_is_logged(
         self, holdfast_cluster: Any, caplog: pytest.LogCaptureFixture
     ) -> None:
         """Nobody works on it, and nobody will: the log says so where the caller only sees None or False."""
@@ -154,7 +156,7 @@ class TestAsync:
             assert not await attempt
             assert "'k' is in doubt" in caplog.text
 
-    async def test_skip_swallows_only_its_own_refusal(self, kit: Any) -> None:
+    async def test_skip_does_not_swallow_not_acquired_from_body(self, kit: Any) -> None:
         """A body that fails to get a lock of its own did not "skip": it failed halfway."""
         hf = kit.client()
         kit.cluster.take("inner")
@@ -167,7 +169,7 @@ class TestAsync:
         with pytest.raises(holdfast.NotAcquired, match="inner"):
             await work()
 
-    async def test_only_what_runs_inside_is_taken(self, kit: Any) -> None:
+    async def test_async_decorator_rejects_plain_functions_and_generators(self, kit: Any) -> None:
         """A plain function or a generator would run after the lock was released."""
         hf = kit.client()
 
@@ -201,7 +203,7 @@ class TestAsync:
         with pytest.raises(holdfast.LockLost):
             await work()
 
-    async def test_calls_at_once_have_grants_of_their_own(self, kit: Any) -> None:
+    async def test_concurrent_calls_each_see_their_own_current_grant(self, kit: Any) -> None:
         """`current_grant` is the caller's, not the last one's."""
         hf = kit.client()
 
@@ -221,7 +223,9 @@ class TestBlocking:
         with holdfast.connect_sync(threaded_cluster.urls, timeout=5.0) as client:
             yield client
 
-    def test_it_runs_under_the_lock(self, hf: Any, threaded_cluster: Any) -> None:
+    def test_blocking_function_and_method_run_under_lock(
+        self, hf: Any, threaded_cluster: Any
+    ) -> None:
         """Also as a method."""
 
         class Worker:
@@ -232,14 +236,16 @@ class TestBlocking:
         assert Worker().collect(7, Order(3, "c")) == (1, ["customer:7", "order:3"])
         assert threaded_cluster.holds == {}
 
-    def test_what_happens_when_it_is_held(self, hf: Any, threaded_cluster: Any) -> None:
+    def test_blocking_call_on_held_lock_raises_or_skips_as_configured(
+        self, hf: Any, threaded_cluster: Any
+    ) -> None:
         """Raise or skip."""
         threaded_cluster.take("k")
         with pytest.raises(holdfast.NotAcquired):
             hf.locked("k")(pytest.fail)("ran")
         assert hf.locked("k", on_held="skip")(pytest.fail)("ran") is None
 
-    def test_what_would_run_later_is_refused(self, hf: Any) -> None:
+    def test_blocking_decorator_rejects_functions_with_deferred_body(self, hf: Any) -> None:
         """A coroutine function returns before its body has begun."""
 
         async def coroutine() -> None: ...
@@ -251,7 +257,7 @@ class TestBlocking:
             with pytest.raises(TypeError, match="after the lock was released"):
                 hf.locked("k")(wrong)
 
-    def test_a_thread_re_enters(self, hf: Any, threaded_cluster: Any) -> None:
+    def test_thread_reenters_lock_with_same_grant(self, hf: Any, threaded_cluster: Any) -> None:
         """The same grant; released by the outermost."""
 
         @hf.locked("tree/{depth}", reentrant=True)
@@ -268,7 +274,7 @@ class TestBlocking:
 class TestReentry:
     """`reentrant=True`, in the client alone: the cluster knows nothing of it."""
 
-    async def test_the_same_task_enters_again_under_the_same_grant(self, kit: Any) -> None:
+    async def test_same_task_reenters_with_same_grant(self, kit: Any) -> None:
         """Nothing is asked of the cluster, the token stays, and only the last one out releases."""
         hf = kit.client()
         async with hf.lock(["a", "b"]) as outer:
@@ -282,7 +288,7 @@ class TestReentry:
                     pytest.fail("half of the keys are held already")
         assert kit.cluster.holds == {}
 
-    async def test_another_task_does_not_enter(self, kit: Any) -> None:
+    async def test_another_task_cannot_reenter_lock(self, kit: Any) -> None:
         """A hold belongs to its task."""
         hf = kit.client()
 
@@ -306,7 +312,7 @@ class TestReentry:
         await inner.__aexit__(None, None, None)
         assert kit.cluster.holds == {}
 
-    async def test_a_plain_hold_can_be_re_entered(self, kit: Any) -> None:
+    async def test_acquire_lock_hold_can_be_reentered(self, kit: Any) -> None:
         """And is still released by name."""
         hf = kit.client()
         assert await hf.acquire_lock("a")
@@ -316,7 +322,7 @@ class TestReentry:
         assert await hf.release_lock("a")
         assert kit.cluster.holds == {}
 
-    async def test_a_loss_ends_every_block_once(self, kit: Any) -> None:
+    async def test_lock_loss_in_nested_blocks_raises_lock_lost_once(self, kit: Any) -> None:
         """One LockLost comes out, and the task is not left cancelled."""
         hf = kit.client(ttl=9.0)
         with pytest.raises(holdfast.LockLost):  # noqa: PT012

@@ -68,7 +68,7 @@ async def test_a_client_in_use_is_not_collected(cluster: Any) -> None:
     await until(is_quiet)
 
 
-def test_a_client_that_outlives_its_loop_is_dropped_quietly(
+def test_client_collected_after_its_loop_ended_logs_without_traceback(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     """Nothing can be sent without a loop; the TTL does the rest, and nobody is shown a traceback."""
@@ -81,7 +81,7 @@ def test_a_client_that_outlives_its_loop_is_dropped_quietly(
     assert "after its event loop had ended" in caplog.text
 
 
-def test_a_collector_never_waits(threaded_cluster: Any) -> None:
+def test_garbage_collection_of_client_never_blocks(threaded_cluster: Any) -> None:
     """It may come by on any thread, at any line: it only asks for the end."""
     hf = holdfast.connect_sync(threaded_cluster.urls)
     assert hf.acquire_lock("k")
@@ -146,7 +146,7 @@ finally:
 
 
 @pytest.mark.parametrize("script", [SIGTERM_BLOCKING, SIGTERM_ASYNC, SIGTERM_WAITING])
-def test_sigterm_releases(threaded_cluster: Any, script: str) -> None:
+def test_sigterm_releases_locks_and_exits_143(threaded_cluster: Any, script: str) -> None:
     """The process ends in order: blocks unwind first, then everything is released; 143 as a shell would say."""
     threaded_cluster.take("taken")
     process = subprocess.Popen(  # noqa: S603 - our own script
@@ -188,7 +188,7 @@ print("a second one does not interrupt the unwinding")
 """
 
 
-def test_somebody_else_s_handler_is_not_touched() -> None:
+def test_existing_signal_handler_is_not_replaced() -> None:
     """Only the default, which would kill on the spot, is replaced."""
     ran = run(THEIR_HANDLER)
     assert ran.stderr == ""
@@ -232,7 +232,7 @@ def test_a_child_that_ends_normally_does_not_disturb_its_parent(
     assert nodes == {first}, "the parent had to leave its node: its connections were broken"
 
 
-def test_the_end_of_the_process_waits_for_a_client_that_was_just_dropped(
+def test_process_exit_waits_for_dropped_client_to_close(
     threaded_cluster: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Time 0: the last reference to a client goes, and its closing begins. Time 1: the process ends. Without the wait the thread
@@ -288,7 +288,7 @@ print(json.dumps({"status": status}))
 """
 
 
-def test_the_connections_of_an_idle_loop_survive_its_child(threaded_cluster: Any) -> None:
+def test_connections_of_idle_parent_loop_survive_forked_child(threaded_cluster: Any) -> None:
     """What the child inherits is never collected in it, so the parent's selector goes on knowing its connections."""
     ran = run(CHILD_OF_AN_IDLE_LOOP, ",".join(threaded_cluster.urls))
     assert (ran.returncode, ran.stderr) == (0, "")
@@ -333,7 +333,7 @@ asyncio.run(parent())
 """
 
 
-def test_an_asynchronous_client_is_fresh_in_a_child(threaded_cluster: Any) -> None:
+def test_async_client_in_forked_child_has_new_session_and_no_holds(threaded_cluster: Any) -> None:
     """Made, and even used, before the fork: the child has another session and none of the holds."""
     ran = run(ASYNC_FORK, ",".join(threaded_cluster.urls))
     assert (ran.returncode, ran.stderr) == (0, "")
@@ -425,7 +425,7 @@ sys.stdin.readline()
 """
 
 
-def test_the_end_of_the_process_does_not_wait_for_a_dead_cluster(threaded_cluster: Any) -> None:
+def test_process_exit_with_dead_cluster_takes_one_close_timeout(threaded_cluster: Any) -> None:
     """Five clients whose cluster has gone end together within the bound of one, not after the sum."""
     process = subprocess.Popen(  # noqa: S603 - our own script
         [sys.executable, "-c", DEAD_CLUSTER, threaded_cluster.urls[0]],

@@ -28,7 +28,7 @@ async def within(hf: holdfast.AsyncClient, key: str) -> int:
         return grant.token
 
 
-def test_each_call_may_have_a_loop_of_its_own(
+def test_client_keeps_session_across_successive_event_loops(
     hf: Any, threaded_cluster: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     """As in a Celery task: a new connection each time, and the session of before. Nobody is warned of anything."""
@@ -38,7 +38,7 @@ def test_each_call_may_have_a_loop_of_its_own(
     assert caplog.text == ""
 
 
-def test_a_lock_may_be_kept_from_loop_to_loop(
+def test_lock_stays_held_across_event_loops(
     hf: Any, threaded_cluster: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     """It is renewed while one runs. That nobody does it in between is said when the loop ends, with key and remedy."""
@@ -60,7 +60,7 @@ def test_a_lock_may_be_kept_from_loop_to_loop(
     assert threaded_cluster.holds == {}
 
 
-def test_work_may_be_completed_on_the_next_loop(hf: Any, threaded_cluster: Any) -> None:
+def test_grant_can_be_completed_on_next_event_loop(hf: Any, threaded_cluster: Any) -> None:
     """The calls of a grant come home as those of its client do."""
     assert asyncio.run(hf.acquire_lock("k"))
     grant = hf.grant_of("k")
@@ -68,7 +68,7 @@ def test_work_may_be_completed_on_the_next_loop(hf: Any, threaded_cluster: Any) 
     assert threaded_cluster.calls("locks/complete")[0].body["token"] == grant.token
 
 
-def test_a_lock_that_was_lost_in_between_is_told(threaded_cluster: Any) -> None:
+def test_lock_lost_between_event_loops_is_reported_on_next_call(threaded_cluster: Any) -> None:
     """With the next call, which finds out."""
     lost: list[str] = []
     hf = holdfast.connect(threaded_cluster.urls, on_lost=lambda grant: lost.append(grant.key))
@@ -83,9 +83,7 @@ def test_a_lock_that_was_lost_in_between_is_told(threaded_cluster: Any) -> None:
     asyncio.run(hf.aclose())
 
 
-def test_what_was_being_taken_back_is_taken_back_on_the_next_loop(
-    hf: Any, threaded_cluster: Any
-) -> None:
+def test_pending_withdrawal_resumes_on_next_event_loop(hf: Any, threaded_cluster: Any) -> None:
     """The loop ended while an acquire was withdrawn: the next one renews the session, and would keep a lock that nobody has."""
     Step = type(threaded_cluster._next_step("nothing", 0))
     assert asyncio.run(within(hf, "warm"))
@@ -108,7 +106,7 @@ def test_what_was_being_taken_back_is_taken_back_on_the_next_loop(
     asyncio.run(asyncio.wait_for(go_on(), 10))
 
 
-def test_a_block_whose_loop_was_closed_in_its_middle_is_lost(
+def test_lock_is_lost_when_event_loop_closes_inside_its_block(
     hf: Any, threaded_cluster: Any
 ) -> None:
     """Its body will never go on, so nobody renews for it; and its work may be half done, so it is left to expire."""
@@ -127,7 +125,7 @@ def test_a_block_whose_loop_was_closed_in_its_middle_is_lost(
     assert list(threaded_cluster.holds) == ["k"]
 
 
-def test_two_loops_at_once_are_refused(hf: Any) -> None:
+def test_use_from_two_concurrent_event_loops_raises(hf: Any) -> None:
     """The first call says what is wrong, and what to do."""
     there, done = threading.Event(), threading.Event()
 

@@ -53,7 +53,7 @@ async def test_an_async_body_does_not_start_under_a_lost_lock_and_leaves_its_key
 
 @both_decorators
 @pytest.mark.parametrize("kind", [StopIteration, GeneratorExit, RuntimeError, holdfast.NotAcquired])
-def test_the_exception_of_a_body_reaches_the_caller_unchanged(holdfast_cluster, decorator, kind):
+def test_exception_of_body_reaches_caller_unchanged(holdfast_cluster, decorator, kind):
     error = kind.__new__(kind)
     options = {"on_held": "skip"} if decorator == "locked" else {}
 

@@ -24,7 +24,7 @@ def run_python(*arguments: str | Path) -> str:
 
 
 @pytest.mark.parametrize("when", ["first", "after-import", "after-fork"])
-def test_the_client_works_whenever_gevent_patches(when: str, cluster_endpoints: str) -> None:
+def test_client_works_with_any_gevent_patch_order(when: str, cluster_endpoints: str) -> None:
     scenarios = () if when == "first" else (*BASICS, "exit_releases_locks")
     assert run_python(PROGRAM, when, cluster_endpoints, *scenarios) == "done\n"
     with holdfast.connect_sync(cluster_endpoints) as hf:
@@ -36,7 +36,7 @@ def test_a_store_with_worker_threads_works(tmp_path: Path) -> None:
     assert run_python(PROGRAM, "first", address, "several_clients") == "done\n"
 
 
-def test_other_programs_do_not_import_gevent() -> None:
+def test_client_does_not_import_gevent_by_itself() -> None:
     program = (
         "import sys, holdfast\n"
         "with holdfast.connect_sync('memory://') as hf, hf.lock('k'):\n"

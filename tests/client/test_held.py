@@ -24,7 +24,7 @@ def not_held(step: Any, ended: str) -> Any:
     return step(refuse="not_held", extra={"ended": ended})
 
 
-async def test_a_holder_notes_how_far_it_has_come(kit: Any, step: Any) -> None:
+async def test_checkpoint_sends_token_and_is_retried_as_same_request(kit: Any, step: Any) -> None:
     """With its token; a lost answer is asked for again, as the same request."""
     kit.cluster.script(
         CHECKPOINT,
@@ -42,7 +42,7 @@ async def test_a_holder_notes_how_far_it_has_come(kit: Any, step: Any) -> None:
         assert kit.cluster.calls(CHECKPOINT)[-1].body["number"] == 2
 
 
-async def test_the_next_holder_reads_it_in_its_grant(kit: Any, step: Any) -> None:
+async def test_next_holder_gets_previous_checkpoint_in_grant(kit: Any, step: Any) -> None:
     """Of one key and of several; None where nobody noted anything."""
     note = {"token": 7, "value": "psp_called"}
     client = kit.client()
@@ -58,7 +58,7 @@ async def test_the_next_holder_reads_it_in_its_grant(kit: Any, step: Any) -> Non
             grant.checkpoint_of("c")
 
 
-async def test_completing_ends_the_hold_and_leaving_is_clean(kit: Any, step: Any) -> None:
+async def test_complete_ends_hold_and_block_exit_sends_no_release(kit: Any, step: Any) -> None:
     """No release is sent after it, nothing is lost, and the key may be asked for again."""
     kit.cluster.script(COMPLETE, answers(step, {"completed": True, "remaining_ms": 60_000}))
     client = kit.client()
@@ -74,7 +74,7 @@ async def test_completing_ends_the_hold_and_leaving_is_clean(kit: Any, step: Any
         pass
 
 
-async def test_a_complete_that_is_refused_leaves_the_hold(kit: Any, step: Any) -> None:
+async def test_refused_complete_keeps_the_hold(kit: Any, step: Any) -> None:
     """The cluster can remember no more: the holder goes on, and releases as ever."""
     kit.cluster.script(COMPLETE, step(refuse="limit_reached", extra={"limit": "done_max"}))
     async with kit.client().lock("k") as grant:
@@ -84,7 +84,7 @@ async def test_a_complete_that_is_refused_leaves_the_hold(kit: Any, step: Any) -
     assert len(kit.cluster.calls(RELEASE)) == 1
 
 
-async def test_an_unknown_complete_may_be_asked_again(kit: Any, step: Any) -> None:
+async def test_complete_can_be_retried_after_unknown_outcome(kit: Any, step: Any) -> None:
     """Its outcome is not taken for a refusal, and asking again with the same result is answered."""
     client = kit.client(timeout=1.0)
     async with client.lock("k") as grant:
@@ -100,7 +100,9 @@ async def test_an_unknown_complete_may_be_asked_again(kit: Any, step: Any) -> No
 
 
 @pytest.mark.parametrize("call", [CHECKPOINT, COMPLETE])
-async def test_a_stale_token_can_do_nothing_but_be_told_so(kit: Any, step: Any, call: str) -> None:
+async def test_not_held_response_marks_lock_lost_immediately(
+    kit: Any, step: Any, call: str
+) -> None:
     """`not_held` from the cluster: the lock is lost here and now, not when the lease would have told."""
     kit.cluster.script(call, not_held(step, "expired"))
     with pytest.raises(holdfast.LockLost) as lost:  # noqa: PT012 - raised when the block is left
@@ -112,7 +114,7 @@ async def test_a_stale_token_can_do_nothing_but_be_told_so(kit: Any, step: Any, 
     assert lost.value.code == LossCode.SESSION_ENDED
 
 
-async def test_values_that_cannot_be_kept_are_refused_at_once(kit: Any) -> None:
+async def test_invalid_checkpoint_or_result_is_refused_before_any_request(kit: Any) -> None:
     """Before anything is sent, and the hold goes on."""
     async with kit.client().lock("k") as grant:
         with pytest.raises(TypeError):
@@ -126,9 +128,7 @@ async def test_values_that_cannot_be_kept_are_refused_at_once(kit: Any) -> None:
     assert kit.cluster.calls(COMPLETE) == kit.cluster.calls(CHECKPOINT) == []
 
 
-async def test_a_hold_that_an_operator_ended_is_lost_with_the_next_renewal(
-    kit: Any, step: Any
-) -> None:
+async def test_force_released_hold_is_lost_at_next_renewal(kit: Any, step: Any) -> None:
     """Its body is cancelled, `on_lost` called, and its token released, which tells the cluster that we know; the session and its
     other locks go on."""
     told: list[Any] = []
@@ -148,7 +148,7 @@ async def test_a_hold_that_an_operator_ended_is_lost_with_the_next_renewal(
 
 
 @pytest.mark.parametrize("how", ["renewal", "checkpoint"])
-async def test_a_lock_that_is_taken_anew_after_a_loss_is_released_by_name(
+async def test_lock_reacquired_after_loss_is_releasable_by_key(
     kit: Any, step: Any, how: str
 ) -> None:
     """What was lost is out of the books: the fence and the release by name are those of the new hold, in the same task."""
@@ -172,7 +172,7 @@ async def test_a_lock_that_is_taken_anew_after_a_loss_is_released_by_name(
     assert not kit.cluster.holds
 
 
-async def test_a_forced_token_that_nobody_knows_is_acknowledged_too(kit: Any, step: Any) -> None:
+async def test_unknown_forced_token_is_acknowledged_with_release(kit: Any, step: Any) -> None:
     """Else the cluster would tell it for ever."""
     client = kit.client(ttl=9.0)
     async with client.lock("k"):
@@ -182,7 +182,7 @@ async def test_a_forced_token_that_nobody_knows_is_acknowledged_too(kit: Any, st
         assert kit.cluster.calls(RELEASE)[0].body["token"] == 999
 
 
-async def test_a_grant_that_was_forced_while_it_was_on_its_way_is_lost(kit: Any, step: Any) -> None:
+async def test_grant_force_released_while_in_flight_is_lost(kit: Any, step: Any) -> None:
     """A renewal told of it before anybody knew the grant: the cluster must tell it again, or it is believed in for ever."""
     client = kit.client(ttl=3.0)
     async with client.lock("warm"):
@@ -211,7 +211,7 @@ async def test_a_grant_that_was_forced_while_it_was_on_its_way_is_lost(kit: Any,
         await until(lambda: len(kit.cluster.calls(RELEASE)) == 1)
 
 
-def test_the_blocking_face_does_the_same(threaded_cluster: Any, step: Any) -> None:
+def test_blocking_client_supports_checkpoint_and_complete(threaded_cluster: Any, step: Any) -> None:
     """`checkpoint` and `complete` wait, and leaving the block afterwards is clean."""
     cluster = threaded_cluster
     cluster.script(CHECKPOINT, answers(step, {"written": True}))
@@ -224,7 +224,7 @@ def test_the_blocking_face_does_the_same(threaded_cluster: Any, step: Any) -> No
     assert cluster.calls("locks/acquire")[0].body["context"] == "thread 1"
 
 
-async def test_force_names_the_hold_that_it_means(kit: Any, step: Any) -> None:
+async def test_force_release_looks_up_token_so_retry_targets_same_hold(kit: Any, step: Any) -> None:
     """Without a token the holder is looked up first: a repeat after a lost answer must never strike the next one."""
     token = kit.cluster.take("k")
     kit.cluster.script(
@@ -249,7 +249,7 @@ def semaphore_of(*tokens: int) -> dict[str, Any]:
     return {"key": "k", "holders": holders, "waiters": [], "queue_length": 0}
 
 
-async def test_forcing_a_semaphore_passes_over_who_has_ended_meanwhile(kit: Any, step: Any) -> None:
+async def test_force_release_of_semaphore_skips_already_ended_holders(kit: Any, step: Any) -> None:
     """What was ended is told. Only if all had ended by themselves it is a refusal, which says that nothing was done."""
     force = {"reason": "hung", "operator": "olga"}
     client = kit.client()
@@ -267,7 +267,9 @@ async def test_forcing_a_semaphore_passes_over_who_has_ended_meanwhile(kit: Any,
     assert refused.value.code == "not_held"
 
 
-async def test_forcing_a_part_of_a_semaphore_is_no_refusal(kit: Any, step: Any) -> None:
+async def test_partial_force_release_of_semaphore_raises_unknown_outcome(
+    kit: Any, step: Any
+) -> None:
     """A refusal would say that nothing was done."""
     kit.cluster.script("locks/read", answers(step, semaphore_of(17, 18)))
     kit.cluster.script(

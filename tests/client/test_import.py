@@ -29,7 +29,7 @@ def loaded(statement: str) -> set[str]:
     return set(run.stdout.split())
 
 
-def test_making_clients_loads_no_server() -> None:
+def test_creating_clients_imports_no_server_modules() -> None:
     """The base install is aiohttp, msgpack, msgspec and websockets; neither API needs more."""
     modules = loaded(
         "import holdfast\nfrom holdfast import connect, connect_sync\n"
@@ -39,7 +39,7 @@ def test_making_clients_loads_no_server() -> None:
     assert not modules & set(FOREIGN)
 
 
-def test_the_names_alone_load_no_network_library() -> None:
+def test_importing_exceptions_loads_no_network_library() -> None:
     """Whoever only catches `holdfast.NotAcquired` pays for nothing."""
     assert "aiohttp" not in loaded("import holdfast\nholdfast.NotAcquired")
 
@@ -50,7 +50,7 @@ def test_the_help_of_the_command_loads_no_network_library() -> None:
     assert not modules & {"aiohttp", "yaml", "pysyncobj", "sqlalchemy"}
 
 
-def test_every_public_name_is_there() -> None:
+def test_every_name_in_dunder_all_is_importable() -> None:
     """`__all__` tells the truth, lazily or not; anything else is an AttributeError."""
     for name in holdfast.__all__:
         assert getattr(holdfast, name) is not None

@@ -21,7 +21,7 @@ def circles(imports: dict[str, set[str]]) -> list[str]:
             return found
 
 
-def test_a_circle_is_found() -> None:
+def test_cycle_detector_finds_indirect_cycle() -> None:
     """However long it is."""
     assert circles({"a": {"b"}, "b": {"c"}, "c": {"a"}, "d": {"a"}}) in (
         ["a -> b -> c -> a"],
@@ -30,7 +30,7 @@ def test_a_circle_is_found() -> None:
     )
 
 
-def test_no_modules_import_each_other() -> None:
+def test_modules_have_no_import_cycles() -> None:
     """Imports for type checkers count too."""
     graph = grimp.build_graph(
         "holdfast", "holdfast_coordinator", "holdfast_ledger", "holdfast_jepsen", cache_dir=None

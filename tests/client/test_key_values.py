@@ -153,7 +153,7 @@ def test_value_that_refers_to_itself_is_accepted():
     assert render(value) == "[1, [...]]"
 
 
-def test_decorators_refuse_before_any_lock(holdfast_cluster):
+def test_decorators_refuse_secret_key_value_before_locking(holdfast_cluster):
     hf: holdfast.Client = holdfast_cluster.connect_sync()
     for decorate in (hf.locked("{card}"), hf.once("{card}"), hf.once("k", lock="{card}")):
         with pytest.raises(ValueError, match="card is a secret"):

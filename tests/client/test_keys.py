@@ -34,7 +34,7 @@ BAD = {
 
 
 @pytest.mark.parametrize("key", GOOD)
-def test_what_people_see_is_a_key(key: str) -> None:
+def test_visible_text_in_any_script_is_valid_key(key: str) -> None:
     """In any script, and with the joiners that belong into words and emoji."""
     assert invalid_key_reason(key) is None
     assert requests.parse_acquire_request(_acquire(key), str, Limits()).keys == (key,)
@@ -45,7 +45,7 @@ def test_what_people_see_is_a_key(key: str) -> None:
 class TestLooksLikeAnother:
     """Two workers would have two locks for what both of them read as one name."""
 
-    async def test_the_client_refuses_it(self, kit: Any, key: str, told: str) -> None:
+    async def test_client_refuses_confusable_key(self, kit: Any, key: str, told: str) -> None:
         """As the cluster would, with what to write; nothing is sent."""
         client = kit.client()
         for ask in (
@@ -58,18 +58,20 @@ class TestLooksLikeAnother:
             assert refused.value.field == "key"
         assert kit.cluster.seen == []
 
-    def test_a_template_refuses_it(self, key: str, told: str) -> None:
+    def test_template_refuses_confusable_key(self, key: str, told: str) -> None:
         """With the name of the argument."""
         with pytest.raises(ValueError, match=f"order .*{told}"):
             KeyTemplates(lambda order: order, "customer:{order}:collect")((key,), {})
 
-    def test_a_node_refuses_it(self, key: str, told: str) -> None:
+    def test_node_refuses_confusable_key(self, key: str, told: str) -> None:
         """From whatever client, alone or among others."""
         for body in (_acquire(key), _acquire(None, ["a", key])):
             with pytest.raises(Problem, match=told):
                 requests.parse_acquire_request(body, str, Limits())
 
-    def test_what_is_stored_is_still_reached(self, key: str, told: str) -> None:
+    def test_stored_confusable_key_can_still_be_read_forced_and_resolved(
+        self, key: str, told: str
+    ) -> None:
         """An older version has granted it: an operator reads, forces and resolves it under the key that it has."""
         del told
         assert requests.parse_read_locks_request(
@@ -85,7 +87,7 @@ def _acquire(key: str | None, keys: list[str] | None = None) -> bodies.AcquireBo
     return bodies.AcquireBody(key=key, keys=keys, ttl_ms=1000)
 
 
-async def test_what_an_older_client_holds_is_still_released(kit: Any) -> None:
+async def test_unnormalized_key_held_by_older_client_is_readable_and_releasable(kit: Any) -> None:
     """Its release names a token; and who looks for the key finds it."""
     kit.cluster.take(DECOMPOSED)
     client = kit.client()
@@ -94,7 +96,7 @@ async def test_what_an_older_client_holds_is_still_released(kit: Any) -> None:
     assert [each.key for each in (await client.list_locks(DECOMPOSED[:3])).locks] == [DECOMPOSED]
 
 
-def test_the_two_spellings_are_what_they_say() -> None:
+def test_composed_and_decomposed_fixtures_differ_only_in_normalization() -> None:
     """An editor may have composed this file."""
     assert unicodedata.normalize("NFC", DECOMPOSED) == COMPOSED != DECOMPOSED
 
@@ -103,7 +105,7 @@ def test_the_two_spellings_are_what_they_say() -> None:
 class TestSentences:
     """What people type who know other locks, and what they are told to write."""
 
-    def test_a_key_that_is_no_text(self, of: Any) -> None:
+    def test_non_text_key_raises_explanatory_error(self, of: Any) -> None:
         """Kafka gives keys as bytes, databases ids as numbers."""
         hf = of("memory://")
         for key, told in {
@@ -119,7 +121,7 @@ class TestSentences:
             hf.lock([])
 
     @pytest.mark.parametrize("wrong", [True, "5", -1, float("nan")])
-    def test_seconds_that_are_none(self, of: Any, wrong: Any) -> None:
+    def test_invalid_duration_raises_value_error(self, of: Any, wrong: Any) -> None:
         """`wait=True` was one second, without a word."""
         hf = of("memory://")
         told = "None for no limit; not"
@@ -134,7 +136,7 @@ class TestSentences:
             of("memory://", timeout=wrong)
 
 
-def test_bytes_are_refused_as_none_is() -> None:
+def test_template_refuses_bytes_and_none() -> None:
     """In a template they were rendered as `b'1234'`: another lock than that of the worker who had text."""
     hf = holdfast.connect_sync("memory://")
     for wrong in (b"1234", bytearray(b"1234"), None):
@@ -142,7 +144,7 @@ def test_bytes_are_refused_as_none_is() -> None:
             hf.locked("customer:{customer}")(lambda customer: pytest.fail("it ran"))(wrong)
 
 
-async def test_bytes_are_told_in_every_call(kit: Any) -> None:
+async def test_bytes_key_error_suggests_decode_in_every_call(kit: Any) -> None:
     """Not as what a codec has to say about them."""
     client, key = kit.client(), b"k"
     operator = {"reason": "r", "operator": "o"}

@@ -23,7 +23,7 @@ async def turns(count: int = 30) -> None:
         await asyncio.sleep(0)
 
 
-async def test_one_renewal_for_however_many_locks(kit: Any) -> None:
+async def test_one_renewal_extends_all_locks_of_session(kit: Any) -> None:
     """After a third of the TTL, and it moves the deadline of every grant."""
     client = kit.client(ttl=9.0)
     async with client.lock("a") as first, client.lock("b") as second:
@@ -36,7 +36,7 @@ async def test_one_renewal_for_however_many_locks(kit: Any) -> None:
         assert renewals(kit) == 1
 
 
-async def test_the_deadline_counts_from_the_send_of_a_renewal(kit: Any, step: Any) -> None:
+async def test_deadline_counts_from_renewal_send_time(kit: Any, step: Any) -> None:
     """An answer that takes a second makes nobody believe a second longer."""
     client = kit.client(ttl=9.0)
     async with client.lock("k") as grant:
@@ -50,7 +50,7 @@ async def test_the_deadline_counts_from_the_send_of_a_renewal(kit: Any, step: An
         assert grant.remaining() == pytest.approx(9.0 * 0.99 - 0.01 - 1.0)
 
 
-async def test_a_silent_node_does_not_cost_the_lease(kit: Any, step: Any) -> None:
+async def test_unanswered_renewal_is_resent_to_another_node(kit: Any, step: Any) -> None:
     """A renewal that gets no answer is sent again, through another node."""
     client = kit.client(ttl=9.0)
     async with client.lock("k") as grant:
@@ -63,7 +63,7 @@ async def test_a_silent_node_does_not_cost_the_lease(kit: Any, step: Any) -> Non
         assert first.node != second.node
 
 
-async def test_a_renewal_that_one_node_refuses_is_asked_of_another(kit: Any, step: Any) -> None:
+async def test_refused_renewal_is_retried_at_another_node(kit: Any, step: Any) -> None:
     """Its access file may be older than that of the others: that alone costs no lock."""
     client = kit.client(ttl=9.0)
     async with client.lock("k") as grant:
@@ -80,7 +80,7 @@ async def fail_renewals(kit: Any, step: Any, until_done: Any) -> None:
     await kit.drive(until_done, by=0.05)
 
 
-async def test_at_risk_comes_before_lost(kit: Any, step: Any) -> None:
+async def test_at_risk_warning_precedes_lock_loss(kit: Any, step: Any) -> None:
     """With a third of the TTL left the holder is warned; at the deadline the body is cancelled and LockLost comes out."""
     told: list[tuple[str, float]] = []
     client = kit.client(
@@ -118,7 +118,7 @@ async def test_at_risk_comes_before_lost(kit: Any, step: Any) -> None:
     assert working.cancelling() == 0
 
 
-async def test_a_renewal_in_time_ends_the_risk(kit: Any, step: Any) -> None:
+async def test_timely_renewal_clears_at_risk_state(kit: Any, step: Any) -> None:
     """Warned once for each time; the body goes on."""
     told: list[float] = []
     client = kit.client(ttl=9.0)
@@ -131,7 +131,7 @@ async def test_a_renewal_in_time_ends_the_risk(kit: Any, step: Any) -> None:
         await kit.drive(lambda: not (grant.remaining() < 8.0), by=0.05)
 
 
-async def test_the_cluster_says_that_it_is_over(kit: Any) -> None:
+async def test_session_ended_by_cluster_loses_lock_immediately(kit: Any) -> None:
     """An ended session is lost at once, not at the deadline; async callbacks are awaited."""
     told = asyncio.Event()
 
@@ -161,7 +161,7 @@ async def test_a_body_that_ends_by_itself_after_the_loss_still_raises(kit: Any) 
 
 
 @pytest.mark.parametrize("bound", [{}, {"max_hold": 30.0}])
-async def test_a_body_that_ends_before_anybody_has_looked_at_the_clock(
+async def test_body_ending_after_undetected_expiry_raises_lock_lost(
     kit: Any, bound: dict[str, float]
 ) -> None:
     """time 0: the process stands still, for a minute; time 1: it goes on, and the body ends at once. It is a loss like any other:
@@ -175,7 +175,7 @@ async def test_a_body_that_ends_before_anybody_has_looked_at_the_clock(
     assert "k" in kit.cluster.holds
 
 
-async def test_an_exception_of_the_body_is_not_hidden(kit: Any) -> None:
+async def test_lock_loss_does_not_mask_exception_of_body(kit: Any) -> None:
     """A refused fence tells more than that the lock was lost."""
     with pytest.raises(KeyError):  # noqa: PT012
         async with kit.client().lock("k"):
@@ -183,7 +183,7 @@ async def test_an_exception_of_the_body_is_not_hidden(kit: Any) -> None:
             raise KeyError("stale")
 
 
-async def test_the_caller_s_own_cancellation_wins(kit: Any) -> None:
+async def test_external_cancellation_takes_precedence_over_lock_loss(kit: Any) -> None:
     """Cancelled from outside and lost at the same time: it stays a cancellation."""
     client = kit.client(ttl=9.0)
     entered = asyncio.Event()
@@ -202,7 +202,7 @@ async def test_the_caller_s_own_cancellation_wins(kit: Any) -> None:
     assert working.cancelled()
 
 
-async def test_cancelling_the_body_releases(kit: Any) -> None:
+async def test_cancelling_body_releases_lock(kit: Any) -> None:
     """A plain cancellation gives the lock back and stays what it is."""
     client = kit.client()
     entered = asyncio.Event()
@@ -220,14 +220,14 @@ async def test_cancelling_the_body_releases(kit: Any) -> None:
     await until(lambda: not kit.cluster.holds)
 
 
-async def test_a_timeout_around_the_block_is_a_timeout(kit: Any) -> None:
+async def test_asyncio_timeout_around_block_raises_timeout_error(kit: Any) -> None:
     """`asyncio.timeout` and the lock do not confuse each other's cancellations."""
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(0), kit.client().lock("k"):
             await asyncio.Event().wait()
 
 
-async def test_a_lost_session_that_held_something_is_left_to_expire(kit: Any, step: Any) -> None:
+async def test_lost_session_with_holds_is_left_to_expire(kit: Any, step: Any) -> None:
     """Closing it would record the hold as released, and the next holder would think that the work is done."""
     client = kit.client(ttl=9.0)
     assert await client.acquire_lock("k")
@@ -242,7 +242,7 @@ async def test_a_lost_session_that_held_something_is_left_to_expire(kit: Any, st
     assert await client.acquire_lock("k") is True
 
 
-async def test_a_lost_session_that_held_nothing_is_closed(kit: Any, step: Any) -> None:
+async def test_lost_session_without_holds_is_closed(kit: Any, step: Any) -> None:
     """Nobody's work is half done: the cluster need not keep it."""
     client = kit.client(ttl=9.0)
     assert await client.acquire_lock("k")
@@ -264,7 +264,7 @@ async def test_a_session_that_the_cluster_ended_is_not_renewed_any_more(kit: Any
     assert renewals(kit) == 1
 
 
-async def test_closing_the_client_under_a_body_is_a_loss(kit: Any) -> None:
+async def test_closing_client_during_body_raises_lock_lost(kit: Any) -> None:
     """The lock is gone, so the body ends."""
     client = kit.client()
     entered = asyncio.Event()
@@ -281,7 +281,7 @@ async def test_closing_the_client_under_a_body_is_a_loss(kit: Any) -> None:
         await working
 
 
-async def test_what_was_released_before_is_not_left_to_expire_with_the_rest(
+async def test_release_in_flight_at_close_completes_while_session_is_left_to_expire(
     kit: Any, step: Any
 ) -> None:
     """A release is on its way when the client is closed under a thread that goes on, whose lock keeps the session."""
@@ -299,7 +299,7 @@ async def test_what_was_released_before_is_not_left_to_expire_with_the_rest(
     assert list(kit.cluster.holds) == ["of the thread"]
 
 
-async def test_a_callback_that_fails_is_logged_and_harms_nothing(
+async def test_failing_callback_does_not_prevent_lock_lost(
     kit: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Somebody else's mistake does not keep the body alive."""
@@ -315,7 +315,7 @@ async def test_a_callback_that_fails_is_logged_and_harms_nothing(
     await until(lambda: "callback failed" in caplog.text)
 
 
-async def test_a_lock_object_is_entered_once_at_a_time(kit: Any) -> None:
+async def test_lock_object_is_reusable_but_not_nestable(kit: Any) -> None:
     """Again after it was left, but not within itself."""
     lock = kit.client().lock("k")
     async with lock:
@@ -326,7 +326,7 @@ async def test_a_lock_object_is_entered_once_at_a_time(kit: Any) -> None:
         assert grant.token == 2
 
 
-async def test_each_renewal_tells_what_was_left_of_the_lease(kit: Any) -> None:
+async def test_on_renewed_receives_remaining_lease_time(kit: Any) -> None:
     """For metrics: two thirds of the TTL when all is well. One that fails does not stop the renewing."""
     told: list[float] = []
 
@@ -340,7 +340,7 @@ async def test_each_renewal_tells_what_was_left_of_the_lease(kit: Any) -> None:
     assert all(5.5 < left < 6.1 for left in told), told
 
 
-def test_both_faces_take_whoever_is_told_of_renewals() -> None:
+def test_async_and_blocking_clients_accept_on_renewed() -> None:
     """The blocking one calls it off its event loop."""
     told: list[float] = []
     client = holdfast.connect("http://127.0.0.1:1", on_renewed=told.append)

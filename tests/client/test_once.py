@@ -42,7 +42,7 @@ def generator(payment):
         (body, {"on_unclean": "refuse"}, "no option"),
     ],
 )
-def test_mistakes_are_refused_at_decoration(hf, function, options, message):
+def test_invalid_once_options_are_refused_at_decoration(hf, function, options, message):
     with pytest.raises((TypeError, ValueError), match=message):
         hf.once("{payment}", **options)(function)
 
@@ -80,7 +80,7 @@ def test_a_local_dataclass_is_restored_and_can_be_supplied_by_an_operator(hf):
 
 
 @pytest.mark.parametrize("nothing", [None, False, []])
-def test_an_empty_lookup_does_not_mark_the_payment_as_paid(hf, nothing):
+def test_empty_recover_result_leaves_key_in_doubt(hf, nothing):
     seen = []
 
     @hf.once("{payment}", recover=lambda amount, payment: seen.append((payment, amount)) or nothing)

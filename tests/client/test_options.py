@@ -15,7 +15,7 @@ from holdfast.options import LockKeywords, LockOptions
 CLIENTS = (holdfast.AsyncClient, holdfast.Client)
 
 
-def test_type_checkers_and_the_client_know_the_same_options() -> None:
+def test_lock_keywords_match_lock_options_fields() -> None:
     """`LockKeywords` is what type checkers read, `LockOptions` what is checked and sent."""
     assert {each.name for each in fields(LockOptions)} == set(LockKeywords.__annotations__)
 
@@ -29,7 +29,7 @@ def test_help_shows_every_option(client: Any) -> None:
         assert f"`{each.name}" in inspect.getdoc(client.lock)
 
 
-def test_an_option_that_does_not_exist_is_named() -> None:
+def test_unknown_option_error_lists_valid_options() -> None:
     """With those that do, by every call that takes them."""
     with holdfast.connect_sync("memory://") as client:
         for call in (client.lock, client.shared, client.election("k").campaign, client.locked):
@@ -42,7 +42,7 @@ def test_an_option_that_does_not_exist_is_named() -> None:
     ("option", "instead"),
     [("timeout", "max_hold"), ("blocking", "wait=0"), ("blocking_timeout", "wait")],
 )
-def test_options_of_other_locks_are_translated(option: str, instead: str) -> None:
+def test_redis_py_option_error_names_equivalent_option(option: str, instead: str) -> None:
     """Of redis-py's, which many know."""
     with (
         holdfast.connect_sync("memory://") as client,
@@ -51,7 +51,7 @@ def test_options_of_other_locks_are_translated(option: str, instead: str) -> Non
         client.lock("k", **{option: 3})  # type: ignore[arg-type]
 
 
-def test_the_usual_slips_of_a_first_program_are_named() -> None:
+def test_none_address_and_sync_with_on_async_client_raise_explanatory_errors() -> None:
     """A variable that is not set, and `with` where `async with` belongs."""
     for connect in (holdfast.connect, holdfast.connect_sync):
         with pytest.raises(TypeError, match="None: is the variable set"):
@@ -61,7 +61,7 @@ def test_the_usual_slips_of_a_first_program_are_named() -> None:
 
 
 @pytest.mark.parametrize("path", sorted(_moved.MOVED))
-def test_an_old_import_path_is_the_module_of_today(path: str) -> None:
+def test_old_import_path_aliases_current_module(path: str) -> None:
     """The same object, so that `except` and `isinstance` agree wherever a class was imported from."""
     namespace: dict[str, Any] = {}
     exec(f"import {path} as old, {_moved.MOVED[path]} as new", namespace)  # noqa: S102 - two names of ours

@@ -44,7 +44,7 @@ def sigterm() -> Iterator[None]:
     signal.signal(signal.SIGTERM, before)
 
 
-async def test_every_piece_of_the_page_runs() -> None:
+async def test_every_code_block_of_client_guide_runs() -> None:
     """And does what it says: two captures with rising fences, an upload, batches."""
     ledger, storage, stored = Recorder(), Recorder(), []
 
@@ -71,7 +71,7 @@ async def test_every_piece_of_the_page_runs() -> None:
     assert names["is_ours"] is True
 
 
-def test_the_page_names_what_there_is() -> None:
+def test_names_in_client_guide_exist_in_library() -> None:
     """Every exception and function that it names is a name of the library."""
     named = set(re.findall(r"`(?:holdfast\.)?([A-Z]\w+)`", PAGE.read_text()))
     for name in named - {"None", "SystemExit", "RuntimeError"}:

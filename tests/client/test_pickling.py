@@ -37,7 +37,7 @@ def there_and_back(value: Any) -> Any:
 class TestClients:
     """Of both APIs."""
 
-    def test_a_client_goes_as_its_settings(self, of: Any, tmp_path: Path) -> None:
+    def test_client_is_pickled_as_its_settings(self, of: Any, tmp_path: Path) -> None:
         """Credentials and callbacks included; TLS is made again from its files."""
         trustme.CA().cert_pem.write_to_path(tmp_path / "ca.pem")
         tls = holdfast.tls_context(ca_file=tmp_path / "ca.pem")
@@ -57,7 +57,7 @@ class TestClients:
         assert other._settings.tls.get_ca_certs() == tls.get_ca_certs()
         assert there_and_back(hf.lock("k", wait=3.0))._options == hf.lock("k", wait=3.0)._options
 
-    def test_what_would_be_something_else_there_is_refused(self, of: Any) -> None:
+    def test_pickling_client_with_memory_store_or_custom_ssl_context_raises(self, of: Any) -> None:
         """With what to do."""
         with pytest.raises(TypeError, match=r"stays in its process.*sqlite:///"):
             pickle.dumps(of("memory://"))
@@ -66,7 +66,7 @@ class TestClients:
             pickle.dumps(of("https://n1:7601", tls=by_hand))
 
 
-def test_a_hold_stays_with_its_process(threaded_cluster: Any) -> None:
+def test_lock_and_fence_can_be_pickled_but_grant_cannot(threaded_cluster: Any) -> None:
     """Its lock, its grant; the fence is what travels."""
     with holdfast.connect_sync(threaded_cluster.urls) as hf:
         lock = hf.lock("k")
@@ -80,7 +80,7 @@ def test_a_hold_stays_with_its_process(threaded_cluster: Any) -> None:
         pickle.dumps(hf)
 
 
-def test_a_copy_is_a_client_of_its_own(threaded_cluster: Any) -> None:
+def test_copied_client_is_independent(threaded_cluster: Any) -> None:
     """`copy.copy` goes the same way."""
     with holdfast.connect_sync(threaded_cluster.urls) as hf, copy.copy(hf) as other:
         assert hf.acquire_lock("k")
@@ -113,7 +113,7 @@ def errors() -> list[Exception]:
     return found
 
 
-def test_errors_arrive_as_they_were() -> None:
+def test_exceptions_survive_pickling() -> None:
     """A pool of processes waits for ever for a result that cannot be unpickled."""
     found = errors()
     assert len(found) > 20
@@ -125,7 +125,7 @@ def test_errors_arrive_as_they_were() -> None:
     assert (done.result, done.keys, done.code) == ("result", ("k",), "already_done")
 
 
-def test_a_callback_runs_on_a_thread_there_too(threaded_cluster: Any) -> None:
+def test_unpickled_blocking_client_runs_callbacks_on_a_thread(threaded_cluster: Any) -> None:
     """`on_lost` of a blocking client may block, wherever the client has gone."""
     hf = there_and_back(holdfast.connect_sync(threaded_cluster.urls, on_lost=told))
     with ThreadPoolExecutor(1) as pool, hf:

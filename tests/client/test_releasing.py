@@ -35,7 +35,7 @@ def elsewhere() -> Iterator[Callable[..., Any]]:
 class TestThreads:
     """The blocking client."""
 
-    def test_another_thread_gives_it_back(
+    def test_another_thread_can_release_by_key_or_grant(
         self, hf: holdfast.Client, elsewhere: Any, holdfast_cluster: Cluster
     ) -> None:
         """By the key, and by the grant."""
@@ -45,7 +45,7 @@ class TestThreads:
         assert hf.release_lock(elsewhere(hf.grant_of, "k"))
         assert holdfast_cluster.held() == {}
 
-    def test_the_threads_of_a_pool_serve_one_request_after_the_other(
+    def test_release_follows_request_context_across_pool_threads(
         self, hf: holdfast.Client, elsewhere: Any
     ) -> None:
         """As FastAPI does: each half of a request runs on some thread, in a copy of the request's context. That the same thread was
@@ -56,7 +56,7 @@ class TestThreads:
         assert elsewhere(first.copy().run, hf.release_lock, "k") is True
 
     @pytest.mark.parametrize("by_grant", [False, True])
-    def test_who_was_refused_takes_nothing_from_the_holder(
+    def test_refused_thread_cannot_release_holders_lock(
         self, hf: holdfast.Client, elsewhere: Any, caplog: pytest.LogCaptureFixture, by_grant: bool
     ) -> None:
         """`finally: release_lock(key)` after a refusal would make two workers. The log names key, holder and remedy."""
@@ -72,7 +72,7 @@ class TestThreads:
         ) is not by_grant
         assert ("call release_lock with its grant" in caplog.text) is not by_grant
 
-    def test_releasing_twice_takes_nothing_from_the_next_holder(
+    def test_double_release_does_not_release_next_holders_lock(
         self, hf: holdfast.Client, elsewhere: Any
     ) -> None:
         """Once in the body, once in its `finally`; somebody else came in between."""
@@ -82,7 +82,7 @@ class TestThreads:
         assert hf.release_lock("k") is False
         assert elsewhere(hf.release_lock, "k")
 
-    def test_a_block_keeps_its_lock(
+    def test_release_lock_does_not_release_lock_of_with_block(
         self, hf: holdfast.Client, elsewhere: Any, caplog: pytest.LogCaptureFixture
     ) -> None:
         """Only what `acquire_lock` got is released by its key."""
@@ -97,7 +97,7 @@ class TestThreads:
 class TestToldWhy:
     """False, with a word."""
 
-    def test_nothing_was_held(
+    def test_release_of_unheld_lock_returns_false_with_reason(
         self, hf: holdfast.Client, caplog: pytest.LogCaptureFixture, holdfast_cluster: Cluster
     ) -> None:
         """Before the first call, after a release, by a grant of another client, after the end."""
@@ -113,7 +113,7 @@ class TestToldWhy:
         assert hf.release_lock("k") is False
         assert caplog.text.count("this client does not hold it") == 5
 
-    async def test_it_was_lost(
+    async def test_release_of_lost_lock_reports_loss_reason_once(
         self, holdfast_cluster: Cluster, caplog: pytest.LogCaptureFixture
     ) -> None:
         """With the reason of the loss, once."""
@@ -132,7 +132,7 @@ class TestToldWhy:
 class TestTasks:
     """The asynchronous client."""
 
-    async def test_a_call_that_another_thread_makes_belongs_to_no_task(
+    async def test_acquire_made_from_another_thread_belongs_to_no_task(
         self, holdfast_cluster: Cluster, elsewhere: Any
     ) -> None:
         """As in `run_coroutine_threadsafe(hf.acquire_lock("k"), loop)`, while a task runs on the loop of the client."""
@@ -143,7 +143,7 @@ class TestTasks:
         assert hf.grant_of("mine") is not None
         assert hf.grant_of("k") is None
 
-    async def test_another_task_gives_it_back(self, holdfast_cluster: Cluster) -> None:
+    async def test_another_task_can_release_lock(self, holdfast_cluster: Cluster) -> None:
         """Each line of a prompt is one; some prompts keep the context from line to line, and some do not."""
         client = holdfast_cluster.connect()
         mine, fresh = contextvars.copy_context(), contextvars.Context()
@@ -161,7 +161,7 @@ class TestTasks:
             assert await create(get(), context=context)
             assert await create(give(), context=contextvars.Context())
 
-    async def test_who_was_refused_takes_nothing_from_the_holder(
+    async def test_refused_task_cannot_release_holders_lock(
         self, holdfast_cluster: Cluster
     ) -> None:
         """Also where `wait_for` runs the call in a task of its own."""
@@ -179,7 +179,7 @@ class TestTasks:
         assert await client.release_lock("k")
 
 
-def test_only_the_latest_keys_are_remembered() -> None:
+def test_acquire_records_keep_only_latest_keys() -> None:
     """A worker asks for a million keys, and the memory of that stays small."""
 
     def work() -> None:

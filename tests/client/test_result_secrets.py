@@ -163,7 +163,7 @@ CASES = [
 
 
 @pytest.mark.parametrize(("annotation", "value", "expected"), CASES)
-def test_hidden_value_reaches_first_caller_only(hf, annotation, value, expected):
+def test_secret_or_excluded_value_reaches_first_caller_only(hf, annotation, value, expected):
     collect = hf.once("{payment}")(returning(annotation, value))
     assert collect("p") is value
     (record,) = hf.closures("p").closed

@@ -180,7 +180,7 @@ def test_the_stored_form_is_pinned(annotation, value, text):
 @pytest.mark.parametrize(
     "value", [object(), Refund("r", TEN), {"s": Status.PAID}, "ü" * 2048, "\ud800", iter([])]
 )
-def test_a_value_that_would_not_come_back_is_refused(value):
+def test_value_that_cannot_round_trip_is_refused(value):
     with pytest.raises(CONVERSION_ERRORS):
         ResultCodec(Any, {}).encode(value)
 
@@ -201,7 +201,7 @@ def test_a_changed_annotation_does_not_change_a_stored_result():
     ) == declined(1)
 
 
-def test_the_keywords_of_a_partial_count():
+def test_digest_includes_keywords_of_partial():
     def charge(amount): ...
 
     assert (
@@ -252,7 +252,7 @@ def test_different_arguments_have_different_digests():
     assert len({digest(lambda a: None, each) for each in values}) == len(values)
 
 
-def test_only_chosen_arguments_that_differ_from_their_default_count():
+def test_digest_covers_only_selected_non_default_arguments():
     def later(self, a, *args, limit=TEN, **kwargs): ...
 
     first = digest(lambda a: None, 1)

@@ -146,7 +146,7 @@ def lines() -> Iterator[str]:
     yield from re.findall(r"^\| (?!program |---)(.+?) \|", table, re.MULTILINE)
 
 
-def test_every_line_of_the_table_has_its_program() -> None:
+def test_every_row_of_program_shapes_table_has_a_program() -> None:
     """And every program its line."""
     assert [program_of(line) for line in lines()] == list(PROGRAMS)
 
@@ -157,7 +157,9 @@ def program_of(line: str) -> str | None:
 
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("shape", PROGRAMS)
-def test_a_program_of_this_shape_works(shape: str, threaded_cluster: Any, tmp_path: Path) -> None:
+def test_documented_program_shape_runs_and_leaves_no_lock(
+    shape: str, threaded_cluster: Any, tmp_path: Path
+) -> None:
     """It does what the line says, ends by itself, and leaves no lock behind."""
     program = tmp_path / "program.py"
     program.write_text(BEGIN + PROGRAMS[shape])

@@ -28,14 +28,14 @@ VALUE = "holdfast_0123456789abcdef"
         VALUE.encode("utf-32"),
     ],
 )
-def test_a_secret_is_what_its_owner_sees(data: bytes) -> None:
+def test_secret_file_is_stripped_of_bom_and_whitespace(data: bytes) -> None:
     """A mark, spaces and line ends around it are the editor's."""
     assert strip_bom_and_whitespace(data) == VALUE.encode()
     assert parse_bearer_token(data) == VALUE
 
 
 @given(st.binary(min_size=16, max_size=64))
-def test_random_bytes_are_taken_as_they_are(data: bytes) -> None:
+def test_binary_secret_is_kept_except_for_trailing_line_ends(data: bytes) -> None:
     """`openssl rand 32 > secret` is a secret, too. Only line ends behind it never counted."""
     data = b"\x80" + data + b"\xff"
     assert strip_bom_and_whitespace(data) == data
@@ -51,12 +51,12 @@ def test_random_bytes_are_taken_as_they_are(data: bytes) -> None:
         (b"\xff\xfea", "begins as UTF-16, but the rest is not"),
     ],
 )
-def test_what_could_only_be_guessed_is_refused(data: bytes, words: str) -> None:
+def test_file_with_ambiguous_encoding_raises_not_text(data: bytes, words: str) -> None:
     with pytest.raises(NotText, match=words):
         decode_text(data)
 
 
-def test_a_token_that_cannot_be_one_is_not_shown() -> None:
+def test_invalid_token_is_not_quoted_in_error() -> None:
     for data in (
         b"",
         b" \n",
@@ -70,7 +70,7 @@ def test_a_token_that_cannot_be_one_is_not_shown() -> None:
         assert "two" not in str(refused.value)
 
 
-def test_an_empty_variable_beside_its_file_is_not_set(tmp_path: Path) -> None:
+def test_empty_variable_beside_file_variable_counts_as_unset(tmp_path: Path) -> None:
     """`HOLDFAST_BEARER=` is what an env file and Compose leave of an unset variable."""
     file = tmp_path / "token"
     file.write_bytes(f"{VALUE}\r\n".encode("utf-16"))
@@ -80,7 +80,7 @@ def test_an_empty_variable_beside_its_file_is_not_set(tmp_path: Path) -> None:
     assert holdfast.credentials_from_environment(environ) == holdfast.Credentials(VALUE)
 
 
-def test_a_variable_of_another_encoding_has_its_bytes() -> None:
+def test_non_utf8_variable_keeps_its_bytes() -> None:
     """Python keeps what is not UTF-8 as surrogates."""
     assert env_variable_bytes(b"Zo\xeb".decode("utf-8", "surrogateescape")) == b"Zo\xeb"
 

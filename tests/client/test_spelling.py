@@ -30,7 +30,7 @@ from holdfast.reading.spelling import (
         ("pay\x07", "a control character (U+0007)"),
     ],
 )
-def test_a_character_that_nobody_sees_is_found_and_named(text: str, name: str) -> None:
+def test_invisible_character_is_found_and_named(text: str, name: str) -> None:
     found = find_invisible_character(text)
     assert found is not None
     assert describe_character(found[0]) == name
@@ -51,7 +51,7 @@ def test_a_character_that_nobody_sees_is_found_and_named(text: str, name: str) -
         "東京",
     ],
 )
-def test_ordinary_words_of_any_script_are_left_alone(text: str) -> None:
+def test_ordinary_words_of_any_script_have_no_invisible_characters(text: str) -> None:
     """Joiners belong into Persian and Hindi words and into emoji."""
     assert find_invisible_character(text) is None
 
@@ -69,13 +69,13 @@ def test_ordinary_words_of_any_script_are_left_alone(text: str) -> None:
         (" \t", ""),
     ],
 )
-def test_what_looks_the_same_is_spelled_the_same(text: str, seen: str) -> None:
+def test_lookalike_texts_normalize_to_same_text(text: str, seen: str) -> None:
     """But a character inside that shows nothing stays: it has to be told."""
     assert normalize_text(text) == seen
 
 
 @given(st.text())
-def test_a_spelling_is_final(text: str) -> None:
+def test_normalization_is_idempotent(text: str) -> None:
     """Spelled once or twice, it is the same; nothing unseen is left at its ends."""
     seen = normalize_text(text)
     assert normalize_text(seen) == seen

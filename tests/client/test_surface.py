@@ -17,7 +17,7 @@ surface, broken = tool["surface"], tool["broken"]
 
 
 @pytest.mark.parametrize("path", KEPT, ids=lambda path: path.stem)
-def test_what_a_release_offered_is_still_there(path: Path) -> None:
+def test_public_api_of_earlier_releases_is_still_present(path: Path) -> None:
     """Each break is named. A break is mended in the product, never in the kept file."""
     kept = json.loads(path.read_text())
     assert broken(kept, surface(kept["import"])) == []
@@ -27,7 +27,7 @@ def changed(**pieces: Any) -> dict[str, Any]:
     return {"python": {"connect()": pieces}}
 
 
-def test_every_kind_of_break_is_noticed() -> None:
+def test_api_check_detects_every_kind_of_breaking_change() -> None:
     """Something that is gone, an argument that has to be given now, and a field that a response may lack."""
     old = changed(ttl="optional", node="always", owner="optional", endpoints="required")
     new = changed(ttl="required", node="there", endpoints="optional", cluster="required")
@@ -40,7 +40,7 @@ def test_every_kind_of_break_is_noticed() -> None:
     assert broken(old, {"python": {}}) == ["python: connect(): gone"]
 
 
-def test_something_new_breaks_nothing() -> None:
+def test_api_check_accepts_compatible_additions() -> None:
     """A further function, and an argument that may be left out."""
     old = changed(ttl="optional")
     new = changed(ttl="optional", color="optional")

@@ -34,7 +34,9 @@ def hf(threaded_cluster: Any) -> Iterator[holdfast.Client]:
         yield client
 
 
-def test_the_two_plain_calls(hf: Any, threaded_cluster: Any) -> None:
+def test_acquire_lock_and_release_lock_return_success_as_bool(
+    hf: Any, threaded_cluster: Any
+) -> None:
     """As in the readme: acquire, work, release in a `finally`."""
     assert hf.acquire_lock("k") is True
     assert hf.grant_of("k").fence == 1
@@ -44,7 +46,7 @@ def test_the_two_plain_calls(hf: Any, threaded_cluster: Any) -> None:
     assert hf.grant_of("k") is None
 
 
-def test_the_block(hf: Any, threaded_cluster: Any) -> None:
+def test_with_block_holds_lock_and_releases_on_exit(hf: Any, threaded_cluster: Any) -> None:
     """A grant inside, nothing held outside; a held lock raises and the object can be used again."""
     lock = hf.lock("k")
     with lock as grant:
@@ -58,7 +60,7 @@ def test_the_block(hf: Any, threaded_cluster: Any) -> None:
         assert grant.token == 2
 
 
-def test_looking(hf: Any) -> None:
+def test_blocking_client_reads_status_and_locks(hf: Any) -> None:
     """The same reads as the asynchronous client."""
     assert hf.status().leader == "n1"
     assert len(hf.statuses()) == 3
@@ -79,7 +81,7 @@ def test_a_key_has_one_holder_among_many_threads(hf: Any) -> None:
     assert got.count(True) == 1
 
 
-def test_a_grant_may_be_looked_up_while_others_come_and_go() -> None:
+def test_grant_lookup_is_safe_during_concurrent_registry_changes() -> None:
     """`grant_of` reads the books on the caller's thread, and the client's loop writes them: here, in the middle of the reading."""
     books = HoldRegistry()
     here, elsewhere = object(), object()
@@ -107,7 +109,7 @@ def test_a_grant_may_be_looked_up_while_others_come_and_go() -> None:
     assert books.find_manual_hold("k", here) is mine
 
 
-def test_losing_is_told_and_raised(threaded_cluster: Any) -> None:
+def test_lock_loss_calls_on_lost_and_raises_on_exit(threaded_cluster: Any) -> None:
     """No thread can be cancelled: `on_lost` is called on a thread from which the client may be used, and leaving raises."""
     told = threading.Event()
 
@@ -145,9 +147,7 @@ def interrupt() -> None:
     raise Interrupted
 
 
-def test_an_interrupted_wait_gives_up_its_place(
-    hf: Any, threaded_cluster: Any, on_signal: Any
-) -> None:
+def test_interrupted_wait_withdraws_waiter(hf: Any, threaded_cluster: Any, on_signal: Any) -> None:
     """Ctrl-C while waiting: the waiter is withdrawn."""
     threaded_cluster.take("k")
     hf._ensure_loop_thread()
@@ -166,7 +166,7 @@ def test_an_interrupted_wait_gives_up_its_place(
     assert hf.acquire_lock("k") is False
 
 
-def test_an_interruption_just_after_the_grant_gives_it_back(hf: Any, threaded_cluster: Any) -> None:
+def test_interrupt_just_after_grant_releases_lock(hf: Any, threaded_cluster: Any) -> None:
     """Nothing falls between finishing and being abandoned."""
     core = hf._ensure_loop_thread()
     work = core.core.acquirer.acquire(
@@ -230,7 +230,7 @@ def test_a_signal_handler_may_be_the_first_to_use_the_client(
     assert threaded_cluster.holds == {}
 
 
-def test_closing(threaded_cluster: Any) -> None:
+def test_close_releases_locks_stops_thread_and_wakes_waiters(threaded_cluster: Any) -> None:
     """Releases, ends the thread, wakes who waits, and refuses further use."""
     hf = holdfast.connect_sync(threaded_cluster.urls)
     assert hf.acquire_lock("mine")
@@ -250,7 +250,7 @@ def test_closing(threaded_cluster: Any) -> None:
     hf.close()
 
 
-def test_a_thread_that_goes_on_keeps_its_locks_when_the_client_is_closed(
+def test_running_thread_keeps_its_locks_when_client_is_closed(
     threaded_cluster: Any, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Ctrl-C in the main thread must not hand a payment to the next worker while this one captures it."""
@@ -284,7 +284,7 @@ def test_a_thread_that_goes_on_keeps_its_locks_when_the_client_is_closed(
     assert "still runs and holds 'plain'" in caplog.text
 
 
-def test_a_dropped_client_does_not_hold_for_ever(threaded_cluster: Any) -> None:
+def test_garbage_collected_client_releases_its_locks(threaded_cluster: Any) -> None:
     """Forgotten without `close`: its session is closed when it is collected."""
     hf = holdfast.connect_sync(threaded_cluster.urls)
     assert hf.acquire_lock("k")
@@ -295,7 +295,7 @@ def test_a_dropped_client_does_not_hold_for_ever(threaded_cluster: Any) -> None:
     assert threaded_cluster.holds == {}
 
 
-def test_it_does_not_deadlock_on_its_own_loop(hf: Any) -> None:
+def test_call_from_clients_own_event_loop_raises_instead_of_deadlocking(hf: Any) -> None:
     """Used from its own event loop it would wait for itself: refused with an explanation."""
     core = hf._ensure_loop_thread()
     outcome: list[BaseException] = []
@@ -313,7 +313,7 @@ def test_it_does_not_deadlock_on_its_own_loop(hf: Any) -> None:
     assert "own event loop" in str(outcome[0])
 
 
-def test_ports_are_made_for_each_process(threaded_cluster: Any) -> None:
+def test_clock_and_randomness_factory_is_called_on_first_use(threaded_cluster: Any) -> None:
     """Whoever replaces time or randomness is asked when the client starts, not before."""
     made: list[Ports] = []
 
@@ -397,7 +397,7 @@ assert hf.acquire_lock("k")
 """
 
 
-def test_a_process_that_just_ends_gives_its_locks_back(threaded_cluster: Any) -> None:
+def test_process_exit_without_close_releases_locks(threaded_cluster: Any) -> None:
     """Without `close`, and without a word on stderr."""
     run = subprocess.run(  # noqa: S603 - our own script
         [sys.executable, "-c", LEAVING, threaded_cluster.urls[0]],
@@ -410,7 +410,7 @@ def test_a_process_that_just_ends_gives_its_locks_back(threaded_cluster: Any) ->
     assert threaded_cluster.holds == {}
 
 
-def test_a_call_that_meets_the_end_of_the_loop_is_told(threaded_cluster: Any) -> None:
+def test_call_submitted_after_loop_end_raises_client_closed(threaded_cluster: Any) -> None:
     """Handed over after the loop's last turn, when nobody would run it any more: it ends instead of waiting for ever."""
     hf = holdfast.connect_sync(threaded_cluster.urls)
     core = hf._ensure_loop_thread()

@@ -22,12 +22,12 @@ async def asked(kit: Any, lock: Any) -> dict[str, Any]:
     return body
 
 
-async def test_a_plain_lock_says_nothing_of_terms(kit: Any) -> None:
+async def test_plain_lock_request_has_no_terms_fields(kit: Any) -> None:
     """So that it is the same request as ever, also for a store that knows no terms."""
     assert await asked(kit, kit.client().lock("k")) == {}
 
 
-async def test_terms_travel_as_they_were_said(kit: Any) -> None:
+async def test_mode_limit_and_unclean_options_are_sent_in_request(kit: Any) -> None:
     """Shared, a semaphore, and what becomes of the key after an unclean end; seconds become milliseconds."""
     client = kit.client()
     assert await asked(kit, client.shared("k")) == {"mode": "shared"}
@@ -55,7 +55,7 @@ async def test_terms_travel_as_they_were_said(kit: Any) -> None:
         {"context": "x" * 101},
     ],
 )
-def test_terms_that_mean_nothing_are_refused_before_anything_is_sent(keywords: Any) -> None:
+def test_invalid_lock_options_raise_before_any_request(keywords: Any) -> None:
     """As a `ValueError`, by both APIs."""
     with pytest.raises(ValueError, match=r"\w"):
         holdfast.connect("http://127.0.0.1:1").lock("k", **keywords)
@@ -73,7 +73,7 @@ async def refused(kit: Any, step: Any, code: str, **extra: Any) -> Any:
     return error.value
 
 
-async def test_work_that_is_done_is_answered_with_its_result(kit: Any, step: Any) -> None:
+async def test_completed_key_raises_already_done_with_result(kit: Any, step: Any) -> None:
     """Not acquired, and there is nothing left to do."""
     done = CLOSED | {"by": "done", "ended": "completed", "result": "psp-77"}
     error = await refused(kit, step, "already_done", closed=done)
@@ -81,7 +81,7 @@ async def test_work_that_is_done_is_answered_with_its_result(kit: Any, step: Any
     assert (error.result, error.remaining) == ("psp-77", 1.5)
 
 
-async def test_a_key_in_doubt_names_the_hold_that_left_it(kit: Any, step: Any) -> None:
+async def test_in_doubt_error_names_hold_that_ended_uncleanly(kit: Any, step: Any) -> None:
     """Its token is what `resolve` asks for."""
     doubt = CLOSED | {"by": "in_doubt", "remaining_ms": None}
     error = await refused(kit, step, "in_doubt", closed=doubt)
@@ -89,13 +89,13 @@ async def test_a_key_in_doubt_names_the_hold_that_left_it(kit: Any, step: Any) -
     assert (error.closed.token, error.closed.ended, error.closed.remaining) == (7, "expired", None)
 
 
-async def test_a_delayed_key_says_for_how_long(kit: Any, step: Any) -> None:
+async def test_key_closed_error_reports_remaining_delay(kit: Any, step: Any) -> None:
     error = await refused(kit, step, "closed", closed=CLOSED | {"by": "delay"})
     assert isinstance(error, holdfast.KeyClosed)
     assert error.remaining == 1.5
 
 
-async def test_a_deadlock_shows_its_circle(kit: Any, step: Any) -> None:
+async def test_deadlock_error_lists_wait_cycle(kit: Any, step: Any) -> None:
     """Beginning with the request that would have closed it."""
     cycle = [
         {"session_ref": "a", "context": "task 1", "owner": None, "key": "k", "token": 1},
@@ -109,7 +109,7 @@ async def test_a_deadlock_shows_its_circle(kit: Any, step: Any) -> None:
     ]
 
 
-async def test_a_semaphore_has_no_fence_and_says_so(kit: Any, step: Any) -> None:
+async def test_semaphore_grant_has_no_fence(kit: Any, step: Any) -> None:
     """`fence` is None, and whoever must have one is told by a TypeError."""
     kit.cluster.script(ACQUIRE, step(extra={"fence": None, "mode": "shared", "limit": 2}))
     async with kit.client().semaphore("k", 2) as grant:
@@ -129,9 +129,7 @@ async def test_several_shared_keys_have_a_fence_each(kit: Any, step: Any) -> Non
             grant.fence_for("c")
 
 
-async def test_two_tasks_of_a_client_share_a_key_and_each_gives_back_its_own(
-    kit: Any, step: Any
-) -> None:
+async def test_two_tasks_sharing_a_key_each_release_own_hold(kit: Any, step: Any) -> None:
     """The books of the client keep both; the second release is not lost because the first has gone."""
     client = kit.client()
     kit.cluster.script(ACQUIRE, step(extra={"mode": "shared"}))
@@ -152,7 +150,7 @@ async def context_of(kit: Any) -> str:
     return str(kit.cluster.calls(ACQUIRE)[-1].body["context"])
 
 
-async def test_every_task_has_a_name_of_its_own(kit: Any) -> None:
+async def test_every_task_gets_unique_stable_context_name(kit: Any) -> None:
     """The same for all it asks for, and no other task of the client has it."""
     client = kit.client()
 
@@ -168,7 +166,7 @@ async def test_every_task_has_a_name_of_its_own(kit: Any) -> None:
     assert names[0][0] == "task 1"
 
 
-async def test_a_users_text_stands_before_the_name_and_not_in_its_place(kit: Any) -> None:
+async def test_user_context_text_prefixes_task_name(kit: Any) -> None:
     """Two tasks with the same text must not be one to the cluster; and a task that holds something keeps its name."""
     client = kit.client()
     async with client.lock("a", context="collect"):
@@ -179,7 +177,7 @@ async def test_a_users_text_stands_before_the_name_and_not_in_its_place(kit: Any
         assert await context_of(kit) == "task 1"
 
 
-async def test_a_repeat_has_the_same_context(kit: Any, step: Any) -> None:
+async def test_retry_sends_same_context(kit: Any, step: Any) -> None:
     """Else it would be another request to the cluster, under the same id."""
     kit.cluster.script(ACQUIRE, step(loses_reply=True))
     async with kit.client().lock("k", context="collect"):
@@ -200,7 +198,7 @@ async def test_re_entry_needs_the_same_mode(kit: Any, step: Any) -> None:
         assert grant.remaining() > 0
 
 
-async def test_a_rate_says_when_to_come_again(kit: Any, step: Any) -> None:
+async def test_rate_limit_error_has_quota_name_and_retry_after(kit: Any, step: Any) -> None:
     """In seconds, with the name of the quota."""
     extra = {"limit": "quota.acquires_per_second:pay/", "retry_after_ms": 250}
     kit.cluster.script(ACQUIRE, step(refuse="limit_reached", extra=extra))

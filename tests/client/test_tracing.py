@@ -55,7 +55,7 @@ def test_blocking_spans_belong_to_the_trace_of_the_caller(holdfast_cluster, prov
     assert hold.attributes["holdfast.token"] == grant.token
 
 
-async def test_a_wait_lasts_until_the_lost_hold_before_it_ends(holdfast_cluster, spans):
+async def test_wait_span_lasts_until_preceding_lost_hold_span_ends(holdfast_cluster, spans):
     async with holdfast_cluster as cluster:
         first, second = cluster.connect(), cluster.connect()
         assert await first.acquire_lock("k")
@@ -110,7 +110,7 @@ def errors(spans):
     return [each.name for each in spans if not each.status.is_ok]
 
 
-async def test_a_cancellation_is_not_an_error(holdfast_cluster, spans):
+async def test_cancellation_does_not_mark_span_as_error(holdfast_cluster, spans):
     async with holdfast_cluster as cluster:
         hf = cluster.connect()
 
@@ -129,7 +129,7 @@ async def test_a_cancellation_is_not_an_error(holdfast_cluster, spans):
     assert errors(spans()) == []
 
 
-def test_a_held_lock_is_an_error_only_if_the_caller_gets_one(holdfast_cluster, spans):
+def test_held_lock_marks_span_as_error_only_if_caller_gets_exception(holdfast_cluster, spans):
     hf = holdfast_cluster.connect_sync()
     assert holdfast_cluster.connect_sync().acquire_lock("k")
     assert hf.locked("k", on_held="skip")(lambda: "ran")() is None

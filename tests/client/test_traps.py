@@ -29,7 +29,7 @@ def cluster(holdfast_cluster: Cluster) -> Cluster:
 class TestLosing:
     """The lock is lost, or about to be."""
 
-    async def test_a_loss_is_told_before_and_when_it_happens(self, cluster: Cluster) -> None:
+    async def test_holder_is_notified_of_risk_and_then_of_loss(self, cluster: Cluster) -> None:
         """Lock lost and nobody told [redisson#4698, etcd#6127, go-zookeeper#20, kazoo#565, db-scheduler#402]."""
         told: list[str] = []
         hf = cluster.connect(
@@ -56,7 +56,7 @@ class TestLosing:
         assert not grant.safe_for(0.0)
         assert hf.grant_of("k") is None
 
-    async def test_the_deadline_counts_from_the_send(self, cluster: Cluster) -> None:
+    async def test_lease_deadline_counts_from_send_time(self, cluster: Cluster) -> None:
         """`now at receipt + TTL` believes for too long if the answer was slow [etcd Go client]. The answer to the opening takes
         three seconds here (less than a renewal would), and they are not added to the lease."""
         hf = cluster.connect(ttl=10.0)
@@ -71,7 +71,7 @@ class TestLosing:
         assert hf._core.sessions._shared is not None
         assert hf._core.sessions._shared.lease.deadline < sent_at + 10.0
 
-    async def test_every_holder_ends_before_the_next_begins(self, cluster: Cluster) -> None:
+    async def test_partitioned_holder_loses_lock_before_next_grant(self, cluster: Cluster) -> None:
         """Both active for 90 s after a partition [consul#9788, #1843; TTL is not exclusive: etcd#11457, curator#727]. Whatever the
         length of the lease: no instant at which two clients believe in the lock."""
         for ttl in (1.0, 5.0, 30.0):
@@ -89,7 +89,7 @@ class TestLosing:
             assert grant.remaining() == 0.0
             assert await waiting
 
-    async def test_an_election_ends_no_job(self, cluster: Cluster) -> None:
+    async def test_leader_election_does_not_lose_lock(self, cluster: Cluster) -> None:
         """A leader election that ends every job [consul#1162, #5437, #830]: without a cluster for half of the lease the body goes
         on, and afterwards everything is well."""
         hf = cluster.connect(ttl=9.0)
@@ -103,7 +103,9 @@ class TestLosing:
             assert grant.renewals_failed == 0
             assert grant.remaining() > 5.0
 
-    async def test_an_outage_can_be_told_from_a_loss(self, cluster: Cluster) -> None:
+    async def test_loss_code_distinguishes_outage_from_ended_session(
+        self, cluster: Cluster
+    ) -> None:
         """Cannot tell outage from loss [dynamodb-lock-client#6, #29]."""
         hf, other = cluster.connect(timeout=1.0), cluster.connect()
         with pytest.raises(holdfast.LockLost) as lost:  # noqa: PT012
@@ -122,7 +124,7 @@ class TestLosing:
                 await cluster.advance(60.0)
         assert ended.value.code is holdfast.LossCode.SESSION_ENDED
 
-    async def test_the_watchdog_goes_on_after_an_outage(self, cluster: Cluster) -> None:
+    async def test_renewals_resume_after_outage(self, cluster: Cluster) -> None:
         """A renewer that silently stops, after a reconnect for instance [redisson#5698, #3194, #3712, dynamolock#14,
         node-consul#54]."""
         hf = cluster.connect(ttl=6.0)
@@ -136,7 +138,7 @@ class TestLosing:
                 assert not grant.is_lost
             assert grant.renewals_failed == 0
 
-    async def test_the_renewer_does_not_outlive_the_work(self, cluster: Cluster) -> None:
+    async def test_hung_body_does_not_keep_lock_renewed(self, cluster: Cluster) -> None:
         """A lock kept alive by a zombie [kubernetes python#2075, etcd#17470, redisson#7272, dynamodb-lock-client#1]: a body that
         hangs and even swallows its cancellation."""
         hf, other = cluster.connect(ttl=5.0), cluster.connect()
@@ -160,7 +162,7 @@ class TestLosing:
         with pytest.raises(holdfast.LockLost):
             await hanging
 
-    async def test_a_task_that_forgets_its_lock_is_reported(
+    async def test_task_ending_with_lock_held_is_logged(
         self, cluster: Cluster, caplog: pytest.LogCaptureFixture
     ) -> None:
         """Renewed on behalf of nobody: at least somebody is told [the same threads], with key, holder and remedy."""
@@ -178,7 +180,7 @@ class TestLosing:
         assert "task 'careless' has ended and still holds 'k1234' (token 2)" in caplog.text
         assert "release_lock('k1234')" in caplog.text
 
-    async def test_many_forgotten_locks_are_one_line(
+    async def test_many_forgotten_locks_are_logged_in_one_line(
         self, cluster: Cluster, caplog: pytest.LogCaptureFixture
     ) -> None:
         """Of one task, or of many that end together, whichever client they used: how many, and the first few by name."""
@@ -209,7 +211,7 @@ class TestLosing:
         assert "like 19 more, has ended" in line
         assert "and 17 more" in line
 
-    def test_a_thread_that_forgets_its_lock_is_reported(
+    def test_thread_ending_with_lock_held_is_logged(
         self, cluster: Cluster, caplog: pytest.LogCaptureFixture
     ) -> None:
         """The same for a thread of a pool that is gone."""
@@ -293,7 +295,7 @@ class TestEntering:
         assert len(tokens) == 1
         assert tokens[0] > dead
 
-    async def test_wait_and_ttl_are_two_things(self, cluster: Cluster) -> None:
+    async def test_wait_and_ttl_are_independent(self, cluster: Cluster) -> None:
         """`timeout` that sets the lease and not the wait [tooz etcd3gw]; a lease time that the blocking call ignores [Redisson
         lockAndGetToken]."""
         hf, other = cluster.connect(), cluster.connect()
@@ -308,7 +310,7 @@ class TestEntering:
         assert 2.9 < blocking_grant.remaining() < 3.0
         await asyncio.to_thread(lock.__exit__, None, None, None)
 
-    async def test_a_refusal_says_who_holds_it(self, cluster: Cluster) -> None:
+    async def test_refusal_names_current_holder(self, cluster: Cluster) -> None:
         """Cannot see whose lock it is; contention invisible [hazelcast#1055, terraform#27033, ShedLock#317, OpenCTI#17341]."""
         hf, other = cluster.connect(owner="worker-3"), cluster.connect()
         assert await hf.acquire_lock("k")
@@ -321,7 +323,7 @@ class TestEntering:
 class TestTokens:
     """The number that the resource compares."""
 
-    async def test_the_token_is_the_holder_s_own(self, cluster: Cluster) -> None:
+    async def test_stale_holder_keeps_its_own_token(self, cluster: Cluster) -> None:
         """A zombie that asks for "the token" gets the next holder's, and passes the fence [Redisson RFencedLock.getToken]."""
         zombie, heir = cluster.connect(ttl=5.0), cluster.connect()
         assert await zombie.acquire_lock("k")
@@ -340,13 +342,15 @@ class TestTokens:
         with pytest.raises(Stale):
             guard.raise_floor("k", grant.fence)
 
-    async def test_re_entry_does_not_change_it(self, cluster: Cluster) -> None:
+    async def test_reentry_does_not_change_fence(self, cluster: Cluster) -> None:
         """Re-entry increments the token, and what the outer block started is refused [Redisson]."""
         hf = cluster.connect()
         async with hf.lock("k") as outer, hf.lock("k", reentrant=True) as inner:
             assert inner.fence == outer.fence
 
-    async def test_it_rises_when_the_key_was_free_and_forgotten(self, cluster: Cluster) -> None:
+    async def test_tokens_increase_after_key_was_freed_and_forgotten(
+        self, cluster: Cluster
+    ) -> None:
         """LockIndex, sequence and leaseTransitions restart when the key is deleted [python-consul#164, ZooKeeper containers,
         fleetlock#4]; a random id has no order at all [redis-py, DynamoDB lock client]. Over all keys, and over clients."""
         tokens: list[int] = []
@@ -358,9 +362,7 @@ class TestTokens:
             await hf.aclose()
         assert tokens == sorted(set(tokens))
 
-    async def test_the_next_holder_learns_that_work_may_be_half_done(
-        self, cluster: Cluster
-    ) -> None:
+    async def test_next_holder_learns_how_previous_hold_ended(self, cluster: Cluster) -> None:
         """A crashed attempt looks like none [powertools-lambda#8049, #1038]; a job outlives its lock and money moves twice
         [Truxify#14889, gumroad#7109, medusa#13301, lago-api#3017]: released, expired, and a client that gave up by itself."""
         hf, other = cluster.connect(ttl=5.0), cluster.connect()
@@ -381,7 +383,7 @@ class TestTokens:
 class TestLongWork:
     """Work that takes longer than the lease."""
 
-    async def test_it_is_renewed_for_as_long_as_it_takes(self, cluster: Cluster) -> None:
+    async def test_lock_is_renewed_beyond_ttl_while_body_runs(self, cluster: Cluster) -> None:
         """TTL as maximum run time [SuperteamDAO/earn#1493, celery#5306, kombu#337, ShedLock#9, factcast#2854]."""
         hf, other = cluster.connect(ttl=5.0), cluster.connect()
         async with hf.lock("k"):
@@ -406,7 +408,7 @@ class TestLongWork:
 class TestGivingUp:
     """Cancelled, timed out, killed (each at every point: `test_cancellation.py`; processes: `test_ending.py`)."""
 
-    async def test_a_cancelled_release_strands_nothing(self, cluster: Cluster) -> None:
+    async def test_cancelled_release_still_frees_lock(self, cluster: Cluster) -> None:
         """async release cancelled, then a deadlock [redis-py#3847]."""
         hf, other = cluster.connect(), cluster.connect()
         assert await hf.acquire_lock("k")
@@ -433,7 +435,9 @@ class TestGivingUp:
         assert cluster.held() == {}
         assert await other.acquire_lock("k")
 
-    async def test_wait_for_does_not_hide_the_owner(self, cluster: Cluster) -> None:
+    async def test_lock_acquired_under_wait_for_belongs_to_calling_task(
+        self, cluster: Cluster
+    ) -> None:
         """`wait_for` runs a call in a task of its own (Python 3.11), which then owns the lock, and nobody can release it."""
         hf = cluster.connect()
         assert await asyncio.wait_for(hf.acquire_lock("k"), 60)
@@ -441,7 +445,7 @@ class TestGivingUp:
         assert await asyncio.wait_for(hf.release_lock("k"), 60)
         assert cluster.held() == {}
 
-    async def test_a_release_never_takes_somebody_else_s_lock(self, cluster: Cluster) -> None:
+    async def test_late_release_does_not_free_next_holders_lock(self, cluster: Cluster) -> None:
         """Reacquire that deletes another's lock and returns True [redis-py#4279]: the late release of a holder that lost it."""
         hf, other = cluster.connect(ttl=5.0), cluster.connect()
         assert await hf.acquire_lock("k")
@@ -453,9 +457,7 @@ class TestGivingUp:
         assert list(cluster.held()) == ["k"]
         assert await other.release_lock("k") is True
 
-    async def test_a_dead_process_blocks_nobody_for_longer_than_its_lease(
-        self, cluster: Cluster
-    ) -> None:
+    async def test_lock_of_dead_process_is_freed_within_its_lease(self, cluster: Cluster) -> None:
         """Lock stuck after SIGKILL or a deploy [sidekiq-unique-jobs#546, celery-once#147, celery-singleton#40, terraform#16652]."""
         hf, other = cluster.connect(ttl=10.0), cluster.connect()
         assert await hf.acquire_lock("k")
@@ -468,7 +470,7 @@ class TestGivingUp:
 class TestCost:
     """What it costs the cluster, and the client."""
 
-    async def test_waiting_is_not_polling(self, cluster: Cluster) -> None:
+    async def test_waiting_acquire_does_not_poll(self, cluster: Cluster) -> None:
         """Herd and polling: 0.1 s [consul#7523, #9469, python-redis-lock#104, lablup/backend.ai#1501]. One call, asked again every
         10 s, and the release wakes it at once."""
         hf, other = cluster.connect(), cluster.connect()
@@ -489,7 +491,7 @@ class TestCost:
         assert await waiting
         assert cluster.now() == before
 
-    async def test_nothing_is_kept_for_a_lock_that_is_over(self, cluster: Cluster) -> None:
+    async def test_released_lock_leaves_no_client_state(self, cluster: Cluster) -> None:
         """Per-lock state leaks, deadly with a lock for each payment [redisson#6510, Hazelcast]."""
         hf = cluster.connect()
         for number in range(500):
@@ -520,7 +522,7 @@ class TestCost:
 class TestReaching:
     """The network is not there."""
 
-    async def test_every_call_ends(self, cluster: Cluster) -> None:
+    async def test_every_call_terminates_during_partition(self, cluster: Cluster) -> None:
         """Acquire hangs after a reconnect, calls without a deadline [kazoo#282, #646, python-etcd3#616, #2098, etcd#13097,
         hazelcast#17436, redisson#4822]."""
         hf = cluster.connect(timeout=5.0)
@@ -532,7 +534,7 @@ class TestReaching:
         assert await cluster.run(hf.release_lock("mine"), limit=60.0) is False
         await cluster.run(hf.aclose(), limit=60.0)
 
-    async def test_a_wait_for_ever_survives_an_outage(self, cluster: Cluster) -> None:
+    async def test_unlimited_wait_survives_outage(self, cluster: Cluster) -> None:
         """Hangs after the reconnect, though the lock is free [kazoo#282, open since 2015]: the session is lost meanwhile, too."""
         hf, other = cluster.connect(ttl=5.0), cluster.connect()
         assert await other.acquire_lock("k")
@@ -544,7 +546,7 @@ class TestReaching:
         assert await other.release_lock("k")
         assert await cluster.run(waiting, limit=120.0) is True
 
-    async def test_a_wall_clock_decides_nothing(
+    async def test_lease_never_reads_wall_clock(
         self, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         """Leases compared on clients' wall clocks [kazoo NonBlockingLease, Consul lock-delay]."""

@@ -141,7 +141,7 @@ async def misuses() -> None:
 
 @pytest.mark.timeout(180)
 @pytest.mark.usefixtures("external_programs")
-def test_types_are_what_the_documents_say(tmp_path: Path) -> None:
+def test_pyright_accepts_correct_usage_and_flags_each_misuse(tmp_path: Path) -> None:
     """A user's correct code has no errors under pyright; each misuse has one, on its line."""
     (tmp_path / "uses.py").write_text(USES)
     (tmp_path / "misuses.py").write_text(MISUSES)

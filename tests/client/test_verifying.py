@@ -41,12 +41,12 @@ def lines(event_log: EventLog) -> list[bytes]:
     return b"".join(export_event_log(event_log, "c", 0)).splitlines(keepends=True)
 
 
-def test_the_members_are_those_of_the_record() -> None:
+def test_hashed_fields_match_event_record_fields() -> None:
     """In the order in which the cluster hashes them."""
     assert tuple(name for name in EventRecord._fields if name != "revision") == HASHED_FIELDS
 
 
-def test_what_the_server_writes_is_whole(lines: list[bytes], event_log: EventLog) -> None:
+def test_unmodified_server_export_verifies(lines: list[bytes], event_log: EventLog) -> None:
     """Every record is counted, and those that no hash covers yet are said to be."""
     found = verify(lines)
     assert (found.blocks, found.uncovered) == (BLOCKS, OPEN)
@@ -55,7 +55,9 @@ def test_what_the_server_writes_is_whole(lines: list[bytes], event_log: EventLog
     assert (found.before, found.head) == (GENESIS_HASH.hex(), event_log.head.hex())
 
 
-def test_a_later_file_continues_an_older_one(lines: list[bytes], event_log: EventLog) -> None:
+def test_later_export_continues_hash_chain_of_older_one(
+    lines: list[bytes], event_log: EventLog
+) -> None:
     """Its first `before` is the hash that the older one ended that block with."""
     later = verify(b"".join(export_event_log(event_log, "c", EVENT_BLOCK_RECORDS)).splitlines())
     assert later.first_revision == EVENT_BLOCK_RECORDS + 1
@@ -63,7 +65,7 @@ def test_a_later_file_continues_an_older_one(lines: list[bytes], event_log: Even
     assert later.head == verify(lines).head
 
 
-def test_no_line_that_a_hash_covers_can_be_changed_dropped_or_doubled(lines: list[bytes]) -> None:
+def test_changed_dropped_or_duplicated_line_fails_verification(lines: list[bytes]) -> None:
     """Each of them, one after the other; and the error names the block from which on nothing is to be believed."""
     covered = 2 + BLOCKS * (EVENT_BLOCK_RECORDS + 1)
     for number in range(1, covered - 1, 17):
@@ -86,7 +88,7 @@ def test_no_line_that_a_hash_covers_can_be_changed_dropped_or_doubled(lines: lis
     ],
     ids=["marked", "UTF-16", "CRLF", "CR", "blank lines"],
 )
-def test_a_file_that_an_editor_saved_again_is_whole(
+def test_export_resaved_by_editor_still_verifies(
     lines: list[bytes], tmp_path: Path, saved: Callable[[str], bytes]
 ) -> None:
     """The hashes are those of the records, and not of the bytes around them."""
@@ -98,7 +100,7 @@ def test_a_file_that_an_editor_saved_again_is_whole(
     assert (told.exit_code, "is intact" in told.stdout) == (0, True)
 
 
-def test_a_member_that_stands_twice_is_found(lines: list[bytes]) -> None:
+def test_duplicate_json_field_fails_verification(lines: list[bytes]) -> None:
     """The hash covers one of the two, and a reader may be shown the other."""
     lines[2] = lines[2].replace(b'"owner":', b'"owner":"x","owner":')
     with pytest.raises(Tampered, match="line 3, block 1: the field 'owner' appears twice"):
@@ -146,13 +148,15 @@ def test_a_changed_record_is_found_and_its_block_named(
         lambda lines: [*lines[:-2], lines[-1]],
     ],
 )
-def test_a_file_that_is_not_whole_is_said_to_be(lines: list[bytes], damage: Any) -> None:
+def test_truncated_extended_or_foreign_file_fails_verification(
+    lines: list[bytes], damage: Any
+) -> None:
     """Cut off, continued, or not ours at all."""
     with pytest.raises(Tampered):
         verify(damage(lines))
 
 
-def test_a_forged_chain_has_another_head(lines: list[bytes]) -> None:
+def test_rehashed_forgery_has_different_head_hash(lines: list[bytes]) -> None:
     """Who computes every hash anew makes a file that fits together; the head that was noted elsewhere tells."""
     from holdfast.verifying import _block_hash
 

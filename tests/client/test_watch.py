@@ -65,7 +65,7 @@ async def take(watch: Any, count: int) -> list[int]:
     return [(await anext(watch)).revision for _ in range(count)]
 
 
-async def test_events_go_on_at_another_node_without_gap_or_repeat(kit: Any, step: Any) -> None:
+async def test_watch_resumes_at_another_node_without_gap_or_duplicate(kit: Any, step: Any) -> None:
     """Three nodes die one after the other; one of them sends again what was had already."""
     kit.cluster.script(
         EVENTS,
@@ -84,9 +84,7 @@ async def test_events_go_on_at_another_node_without_gap_or_repeat(kit: Any, step
     assert nodes[0] != nodes[1] != nodes[2]
 
 
-async def test_an_event_that_was_cut_off_is_had_whole_from_the_next_node(
-    kit: Any, step: Any
-) -> None:
+async def test_truncated_event_is_received_whole_from_next_node(kit: Any, step: Any) -> None:
     """Half an event is none."""
     half = record(6)[:40]
     kit.cluster.script(EVENTS, stream(step, at(4), record(5), half), stream(step, at(5), record(6)))
@@ -96,7 +94,7 @@ async def test_an_event_that_was_cut_off_is_had_whole_from_the_next_node(
         assert await taking == [5, 6]
 
 
-async def test_a_sign_of_life_moves_the_revision_on(kit: Any, step: Any) -> None:
+async def test_heartbeat_advances_watch_revision(kit: Any, step: Any) -> None:
     """So that a prefix to which nothing happens does not fall behind what is kept."""
     kit.cluster.script(EVENTS, stream(step, at(4), ": alive\nid: 90\n\n"), stream(step, at(90)))
     async with kit.client().watch("quiet/") as watch:
@@ -107,7 +105,7 @@ async def test_a_sign_of_life_moves_the_revision_on(kit: Any, step: Any) -> None
         assert watch.revision == 90
 
 
-async def test_a_dead_connection_is_noticed(kit: Any, step: Any) -> None:
+async def test_watch_leaves_node_that_stops_sending_heartbeats(kit: Any, step: Any) -> None:
     """A node that is silent for longer than its signs of life are apart is left."""
     never = kit.cluster.gate()
 
@@ -128,7 +126,7 @@ async def test_a_dead_connection_is_noticed(kit: Any, step: Any) -> None:
 
 
 @pytest.mark.parametrize("how", ["410", "gone"])
-async def test_a_gap_is_said_and_not_hidden(kit: Any, step: Any, how: str) -> None:
+async def test_event_gap_raises_no_longer_kept(kit: Any, step: Any, how: str) -> None:
     """Whether the node refuses to begin there, or says so in the stream."""
     refused = step(refuse="no_longer_kept", extra={"first_revision": 40})
     said = stream(step, at(4), gone("no_longer_kept"))
@@ -140,7 +138,7 @@ async def test_a_gap_is_said_and_not_hidden(kit: Any, step: Any, how: str) -> No
     watch.close()
 
 
-async def test_a_watch_that_may_restart_marks_the_gap(kit: Any, step: Any) -> None:
+async def test_restartable_watch_yields_restarted_marker_at_gap(kit: Any, step: Any) -> None:
     """The marker comes when the new stream has begun: a state that is read then misses nothing of what follows."""
     kit.cluster.script(
         EVENTS,
@@ -154,7 +152,7 @@ async def test_a_watch_that_may_restart_marks_the_gap(kit: Any, step: Any) -> No
 
 
 @pytest.mark.parametrize("reason", ["slow_reader", "stopping"])
-async def test_being_dropped_costs_a_reader_nothing(kit: Any, step: Any, reason: str) -> None:
+async def test_dropped_watcher_resumes_after_last_event(kit: Any, step: Any, reason: str) -> None:
     """It goes on after the last event that it had."""
     kit.cluster.script(
         EVENTS, stream(step, at(4), record(5), gone(reason)), stream(step, at(5), record(6))
@@ -165,7 +163,7 @@ async def test_being_dropped_costs_a_reader_nothing(kit: Any, step: Any, reason:
         assert await taking == [5, 6]
 
 
-async def test_nobody_answers(kit: Any) -> None:
+async def test_watch_raises_unreachable_after_timeout_and_stays_resumable(kit: Any) -> None:
     """It gives up after the client's `timeout`, and may be iterated on: nothing is lost by that."""
     client = kit.client(urls=["http://127.0.0.1:1"], timeout=2.0)
     watch = client.watch(after=4)
@@ -176,7 +174,7 @@ async def test_nobody_answers(kit: Any) -> None:
     assert watch.revision == 4
 
 
-async def test_a_full_node_is_left_for_another(kit: Any, step: Any) -> None:
+async def test_watch_fails_over_when_node_is_at_watcher_limit(kit: Any, step: Any) -> None:
     """The number of watchers is bounded on each node."""
     kit.cluster.script(
         EVENTS,
@@ -211,7 +209,7 @@ async def test_a_cancelled_wait_loses_no_event_and_a_closed_watch_ends(kit: Any,
     assert [each async for each in watch] == []
 
 
-async def test_a_store_has_no_events_and_says_so(tmp_path: Path) -> None:
+async def test_watch_on_store_backend_raises_unsuitable(tmp_path: Path) -> None:
     """At once, and not by waiting for some that never come."""
     async with holdfast.connect(f"sqlite:///{tmp_path / 'locks.db'}") as client:
         with pytest.raises(holdfast.Unsuitable) as lacking:
@@ -282,7 +280,7 @@ with holdfast.connect_sync(sys.argv[1].split(",")) as hf:
 """
 
 
-def test_a_child_leaves_what_its_parent_has_open(threaded_cluster: Any, step: Any) -> None:
+def test_forked_child_does_not_disturb_parents_watch(threaded_cluster: Any, step: Any) -> None:
     """It neither waits for a thread that it does not have, nor ends or collects what is the parent's, which reads on."""
     cluster = threaded_cluster
     child_has_ended, end = cluster.gate(), cluster.gate()
@@ -330,7 +328,7 @@ def lock_body(token: int | None, previous: int | None = None) -> dict[str, Any]:
     }
 
 
-async def test_observing_tells_who_leads_and_each_change(kit: Any, step: Any) -> None:
+async def test_observe_yields_current_leader_and_each_change(kit: Any, step: Any) -> None:
     """The stream begins before the state is read, so its first events may be older than the state: they change nothing."""
     kit.cluster.script(
         EVENTS,
@@ -371,7 +369,7 @@ async def test_a_leader_that_resigns_leaves_cleanly(kit: Any) -> None:
 # -- the format ------------------------------------------------------------------------------------------------------------
 
 
-def test_the_stream_may_be_cut_anywhere() -> None:
+def test_sse_parser_gives_same_events_for_any_chunking() -> None:
     """Byte by byte it says the same as in one piece."""
     whole = (at(4) + ": alive\nid: 5\n\n" + record(6).replace("\n", "\r\n")).encode()
     pieces = SseParser()
@@ -384,7 +382,7 @@ def test_the_stream_may_be_cut_anywhere() -> None:
     ]
 
 
-def test_a_stream_without_end_is_refused() -> None:
+def test_sse_parser_refuses_unbounded_event() -> None:
     """In one line or in many."""
     with pytest.raises(MalformedEventStream):
         SseParser().feed(b"x" * (EVENT_BYTES_MAX + 1))

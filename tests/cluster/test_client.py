@@ -42,7 +42,7 @@ async def test_a_hold_survives_the_death_of_the_leader_and_the_next_token_is_hig
         assert await asyncio.create_task(_release(second))
 
 
-async def test_a_worker_that_hangs_is_recorded_as_one_that_died(
+async def test_hold_exceeding_max_hold_is_cancelled_and_recorded_as_expired(
     new_cluster: ClusterFactory,
 ) -> None:
     """`max_hold` passes: the body is cancelled, nothing is renewed any more, and the next holder is told `expired`."""
@@ -63,7 +63,9 @@ async def _release(client: holdfast.AsyncClient) -> bool:
     return await client.release_lock(KEY)
 
 
-async def test_the_blocking_face_is_the_same_thing(new_cluster: ClusterFactory) -> None:
+async def test_blocking_client_acquires_and_releases_on_real_cluster(
+    new_cluster: ClusterFactory,
+) -> None:
     async with new_cluster() as cluster:
         tokens = await asyncio.to_thread(_two_blocking_clients, cluster.endpoints)
         assert tokens == [1, 2]

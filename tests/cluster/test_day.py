@@ -18,7 +18,7 @@ STEPS = 12
 
 @pytest.mark.timeout(400)
 @pytest.mark.usefixtures("node_processes", "root_privileges")
-def test_no_lock_is_lost_and_no_payment_doubled_in_a_day(tmp_path: Path) -> None:
+def test_operations_scenario_loses_no_lock_and_doubles_no_payment(tmp_path: Path) -> None:
     """With HTTPS, mutual TLS between the nodes, identities and rights, each node in a namespace of its own."""
     if (reason := unavailable_reason()) is not None:
         cannot_run("namespaces", reason)

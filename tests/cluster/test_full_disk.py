@@ -55,7 +55,7 @@ async def acquire(http: aiohttp.ClientSession, url: str, number: int) -> int:
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can mount a small file system")
 @pytest.mark.usefixtures("root_privileges")
-async def test_the_node_stops_with_exit_code_1_and_the_others_go_on(
+async def test_node_with_full_disk_exits_1_while_peers_keep_granting(
     small_disk: Path, new_cluster: ClusterFactory
 ) -> None:
     """time 0: the journal of n3 needs more space than there is; time 1: n3 says so and ends, as an error and not by a signal;
@@ -77,7 +77,7 @@ async def test_the_node_stops_with_exit_code_1_and_the_others_go_on(
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can mount a small file system")
 @pytest.mark.usefixtures("root_privileges")
-async def test_a_disk_that_fills_up_under_the_store_loses_no_done_record(
+async def test_full_disk_during_store_write_loses_no_done_record(
     tmp_path: Path, new_cluster: ClusterFactory
 ) -> None:
     """A lone node has no peer to recover from. Its next store does not fit, and it is killed on the full disk."""

@@ -62,7 +62,7 @@ def gets_a_stream_of_its_own(endpoints: str, tls: object) -> bool:
     return False
 
 
-async def test_workers_and_operators_over_https_through_a_failover_and_new_certificates(
+async def test_https_clients_survive_failover_and_certificate_rotation(
     tmp_path: Path, new_cluster: ClusterFactory
 ) -> None:
     """A worker locks by its certificate, keeps its lock while the leader is killed, and is seen by an operator with a bearer token,

@@ -33,7 +33,7 @@ def tool() -> ModuleType:
     return module
 
 
-def test_a_token_that_does_not_rise_and_a_key_with_two_holders_are_noticed(
+def test_checker_detects_non_increasing_token_and_double_grant(
     tool: ModuleType,
 ) -> None:
     told = tool.Told()
@@ -47,7 +47,7 @@ def test_a_token_that_does_not_rise_and_a_key_with_two_holders_are_noticed(
 @pytest.mark.parametrize(
     "table", [{}, {"a": 6}, {"a": 5, "b": 7}], ids=["lost", "another grant", "a release undone"]
 )
-def test_a_table_that_is_not_what_the_clients_were_told_is_noticed(
+def test_checker_detects_lock_table_differing_from_acknowledged_grants(
     tool: ModuleType, table: dict[str, int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def read(_self: Any, _node: str) -> dict[str, int]:
@@ -69,7 +69,7 @@ def test_a_table_that_is_not_what_the_clients_were_told_is_noticed(
     ],
     ids=["lost", "another result", "an unclean end lost", "a deletion undone"],
 )
-def test_records_that_are_not_what_the_clients_were_told_are_noticed(
+def test_checker_detects_records_differing_from_acknowledged_results(
     tool: ModuleType, change: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     told = tool.Told(closed={"paid": ("done", 5, "receipt")}, jobs={"job": (6, True)})
@@ -82,7 +82,7 @@ def test_records_that_are_not_what_the_clients_were_told_are_noticed(
         asyncio.run(tool.Checks(None, None, told)._no_record_lost("n1"))
 
 
-def test_states_that_differ_at_the_same_index_are_noticed(
+def test_checker_detects_diverged_states_at_same_index(
     tool: ModuleType, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def get(_self: Any, node: str, _path: str, **_query: str) -> dict[str, Any]:

@@ -32,7 +32,7 @@ asyncio.run(main())
 
 
 @pytest.mark.usefixtures("node_processes")
-async def test_nodes_end_with_the_program_that_started_them(tmp_path: Path) -> None:
+async def test_nodes_exit_when_parent_process_is_killed(tmp_path: Path) -> None:
     """`holdfast demo` that is killed leaves no cluster behind."""
     program = await asyncio.create_subprocess_exec(
         *(sys.executable, "-c", PROGRAM, str(tmp_path)), stdout=asyncio.subprocess.PIPE

@@ -50,7 +50,7 @@ async def voters(cluster: LocalCluster) -> set[str]:
     return {each["name"] for each in view["nodes"] if each["votes"]}
 
 
-async def test_three_nodes_become_five_lose_two_and_become_three_others(
+async def test_growing_shrinking_and_replacing_members_loses_no_grant(
     new_cluster: ClusterFactory,
 ) -> None:
     """A lock is held all the time, others come and go, and no grant is lost or given twice."""

@@ -102,7 +102,7 @@ async def run_page(
 
 
 @pytest.mark.parametrize("page", PAGES)
-def test_the_page_keeps_its_word(
+def test_documentation_examples_run_against_real_cluster(
     page: str, runner: asyncio.Runner, cluster: LocalCluster, tmp_path: Path
 ) -> None:
     """All of its code, against a cluster that other pages have used as well."""

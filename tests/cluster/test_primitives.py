@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.timeout(240)
 
 
-def test_the_blocking_face_has_all_of_it(cluster: LocalCluster) -> None:
+def test_blocking_client_supports_every_primitive(cluster: LocalCluster) -> None:
     """Shared, semaphore, checkpoint, done record, election, watch, history, export, explain, operator: each by a plain call."""
     with (
         holdfast.connect_sync(cluster.endpoints, owner="one") as one,
@@ -66,7 +66,7 @@ def test_the_blocking_face_has_all_of_it(cluster: LocalCluster) -> None:
         assert found.last_revision >= (watch.revision or 0)
 
 
-def test_two_threads_that_wait_for_each_other_are_told(cluster: LocalCluster) -> None:
+def test_deadlock_between_two_threads_is_detected(cluster: LocalCluster) -> None:
     """One client, one session: the cluster tells the threads apart by their names."""
     both = threading.Barrier(2)
     with holdfast.connect_sync(cluster.endpoints) as hf, ThreadPoolExecutor(2) as threads:
@@ -87,7 +87,7 @@ def test_two_threads_that_wait_for_each_other_are_told(cluster: LocalCluster) ->
         assert sorted([one.result(), other.result()]) == ["deadlock of 2", "done"]
 
 
-def test_two_tasks_with_the_same_text_are_not_one(
+def test_tasks_with_same_label_cause_no_false_deadlock(
     cluster: LocalCluster, runner: asyncio.Runner
 ) -> None:
     """time 0: A holds k, B holds j, both say "collect"; time 1: A waits for j, which is no circle: B goes on and A gets it."""

@@ -59,7 +59,7 @@ async def test_an_empty_directory_is_refused_until_it_is_admitted(
         assert (await acquire(http, cluster.url("n3"), "c"))["token"] > after["token"]
 
 
-async def test_step_down_moves_the_leadership_and_sigterm_does_too(
+async def test_step_down_and_sigterm_transfer_leadership(
     new_cluster: ClusterFactory,
 ) -> None:
     """By the command, and by stopping the leader in an orderly way."""

@@ -33,13 +33,13 @@ async def start_node(directory: Path, ports: dict[str, int]) -> int:
 
 
 @pytest.mark.parametrize("listener", LISTENERS)
-async def test_a_port_in_use_is_temporary(tmp_path, ports, listener, capsys):
+async def test_port_in_use_exits_with_retryable_code_75(tmp_path, ports, listener, capsys):
     with socket.create_server(("127.0.0.1", ports[listener])):
         assert await start_node(tmp_path, ports) == 75
     assert f"127.0.0.1:{ports[listener]}" in capsys.readouterr().err
 
 
-async def test_an_unusable_data_directory_is_lasting(tmp_path, ports):
+async def test_unusable_data_directory_exits_with_permanent_code_2(tmp_path, ports):
     (tmp_path / "data").touch()
     assert await start_node(tmp_path, ports) == 2
 
@@ -56,7 +56,7 @@ async def test_an_unusable_data_directory_is_lasting(tmp_path, ports):
     ],
     ids=str,
 )
-def test_only_a_bind_failure_that_can_pass_is_temporary(cause, code):
+def test_only_transient_bind_failures_get_retryable_exit_code(cause, code):
     failure = HttpListenError()
     failure.__cause__ = cause
     assert server.choose_start_exit_code(failure) == code

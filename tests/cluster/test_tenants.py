@@ -54,7 +54,7 @@ async def vain_wait_seconds(client: holdfast.AsyncClient, key: str) -> float:
     return boot_seconds() - begun
 
 
-async def test_the_crowd_of_one_tenant_keeps_no_other_from_a_free_key(
+async def test_tenant_flooding_acquires_does_not_starve_other_tenant(
     new_cluster: ClusterFactory,
 ) -> None:
     """`many` sends 2,000 acquires to a node that can commit nothing, until it is full and refuses some. It takes an acquire of

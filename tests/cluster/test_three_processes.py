@@ -79,7 +79,7 @@ async def granted_within(caller: Caller, node: str, seconds: float) -> dict[str,
     return grant
 
 
-async def test_one_caller_gets_token_1_and_the_next_is_told_that_it_is_held(caller: Caller) -> None:
+async def test_first_acquire_gets_token_1_and_second_gets_409_held(caller: Caller) -> None:
     status, grant = await caller.acquire("n1", ttl_ms=10_000)
     assert (status, grant["token"], grant["fence"]) == (200, 1, 1)
     status, problem = await caller.acquire("n2", ttl_ms=10_000)
@@ -88,7 +88,7 @@ async def test_one_caller_gets_token_1_and_the_next_is_told_that_it_is_held(call
     assert grant["session"] not in str(problem)
 
 
-async def test_a_waiting_acquire_is_granted_at_the_release_and_a_dead_holder_frees_the_key(
+async def test_waiter_is_granted_after_release_and_after_lease_expiry(
     caller: Caller,
 ) -> None:
     """The second grant follows the release; the third follows the end of a lease that nobody renewed."""
@@ -104,7 +104,7 @@ async def test_a_waiting_acquire_is_granted_at_the_release_and_a_dead_holder_fre
     assert third["previous"] == {"token": 2, "ended": "expired"}
 
 
-async def test_kill_minus_9_of_the_leader_costs_one_election(caller: Caller) -> None:
+async def test_grants_resume_with_higher_token_after_leader_sigkill(caller: Caller) -> None:
     """The next grant comes through either surviving node, with a higher token; the dead node comes back."""
     leader = await caller.leader()
     _, before = await caller.acquire(leader, ttl_ms=20_000)
@@ -121,7 +121,7 @@ async def test_kill_minus_9_of_the_leader_costs_one_election(caller: Caller) -> 
     assert grant["token"] > token
 
 
-async def test_held_locks_survive_the_death_of_all_nodes(caller: Caller) -> None:
+async def test_held_locks_survive_kill_and_restart_of_all_nodes(caller: Caller) -> None:
     """All three are killed and started again: the lock is still held, and tokens go on rising."""
     _, grant = await caller.acquire("n1", ttl_ms=600_000)
     for name in caller.cluster.names:
@@ -151,7 +151,7 @@ async def test_a_caller_that_disconnects_while_waiting_never_gets_the_lock(calle
     assert await caller.holders("n3") == []
 
 
-async def test_a_node_that_is_killed_while_a_caller_waits_leaves_no_unknown_lock(
+async def test_killing_node_of_waiter_leaves_no_orphaned_lock(
     caller: Caller,
 ) -> None:
     """time 0: a caller waits at a follower; time 1: the follower is killed; time 2: the holder releases; time 3: whatever the

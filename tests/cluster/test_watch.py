@@ -55,7 +55,7 @@ async def _follow(
             event = ""
 
 
-async def test_a_watcher_goes_on_with_another_node_when_its_own_is_killed(
+async def test_watch_resumes_on_another_node_after_node_is_killed(
     cluster: LocalCluster, http: aiohttp.ClientSession
 ) -> None:
     """Every revision once and in order, across kill -9 of the node that it watched: the leader."""
@@ -79,7 +79,7 @@ async def test_a_watcher_goes_on_with_another_node_when_its_own_is_killed(
     await asyncio.wait([watching])
 
 
-async def test_the_trail_is_the_same_on_every_node_and_outlives_all_of_them(
+async def test_history_export_is_identical_on_all_nodes_and_survives_full_restart(
     cluster: LocalCluster, http: aiohttp.ClientSession
 ) -> None:
     """The export of each node, byte for byte; and what was done stays done when all of them have been killed at once."""

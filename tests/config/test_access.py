@@ -52,7 +52,7 @@ def identity(directory: Path, *may: Any) -> Identity:
 # -- who may do what -------------------------------------------------------------------------------------------------------
 
 
-def test_a_right_holds_under_its_prefixes_and_nowhere_else(tmp_path: Path) -> None:
+def test_access_right_applies_only_under_granted_prefixes(tmp_path: Path) -> None:
     """Prefixes are compared letter by letter: `pay` covers `payments`, `pay/` does not."""
     who = identity(
         tmp_path,
@@ -106,7 +106,7 @@ def test_a_listing_covers_exactly_the_keys_that_may_be_read(
         assert sum(key.startswith(each) for each in within) == shown
 
 
-def test_who_shows_what_is_who(tmp_path: Path) -> None:
+def test_credentials_and_certificates_map_to_identities(tmp_path: Path) -> None:
     """Only digests are in the file; both an old and a new credential may be."""
     other = hashlib.sha256(b"another").hexdigest()
     content = access(bearer_sha256=[DIGEST, other])
@@ -172,7 +172,7 @@ def test_who_shows_what_is_who(tmp_path: Path) -> None:
         ),
     ],
 )
-def test_each_wrong_part_of_access_is_named(
+def test_invalid_access_setting_is_reported_without_leaking_credentials(
     tmp_path: Path, content: dict[str, Any], where: str, words: str
 ) -> None:
     """And what may be a credential, by mistake, is not repeated."""
@@ -185,7 +185,7 @@ def test_each_wrong_part_of_access_is_named(
     assert "secret-itself" not in str(error)
 
 
-def test_no_two_identities_are_one(tmp_path: Path) -> None:
+def test_duplicate_identity_name_credential_or_certificate_is_rejected(tmp_path: Path) -> None:
     """Neither by name, nor by credential, nor by certificate."""
     tls = TLS | {"ca": "ca.pem"}
     for other, where in (
@@ -212,7 +212,7 @@ def test_no_two_identities_are_one(tmp_path: Path) -> None:
         (TLS | {"require_client_certificate": True}, ".require_client_certificate", "needs ca"),
     ],
 )
-def test_each_wrong_part_of_http_tls_is_named(
+def test_invalid_http_tls_setting_is_reported_with_path(
     tmp_path: Path, content: dict[str, Any], where: str, words: str
 ) -> None:
     error = refused(tmp_path, raw(http_tls=content))
@@ -220,7 +220,7 @@ def test_each_wrong_part_of_http_tls_is_named(
     assert words in str(error)
 
 
-def test_the_files_of_http_tls_are_tried_out_where_they_are(tmp_path: Path) -> None:
+def test_config_check_validates_local_http_tls_files(tmp_path: Path) -> None:
     """`holdfast config check` says what is wrong with them, or strange; addresses are https then."""
     found = loaded(tmp_path, raw(http_tls=TLS))
     assert found.endpoints == "https://127.0.0.1:7601"
@@ -243,7 +243,7 @@ ELSEWHERE = [("10.0.0.1:7601", "127.0.0.1:7701"), ("127.0.0.1:7601", "10.0.0.1:7
 @pytest.mark.parametrize(("http", "raft"), ELSEWHERE)
 @pytest.mark.parametrize("secret", [True, False])
 @pytest.mark.parametrize("who", [True, False])
-def test_a_node_that_others_reach_needs_a_secret_and_identities(
+def test_non_loopback_node_requires_secret_and_identities(
     tmp_path: Path, http: str, raft: str, secret: bool, who: bool
 ) -> None:
     """Each of the two is asked for by itself; HTTP that stays on the machine needs no identities. The error says what to write."""
@@ -260,7 +260,9 @@ def test_a_node_that_others_reach_needs_a_secret_and_identities(
 
 
 @pytest.mark.parametrize(("http", "raft"), ELSEWHERE)
-def test_who_says_it_in_plain_words_gets_it(tmp_path: Path, http: str, raft: str) -> None:
+def test_insecure_mode_requires_exact_phrase_and_warns(
+    tmp_path: Path, http: str, raft: str
+) -> None:
     """With a warning at each start; other words are not enough."""
     (warning,) = (
         each
@@ -272,7 +274,7 @@ def test_who_says_it_in_plain_words_gets_it(tmp_path: Path, http: str, raft: str
         assert refused(tmp_path, raw(http, raft, insecure=words)).path == "$.insecure"
 
 
-def test_identities_without_encryption_are_a_warning(tmp_path: Path) -> None:
+def test_identities_without_tls_warn_unless_on_loopback(tmp_path: Path) -> None:
     """Something else may encrypt it. On this machine nobody listens."""
     content = raw("10.0.0.1:7601", secret=SECRET, access=access())
     assert any("are sent unencrypted" in each for each in loaded(tmp_path, content).warnings)
@@ -319,7 +321,7 @@ few = settings(
 @example(content={"a\nb": 1})
 @example(content={"limits": {"\x1b[2J": 1}})
 @given(content=st.one_of(anything, st.dictionaries(names, anything, max_size=8)))
-def test_any_structure_is_a_configuration_or_one_sentence(tmp_path: Path, content: Any) -> None:
+def test_arbitrary_yaml_loads_or_raises_config_error(tmp_path: Path, content: Any) -> None:
     """Whatever stands where: `ConfigError`, and nothing else."""
     whole = content | raw() if isinstance(content, dict) else content
     for each in (content, whole):
@@ -330,7 +332,7 @@ def test_any_structure_is_a_configuration_or_one_sentence(tmp_path: Path, conten
 
 @few
 @given(data=st.one_of(st.binary(max_size=200), st.text(max_size=200).map(str.encode)))
-def test_any_bytes_are_a_configuration_or_one_sentence(tmp_path: Path, data: bytes) -> None:
+def test_arbitrary_bytes_load_or_raise_config_error(tmp_path: Path, data: bytes) -> None:
     path = tmp_path / "cluster.yml"
     path.write_bytes(data)
     _one_sentence(path)

@@ -74,7 +74,7 @@ def loaded(directory: Path, **changes: Any) -> ClusterConfig:
     return config.load(path, {})
 
 
-def test_good_files_are_two_contexts_that_demand_a_certificate_and_tls_1_3(
+def test_peer_tls_contexts_require_certificate_and_tls_1_3(
     files: CertificateFiles,
 ) -> None:
     contexts = load_peer_tls_contexts(files, "n1")
@@ -85,12 +85,12 @@ def test_good_files_are_two_contexts_that_demand_a_certificate_and_tls_1_3(
     assert contexts.acceptor.num_tickets == 0
 
 
-def test_capitals_of_a_nodes_name_do_not_matter(ca: trustme.CA, files: CertificateFiles) -> None:
+def test_certificate_node_name_is_case_insensitive(ca: trustme.CA, files: CertificateFiles) -> None:
     """No two nodes differ in them alone, and whoever makes certificates may lower them."""
     load_peer_tls_contexts(files, "N1")
 
 
-def test_the_text_above_a_certificate_may_be_in_any_encoding(files: CertificateFiles) -> None:
+def test_pem_preamble_may_use_any_encoding(files: CertificateFiles) -> None:
     """`openssl pkcs12` writes the friendly name there, in the code page of whoever made it."""
     for path in (files.ca, files.certificate, files.key):
         path.write_bytes(
@@ -187,7 +187,7 @@ BROKEN: list[tuple[str, Break, str, list[str]]] = [
 @pytest.mark.parametrize(
     ("what", "spoil", "field", "words"), BROKEN, ids=[each[0] for each in BROKEN]
 )
-def test_each_fault_is_named_with_its_setting_and_its_file(
+def test_invalid_tls_file_is_reported_with_setting_and_path(
     tmp_path: Path,
     ca: trustme.CA,
     files: CertificateFiles,
@@ -214,7 +214,7 @@ def test_each_fault_is_named_with_its_setting_and_its_file(
         assert f"$.raft_tls.{field}" in result.stderr
 
 
-def test_config_check_looks_at_the_nodes_whose_files_are_here(
+def test_config_check_validates_only_locally_present_certificates(
     tmp_path: Path, ca: trustme.CA, files: CertificateFiles
 ) -> None:
     """Those of the others are on other machines. If none is here at all, that is said."""
@@ -230,9 +230,7 @@ def test_config_check_looks_at_the_nodes_whose_files_are_here(
         found.check_local_certificates()
 
 
-def test_a_key_that_everybody_can_read_is_a_warning(
-    tmp_path: Path, files: CertificateFiles
-) -> None:
+def test_world_readable_private_key_is_warning(tmp_path: Path, files: CertificateFiles) -> None:
     files.key.chmod(0o644)
     assert loaded(tmp_path).check_certificates("n1") == [
         f"{files.key}: every user of this machine can read the key (chmod 600)"
@@ -277,7 +275,7 @@ def lax_pair(files: CertificateFiles) -> None:
     files.key.write_bytes(key.private_bytes(pem, form, plain))
 
 
-def test_what_only_strict_clients_refuse_is_a_warning(
+def test_certificate_rejected_only_by_strict_clients_is_warning(
     tmp_path: Path, files: CertificateFiles
 ) -> None:
     """For the certificate between nodes and for the one that callers see: clusters that have such certificates go on."""
@@ -305,14 +303,16 @@ def test_what_only_strict_clients_refuse_is_a_warning(
         ("ca.pem", "$.raft_tls", "Expected `object | null`, got `str`"),
     ],
 )
-def test_wrong_settings_are_named(tmp_path: Path, change: Any, path: str, words: str) -> None:
+def test_invalid_raft_tls_setting_is_reported_with_path(
+    tmp_path: Path, change: Any, path: str, words: str
+) -> None:
     with pytest.raises(ConfigError) as caught:
         loaded(tmp_path, raft_tls=change)
     assert caught.value.path == path
     assert words in str(caught.value)
 
 
-def test_without_the_setting_there_is_nothing_to_check(tmp_path: Path) -> None:
+def test_certificate_checks_are_skipped_without_raft_tls(tmp_path: Path) -> None:
     """The files beside cluster.yml stay as they are."""
     found = loaded(tmp_path, raft_tls=None)
     assert found.raft_tls is None

@@ -67,7 +67,7 @@ def refused(path: Path, environ: dict[str, str] | None = None) -> ConfigError:
     return caught.value
 
 
-def test_the_initial_limits_are_those_of_older_versions_unless_the_file_sets_them(write):
+def test_initial_limits_default_to_values_of_older_versions(write):
     """Otherwise the nodes of a rolling upgrade would refuse each other."""
     unset = load(write(good()), {})
     assert (unset.initial_limits.done_max, unset.machine_limits.done_max) == (100_000, 50_000_000)
@@ -90,7 +90,7 @@ def test_history_is_kept_thirty_days_unless_the_file_sets_a_time(write):
     assert (chosen.history.retention_ms, chosen.history.bytes_max) == (43_200_000, 3 * 2**20)
 
 
-def test_the_file_of_the_project_runs_as_it_stands():
+def test_shipped_cluster_yml_loads_without_warnings():
     """Three nodes on loopback at the documented ports, without a secret and without a warning."""
     loaded = load(ROOT / "cluster.yml", {})
     assert loaded.cluster == "holdfast-local"
@@ -106,7 +106,7 @@ def test_the_file_of_the_project_runs_as_it_stands():
     assert loaded.secret.reveal()
 
 
-def test_what_the_files_comments_suggest_is_valid(write):
+def test_commented_settings_in_shipped_config_are_valid(write):
     """The commented settings of the project's own file are the defaults, and would load."""
     text = (ROOT / "cluster.yml").read_text()
     for name in ("timing:", "  heartbeat_ms", "  election_ms_min", "  election_ms_max"):
@@ -125,7 +125,7 @@ def test_what_the_files_comments_suggest_is_valid(write):
     assert loaded.rates == (TenantRateLimit("reports/", None, 50),)
 
 
-def test_the_certificates_that_the_files_comments_suggest_are_each_nodes_own(write):
+def test_commented_tls_paths_in_shipped_config_resolve_per_node(write):
     """Relative to the file, with the node's name in them."""
     text = (ROOT / "cluster.yml").read_text()
     for section in ("raft_tls", "http_tls", "access"):
@@ -150,7 +150,7 @@ def test_the_certificates_that_the_files_comments_suggest_are_each_nodes_own(wri
     assert load(ROOT / "cluster.yml", {}).raft_tls is None
 
 
-def test_limits_go_to_whom_they_bound(write):
+def test_limits_are_split_into_state_machine_and_http_limits(write):
     """Those of the machine and those of HTTP stand side by side in the file."""
     raw = good() | {"limits": {"ttl_ms_min": 50, "list_limit_max": 7}}
     loaded = load(write(raw), {})
@@ -158,7 +158,7 @@ def test_limits_go_to_whom_they_bound(write):
     assert loaded.http_limits.list_limit_max == 7
 
 
-def test_a_quota_goes_to_whom_it_is_counted_by(write):
+def test_quotas_are_split_into_replicated_counts_and_per_node_rates(write):
     """What is held and waited for is counted by the machine, on all nodes alike; how often somebody asks, by each node alone."""
     quotas = [
         {"prefix": "pay/", "holds": 5, "waiters": 6, "acquires_per_second": 7},
@@ -173,7 +173,7 @@ def test_a_quota_goes_to_whom_it_is_counted_by(write):
     assert loaded.rates == (TenantRateLimit("pay/", None, 7), TenantRateLimit(None, "web", 3))
 
 
-def test_the_process_that_takes_snapshots_decides_by_the_same_limits(write):
+def test_limits_round_trip_to_snapshot_subprocess(write):
     """They go to it as text, quotas and all."""
     quotas = [{"prefix": "pay/", "holds": 5}, {"owner": "batch", "sessions": 2}]
     limits = load(write(good() | {"quotas": quotas, "limits": {"done_max": 3}}), {}).machine_limits
@@ -309,7 +309,7 @@ def test_each_wrong_setting_is_named_with_its_path_and_value(write, change, path
         ("name", "", "is not a name"),
     ],
 )
-def test_each_wrong_part_of_a_node_is_named(write, name, value, words):
+def test_invalid_node_field_is_reported_with_path(write, name, value, words):
     raw = good()
     raw["nodes"][1][name] = value
     error = refused(write(raw))
@@ -317,7 +317,7 @@ def test_each_wrong_part_of_a_node_is_named(write, name, value, words):
     assert words in str(error)
 
 
-def test_a_missing_or_unknown_part_of_a_node_is_named(write):
+def test_missing_or_unknown_node_field_is_reported(write):
     raw = good()
     raw["nodes"][2]["htpp"] = raw["nodes"][2].pop("http")
     error = refused(write(raw))
@@ -362,18 +362,18 @@ def test_too_many_nodes_are_refused(write):
         ("[" * 5000, "is not valid YAML|nested"),
     ],
 )
-def test_what_is_no_configuration_at_all_is_one_sentence(write, content, words):
+def test_non_config_content_gives_one_line_error(write, content, words):
     error = str(refused(write(content)))
     assert any(word in error for word in words.split("|")), error
     assert "\n" not in error
 
 
-def test_a_file_that_is_not_there_is_named(tmp_path):
+def test_missing_or_unreadable_config_file_is_reported(tmp_path):
     assert str(refused(tmp_path / "none.yml")).endswith("there is no such file")
     assert "cannot be read" in str(refused(tmp_path))
 
 
-def test_a_secret_lets_the_cluster_leave_this_machine(write):
+def test_secret_permits_non_loopback_addresses(write):
     """And is what the file says, byte for byte."""
     raw = good() | {"secret": SECRET, "access": ACCESS}
     raw["nodes"][0] = {"name": "n1", "http": "db-1.example:7601", "raft": "10.0.0.1:7701"}
@@ -382,7 +382,7 @@ def test_a_secret_lets_the_cluster_leave_this_machine(write):
     assert loaded.secret.reveal() == SECRET.encode()
 
 
-def test_nobody_can_connect_to_every_address_at_once(write):
+def test_wildcard_address_is_rejected_for_raft_and_warned_for_http(write):
     """0.0.0.0 is where to listen; the other nodes need where to connect. For HTTP it works, with a warning."""
     raw = good() | {"secret": SECRET}
     raw["nodes"][0]["raft"] = "0.0.0.0:7701"
@@ -393,7 +393,7 @@ def test_nobody_can_connect_to_every_address_at_once(write):
     assert "n1: 0.0.0.0:7601" in warning
 
 
-def test_the_secret_of_the_environment_comes_first(write, tmp_path):
+def test_secret_from_environment_overrides_config_file(write, tmp_path):
     """So that the file can be shared and the secret kept elsewhere."""
     path = write(good() | {"secret": "x" * 20})
     assert load(path, {"HOLDFAST_SECRET": SECRET}).secret.reveal() == SECRET.encode()
@@ -407,7 +407,7 @@ def test_the_secret_of_the_environment_comes_first(write, tmp_path):
     assert "No such file" in str(refused(path, {"HOLDFAST_SECRET_FILE": str(tmp_path / "no")}))
 
 
-def test_a_secret_file_is_relative_to_the_configuration_and_should_be_private(write, tmp_path):
+def test_secret_file_is_relative_to_config_and_warns_if_world_readable(write, tmp_path):
     """One that everybody can read works, with a warning."""
     file = tmp_path / "cluster.secret"
     file.write_bytes(SECRET.encode() + b"\r\n")
@@ -420,7 +420,7 @@ def test_a_secret_file_is_relative_to_the_configuration_and_should_be_private(wr
     assert "chmod 600" in warning
 
 
-def test_a_secret_file_that_may_not_be_read_is_named(write, monkeypatch):
+def test_unreadable_secret_file_is_reported(write, monkeypatch):
     """Permission is taken away in the call, because root may read everything."""
     path = write(good() | {"secret_file": "cluster.secret"})
     really_open = Path.open
@@ -448,7 +448,7 @@ def test_no_secret_is_ever_in_a_repr(write):
 @pytest.mark.parametrize(
     ("count", "words"), [(1, "survives the loss of none"), (2, "odd number"), (4, "odd number")]
 )
-def test_a_count_that_helps_nobody_is_a_warning(write, count, words):
+def test_single_or_even_node_count_is_warning(write, count, words):
     raw = good()
     raw["nodes"].append({"name": "n4", "http": "127.0.0.1:7604", "raft": "127.0.0.1:7704"})
     raw["nodes"] = raw["nodes"][:count]
@@ -456,7 +456,7 @@ def test_a_count_that_helps_nobody_is_a_warning(write, count, words):
     assert words in warning
 
 
-def test_a_node_that_is_not_in_the_file_is_refused_with_those_that_are(write):
+def test_unknown_node_name_error_lists_configured_nodes(write):
     loaded = load(write(good()), {})
     with pytest.raises(
         ConfigError, match=r"no node 'n11'; did you mean 'n1'\?; the nodes are n1, n2, n3"
@@ -476,13 +476,13 @@ def test_a_node_that_is_not_in_the_file_is_refused_with_those_that_are(write):
         ("0.0.0.0:80", Address("0.0.0.0", 80), False),  # noqa: S104 - parsed, not bound
     ],
 )
-def test_an_address_is_read_and_written_alike(text, address, is_loopback):
+def test_address_round_trips_through_parse_and_str(text, address, is_loopback):
     assert parse_address(text) == address
     assert str(address) == text
     assert address.is_loopback == is_loopback
 
 
-def test_snapshots_are_taken_as_the_file_says(write):
+def test_snapshot_settings_are_loaded_and_validated(write):
     """The commented settings of the project's own file are the defaults; a value that cannot be is refused by path."""
     text = (ROOT / "cluster.yml").read_text()
     for name in ("snapshots:", "  after_entries", "  after_mib", "  keep_entries"):
@@ -505,7 +505,7 @@ def test_snapshots_are_taken_as_the_file_says(write):
         ("epoch: 9007199254740992", "$.epoch"),
     ],
 )
-def test_an_incarnation_and_an_epoch_are_counted_up_from_zero(
+def test_incarnation_and_epoch_default_to_zero_and_are_range_checked(
     tmp_path: Path, line: str, path: str
 ) -> None:
     """Tokens stay below 2^53: there are 8,191 incarnations."""

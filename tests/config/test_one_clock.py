@@ -13,7 +13,7 @@ CLOCK_OF_THE_SYSTEM = re.compile(
 """Anything but `clock_gettime(BOOT_CLOCK_ID)`."""
 
 
-def test_one_module_chooses_the_clock() -> None:
+def test_system_clock_is_selected_in_exactly_one_module() -> None:
     """A second choice could differ from it in suspend, or on macOS, where there is no CLOCK_BOOTTIME."""
     sources = [
         file for part in ("client", "coordinator") for file in sorted((ROOT / part).rglob("*.py"))

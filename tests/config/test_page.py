@@ -52,17 +52,17 @@ def good() -> dict[str, Any]:
     return {"cluster": "c", "data_dir": "data", "nodes": nodes}
 
 
-def test_the_page_is_made_from_the_code() -> None:
+def test_config_reference_matches_generated_output() -> None:
     """Renew it with `python tools/configuration_page.py > docs/reference/configuration.md`."""
     assert PAGE.read_text() == configuration_page.render_config_reference()
 
 
-def test_the_page_names_the_variables() -> None:
+def test_config_reference_lists_environment_variables() -> None:
     for name in (ENV_SECRET, ENV_SECRET_FILE, ENV_FORMAT, "HOLDFAST_CONFIG"):
         assert f"`{name}`" in PAGE.read_text()
 
 
-def test_every_row_says_unit_default_and_reason() -> None:
+def test_every_documented_setting_has_unit_default_and_rationale() -> None:
     """No cell of these is empty."""
     rows = [line.split(" | ") for line in PAGE.read_text().splitlines() if line.startswith("| `")]
     settings = [row for row in rows if len(row) == 5]
@@ -73,7 +73,9 @@ def test_every_row_says_unit_default_and_reason() -> None:
         assert why.endswith(". |"), name
 
 
-def test_a_setting_that_nobody_describes_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_undocumented_or_nonexistent_setting_fails_page_generation(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Whoever adds one has to say what it is; and what is described must exist."""
     monkeypatch.delitem(SETTINGS, "timing.heartbeat_ms")
     with pytest.raises(
@@ -111,9 +113,7 @@ def with_setting(path: str, value: int) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize(("path", "limits"), list(bounded()), ids=str)
-def test_the_limits_of_the_page_are_the_real_ones(
-    path: str, limits: ValueRange, tmp_path: Path
-) -> None:
+def test_documented_ranges_match_validation(path: str, limits: ValueRange, tmp_path: Path) -> None:
     """The least and the greatest are taken, what lies just outside is refused."""
     file = tmp_path / "cluster.yml"
 
@@ -130,7 +130,7 @@ def test_the_limits_of_the_page_are_the_real_ones(
             attempt(outside)
 
 
-def test_every_section_refuses_a_name_that_does_not_exist_with_the_nearest_that_does(
+def test_unknown_setting_in_any_section_suggests_nearest_name(
     tmp_path: Path,
 ) -> None:
     """In the file itself and in each of its sections, present and future: the types decide."""

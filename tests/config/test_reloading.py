@@ -65,7 +65,7 @@ def node(file: Path) -> Running:
     return Running(file, text())
 
 
-async def test_the_new_addresses_of_one_other_node_are_taken_over(node: Running) -> None:
+async def test_reload_applies_new_address_of_one_peer_once(node: Running) -> None:
     """Once: asked again, nothing has changed."""
     node.connected = frozenset({"n2"})
     await node.reload(text(epoch=1, n3=9))
@@ -75,13 +75,13 @@ async def test_the_new_addresses_of_one_other_node_are_taken_over(node: Running)
     assert await node.reload(text(epoch=1, n3=9)) == []
 
 
-async def test_a_change_after_a_change(node: Running) -> None:
+async def test_second_reload_is_compared_with_last_applied_config(node: Running) -> None:
     """It is held against what was taken over last, not against what the node was started with."""
     await node.reload(text(epoch=1, n3=9))
     assert await node.reload(text(epoch=2, n3=9, n2=8)) == ["n2"]
 
 
-async def test_the_file_may_name_another_node_than_before(node: Running) -> None:
+async def test_reload_accepts_added_node_and_its_later_move(node: Running) -> None:
     """One that joined. It can move later, as any other."""
     more = "  - {name: n4, http: '127.0.0.1:7604', raft: '127.0.0.1:7704'}"
     assert await node.reload(text(more=more)) == []
@@ -90,7 +90,7 @@ async def test_the_file_may_name_another_node_than_before(node: Running) -> None
     assert node.moved == (moved,)
 
 
-async def test_a_node_that_is_connected_is_not_moved(node: Running) -> None:
+async def test_reload_refuses_to_move_connected_node(node: Running) -> None:
     node.connected = frozenset({"n2", "n3"})
     with pytest.raises(AdminRefused, match="n3 is connected at its old address; stop it first"):
         await node.reload(text(epoch=1, n3=9))
@@ -120,7 +120,7 @@ access: {identities: [{name: a, certificate_names: [a.example]}]}"""
     ],
     ids=lambda value: "" if "\n" in value else value,
 )
-async def test_anything_else_is_refused_and_nothing_is_taken_over(
+async def test_invalid_reload_is_refused_and_applies_nothing(
     file: Path, new: str, words: str
 ) -> None:
     node = Running(file, text(more=GUARDED))
@@ -134,7 +134,7 @@ async def test_anything_else_is_refused_and_nothing_is_taken_over(
     assert node.results[-1] is None
 
 
-async def test_settings_that_need_a_restart_stay_as_they_were(node: Running) -> None:
+async def test_reload_leaves_restart_only_settings_unchanged(node: Running) -> None:
     """Other replicated limits in the file do not prevent a reload, and access control may be turned on."""
     more = "limits: {done_max: 7, watchers_max: 3}\nquotas: [{owner: o, acquires_per_second: 5}]\n"
     await node.reload(text(more=more + ACCESS))

@@ -35,7 +35,7 @@ class File(msgspec.Struct):
     extra: Annotated[Right, "a note"] = Right("x")
 
 
-def test_every_section_is_found_however_it_is_written() -> None:
+def test_walk_sections_finds_optional_repeated_and_nested_sections() -> None:
     """Optional, repeated, nested, annotated: a section that somebody adds is found without being named anywhere."""
     found = {path: [field.path for field in fields] for path, fields in walk_sections(File)}
     assert found == {
@@ -47,7 +47,7 @@ def test_every_section_is_found_however_it_is_written() -> None:
     }
 
 
-def test_defaults_are_those_of_the_struct() -> None:
+def test_walk_sections_reports_struct_defaults() -> None:
     (_, fields), *_ = walk_sections(File)
     assert [field.default for field in fields] == [msgspec.NODEFAULT, None, Right("x")]
 
@@ -63,11 +63,11 @@ def test_defaults_are_those_of_the_struct() -> None:
         ("$.nothing.at[0].all", None),
     ],
 )
-def test_a_path_leads_to_its_struct(where: str, struct: type | None) -> None:
+def test_setting_path_resolves_to_section_type(where: str, struct: type | None) -> None:
     assert section_type_at_path(File, where) is struct
 
 
-def test_the_names_at_a_path_are_as_they_are_written() -> None:
+def test_setting_names_use_yaml_spelling() -> None:
     """Under the name in the file, not in the code."""
     assert setting_names_at(File, "$.access") == ["people", "open"]
     assert setting_names_at(File, "$.cluster") == []
@@ -96,12 +96,12 @@ access:
         ("$", None),
     ],
 )
-def test_a_path_leads_to_its_line(where: str, line: int | None) -> None:
+def test_setting_path_resolves_to_line_number(where: str, line: int | None) -> None:
     """What is not there is looked for where it would stand."""
     assert find_setting_line(TEXT, where) == line
 
 
-def test_what_is_no_yaml_has_no_lines() -> None:
+def test_line_lookup_returns_none_for_invalid_yaml() -> None:
     """Nor does it raise: this is only ever asked while another mistake is told."""
     assert find_setting_line("a: [", "$.a") is None
     assert find_setting_line("[" * 100_000, "$[0]") is None

@@ -39,13 +39,13 @@ def refused(folder: Path, text: str | bytes, environ: dict[str, str] | None = No
 @pytest.mark.parametrize(
     "encoding", ["utf-8-sig", "utf-16", "utf-32"], ids=["marked", "UTF-16", "UTF-32"]
 )
-def test_the_file_may_be_saved_in_any_encoding_that_it_marks(tmp_path: Path, encoding: str) -> None:
+def test_config_loads_in_any_encoding_with_byte_order_mark(tmp_path: Path, encoding: str) -> None:
     text = TEXT.replace("\n", "\r\n") + "quotas: [{owner: Zoë, holds: 1}]\r\n"
     loaded = load(write(tmp_path, text.encode(encoding)), {})
     assert loaded.machine_limits.quotas[0].owner == "Zoë"
 
 
-def test_an_empty_setting_is_one_that_is_not_there(tmp_path: Path) -> None:
+def test_empty_setting_is_treated_as_absent(tmp_path: Path) -> None:
     """As it is left when everything below it is commented out."""
     plain = load(write(tmp_path, TEXT), {})
     names = ("timing", "snapshots", "limits", "quotas", "log", "access", "secret_file", "epoch")
@@ -54,14 +54,14 @@ def test_an_empty_setting_is_one_that_is_not_there(tmp_path: Path) -> None:
     assert load(write(tmp_path, f"{TEXT}timing:\n  heartbeat_ms:\n"), {}) == plain
 
 
-def test_capitals_of_a_word_do_not_matter(tmp_path: Path) -> None:
+def test_enum_values_are_case_insensitive(tmp_path: Path) -> None:
     path = write(tmp_path, f"{TEXT}log: {{level: WARNING, format: JSON}}\n")
     log = load(path, {"HOLDFAST_LOG_FORMAT": ""}).log
     assert (log.level, log.format) == ("warning", "json")
     assert load(path, {"HOLDFAST_LOG_FORMAT": "Console"}).log.format == "console"
 
 
-def test_the_home_folder_is_expanded_wherever_a_file_is_named(
+def test_tilde_is_expanded_in_every_path_setting(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     home = tmp_path / "home"
@@ -82,7 +82,7 @@ def test_the_home_folder_is_expanded_wherever_a_file_is_named(
     assert load(loaded.file, {"HOLDFAST_SECRET_FILE": "~/secret"}).has_secret
 
 
-def test_data_that_lies_in_a_folder_named_like_the_home_sign_stays_in_use(tmp_path: Path) -> None:
+def test_legacy_data_in_literal_tilde_directory_is_used_with_warning(tmp_path: Path) -> None:
     """Earlier versions made one. A node that looked elsewhere would begin with nothing."""
     data = tmp_path / "~" / "holdfast"
     data.mkdir(parents=True)
@@ -131,17 +131,17 @@ def test_data_that_lies_in_a_folder_named_like_the_home_sign_stays_in_use(tmp_pa
         ),
     ],
 )
-def test_what_has_no_single_meaning_is_refused_with_what_to_write(
+def test_ambiguous_value_is_rejected_with_suggested_spelling(
     tmp_path: Path, line: str, words: str
 ) -> None:
     assert words in refused(tmp_path, f"{TEXT}{line}\n")
 
 
-def test_a_required_setting_that_is_empty_is_named(tmp_path: Path) -> None:
+def test_empty_required_setting_is_reported(tmp_path: Path) -> None:
     assert "~, which YAML reads as null" in refused(tmp_path, TEXT.replace("./data", "~"))
 
 
-def test_a_legacy_code_page_is_named_with_its_line(tmp_path: Path) -> None:
+def test_unsupported_encoding_is_reported_with_line(tmp_path: Path) -> None:
     text = f"{TEXT}quotas: [{{owner: Zoë, holds: 1}}]\n"
     assert "line 5 has the byte 0xEB); save it as UTF-8" in refused(tmp_path, text.encode("cp1252"))
     assert "is UTF-16 without a byte-order mark" in refused(tmp_path, TEXT.encode("utf-16-le"))
@@ -157,7 +157,7 @@ def test_only_numbers_with_two_readings_are_ambiguous(
     assert mark_ambiguous_integer(written, value) == taken
 
 
-def test_no_advice_is_a_wrong_number() -> None:
+def test_integer_spelling_hint_never_suggests_wrong_value() -> None:
     """Half a millisecond and an unknown unit have none."""
     assert suggest_integer_spelling("$.timing.heartbeat_ms", "0.5ms") == "; write a whole number"
     assert (
@@ -178,7 +178,9 @@ def test_no_advice_is_a_wrong_number() -> None:
     ],
     ids=["marked", "trailing space", "UTF-16"],
 )
-def test_a_secret_is_what_its_owner_sees(tmp_path: Path, data: bytes) -> None:
+def test_secret_is_normalized_across_editor_encodings_with_warning(
+    tmp_path: Path, data: bytes
+) -> None:
     """On every node, whatever editor saved it there. It is said, because nodes of before took it otherwise."""
     file = tmp_path / "secret"
     file.write_bytes(data)
@@ -188,7 +190,7 @@ def test_a_secret_is_what_its_owner_sees(tmp_path: Path, data: bytes) -> None:
     assert any("remove it before a rolling upgrade" in each for each in loaded.warnings)
 
 
-def test_an_empty_variable_beside_the_other_is_not_set(tmp_path: Path) -> None:
+def test_empty_secret_variable_is_ignored_if_other_variable_is_set(tmp_path: Path) -> None:
     file = tmp_path / "secret"
     file.write_text(SECRET)
     path = write(tmp_path, TEXT)
@@ -200,7 +202,7 @@ def test_an_empty_variable_beside_the_other_is_not_set(tmp_path: Path) -> None:
     assert "has 0 bytes; at least 16" in refused(tmp_path, TEXT, {"HOLDFAST_SECRET": ""})
 
 
-def test_a_variable_that_is_not_utf_8_is_taken_byte_by_byte(tmp_path: Path) -> None:
+def test_non_utf8_secret_variable_is_read_as_raw_bytes(tmp_path: Path) -> None:
     value = b"\xe9" * 20
     environ = {"HOLDFAST_SECRET": value.decode("utf-8", "surrogateescape")}
     assert load(write(tmp_path, TEXT), environ).secret.reveal() == value
@@ -209,7 +211,7 @@ def test_a_variable_that_is_not_utf_8_is_taken_byte_by_byte(tmp_path: Path) -> N
 # -- what metrics call a quota ---------------------------------------------------------------------------------------------
 
 
-def test_a_quota_has_a_name_for_metrics_or_its_place(tmp_path: Path) -> None:
+def test_quota_metric_label_is_name_or_position(tmp_path: Path) -> None:
     quotas = "quotas: [{prefix: pay/, holds: 1}, {owner: batch, holds: 1, name: night}]\n"
     labels = load(write(tmp_path, TEXT + quotas), {}).quota_labels
     assert labels == {"pay/": "1", "owner batch": "night"}
@@ -219,6 +221,6 @@ def test_a_quota_has_a_name_for_metrics_or_its_place(tmp_path: Path) -> None:
     ("name", "words"),
     [("'7'", "numbers label unnamed quotas"), ("a b", "is not a name"), ("x", "is the name of another quota, too")],
 )  # fmt: skip
-def test_a_name_that_says_nothing_is_refused(tmp_path: Path, name: str, words: str) -> None:
+def test_invalid_quota_name_is_rejected(tmp_path: Path, name: str, words: str) -> None:
     quotas = f"quotas: [{{prefix: a, holds: 1, name: x}}, {{prefix: b, holds: 1, name: {name}}}]\n"
     assert words in refused(tmp_path, TEXT + quotas)

@@ -41,7 +41,7 @@ def written(directory: Path, **changes: Any) -> ClusterConfig:
 
 
 @pytest.mark.parametrize("ends", [ENDS, LATER])
-def test_the_end_of_a_certificate_is_read(tmp_path: Path, ends: datetime) -> None:
+def test_earliest_expiry_is_read_from_certificate_bundle(tmp_path: Path, ends: datetime) -> None:
     """Of the first to end, if a file holds several; whatever stands around them."""
     ca = trustme.CA()
     leaf = ca.issue_cert("n1", not_after=ends).cert_chain_pems[0].bytes()
@@ -53,7 +53,7 @@ def test_the_end_of_a_certificate_is_read(tmp_path: Path, ends: datetime) -> Non
     assert earliest_expiry_ms(file) == int(ends.timestamp() * 1000)
 
 
-def test_the_end_of_a_ca_is_what_the_tls_library_says(tmp_path: Path) -> None:
+def test_ca_expiry_matches_ssl_module(tmp_path: Path) -> None:
     file = tmp_path / "ca.pem"
     trustme.CA().cert_pem.write_to_path(file)
     context = ssl.create_default_context(cafile=str(file))
@@ -61,7 +61,7 @@ def test_the_end_of_a_ca_is_what_the_tls_library_says(tmp_path: Path) -> None:
     assert earliest_expiry_ms(file) == ssl.cert_time_to_seconds(str(found["notAfter"])) * 1000
 
 
-def test_what_is_no_certificate_is_refused_and_never_a_fault(tmp_path: Path) -> None:
+def test_corrupt_certificate_raises_only_value_error(tmp_path: Path) -> None:
     """However it is cut or damaged."""
     file = tmp_path / "n1.pem"
     file.write_text("no certificate")
@@ -82,7 +82,7 @@ def test_what_is_no_certificate_is_refused_and_never_a_fault(tmp_path: Path) -> 
             continue
 
 
-def test_certificates_of_the_configuration_are_told_with_the_reason_if_they_cannot_be(
+def test_certificate_report_gives_expiry_or_read_error(
     tmp_path: Path,
 ) -> None:
     leaf = trustme.CA().issue_cert("n1", not_after=ENDS)
@@ -95,7 +95,7 @@ def test_certificates_of_the_configuration_are_told_with_the_reason_if_they_cann
     assert (ca.use, ca.not_after_ms, ca.error) == ("raft_tls.ca", None, "No such file or directory")
 
 
-def test_the_last_syncs_are_kept_and_passed_on(tmp_path: Path) -> None:
+def test_recent_fsync_times_are_bounded_and_reported(tmp_path: Path) -> None:
     """A bounded number of them."""
     passed_on: list[float] = []
     signs = HealthCollector(written(tmp_path), "n1", stalls=lambda: 7)
@@ -124,7 +124,7 @@ def test_the_last_syncs_are_kept_and_passed_on(tmp_path: Path) -> None:
         ({"snapshots": {"keep_entries": 9}}, set()),
     ],
 )
-def test_a_setting_that_nodes_ought_to_share_shows_when_it_differs(
+def test_settings_summary_reveals_differences_but_not_secret(
     tmp_path: Path, changes: dict[str, Any], differ: set[str]
 ) -> None:
     """And the secret never does, nor a digest of it."""
@@ -146,7 +146,7 @@ def test_summaries_equal_those_of_the_previous_release(tmp_path: Path) -> None:
     ]
 
 
-def test_a_reload_changes_what_is_reported_of_the_file(tmp_path: Path) -> None:
+def test_reload_updates_reported_config_state(tmp_path: Path) -> None:
     machine = Machine(Limits(waiters_max=7))
     machine.apply(Entry(1, 0, (), 0, HIGHEST_LEVEL))
     signs = HealthCollector(written(tmp_path, secret="a" * 32), "n1")
@@ -162,9 +162,7 @@ def test_a_reload_changes_what_is_reported_of_the_file(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("level", [0, HIGHEST_LEVEL + 1, -1])
-def test_a_format_level_that_this_version_does_not_know_is_refused(
-    tmp_path: Path, level: int
-) -> None:
+def test_unknown_format_level_is_rejected(tmp_path: Path, level: int) -> None:
     with pytest.raises(
         config.ConfigError,
         match=f"outside 1 to {HIGHEST_LEVEL}, the format levels that this version",

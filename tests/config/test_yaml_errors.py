@@ -54,7 +54,7 @@ HYPHEN = "each entry of a list begins with a hyphen and a space"
         ("console: true\n---", "console: true", 9, "a second document begins here"),
     ],
 )
-def test_the_line_to_correct_is_named(
+def test_yaml_syntax_error_names_line_to_fix(
     tmp_path: Path, typed: str, instead: str, line: int, told: str
 ) -> None:
     path = tmp_path / "cluster.yml"
@@ -69,7 +69,7 @@ def test_the_line_to_correct_is_named(
 
 
 @pytest.mark.parametrize("text", ["*{}", "!{}", "@{}", "%{} x", '"\\{}"', "{}", "{{secret:{}}}"])
-def test_a_secret_that_is_not_yaml_is_not_shown(tmp_path: Path, text: str) -> None:
+def test_yaml_error_does_not_leak_secret(tmp_path: Path, text: str) -> None:
     """Also if the file of the secret is given instead of the configuration, or has no space after its colon."""
     path = tmp_path / "cluster.yml"
     written = text.format("hunter2" * 4)

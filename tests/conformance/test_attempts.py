@@ -26,7 +26,7 @@ RECOVER = {"digest": "d", "recover": True}
 pytestmark = pytest.mark.timeout(90)
 
 
-async def test_repeats_of_an_attempt_act_once(raw: Raw, key: str) -> None:
+async def test_repeated_attempt_requests_are_idempotent(raw: Raw, key: str) -> None:
     """Acquire and release repeat their responses. So does complete, even after its session has ended."""
     session, tokens = await raw.session(), [None]
     for number in (1, 2):
@@ -50,7 +50,7 @@ async def test_repeats_of_an_attempt_act_once(raw: Raw, key: str) -> None:
     assert (await raw.call("/locks/read", key=key)).body["closed"]["result"] == "a\0ä"
 
 
-async def test_a_stale_holder_cannot_end_the_doubt(raw: Raw, key: str) -> None:
+async def test_stale_holder_cannot_resolve_in_doubt_key(raw: Raw, key: str) -> None:
     """After its lease, neither complete nor no_effect acts, with or without a successor."""
     other, stale = await raw.session(), await raw.session(ttl=1.0)
     hold = {"session": stale, "token": (await raw.acquire(stale, key, attempt=FIRST)).body["token"]}
@@ -86,7 +86,7 @@ async def test_a_waiter_gets_the_result_while_its_other_key_is_held(
     await queue_is(customer, 0)
 
 
-async def test_closures_are_listed_in_pages(clients: Clients, key: str) -> None:
+async def test_closed_keys_are_listed_in_pages(clients: Clients, key: str) -> None:
     """The prefix is literal, and only the keys that `complete` names are closed."""
     hf, closed = clients(), [f"{key}/{name}" for name in ("!", "%a", "%b", "%ä", "z")]
     async with hf.lock([*closed, f"{key}/%open"]) as grant:

@@ -29,7 +29,7 @@ TASKS = 3
 ROUNDS = 4
 
 
-async def test_one_holder_at_a_time(clients: Clients, key: str) -> None:
+async def test_exclusive_lock_has_one_holder_under_contention(clients: Clients, key: str) -> None:
     """However many tasks of however many clients want it, one is inside, and each has a higher token than the one before."""
     inside = 0
     tokens: list[int] = []
@@ -62,7 +62,9 @@ async def test_tokens_rise_over_all_keys(clients: Clients, key: str) -> None:
     assert tokens == sorted(set(tokens))
 
 
-async def test_held_is_refused_at_once_and_names_the_holder(clients: Clients, key: str) -> None:
+async def test_non_waiting_acquire_of_held_key_fails_and_names_holder(
+    clients: Clients, key: str
+) -> None:
     """Who does not wait learns who has it."""
     holder = clients(owner="worker-1")
     async with holder.lock(key) as grant:
@@ -110,7 +112,7 @@ async def test_waiters_are_granted_in_the_order_of_their_arrival(
     assert order == [0, 1, 2, 3]
 
 
-async def test_who_does_not_wait_does_not_overtake(
+async def test_non_waiting_acquire_does_not_overtake_waiters(
     clients: Clients, raw: Raw, key: str, queue_is: QueueIs
 ) -> None:
     """A key that somebody waits for is refused to others, even in the moment in which it is free."""
@@ -125,7 +127,7 @@ async def test_who_does_not_wait_does_not_overtake(
     assert await waiting
 
 
-async def test_waiting_in_vain_leaves_no_waiter(
+async def test_wait_timeout_removes_waiter_from_queue(
     clients: Clients, key: str, is_free: IsFree
 ) -> None:
     """The wait ends in time, definitely, and nothing stays in the queue."""
@@ -152,7 +154,7 @@ async def test_a_renewed_lock_outlives_its_ttl(clients: Clients, key: str) -> No
         assert grant.remaining() > 0.0
 
 
-async def test_a_dead_holder_loses_the_lock_and_the_next_is_told(
+async def test_expired_holder_loses_lock_and_successor_sees_expiry(
     clients: Clients, raw: Raw, key: str
 ) -> None:
     """Nobody renews: the lease ends, the waiter gets the lock, and learns that work may be half done."""
@@ -168,7 +170,7 @@ async def test_a_dead_holder_loses_the_lock_and_the_next_is_told(
     assert late.status >= 400
 
 
-async def test_a_dead_waiter_holds_up_nobody_for_longer_than_its_lease(
+async def test_crashed_waiter_blocks_queue_at_most_for_its_lease(
     clients: Clients, raw: Raw, key: str
 ) -> None:
     """time 0: a waiter stands first in the queue, and its process dies (nobody renews); time 1: the holder releases; time 2: the
@@ -197,7 +199,7 @@ async def test_a_dead_waiter_holds_up_nobody_for_longer_than_its_lease(
     assert told.status == 200 or told.body["code"] in ("session_expired", "no_such_session")
 
 
-async def test_several_keys_are_had_all_or_none(clients: Clients, key: str) -> None:
+async def test_multi_key_acquire_is_all_or_nothing(clients: Clients, key: str) -> None:
     """One that is held refuses all; granted they share one token, and each tells what was before."""
     one, other = clients(), clients()
     a, b, c = f"{key}/a", f"{key}/b", f"{key}/c"
@@ -229,7 +231,9 @@ async def test_several_keys_in_any_order_do_not_deadlock(clients: Clients, key: 
     await asyncio.gather(*(work(*each) for each in pairs))
 
 
-async def test_nothing_is_known_before_the_first_hold(clients: Clients, key: str) -> None:
+async def test_previous_is_none_for_first_hold_then_reports_last_outcome(
+    clients: Clients, key: str
+) -> None:
     """`previous` is None for a key that nobody had, then says how the last hold ended."""
     client = clients()
     async with client.lock(key) as first:
@@ -239,7 +243,7 @@ async def test_nothing_is_known_before_the_first_hold(clients: Clients, key: str
         assert second.previous == holdfast.Previous(first.token, "released")
 
 
-async def test_the_same_holder_is_refused(clients: Clients, raw: Raw, key: str) -> None:
+async def test_reentrant_acquire_is_refused(clients: Clients, raw: Raw, key: str) -> None:
     """No re-entry, neither for a task nor within a session: it would wait for itself."""
     client = clients()
     assert await client.acquire_lock(key)
@@ -249,7 +253,7 @@ async def test_the_same_holder_is_refused(clients: Clients, raw: Raw, key: str) 
     assert (await raw.acquire(session, f"{key}/raw")).body["code"] == "held"
 
 
-async def test_closing_a_client_releases_what_it_held(clients: Clients, key: str) -> None:
+async def test_closing_client_releases_its_locks(clients: Clients, key: str) -> None:
     """The next waits for no lease."""
     first = clients(ttl=3600.0)
     assert await first.acquire_lock(key)
@@ -274,12 +278,12 @@ async def test_locks_are_listed_by_key_in_pages(clients: Clients, key: str) -> N
     assert (await client.list_locks(f"{key}/")).locks == ()
 
 
-async def test_the_store_says_that_it_is_there(clients: Clients) -> None:
+async def test_status_reports_leader_on_every_store(clients: Clients) -> None:
     """`status` answers everywhere."""
     assert (await clients().status()).leader
 
 
-async def test_threads_share_it_through_the_blocking_face(address: str, key: str) -> None:
+async def test_blocking_clients_exclude_each_other_across_threads(address: str, key: str) -> None:
     """Two blocking clients and six threads: one holder at a time, on event loops of their own."""
     inside, errors = [0], []
 

@@ -46,7 +46,7 @@ async def takes(client: holdfast.AsyncClient, key: str) -> bool:
     return await until(lambda: client.acquire_lock(key), lambda _: True, ignoring=undecided)
 
 
-async def test_a_lost_reply_is_asked_for_again_and_acts_once(
+async def test_acquire_retried_after_lost_response_is_granted_once(
     proxied: tuple[Proxy, str], clients: Clients, store: str, key: str
 ) -> None:
     """time 0: the acquire takes effect and its answer is lost; time 1: the client asks again and gets that very grant."""
@@ -64,7 +64,7 @@ async def test_a_lost_reply_is_asked_for_again_and_acts_once(
     assert not (await looker.read_lock(key)).holders
 
 
-async def test_a_lost_reply_to_a_release_is_asked_for_again(
+async def test_release_retried_after_lost_response_succeeds(
     proxied: tuple[Proxy, str], clients: Clients, store: str, key: str
 ) -> None:
     """The release has taken effect; its repeat says so."""
@@ -76,7 +76,7 @@ async def test_a_lost_reply_to_a_release_is_asked_for_again(
     assert proxy.lost == 1
 
 
-async def test_an_outcome_that_stays_unknown_is_said_to_be_and_ends_with_the_session(
+async def test_unconfirmed_acquire_raises_unknown_outcome_and_ends_with_session(
     proxied: tuple[Proxy, str], clients: Clients, store: str, key: str
 ) -> None:
     """The answer is lost and nobody can be asked any more: `UnknownOutcome`, never a refusal; whatever was got is not stranded."""
@@ -108,7 +108,7 @@ async def test_after_an_outage_the_unknown_acquire_is_withdrawn(
     assert await takes(client, key)
 
 
-async def test_what_cannot_be_reached_took_no_effect(
+async def test_unreachable_store_raises_unreachable_and_grants_nothing(
     proxied: tuple[Proxy, str], clients: Clients, key: str
 ) -> None:
     """No connection: `Unreachable`, which says that nothing happened."""

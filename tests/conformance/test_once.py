@@ -223,7 +223,9 @@ async def test_concurrent_duplicates_wait_and_share_one_charge(
     assert len(provider.searches) == (error is ConnectionError)
 
 
-async def test_a_duplicate_waits_no_longer_than_wait(site: Site, style: str, key: str) -> None:
+async def test_duplicate_call_times_out_without_disturbing_first_call(
+    site: Site, style: str, key: str
+) -> None:
     """The timeout does not disturb the first call."""
     provider, stall = Provider(), Stall()
     first = await stall.start(site.once(style, provider.charge, stall)(key, 5))
@@ -237,7 +239,7 @@ async def test_a_duplicate_waits_no_longer_than_wait(site: Site, style: str, key
     assert [await first] == provider.charges
 
 
-async def test_other_arguments_are_a_payload_mismatch(site: Site, style: str, key: str) -> None:
+async def test_different_arguments_raise_payload_mismatch(site: Site, style: str, key: str) -> None:
     """This holds for keys in doubt and done. Keyword calls match, and `payload` selects the arguments."""
     provider = Provider([ConnectionError()])
     collect = site.once(style, provider.charge, recover=provider.find)
@@ -262,7 +264,9 @@ async def test_no_effect_lets_the_next_call_run_the_body(site: Site, style: str,
     assert [await collect(key, 6)] == provider.charges == [Receipt(1, 6)]
 
 
-async def test_a_failure_is_in_doubt_until_it_is_resolved(site: Site, style: str, key: str) -> None:
+async def test_failed_call_leaves_key_in_doubt_until_resolved(
+    site: Site, style: str, key: str
+) -> None:
     """An operator reopens the key, and after the next failure supplies the result. The `lock` key stays usable."""
     provider = Provider([ConnectionError(), ConnectionError()])
     collect = site.once(style, provider.charge, lock="{payment}/customer")
@@ -283,7 +287,9 @@ async def test_a_failure_is_in_doubt_until_it_is_resolved(site: Site, style: str
     assert len(provider.charges) == 2
 
 
-async def test_recover_keeps_the_doubt_or_reruns_the_body(site: Site, style: str, key: str) -> None:
+async def test_failed_recover_keeps_key_in_doubt_and_not_done_reruns_body(
+    site: Site, style: str, key: str
+) -> None:
     """If `recover` raises, even one of `no_effect`, the doubt stays. `NOT_DONE` runs the body under the same grant."""
     errors, grants = [ConnectionError(), Declined()], []
 
@@ -330,7 +336,7 @@ async def test_a_cancelled_call_is_recovered(site: Site, key: str) -> None:
     assert [await collect(key, 5)] == provider.charges
 
 
-async def test_results_and_leases_expire_but_doubt_does_not(site: Site, key: str) -> None:
+async def test_results_and_leases_expire_but_in_doubt_state_persists(site: Site, key: str) -> None:
     """A stalled worker loses its lease and cannot replace the recovered result. Meanwhile `retain` passes for two other keys."""
     provider = Provider([ConnectionError()])
     brief = site.once("async", provider.charge, retain=1.0)
@@ -373,7 +379,7 @@ def limit_pages(connection: Any) -> None:
     connection.exec_driver_sql("PRAGMA max_page_count = 1")
 
 
-async def test_without_room_the_body_does_not_run(
+async def test_body_does_not_run_when_result_storage_is_full(
     store: str, address: str, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> None:
     """The lock table has reached `done_max`, or the database's disk is full. Stored results stay available."""

@@ -80,7 +80,7 @@ async def test_a_lock_outlasts_a_restart_and_fences_go_on_rising(
     assert await holder.release_lock("k")
 
 
-async def test_a_lock_that_the_next_primary_lacks_is_lost_within_one_renewal(
+async def test_lock_missing_on_promoted_standby_is_lost_within_one_renewal(
     primary: PostgresServer, connect: Connect
 ) -> None:
     """time 0: a standby falls behind; time 1: a lock is granted; time 2: the standby takes over, with the session and without the
@@ -101,7 +101,7 @@ async def test_a_lock_that_the_next_primary_lacks_is_lost_within_one_renewal(
                 await lost.wait()
 
 
-async def test_a_name_that_leads_to_a_reader_for_a_moment_costs_that_moment(
+async def test_client_recovers_immediately_after_address_leaves_read_only_server(
     primary: PostgresServer, connect: Connect
 ) -> None:
     """No connection to the server that only reads is made or kept, so the first attempt after that moment succeeds."""
@@ -139,7 +139,7 @@ def listening(url: str) -> bool:
     return found != (0,)
 
 
-async def test_behind_pgbouncer_one_holder_at_a_time(pooled: str, connect: Connect) -> None:
+async def test_mutual_exclusion_holds_behind_pgbouncer(pooled: str, connect: Connect) -> None:
     """Clients share the sessions of the server, and each transaction finds another: nothing prepared is missing, nobody is
     overtaken."""
     inside, tokens = 0, []
@@ -158,7 +158,7 @@ async def test_behind_pgbouncer_one_holder_at_a_time(pooled: str, connect: Conne
     assert tokens == sorted(set(tokens))
 
 
-async def test_behind_pgbouncer_nothing_is_left_for_others(
+async def test_pgbouncer_sessions_keep_no_settings_or_listens(
     pooled: str, postgres_url: str, connect: Connect
 ) -> None:
     """Neither settings nor a LISTEN stay in the sessions that others get next."""
@@ -174,7 +174,7 @@ async def test_behind_pgbouncer_nothing_is_left_for_others(
     assert not listening(postgres_url)
 
 
-async def test_a_waiter_behind_pgbouncer_listens_at_the_server_itself(
+async def test_waiter_behind_pgbouncer_listens_on_direct_connection(
     pooled: str, postgres_url: str, connect: Connect
 ) -> None:
     """`?direct=` names it."""
@@ -197,7 +197,7 @@ async def test_a_waiter_behind_pgbouncer_listens_at_the_server_itself(
         "?application_name=hold%26fast",
     ],
 )
-async def test_waiters_listen_whatever_the_address_says_and_no_password_is_logged(
+async def test_listen_uses_engine_connection_settings_and_logs_no_password(
     postgres_url: str, connect: Connect, caplog: pytest.LogCaptureFixture, more: str
 ) -> None:
     """LISTEN connects as the engine does. The password has what people put into passwords."""
@@ -216,7 +216,7 @@ async def test_waiters_listen_whatever_the_address_says_and_no_password_is_logge
     assert not caplog.records
 
 
-async def test_a_database_without_an_encoding_works(
+async def test_sql_ascii_database_stores_unicode_text(
     postgres_server: PostgresServer, connect: Connect
 ) -> None:
     """One that was made under LC_ALL=C has SQL_ASCII: text is UTF-8 all the same."""
@@ -228,7 +228,9 @@ async def test_a_database_without_an_encoding_works(
         assert [each.owner for each in lock.holders] == ["Zoë"]
 
 
-async def test_every_fence_is_above_the_floor(postgres_url: str, connect: Connect) -> None:
+async def test_fence_floor_raises_counter_and_never_lowers_it(
+    postgres_url: str, connect: Connect
+) -> None:
     """`?fence_floor=` lifts a counter that is there, and never sets one back."""
     first = await token_of(connect(postgres_url), "k")
     floor = first + 10**9

@@ -96,7 +96,7 @@ async def test_a_server_that_may_evict_locks_is_refused(
 @pytest.mark.parametrize(
     "policy", ["volatile-lru", "volatile-lfu", "volatile-random", "volatile-ttl"]
 )
-async def test_a_server_that_evicts_keys_with_a_ttl_keeps_the_locks(
+async def test_volatile_eviction_policy_keeps_lock_keys(
     admin: redis.Redis, connect: Connect, policy: str
 ) -> None:
     """No key of a lock has one, so a cache beside them is evicted to the last page, and no lock."""
@@ -117,7 +117,7 @@ async def test_a_server_that_evicts_keys_with_a_ttl_keeps_the_locks(
         assert not grant.is_lost
 
 
-async def test_a_server_that_does_not_show_its_policy_is_used_and_it_is_said(
+async def test_unreadable_eviction_policy_is_accepted_with_warning(
     admin: redis.Redis, connect: Connect, server: RedisServer, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A managed Redis may forbid INFO. That is no reason to stop a payment; the holds are compared at each renewal all the same."""
@@ -138,7 +138,7 @@ async def test_a_server_that_does_not_show_its_policy_is_used_and_it_is_said(
 # A Redis that has lost something
 
 
-async def test_a_holder_whose_lock_is_gone_learns_of_it_at_its_next_renewal(
+async def test_holder_detects_deleted_lock_key_at_next_renewal(
     admin: redis.Redis, connect: Connect
 ) -> None:
     """time 0: a lock is held, and its key vanishes; time 1: somebody else gets it; time 2: the first renews, and has lost it;
@@ -160,7 +160,7 @@ async def test_a_holder_whose_lock_is_gone_learns_of_it_at_its_next_renewal(
         assert not await connect().acquire_lock("k")
 
 
-async def test_a_server_that_restarts_empty_gives_no_lower_fence(
+async def test_fences_keep_rising_after_empty_restart(
     server: RedisServer, connect: Connect
 ) -> None:
     """The holder loses its lock when the server is back, and the next fence is above the last one."""
@@ -175,9 +175,7 @@ async def test_a_server_that_restarts_empty_gives_no_lower_fence(
         assert grant.previous_horizon >= fence  # nothing is known of the holds up to there
 
 
-async def test_a_server_that_was_emptied_gives_no_lower_fence(
-    admin: redis.Redis, connect: Connect
-) -> None:
+async def test_fences_keep_rising_after_flushall(admin: redis.Redis, connect: Connect) -> None:
     """FLUSHALL breaks no connection, so nobody notices that way."""
     async with connect().lock("k") as before:
         pass
@@ -186,7 +184,7 @@ async def test_a_server_that_was_emptied_gives_no_lower_fence(
         assert after.fence > before.fence
 
 
-async def test_a_server_that_comes_back_with_older_data_repeats_nothing(
+async def test_restart_from_stale_snapshot_never_reuses_fence(
     admin: redis.Redis, server: RedisServer, connect: Connect
 ) -> None:
     """Its last copy knows the session and not the hold: the renewal notices, and the fence is not given again."""
@@ -206,7 +204,7 @@ async def test_a_server_that_comes_back_with_older_data_repeats_nothing(
         await lost
 
 
-async def test_a_replica_that_takes_over_repeats_nothing(
+async def test_promoted_lagging_replica_never_reuses_fence(
     admin: redis.Redis, server: RedisServer, connect: Connect
 ) -> None:
     """time 0: a replica falls behind, and the primary grants a lock; time 1: the address leads to the replica, which is the primary
@@ -227,7 +225,7 @@ async def test_a_replica_that_takes_over_repeats_nothing(
                 await lost
 
 
-async def test_a_client_finds_the_new_primary_on_the_connections_it_has(
+async def test_client_reconnects_to_new_primary_after_demotion(
     admin: redis.Redis, connect: Connect
 ) -> None:
     """A primary that is demoted goes on talking. Whoever is told that it is a replica asks the address again, before giving up."""
@@ -242,7 +240,7 @@ async def test_a_client_finds_the_new_primary_on_the_connections_it_has(
     assert await client.acquire_lock("k")
 
 
-async def test_the_fences_of_an_earlier_version_go_on_and_it_is_said(
+async def test_legacy_fence_counter_continues_with_warning(
     admin: redis.Redis, connect: Connect, server: RedisServer, caplog: pytest.LogCaptureFixture
 ) -> None:
     """They began at 1 and may stand in small columns; `fence_floor` lets them follow the clock, and then nothing is said."""
@@ -291,7 +289,7 @@ REFUSALS = {
 
 
 @pytest.mark.parametrize("fault", REFUSALS)
-async def test_what_redis_refuses_is_refused_at_once_and_for_certain(
+async def test_redis_write_rejection_fails_fast_with_definite_error(
     admin: redis.Redis, connect: Connect, server: RedisServer, fault: str
 ) -> None:
     """With a session and without one; the sentence names the cause. Nothing was taken."""
@@ -319,7 +317,7 @@ async def test_what_redis_refuses_is_refused_at_once_and_for_certain(
     admin.config_set("save", "")  # or a server whose disk is full would not end for ten seconds
 
 
-async def test_a_server_without_memory_keeps_renews_and_takes_back(
+async def test_out_of_memory_server_still_renews_releases_and_grants_waiter(
     admin: redis.Redis, connect: Connect
 ) -> None:
     """Nobody loses a lock because a cache beside it is full, and who waits gets it."""
@@ -335,7 +333,7 @@ async def test_a_server_without_memory_keeps_renews_and_takes_back(
     assert await waiting
 
 
-async def test_a_waiter_stays_in_the_queue_while_the_server_cannot_be_asked(
+async def test_waiter_keeps_queue_position_while_server_is_unavailable(
     admin: redis.Redis, connect: Connect
 ) -> None:
     """Its place is kept, so a refusal would not be the end of it: it goes on, and gets its turn."""
@@ -358,7 +356,7 @@ async def test_a_waiter_stays_in_the_queue_while_the_server_cannot_be_asked(
     assert await waiting
 
 
-async def test_a_server_that_is_loading_refuses_at_once(
+async def test_acquire_fails_fast_while_server_loads_data(
     admin: redis.Redis, server: RedisServer, connect: Connect
 ) -> None:
     """It may take minutes."""
@@ -374,7 +372,7 @@ async def test_a_server_that_is_loading_refuses_at_once(
             await connect().acquire_lock("k")
 
 
-async def test_a_server_that_runs_somebodys_script_refuses_at_once(
+async def test_acquire_fails_fast_while_server_is_busy_with_script(
     admin: redis.Redis, server: RedisServer, connect: Connect
 ) -> None:
     """As soon as Redis says so, which is after `lua-time-limit`."""
@@ -399,7 +397,7 @@ async def test_a_server_that_runs_somebodys_script_refuses_at_once(
     assert await client.acquire_lock("k")
 
 
-async def test_a_wrong_password_is_told_at_once(
+async def test_wrong_password_fails_fast_without_leaking_it(
     admin: redis.Redis, server: RedisServer, connect: Connect
 ) -> None:
     """It does not become right by asking again."""

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.timeout(90)
 
 
-async def test_a_repeat_gets_the_same_grant(raw: Raw, key: str) -> None:
+async def test_repeated_request_id_returns_same_grant(raw: Raw, key: str) -> None:
     """Asked twice under one request id, granted once."""
     session = await raw.session()
     first = await raw.acquire(session, key, request_id=1)
@@ -31,7 +31,7 @@ async def test_a_repeat_gets_the_same_grant(raw: Raw, key: str) -> None:
     assert again.body["previous"] == first.body["previous"]
 
 
-async def test_repeats_at_the_same_time_act_once(raw: Raw, key: str) -> None:
+async def test_concurrent_requests_with_same_id_are_granted_once(raw: Raw, key: str) -> None:
     """Four calls under one request id, on their way together."""
     session = await raw.session()
     answers = await asyncio.gather(*(raw.acquire(session, key, request_id=1) for _ in range(4)))
@@ -43,7 +43,7 @@ async def test_repeats_at_the_same_time_act_once(raw: Raw, key: str) -> None:
     assert (await raw.acquire(session, key, request_id=2)).status == 200
 
 
-async def test_a_repeat_after_the_release_does_not_acquire_again(raw: Raw, key: str) -> None:
+async def test_acquire_replayed_after_release_does_not_reacquire(raw: Raw, key: str) -> None:
     """An old packet that comes late finds the hold ended, and the lock stays free."""
     session = await raw.session()
     token = (await raw.acquire(session, key, request_id=1)).body["token"]
@@ -53,7 +53,7 @@ async def test_a_repeat_after_the_release_does_not_acquire_again(raw: Raw, key: 
     assert (await raw.acquire(await raw.session(), key)).status == 200
 
 
-async def test_a_refusal_is_remembered(raw: Raw, key: str) -> None:
+async def test_replayed_refused_acquire_stays_refused_after_key_is_free(raw: Raw, key: str) -> None:
     """Refused stays refused, although the lock has become free."""
     one, other = await raw.session(), await raw.session()
     token = (await raw.acquire(one, key)).body["token"]
@@ -84,7 +84,7 @@ async def test_a_settled_request_is_never_executed_again(raw: Raw, key: str) -> 
     assert (await raw.acquire(session, key, request_id=60)).status == 200
 
 
-async def test_a_repeat_keeps_the_place_in_the_queue(raw: Raw, key: str, queue_is: QueueIs) -> None:
+async def test_repeated_acquire_keeps_queue_position(raw: Raw, key: str, queue_is: QueueIs) -> None:
     """Asked again while it waits: one waiter, and the newest call is told."""
     holder, first, second = await raw.session(), await raw.session(), await raw.session()
     token = (await raw.acquire(holder, key)).body["token"]
@@ -104,9 +104,7 @@ async def test_a_repeat_keeps_the_place_in_the_queue(raw: Raw, key: str, queue_i
     assert (await behind).status == 200
 
 
-async def test_the_release_of_somebody_elses_lock_does_nothing(
-    clients: Clients, raw: Raw, key: str
-) -> None:
+async def test_release_by_other_session_has_no_effect(clients: Clients, raw: Raw, key: str) -> None:
     """A token alone is no right to release."""
     holder = clients()
     async with holder.lock(key) as grant:
@@ -117,7 +115,7 @@ async def test_the_release_of_somebody_elses_lock_does_nothing(
         assert [each.token for each in (await other.read_lock(key)).holders] == [grant.token]
 
 
-async def test_a_release_may_be_repeated(raw: Raw, key: str) -> None:
+async def test_repeated_release_succeeds_and_spares_next_holder(raw: Raw, key: str) -> None:
     """Also when somebody else has got the lock since, whose hold it leaves alone."""
     one, other = await raw.session(), await raw.session()
     token = (await raw.acquire(one, key)).body["token"]
@@ -128,7 +126,7 @@ async def test_a_release_may_be_repeated(raw: Raw, key: str) -> None:
     assert (await raw.acquire(one, key)).body["code"] == "held"
 
 
-async def test_a_cancelled_wait_leaves_nothing(
+async def test_cancelled_wait_leaves_no_waiter_or_lock(
     clients: Clients, key: str, queue_is: QueueIs, is_free: IsFree
 ) -> None:
     """The task is cancelled while it waits: its waiter goes, and the lock is not given to nobody."""
@@ -161,7 +159,7 @@ async def test_a_cancellation_at_any_moment_leaves_no_lock(
             await is_free(mine)
 
 
-async def test_what_was_cancelled_before_it_came_never_acts(raw: Raw, key: str) -> None:
+async def test_acquire_arriving_after_its_cancel_has_no_effect(raw: Raw, key: str) -> None:
     """The withdrawal overtakes the acquire on the way."""
     session = await raw.session()
     assert (await raw.cancel(session, 1)).body["released"] is None
@@ -179,7 +177,9 @@ async def test_cancelling_a_grant_releases_it(raw: Raw, key: str) -> None:
     assert (await raw.acquire(await raw.session(), key)).status == 200
 
 
-async def test_sessions_are_opened_once_and_end_once(raw: Raw, key: str) -> None:
+async def test_session_open_and_close_are_idempotent_and_id_is_not_reusable(
+    raw: Raw, key: str
+) -> None:
     """Opening and closing may be repeated; another ttl is a conflict; an ended id is not opened again."""
     session = await raw.session(ttl=30.0)
     same = await raw.call("/sessions", session=session, ttl_ms=30_000)
@@ -211,7 +211,7 @@ async def test_sessions_are_opened_once_and_end_once(raw: Raw, key: str) -> None
         ("colour", {"key": "a", "colour": "red"}),
     ],
 )
-async def test_what_makes_no_sense_is_refused_by_name(
+async def test_invalid_acquire_is_rejected_with_field_name(
     raw: Raw, field: str, body: dict[str, object]
 ) -> None:
     """The answer says which field to mend."""

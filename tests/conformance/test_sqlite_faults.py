@@ -64,7 +64,7 @@ def replace_by_an_empty_one(file: Path) -> None:
 
 
 @pytest.mark.parametrize("harm", [remove_all, replace_by_an_empty_one])
-async def test_who_held_a_lock_in_a_file_that_is_gone_learns_it_and_fences_rise(
+async def test_deleted_database_file_ends_hold_and_fences_keep_rising(
     file: Path, connect: Connect, harm: Callable[[Path], None]
 ) -> None:
     """time 0: a cleaner or a deploy was here; time 1: somebody else gets the lock, with a higher fence; time 2: the first holder
@@ -79,9 +79,7 @@ async def test_who_held_a_lock_in_a_file_that_is_gone_learns_it_and_fences_rise(
     assert await token_of(holder, "another") > first
 
 
-async def test_a_file_without_what_lay_beside_it_has_one_holder(
-    file: Path, connect: Connect
-) -> None:
+async def test_deleted_wal_file_leaves_at_most_one_holder(file: Path, connect: Connect) -> None:
     """A cleaner took `locks.db-wal`, where the newest changes are. Either its user has saved them before anybody else came, and
     holds the lock; or the next one has it, and the first learns that."""
     lost = asyncio.Event()
@@ -109,7 +107,7 @@ async def test_an_older_copy_never_repeats_a_fence(file: Path, connect: Connect)
     assert await token_of(connect(), "k/0") > last
 
 
-async def test_a_file_from_before_goes_on_counting_and_can_be_lifted(
+async def test_legacy_file_continues_fence_counter_and_honors_fence_floor(
     file: Path, connect: Connect
 ) -> None:
     """Somebody may keep its fences in a column for small numbers. `?fence_floor=` lifts them, and sets none back."""
@@ -131,7 +129,9 @@ with holdfast.connect_sync(sys.argv[1]) as client, client.lock("k"):
 
 
 @pytest.mark.usefixtures("root_privileges")
-async def test_a_file_that_is_mounted_by_itself_is_refused(file: Path, connect: Connect) -> None:
+async def test_database_file_mounted_without_its_directory_is_refused(
+    file: Path, connect: Connect
+) -> None:
     """Two containers that are given the file and not its folder: each would see its own locks."""
     assert await connect().acquire_lock("k")
     second = file.parent / "container" / "locks.db"
@@ -143,7 +143,7 @@ async def test_a_file_that_is_mounted_by_itself_is_refused(file: Path, connect: 
     assert "mount its folder instead" in told
 
 
-async def test_a_file_with_two_names_is_refused(file: Path, connect: Connect) -> None:
+async def test_hard_linked_database_file_is_refused(file: Path, connect: Connect) -> None:
     """By a hard link; by a symbolic one SQLite finds its files."""
     async with connect() as client:
         assert await client.acquire_lock("k")
@@ -195,7 +195,7 @@ async def test_a_full_disk_refuses_at_once_and_definitely(file: Path, connect: C
     assert await client.acquire_lock(keys[-1])
 
 
-async def test_a_relative_address_means_the_folder_in_which_the_client_was_made(
+async def test_relative_path_is_resolved_at_client_creation(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A daemon changes its folder afterwards."""

@@ -75,7 +75,9 @@ async def test_a_semaphore_has_as_many_holders_as_permits(clients: Clients, key:
 # -- what a holder leaves behind
 
 
-async def test_completed_work_is_not_done_again(clients: Clients, key: str) -> None:
+async def test_completed_key_returns_result_until_expired_or_reopened(
+    clients: Clients, key: str
+) -> None:
     """Whoever asks gets the result, also a waiter; until it is forgotten, or somebody opens the key."""
     worker, late = clients(), clients()
     async with worker.lock(key) as grant:
@@ -104,7 +106,7 @@ async def _result_of(client: holdfast.AsyncClient, key: str) -> str:
     return done.value.result
 
 
-async def test_a_result_is_forgotten_in_its_time(clients: Clients, key: str) -> None:
+async def test_result_expires_after_retention_and_key_reopens(clients: Clients, key: str) -> None:
     """And the key is open again, to those who wait as to the others."""
     worker, late = clients(), clients()
     async with worker.lock(key) as grant:
@@ -117,7 +119,7 @@ async def test_a_result_is_forgotten_in_its_time(clients: Clients, key: str) -> 
         pass
 
 
-async def test_a_checkpoint_is_there_for_whoever_goes_on(
+async def test_checkpoint_reaches_next_holder_only_after_unclean_end(
     clients: Clients, raw: Raw, key: str
 ) -> None:
     """After an unclean end the next holder finds it; a clean end deletes it."""
@@ -134,7 +136,7 @@ async def test_a_checkpoint_is_there_for_whoever_goes_on(
         assert grant.previous_checkpoint is None
 
 
-async def test_a_key_in_doubt_is_closed_until_somebody_has_looked(
+async def test_in_doubt_key_stays_closed_until_resolved(
     clients: Clients, raw: Raw, key: str
 ) -> None:
     """`on_unclean="refuse"`: the holder died, and nobody goes on by himself."""
@@ -151,7 +153,7 @@ async def test_a_key_in_doubt_is_closed_until_somebody_has_looked(
         assert grant.previous == holdfast.Previous(token, "expired", resolved=True)
 
 
-async def test_a_key_may_rest_after_an_unclean_end(clients: Clients, raw: Raw, key: str) -> None:
+async def test_on_unclean_delay_postpones_next_grant(clients: Clients, raw: Raw, key: str) -> None:
     """`on_unclean="delay"`: who does not wait is told for how long; who waits gets it then."""
     await dies_with(raw, key, on_unclean="delay", delay_ms=2_500)
     client = clients()
@@ -166,7 +168,7 @@ async def test_a_key_may_rest_after_an_unclean_end(clients: Clients, raw: Raw, k
     assert await waiting
 
 
-async def test_who_requires_a_clean_end_is_refused_after_another(
+async def test_require_clean_is_refused_after_unclean_end(
     clients: Clients, raw: Raw, key: str, is_free: IsFree
 ) -> None:
     """The key is open to others."""
@@ -183,7 +185,9 @@ async def test_who_requires_a_clean_end_is_refused_after_another(
 # -- an operator
 
 
-async def test_an_operator_ends_a_hold_and_the_holder_is_told(clients: Clients, key: str) -> None:
+async def test_force_release_cancels_holder_and_returns_fence_floor(
+    clients: Clients, key: str
+) -> None:
     """Its floor lies between the old fence and the next; the old holder's body is cancelled within one renewal."""
     holder, operator = clients(ttl=3.0), clients()
     with pytest.raises(holdfast.LockLost) as lost:  # noqa: PT012
@@ -203,7 +207,7 @@ async def test_an_operator_ends_a_hold_and_the_holder_is_told(clients: Clients, 
 # -- who waits for whom
 
 
-async def test_a_circle_is_refused(clients: Clients, key: str) -> None:
+async def test_acquire_that_would_deadlock_is_refused(clients: Clients, key: str) -> None:
     """Two tasks that wait for each other: the one that would close the circle is told its steps, and the other gets on."""
     both_hold_one = asyncio.Barrier(2)
 
@@ -224,7 +228,7 @@ async def test_a_circle_is_refused(clients: Clients, key: str) -> None:
 # -- elections, events, history
 
 
-async def test_one_of_several_candidates_leads(clients: Clients, key: str) -> None:
+async def test_election_has_one_leader_and_hands_over_on_resign(clients: Clients, key: str) -> None:
     """Everybody sees who, with an epoch that grows; the next leads when the first resigns."""
     one, other, observer = clients(owner="one"), clients(owner="other"), clients()
     seen = observer.election(key).observe()
@@ -244,7 +248,7 @@ async def test_one_of_several_candidates_leads(clients: Clients, key: str) -> No
     await seen.aclose()  # type: ignore[attr-defined]
 
 
-async def test_a_watch_tells_what_happens_and_goes_on_where_it_was(
+async def test_watch_streams_events_in_order_and_resumes_from_revision(
     clients: Clients, key: str
 ) -> None:
     """Of its prefix, in order, each once; what happened while nobody watched is not missed."""
@@ -266,7 +270,7 @@ async def test_a_watch_tells_what_happens_and_goes_on_where_it_was(
             pass
 
 
-async def test_the_history_of_a_key_is_kept_in_pages(clients: Clients, key: str) -> None:
+async def test_key_history_is_paginated_and_export_verifies(clients: Clients, key: str) -> None:
     """Who had it, for how long, and how that ended; and a copy of everything that can be checked."""
     client = clients(owner="me")
     for number in range(3):
@@ -285,7 +289,7 @@ async def test_the_history_of_a_key_is_kept_in_pages(clients: Clients, key: str)
     assert verify(lines).last_revision >= records[-1].revision
 
 
-async def test_it_is_explained_who_waits_for_whom(
+async def test_explain_lists_waiters_and_blocking_holds(
     clients: Clients, key: str, queue_is: QueueIs
 ) -> None:
     """With the hold that is in the way, and on which key."""
@@ -304,7 +308,7 @@ async def test_it_is_explained_who_waits_for_whom(
 # -- below the client
 
 
-async def test_a_lock_may_have_a_session_of_its_own(raw: Raw, key: str) -> None:
+async def test_acquire_without_session_creates_implicit_session(raw: Raw, key: str) -> None:
     """For a caller that is a shell script: one call to take it, and it ends with its lease."""
     granted = await raw.call("/locks/acquire", key=key, ttl_ms=60_000)
     assert granted.status == 200
@@ -329,7 +333,7 @@ async def test_a_lock_may_have_a_session_of_its_own(raw: Raw, key: str) -> None:
         ("/locks/explain", {"key": ""}, "key"),
     ],
 )
-async def test_a_wrong_field_is_named(
+async def test_invalid_request_field_is_named_in_400_response(
     raw: Raw, path: str, body: dict[str, Any], field: str
 ) -> None:
     """In the same way, whoever answers."""

@@ -40,7 +40,7 @@ async def tab_to(target: Locator) -> None:
     pytest.fail(f"not reached with {TABS_MAX} times Tab")
 
 
-async def test_a_frozen_holder_is_forced_out_and_the_next_one_gets_the_lock(cluster, scene, page):
+async def test_force_release_of_frozen_holder_grants_next_waiter(cluster, scene, page):
     """The page says that it is silent, and how long its lease lasts. The history says who ended it."""
     await scene.frozen_holder("frozen/1", ttl_ms=120_000)
     await page.goto(f"{cluster.url('n1')}/ui/#/lock/frozen%2F1")
@@ -70,7 +70,7 @@ async def test_a_repeated_force_does_not_end_the_next_hold(cluster, scene, page)
     await expect(page.locator(".verdict")).to_contain_text("second has held it")
 
 
-async def test_a_deadlock_is_understood_and_mended(cluster, scene, page):
+async def test_deadlock_is_shown_and_resolved_by_ending_one_hold(cluster, scene, page):
     """The page names both, and ending one lets the other go on."""
     await scene.deadlock("dead/one", "dead/other")
     await page.goto(f"{cluster.url('n1')}/ui/#/lock/dead%2Fone")
@@ -148,7 +148,7 @@ async def test_a_free_key_whose_hold_failed_is_marked_done(cluster, page):
     await expect(page.locator(".verdict")).to_contain_text("Done.")
 
 
-async def test_all_holds_of_a_session_are_ended(cluster, scene, page):
+async def test_operator_can_end_all_holds_of_a_session(cluster, scene, page):
     """From the name of the program, also where it holds more than one answer lists."""
     holder = await scene.program("runaway import")
     for number in range(7):
@@ -163,7 +163,7 @@ async def test_all_holds_of_a_session_are_ended(cluster, scene, page):
     await expect(page.get_by_role("heading", name="Holds 0 locks")).to_be_visible()
 
 
-async def test_the_leadership_is_transferred(cluster, page):
+async def test_operator_can_transfer_leadership(cluster, page):
     """The table then names another leader."""
     await page.goto(f"{cluster.url('n1')}/ui/#/cluster")
     leader = page.get_by_role("row").filter(has_text="leader")

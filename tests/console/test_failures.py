@@ -21,7 +21,7 @@ access:
 """
 
 
-async def test_an_open_page_goes_on_at_another_node_and_without_a_majority(cluster, scene, page):
+async def test_open_page_survives_node_failure_and_quorum_loss(cluster, scene, page):
     """First its own node dies, then another one, and then both come back."""
     await (await scene.program("survivor", 120_000)).lock("kept/1")
     await page.goto(f"{cluster.url('n3')}/ui/#/lock/kept%2F1")
@@ -43,7 +43,9 @@ async def test_an_open_page_goes_on_at_another_node_and_without_a_majority(clust
     await expect(page.get_by_text("start the nodes that are down")).to_have_count(0, timeout=60_000)
 
 
-async def test_a_token_is_asked_for_and_kept_in_the_page_alone(browser, page, new_cluster):
+async def test_bearer_token_is_prompted_for_and_kept_only_in_page_memory(
+    browser, page, new_cluster
+):
     """It is in no address and in no storage. An identity that may only read cannot force."""
     settings = ACCESS.format(hashlib.sha256(b"the token of ann").hexdigest())
     async with new_cluster(nodes=1, settings=settings) as cluster:

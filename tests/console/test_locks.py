@@ -26,7 +26,7 @@ async def test_the_first_screen_leads_to_the_holder_of_the_stuck_lock(cluster, s
     await expect(page.get_by_role("heading", name="Queue: 3 waiting")).to_be_visible()
 
 
-async def test_a_screen_that_was_opened_has_no_frame(cluster, scene, page):
+async def test_focused_content_area_has_no_outline(cluster, scene, page):
     """The focus goes there for screen readers. It is nothing that can be pressed."""
     await (await scene.program("anybody")).lock("frame/1")
     await page.goto(f"{cluster.url('n1')}/ui/")
@@ -35,7 +35,7 @@ async def test_a_screen_that_was_opened_has_no_frame(cluster, scene, page):
     await expect(page.locator("#content")).to_have_css("outline-style", "none")
 
 
-async def test_the_name_of_a_lock_stays_text(cluster, scene, page):
+async def test_markup_in_lock_name_is_rendered_as_text(cluster, scene, page):
     """In the list, on its own page, and in its address. A long name of its owner makes neither a page nor a dialog wider."""
     dialogs: list[str] = []
     page.on("dialog", lambda dialog: dialogs.append(dialog.message))
@@ -55,7 +55,7 @@ async def test_the_name_of_a_lock_stays_text(cluster, scene, page):
     assert await page.evaluate(wider) == [0, 0]
 
 
-async def test_ten_thousand_locks_and_five_hundred_waiters(cluster, scene, page):
+async def test_console_lists_top_and_searches_among_ten_thousand_locks(cluster, scene, page):
     """The page lists the top, and the others are found by the beginning of their names."""
     holder = await scene.program("bulk import", 120_000)
     await holder.lock_many([f"bulk/{number:05}" for number in range(10_000)])
@@ -73,7 +73,7 @@ async def test_ten_thousand_locks_and_five_hundred_waiters(cluster, scene, page)
     await expect(page.locator(".verdict")).to_contain_text("bulk import has held it")
 
 
-async def test_a_refused_late_write_is_shown_where_people_look(cluster, scene, page):
+async def test_late_write_is_shown_on_overview_and_lock_page(cluster, scene, page):
     """On the first screen, and with both fences beside the lock."""
     fence, highest = await scene.late_write("late/1")
     await page.goto(f"{cluster.url('n1')}/ui/")

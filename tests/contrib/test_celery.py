@@ -93,7 +93,7 @@ def new_app(locks: Locks, **settings: Any) -> Celery:
     return app
 
 
-def test_two_messages_of_one_key_run_one_after_the_other(celery: Running, signals: Signals) -> None:
+def test_tasks_with_same_key_run_sequentially(celery: Running, signals: Signals) -> None:
     """time 0: the first runs; time 1: the second comes, finds the key held and goes back to the queue; time 2: the first ends;
     time 3: the second runs, with a higher fence. A message of another key does not wait."""
     let_go = threading.Event()
@@ -121,7 +121,7 @@ def test_two_messages_of_one_key_run_one_after_the_other(celery: Running, signal
     assert signals.said == ["first begins", "first ends", "second"]
 
 
-def test_going_back_to_the_queue_counts_as_no_retry_of_the_task(celery: Running) -> None:
+def test_requeue_on_held_key_does_not_consume_task_retries(celery: Running) -> None:
     """The task's own `max_retries` (0 here) are for its own errors; each attempt keeps the id, so whoever waits for the result gets
     it."""
     seen: list[tuple[int, int]] = []
@@ -148,7 +148,7 @@ def test_going_back_to_the_queue_counts_as_no_retry_of_the_task(celery: Running)
     assert attempts >= 1
 
 
-def test_after_the_last_attempt_the_task_fails_and_is_seen(celery: Running) -> None:
+def test_task_fails_with_not_acquired_after_last_requeue(celery: Running) -> None:
     """A message that was never worked on is no success."""
     with celery.locks.client() as client:
         assert client.acquire_lock("k")
@@ -156,7 +156,7 @@ def test_after_the_last_attempt_the_task_fails_and_is_seen(celery: Running) -> N
             celery.send(celery.once, "k", never).get(RESULT_WITHIN_SECONDS)
 
 
-def test_a_task_that_is_ignored_while_its_key_is_held_says_so(celery: Running) -> None:
+def test_task_ignored_on_held_key_is_marked_revoked(celery: Running) -> None:
     """Whoever waits for the result is told, and does not wait for ever."""
     with celery.locks.client() as client:
         assert client.acquire_lock("a")
@@ -165,7 +165,7 @@ def test_a_task_that_is_ignored_while_its_key_is_held_says_so(celery: Running) -
         assert celery.send(celery.ignoring, "b", lambda _: "b").get(RESULT_WITHIN_SECONDS) == "b"
 
 
-def test_what_the_body_raises_is_its_own(celery: Running) -> None:
+def test_not_acquired_raised_by_task_body_is_not_requeued(celery: Running) -> None:
     """A `NotAcquired` of a lock that the body wanted is no reason to go back to the queue, and the lock is released."""
 
     def wants_another(_task: Any) -> None:
@@ -176,7 +176,7 @@ def test_what_the_body_raises_is_its_own(celery: Running) -> None:
             celery.send(celery.collect, "k", wants_another).get(RESULT_WITHIN_SECONDS)
 
 
-def test_a_lock_that_is_lost_fails_the_task(celery: Running) -> None:
+def test_lost_lock_fails_task(celery: Running) -> None:
     """The body ran to its end, and another may have run meanwhile: that is no success."""
 
     def loses(task: Any) -> None:
@@ -188,9 +188,7 @@ def test_a_lock_that_is_lost_fails_the_task(celery: Running) -> None:
         celery.send(celery.collect, "k", loses).get(RESULT_WITHIN_SECONDS)
 
 
-def test_a_coordinator_that_cannot_be_reached_sends_the_task_back(
-    app: Celery, unreachable: str
-) -> None:
+def test_unreachable_cluster_requeues_task(app: Celery, unreachable: str) -> None:
     """Nobody is known to work on the message, so it is kept, also where a held key would be ignored."""
     app.conf.update(holdfast_address=unreachable, holdfast_options={"timeout": 0.1})
 
@@ -217,7 +215,7 @@ def as_a_worker(task: Any) -> Iterator[None]:
     task.pop_request()
 
 
-def test_called_directly_it_locks_too(app: Celery, locks: Locks) -> None:
+def test_direct_task_call_takes_lock_and_raises_if_held(app: Celery, locks: Locks) -> None:
     """Outside a worker there is no queue to go back to: it raises."""
 
     @app.task(shared=False, base=LockedTask, bind=True, lock="k", lock_when_held="ignore")
@@ -238,7 +236,7 @@ def test_called_directly_it_locks_too(app: Celery, locks: Locks) -> None:
 
 
 @pytest.mark.parametrize("acks_late", [True, False])
-def test_a_message_is_not_lost_when_the_broker_is_gone(
+def test_failed_requeue_returns_message_to_broker_or_fails_task(
     app: Celery, locks: Locks, acks_late: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With late acknowledgement the broker still has it, and gets it back; otherwise the task fails, which is seen."""
@@ -260,7 +258,7 @@ def test_a_message_is_not_lost_when_the_broker_is_gone(
         assert caught.value.requeue
 
 
-def test_a_task_that_names_no_lock_is_refused_when_it_is_made(app: Celery) -> None:
+def test_missing_or_invalid_lock_template_fails_at_task_definition(app: Celery) -> None:
     """And so is a template that names no argument of it: at the start of the worker, not at the first payment."""
 
     def unlocked(payment: str) -> None:
@@ -272,7 +270,7 @@ def test_a_task_that_names_no_lock_is_refused_when_it_is_made(app: Celery) -> No
         _ = app.task(shared=False, base=LockedTask, name="odd", lock="c/{customer}")(unlocked).name
 
 
-def test_an_app_without_an_address_is_refused(app: Celery) -> None:
+def test_missing_holdfast_address_raises_improperly_configured(app: Celery) -> None:
     """With a sentence that names the setting."""
     bare = Celery("bare", set_as_current=False)
     with pytest.raises(ImproperlyConfigured, match="holdfast_address"):

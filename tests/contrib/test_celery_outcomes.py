@@ -96,7 +96,9 @@ def swallow(call: Callable[[], Any]) -> None:
 
 
 @pytest.mark.parametrize("when_held", ["retry", "ignore"])
-def test_a_done_key_gives_its_result(payments: Payments, locks: Locks, when_held: str) -> None:
+def test_duplicate_task_for_done_key_returns_stored_result(
+    payments: Payments, locks: Locks, when_held: str
+) -> None:
     """The duplicate is not requeued. A direct call still raises."""
     payments.define(LockedTask, lock_when_held=when_held)
     locks.complete(KEY, "receipt")
@@ -129,7 +131,9 @@ def test_a_key_in_doubt_fails_the_task(
     assert (payments.body.call_count, payments.published) == (0, [])
 
 
-def test_a_delayed_key_is_not_ignored(payments: Payments, locks: Locks) -> None:
+def test_task_on_delayed_key_is_requeued_even_in_ignore_mode(
+    payments: Payments, locks: Locks
+) -> None:
     """No other worker does the work, so the task is kept."""
     payments.define(LockedTask, lock_when_held="ignore")
     locks.fail_uncleanly(KEY, "delay", delay=60)
@@ -160,7 +164,7 @@ def test_a_held_key_requeues_without_broker_headers(
 @both_classes
 @both_orders
 @pytest.mark.parametrize("uses_super", [True, False])
-def test_a_second_base_ends_inside_the_lock(
+def test_second_base_class_finishes_while_lock_is_held(
     payments: Payments, locks: Locks, kind: type, order: int, uses_super: bool
 ) -> None:
     """The body and a commit after it both run while the key is held."""
@@ -171,7 +175,7 @@ def test_a_second_base_ends_inside_the_lock(
     assert not locks.is_held(KEY)
 
 
-def test_a_base_may_change_the_arguments_before_the_lock(payments: Payments) -> None:
+def test_lock_key_uses_arguments_modified_by_base_class(payments: Payments) -> None:
     """The key is made from the arguments that reach `LockedTask`."""
 
     class Padding(LockedTask):
@@ -239,7 +243,7 @@ def test_duplicates_get_the_stored_result(payments: Payments, result: object) ->
     assert (payments.body.call_count, payments.published) == (1, [])
 
 
-def test_payload_and_retain_are_passed_on(payments: Payments, locks: Locks) -> None:
+def test_payload_and_retain_options_reach_done_record(payments: Payments, locks: Locks) -> None:
     """Only the chosen arguments count, and the record has the chosen lifetime."""
     payments.define(OnceTask, once_payload="payment", once_retain=600)
     assert payments.deliver() == payments.deliver(amount=501) == "charged"
@@ -284,7 +288,9 @@ def test_autoretry_covers_body_and_recovery(payments: Payments) -> None:
     assert [call.args for call in payments.find.mock_calls] == [(payments.task, "1", 500)] * 2
 
 
-def test_without_recover_an_operator_decides(payments: Payments, locks: Locks) -> None:
+def test_in_doubt_task_without_recover_fails_until_resolved(
+    payments: Payments, locks: Locks
+) -> None:
     """The task fails with `InDoubt` until the key is resolved."""
     payments.define(OnceTask, once_recover=None)
     payments.body.side_effect = TimeoutError
@@ -358,7 +364,7 @@ def test_instrumentation_does_not_bypass_recovery(payments: Payments) -> None:
     assert [payments.deliver(), payments.deliver()] == [TimeoutError, "found"]
 
 
-def test_a_task_may_be_a_class(payments: Payments) -> None:
+def test_class_based_task_supports_run_and_once_recover(payments: Payments) -> None:
     """`run` may call `super().run`, and `once_recover` is a method."""
 
     class Charge(OnceTask):
@@ -399,7 +405,7 @@ def test_bad_options_fail_at_definition(
         payments.define(kind, **options)
 
 
-def test_the_redis_store_is_refused(redis_url: str, payments: Payments) -> None:
+def test_once_task_on_redis_store_raises_unsuitable(redis_url: str, payments: Payments) -> None:
     """It cannot keep attempts, so the body does not run."""
     payments.app.conf.holdfast_address = redis_url
     payments.define(OnceTask)

@@ -91,7 +91,7 @@ def sent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Async
         sys.modules.pop("prefork_payments", None)
 
 
-def test_forked_workers_have_sessions_of_their_own_and_never_meet(
+def test_prefork_workers_use_separate_sessions_and_never_overlap_on_key(
     sent: list[AsyncResult],
 ) -> None:
     """Many messages of few customers in four processes: none overlaps with another of its customer, each runs once, and each has a

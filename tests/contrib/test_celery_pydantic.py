@@ -101,7 +101,7 @@ def test_duplicate_is_compared_by_message_or_by_dotted_payload(app):
             deliver(task, ORDER | {"amount": "11"})
 
 
-def test_whole_argument_has_key_and_digest_of_a_task_without_pydantic(app):
+def test_whole_argument_key_and_digest_match_non_pydantic_task(app):
     def plain(order: dict) -> dict:
         return {"by": Decimal(1)}
 
@@ -145,7 +145,7 @@ def find_in_dict(order: dict) -> Receipt:
         ("fixed", lambda order: Receipt(amount=order["amount"])),
     ],
 )
-def test_recover_gets_the_form_it_expects_and_its_model_is_dumped(app, template, recover):
+def test_recover_receives_expected_argument_form_and_result_is_serialized(app, template, recover):
     task = define(
         app, time_out, once=template, once_recover=recover, pydantic_dump_kwargs={"by_alias": True}
     )
@@ -171,7 +171,7 @@ def test_bound_recover_that_finds_nothing_lets_the_body_run(app):
     assert (deliver(task, dict(ORDER))["key"], seen) == ("7", [("flaky", 7)])
 
 
-def test_result_of_an_operator_is_dumped(app):
+def test_operator_supplied_result_is_serialized_through_model(app):
     task, client = define(app, time_out, once="{order.id}"), client_of(app)
     with pytest.raises(TimeoutError):
         deliver(task, dict(ORDER))

@@ -45,7 +45,7 @@ def never(*_args: object, **_options: object) -> None:
     raise AssertionError("it ran without the lock")
 
 
-def test_it_runs_with_the_lock_and_gives_it_back(locks: Locks) -> None:
+def test_command_holds_lock_during_handle_and_releases_after(locks: Locks) -> None:
     """While `handle` runs the lock is held, under a fence for whatever it writes; afterwards it is free."""
 
     def handle(self: LockedCommand, *_args: object, **_options: object) -> str:
@@ -60,7 +60,7 @@ def test_it_runs_with_the_lock_and_gives_it_back(locks: Locks) -> None:
         assert not client.read_lock(KEY).holders
 
 
-def test_while_it_is_held_the_command_fails(locks: Locks) -> None:
+def test_command_fails_with_conflict_code_when_lock_is_held(locks: Locks) -> None:
     """With the exit code of `holdfast lock`."""
     with locks.client() as client:
         assert client.acquire_lock(KEY)
@@ -70,7 +70,7 @@ def test_while_it_is_held_the_command_fails(locks: Locks) -> None:
     assert isinstance(caught.value.__cause__, holdfast.NotAcquired)
 
 
-def test_or_skips_if_it_says_so(locks: Locks) -> None:
+def test_command_in_skip_mode_is_skipped_when_lock_is_held(locks: Locks) -> None:
     """A second run of a nightly report is nothing to wake anybody for."""
     stderr = io.StringIO()
     with locks.client() as client:
@@ -79,7 +79,7 @@ def test_or_skips_if_it_says_so(locks: Locks) -> None:
     assert stderr.getvalue().startswith("skipped: ")
 
 
-def test_the_key_may_come_from_the_options(locks: Locks) -> None:
+def test_lock_key_is_rendered_from_command_options(locks: Locks) -> None:
     """Two tenants do not wait for each other."""
 
     def key(_self: LockedCommand, *_args: object, **options: Any) -> str:
@@ -117,7 +117,7 @@ def test_a_lock_that_is_lost_interrupts_the_command(locks: Locks) -> None:
     assert tidied == [True]
 
 
-def test_a_run_that_hangs_is_bounded() -> None:
+def test_lock_max_hold_interrupts_hung_command() -> None:
     """`lock_max_hold` gives the lock to the next one, and interrupts this one."""
 
     def handle(_self: LockedCommand, *_args: object, **_options: object) -> None:
@@ -128,7 +128,7 @@ def test_a_run_that_hangs_is_bounded() -> None:
     assert caught.value.returncode == exit_codes.LOST
 
 
-def test_a_command_in_the_background_is_interrupted_too(
+def test_lost_lock_interrupts_command_that_ignores_sigint(
     locks: Locks,
 ) -> None:
     """`manage.py report &`: the shell has it ignore interrupts, and it goes on ignoring those of others."""
@@ -148,7 +148,7 @@ def test_a_command_in_the_background_is_interrupted_too(
     assert caught.value.returncode == exit_codes.LOST
 
 
-def test_an_interrupt_of_the_person_stays_one() -> None:
+def test_keyboard_interrupt_is_not_reported_as_lost_lock() -> None:
     """Ctrl-C is not taken for a lost lock."""
 
     def handle(_self: LockedCommand, *_args: object, **_options: object) -> None:
@@ -158,7 +158,7 @@ def test_an_interrupt_of_the_person_stays_one() -> None:
         call_command(command(handle))
 
 
-def test_errors_of_the_command_are_its_own(locks: Locks) -> None:
+def test_command_exception_propagates_and_lock_is_released(locks: Locks) -> None:
     """Also those that look like the lock's; and the lock is given back."""
     for error in (
         holdfast.NotAcquired("of another lock"),
@@ -186,14 +186,14 @@ def test_a_cluster_that_cannot_be_reached_fails_the_command(unreachable: str) ->
     assert caught.value.returncode == exit_codes.UNREACHABLE
 
 
-def test_a_request_that_would_always_be_refused_is_no_unreachable_cluster() -> None:
+def test_invalid_request_exits_with_usage_code_not_unreachable() -> None:
     """Nobody should wait for a cluster to come back that does not accept the key, or the credential."""
     with pytest.raises(CommandError) as caught:
         call_command(command(never, lock=" k"))
     assert caught.value.returncode == exit_codes.USAGE
 
 
-def test_what_is_not_configured_is_said_with_its_name() -> None:
+def test_missing_setting_or_lock_attribute_raises_improperly_configured() -> None:
     """The setting, or the attribute of the command."""
     with (
         override_settings(HOLDFAST_ADDRESS=None),
@@ -204,7 +204,7 @@ def test_what_is_not_configured_is_said_with_its_name() -> None:
         call_command(command(never, lock=None))
 
 
-def test_the_command_line_gives_the_exit_code(
+def test_manage_py_exits_with_conflict_code_when_lock_is_held(
     locks: Locks, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """`manage.py report`, as cron calls it."""
@@ -221,7 +221,7 @@ def test_the_command_line_gives_the_exit_code(
 
 
 @pytest.mark.parametrize("when_held", ["fail", "skip"])
-def test_done_and_in_doubt_do_not_count_as_held(locks: Locks, when_held: str) -> None:
+def test_done_key_skips_command_and_in_doubt_key_fails_it(locks: Locks, when_held: str) -> None:
     """A done key is always skipped, and a key in doubt always fails the command."""
     locks.complete("done", "report")
     stderr = io.StringIO()
@@ -235,7 +235,7 @@ def test_done_and_in_doubt_do_not_count_as_held(locks: Locks, when_held: str) ->
 @pytest.mark.parametrize("order", [1, -1])
 @pytest.mark.parametrize("uses_super", [True, False])
 @pytest.mark.parametrize("fails", [True, False])
-def test_a_second_base_commits_inside_the_lock(
+def test_second_base_class_commits_while_lock_is_held(
     locks: Locks, caplog: pytest.LogCaptureFixture, order: int, uses_super: bool, fails: bool
 ) -> None:
     """This holds in either order. An exception that the base class catches still makes a failed hold."""
@@ -275,7 +275,7 @@ def test_a_commit_after_the_release_is_reported(caplog: pytest.LogCaptureFixture
     assert "move atomic() into the command" in caplog.text
 
 
-def test_a_lazy_handle_is_refused() -> None:
+def test_generator_handle_method_is_rejected() -> None:
     """A generator would run after the release."""
     with pytest.raises(TypeError, match="outside the lock"):
         call_command(command(lambda *_, **__: (yield)))

@@ -74,7 +74,7 @@ def test_lazy_object_is_refused_like_its_content(content):
         render(SimpleLazyObject(lambda: content))
 
 
-def test_model_with_its_own_primary_key_keeps_its_text():
+def test_model_with_primary_key_renders_as_its_string():
     loaded = Labelled.from_db("default", ["id"], [uuid.UUID(int=1)])
     assert render(loaded) == render(SimpleLazyObject(lambda: loaded)) == "a payment"
     assert render(Pay(pk=5)) == "Pay object (5)"

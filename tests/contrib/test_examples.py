@@ -112,7 +112,7 @@ def of_cron(endpoints: str, programs: Path) -> Run:
     return Run([environment["SHELL"], "-c", command], environment)
 
 
-def test_cron_makes_the_report_on_one_of_two_machines(endpoints: str, programs: Path) -> None:
+def test_cron_example_runs_report_on_only_one_machine(endpoints: str, programs: Path) -> None:
     """The second leaves it, in silence; the first keeps the lock a while after a quick report."""
     first = of_cron(endpoints, programs)
     assert first.said().startswith("nightly-report ")
@@ -124,7 +124,7 @@ def test_cron_makes_the_report_on_one_of_two_machines(endpoints: str, programs: 
     assert first.ends() == 0
 
 
-def test_a_timer_of_systemd_makes_the_report_on_one_of_two_machines(
+def test_systemd_timer_example_runs_report_on_only_one_machine(
     endpoints: str, programs: Path
 ) -> None:
     """The second ends with the code that the unit calls a success."""
@@ -137,7 +137,7 @@ def test_a_timer_of_systemd_makes_the_report_on_one_of_two_machines(
     assert unit("nightly-report.timer")["Timer"]["OnCalendar"]
 
 
-def test_a_service_of_systemd_works_on_one_machine_and_the_next_takes_over(
+def test_systemd_service_example_fails_over_to_second_machine(
     endpoints: str, programs: Path
 ) -> None:
     """When systemd stops the first, the second gets the lock at once, with a higher fence."""

@@ -52,7 +52,9 @@ def programs(locks: Locks) -> Iterator[dict[str, dict[str, Any]]]:
     _state._on_app_finalizers.intersection_update(before)
 
 
-def test_the_payment_task_of_the_page(programs: dict[str, dict[str, Any]]) -> None:
+def test_documented_payment_task_recovers_after_timeout(
+    programs: dict[str, dict[str, Any]],
+) -> None:
     """A decline is not retried. A timeout is retried, and the retry finds the charge."""
     page = programs["Celery"]
     provider = page["provider"] = Mock()
@@ -66,7 +68,9 @@ def test_the_payment_task_of_the_page(programs: dict[str, dict[str, Any]]) -> No
     client_of(page["app"]).close()
 
 
-def test_the_locked_task_of_the_page(programs: dict[str, dict[str, Any]], locks: Locks) -> None:
+def test_documented_locked_task_locks_by_argument(
+    programs: dict[str, dict[str, Any]], locks: Locks
+) -> None:
     """It locks by its argument, and knows its fence."""
     page = programs["Celery locks"]
     assert page["write_report"](tenant="a") == 1
@@ -77,14 +81,16 @@ def test_the_locked_task_of_the_page(programs: dict[str, dict[str, Any]], locks:
     client_of(page["app"]).close()
 
 
-def test_the_application_of_the_page(programs: dict[str, dict[str, Any]]) -> None:
+def test_documented_web_application_becomes_leader(programs: dict[str, dict[str, Any]]) -> None:
     """It leads, and says so."""
     with TestClient(programs["FastAPI and Starlette"]["app"]) as client:
         block_until(lambda: client.get("/leader").json())
         assert client.get("/leader").json() is True
 
 
-def test_the_command_of_the_page(programs: dict[str, dict[str, Any]], locks: Locks) -> None:
+def test_documented_django_command_locks_per_tenant(
+    programs: dict[str, dict[str, Any]], locks: Locks
+) -> None:
     """It runs under the key of its tenant."""
     command = programs["Django"]["Command"]
     command.requires_system_checks = []
@@ -95,7 +101,7 @@ def test_the_command_of_the_page(programs: dict[str, dict[str, Any]], locks: Loc
         assert call_command(command(), "a", stderr=io.StringIO()) is None
 
 
-def test_every_program_of_the_page_is_run_and_every_file_is_there(
+def test_every_documented_snippet_is_tested_and_links_resolve(
     programs: dict[str, dict[str, Any]],
 ) -> None:
     """A new snippet needs a test here; a file that moved is noticed."""

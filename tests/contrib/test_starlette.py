@@ -54,7 +54,9 @@ def application(name: str, locks: Locks, signals: Signals, **options: Any) -> St
     )
 
 
-def test_one_of_two_leads_and_the_other_follows(locks: Locks, signals: Signals) -> None:
+def test_one_of_two_apps_leads_and_other_takes_over_on_shutdown(
+    locks: Locks, signals: Signals
+) -> None:
     """Both serve; one runs the work; when it ends, the other takes over at once, with a higher fence."""
     first = ExitStack()
     one = first.enter_context(TestClient(application("one", locks, signals)))
@@ -81,7 +83,7 @@ def test_default_owner_names_worker_when_application_was_created_before_fork(
         assert [each.owner for each in client.read_lock(KEY).holders] == ["host:worker"]
 
 
-def test_who_loses_the_lead_stops_the_work_and_stands_again(locks: Locks, signals: Signals) -> None:
+def test_lost_leadership_cancels_work_and_campaigns_again(locks: Locks, signals: Signals) -> None:
     """time 0: the work runs; time 1: the lease is over; time 2: the work is cancelled; time 3: it runs again under a new grant."""
     with TestClient(application("one", locks, signals)) as one:
         signals.wait_for("one leads")
@@ -93,7 +95,9 @@ def test_who_loses_the_lead_stops_the_work_and_stands_again(locks: Locks, signal
     assert signals.said == ["one leads", "one stopped"] * 2
 
 
-def test_fastapi_takes_the_same_lifespan_around_its_own(locks: Locks, signals: Signals) -> None:
+def test_fastapi_leader_work_runs_inside_application_lifespan(
+    locks: Locks, signals: Signals
+) -> None:
     """What the application opens for itself is there before the work starts, and is closed after it."""
 
     @asynccontextmanager
@@ -121,7 +125,7 @@ def test_fastapi_takes_the_same_lifespan_around_its_own(locks: Locks, signals: S
     assert signals.said == ["opened", "leads", "stopped", "closed"]
 
 
-def test_a_wrong_argument_is_said_at_import(locks: Locks) -> None:
+def test_invalid_lifespan_argument_raises_at_construction(locks: Locks) -> None:
     """Not when the first worker starts."""
 
     async def work(_grant: holdfast.Grant) -> None:
@@ -131,7 +135,7 @@ def test_a_wrong_argument_is_said_at_import(locks: Locks) -> None:
         leader_lifespan(locks.address, KEY, work, ttl=-1.0)
 
 
-async def test_work_that_is_done_is_not_done_by_another(locks: Locks) -> None:
+async def test_leader_keeps_lock_after_work_returns(locks: Locks) -> None:
     """The lead stays where it is: otherwise each process in turn would do the work of the one before."""
     runs: list[str] = []
     done = asyncio.Event()
@@ -156,7 +160,7 @@ async def test_work_that_is_done_is_not_done_by_another(locks: Locks) -> None:
         assert not (await one.read_lock(KEY)).holders
 
 
-async def test_work_that_fails_gives_up_the_lead_for_a_while(
+async def test_failed_work_releases_leadership_and_retries_after_pause(
     locks: Locks, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Its error is logged, whatever its type; another may lead in the pause; then it is tried again."""
@@ -186,7 +190,7 @@ async def test_work_that_fails_gives_up_the_lead_for_a_while(
     assert repr(leadership) == "<Leadership not leading>"
 
 
-async def test_a_coordinator_that_cannot_be_reached_is_asked_again(unreachable: str) -> None:
+async def test_campaign_retries_while_cluster_is_unreachable(unreachable: str) -> None:
     """Nobody leads meanwhile, and nobody believes to."""
     paused = asyncio.Event()
 
@@ -206,7 +210,7 @@ async def test_a_coordinator_that_cannot_be_reached_is_asked_again(unreachable: 
         await stop(leader)
 
 
-def test_what_standing_again_would_not_mend_is_reported(
+def test_permanent_campaign_error_is_logged_and_app_keeps_serving(
     locks: Locks, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A key that no store takes: the application serves on, and the log says that it does not lead."""
@@ -222,7 +226,7 @@ def test_what_standing_again_would_not_mend_is_reported(
     assert "has stopped campaigning" in caplog.text
 
 
-async def test_work_that_does_not_end_does_not_keep_the_program(
+async def test_work_ignoring_cancellation_does_not_block_shutdown(
     locks: Locks, caplog: pytest.LogCaptureFixture
 ) -> None:
     """It was cancelled and goes on: the program goes on ending, and says so."""
@@ -246,7 +250,9 @@ async def test_work_that_does_not_end_does_not_keep_the_program(
 
 
 @pytest.mark.parametrize("error", [ValueError, asyncio.CancelledError])
-async def test_the_next_leader_sees_failed_work(locks: Locks, error: type[BaseException]) -> None:
+async def test_next_leader_sees_failure_and_checkpoint_of_predecessor(
+    locks: Locks, error: type[BaseException]
+) -> None:
     """It gets the checkpoint. A shutdown after its own work has returned is a clean end."""
     grants: asyncio.Queue[holdfast.AsyncGrant] = asyncio.Queue(1)
 

@@ -128,7 +128,7 @@ async def test_provider_and_ledger_agree_under_every_fault(tmp_path: Path) -> No
 
 
 @pytest.mark.usefixtures("node_processes")
-async def test_both_controls_fail(tmp_path: Path) -> None:
+async def test_control_runs_without_once_or_fence_duplicate_payments(tmp_path: Path) -> None:
     """Without `once` the provider charges twice, and the ledger looks right. Without the fence the ledger books twice."""
     write_messages(tmp_path / "m.jsonl", 4)
     demos = [
@@ -155,7 +155,7 @@ async def test_both_controls_fail(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("node_processes")
-async def test_an_interrupted_demo_leaves_nothing_running_not_even_a_frozen_worker(
+async def test_sigterm_stops_all_demo_processes_including_frozen_worker(
     tmp_path: Path,
 ) -> None:
     """SIGTERM while a worker is stopped: every node and worker is ended, the folder is gone, the exit code says 143."""
@@ -174,7 +174,7 @@ async def test_an_interrupted_demo_leaves_nothing_running_not_even_a_frozen_work
 
 
 @pytest.mark.usefixtures("node_processes")
-def test_a_demo_that_cannot_continue_says_why(tmp_path, monkeypatch, capfd):
+def test_stuck_demo_prints_reason_and_keeps_logs(tmp_path, monkeypatch, capfd):
     """It prints the reason and the folder of the logs, not a traceback."""
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     monkeypatch.setattr("holdfast_demo.director.STALL_SECONDS_MAX", 0.0)
@@ -208,7 +208,7 @@ def test_bad_arguments_start_nothing(tmp_path: Path, capfd: pytest.CaptureFixtur
 
 
 @pytest.mark.usefixtures("node_processes")
-async def test_ctrl_c_ends_the_watching_and_not_the_demo(monkeypatch, tmp_path):
+async def test_ctrl_c_in_ui_mode_still_returns_report(monkeypatch, tmp_path):
     """With `--ui` the cluster runs on for the console. The figures are shown all the same."""
 
     async def play(*_):
@@ -222,7 +222,7 @@ async def test_ctrl_c_ends_the_watching_and_not_the_demo(monkeypatch, tmp_path):
 
 
 @pytest.mark.usefixtures("node_processes")
-async def test_a_demo_that_nobody_reads_ends_as_with_ctrl_c(monkeypatch, tmp_path):
+async def test_closed_stdout_interrupts_demo_like_ctrl_c(monkeypatch, tmp_path):
     """`holdfast demo | head`: everything is stopped and removed."""
     read_end, write_end = os.pipe()
     os.close(read_end)

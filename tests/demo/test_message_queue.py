@@ -33,7 +33,7 @@ def test_messages_come_in_order_and_an_ack_settles_them(queue: MessageQueue) -> 
     assert queue.redelivered == 0
 
 
-def test_a_message_that_is_not_acked_in_time_goes_to_another_first(queue: MessageQueue) -> None:
+def test_unacked_message_is_redelivered_first_after_visibility_timeout(queue: MessageQueue) -> None:
     """time 0: taken and kept; time 5: visible again, before what has never been out; the old delivery's ack means nothing."""
     old = queue.take_next_delivery("frozen", 0.0)
     assert old is not None
@@ -47,7 +47,7 @@ def test_a_message_that_is_not_acked_in_time_goes_to_another_first(queue: Messag
     assert (queue.settled, queue.redelivered) == (1, 1)
 
 
-def test_an_ack_after_the_time_is_too_late(queue: MessageQueue) -> None:
+def test_ack_after_visibility_timeout_is_rejected(queue: MessageQueue) -> None:
     """Even if nobody has taken the message yet: it is another's."""
     delivery = queue.take_next_delivery("w", 0.0)
     assert delivery is not None
@@ -55,7 +55,7 @@ def test_an_ack_after_the_time_is_too_late(queue: MessageQueue) -> None:
     assert queue.settled == 0
 
 
-def test_a_message_given_back_rests_for_a_while(queue: MessageQueue) -> None:
+def test_requeued_message_is_redelivered_after_delay(queue: MessageQueue) -> None:
     """A held key is not asked for in a tight loop."""
     first = queue.take_next_delivery("w", 0.0)
     second = queue.take_next_delivery("w", 0.0)
@@ -70,7 +70,7 @@ def test_a_message_given_back_rests_for_a_while(queue: MessageQueue) -> None:
     assert again.index == first.index
 
 
-def test_what_a_dead_worker_had_is_delivered_again_at_once(queue: MessageQueue) -> None:
+def test_messages_of_dead_worker_are_redelivered_immediately(queue: MessageQueue) -> None:
     """And what another has stays with it."""
     lost, kept = queue.take_next_delivery("dead", 0.0), queue.take_next_delivery("alive", 0.0)
     assert lost is not None
@@ -92,7 +92,7 @@ def test_a_rejected_message_is_settled_with_its_reason(queue: MessageQueue) -> N
     assert queue.settled == 1
 
 
-def test_it_knows_what_is_still_asked_for() -> None:
+def test_queue_tracks_unsettled_orders_and_lock_keys() -> None:
     """Duplicates count until each is settled; and whether there is work besides one key."""
     queue = MessageQueue([message(1), message(1), message(2, "other")], visibility_seconds=5.0)
     assert queue.count_unsettled(message(1).order) == 2
@@ -107,7 +107,7 @@ def test_it_knows_what_is_still_asked_for() -> None:
 
 
 @given(st.integers(0, 2**32), st.integers(1, 12))
-def test_no_message_is_ever_lost(seed: int, size: int) -> None:
+def test_every_message_is_settled_once_under_random_worker_faults(seed: int, size: int) -> None:
     """Workers that ack, give back, die and dawdle at random: in the end every message is settled exactly once."""
     rng = random.Random(seed)  # noqa: S311 - a schedule
     queue = MessageQueue([message(number) for number in range(size)], visibility_seconds=2.0)

@@ -60,7 +60,7 @@ IN_TABLE = (
 )
 
 
-def test_csv_becomes_messages_too(tmp_path: Path) -> None:
+def test_csv_rows_are_parsed_by_header_names(tmp_path: Path) -> None:
     """A header names the columns, in any order, case and spelling; quotes, a byte-order mark and CRLF are welcome."""
     path = tmp_path / "m.CSV"
     path.write_bytes(
@@ -112,7 +112,9 @@ def test_csv_becomes_messages_too(tmp_path: Path) -> None:
     ],
 )  # fmt: skip
 @pytest.mark.parametrize("name", ["m.csv", "m.txt", "m.jsonl"])
-def test_a_file_is_read_for_what_it_is(tmp_path: Path, data: bytes, name: str) -> None:
+def test_file_format_and_encoding_are_detected_from_content(
+    tmp_path: Path, data: bytes, name: str
+) -> None:
     """Whatever program saved it, and whatever it is called."""
     path = tmp_path / name
     path.write_bytes(data)
@@ -120,7 +122,7 @@ def test_a_file_is_read_for_what_it_is(tmp_path: Path, data: bytes, name: str) -
     assert (intake.messages, intake.malformed) == (IN_TABLE, ())
 
 
-def test_columns_that_nobody_reads_may_be_in_any_encoding(tmp_path: Path) -> None:
+def test_unused_csv_columns_may_use_any_encoding(tmp_path: Path) -> None:
     """A spreadsheet on Windows saves CSV in the code page of its country."""
     path = tmp_path / "m.csv"
     path.write_bytes(f"{HEADER},Größe\np2,Ben,collect,500,EUR,groß\n".encode("cp1252"))
@@ -226,7 +228,7 @@ def rows(*lines: str) -> bytes:
         (json.dumps(GOOD | {"payment_id": 8.8e15}).encode(), "line 1: payment_id"),
     ],
 )
-def test_a_file_that_cannot_be_what_its_owner_meant_is_refused(
+def test_ambiguous_message_file_is_rejected_with_line_and_value(
     tmp_path: Path, data: bytes, words: str
 ) -> None:
     """With the line, the value and what to do. To go on would charge the wrong amount, or skip a payment as a duplicate."""
@@ -236,7 +238,7 @@ def test_a_file_that_cannot_be_what_its_owner_meant_is_refused(
         read_messages(path)
 
 
-def test_ids_that_only_look_like_numbers_are_left_alone(tmp_path: Path) -> None:
+def test_numeric_looking_payment_ids_are_preserved(tmp_path: Path) -> None:
     """Invoices 7.0 and 7.1; ids of different lengths, with a zero in front; hexadecimal ones."""
     ids = ["7.0", "7.1", "071", "72", "1234", "12e5", "1e10", "1" * 16, "10" * 8]
     path = tmp_path / "m.csv"
@@ -244,7 +246,7 @@ def test_ids_that_only_look_like_numbers_are_left_alone(tmp_path: Path) -> None:
     assert [message.payment for message in read_messages(path).messages] == ids
 
 
-def test_conflicts_are_counted_and_the_first_are_told(tmp_path: Path) -> None:
+def test_conflict_error_lists_first_three_and_counts_rest(tmp_path: Path) -> None:
     path = tmp_path / "m.csv"
     path.write_bytes(rows(*(f"p{n % 10},a,collect,{n + 1},EUR" for n in range(30))))
     with pytest.raises(MessageFileError) as refused:
@@ -254,9 +256,7 @@ def test_conflicts_are_counted_and_the_first_are_told(tmp_path: Path) -> None:
     assert lines[3] == "and 17 more"
 
 
-def test_somebody_who_waits_is_told_how_far_it_is(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_reader_reports_progress_fraction(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "_PROGRESS_LINES", 2)
     told: list[float] = []
     read_messages(write(tmp_path / "m.jsonl", *[GOOD] * 5), told.append)
@@ -297,9 +297,7 @@ def test_a_csv_file_without_its_header_is_refused(tmp_path: Path) -> None:
         (GOOD | {"customer": "é" * 101}, "customer: 1 to 200"),
     ],
 )
-def test_a_malformed_line_is_named_and_stops_nothing(
-    tmp_path: Path, line: object, reason: str
-) -> None:
+def test_malformed_line_is_reported_and_skipped(tmp_path: Path, line: object, reason: str) -> None:
     """The line before and the line after are read; the bad one is reported under its number."""
     intake = read_messages(write(tmp_path / "m.jsonl", GOOD, line, GOOD))
     assert len(intake.messages) == 2
@@ -308,14 +306,14 @@ def test_a_malformed_line_is_named_and_stops_nothing(
     assert reason in intake.malformed[0].reason
 
 
-def test_all_malformed_lines_are_counted_and_some_are_kept(tmp_path: Path) -> None:
+def test_malformed_lines_are_all_counted_but_only_first_20_kept(tmp_path: Path) -> None:
     """A file that is all wrong is reported in a few lines."""
     intake = read_messages(write(tmp_path / "m.jsonl", *[b"no"] * 50))
     assert (len(intake.malformed), intake.malformed_count) == (20, 50)
     assert intake.malformed[0] == MalformedLine(1, "not a JSON object")
 
 
-def test_what_cannot_be_read_is_refused_with_its_name(tmp_path: Path) -> None:
+def test_unreadable_message_file_raises_descriptive_error(tmp_path: Path) -> None:
     """No such file, a folder, too many messages: one sentence that names the file."""
     with pytest.raises(MessageFileError, match=r"none\.jsonl: No such file"):
         read_messages(tmp_path / "none.jsonl")
@@ -330,7 +328,7 @@ def test_too_many_messages_are_refused(tmp_path: Path, monkeypatch: pytest.Monke
         read_messages(write(tmp_path / "m.jsonl", GOOD, GOOD, GOOD))
 
 
-def test_a_file_far_beyond_the_bound_is_refused_before_it_is_read(
+def test_oversized_message_file_is_rejected_before_parsing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its lines are counted first: nobody waits for a verdict on messages that are not taken."""
@@ -341,7 +339,7 @@ def test_a_file_far_beyond_the_bound_is_refused_before_it_is_read(
 
 
 @given(st.binary(max_size=300), st.sampled_from(["m.jsonl", "m.csv"]))
-def test_no_bytes_crash_the_reader(
+def test_arbitrary_bytes_never_crash_message_reader(
     tmp_path_factory: pytest.TempPathFactory, raw: bytes, name: str
 ) -> None:
     """Whatever is in the file: messages, malformed lines, or one clear refusal."""
@@ -378,12 +376,12 @@ def test_one_refund_cannot_have_two_amounts(tmp_path: Path, refund_id: str | Non
         read_messages(write(tmp_path / "m.jsonl", GOOD, refund, refund | {"amount": 5}))
 
 
-def test_the_sample_is_what_the_generator_gives() -> None:
+def test_committed_sample_matches_generator_output() -> None:
     """The committed file and the committed generator never drift apart."""
     assert SAMPLE_FILE.read_text() == sample_as_json_lines()
 
 
-def test_the_sample_has_what_the_demo_is_about() -> None:
+def test_sample_contains_collects_refunds_and_duplicates() -> None:
     """Hundreds of messages of many customers, collects and refunds, with many duplicates, none of them malformed."""
     intake = read_messages(SAMPLE_FILE)
     orders = [message.order for message in intake.messages]

@@ -46,13 +46,15 @@ def judge(messages, provider, ledger, in_doubt=(), declined=(), **changes):
         ([WRONG], [WRONG], [], [], Status.MISMATCH, False),
     ],
 )
-def test_the_books_decide_what_became_of_an_order(provider, ledger, in_doubt, declined, status, ok):
+def test_order_status_is_derived_from_provider_and_ledger_records(
+    provider, ledger, in_doubt, declined, status, ok
+):
     summary = judge([ONE, ONE], provider, ledger, in_doubt, declined)
     assert [each.status for each in summary.findings] == [status]
     assert summary.as_json()["ok"] is ok
 
 
-def test_money_that_no_message_ordered_is_a_violation():
+def test_money_movement_without_order_is_violation():
     assert not judge([ONE], [ONE, REFUND], [ONE, REFUND]).ok
 
 
@@ -61,12 +63,12 @@ def test_a_refund_may_be_dropped_only_if_its_payment_was_not_collected():
     assert not judge([ONE, REFUND], [ONE], [ONE]).ok
 
 
-def test_an_equal_refund_that_the_ledger_lacks_is_a_violation():
+def test_same_amount_refund_missing_from_ledger_is_violation():
     orders = [ONE, REFUND, replace(REFUND, refund_id="r2")]
     assert [each.message for each in judge(orders, orders, orders[:2]).violations] == orders[2:]
 
 
-def test_doubt_that_recover_could_have_settled_fails_the_demo():
+def test_recoverable_order_left_in_doubt_fails_demo():
     ordinary = replace(ONE, customer="1")
     assert not judge([ordinary], [ordinary], [], [ordinary]).ok
 
@@ -80,7 +82,7 @@ def test_doubt_that_recover_could_have_settled_fails_the_demo():
         ({"frozen": replace(FROZEN, late_write="died")}, "its late write was refused as stale"),
     ],
 )
-def test_correct_books_are_not_enough(change, broken):
+def test_correct_books_fail_demo_if_scenario_is_incomplete(change, broken):
     summary = judge([ONE], [ONE], [ONE], **change)
     assert [text for text, kept in summary.checks.items() if not kept] == [broken]
 

@@ -27,7 +27,7 @@ def a_good_scene(messages: int) -> DemoState:
     )
 
 
-def test_the_story_stays_on_a_small_terminal() -> None:
+def test_demo_event_log_fits_small_terminal() -> None:
     """With eight workers, as long as the lines that the demo writes, and the address of a lock in one piece."""
     scene = a_good_scene(322)
     scene.nodes = {f"n{number}": NodeRow("no answer", 2, 1000) for number in range(1, 4)}
@@ -45,7 +45,7 @@ def test_the_story_stays_on_a_small_terminal() -> None:
     assert address in lines[-2]
 
 
-def test_the_longest_gap_begins_with_the_first_grant() -> None:
+def test_longest_grant_gap_is_measured_from_first_grant() -> None:
     """Before it the workers are still starting, which is nobody's failure."""
     gaps = GrantGapTracker()
     gaps.set_work_pending(True, 0.0)
@@ -56,7 +56,7 @@ def test_the_longest_gap_begins_with_the_first_grant() -> None:
     assert gaps.longest_seconds == 1.5
 
 
-def test_a_time_without_work_is_no_gap() -> None:
+def test_idle_time_does_not_count_as_grant_gap() -> None:
     """While all that is left waits for the frozen worker's key, no grant is due."""
     gaps = GrantGapTracker()
     gaps.record_grant(0.0)

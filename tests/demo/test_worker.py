@@ -68,7 +68,7 @@ async def test_each_order_happens_once_after_a_fault_at_any_step(shop, step, fau
 
 
 @pytest.mark.parametrize("step", [Step.AFTER_PROVIDER, Step.AFTER_WRITE])
-async def test_the_control_moves_money_twice_and_its_ledger_does_not_show_it(shop, step):
+async def test_without_once_provider_charges_twice_while_ledger_balances(shop, step):
     for message in (COLLECT, REFUND):
         assert await shop.deliver(message, step, without_once=True) is DeliveryOutcome.RETRY
         assert await shop.deliver(message, without_once=True) is DeliveryOutcome.DONE
@@ -77,7 +77,7 @@ async def test_the_control_moves_money_twice_and_its_ledger_does_not_show_it(sho
     assert shop.books.is_balanced()
 
 
-async def test_the_control_is_correct_while_the_provider_remembers_its_keys(shop, monkeypatch):
+async def test_without_once_provider_idempotency_keys_prevent_duplicates(shop, monkeypatch):
     monkeypatch.setattr(provider, "IDEMPOTENCY_KEY_TTL_SECONDS", 3600.0)
     for message in ORDERS:
         await shop.deliver(message, Step.AFTER_PROVIDER, without_once=True)
@@ -86,7 +86,7 @@ async def test_the_control_is_correct_while_the_provider_remembers_its_keys(shop
     assert shop.statement.movements == shop.books.charges_and_refunds() == ORDERS
 
 
-async def test_refusals_move_no_money_and_leave_no_doubt(shop):
+async def test_refused_orders_move_no_money_and_leave_no_key_in_doubt(shop):
     declined = replace(COLLECT, payment="p-2", customer=provider.DECLINED_CUSTOMER)
     for message, outcome in (
         (declined, DeliveryOutcome.DECLINED),

@@ -45,12 +45,12 @@ def let_through(path: str) -> bool:
 
 
 @pytest.mark.usefixtures("external_programs")
-def test_hadolint_takes_the_dockerfile() -> None:
+def test_dockerfile_passes_hadolint() -> None:
     """Every rule of it; a waiver would stand in the file with its reason."""
     run("hadolint", "--failure-threshold", "style", str(DOCKERFILE))
 
 
-def test_the_engine_sees_what_is_copied_and_nothing_else() -> None:
+def test_docker_build_context_contains_only_copied_files() -> None:
     """In particular no journal, no secret, no history."""
     for source in copied():
         assert (ROOT / source).exists(), source
@@ -65,7 +65,7 @@ def test_the_engine_sees_what_is_copied_and_nothing_else() -> None:
         assert not let_through(other), other
 
 
-def test_the_image_can_be_built_from_what_is_copied(tmp_path: Path) -> None:
+def test_wheel_builds_from_files_copied_into_image(tmp_path: Path) -> None:
     """The step that could fail is run here: a wheel from these files alone, which has the server and its openapi.yaml."""
     for source in copied():
         target = tmp_path / "src" / source
@@ -88,7 +88,7 @@ def test_the_image_can_be_built_from_what_is_copied(tmp_path: Path) -> None:
     assert "holdfast_coordinator/http/openapi.yaml" in names
 
 
-def test_the_image_runs_as_a_user_of_its_own() -> None:
+def test_image_runs_as_numeric_non_root_user() -> None:
     """A number, which Kubernetes can tell from root."""
     assert re.search(r"^USER 7600:7600$", DOCKERFILE.read_text(), re.MULTILINE)
 
@@ -123,7 +123,7 @@ def healthcheck(url: str) -> int:
     return done.returncode
 
 
-def test_the_health_check_says_what_the_node_says(
+def test_container_health_check_reflects_node_health(
     node: HTTPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """0 for one that answers, 1 for one that has a fault, is not there, or is no HTTP address at all; a proxy is not asked."""
@@ -144,7 +144,7 @@ def rendered(*options: str) -> dict[str, Any]:
 
 
 @pytest.mark.usefixtures("external_programs")
-def test_compose_takes_the_file() -> None:
+def test_compose_file_is_valid_and_publishes_only_on_loopback() -> None:
     """Three nodes, each with a volume and a name of its own, and what watches them."""
     services = rendered()["services"]
     assert set(services) == {"n1", "n2", "n3", "prometheus", "grafana"}
@@ -162,7 +162,7 @@ def test_compose_takes_the_file() -> None:
 
 
 @pytest.mark.usefixtures("external_programs")
-def test_compose_has_two_more_nodes_for_who_asks_for_them(tmp_path: Path) -> None:
+def test_compose_offers_two_optional_extra_nodes(tmp_path: Path) -> None:
     """They found nothing, and cluster.yml names them once the two lines are no comments."""
     services = rendered("--profile", "five")["services"]
     for name in ("n4", "n5"):
@@ -176,7 +176,7 @@ def test_compose_has_two_more_nodes_for_who_asks_for_them(tmp_path: Path) -> Non
 
 
 @pytest.mark.usefixtures("external_programs")
-def test_compose_says_that_the_secret_is_missing() -> None:
+def test_compose_fails_when_secret_is_missing() -> None:
     """Rather than start nodes that refuse to run."""
     with pytest.raises(
         AssertionError, match=r"HOLDFAST_SECRET is missing a value: .*deploy/compose/.env"
@@ -184,14 +184,14 @@ def test_compose_says_that_the_secret_is_missing() -> None:
         run("docker-compose", "-f", str(COMPOSE), "config", "--quiet", HOLDFAST_SECRET="")
 
 
-def test_what_compose_mounts_is_there() -> None:
+def test_compose_bind_mount_sources_exist() -> None:
     for service in yaml.safe_load(COMPOSE.read_text())["services"].values():
         for volume in service.get("volumes", ()):
             source = volume.split(":")[0]
             assert not source.startswith(".") or (COMPOSE.parent / source).exists(), source
 
 
-def test_the_configuration_of_the_containers_is_good() -> None:
+def test_compose_cluster_config_is_valid() -> None:
     config = load(KIT / "compose" / "cluster.yml", {ENV_SECRET: SECRET})
     assert config.warnings == (f"insecure is set: {INSECURE}",)
     assert [node.name for node in config.nodes] == ["n1", "n2", "n3"]

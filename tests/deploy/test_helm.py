@@ -83,7 +83,7 @@ EVERYTHING = {
 }
 
 
-def test_helm_takes_the_chart() -> None:
+def test_chart_passes_helm_lint() -> None:
     """`helm lint` has nothing to complain of; that charts should have icons is its only wish."""
     found = helm.lint(str(CHART))
     assert found["errors"] == []
@@ -91,14 +91,14 @@ def test_helm_takes_the_chart() -> None:
 
 
 @pytest.mark.parametrize("values", [GIVEN, {**GIVEN, "probes": {"tcp": True}}, EVERYTHING])
-def test_kubernetes_takes_what_the_chart_makes(values: dict[str, Any]) -> None:
+def test_rendered_objects_match_kubernetes_schemas(values: dict[str, Any]) -> None:
     """By the schemas of its API, strictly: no field that it would pass over."""
     for each in rendered(values).values():
         if each["kind"] not in OF_OPERATORS:
             kubernetes_validate.validate(each, KUBERNETES, strict=True)
 
 
-def test_the_check_notices_a_field_that_kubernetes_does_not_know() -> None:
+def test_schema_validation_rejects_unknown_field() -> None:
     """The check above can fail."""
     budget = rendered()["PodDisruptionBudget/locks-holdfast"]
     budget["spec"]["maxUnavailabel"] = 1
@@ -107,9 +107,7 @@ def test_the_check_notices_a_field_that_kubernetes_does_not_know() -> None:
 
 
 @pytest.mark.parametrize("values", [GIVEN, EVERYTHING])
-def test_the_configuration_that_the_chart_writes_is_good(
-    values: dict[str, Any], tmp_path: Path
-) -> None:
+def test_rendered_cluster_config_is_valid(values: dict[str, Any], tmp_path: Path) -> None:
     """A node would start with it, and finds itself in it under the name of its pod."""
     objects = rendered(values)
     file = tmp_path / "cluster.yml"
@@ -131,7 +129,7 @@ def test_the_configuration_that_the_chart_writes_is_good(
     }
 
 
-def test_the_commands_of_the_page_install_it(tmp_path: Path) -> None:
+def test_documented_helm_install_command_renders_chart(tmp_path: Path) -> None:
     """`helm install` of docs/operations/deployment.md, with the values file that stands above it, the digest filled in."""
     page = (ROOT / "docs" / "operations" / "deployment.md").read_text()
     written = re.search(
@@ -174,7 +172,7 @@ def test_a_secondary_secret_is_mounted_and_named() -> None:
     assert variable in pod["containers"][0]["env"]
 
 
-def test_settings_reach_the_configuration() -> None:
+def test_settings_values_appear_in_cluster_yml() -> None:
     """What stands under `settings` stands in cluster.yml."""
     text = rendered(EVERYTHING)["ConfigMap/locks-holdfast"]["data"]["cluster.yml"]
     assert yaml.safe_load(text)["timing"] == {"heartbeat_ms": 120}
@@ -191,7 +189,7 @@ def test_settings_reach_the_configuration() -> None:
         ({**GIVEN, "probes": {"scheme": "ftp"}}, "scheme"),
     ],
 )
-def test_wrong_values_are_refused(values: dict[str, Any], said: str) -> None:
+def test_invalid_chart_values_are_rejected(values: dict[str, Any], said: str) -> None:
     """An even number, a name that does not exist, a cluster without a secret, and what the chart itself sets."""
     with pytest.raises(helm.HelmError, match=said):
         rendered(values)
@@ -202,7 +200,7 @@ def members_job(values: Mapping[str, Any]) -> dict[str, Any] | None:
     return jobs[0] if jobs else None
 
 
-def test_new_pods_are_added_by_a_job() -> None:
+def test_membership_job_adds_new_pods() -> None:
     """A new one for each number of nodes. It shows its token to the nodes, and is not one of them for their services."""
     job = members_job(EVERYTHING)
     assert job is not None
@@ -220,13 +218,13 @@ def test_new_pods_are_added_by_a_job() -> None:
     assert not service.items() <= pod["metadata"]["labels"].items()
 
 
-def test_without_a_right_to_add_nodes_there_is_no_job() -> None:
+def test_membership_job_is_omitted_without_permission_to_add_nodes() -> None:
     """Where everybody may, none has to be given."""
     assert members_job(GIVEN) is None
     assert members_job({**GIVEN, "settings": {"insecure": INSECURE}}) is not None
 
 
-def test_at_most_one_node_is_taken_away_at_a_time() -> None:
+def test_disruption_budget_allows_one_unavailable_pod() -> None:
     """The budget covers exactly the pods of the StatefulSet."""
     objects = rendered()
     budget = objects["PodDisruptionBudget/locks-holdfast"]["spec"]
@@ -235,7 +233,7 @@ def test_at_most_one_node_is_taken_away_at_a_time() -> None:
     assert budget["selector"]["matchLabels"].items() <= pods.items()
 
 
-def test_probes_ask_what_they_should() -> None:
+def test_liveness_probe_uses_healthz_and_readiness_uses_readyz() -> None:
     """Alive for the restart, ready for the traffic: a node without a majority must not be restarted for it."""
     objects = rendered()
     (node,) = objects["StatefulSet/locks-holdfast"]["spec"]["template"]["spec"]["containers"]
@@ -245,7 +243,7 @@ def test_probes_ask_what_they_should() -> None:
     assert objects["Service/locks-holdfast-nodes"]["spec"]["publishNotReadyAddresses"] is True
 
 
-def test_the_alerts_of_the_chart_are_those_of_the_kit() -> None:
+def test_chart_alerts_match_monitoring_alerts_file() -> None:
     """Renew them with `cp deploy/monitoring/alerts.yml deploy/helm/holdfast/`."""
     alerts = (KIT / "monitoring" / "alerts.yml").read_text()
     assert (CHART / "alerts.yml").read_text() == alerts
@@ -263,7 +261,7 @@ def node_pod(values: Mapping[str, Any]) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("key", ["kubernetes.io/hostname", "topology.kubernetes.io/zone"])
-def test_no_two_nodes_share_a_machine(key: str) -> None:
+def test_anti_affinity_requires_separate_hosts(key: str) -> None:
     """Two nodes may still share a zone, or five would not fit into three."""
     pod = node_pod({**GIVEN, "spread": {"topologyKey": key}})
     selector = {"matchLabels": pod["metadata"]["labels"]}
@@ -274,7 +272,7 @@ def test_no_two_nodes_share_a_machine(key: str) -> None:
     assert pod["spec"]["topologySpreadConstraints"][0]["topologyKey"] == key
 
 
-def test_a_test_cluster_may_put_nodes_on_one_machine() -> None:
+def test_anti_affinity_can_be_relaxed_for_test_clusters() -> None:
     values = {**GIVEN, "spread": {"whenUnsatisfiable": "ScheduleAnyway"}}
     stateful = rendered(values)["StatefulSet/locks-holdfast"]
     kubernetes_validate.validate(stateful, KUBERNETES, strict=True)
@@ -337,7 +335,7 @@ def scrape_endpoint(settings: dict[str, Any], **monitoring: Any) -> dict[str, An
         ({"insecure": INSECURE}, {}, None),
     ],
 )
-def test_prometheus_has_its_own_token_where_it_needs_one(
+def test_prometheus_scrape_uses_own_token_when_required(
     settings: dict[str, Any], monitoring: dict[str, Any], key: str | None
 ) -> None:
     expected = key and {"type": "Bearer", "credentials": {"name": "holdfast", "key": key}}
@@ -357,9 +355,7 @@ def test_prometheus_verifies_each_node_under_its_host_name() -> None:
 
 
 @pytest.mark.parametrize(("key", "token"), [("admin", "stored"), ("", "TOKEN")])
-def test_the_command_of_the_notes_has_credentials_and_tls(
-    key: str, token: str, tmp_path: Path
-) -> None:
+def test_helm_notes_command_passes_credentials_and_ca(key: str, token: str, tmp_path: Path) -> None:
     """The shell runs it with stand-ins for kubectl and holdfast. The token is on no command line."""
     values = {**GIVEN, "members": {**EVERYTHING["members"], "tokenKey": key}}
     notes = rendered_files(values)["holdfast/templates/NOTES.txt"]

@@ -137,7 +137,7 @@ def test_an_upgrade_keeps_the_immutable_fields(size: str, mode: str) -> None:
     assert spec["volumeClaimTemplates"] == claim_templates(size, mode)
 
 
-def test_the_reused_values_of_the_first_chart_are_enough(tmp_path: Path) -> None:
+def test_upgrade_works_with_values_reused_from_first_chart(tmp_path: Path) -> None:
     folder = shutil.copytree(CHART, tmp_path / "holdfast")
     (folder / "values.yaml").write_text(FIRST_DEFAULTS)
     settings = {"access": {"identities": []}, "http_tls": {"key": "k"}}
@@ -151,7 +151,7 @@ def test_the_reused_values_of_the_first_chart_are_enough(tmp_path: Path) -> None
     ("is_upgrade", "size", "mode"),
     [(False, "32Gi", "ReadWriteOnce"), (True, "10Gi", "ReadWriteOncePod")],
 )
-def test_without_a_cluster_only_an_install_gets_the_new_defaults(
+def test_offline_render_uses_new_volume_defaults_only_on_install(
     is_upgrade: bool, size: str, mode: str
 ) -> None:
     with helm.Chart.load(str(CHART)) as chart:
@@ -159,14 +159,14 @@ def test_without_a_cluster_only_an_install_gets_the_new_defaults(
     assert stateful_set(files)["spec"]["volumeClaimTemplates"] == claim_templates(size, mode)
 
 
-def test_a_deleted_stateful_set_comes_back_with_other_volumes() -> None:
+def test_recreated_stateful_set_uses_new_volume_size() -> None:
     """The documented way to enlarge the volumes."""
     values = {**GIVEN, "storage": {"size": "64Gi"}}
     spec = upgrade({CONFIG_MAP: {"kind": "ConfigMap"}}, values)["spec"]
     assert spec["volumeClaimTemplates"] == claim_templates("64Gi", "ReadWriteOnce")
 
 
-def test_a_name_with_a_leading_digit_stays_where_the_cluster_accepted_it() -> None:
+def test_upgrade_keeps_existing_name_with_leading_digit() -> None:
     accepted = {"/api/v1/namespaces/prod/services/1-holdfast": {"kind": "Service"}}
     assert upgrade(accepted, GIVEN, name="1")["metadata"]["name"] == "1-holdfast"
     assert upgrade({}, GIVEN, name="1")["metadata"]["name"] == "hf-1-holdfast"

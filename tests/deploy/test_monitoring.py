@@ -62,7 +62,7 @@ def _names(node: Any) -> Iterator[str]:
             yield from _names(part)
 
 
-def test_the_metrics_of_a_query_are_found() -> None:
+def test_metric_names_are_extracted_from_promql() -> None:
     """In aggregations, functions, ranges and both sides of an operator: the checks below are worth something."""
     query = 'histogram_quantile(0.9, sum by (le) (rate(a_bucket{x="1"}[5m]))) > 1 and on (i) max(b) / (c + d) < 3'
     assert metrics_of(query) == {"a_bucket", "b", "c", "d"}
@@ -71,23 +71,21 @@ def test_the_metrics_of_a_query_are_found() -> None:
 
 
 @pytest.mark.parametrize("rule", rules(), ids=lambda rule: str(rule["alert"]))
-def test_an_alert_is_about_metrics_that_a_node_exports(
-    rule: dict[str, Any], exported: frozenset[str]
-) -> None:
+def test_alerts_use_only_exported_metrics(rule: dict[str, Any], exported: frozenset[str]) -> None:
     found = metrics_of(rule["expr"])
     assert found
     assert found <= exported | OF_PROMETHEUS
 
 
 @pytest.mark.parametrize("rule", rules(), ids=lambda rule: str(rule["alert"]))
-def test_an_alert_says_what_it_means_and_where_to_read_on(rule: dict[str, Any]) -> None:
+def test_every_alert_has_severity_summary_and_runbook_link(rule: dict[str, Any]) -> None:
     """A severity, a sentence, and the section of the runbook that bears its name."""
     assert rule["labels"]["severity"] in {"critical", "warning"}
     assert rule["annotations"]["summary"].endswith(".")
     assert rule["annotations"]["runbook"] == f"docs/operations/runbook.md#{rule['alert'].lower()}"
 
 
-def test_every_alert_has_its_section_in_the_runbook_and_no_section_is_left_over() -> None:
+def test_alerts_and_runbook_sections_match_one_to_one() -> None:
     """Each with what it means, what to look at, and what to do."""
     text = (ROOT / "docs" / "operations" / "runbook.md").read_text()
     sections = dict(
@@ -99,7 +97,7 @@ def test_every_alert_has_its_section_in_the_runbook_and_no_section_is_left_over(
             assert part in section, f"{name} lacks {part}"
 
 
-def test_what_the_runbook_looks_at_exists(exported: frozenset[str]) -> None:
+def test_runbook_mentions_only_exported_metrics(exported: frozenset[str]) -> None:
     """Metrics that it names are exported."""
     named = set(
         re.findall(
@@ -111,18 +109,18 @@ def test_what_the_runbook_looks_at_exists(exported: frozenset[str]) -> None:
     assert named <= exported | histograms
 
 
-def test_the_dashboard_is_made_from_its_table() -> None:
+def test_dashboard_json_matches_generator_output() -> None:
     """Renew it with `python deploy/monitoring/make_dashboard.py > deploy/monitoring/dashboard.json`."""
     made = runpy.run_path(str(KIT / "monitoring" / "make_dashboard.py"))["render"]()
     assert DASHBOARD.read_text() == made
 
 
-def test_the_dashboard_asks_for_metrics_that_a_node_exports(exported: frozenset[str]) -> None:
+def test_dashboard_queries_only_exported_metrics(exported: frozenset[str]) -> None:
     for query in queries():
         assert metrics_of(query) <= exported, query
 
 
-def test_the_dashboard_shows_nearly_everything_that_a_node_tells(exported: frozenset[str]) -> None:
+def test_dashboard_covers_all_metrics_except_listed_exclusions(exported: frozenset[str]) -> None:
     """A new metric is put on it, or is named here as one that people do not look at."""
     left_out = {
         "holdfast_build_info", "holdfast_raft_leader_known", "holdfast_token_last", "holdfast_log_entries",
@@ -140,7 +138,7 @@ def test_the_dashboard_shows_nearly_everything_that_a_node_tells(exported: froze
     assert unseen == set()
 
 
-def test_no_panels_overlap_and_each_explains_itself() -> None:
+def test_dashboard_panels_have_descriptions_and_do_not_overlap() -> None:
     taken: set[tuple[int, int]] = set()
     for panel in panels():
         place = panel["gridPos"]
@@ -156,14 +154,14 @@ def test_no_panels_overlap_and_each_explains_itself() -> None:
 
 
 @pytest.mark.usefixtures("external_programs")
-def test_promtool_takes_the_rules_and_their_stories_come_true() -> None:
+def test_alert_rules_pass_promtool_check_and_unit_tests() -> None:
     """alerts_test.yml: what must, and what must not, come of nodes that die, of elections, of slow disks."""
     run("promtool", "check", "rules", str(ALERTS))
     run("promtool", "test", "rules", "alerts_test.yml", cwd=KIT / "monitoring")
 
 
 @pytest.mark.usefixtures("external_programs")
-def test_promtool_takes_the_queries_of_the_dashboard(tmp_path: Path) -> None:
+def test_dashboard_queries_pass_promtool(tmp_path: Path) -> None:
     """As rules, since promtool reads no dashboards."""
     recorded = [{"record": f"q{n}", "expr": query} for n, query in enumerate(queries())]
     file = tmp_path / "dashboard.yml"
@@ -172,7 +170,7 @@ def test_promtool_takes_the_queries_of_the_dashboard(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("external_programs")
-def test_promtool_takes_the_configuration_of_the_compose_file(tmp_path: Path) -> None:
+def test_compose_prometheus_config_passes_promtool(tmp_path: Path) -> None:
     """With the rules beside it, as they are mounted there."""
     config = KIT / "compose" / "prometheus.yml"
     (tmp_path / "prometheus.yml").write_text(config.read_text())
@@ -180,7 +178,7 @@ def test_promtool_takes_the_configuration_of_the_compose_file(tmp_path: Path) ->
     run("promtool", "check", "config", str(tmp_path / "prometheus.yml"))
 
 
-def test_the_commands_of_the_runbook_can_be_typed() -> None:
+def test_runbook_commands_parse_with_cli() -> None:
     """Whoever is woken at night types what stands there: it exists, and lacks no option."""
     values = {"TOKEN": "1", "FILE": __file__, "DIRECTORY": "."}
     named = re.findall(

@@ -59,7 +59,7 @@ def manager(tmp_path: Path) -> Iterator[Manager]:
         yield manager
 
 
-def test_the_variables_are_taken_and_no_child_gets_them() -> None:
+def test_notify_variables_are_removed_from_child_environment() -> None:
     """time 0: systemd starts the node; time 1: the node starts a process that takes a snapshot. Only the node speaks for itself."""
     environ = {
         "NOTIFY_SOCKET": "/run/n",
@@ -82,12 +82,12 @@ def test_the_variables_are_taken_and_no_child_gets_them() -> None:
         {"NOTIFY_SOCKET": "/run/n", "WATCHDOG_USEC": "30000000", "WATCHDOG_PID": "8"},
     ],
 )
-def test_without_a_watchdog_for_this_process_none_is_fed(environ: dict[str, str]) -> None:
+def test_watchdog_is_disabled_unless_configured_for_this_process(environ: dict[str, str]) -> None:
     """Such as one that is meant for a parent, or a variable that somebody left in a shell."""
     assert SystemdNotifier.from_environment(environ, 7).ping_seconds is None
 
 
-async def test_the_watchdog_hears_from_a_node_only_while_it_is_alive(manager: Manager) -> None:
+async def test_watchdog_is_pinged_only_while_node_is_healthy(manager: Manager) -> None:
     """The status, which changes here with every look, goes on being told; the watchdog's word does not, until all is well again."""
     alive, looks = True, iter(range(1_000_000))
     told = SystemdNotifier(manager.address, watchdog_seconds=0.03)
@@ -106,14 +106,14 @@ async def test_the_watchdog_hears_from_a_node_only_while_it_is_alive(manager: Ma
     assert told._timer is None, "nothing is told after the end"
 
 
-async def test_an_abstract_address_is_understood() -> None:
+async def test_notifier_supports_abstract_socket_address() -> None:
     """systemd may use one; `@` stands for the byte 0."""
     with contextlib.closing(Manager(f"@holdfast-test-{os.getpid()}")) as manager:
         SystemdNotifier(manager.address).notify_stopping()
         assert "STOPPING" in await manager.hear()
 
 
-async def test_a_manager_that_is_not_there_or_does_not_listen_costs_nothing(tmp_path: Path) -> None:
+async def test_missing_or_full_notify_socket_neither_raises_nor_blocks(tmp_path: Path) -> None:
     """Nothing raises and nothing waits: with no socket at all, and with one whose queue is full."""
     SystemdNotifier(str(tmp_path / "none")).notify_stopping()
     with contextlib.closing(Manager(str(tmp_path / "deaf"))) as deaf:
@@ -122,7 +122,7 @@ async def test_a_manager_that_is_not_there_or_does_not_listen_costs_nothing(tmp_
             told.notify_stopping()
 
 
-async def test_the_status_is_one_short_line(manager: Manager) -> None:
+async def test_systemd_status_is_truncated_to_one_line(manager: Manager) -> None:
     """Whatever is in it: a second line would be another word to the manager."""
     SystemdNotifier(manager.address).notify_ready(lambda: True, lambda: "x\nWATCHDOG=1 " * 100)
     heard = await manager.hear()
@@ -130,7 +130,7 @@ async def test_the_status_is_one_short_line(manager: Manager) -> None:
     assert len(heard["STATUS"]) == 200
 
 
-async def test_a_node_whose_housekeeping_has_died_is_not_alive() -> None:
+async def test_liveness_check_fails_after_housekeeping_timer_crashes() -> None:
     """time 0: the timer runs; time 1: an error ends it; the loop turns on, but who waits would wait for ever."""
     log = ScriptedLog()
     node = Node(
@@ -150,7 +150,7 @@ async def test_a_node_whose_housekeeping_has_died_is_not_alive() -> None:
 
 @pytest.mark.timeout(240)
 @pytest.mark.usefixtures("node_processes")
-async def test_a_real_node_tells_that_it_serves_lives_and_stops(
+async def test_real_node_sends_ready_watchdog_and_stopping(
     tmp_path: Path, manager: Manager
 ) -> None:
     """One process, as systemd would start it: READY=1 when HTTP is there, the watchdog's words, STOPPING=1 at its end; its log."""

@@ -42,14 +42,14 @@ def here(tmp_path: Path) -> Path:
 
 
 @pytest.mark.usefixtures("external_programs")
-def test_systemd_takes_the_unit(here: Path) -> None:
+def test_unit_passes_systemd_analyze_verify(here: Path) -> None:
     """`systemd-analyze verify` has nothing to say: no unknown setting, no value that it would pass over."""
     said = run("systemd-analyze", "verify", "--man=no", str(here))
     assert [line for line in said.splitlines() if "holdfast" in line] == []
 
 
 @pytest.mark.usefixtures("external_programs")
-def test_the_check_of_systemd_notices_a_mistake(here: Path) -> None:
+def test_systemd_analyze_detects_invalid_setting(here: Path) -> None:
     """The check above can fail."""
     here.write_text(here.read_text().replace("ProtectHome=yes", "ProtectHome=perhaps"))
     said = run("systemd-analyze", "verify", "--man=no", str(here))
@@ -57,7 +57,7 @@ def test_the_check_of_systemd_notices_a_mistake(here: Path) -> None:
 
 
 @pytest.mark.usefixtures("external_programs")
-def test_the_node_is_shut_in(here: Path) -> None:
+def test_unit_sandbox_exposure_score_is_within_limit(here: Path) -> None:
     """What a node that was taken over could still reach, by systemd's own reckoning."""
     tool("systemd-analyze")
     said = run("systemd-analyze", "security", "--offline=true", "--no-pager", str(here))
@@ -66,7 +66,7 @@ def test_the_node_is_shut_in(here: Path) -> None:
     assert float(found[1]) <= EXPOSURE_MAX
 
 
-def test_the_unit_fits_what_a_node_does() -> None:
+def test_unit_notify_restart_and_secret_settings_match_node() -> None:
     """It says READY=1 by itself, an exit of 2 is not tried again, and it is given the time to hand over."""
     service = Unit()["Service"]
     assert service["Type"] == "notify"
@@ -90,7 +90,7 @@ def test_the_unit_survives_an_oom_kill_of_the_snapshot_subprocess() -> None:
     assert int(service["OOMScoreAdjust"]) < 0
 
 
-def test_the_configuration_beside_the_unit_is_good(tmp_path: Path) -> None:
+def test_example_cluster_config_loads_with_unit_secret(tmp_path: Path) -> None:
     """With the secret that the unit gives, and without one it is refused."""
     secret = tmp_path / "secret"
     secret.write_text("0123456789abcdef" * 4)

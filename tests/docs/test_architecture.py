@@ -24,18 +24,18 @@ def file_of(name: str) -> Path:
 
 
 @pytest.mark.parametrize(("name", "case"), sorted(set(TEST_FILE.findall(TEXT))))
-def test_a_test_that_is_named_exists(name: str, case: str) -> None:
+def test_cited_tests_exist(name: str, case: str) -> None:
     text = file_of(name).read_text()
     for part in filter(None, case.split("::")):
         assert re.search(rf"(def|class) {part}\b", text), f"{name} has no {part}"
 
 
 @pytest.mark.parametrize("name", sorted(set(FOLDER.findall(TEXT))))
-def test_a_folder_that_is_named_exists(name: str) -> None:
+def test_cited_folders_exist(name: str) -> None:
     assert (ROOT / name).is_dir()
 
 
-def test_each_folder_of_tests_is_in_the_table() -> None:
+def test_every_test_folder_is_listed_in_architecture_md() -> None:
     """What is missing there is not run by somebody who follows the table."""
     elsewhere = {"fixtures", "servers", "transcripts", "bench"}
     folders = {each.name for each in (ROOT / "tests").iterdir() if each.is_dir()}

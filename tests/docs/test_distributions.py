@@ -37,7 +37,7 @@ def metadata(wheel: zipfile.ZipFile) -> Message:
     return message_from_string(wheel.read(name).decode())
 
 
-def test_the_wheel_holds_the_product_and_nothing_that_tests_it(wheel: zipfile.ZipFile) -> None:
+def test_wheel_contains_product_and_no_test_code(wheel: zipfile.ZipFile) -> None:
     """Three packages, with the files that they read."""
     names = wheel.namelist()
     folders = {name.partition("/")[0] for name in names if ".dist-info/" not in name}
@@ -51,7 +51,7 @@ def test_the_wheel_holds_the_product_and_nothing_that_tests_it(wheel: zipfile.Zi
         assert f"holdfast_coordinator/{read}" in names
 
 
-def test_the_description_on_an_index_page_has_no_broken_link(wheel: zipfile.ZipFile) -> None:
+def test_package_description_has_only_absolute_links(wheel: zipfile.ZipFile) -> None:
     """The README is shown there without the files beside it."""
     told = metadata(wheel)
     description = told.get_payload()
@@ -61,19 +61,19 @@ def test_the_description_on_an_index_page_has_no_broken_link(wheel: zipfile.ZipF
     assert [target for target in targets if not target.startswith("https://")] == []
 
 
-def test_the_name_in_hints_is_that_of_the_distribution(wheel: zipfile.ZipFile) -> None:
+def test_install_hints_use_distribution_name(wheel: zipfile.ZipFile) -> None:
     """So that a hint for a missing extra works."""
     assert metadata(wheel)["Name"] == DISTRIBUTION
 
 
-def test_the_harness_belongs_to_this_version() -> None:
+def test_harness_pins_same_product_version() -> None:
     """It tests the internals of one."""
     project = tomllib.loads((ROOT / "jepsen_like" / "pyproject.toml").read_text())["project"]
     assert project["version"] == holdfast.__version__
     assert project["dependencies"] == [f"{DISTRIBUTION}[server,ledger]=={holdfast.__version__}"]
 
 
-def test_the_harness_command_says_what_to_install() -> None:
+def test_harness_command_prints_install_hint_when_not_installed() -> None:
     """One sentence and exit code 2, where only the product is installed."""
     hide = "import importlib.util as u; u.find_spec = lambda name: None; "
     code = hide + "from holdfast.__main__ import jepsen; jepsen()"

@@ -168,7 +168,7 @@ def check(handler: Handler, failure: str) -> None:
 
 
 @pytest.mark.parametrize("page", sorted(PAGES.keys() | WITH_HANDLERS))
-def test_the_handlers_of_a_page_pay_once(page: str) -> None:
+def test_documented_handlers_pay_once_under_injected_failures(page: str) -> None:
     """Under an exception, a cancellation or SIGTERM's exit, and a kill."""
     handlers = find_handlers(page, PAGES[page])
     assert handlers or page not in WITH_HANDLERS
@@ -198,7 +198,7 @@ async def collect(payment: str, amount: int) -> str:
 
 
 @pytest.mark.parametrize("failure", FAILURES)
-def test_the_control_pays_twice(failure: str) -> None:
+def test_control_handler_without_once_pays_twice(failure: str) -> None:
     """A lock, a checkpoint after the charge and a done record are not enough."""
     (handler,) = find_handlers("control", CONTROL)
     with pytest.raises(AssertionError, match="paid twice"):
@@ -213,7 +213,9 @@ def test_the_control_pays_twice(failure: str) -> None:
         ("return holdfast.NOT_DONE", "return {}", "never paid"),
     ],
 )
-def test_a_mistake_in_a_page_is_found(right: str, wrong: str, finding: str) -> None:
+def test_checker_detects_bug_planted_in_documented_handler(
+    right: str, wrong: str, finding: str
+) -> None:
     """Each of these edits passes when nothing fails."""
     handler = find_handlers("edited", PAGES["docs/guide/ledger.md"].replace(right, wrong))[0]
     with pytest.raises(AssertionError, match=finding):
@@ -228,7 +230,7 @@ def test_a_mistake_in_a_page_is_found(right: str, wrong: str, finding: str) -> N
         "class Command:\n    def handle(self): self.provider.charge('p', 1)",
     ],
 )
-def test_a_provider_call_that_cannot_be_run_is_an_error(code: str) -> None:
+def test_unrunnable_provider_call_in_docs_fails_check(code: str) -> None:
     """A page cannot gain a handler that is silently left out."""
     with pytest.raises(AssertionError, match=r"new\.md:2 calls a provider"):
         find_handlers("new.md", f"```python\n{code}\n```\n")

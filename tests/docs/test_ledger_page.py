@@ -22,7 +22,7 @@ def joined(language: str) -> str:
     )
 
 
-def test_the_page_prints_what_it_shows(
+def test_ledger_guide_code_prints_documented_output(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Neither the duplicate nor the excessive refund reaches the provider."""

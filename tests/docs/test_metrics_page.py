@@ -74,13 +74,13 @@ def test_every_metric_is_described_and_every_description_is_a_metric() -> None:
     assert described() == exposed(metrics_of_a_node().registry, of_a_client())
 
 
-def test_no_label_has_values_without_number() -> None:
+def test_metrics_have_no_unbounded_labels() -> None:
     """No key, no owner, no session."""
     for name, (_, labels) in exposed(metrics_of_a_node().registry, of_a_client()).items():
         assert set(labels) <= LABELS, name
 
 
-def test_a_losing_client_is_counted_by_why() -> None:
+def test_client_lock_losses_are_counted_by_reason() -> None:
     assert (
         of_a_client().get_sample_value("holdfast_client_lost_total", {"code": "not_renewed"}) == 1
     )
@@ -96,6 +96,6 @@ def test_a_losing_client_is_counted_by_why() -> None:
         *("client_lost_total", "fence_refused_total"),
     ],
 )
-def test_what_dashboards_are_built_on_keeps_its_name(name: str) -> None:
+def test_metric_names_used_by_dashboards_are_stable(name: str) -> None:
     """Whoever has an alert on one of these must not lose it by an upgrade."""
     assert f"holdfast_{name}" in described()

@@ -58,7 +58,7 @@ def test_links_lead_to_headings(page: Path) -> None:
     ] == []
 
 
-def test_the_readme_names_every_page() -> None:
+def test_every_page_is_reachable_from_readme() -> None:
     """Directly, or through the manual's table of contents."""
     linked = {
         (page.parent / link).resolve()
@@ -69,7 +69,7 @@ def test_the_readme_names_every_page() -> None:
     assert sorted(page.name for page in pages - linked) == []
 
 
-def test_the_readme_begins_with_what_it_is_and_how_to_begin() -> None:
+def test_readme_starts_with_summary_and_valid_make_targets() -> None:
     """All within the first screen; every `make` that it names is a target."""
     screen = "\n".join(README.read_text().splitlines()[:26])
     for shown in ("make install", "make demo", "make test", "holdfast up", "holdfast lock"):
@@ -88,13 +88,13 @@ def test_home_page_example_prints_the_output_shown(
     assert capsys.readouterr().out == output
 
 
-def test_the_handler_of_the_readme_is_short() -> None:
+def test_readme_handler_fits_in_15_lines() -> None:
     """With its recovery it fits 15 lines."""
     (handler,) = [each for each in blocks(README, "python") if "@hf.once" in each]
     assert len(handler.splitlines()) <= 15
 
 
-def test_the_figures_of_the_readme_are_the_measured_ones() -> None:
+def test_readme_figures_match_performance_page() -> None:
     """They are taken anew from time to time: the program that publishes them writes the README, too."""
     performance = (ROOT / "docs" / "internals" / "performance.md").read_text()
     (table,) = re.findall(r"^\| +\| Holdfast \|.*\n(?:\|.*\n)+", README.read_text(), re.MULTILINE)
@@ -104,8 +104,7 @@ def test_the_figures_of_the_readme_are_the_measured_ones() -> None:
         assert re.search(rf"(?<![\d.,]){re.escape(figure)}(?![\d,])", performance), figure
 
 
-@pytest.mark.cluster
-def test_the_first_program_of_the_readme_works(
+def test_readme_first_example_runs_against_cluster(
     cluster_endpoints: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """On the cluster of `holdfast up`, for which another one stands here."""
@@ -115,8 +114,7 @@ def test_the_first_program_of_the_readme_works(
     assert capsys.readouterr().out.startswith("I hold the lock, with fence ")
 
 
-@pytest.mark.cluster
-def test_the_calls_with_curl_answer_as_the_page_says(cluster_endpoints: str) -> None:
+def test_documented_curl_calls_return_documented_responses(cluster_endpoints: str) -> None:
     """Each block of the shell is followed by the answer, of which the page shows a part."""
     page = ROOT / "docs" / "guide" / "http.md"
     nodes = dict(zip(CLUSTER.split(","), cluster_endpoints.split(","), strict=True))

@@ -23,7 +23,7 @@ def blocks(language: str) -> list[str]:
     return re.findall(rf"^```{language}\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
 
 
-def test_its_configuration_is_one_that_three_machines_can_run_on(tmp_path: Path) -> None:
+def test_documented_secure_config_loads_and_grants_stated_rights(tmp_path: Path) -> None:
     """Without a warning; everybody in it may do what the page says."""
     (written,) = blocks("yaml")
     path = tmp_path / "cluster.yml"
@@ -54,7 +54,7 @@ def server_of(pair: Path) -> ssl.SSLContext:
     return context
 
 
-def test_its_commands_make_certificates_that_nodes_and_strict_clients_take(tmp_path: Path) -> None:
+def test_documented_openssl_commands_produce_valid_certificates(tmp_path: Path) -> None:
     """With the openssl of this machine; and a client can show the one of the worker."""
     (commands,) = blocks("sh")
     subprocess.run(  # noqa: S603 - the page's own commands
@@ -86,7 +86,7 @@ def test_its_commands_make_certificates_that_nodes_and_strict_clients_take(tmp_p
     )
 
 
-def test_its_figures_are_the_defaults() -> None:
+def test_documented_limits_match_defaults() -> None:
     rows = dict(re.findall(r"^\| `(\w+)` \| (\d+) \|", PAGE, re.MULTILINE))
     defaults = dataclasses.asdict(HttpLimits())
     elsewhere = {"list_limit_max", "waiters_shown_max", "watchers_max"}
@@ -95,7 +95,7 @@ def test_its_figures_are_the_defaults() -> None:
     }
 
 
-def test_its_words_are_those_of_the_code() -> None:
+def test_documented_rights_variables_and_insecure_phrase_match_code() -> None:
     """The rights, the variables, and the sentence that switches it all off."""
     for right in Right:
         assert f"| `{right}` |" in PAGE
@@ -105,7 +105,7 @@ def test_its_words_are_those_of_the_code() -> None:
     assert f'`insecure: "{INSECURE}"`' in PAGE
 
 
-def test_what_the_threat_model_points_at_is_there() -> None:
+def test_files_and_tests_cited_by_threat_model_exist() -> None:
     """Every file, and every test by its name."""
     model = (ROOT / "THREAT_MODEL.md").read_text(encoding="utf-8")
     paths = re.findall(r"`(tests/[\w/.]+?)(?:::(\w+))?`", model)

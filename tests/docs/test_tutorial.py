@@ -18,7 +18,7 @@ from holdfast_coordinator.local_cluster import LocalCluster
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 PAGE = Path(__file__).parents[2] / "docs" / "guide" / "tutorial.md"
 INSTALL = "pip install '.[server,ledger,redis,postgres]'\n"
@@ -63,14 +63,14 @@ class Reader:
         return output.getvalue()
 
 
-def test_the_tutorial_keeps_its_word(
-    postgres_url: str, redis_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_tutorial_code_runs_and_prints_documented_output(
+    postgres_url: str, redis_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, new_cluster
 ) -> None:
     """From memory to a cluster that loses its leader, as a newcomer would type it."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(memory, "_tables", {})  # as in a process that has just begun
     with asyncio.Runner() as runner:
-        cluster = LocalCluster(tmp_path)
+        cluster = new_cluster()
         addresses = {POSTGRES: postgres_url, REDIS: redis_url, CLUSTER: cluster.endpoints}
         reader = Reader(runner, cluster, addresses)
         printed, compared = "", 0
@@ -92,7 +92,7 @@ def test_the_tutorial_keeps_its_word(
             runner.run(cluster.stop())
 
 
-def test_what_changes_from_store_to_store_is_one_line() -> None:
+def test_tutorial_switches_stores_by_changing_only_address() -> None:
     """The work is written once; each further store is one call of `connect_sync` with another address."""
     page = PAGE.read_text()
     assert page.count("def collect(customer: str)") == 1

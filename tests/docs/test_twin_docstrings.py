@@ -62,9 +62,7 @@ def read_source_docstring(function: Any) -> str:
 
 
 @each_twin
-def test_twin_has_the_sections_of_its_original_and_adds_only_timeout(
-    twin: Any, original: Any
-) -> None:
+def test_blocking_docstring_matches_async_sections_plus_timeout(twin: Any, original: Any) -> None:
     shared = {
         title: kept
         for title, entries in parse_sections(inspect.getdoc(twin)).items()
@@ -74,7 +72,7 @@ def test_twin_has_the_sections_of_its_original_and_adds_only_timeout(
 
 
 @each_twin
-def test_twin_documents_each_of_its_arguments(twin: Any, original: Any) -> None:
+def test_blocking_docstring_documents_every_argument(twin: Any, original: Any) -> None:
     arguments = parse_sections(inspect.getdoc(twin)).get("Args", [])
     definition: Any = ast.parse(textwrap.dedent(inspect.getsource(twin))).body[0]
     names = {each.arg for each in ast.walk(definition.args) if isinstance(each, ast.arg)}
@@ -82,7 +80,7 @@ def test_twin_documents_each_of_its_arguments(twin: Any, original: Any) -> None:
 
 
 @each_twin
-def test_twin_shares_its_docstring_and_keeps_a_first_line_for_editors(
+def test_blocking_method_shares_async_docstring_and_keeps_summary_line(
     twin: Any, original: Any
 ) -> None:
     assert re.search(rf"@share_docstring\({original.__qualname__}\)", inspect.getsource(twin))
@@ -115,7 +113,7 @@ def test_clients_import_without_docstrings() -> None:
     assert done.stdout == "None None\n"
 
 
-def test_manual_shows_the_docstrings_of_help() -> None:
+def test_manual_and_help_show_same_docstrings() -> None:
 
     site = tomllib.loads((ROOT / "zensical.toml").read_text())["project"]
     paths = site["plugins"]["mkdocstrings"]["handlers"]["python"]["options"]["extensions"]

@@ -54,7 +54,7 @@ def transfers() -> list[tuple[str, str | None, int]]:
         return books.execute("SELECT payment, refund_id, amount FROM transfers").fetchall()
 
 
-def test_the_commands_of_the_readme_print_what_it_shows() -> None:
+def test_readme_commands_print_documented_output() -> None:
     """A kill after the charge, timeouts after refunds, duplicates, a decline, and an excessive refund beside two in doubt."""
     statuses = []
     for line, shown in re.findall(

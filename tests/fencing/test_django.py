@@ -57,7 +57,7 @@ def project(
     connection.close()
 
 
-def test_outside_atomic_the_guard_refuses(project: tuple[Any, DbapiGuard]) -> None:
+def test_guard_is_refused_outside_atomic_block(project: tuple[Any, DbapiGuard]) -> None:
     """Django commits each statement there, and a connection that was not used yet does not say so."""
     connection, guard = project
     with pytest.raises(RuntimeError, match=UNPROTECTED):
@@ -68,7 +68,7 @@ def test_outside_atomic_the_guard_refuses(project: tuple[Any, DbapiGuard]) -> No
     assert guard.highest(connection, "k") is None
 
 
-def test_within_atomic_it_protects(project: tuple[Any, DbapiGuard]) -> None:
+def test_floor_commits_and_rolls_back_with_atomic_block(project: tuple[Any, DbapiGuard]) -> None:
     """The floor is part of the transaction: it goes with it, and stays with it."""
     connection, guard = project
     guard.create(connection)

@@ -22,7 +22,7 @@ def blocks(page: str) -> list[tuple[str, str]]:
     return re.findall(r"^```(\w+)\n(.*?)^```$", page, flags=re.MULTILINE | re.DOTALL)
 
 
-def test_every_block_of_the_page_runs_and_prints_what_it_says(
+def test_fencing_guide_code_prints_documented_output(
     postgres_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """One program, as a reader would type it."""

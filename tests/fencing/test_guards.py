@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from conftest import Guard, OnDatabase
 
 
-def test_a_lower_fence_is_refused_and_the_error_says_by_what(guard: Guard) -> None:
+def test_lower_fence_raises_stale_with_fence_and_floor(guard: Guard) -> None:
     """The late holder of fence 33 learns that 34 has been there; the floor stays."""
     guard.raise_floor("payments/1234/collect", 34)
     with pytest.raises(Stale) as caught:
@@ -43,21 +43,21 @@ def test_a_lower_fence_is_refused_and_the_error_says_by_what(guard: Guard) -> No
     assert guard.highest("payments/1234/collect") == 34
 
 
-def test_the_same_holder_may_write_again(guard: Guard) -> None:
+def test_equal_fence_is_accepted(guard: Guard) -> None:
     """An equal fence is the same hold: it raises the floor first and captures later."""
     guard.raise_floor("k", 5)
     guard.raise_floor("k", 5)
     assert guard.highest("k") == 5
 
 
-def test_keys_have_floors_of_their_own(guard: Guard) -> None:
+def test_fence_floors_are_independent_per_key(guard: Guard) -> None:
     """A high fence on one key says nothing about another."""
     guard.raise_floor("a", 100)
     guard.raise_floor("b", 1)
     assert guard.highest("c") is None
 
 
-def test_several_keys_move_all_or_none(guard: Guard) -> None:
+def test_multi_key_raise_floor_is_all_or_nothing(guard: Guard) -> None:
     """A refusal at the last key leaves the floor of the first where it was."""
     guard.raise_floor("z", 9)
     with pytest.raises(Stale) as caught:
@@ -68,7 +68,7 @@ def test_several_keys_move_all_or_none(guard: Guard) -> None:
     assert (guard.highest("a"), guard.highest("z")) == (10, 10)
 
 
-def test_several_keys_move_none_even_if_the_caller_commits_after_stale(guarded: OnDatabase) -> None:
+def test_commit_after_stale_keeps_no_partial_floors(guarded: OnDatabase) -> None:
     """Catching `Stale` inside the transaction and committing it must not keep half of the floors, and the transaction goes on."""
     guarded.raise_floor("z", 9)
     with guarded.transaction() as connection:
@@ -88,7 +88,9 @@ class GoneWrong(Exception):
 
 
 @pytest.mark.parametrize("keys", ["a", ["a", "b"], ["b", "c", "a"]])
-def test_the_transaction_is_the_callers(guarded: OnDatabase, keys: str | list[str]) -> None:
+def test_floors_roll_back_with_caller_transaction(
+    guarded: OnDatabase, keys: str | list[str]
+) -> None:
     """The floors of one key or several are part of the caller's transaction: rolled back with it, together with the write."""
 
     def goes_wrong() -> None:
@@ -103,14 +105,14 @@ def test_the_transaction_is_the_callers(guarded: OnDatabase, keys: str | list[st
     assert guarded.written() == []
 
 
-def test_a_connection_that_commits_by_itself_is_refused(guarded: OnDatabase) -> None:
+def test_autocommit_connection_is_refused(guarded: OnDatabase) -> None:
     """There the floor would be unlocked before the write: said in a sentence, and nothing is moved."""
     with guarded.autocommitting() as connection, pytest.raises(RuntimeError, match="begin a tran"):
         guarded.raise_on(connection, "k", 5)
     assert guarded.highest("k") is None
 
 
-def test_a_transaction_that_was_begun_by_hand_is_one() -> None:
+def test_explicit_begin_on_autocommit_connection_is_accepted() -> None:
     """With autocommit a user may say BEGIN himself; then the floor holds until his COMMIT."""
     connection = sqlite3.connect(":memory:", isolation_level=None)
     guard = DbapiGuard(sqlite3)
@@ -125,7 +127,7 @@ def test_a_transaction_that_was_begun_by_hand_is_one() -> None:
 @pytest.mark.parametrize("level", ["REPEATABLE READ", "SERIALIZABLE"])
 @pytest.mark.parametrize("floor_before", [None, 3])
 @pytest.mark.parametrize("keys", ["k", ["a", "k"]])
-def test_a_transaction_that_looks_at_an_old_moment_does_not_get_through(
+def test_transaction_with_outdated_snapshot_cannot_bypass_floor(
     postgres_url: str, level: str, floor_before: int | None, keys: str | list[str]
 ) -> None:
     """time 0: a transaction fixes its moment; time 1: fence 9 raises the floor; time 2: the transaction asks with 7: PostgreSQL
@@ -148,7 +150,7 @@ def test_a_transaction_that_looks_at_an_old_moment_does_not_get_through(
             guard.raise_floor(early, keys, 7)
 
 
-def test_a_pipeline_of_psycopg_is_waited_for(postgres_url: str) -> None:
+def test_guard_waits_for_result_in_psycopg_pipeline(postgres_url: str) -> None:
     """There a statement has no answer yet when `execute` returns: that is not taken for a refusal, nor for a permission."""
     guard = DbapiGuard(psycopg)
     address = postgres_url.replace("+psycopg", "", 1)
@@ -163,7 +165,7 @@ def test_a_pipeline_of_psycopg_is_waited_for(postgres_url: str) -> None:
             guard.raise_floor(connection, "k", 5)
 
 
-def test_a_holder_waits_for_the_one_before_and_the_later_fence_wins(guarded: OnDatabase) -> None:
+def test_concurrent_floor_raises_serialize_and_higher_fence_wins(guarded: OnDatabase) -> None:
     """time 0: fence 7 raises the floor and writes, uncommitted; time 1: fence 9 comes, and waits; time 2: 7 commits, 9 goes on;
     time 3: 7 comes back, and is stale. So 9 has seen what 7 wrote."""
     seen: list[int] = []
@@ -187,7 +189,7 @@ def test_a_holder_waits_for_the_one_before_and_the_later_fence_wins(guarded: OnD
 
 
 @pytest.mark.parametrize("fence", [None, True, "7", 7.0])
-def test_what_is_not_an_integer_is_refused_by_type(guard: Guard, fence: object) -> None:
+def test_non_integer_fence_raises_type_error(guard: Guard, fence: object) -> None:
     """No fence (a lock with several holders) is no fence; it never counts as zero or as allowed."""
     with pytest.raises(TypeError, match="a fence must be an integer"):
         guard.raise_floor("k", fence)  # type: ignore[arg-type]
@@ -201,13 +203,13 @@ def test_a_fence_out_of_range_is_refused(guard: Guard, fence: int) -> None:
 
 
 @pytest.mark.parametrize("key", ["", "x" * 513, "é" * 257, "a\x00b", "a\nb", "\ud800"])
-def test_what_is_not_a_key_is_refused(guard: Guard, key: str) -> None:
+def test_invalid_key_raises_value_error(guard: Guard, key: str) -> None:
     """Keys keep the limits of the vocabulary, in bytes."""
     with pytest.raises(ValueError, match="a key"):
         guard.raise_floor(key, 1)
 
 
-def test_keys_are_ordered_by_bytes_and_counted_once() -> None:
+def test_keys_are_sorted_bytewise_and_deduplicated() -> None:
     """Every writer locks rows in one order, so overlapping writers cannot deadlock."""
     assert checked_keys(["b", "a", "\U0001f600", "ﬀ", "a"]) == ("a", "b", "ﬀ", "\U0001f600")
     with pytest.raises(ValueError, match="keys are needed"):
@@ -269,13 +271,13 @@ def test_the_memory_guard_is_correct_between_threads() -> None:
     assert guard.highest("k") == 8
 
 
-def test_stale_survives_pickling() -> None:
+def test_stale_error_survives_pickling() -> None:
     """A refusal in a process pool arrives with all that it carried."""
     copy = pickle.loads(pickle.dumps(Stale("k", 1, 2)))  # noqa: S301 - our own bytes
     assert (copy.key, copy.fence, copy.highest) == ("k", 1, 2)
 
 
-def test_another_database_is_refused_with_a_sentence() -> None:
+def test_unsupported_database_dialect_is_rejected() -> None:
     """MySQL's ON DUPLICATE KEY has no WHERE: the guard does not pretend."""
 
     class FakeConnection:
@@ -295,7 +297,7 @@ def test_the_base_install_can_import_fencing() -> None:
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0  # noqa: S603 - our own interpreter
 
 
-def test_another_driver_is_refused_with_a_sentence() -> None:
+def test_unsupported_dbapi_driver_or_table_name_is_rejected() -> None:
     """What nobody has tried is not claimed."""
     with pytest.raises(NotImplementedError, match="postgresql and sqlite, not on pymysql"):
         DbapiGuard(_driver("pymysql", "pyformat"))
@@ -314,7 +316,7 @@ def test_another_driver_is_refused_with_a_sentence() -> None:
         ("numeric_dollar", 'IN "a %" $1 = $2 5%', ("k", 7)),
     ],
 )
-def test_each_parameter_style_of_pep_249_is_spoken(
+def test_statements_render_in_every_pep_249_paramstyle(
     paramstyle: str, statement: str, parameters: object
 ) -> None:
     """The driver's module says which; a percent sign is doubled only where the driver halves it."""
@@ -326,12 +328,12 @@ def test_each_parameter_style_of_pep_249_is_spoken(
     )
 
 
-def test_a_parameter_style_of_nobody_is_refused() -> None:
+def test_unknown_paramstyle_is_rejected() -> None:
     with pytest.raises(NotImplementedError, match="not defined by PEP 249"):
         render_statement("{key}", {"key": 1}, table="t", paramstyle="mustache")
 
 
-def test_refusals_are_counted_where_the_user_counts() -> None:
+def test_on_refused_callback_feeds_prometheus_counter() -> None:
     """`on_refused` and a counter of prometheus-client make the metric, without a label."""
     registry = CollectorRegistry()
     counter = Counter(REFUSED_TOTAL, "Writes that came with a stale fence.", registry=registry)
@@ -343,7 +345,7 @@ def test_refusals_are_counted_where_the_user_counts() -> None:
     assert b"\nholdfast_fence_refused_total 2.0\n" in generate_latest(registry)
 
 
-def test_a_callback_that_fails_does_not_hide_the_refusal(caplog: pytest.LogCaptureFixture) -> None:
+def test_failing_on_refused_callback_does_not_mask_stale(caplog: pytest.LogCaptureFixture) -> None:
     """The caller must see `Stale`, or it would take the write for something to repeat."""
 
     def fails(_stale: Stale) -> None:

@@ -18,7 +18,7 @@ from holdfast_ledger import idempotency_key as of_the_ledger
 SECRET = b"kept as long as the payments"
 
 
-def test_the_key_is_pinned_for_ever() -> None:
+def test_idempotency_key_matches_pinned_values() -> None:
     """A release that changed one of these would let every open payment be captured once more."""
     assert idempotency_key("p-1", "capture") == "holdfast-375be3ef9a0a811326ef191e9e8aba46b141f777"
     assert idempotency_uuid("p-1", "capture") == "3ab24574-898b-5fb5-8752-609139251a6c"
@@ -30,7 +30,7 @@ def test_the_key_is_pinned_for_ever() -> None:
     assert of_the_ledger is idempotency_key
 
 
-def test_the_key_tells_payments_actions_and_secrets_apart() -> None:
+def test_idempotency_key_differs_by_payment_action_and_secret() -> None:
     """Two that could be confused by joining their text are two."""
     pairs = [("p-1", "capture"), ("p-1", "refund"), ("bc", "a"), ("c", "ab"), ("p-1", "capture/2")]
     for make in (idempotency_key, idempotency_uuid):
@@ -38,14 +38,14 @@ def test_the_key_tells_payments_actions_and_secrets_apart() -> None:
         assert len(set(names)) == len(names)
 
 
-def test_the_lengths_are_what_providers_take() -> None:
+def test_idempotency_key_and_uuid_have_fixed_length() -> None:
     """However long the payment's own id is."""
     for payment in ("x", "x" * 10_000, "Zoë"):
         assert len(idempotency_key(payment, "capture")) == TEXT_CHARACTERS == 49
         assert len(idempotency_uuid(payment, "capture")) == UUID_CHARACTERS == 36
 
 
-def test_the_uuid_is_one_that_other_languages_compute() -> None:
+def test_idempotency_uuid_is_uuid5_of_text_key() -> None:
     """Version 5, from the text key."""
     made = uuid.UUID(idempotency_uuid("p-1", "capture"))
     assert made.version == 5
@@ -53,20 +53,20 @@ def test_the_uuid_is_one_that_other_languages_compute() -> None:
 
 
 @pytest.mark.parametrize("payment", [34, None, b"p-1"])
-def test_a_token_is_refused_by_type(payment: object) -> None:
+def test_fencing_token_as_payment_id_raises_type_error(payment: object) -> None:
     """The mistake that pays twice is said in a sentence."""
     with pytest.raises(TypeError, match="once for each holder"):
         idempotency_key(payment, "capture")  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(("payment", "action"), [("", "capture"), ("p-1", "")])
-def test_an_empty_part_is_refused(payment: str, action: str) -> None:
+def test_empty_payment_or_action_is_rejected(payment: str, action: str) -> None:
     """An id that was forgotten would make all payments one."""
     with pytest.raises(ValueError, match="needs the payment and the action"):
         idempotency_key(payment, action)
 
 
-def test_a_uuid_gives_the_key_of_its_text() -> None:
+def test_uuid_and_its_string_give_same_idempotency_key() -> None:
     """One worker may have parsed the payment id, and another not."""
     payment = uuid.UUID(int=0xABC)
     for make in (idempotency_key, idempotency_uuid):

@@ -40,7 +40,7 @@ def as_python_312(path: Path) -> sqlite3.Connection:
     return sqlite3.connect(path, isolation_level=None, factory=AsPython312)
 
 
-def test_sqlite_with_autocommit_is_refused_and_nothing_is_moved(tmp_path: Path) -> None:
+def test_sqlite_autocommit_is_refused_and_floor_unchanged(tmp_path: Path) -> None:
     """Python 3.12 and later: `autocommit=True` counts, whatever `isolation_level` says."""
     connection = as_python_312(tmp_path / "db")
     guard = DbapiGuard(sqlite3)
@@ -55,7 +55,7 @@ def test_sqlite_with_autocommit_is_refused_and_nothing_is_moved(tmp_path: Path) 
     connection.close()
 
 
-def test_sqlite_that_begins_by_itself_is_taken(tmp_path: Path) -> None:
+def test_sqlite_implicit_transaction_is_accepted(tmp_path: Path) -> None:
     """With Python 3.12 and later as its manual recommends, `autocommit=False`; before that at the first INSERT."""
     how: dict[str, Any] = {"autocommit": False} if sys.version_info >= (3, 12) else {}
     connection = sqlite3.connect(tmp_path / "db", **how)
@@ -68,7 +68,7 @@ def test_sqlite_that_begins_by_itself_is_taken(tmp_path: Path) -> None:
     connection.close()
 
 
-def test_what_no_attribute_shows_is_noticed_when_the_floor_is_written(tmp_path: Path) -> None:
+def test_hidden_autocommit_is_detected_after_floor_write(tmp_path: Path) -> None:
     """The floor is committed by then, but the write that it would not protect is not made."""
     connection = sqlite3.connect(tmp_path / "db", isolation_level=None, factory=Unseen)
     guard = DbapiGuard(sqlite3)
@@ -79,7 +79,7 @@ def test_what_no_attribute_shows_is_noticed_when_the_floor_is_written(tmp_path: 
     connection.close()
 
 
-def test_psycopg_with_autocommit_is_taken_within_a_transaction_block(postgres_url: str) -> None:
+def test_psycopg_autocommit_is_accepted_inside_transaction_block(postgres_url: str) -> None:
     """That is how psycopg's manual writes it; in a pipeline, too."""
     guard = DbapiGuard(psycopg)
     address = postgres_url.replace("+psycopg", "", 1)
@@ -105,7 +105,7 @@ async def test_an_asynchronous_connection_is_refused(postgres_url: str) -> None:
             postgres.present(connection, 5)
 
 
-def test_a_session_of_the_orm_is_taken(tmp_path: Path) -> None:
+def test_sqlalchemy_orm_session_is_accepted(tmp_path: Path) -> None:
     """Also the one of a whole program (Flask-SQLAlchemy's `db.session`). The floor is part of its transaction."""
     metadata = MetaData()
     guard = SqlGuard(fences_table(metadata))

@@ -62,7 +62,9 @@ WRITES = pytest.mark.parametrize("statement", [INSERT, UPDATE, DELETE, MERGE, CO
 
 
 @WRITES
-def test_a_stale_write_that_asked_nobody_is_refused(connection: Connection, statement: str) -> None:
+def test_trigger_rejects_stale_write_that_bypassed_guard(
+    connection: Connection, statement: str
+) -> None:
     """time 0: fence 33 stalls; time 1: fence 34 raises the floor; time 2: 33 wakes up and writes, without a look at anything."""
     with connection.transaction():
         DbapiGuard(psycopg).raise_floor(connection, KEY, 34)
@@ -88,7 +90,7 @@ def test_a_write_without_a_fence_is_refused(connection: Connection, statement: s
 
 
 @WRITES
-def test_the_holder_writes_and_its_fence_is_the_floor(
+def test_write_with_current_fence_succeeds_and_raises_floor(
     connection: Connection, statement: str
 ) -> None:
     """A fence that is high enough passes, an equal one too (the same holder, or another reader of a shared phase)."""
@@ -100,7 +102,7 @@ def test_the_holder_writes_and_its_fence_is_the_floor(
     assert floor(connection, "payments/77/collect") is None
 
 
-def test_the_fence_ends_with_its_transaction(connection: Connection) -> None:
+def test_fence_setting_does_not_outlive_transaction(connection: Connection) -> None:
     """What a session remembered would be said by the next worker that a pooler gives it to."""
     write(connection, 34, INSERT)
     with pytest.raises(psycopg.DatabaseError, match="has not set its fence"):
@@ -110,7 +112,7 @@ def test_the_fence_ends_with_its_transaction(connection: Connection) -> None:
         connection.execute(INSERT)
 
 
-def test_keys_have_floors_of_their_own(connection: Connection) -> None:
+def test_one_stale_row_rejects_whole_statement(connection: Connection) -> None:
     """One row of many is stale: the statement is refused as a whole."""
     write(connection, 50, "UPDATE captures SET amount = 9 WHERE customer = '77'")
     write(connection, 40, INSERT)
@@ -135,7 +137,7 @@ def test_moving_a_row_to_another_key_needs_the_fence_for_both(connection: Connec
 
 
 @pytest.mark.parametrize("said", ["", "0", "-3", "many", "34.5", "9007199254740992", "1e3", "٣"])
-def test_what_is_no_fence_is_refused(connection: Connection, said: str) -> None:
+def test_invalid_fence_value_is_rejected(connection: Connection, said: str) -> None:
     """No fence never counts as allowed."""
 
     def say() -> None:
@@ -148,7 +150,7 @@ def test_what_is_no_fence_is_refused(connection: Connection, said: str) -> None:
     assert caught.value.diag.sqlstate == postgres.NO_FENCE
 
 
-def test_a_lock_with_several_holders_has_nothing_to_present(connection: Connection) -> None:
+def test_presenting_none_as_fence_raises_type_error(connection: Connection) -> None:
     """Its grant's fence is None; that is refused by type, before the database sees anything."""
     with pytest.raises(TypeError, match="a lock with several holders has none"):
         postgres.present(connection, None)  # type: ignore[arg-type]
@@ -164,14 +166,14 @@ def test_a_row_without_a_key_is_refused(connection: Connection, statement: str) 
         write(connection, 34, statement)
 
 
-def test_emptying_the_table_is_refused(connection: Connection) -> None:
+def test_truncate_is_rejected(connection: Connection) -> None:
     """TRUNCATE fires no trigger for rows; it would be the way around."""
     with pytest.raises(psycopg.DatabaseError, match="cannot be truncated"):
         write(connection, 99, "TRUNCATE captures")
 
 
 @pytest.mark.parametrize("floor_is_raised", [False, True])
-def test_a_write_that_is_not_committed_keeps_the_next_holder_from_the_floor(
+def test_uncommitted_write_blocks_next_holder_from_raising_floor(
     connection: Connection, address: str, floor_is_raised: bool
 ) -> None:
     """time 0: fence 33 has written and not committed; time 1: fence 34 raises the floor, and waits; time 2: 33 commits. So what 34
@@ -206,7 +208,7 @@ def is_another_connection_blocked(connection: Connection) -> bool:
     return waiting.fetchone() is not None
 
 
-def test_sqlalchemy_code_that_forgot_is_refused_too(
+def test_trigger_rejects_stale_write_through_sqlalchemy(
     connection: Connection, postgres_url: str
 ) -> None:
     """The same trigger, with the table of `SqlGuard`, on the connection that SQLAlchemy has."""
@@ -226,7 +228,7 @@ def test_sqlalchemy_code_that_forgot_is_refused_too(
     engine.dispose()
 
 
-def test_the_ddl_can_be_run_again_and_taken_back(connection: Connection) -> None:
+def test_trigger_ddl_is_idempotent_and_reversible(connection: Connection) -> None:
     """Migrations repeat; and the owner of the table can always take the trigger off."""
     connection.execute(postgres.trigger_ddl("captures", key="{customer}").encode())
     write(connection, 5, INSERT)
@@ -235,7 +237,7 @@ def test_the_ddl_can_be_run_again_and_taken_back(connection: Connection) -> None
     write(connection, None, INSERT)
 
 
-def test_odd_names_are_quoted(address: str) -> None:
+def test_trigger_ddl_quotes_special_identifiers(address: str) -> None:
     """Schemas, tables and columns as they come; a quote in them does not end the statement."""
     with psycopg.connect(address, autocommit=True) as connection:
         connection.execute('CREATE SCHEMA "my ""s"')
@@ -250,7 +252,7 @@ def test_odd_names_are_quoted(address: str) -> None:
         assert found == [("it's/7/x", 3)]
 
 
-def test_a_temporary_table_cannot_stand_in_for_the_floors(connection: Connection) -> None:
+def test_temporary_table_cannot_shadow_floor_table(connection: Connection) -> None:
     """Names carry their schema: otherwise whoever may create a temporary table would bring his own floors."""
     write(connection, 34, INSERT)
     connection.execute("CREATE TEMPORARY TABLE fences (key text PRIMARY KEY, fence bigint)")
@@ -273,13 +275,15 @@ def test_a_temporary_table_cannot_stand_in_for_the_floors(connection: Connection
         ("", "{a}", "does not fit"),
     ],
 )
-def test_what_cannot_be_generated_safely_is_refused(table: str, key: str, reason: str) -> None:
+def test_trigger_ddl_rejects_unsafe_table_or_key_template(
+    table: str, key: str, reason: str
+) -> None:
     """A wrong template is an error when the DDL is made, not when the first payment is written."""
     with pytest.raises(ValueError, match=reason):
         postgres.trigger_ddl(table, key=key)
 
 
-def test_other_errors_are_not_stale(connection: Connection) -> None:
+def test_stale_of_returns_none_for_unrelated_errors(connection: Connection) -> None:
     """Only the trigger's own code is a refusal."""
     with pytest.raises(psycopg.DatabaseError) as caught:
         connection.execute("SELECT 1 / 0")

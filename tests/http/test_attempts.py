@@ -120,7 +120,7 @@ async def test_a_failed_attempt_is_recovered_and_completes_only_its_key(worker):
 @pytest.mark.parametrize(
     ("outcome", "doubt"), [("failed", 2), ("unclean", 2), ("unused", 1), ("no_effect", None)]
 )
-async def test_the_outcome_of_a_recovery_decides_the_doubt(worker, outcome, doubt):
+async def test_release_outcome_of_recovery_decides_in_doubt_state(worker, outcome, doubt):
     await worker.acquire("pay", attempt=FIRST)
     await worker.call("release", token=1, outcome="failed")
     await worker.acquire("pay", attempt=RECOVER)
@@ -149,7 +149,7 @@ async def test_complete_closes_the_named_keys_of_its_own_hold(worker):
     assert (await worker.acquire("customer"))["token"] == 2
 
 
-async def test_an_attempt_needs_room_and_the_right_to_every_key(worker):
+async def test_attempt_needs_done_record_capacity_and_right_to_every_key(worker):
     assert (await worker.acquire("pay", "other", attempt=FIRST))["code"] == "forbidden"
     await worker.acquire("pay/1", attempt=FIRST)
     await worker.acquire("pay/2", attempt=FIRST)

@@ -64,7 +64,7 @@ def encode_with(kind: str, fields: dict[str, object], value: bytes) -> bytes:
 
 @pytest.mark.parametrize("is_full", [True, False], ids=["full", "with room"])
 @pytest.mark.parametrize("kind", AWKWARD)
-async def test_an_acquire_is_refused_validly_and_the_connection_survives(
+async def test_acquire_with_extreme_values_is_refused_and_connection_survives(
     caller, node, kind, is_full
 ):
     reader, writer = await asyncio.open_connection("127.0.0.1", caller.port)

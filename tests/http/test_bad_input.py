@@ -290,14 +290,14 @@ async def test_any_other_content_type_is_415_and_says_what_to_send(caller, media
     "media",
     ["Application/JSON", "application/json;charset=UTF-8", 'application/json; charset="utf-8"'],
 )
-async def test_json_by_any_of_its_spellings_is_taken(caller, media):
+async def test_json_content_type_variants_are_accepted(caller, media):
     reply = await caller.send(
         "POST", ACQUIRE, data=json.dumps(GOOD), headers={"Content-Type": media}
     )
     assert reply.status == 200
 
 
-async def test_a_packed_body_is_refused_unopened(caller, node):
+async def test_compressed_body_is_refused_without_decompression(caller, node):
     """Else a kilobyte could become a gigabyte here."""
     headers = {"Content-Type": "application/json", "Content-Encoding": "gzip"}
     data = gzip.compress(json.dumps(GOOD).encode())
@@ -319,7 +319,7 @@ async def test_a_packed_body_is_refused_unopened(caller, node):
         ("application/msgpack;q=much", False),
     ],
 )
-async def test_the_answer_is_msgpack_only_if_the_caller_likes_it_best(caller, accept, msgpack):
+async def test_response_is_msgpack_only_if_accept_header_prefers_it(caller, accept, msgpack):
     reply = await caller.send("GET", "/healthz", headers={"Accept": accept})
     assert reply.headers["Content-Type"] == (wire.MEDIA_MSGPACK if msgpack else wire.MEDIA_JSON)
 
@@ -350,7 +350,7 @@ async def test_a_page_is_no_longer_than_the_configuration_allows(serve, node):
     assert len((await caller.get("/v1/locks")).body["locks"]) == 2
 
 
-async def test_the_machines_bounds_are_those_of_the_configuration(serve, make_node):
+async def test_ttl_and_wait_bounds_follow_configuration(serve, make_node):
     """A test cluster may have shorter leases than a real one."""
     limits = Limits(ttl_ms_min=10, wait_ms_max=50, keys_per_acquire_max=1)
     caller = await serve(make_node(limits))
@@ -394,7 +394,7 @@ async def test_the_wrong_method_is_a_405_problem_that_tells_the_right_one(
         b"POST /v1/sessions HTTP/1.1\r\nHost: x\r\nContent-Length: -1\r\n\r\n",
     ],
 )
-async def test_what_is_no_http_gets_a_problem_and_is_not_logged(caller, capsys, request_bytes):
+async def test_non_http_input_gets_400_and_is_not_logged(caller, capsys, request_bytes):
     """The line that cannot be read may hold somebody's key."""
     status, problem = await _raw(caller.port, request_bytes)
     assert (status, problem["code"]) == (400, "bad_request")
@@ -404,7 +404,9 @@ async def test_what_is_no_http_gets_a_problem_and_is_not_logged(caller, capsys, 
 
 
 @pytest.mark.parametrize(("expect", "status"), [("100-continue", 200), ("a miracle", 400)])
-async def test_a_caller_may_ask_before_it_sends_its_body(caller, expect, status):
+async def test_expect_100_continue_is_supported_and_other_expectations_refused(
+    caller, expect, status
+):
     """curl does so with larger bodies. Whatever else is expected is refused as a problem."""
     reply = await caller.send("POST", ACQUIRE, json=GOOD, headers={"Expect": expect})
     assert reply.status == status
@@ -412,7 +414,7 @@ async def test_a_caller_may_ask_before_it_sends_its_body(caller, expect, status)
         assert (reply.code, reply.body["field"]) == ("bad_request", "Expect")
 
 
-async def test_a_body_that_ends_early_takes_nothing_with_it(caller, node):
+async def test_truncated_body_submits_nothing(caller, node):
     """A caller that dies in the middle of a body asked for nothing."""
     _, writer = await asyncio.open_connection("127.0.0.1", caller.port)
     head = b"POST /v1/locks/acquire HTTP/1.1\r\nHost: x\r\nContent-Length: 90\r\n\r\n"

@@ -11,7 +11,7 @@ PAGE_BYTES_MAX = 60_000
 """All files, packed. A phone on a bad line must not wait for them."""
 
 
-async def test_the_address_of_a_node_leads_to_the_page(caller):
+async def test_root_path_redirects_to_console_page(caller):
     """Whoever types it need not know the path."""
     for path in ("/", "/ui"):
         answer = await caller.send("GET", path, allow_redirects=False)
@@ -20,7 +20,7 @@ async def test_the_address_of_a_node_leads_to_the_page(caller):
     assert (answer.status, answer.headers["Content-Type"]) == (200, "text/html; charset=utf-8")
 
 
-async def test_the_page_runs_its_own_scripts_and_no_others(caller):
+async def test_content_security_policy_allows_only_own_resources(caller):
     """Nor does it stand in a frame, or call another address."""
     page = await caller.get("/ui/")
     policy = dict(
@@ -35,7 +35,7 @@ async def test_the_page_runs_its_own_scripts_and_no_others(caller):
     assert b"style=" not in page.raw
 
 
-async def test_every_file_that_the_page_names_is_served_once_and_then_confirmed(caller):
+async def test_every_referenced_file_is_served_and_revalidated(caller):
     """A new version is seen at once, an old one costs a few bytes."""
     files, left, total = set(), {""}, 0
     while left:
@@ -57,13 +57,13 @@ async def test_every_file_that_the_page_names_is_served_once_and_then_confirmed(
     assert total < PAGE_BYTES_MAX
 
 
-async def test_other_files_are_not_there(caller):
+async def test_unknown_files_and_path_traversal_are_refused(caller):
     """Least of all those outside of the folder."""
     for name in ("nothing.js", "..%2f__init__.py", "%2e%2e/cluster.yml", "__init__.py"):
         assert (await caller.get(f"/ui/{name}")).status in (400, 404)
 
 
-def test_it_can_be_turned_off(node):
+def test_disabled_console_has_no_routes(node):
     """Then there is no such path."""
     paths = {route.resource.canonical for route in create_app(node, console=False).router.routes()}
     assert "/v1/locks" in paths

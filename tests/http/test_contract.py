@@ -35,11 +35,11 @@ EXAMPLES_MAX = 6
 """For each call and way of generating. The edges of every bound come first, so that few are needed."""
 
 
-def test_the_document_is_valid_openapi_3_1():
+def test_openapi_document_is_valid_3_1():
     OpenAPIV31SpecValidator(DOCUMENT).validate()
 
 
-async def test_the_document_is_served_as_it_stands(caller):
+async def test_openapi_document_is_served_unchanged(caller):
     served = await caller.get("/v1/openapi.yaml")
     assert served.headers["Content-Type"].startswith("application/yaml")
     assert served.raw == read_openapi_document()
@@ -88,7 +88,7 @@ def test_every_field_of_a_body_is_described(schema, struct):
     assert SCHEMAS[schema]["additionalProperties"] is False
 
 
-def test_the_bounds_described_are_the_defaults():
+def test_openapi_bounds_match_default_limits():
     """A number that stands in two places is held together here."""
     limits = Limits()
     assert SCHEMAS["Ttl"]["minimum"] == limits.ttl_ms_min
@@ -121,7 +121,7 @@ def test_the_bounds_described_are_the_defaults():
     assert set(SCHEMAS["Problem"]["properties"]["code"]["enum"]) == set(wire.Code)
 
 
-def test_the_vocabulary_described_is_the_machines():
+def test_openapi_enums_match_state_machine():
     """A kind, an end or a reason that is added there must be told here."""
     assert set(SCHEMAS["Ended"]["enum"]) == set(get_args(Ended))
     assert set(SCHEMAS["ClosedBy"]["enum"]) == set(get_args(ClosedBy))
@@ -255,7 +255,7 @@ def _has_misspelled_key(body: Any) -> bool:
     ("method", "path"),
     [(method.upper(), path) for path, item in DOCUMENT["paths"].items() for method in item],
 )
-def test_the_server_answers_as_described(
+def test_responses_to_generated_requests_conform_to_openapi(
     method: str, path: str, base_url: str, http: requests.Session
 ):
     """Whatever is sent, right or wrong: a described status, media type and body, and never a fault."""

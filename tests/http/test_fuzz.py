@@ -121,7 +121,9 @@ def machine_takes(operation: Any) -> None:
 @fuzz
 @given(name=st.sampled_from(sorted(TO_REQUESTS)), value=structured)
 @example("attempt", {"digest": "d", "recover": True})
-def test_any_structure_as_a_body(name: str, value: Any) -> None:
+def test_random_structure_as_body_is_accepted_or_refused_without_crash(
+    name: str, value: Any
+) -> None:
     for msgpack in (False, True):
         encode = msgspec.msgpack.encode if msgpack else msgspec.json.encode
         machine_takes(understood(name, encode(value), msgpack=msgpack))
@@ -139,7 +141,7 @@ def test_any_structure_as_a_body(name: str, value: Any) -> None:
 @example(ACQUIRE, b"\xdf\xff\xff\xff\xff", True)
 @example(ACQUIRE, b"\xdd\xff\xff\xff\xff", True)
 @example(ACQUIRE, b"\xc6\xff\xff\xff\xff", True)
-def test_any_bytes_as_a_body(name: str, data: bytes, msgpack: bool) -> None:
+def test_random_bytes_as_body_never_crash_decoder(name: str, data: bytes, msgpack: bool) -> None:
     """Lengths that are not there, depths without end, numbers without end: refused without taking what they claim."""
     machine_takes(understood(name, data, msgpack=msgpack))
 
@@ -163,7 +165,7 @@ GOOD = {
     seed=st.integers(0, 2**32),
     edits=st.integers(1, 4),
 )
-def test_a_good_body_with_some_bytes_changed(msgpack: bool, seed: int, edits: int) -> None:
+def test_mutated_valid_body_never_crashes_decoder(msgpack: bool, seed: int, edits: int) -> None:
     """Nearly right is where a parser's edges are."""
     encode = msgspec.msgpack.encode if msgpack else msgspec.json.encode
     data, chance = bytearray(encode(GOOD)), random.Random(seed)  # noqa: S311
@@ -181,7 +183,7 @@ def test_a_good_body_with_some_bytes_changed(msgpack: bool, seed: int, edits: in
 
 @fuzz
 @given(raw=st.one_of(text, st.text("key=&%+;0123456789abcdefABCDEF\ud800", max_size=60)))
-def test_any_query(raw: str) -> None:
+def test_random_query_is_parsed_or_refused_with_400(raw: str) -> None:
     for read in (
         queries.parse_locks_query,
         queries.parse_token_check_query,
@@ -206,7 +208,7 @@ def test_any_query(raw: str) -> None:
 
 @fuzz
 @given(st.lists(st.one_of(text, text.map(lambda t: f"Bearer {t}")), max_size=3))
-def test_any_authorization_is_nobody(written: list[str]) -> None:
+def test_random_authorization_header_matches_no_identity(written: list[str]) -> None:
     access = access_of(identity("a"))
     assert authentication.find_identity(access, written, None) is None
     assert (
@@ -264,7 +266,7 @@ BEGINNINGS = [
 STREAMS = 150
 
 
-async def test_any_bytes_on_a_connection(
+async def test_random_bytes_on_connection_never_cause_5xx(
     serve: Callable[..., Any], node: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Pieces of HTTP in any order: what comes back are answers without a 5xx, no fault is logged, and the next caller is served."""
@@ -302,5 +304,5 @@ async def _say(port: int, said: bytes) -> bytes:
 
 
 @pytest.mark.parametrize("name", sorted(TO_REQUESTS))
-def test_an_empty_body_is_named(name: str) -> None:
+def test_empty_body_is_refused(name: str) -> None:
     assert understood(name, b"", msgpack=False) is None

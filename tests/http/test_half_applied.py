@@ -73,7 +73,7 @@ class Pausing:
 
 
 @pytest.mark.parametrize(("method", "path", "how"), CALLS)
-async def test_who_looks_at_the_table_waits_for_the_end_of_an_entry(
+async def test_reads_wait_until_half_applied_log_entry_is_complete(
     serve: Callable[..., Any], node: FakeNode, method: str, path: str, how: dict[str, Any]
 ) -> None:
     pausing = Pausing(node)

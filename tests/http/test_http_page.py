@@ -19,7 +19,7 @@ def shown_part(response: Any, shown: Any) -> Any:
     return {name: shown_part(response[name], value) for name, value in shown.items()}
 
 
-async def test_the_calls_respond_as_shown(caller):
+async def test_documented_http_calls_return_documented_responses(caller):
     """The bodies are sent as written, after the one grant of the page's first section."""
     await caller.acquire("pay/1")
     exchanges = re.findall(r"^\$ (curl [^']*'[^']*')\n(.*)$", PAGE, re.MULTILINE)

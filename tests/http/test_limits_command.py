@@ -82,7 +82,7 @@ async def test_the_listing_shows_usage_and_escapes_a_prefix(serve: Any, make_nod
 
 @pytest.mark.usefixtures("terminal")
 @pytest.mark.parametrize(("typed", "exit_code", "value"), [("y\n", 0, 1), ("\n", 1, 1_000_000)])
-async def test_the_difference_comes_before_the_question(
+async def test_limits_set_shows_diff_before_confirmation_prompt(
     caller: Any, node: Any, typed: str, exit_code: int, value: int
 ) -> None:
     await caller.acquire("a")
@@ -103,7 +103,7 @@ async def test_the_difference_comes_before_the_question(
         (["done_max=50000000"], 0, "unchanged", 50_000_000),
     ],
 )
-async def test_without_a_terminal_only_yes_changes_anything(
+async def test_limits_change_without_terminal_requires_yes_flag(
     caller: Any, node: Any, words: list[str], exit_code: int, outcome: str, value: int
 ) -> None:
     result = await run(caller.url, "limits", "set", *words, "--json", typed="y\n")
@@ -122,7 +122,9 @@ async def test_without_a_terminal_only_yes_changes_anything(
         (["--json", "set", "done_max=1"], "--json must follow the subcommand"),
     ],
 )
-async def test_a_mistake_is_named(caller: Any, node: Any, words: list[str], message: str) -> None:
+async def test_invalid_arguments_exit_2_with_explanation(
+    caller: Any, node: Any, words: list[str], message: str
+) -> None:
     result = await run(caller.url, "limits", *words, "--yes")
     assert (result.exit_code, node.submitted) == (2, [])
     assert message in result.stderr
@@ -168,7 +170,7 @@ async def test_a_refusal_after_an_unknown_outcome_is_still_unknown(
     assert ("the outcome is unknown" in result.stderr) == (outcome == "unknown")
 
 
-async def test_an_old_node_is_skipped_or_named(caller: Any, old_node: str) -> None:
+async def test_outdated_node_is_skipped_or_reported_as_too_old(caller: Any, old_node: str) -> None:
     for words in (["limits"], ["limits", "set", "done_max=7", "--yes"]):
         result = await run(old_node, *words)
         assert result.exit_code == 1

@@ -30,7 +30,7 @@ REQUIRED = {
 
 @pytest.mark.parametrize("body", BODY_STRUCTS, ids=lambda each: each.__name__)
 @pytest.mark.parametrize("msgpack", [False, True])
-def test_an_optional_field_that_is_null_is_as_if_absent(
+def test_null_optional_field_is_treated_as_absent(
     body: type[msgspec.Struct], msgpack: bool
 ) -> None:
     """`wait_ms` too, whose default is a number. A required one is not."""
@@ -54,14 +54,16 @@ def test_an_optional_field_that_is_null_is_as_if_absent(
         ("utf-16-le", "the body is UTF-16; send UTF-8"),
     ],
 )
-def test_another_encoding_is_named(encoding: str, words: str) -> None:
+def test_non_utf8_body_error_names_the_encoding(encoding: str, words: str) -> None:
     body = json.dumps({"key": "k/1", "ttl_ms": 2000}).encode(encoding)
     with pytest.raises(Problem, match=words):
         bodies.decode_acquire(body, msgpack=False)
 
 
 @pytest.mark.parametrize("entry", get_args(AnyRequestEntry), ids=lambda each: each.__name__)
-def test_the_same_holds_for_an_entry_of_the_stream(entry: type[msgspec.Struct]) -> None:
+def test_null_optional_field_in_stream_entry_is_treated_as_absent(
+    entry: type[msgspec.Struct],
+) -> None:
     """Where a field is told by its place, null is the way to leave one out before another that is given."""
     kind, fields = entry.__struct_config__.tag, msgspec.structs.fields(entry)
     values = {"call": 7, "ttl_ms": 2000, "token": 1, "retain_ms": 1000, "request_id": 1, "count": 1}
@@ -74,7 +76,7 @@ def test_the_same_holds_for_an_entry_of_the_stream(entry: type[msgspec.Struct]) 
     assert isinstance(wrong, frames.InvalidEntry)
 
 
-def test_a_null_beside_a_fault_hides_nothing() -> None:
+def test_null_field_does_not_change_error_for_invalid_field() -> None:
     """The fault is told, in the words that it has without the null."""
     with pytest.raises(Problem, match=r"ttl_ms: Expected .*, got `str`"):
         bodies.decode_acquire(b'{"key":"k","wait_ms":null,"ttl_ms":"2"}', msgpack=False)

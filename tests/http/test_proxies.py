@@ -124,7 +124,7 @@ async def test_a_request_with_an_unknown_outcome_is_not_repeated(start_proxy):
         assert len(posts) == 1
 
 
-def test_the_timeouts_outlast_the_longest_wait(name):
+def test_proxy_timeouts_exceed_longest_wait(name):
     text = (ROOT / "deploy" / "proxies" / FILES[name]).read_text()
     seconds = re.findall(r"(?:proxy_read_timeout|timeout (?:client|server|tunnel)) (\d+)s", text)
     assert min(map(int, seconds)) * wire.MS_PER_SECOND > wire.WAIT_MS_MAX

@@ -146,7 +146,7 @@ def test_a_healthy_cycle_never_crosses_to_the_event_loop(hf, loop_calls):
     assert loop_calls == ["acquire"]
 
 
-def test_both_drivers_give_the_same_results(cluster, hf, other):
+def test_direct_stream_and_event_loop_give_same_results(cluster, hf, other):
     def run(client, key):
         seen = []
         with suppress(ZeroDivisionError), client.lock(key, context="note") as grant:
@@ -185,9 +185,7 @@ def test_an_interrupt_at_any_step_strands_nothing(hf, other, call):
     assert hf._thread.core.sessions._shared._holds == {}
 
 
-def test_a_thread_can_ask_again_before_its_interrupted_acquire_is_undone(
-    hf, loop_calls, monkeypatch
-):
+def test_thread_can_reacquire_before_interrupted_acquire_is_undone(hf, loop_calls, monkeypatch):
     held_back, thread = [], hf._thread
     call_soon = thread.call_soon
 
@@ -203,9 +201,7 @@ def test_a_thread_can_ask_again_before_its_interrupted_acquire_is_undone(
 
 
 @pytest.mark.parametrize("error", [TimeoutError, ValueError, ConnectionError])
-def test_the_error_of_a_signal_handler_is_not_taken_for_one_of_the_socket(
-    cluster, hf, other, error
-):
+def test_signal_handler_exception_is_not_mistaken_for_socket_error(cluster, hf, other, error):
     def give_up(*_):
         raise error("from the handler")
 
@@ -300,7 +296,9 @@ def test_a_grant_that_arrives_while_the_client_closes_is_not_delivered(cluster, 
 
 @pytest.mark.parametrize("call", [cycle, completing_cycle])
 @pytest.mark.parametrize("lost_exchange", [1, 2])
-def test_a_lost_response_is_asked_for_again(hf, other, monkeypatch, call, lost_exchange):
+def test_lost_response_is_retried_without_duplicate_grant(
+    hf, other, monkeypatch, call, lost_exchange
+):
     exchange, numbers = DirectStream.exchange, itertools.count(1)
 
     def lose_one(stream, entry):

@@ -21,7 +21,7 @@ def do_nothing(*_: object) -> None:
     pass
 
 
-def test_a_suspension_between_grant_and_caller_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sweep_detects_suspension_between_grant_and_caller(monkeypatch: pytest.MonkeyPatch) -> None:
     acquire = Acquirer.acquire
 
     async def acquire_and_yield(*args: Any, **options: Any) -> object:
@@ -34,7 +34,7 @@ def test_a_suspension_between_grant_and_caller_is_found(monkeypatch: pytest.Monk
     assert len(run_stepped(sweep)) == 1
 
 
-def test_a_request_that_is_not_withdrawn_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sweep_detects_request_that_is_not_withdrawn(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Session, "clean_up", do_nothing)
     assert run_stepped(
         async_sweeps.sweep_client(async_sweeps.once, "both", stream=True, waits=True)
@@ -42,7 +42,9 @@ def test_a_request_that_is_not_withdrawn_is_found(monkeypatch: pytest.MonkeyPatc
 
 
 @blocking_sweeps.IGNORE_ABANDONED_OBJECTS
-def test_a_call_between_grant_and_blocking_caller_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sweep_detects_call_between_grant_and_blocking_caller(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     enter = BlockingLock.__enter__
 
     def enter_and_call(lock: Any) -> object:
@@ -54,7 +56,7 @@ def test_a_call_between_grant_and_blocking_caller_is_found(monkeypatch: pytest.M
     assert blocking_sweeps.sweep_blocking(blocking_sweeps.lock, waits=False, patience=0.2)
 
 
-def test_a_grant_for_a_caller_that_has_gone_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sweep_detects_grant_kept_for_disconnected_caller(monkeypatch: pytest.MonkeyPatch) -> None:
     record = SubmissionTracker.record_outcome
     monkeypatch.setattr(
         SubmissionTracker,
@@ -64,11 +66,11 @@ def test_a_grant_for_a_caller_that_has_gone_is_found(monkeypatch: pytest.MonkeyP
     assert run_stepped(async_sweeps.sweep_plain_caller(node=FOLLOWER, waits=False, version="1.1"))
 
 
-def test_a_grant_that_its_handler_never_read_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sweep_detects_grant_never_read_by_its_handler(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(FutureSubmission, "delivered_outcome", None)
     assert run_stepped(async_sweeps.sweep_plain_caller(node=FOLLOWER, waits=False, version="1.0"))
 
 
-def test_a_waiter_of_a_closed_stream_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sweep_detects_leftover_waiter_of_closed_stream(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(StreamConnection, "_abandon_requests", do_nothing)
     assert run_stepped(async_sweeps.sweep_vanishing_waiter(stream=True))

@@ -16,7 +16,6 @@ import pytest
 from live_runs import live
 
 from holdfast.table import EventRecord
-from holdfast_coordinator.local_cluster import LocalCluster
 from holdfast_jepsen.history import Belief, History, Lease, Operation
 from holdfast_jepsen.live import mutant, namespaces
 from holdfast_jepsen.live import verdict as judge
@@ -273,11 +272,10 @@ async def test_stopping_freshly_started_client_is_not_reported_as_crash(tmp_path
     assert clients.harness_errors == []
 
 
-@pytest.mark.cluster
-async def test_stopped_client_sends_no_unrecorded_requests(tmp_path: Path) -> None:
+async def test_stopped_client_sends_no_unrecorded_requests(tmp_path, new_cluster):
     """Told to end in the middle of its work it is gone at once, and leaves its holds to their leases. What it gave back after the
     end of its history looked like a lease that ended early. (A grant that it was not told of is given back by the node.)"""
-    async with LocalCluster(tmp_path, nodes=1) as cluster, aiohttp.ClientSession() as http:
+    async with new_cluster(nodes=1) as cluster, aiohttp.ClientSession() as http:
         clients = ClientPool(
             tmp_path, count=4, workload="many-keys", seed=1, urls=[cluster.url("n1")], began=0
         )
@@ -392,7 +390,7 @@ def test_a_double_grant_is_found_in_a_live_history() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.cluster
+@pytest.mark.usefixtures("node_processes")
 @pytest.mark.timeout(740)
 def test_a_short_run_on_real_processes_is_valid(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]

@@ -191,7 +191,7 @@ def test_mutant_is_isolated_in_child_process() -> None:
 def test_the_quick_tests_run_under_the_mutant() -> None:
     """Pytest would import Holdfast from its files by itself: it has a plugin, whose whole package pytest rewrites."""
     path, test = "client/holdfast/table/swept_heap.py", "tests/table/test_swept_heap.py"
-    name = f"{test}::test_no_change_looks_at_more_than_a_few_left_overs"
+    name = f"{test}::test_each_operation_sweeps_bounded_number_of_stale_items"
     source = targets.read_sources()[path]
     text = source.replace("heappush(self.items, item)", "raise OSError", 1)
     assert text != source

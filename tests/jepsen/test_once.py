@@ -145,7 +145,7 @@ def test_payment_checker_detects_mutant(mutant: str, violation: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.cluster
+@pytest.mark.usefixtures("node_processes")
 @pytest.mark.timeout(740)
 def test_provider_and_ledger_agree_on_real_processes(tmp_path: Path) -> None:
     """Workers inject their own faults while the leader is killed."""

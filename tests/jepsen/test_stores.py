@@ -34,7 +34,6 @@ ARRIVES_SECONDS = 30.0
 
 
 @pytest.mark.slow
-@pytest.mark.cluster
 @pytest.mark.timeout(740)
 @pytest.mark.usefixtures("redis_server")
 def test_a_redis_that_loses_its_primary_has_two_holders_of_one_lock(tmp_path: Path) -> None:
@@ -50,7 +49,6 @@ def test_a_redis_that_loses_its_primary_has_two_holders_of_one_lock(tmp_path: Pa
 
 
 @pytest.mark.slow
-@pytest.mark.cluster
 @pytest.mark.timeout(740)
 @pytest.mark.usefixtures("postgres_server")
 def test_a_postgresql_that_crashes_keeps_its_locks(tmp_path: Path) -> None:
@@ -63,7 +61,6 @@ def test_a_postgresql_that_crashes_keeps_its_locks(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.cluster
 @pytest.mark.timeout(740)
 def test_user_supplied_server_gets_no_server_faults(tmp_path: Path, redis_url: str) -> None:
     """Only clients are disturbed, whatever is asked for; and one Redis without a failover does what a lock has to."""

@@ -17,7 +17,7 @@ from holdfast_coordinator.local_cluster import LocalCluster, LocalClusterError
 from kit.requirements import cannot_run
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import AsyncIterator, Iterator
     from pathlib import Path
 
 ClusterFactory = Callable[..., LocalCluster]
@@ -52,6 +52,13 @@ def cluster_endpoints(new_shared_cluster: ClusterFactory) -> Iterator[str]:
     cluster = new_shared_cluster()
     with run_in_background(cluster):
         yield cluster.endpoints
+
+
+@pytest.fixture
+async def smoke_cluster(tmp_path: Path) -> AsyncIterator[LocalCluster]:
+    """Return three running nodes with Redis ports. They do not count as `node_processes`: this is the fast tier's one cluster."""
+    async with LocalCluster(tmp_path / "cluster", redis=True) as cluster:
+        yield cluster
 
 
 @contextlib.contextmanager

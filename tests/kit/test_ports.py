@@ -12,7 +12,7 @@ DRAWN = 300
 DRAW = f"from holdfast_coordinator.local_cluster import find_free_ports; print(*find_free_ports({DRAWN})); input()"
 
 
-def test_no_port_is_drawn_by_two_processes() -> None:
+def test_concurrent_processes_get_disjoint_free_ports() -> None:
     """Neither has started a server yet."""
     mine = find_free_ports(DRAWN)
     with subprocess.Popen(  # noqa: S603 - our own interpreter and code
@@ -25,6 +25,6 @@ def test_no_port_is_drawn_by_two_processes() -> None:
     assert set(mine).isdisjoint(theirs)
 
 
-def test_a_port_is_not_drawn_again_at_once() -> None:
+def test_allocated_port_is_not_reused_immediately() -> None:
     """It may be that of a node which is down for the moment."""
     assert set(find_free_ports(9)).isdisjoint(find_free_ports(9))

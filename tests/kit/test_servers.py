@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 
-def test_a_real_postgres_answers_in_an_empty_database(postgres_url: str) -> None:
+def test_postgres_fixture_provides_empty_database(postgres_url: str) -> None:
     """Whoever asks for `postgres_url` gets a database with nothing in it."""
     address = postgres_url.replace("+psycopg", "", 1)
     with psycopg.connect(address) as connection:
@@ -28,7 +28,7 @@ def test_a_real_postgres_answers_in_an_empty_database(postgres_url: str) -> None
 
 
 @pytest.mark.usefixtures("external_programs")
-def test_the_server_is_gone_when_its_block_is_left() -> None:
+def test_server_process_exits_with_context_manager() -> None:
     """No process outlives the tests."""
     with PostgresServer() as server:
         process = server._process
@@ -38,7 +38,7 @@ def test_the_server_is_gone_when_its_block_is_left() -> None:
 
 
 @pytest.mark.usefixtures("external_programs")
-def test_postgres_starts_where_only_root_may_enter(
+def test_postgres_starts_from_root_only_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """For root the server runs as another user, who cannot reach a virtual environment in /root or a folder of `mktemp -d`."""
@@ -53,14 +53,14 @@ def test_postgres_starts_where_only_root_may_enter(
         assert sql.execute("SELECT 1").fetchone() == (1,)
 
 
-def test_a_real_redis_answers_and_is_empty(redis_url: str) -> None:
+def test_redis_fixture_provides_empty_database(redis_url: str) -> None:
     """Whoever asks for `redis_url` gets a database with nothing in it."""
     with redis.Redis.from_url(redis_url) as client:
         assert client.dbsize() == 0
         client.set("something", "1")
 
 
-def test_a_missing_server_fails_unless_that_is_accepted(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_server_fails_test_unless_skip_is_allowed(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nothing is skipped in silence."""
     monkeypatch.delenv(ACCEPTED, raising=False)
     with pytest.raises(pytest.fail.Exception, match="no postgres server could be brought: gone"):

@@ -66,7 +66,7 @@ def test_an_invalid_refund_id_is_refused(refund_id: Any) -> None:
         ledger.refund("k", **ORDER, fence=1, refund_id=refund_id)
 
 
-def test_a_refund_id_is_not_looked_up_among_captures() -> None:
+def test_looking_up_capture_by_refund_id_raises_value_error() -> None:
     """The result would always be None, which a caller takes for "not refunded yet"."""
     with Ledger("sqlite://") as ledger, pytest.raises(ValueError, match="action='refund'"):
         ledger.payment("p", refund_id="r")

@@ -13,7 +13,7 @@ KEY = "payments/1234/collect"
 ORDER: dict[str, Any] = {"payment": "p-1", "customer": "1234", "amount": 1999, "currency": "EUR"}
 
 
-async def test_it_is_opened_and_closed_by_its_block(target: str) -> None:
+async def test_async_with_opens_ledger_and_closes_connections(target: str) -> None:
     """`async with` makes the tables, and closes every connection."""
     refused: list[Stale] = []
     async with AsyncLedger(target, on_refused=refused.append) as ledger:
@@ -29,7 +29,7 @@ async def test_it_is_opened_and_closed_by_its_block(target: str) -> None:
     assert [each.fence for each in refused] == [6]
 
 
-async def test_it_reads_what_the_ledger_reads(ledger: Ledger) -> None:
+async def test_async_ledger_reads_match_blocking_ledger(ledger: Ledger) -> None:
     """Every call that reports, over a ledger that somebody else has open and closes."""
     async with AsyncLedger(ledger) as books:
         await books.capture(KEY, **ORDER, fence=7)

@@ -76,14 +76,14 @@ def check(ledger: Ledger, results: list[Result]) -> None:
     assert set(per_currency.values()) == {0}
 
 
-def test_threads_on_one_ledger(target: str) -> None:
+def test_concurrent_threads_capture_each_payment_once(target: str) -> None:
     """Six threads fight for the same payments over one pool of connections."""
     with Ledger(target) as ledger, ThreadPoolExecutor(WRITERS) as pool:
         results = list(pool.map(lambda seed: write_all(ledger, seed), range(WRITERS)))
         check(ledger, results)
 
 
-def test_processes_on_one_database(target: str) -> None:
+def test_concurrent_processes_capture_each_payment_once(target: str) -> None:
     """Three processes that all find no ledger, all create it, and then fight for the same payments."""
     writers = [
         subprocess.Popen([sys.executable, __file__, target, str(seed)], stdout=subprocess.PIPE)  # noqa: S603 - this file
@@ -96,7 +96,7 @@ def test_processes_on_one_database(target: str) -> None:
         check(ledger, results)
 
 
-def test_of_many_holders_only_one_captures_and_the_last_fence_stays(target: str) -> None:
+def test_racing_holders_capture_once_and_floor_keeps_highest_fence(target: str) -> None:
     """Every thread holds another fence of one key and captures the same payment: one capture, whoever arrives first."""
     start = threading.Barrier(WRITERS)
 
@@ -132,6 +132,8 @@ def test_writers_with_overlapping_keys_do_not_deadlock(target: str) -> None:
         assert [ledger.floor(key) for key in "abc"] == [29, 29, 29]
 
 
-if __name__ == "__main__":  # one writer process of test_processes_on_one_database
+if (
+    __name__ == "__main__"
+):  # one writer process of test_concurrent_processes_capture_each_payment_once
     with Ledger(sys.argv[1]) as own:
         sys.stdout.write(json.dumps(write_all(own, int(sys.argv[2]))))

@@ -42,7 +42,7 @@ def behind(line: LossyLine, postgres_url: str) -> Iterator[Ledger]:
         yield opened
 
 
-def test_a_commit_whose_answer_is_lost_is_unknown_and_asking_again_tells(
+def test_lost_commit_response_raises_unknown_and_retry_sees_duplicate(
     behind: Ledger, line: LossyLine
 ) -> None:
     """time 0: COMMIT takes effect; time 1: its answer is lost: unknown, not refused; time 2: asked again: a duplicate, the same."""
@@ -56,7 +56,9 @@ def test_a_commit_whose_answer_is_lost_is_unknown_and_asking_again_tells(
     assert behind.check_balanced().captures == 1
 
 
-def test_a_commit_that_never_arrived_is_unknown_too(behind: Ledger, line: LossyLine) -> None:
+def test_lost_commit_request_raises_unknown_and_retry_captures_once(
+    behind: Ledger, line: LossyLine
+) -> None:
     """The client cannot tell it from the other; asked again it is captured, once."""
     line.break_once(COMMIT, "before")
     with pytest.raises(CommitUnknown):
@@ -66,7 +68,7 @@ def test_a_commit_that_never_arrived_is_unknown_too(behind: Ledger, line: LossyL
     assert line.breaks == 1
 
 
-def test_a_floor_whose_commit_is_unknown_is_raised_again(behind: Ledger, line: LossyLine) -> None:
+def test_raise_floor_can_be_retried_after_unknown_commit(behind: Ledger, line: LossyLine) -> None:
     """An equal fence passes, so asking again is always right."""
     line.break_once(COMMIT, "after")
     with pytest.raises(CommitUnknown):
@@ -80,7 +82,7 @@ def test_a_floor_whose_commit_is_unknown_is_raised_again(behind: Ledger, line: L
     "word",
     [b"INSERT INTO fences", b"INSERT INTO payments", b"INSERT INTO entries", b"lock_timeout"],
 )
-def test_a_connection_that_breaks_before_the_commit_is_tried_again_and_captures_once(
+def test_disconnect_before_commit_is_retried_and_captures_once(
     behind: Ledger, line: LossyLine, word: bytes, when: Any
 ) -> None:
     """Without COMMIT nothing took effect, whatever the server has already done: the transaction runs again, by itself."""
@@ -92,9 +94,7 @@ def test_a_connection_that_breaks_before_the_commit_is_tried_again_and_captures_
 
 
 @pytest.mark.parametrize("when", ["before", "after"])
-def test_a_reading_whose_connection_breaks_is_tried_again(
-    behind: Ledger, line: LossyLine, when: Any
-) -> None:
+def test_read_is_retried_after_disconnect(behind: Ledger, line: LossyLine, when: Any) -> None:
     """Also at its end: a COMMIT of a reading decides nothing, but the client cannot know that, and says what it knows."""
     behind.capture(KEY, **ORDER, fence=7)
     line.break_once(b"SELECT payments", when)
@@ -102,7 +102,9 @@ def test_a_reading_whose_connection_breaks_is_tried_again(
     assert line.breaks == 1
 
 
-def test_a_database_that_is_gone_is_said_to_be_and_nothing_took_effect(postgres_url: str) -> None:
+def test_unreachable_database_raises_after_bounded_retries_without_effect(
+    postgres_url: str,
+) -> None:
     """The driver's own error comes through, after a bounded number of attempts."""
     with (
         LossyLine(make_url(postgres_url).port or 5432) as line,
@@ -127,7 +129,7 @@ def test_a_database_that_is_gone_is_said_to_be_and_nothing_took_effect(postgres_
         assert ledger.floor(KEY) is None
 
 
-def test_a_deadlock_with_a_stranger_is_tried_again_and_captures_once(postgres_url: str) -> None:
+def test_deadlock_with_external_transaction_is_retried_and_captures_once(postgres_url: str) -> None:
     """time 0: somebody else's code has locked `b`; time 1: the ledger locks `a` and waits for `b`; time 2: the other wants `a`:
     whichever of the two PostgreSQL ends, the capture is made, once."""
     stranger = create_engine(postgres_url)
@@ -158,7 +160,7 @@ def until_somebody_waits(url: str) -> None:
     watcher.dispose()
 
 
-def test_a_frozen_worker_keeps_nobody_from_the_floor_for_ever(target: str) -> None:
+def test_wait_for_row_locked_by_frozen_worker_times_out(target: str) -> None:
     """A process that stands still within its transaction holds the row of the key: the next holder waits with a bound, and is told
     by an error that nothing took effect."""
     with Ledger(target) as frozen, Ledger(target, lock_wait_ms=WAIT_MS) as next_holder:
@@ -170,7 +172,7 @@ def test_a_frozen_worker_keeps_nobody_from_the_floor_for_ever(target: str) -> No
         assert next_holder.floor(KEY) == 9
 
 
-def test_the_server_ends_a_transaction_whose_worker_says_nothing(postgres_url: str) -> None:
+def test_server_aborts_idle_transaction_of_stalled_worker(postgres_url: str) -> None:
     """So a worker that was stopped between two statements loses its transaction, and the next holder gets the floor."""
     with Ledger(postgres_url, lock_wait_ms=WAIT_MS) as frozen, Ledger(postgres_url) as next_holder:
         with frozen._database.engine.connect() as connection:
@@ -182,7 +184,7 @@ def test_the_server_ends_a_transaction_whose_worker_says_nothing(postgres_url: s
         assert next_holder.floor(KEY) == 9
 
 
-def test_the_books_are_read_at_one_moment(target: str) -> None:
+def test_balance_check_reads_consistent_snapshot(target: str) -> None:
     """A capture that is committed between two statements of the check makes no book unbalanced."""
     with Ledger(target) as ledger, Ledger(target) as writer:
         ledger.capture(KEY, **ORDER, fence=7)

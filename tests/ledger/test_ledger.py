@@ -29,7 +29,9 @@ def order(payment: str = "p-1", **changes: Any) -> dict[str, Any]:
     return {"payment": payment, "customer": "1234", "amount": 1999, "currency": "EUR"} | changes
 
 
-def test_a_file_may_be_named_as_text(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ledger_accepts_file_path_as_string(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """As `sqlite3.connect` takes it."""
     monkeypatch.chdir(tmp_path)
     with Ledger("books.db") as ledger:
@@ -38,7 +40,7 @@ def test_a_file_may_be_named_as_text(tmp_path: Path, monkeypatch: pytest.MonkeyP
         assert ledger.floor(KEY) == 7
 
 
-def test_a_table_of_the_application_is_not_taken_for_the_ledger_s(target: str) -> None:
+def test_conflicting_application_table_is_rejected_at_open(target: str) -> None:
     """The first capture would fail, after the provider was called. Nothing is created beside it either."""
     engine = create_engine(normalize_sql_url(target))
     with engine.begin() as connection:
@@ -61,7 +63,7 @@ def test_a_capture_posts_balanced_entries(ledger: Ledger) -> None:
     assert ledger.floor(KEY) == 7
 
 
-def test_a_frozen_holder_is_refused_as_stale_and_not_as_a_duplicate(ledger: Ledger) -> None:
+def test_frozen_holder_is_refused_as_stale_not_duplicate(ledger: Ledger) -> None:
     """time 0: fence 7 raises the floor and stalls; time 1: fence 9 captures; time 2: fence 7 wakes up and writes: stale."""
     ledger.raise_floor(KEY, 7)
     ledger.raise_floor(KEY, 9)
@@ -72,7 +74,7 @@ def test_a_frozen_holder_is_refused_as_stale_and_not_as_a_duplicate(ledger: Ledg
     assert ledger.check_balanced().captures == 1
 
 
-def test_raise_floor_closes_the_door_before_anything_is_captured(ledger: Ledger) -> None:
+def test_raise_floor_fences_out_old_holder_before_capture(ledger: Ledger) -> None:
     """Between the new holder's `raise_floor` and its capture the old one cannot slip in."""
     ledger.raise_floor(KEY, 9)
     with pytest.raises(Stale):
@@ -83,7 +85,7 @@ def test_raise_floor_closes_the_door_before_anything_is_captured(ledger: Ledger)
     assert ledger.balances() == {}
 
 
-def test_not_even_the_current_holder_captures_twice(ledger: Ledger) -> None:
+def test_second_capture_is_refused_even_for_current_holder(ledger: Ledger) -> None:
     """The unique payment name refuses a second capture, under the same fence and under a later one."""
     ledger.capture(KEY, **order(), fence=7)
     for fence in (7, 8):
@@ -95,7 +97,7 @@ def test_not_even_the_current_holder_captures_twice(ledger: Ledger) -> None:
     assert ledger.floor(KEY) == 7, "a refusal changes nothing, the floor included"
 
 
-def test_a_duplicate_that_asks_for_something_else_says_so(ledger: Ledger) -> None:
+def test_duplicate_capture_reports_differing_fields(ledger: Ledger) -> None:
     """The same payment name with another amount is a fault of the sender that somebody must see."""
     ledger.capture(KEY, **order(), fence=7)
     with pytest.raises(Duplicate, match="differs in amount, currency") as caught:
@@ -103,7 +105,7 @@ def test_a_duplicate_that_asks_for_something_else_says_so(ledger: Ledger) -> Non
     assert caught.value.differences == ("amount", "currency")
 
 
-def test_several_keys_move_their_fences_in_the_same_transaction(ledger: Ledger) -> None:
+def test_multi_key_capture_raises_all_floors_atomically(ledger: Ledger) -> None:
     """A capture under two keys is stale if either has seen a later holder, and then moves neither."""
     ledger.raise_floor("orders/9", 20)
     with pytest.raises(Stale):
@@ -113,7 +115,7 @@ def test_several_keys_move_their_fences_in_the_same_transaction(ledger: Ledger) 
     assert (ledger.floor("customers/1"), ledger.floor("orders/9")) == (21, 21)
 
 
-def test_a_refund_gives_back_once(ledger: Ledger) -> None:
+def test_refund_reverses_entries_once(ledger: Ledger) -> None:
     """A refund reverses the entries, whole or in part, once."""
     ledger.capture(KEY, **order(), fence=7)
     ledger.refund("payments/1234/refund", **order(amount=999), fence=8)
@@ -125,7 +127,7 @@ def test_a_refund_gives_back_once(ledger: Ledger) -> None:
     )
 
 
-def test_a_refund_needs_its_capture(ledger: Ledger) -> None:
+def test_refund_without_capture_is_refused(ledger: Ledger) -> None:
     """Nothing is given back that was not taken; and a later attempt, after the capture, succeeds."""
     with pytest.raises(NotCaptured):
         ledger.refund("r", **order(), fence=7)
@@ -142,7 +144,9 @@ def test_a_refund_needs_its_capture(ledger: Ledger) -> None:
         ({"currency": "USD"}, "captured in EUR"),
     ],
 )
-def test_a_refund_fits_its_capture(ledger: Ledger, changes: dict[str, Any], reason: str) -> None:
+def test_refund_must_match_capture_amount_customer_and_currency(
+    ledger: Ledger, changes: dict[str, Any], reason: str
+) -> None:
     """Not more than was taken, not to somebody else, not in another currency."""
     ledger.capture(KEY, **order(), fence=7)
     with pytest.raises(RefundRefused, match=reason):
@@ -171,7 +175,7 @@ def test_a_refund_fits_its_capture(ledger: Ledger, changes: dict[str, Any], reas
         ({"fence": None}, TypeError, "fence"),
     ],
 )
-def test_what_is_not_a_payment_is_refused_by_name(
+def test_invalid_payment_field_is_rejected_by_name(
     ledger: Ledger, changes: dict[str, Any], error: type[Exception], field: str
 ) -> None:
     """A wrong value names its field, and nothing reaches the books."""
@@ -181,7 +185,7 @@ def test_what_is_not_a_payment_is_refused_by_name(
     assert ledger.floor(KEY) is None
 
 
-def test_what_was_captured_is_there_after_reopening(target: str) -> None:
+def test_captures_and_floors_persist_after_reopen(target: str) -> None:
     """The database is the ledger; opening it again creates nothing anew."""
     with Ledger(target) as first:
         first.capture(KEY, **order(), fence=7)
@@ -191,7 +195,7 @@ def test_what_was_captured_is_there_after_reopening(target: str) -> None:
             second.raise_floor(KEY, 6)
 
 
-def test_a_path_is_a_sqlite_file(tmp_path: Path) -> None:
+def test_path_argument_creates_sqlite_database(tmp_path: Path) -> None:
     """Nothing to set up: a file that is made on the first use."""
     with Ledger(tmp_path / "ledger.db") as by_path:
         by_path.capture(KEY, **order(), fence=7)
@@ -199,7 +203,7 @@ def test_a_path_is_a_sqlite_file(tmp_path: Path) -> None:
         assert by_url.check_balanced().captures == 1
 
 
-def test_sqlite_is_set_up_to_keep_what_it_acknowledged(tmp_path: Path) -> None:
+def test_sqlite_uses_wal_with_full_sync(tmp_path: Path) -> None:
     """WAL with synchronous=FULL (2), and fullfsync for macOS: a commit that was answered survives a power loss."""
     with (
         Ledger(tmp_path / "ledger.db") as ledger,
@@ -218,7 +222,7 @@ def test_sqlite_is_set_up_to_keep_what_it_acknowledged(tmp_path: Path) -> None:
     }
 
 
-def test_books_that_were_tampered_with_are_noticed(ledger: Ledger) -> None:
+def test_balance_check_detects_tampered_entries(ledger: Ledger) -> None:
     """An entry changed, removed or doubled behind the ledger's back makes the check fail and name the payment."""
     ledger.capture(KEY, **order(), fence=7)
     ledger.capture(KEY, **order("p-2"), fence=8)
@@ -246,7 +250,7 @@ def test_a_ledger_in_memory_works() -> None:
         assert ledger.check_balanced().captures == 1
 
 
-def test_refusals_can_be_counted(target: str) -> None:
+def test_on_refused_is_called_for_stale_writes_only(target: str) -> None:
     """Each `Stale` is told to `on_refused`, where a metric is kept; a duplicate is none."""
     refused: list[Stale] = []
     with Ledger(target, on_refused=refused.append) as ledger:

@@ -117,7 +117,7 @@ class LedgerModel(RuleBasedStateMachine):
         }
 
 
-def test_the_ledger_does_what_the_model_does(target: str) -> None:
+def test_ledger_matches_reference_model(target: str) -> None:
     """Stale first, then duplicate, then what does not fit: on both databases."""
     run_state_machine_as_test(
         lambda: LedgerModel(target),

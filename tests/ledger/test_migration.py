@@ -79,7 +79,7 @@ def insert_old_refund(connection: Connection, payment: str, amount: int) -> bool
 
 
 @pytest.mark.parametrize("old", ["first", "second"], indirect=True)
-def test_a_migrated_ledger_is_whole_and_takes_further_refunds(old: Engine, target: str) -> None:
+def test_migration_keeps_all_rows_and_allows_further_refunds(old: Engine, target: str) -> None:
     """Every row stays, the old refund counts towards the cap, and the tables equal newly created ones."""
     before = contents(old)
     with Ledger(target) as ledger:
@@ -97,7 +97,7 @@ def test_a_migrated_ledger_is_whole_and_takes_further_refunds(old: Engine, targe
     assert structure(old) == migrated
 
 
-def test_a_failure_after_any_statement_leaves_the_old_ledger(old: Engine, target: str) -> None:
+def test_failed_migration_leaves_old_ledger_intact(old: Engine, target: str) -> None:
     """Each opening gets one write further than the last, until the migration succeeds."""
     before = contents(old)
     failed: set[str] = set()
@@ -140,7 +140,7 @@ def test_workers_open_together_after_a_killed_migration(old: Engine, target: str
         assert (ledger.refundable("p-1"), ledger.check_balanced().refunds) == (0, 5)
 
 
-def test_a_running_old_worker_cannot_exceed_the_cap(old: Engine, target: str) -> None:
+def test_old_version_worker_cannot_exceed_refund_cap(old: Engine, target: str) -> None:
     """Its connection predates the migration, and it does not sum refunds. Its open transaction blocks a new worker's refund."""
     with (
         old.connect() as worker,
@@ -160,7 +160,9 @@ def test_a_running_old_worker_cannot_exceed_the_cap(old: Engine, target: str) ->
         assert ledger.refundable("p-2") == 0
 
 
-def test_additions_of_the_application_survive(old: Engine, target: str) -> None:
+def test_migration_preserves_application_columns_indexes_and_triggers(
+    old: Engine, target: str
+) -> None:
     """A column, an index and a view stay. So does a trigger on SQLite's rebuilt table, and the copy does not fire it."""
     execute(
         old,

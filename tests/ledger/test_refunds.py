@@ -80,7 +80,7 @@ async def test_concurrent_tasks_book_each_id_once(target: str) -> None:
         assert await ledger.refundable("p") == 20
 
 
-def test_the_check_finds_excessive_refunds_whose_entries_add_up(ledger: Ledger) -> None:
+def test_balance_check_detects_excess_refunds_with_balanced_entries(ledger: Ledger) -> None:
     """Balanced entries alone do not make the books right."""
     ledger.capture("k", **ORDER, amount=100)
     for each in "ab":

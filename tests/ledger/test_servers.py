@@ -33,7 +33,9 @@ def set_reader(url: str, is_reader: str) -> None:
     ("more", "said"),
     [("", "session is read-only"), ("?target_session_attrs=any", "read-only transaction")],
 )
-def test_a_connection_to_a_reader_is_not_kept(postgres_url: str, more: str, said: str) -> None:
+def test_connection_to_read_only_server_is_discarded(
+    postgres_url: str, more: str, said: str
+) -> None:
     """time 0: the name leads to a server that only reads; time 1: it is right again: the next capture succeeds. By default no such
     connection is made; where the address allows them, the first refused write ends them."""
     with Ledger(postgres_url + more) as ledger:
@@ -46,7 +48,7 @@ def test_a_connection_to_a_reader_is_not_kept(postgres_url: str, more: str, said
         assert ledger.check_balanced().captures == 1
 
 
-def test_a_database_without_an_encoding_works(postgres_server: PostgresServer) -> None:
+def test_sql_ascii_database_stores_unicode_text(postgres_server: PostgresServer) -> None:
     """One that was made under LC_ALL=C has SQL_ASCII: text is UTF-8 all the same."""
     with psycopg.connect(postgres_server.url().replace("+psycopg", ""), autocommit=True) as made:
         made.execute("CREATE DATABASE books ENCODING 'SQL_ASCII' TEMPLATE template0 LOCALE 'C'")
@@ -58,7 +60,7 @@ def test_a_database_without_an_encoding_works(postgres_server: PostgresServer) -
 
 
 @pytest.mark.usefixtures("external_programs")
-def test_behind_pgbouncer_it_captures_and_leaves_nothing(
+def test_capture_works_behind_pgbouncer_and_leaves_no_session_state(
     postgres_server: PostgresServer, postgres_url: str
 ) -> None:
     """Each transaction finds another session of the server: nothing prepared is missing, and no setting stays."""
@@ -81,9 +83,7 @@ def test_behind_pgbouncer_it_captures_and_leaves_nothing(
         ("sqlite+aiosqlite:///ledger.db", "sqlite:///ledger.db"),
     ],
 )
-def test_an_asynchronous_driver_is_refused_with_the_address_to_write(
-    address: str, right: str
-) -> None:
+def test_async_driver_url_is_rejected_with_suggested_url(address: str, right: str) -> None:
     """`AsyncLedger` needs none."""
     with pytest.raises(ValueError, match=re.escape(f"write {right}")):
         Ledger(address)

@@ -29,7 +29,7 @@ def file(tmp_path: Path) -> Path:
 
 
 @pytest.mark.usefixtures("root_privileges")
-def test_a_file_that_is_mounted_by_itself_captures_nothing_a_second_time(file: Path) -> None:
+def test_file_mounted_without_its_directory_cannot_capture_twice(file: Path) -> None:
     """Two containers that are given the file and not its folder would both find the payment missing."""
     with Ledger(file) as ledger:
         ledger.capture("k", **ORDER, fence=2)
@@ -42,7 +42,7 @@ def test_a_file_that_is_mounted_by_itself_captures_nothing_a_second_time(file: P
     assert "mount its folder instead" in told
 
 
-def test_a_file_with_two_names_is_refused(file: Path) -> None:
+def test_hard_linked_ledger_file_is_refused(file: Path) -> None:
     """By a hard link."""
     Ledger(file).close()
     file.with_name("other.db").hardlink_to(file)
@@ -51,7 +51,7 @@ def test_a_file_with_two_names_is_refused(file: Path) -> None:
 
 
 @pytest.mark.parametrize("gone", ["ledger.db", "ledger.db-wal"])
-def test_a_ledger_whose_file_was_taken_away_records_nothing_more(file: Path, gone: str) -> None:
+def test_ledger_refuses_writes_after_file_is_removed(file: Path, gone: str) -> None:
     """What it would record is lost with the old file, and in a new one it would capture everything once more. Put back, it is
     whole."""
     with Ledger(file) as ledger:
@@ -66,7 +66,7 @@ def test_a_ledger_whose_file_was_taken_away_records_nothing_more(file: Path, gon
         assert ledger.orders() == {("p-1", "capture")}
 
 
-def test_a_relative_path_means_the_folder_in_which_the_ledger_was_opened(
+def test_relative_path_is_resolved_when_ledger_opens(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A daemon changes its folder afterwards, and opens more connections then."""

@@ -52,7 +52,7 @@ def watched() -> Watched:
     return Watched()
 
 
-def test_a_late_queue_is_cut_to_what_is_done_in_time(watched: Watched) -> None:
+def test_high_queue_latency_lowers_in_flight_limit(watched: Watched) -> None:
     """2,000 operations a second, and half a second for each: 1,000 at a time."""
     for _ in range(8):
         watched.record_sample(done=500, oldest_ms=2 * QUEUE_MS_MAX)
@@ -61,7 +61,7 @@ def test_a_late_queue_is_cut_to_what_is_done_in_time(watched: Watched) -> None:
     assert watched.admission.try_admit(ACQUIRE, in_flight=999, waiting=0)
 
 
-def test_an_easy_queue_lets_more_in_step_by_step(watched: Watched) -> None:
+def test_low_queue_latency_raises_in_flight_limit_gradually(watched: Watched) -> None:
     watched.record_sample(done=1, oldest_ms=2 * QUEUE_MS_MAX)
     assert watched.admission.in_flight_max == IN_FLIGHT_MIN
     for _ in range(20):
@@ -70,7 +70,7 @@ def test_an_easy_queue_lets_more_in_step_by_step(watched: Watched) -> None:
     assert watched.admission.in_flight_max == IN_FLIGHT_MAX
 
 
-def test_what_nobody_uses_is_taken_back(watched: Watched) -> None:
+def test_unused_in_flight_limit_decays(watched: Watched) -> None:
     """The next crowd would come in all at once, and be late all together."""
     for _ in range(20):
         watched.try_admit(watched.admission.in_flight_max - 1)
@@ -81,7 +81,7 @@ def test_what_nobody_uses_is_taken_back(watched: Watched) -> None:
     assert watched.admission.in_flight_max == IN_FLIGHT_INITIAL
 
 
-def test_an_election_is_no_overload(watched: Watched) -> None:
+def test_election_does_not_lower_in_flight_limit(watched: Watched) -> None:
     """Nothing is applied and everything is late: callers wait for the new leader, as many as before."""
     watched.record_sample(done=500)
     for each in range(1, 12):
@@ -89,7 +89,7 @@ def test_an_election_is_no_overload(watched: Watched) -> None:
     assert watched.admission.in_flight_max == IN_FLIGHT_INITIAL
 
 
-def test_a_renewal_is_admitted_where_an_acquire_is_not_but_not_without_a_bound(
+def test_renewal_has_higher_but_bounded_admission_limit_than_acquire(
     watched: Watched,
 ) -> None:
     admits = watched.admission.try_admit
@@ -100,7 +100,7 @@ def test_a_renewal_is_admitted_where_an_acquire_is_not_but_not_without_a_bound(
     assert not admits(ACQUIRE, in_flight=0, waiting=WAITING_MAX)
 
 
-def test_those_who_are_refused_are_asked_to_come_back_one_after_the_other(watched: Watched) -> None:
+def test_refused_callers_get_staggered_retry_after(watched: Watched) -> None:
     """At 2,000 operations a second, which are 1,000 locks taken and given back, half of them by those who come back at once: 500 of
     those who were refused are to come each second."""
     for _ in range(8):
@@ -111,18 +111,18 @@ def test_those_who_are_refused_are_asked_to_come_back_one_after_the_other(watche
     assert told[-1] == RETRY_AFTER_MS_MIN + 2 * 999
 
 
-def test_nobody_is_sent_away_for_longer_than_it_goes_on_asking(watched: Watched) -> None:
+def test_retry_after_is_capped_at_maximum(watched: Watched) -> None:
     told = watched.retry_times(10 * RETRY_AFTER_MS_MAX * RETRIES_PER_SECOND_MIN // 1000)
     assert max(told) == RETRY_AFTER_MS_MAX
 
 
-def test_a_crowd_of_any_size_does_not_return_at_one_moment(watched: Watched) -> None:
+def test_retry_after_is_spread_evenly_for_any_number_of_callers(watched: Watched) -> None:
     """Ten times as many as there are moments: about as many at each of them."""
     told = watched.retry_times(10 * RETRY_AFTER_MS_MAX * RETRIES_PER_SECOND_MIN // 1000)
     assert max(Counter(told).values()) <= 20
 
 
-def test_a_lasting_overload_calls_fewer_back_than_a_short_crowd(watched: Watched) -> None:
+def test_sustained_overload_schedules_retries_slower_than_burst(watched: Watched) -> None:
     """At 2,000 operations a second: 500 a second after a burst, 100 while callers are refused at each look, and 500 again once
     nobody has been for a second."""
 
@@ -142,7 +142,7 @@ def test_a_lasting_overload_calls_fewer_back_than_a_short_crowd(watched: Watched
     assert between_ms() == 2
 
 
-def test_a_full_node_says_so_before_it_is_asked(watched: Watched) -> None:
+def test_has_capacity_predicts_acquire_admission(watched: Watched) -> None:
     """`has_capacity` foretells what `try_admit` says of an acquire."""
     admission = watched.admission
     for in_flight in (0, IN_FLIGHT_INITIAL - 1, IN_FLIGHT_INITIAL, 3 * IN_FLIGHT_MAX):
@@ -151,14 +151,14 @@ def test_a_full_node_says_so_before_it_is_asked(watched: Watched) -> None:
         assert admission.try_admit(ACQUIRE, in_flight=in_flight, waiting=0) == foretold
 
 
-def test_a_retry_time_of_the_past_delays_nobody(watched: Watched) -> None:
+def test_expired_retry_schedule_gives_minimum_retry_after(watched: Watched) -> None:
     watched.retry_times(1_000)
     for _ in range(100):
         watched.record_sample()
     assert watched.retry_times(1) == [RETRY_AFTER_MS_MIN]
 
 
-def test_the_crowd_of_one_tenant_is_in_nobody_elses_way(watched: Watched) -> None:
+def test_overload_by_one_tenant_does_not_block_other_tenants(watched: Watched) -> None:
     """Two thousand acquires of one tenant fill the node; another one is let in, and one of the crowd is not."""
     admission = watched.admission
     in_flight = 0
@@ -175,7 +175,7 @@ def test_the_crowd_of_one_tenant_is_in_nobody_elses_way(watched: Watched) -> Non
     assert admission.retry_after_ms(now_ns, "other") <= 2 * RETRY_AFTER_MS_MIN
 
 
-def test_nobody_is_told_to_come_back_after_its_own_wait(watched: Watched) -> None:
+def test_retry_after_never_exceeds_callers_wait_timeout(watched: Watched) -> None:
     retries = [watched.admission.retry_after_ms(0, "crowd", 2_000) for _ in range(1_000)]
     assert max(retries) == 2_000
 
@@ -189,7 +189,7 @@ def test_full_queues_of_one_tenant_leave_room_for_the_others(watched: Watched) -
     assert admits(ACQUIRE, in_flight=0, waiting=WAITING_MAX, tenant="other")
 
 
-def test_a_redis_release_is_admitted_where_an_acquire_is_not(watched: Watched) -> None:
+def test_redis_release_is_admitted_when_acquire_is_refused(watched: Watched) -> None:
     release, acquire = RedisWrite("k", None), RedisWrite("l", b"me")
     admitted = [
         watched.admission.try_admit(RedisTransaction(writes), in_flight=IN_FLIGHT_MAX, waiting=0)

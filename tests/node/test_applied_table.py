@@ -53,7 +53,7 @@ async def pair() -> Pair:
     return pair
 
 
-async def test_nobody_sees_the_half_of_an_entry(pair: Pair) -> None:
+async def test_readers_never_see_partially_applied_entry(pair: Pair) -> None:
     """Time 0: a session with many locks is closed. Time 1: the node is in the middle of that, and hears its peers. Readers wait,
     and who is to be answered is answered after the last step."""
     slow = pair.slow
@@ -103,7 +103,7 @@ async def test_readers_get_a_turn_between_two_long_entries(pair: Pair) -> None:
     assert len(set(seen)) >= 2
 
 
-async def test_no_entry_begins_before_a_waiting_reader_has_looked(pair: Pair) -> None:
+async def test_next_entry_waits_for_pending_reader(pair: Pair) -> None:
     """Also if the node could go on in the same turn of its loop."""
     slow = pair.slow
     closing = asyncio.ensure_future(pair.quick.submit(CloseSession(SESSION)))
@@ -123,7 +123,7 @@ async def test_no_entry_begins_before_a_waiting_reader_has_looked(pair: Pair) ->
     assert closing.done()
 
 
-async def test_a_state_that_is_taken_over_ends_what_was_half_done(pair: Pair) -> None:
+async def test_snapshot_install_aborts_partially_applied_entry(pair: Pair) -> None:
     """A leader's snapshot holds the entry; readers go on with the new state."""
     slow, quick = pair.slow, pair.quick
     closing = asyncio.ensure_future(quick.submit(CloseSession(SESSION)))
@@ -144,7 +144,7 @@ async def test_a_state_that_is_taken_over_ends_what_was_half_done(pair: Pair) ->
     assert slow.machine.state_hash() == quick.machine.state_hash()
 
 
-async def test_many_short_entries_do_not_keep_the_loop_either(pair: Pair) -> None:
+async def test_applying_many_short_entries_yields_to_event_loop(pair: Pair) -> None:
     """After a start a node applies its whole journal: it pauses now and then, by the time that this takes."""
 
     def passing_ns() -> int:
@@ -164,7 +164,7 @@ async def test_many_short_entries_do_not_keep_the_loop_either(pair: Pair) -> Non
     assert pauses > 5
 
 
-async def test_a_node_may_begin_to_lead_while_it_answers_a_long_entry(pair: Pair) -> None:
+async def test_node_can_become_leader_while_answering_long_entry(pair: Pair) -> None:
     """Time 0: one entry closes a session with many locks, for which callers of this node wait, and renews another session. Time 1:
     the renewal is answered, which is the first that is done, and some of the waits. Time 2: this node leads, and offers what is
     still open."""

@@ -44,7 +44,7 @@ async def leader(monkeypatch: pytest.MonkeyPatch) -> Leader:
     return Leader()
 
 
-async def test_the_first_of_many_waits_for_the_others(leader: Leader) -> None:
+async def test_batch_is_delayed_until_expected_callers_arrive(leader: Leader) -> None:
     batch_delay = leader.batch_delay
     batch_delay.expect_follow_up_requests(outcomes(MANY))
     assert batch_delay.should_delay(1, AN_HOUR_NS)
@@ -54,13 +54,13 @@ async def test_the_first_of_many_waits_for_the_others(leader: Leader) -> None:
     assert not batch_delay.should_delay(1, AN_HOUR_NS)
 
 
-async def test_an_entry_that_is_worth_it_waits_for_nobody(leader: Leader) -> None:
+async def test_batch_at_target_size_is_not_delayed(leader: Leader) -> None:
     leader.batch_delay.expect_follow_up_requests(outcomes(4 * BATCH_TARGET_OPERATIONS))
     assert leader.batch_delay.should_delay(BATCH_TARGET_OPERATIONS - 1, AN_HOUR_NS)
     assert not leader.batch_delay.should_delay(BATCH_TARGET_OPERATIONS, AN_HOUR_NS)
 
 
-async def test_nobody_waits_longer_than_since_the_last_entry(leader: Leader) -> None:
+async def test_batch_delay_ends_when_timer_expires(leader: Leader) -> None:
     batch_delay = leader.batch_delay
     batch_delay.expect_follow_up_requests(outcomes(MANY))
     assert batch_delay.should_delay(1, 1_000_000)
@@ -70,7 +70,7 @@ async def test_nobody_waits_longer_than_since_the_last_entry(leader: Leader) -> 
     assert not batch_delay.should_delay(1, AN_HOUR_NS), "the others do something else"
 
 
-async def test_those_who_are_late_are_expected_if_most_came(leader: Leader) -> None:
+async def test_late_callers_are_still_expected_if_most_arrived(leader: Leader) -> None:
     batch_delay = leader.batch_delay
     batch_delay.expect_follow_up_requests(outcomes(MANY))
     batch_delay.on_entry_appended(MANY - EXPECTED_CALLERS_MIN)
@@ -78,7 +78,7 @@ async def test_those_who_are_late_are_expected_if_most_came(leader: Leader) -> N
     assert not batch_delay.should_delay(EXPECTED_CALLERS_MIN, AN_HOUR_NS)
 
 
-async def test_who_is_late_twice_is_not_waited_for_again(leader: Leader) -> None:
+async def test_caller_late_twice_is_no_longer_expected(leader: Leader) -> None:
     """One of many has ended; the others do not pay for it each time."""
     batch_delay = leader.batch_delay
     waited = []
@@ -94,7 +94,7 @@ async def test_who_is_late_twice_is_not_waited_for_again(leader: Leader) -> None
     assert waited == [True, True, False, False, False, False]
 
 
-async def test_few_never_wait(leader: Leader) -> None:
+async def test_batch_is_never_delayed_for_few_callers(leader: Leader) -> None:
     """However many entries answer one or two of them."""
     for _ in range(MANY):
         leader.batch_delay.expect_follow_up_requests(outcomes(EXPECTED_CALLERS_MIN - 1))
@@ -102,20 +102,22 @@ async def test_few_never_wait(leader: Leader) -> None:
 
 
 @pytest.mark.parametrize("outcome", [Renewed(1_000), Queued(1)])
-async def test_who_waits_for_no_answer_is_not_expected(leader: Leader, outcome: Outcome) -> None:
+async def test_renewals_and_waiters_are_not_counted_as_expected_callers(
+    leader: Leader, outcome: Outcome
+) -> None:
     """Renewals come when they are due, and a waiter does not ask again."""
     leader.batch_delay.expect_follow_up_requests(outcomes(MANY, outcome))
     assert not leader.batch_delay.should_delay(1, AN_HOUR_NS)
 
 
-async def test_after_a_pause_nobody_is_expected() -> None:
+async def test_expected_callers_reset_after_idle_window() -> None:
     batch_delay = Leader().batch_delay
     batch_delay.expect_follow_up_requests(outcomes(MANY))
     assert not batch_delay.should_delay(1, NEXT_REQUEST_WINDOW_NS + 1)
     assert not batch_delay.should_delay(1, 1)
 
 
-async def test_a_leader_appends_what_has_gathered(leader: Leader) -> None:
+async def test_leader_appends_gathered_operations_as_one_entry(leader: Leader) -> None:
     now_ns = 0
     batcher = LogEntryBatcher(lambda: now_ns, wake=leader.looked.set)
 
@@ -135,14 +137,14 @@ async def test_a_leader_appends_what_has_gathered(leader: Leader) -> None:
     assert entry() == 1
 
 
-async def test_a_new_term_waits_for_nobody(leader: Leader) -> None:
+async def test_new_term_resets_batch_delay(leader: Leader) -> None:
     batcher = LogEntryBatcher(lambda: AN_HOUR_NS, wake=leader.looked.set)
     batcher.batch_delay.expect_follow_up_requests(outcomes(MANY))
     batcher.begin_term(2)
     assert not batcher.batch_delay.should_delay(1, AN_HOUR_NS)
 
 
-async def test_only_the_request_that_completes_a_batch_needs_a_round(leader: Leader) -> None:
+async def test_only_request_completing_batch_triggers_round(leader: Leader) -> None:
     batch_delay = leader.batch_delay
     batch_delay.expect_follow_up_requests(outcomes(MANY))
     assert not batch_delay.is_waiting_for_more(1)  # no timer would wake the leader yet

@@ -54,7 +54,7 @@ def sequences(entry: Entry | None) -> list[int]:
     return [origin.sequence for origin, _ in entry.operations]
 
 
-def test_an_entry_carries_the_whole_milliseconds_since_the_last_one_and_keeps_the_rest() -> None:
+def test_entry_carries_elapsed_whole_milliseconds_and_keeps_remainder() -> None:
     """2,000 entries a second, half a millisecond apart, count one second: the remainder is carried on."""
     clock = Clock()
     batcher = leader(clock)
@@ -68,7 +68,7 @@ def test_an_entry_carries_the_whole_milliseconds_since_the_last_one_and_keeps_th
     assert total_ms == 1_000
 
 
-def test_an_entry_says_what_the_leaders_wall_clock_said_whatever_it_said() -> None:
+def test_entry_records_leader_wall_clock_even_after_backward_jump() -> None:
     """It is for people who read the event log. That it jumps back changes nothing of the time that counts."""
     clock, wall = Clock(), [1_700_000_000_000]
     batcher = LogEntryBatcher(clock, lambda: wall[0])
@@ -84,7 +84,7 @@ def test_an_entry_says_what_the_leaders_wall_clock_said_whatever_it_said() -> No
     assert stamps == [(7, 1_700_000_000_000), (7, 5)]
 
 
-def test_time_starts_when_the_leadership_starts() -> None:
+def test_elapsed_time_excludes_time_before_leadership() -> None:
     """What passed before this node led is not counted: a lease never ends early by an election."""
     clock = Clock()
     batcher = LogEntryBatcher(clock)
@@ -96,7 +96,7 @@ def test_time_starts_when_the_leadership_starts() -> None:
     assert (entry.term, entry.elapsed_ms) == (2, 0)
 
 
-def test_a_stall_of_the_leader_counts_at_most_the_bound_and_the_rest_is_dropped() -> None:
+def test_leader_stall_adds_at_most_max_elapsed_time() -> None:
     clock = Clock()
     batcher = leader(clock)
     clock.advance_ms(60_000)
@@ -111,7 +111,7 @@ def test_a_stall_of_the_leader_counts_at_most_the_bound_and_the_rest_is_dropped(
     assert entry.elapsed_ms == 3
 
 
-def test_time_alone_is_proposed_while_a_deadline_exists_and_never_twice_uncommitted() -> None:
+def test_time_only_entry_needs_deadline_and_previous_one_committed() -> None:
     clock = Clock()
     batcher = leader(clock)
     clock.advance_ms(TICK_INTERVAL_MS)
@@ -122,7 +122,7 @@ def test_time_alone_is_proposed_while_a_deadline_exists_and_never_twice_uncommit
     assert cut(batcher, last=6, commit=6, deadlines=True) is not None
 
 
-def test_an_origin_is_appended_once_in_sequence_and_a_gap_waits_for_its_origin() -> None:
+def test_operations_are_appended_once_in_sequence_and_wait_at_gap() -> None:
     clock = Clock()
     batcher = leader(clock)
     batcher.enqueue("n2", 7, 1, [BARRIER] * 2)
@@ -133,7 +133,7 @@ def test_an_origin_is_appended_once_in_sequence_and_a_gap_waits_for_its_origin()
     assert sequences(cut(batcher)) == [4, 5]
 
 
-def test_an_older_boot_is_passed_over_and_a_newer_one_starts_anew() -> None:
+def test_operations_of_older_boot_are_skipped_and_newer_boot_resets_sequence() -> None:
     batcher = leader(Clock())
     batcher.enqueue("n2", 7, 1, [BARRIER])
     batcher.enqueue("n2", 8, 1, [BARRIER])
@@ -143,7 +143,7 @@ def test_an_older_boot_is_passed_over_and_a_newer_one_starts_anew() -> None:
     assert [(origin.boot, origin.sequence) for origin, _ in entry.operations] == [(7, 1), (8, 1)]
 
 
-def test_a_new_term_begins_empty() -> None:
+def test_new_term_discards_queued_operations() -> None:
     """Whatever was offered to an earlier leadership is offered again by its origin; nothing queued travels across terms."""
     batcher = leader(Clock())
     batcher.enqueue("n2", 7, 1, [BARRIER])
@@ -153,7 +153,7 @@ def test_a_new_term_begins_empty() -> None:
     assert sequences(cut(batcher)) == [1]
 
 
-def test_a_gap_at_the_beginning_of_a_term_is_filled_by_its_origin() -> None:
+def test_sequence_gap_at_term_start_is_filled_by_origin_resend() -> None:
     """It sent 5 before it heard of the term, and then all that is open; 5 acts behind the others."""
     batcher = leader(Clock())
     batcher.enqueue("n2", 7, 5, [BARRIER])
@@ -162,7 +162,7 @@ def test_a_gap_at_the_beginning_of_a_term_is_filled_by_its_origin() -> None:
     assert sequences(cut(batcher)) == [5, 3, 4, 5, 6]
 
 
-def test_what_an_earlier_leadership_was_sent_may_come_late() -> None:
+def test_late_operation_forwarded_to_earlier_term_does_not_block_later_ones() -> None:
     """Time 0: n2 forwards 3 to this node, which leads no more. Time 1: 6 is applied, this node leads again, and 3 arrives."""
     batcher = LogEntryBatcher(Clock(), applied=lambda node, boot: {("n2", 7): 6}[node, boot])
     batcher.begin_term(1)
@@ -172,7 +172,7 @@ def test_what_an_earlier_leadership_was_sent_may_come_late() -> None:
     assert sequences(cut(batcher)) == [3, 7, 8]
 
 
-def test_what_arrives_while_enough_is_on_its_way_is_gathered_into_one_bounded_entry() -> None:
+def test_operations_are_batched_into_bounded_entry_at_in_flight_limit() -> None:
     batcher = leader(Clock())
     count = OPERATIONS_PER_ENTRY_MAX + 10
     batcher.enqueue("n1", 1, 1, [BARRIER] * count)
@@ -184,7 +184,7 @@ def test_what_arrives_while_enough_is_on_its_way_is_gathered_into_one_bounded_en
     assert batcher.queued_count == 10
 
 
-def test_an_entry_stays_within_what_the_engine_takes_however_large_the_operations() -> None:
+def test_large_operations_are_split_into_entries_within_size_limit() -> None:
     """A crowd of acquires of many long keys becomes several entries, in order, and none of them is left behind."""
     batcher = leader(Clock())
     keys = tuple("k" * 500 + str(number) for number in range(64))
@@ -200,7 +200,7 @@ def test_an_entry_stays_within_what_the_engine_takes_however_large_the_operation
     assert taken == list(range(1, 101))
 
 
-def test_the_largest_operation_that_a_configuration_may_allow_fits_into_an_entry() -> None:
+def test_largest_configurable_operation_fits_in_one_entry() -> None:
     """Otherwise one caller could bring down every leader in turn."""
     batcher = leader(Clock())
     key = "\U0001f512" * 127

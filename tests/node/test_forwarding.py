@@ -82,7 +82,7 @@ def message(first: int, count: int = 1, *, boot: int = 1) -> bytes:
     return msgpack.packb([1, boot, first, [msgpack.unpackb(each) for each in operations]])
 
 
-async def test_what_is_submitted_in_one_turn_travels_together() -> None:
+async def test_operations_submitted_in_one_loop_turn_share_one_message() -> None:
     """One message, whose operations have numbers without a gap."""
     node = Node("n2")
     for _ in range(3):
@@ -98,7 +98,7 @@ async def test_what_is_submitted_in_one_turn_travels_together() -> None:
     assert node.line.woken == 0
 
 
-async def test_a_leader_takes_its_own_into_its_next_entry() -> None:
+async def test_leader_batches_own_operations_without_forwarding() -> None:
     """Nothing is sent; the engine asks for the entry by itself."""
     node = Node("n1")
     node.forwarding.reset_batcher_if_new_leader(1)
@@ -114,7 +114,7 @@ async def test_a_leader_takes_its_own_into_its_next_entry() -> None:
     assert node.line.sent == []
 
 
-async def test_a_new_leader_begins_with_what_the_last_one_may_not_have_appended() -> None:
+async def test_new_leader_appends_its_unapplied_forwarded_operations_first() -> None:
     """Time 0: n1 forwards an operation to n2. Time 1: n2 dies, and n1 leads; a caller asks for something else."""
     node = Node("n2")
     node.admit(Barrier())
@@ -132,7 +132,7 @@ async def test_a_new_leader_begins_with_what_the_last_one_may_not_have_appended(
     assert node.submissions.forwarded == 3
 
 
-async def test_a_node_with_nothing_to_forward_is_left_alone() -> None:
+async def test_idle_forwarder_does_not_wake_engine() -> None:
     """However often it is looked at."""
     node = Node("n1")
     for _ in range(3):
@@ -141,7 +141,7 @@ async def test_a_node_with_nothing_to_forward_is_left_alone() -> None:
     assert node.line.woken == 0
 
 
-async def test_without_a_leader_nothing_gets_a_number() -> None:
+async def test_operation_gets_no_sequence_number_without_leader() -> None:
     """So it can be refused for certain."""
     node = Node(None)
     node.admit(Barrier())
@@ -150,7 +150,7 @@ async def test_without_a_leader_nothing_gets_a_number() -> None:
     assert len(node.submissions.admitted) == 1
 
 
-async def test_a_connection_that_is_full_gets_the_rest_later() -> None:
+async def test_forwarding_resumes_without_duplicates_after_full_connection() -> None:
     """What it has taken is not sent again, and nothing is left out."""
     node = Node("n2")
     node.admit(*[Barrier()] * (2 * OPERATIONS_PER_MESSAGE_MAX + 1))
@@ -166,7 +166,7 @@ async def test_a_connection_that_is_full_gets_the_rest_later() -> None:
     ]
 
 
-async def test_large_operations_go_in_as_many_messages_as_they_need() -> None:
+async def test_large_operations_are_split_across_messages() -> None:
     """Each is sent once, in order."""
     node = Node("n2")
     keys = tuple("k" * 500 + str(number) for number in range(64))
@@ -180,7 +180,7 @@ async def test_large_operations_go_in_as_many_messages_as_they_need() -> None:
     assert following == 21
 
 
-async def test_an_operation_without_progress_is_sent_again_after_a_while() -> None:
+async def test_operation_is_resent_after_timeout_without_progress() -> None:
     """And once more after the same time; as long as something is applied, nothing is."""
     node = Node("n2")
     node.admit(Barrier(), Barrier())
@@ -210,7 +210,7 @@ async def test_an_operation_without_progress_is_sent_again_after_a_while() -> No
     assert await look(0) == 5
 
 
-async def test_an_operation_of_the_node_itself_waits_for_a_leader_with_its_number() -> None:
+async def test_internal_operation_keeps_sequence_number_and_waits_for_leader() -> None:
     """So it is not refused, however long that takes."""
     node = Node(None)
     future = node.forwarding.submit_internal_operation(Withdraw("n1", BOOT, 5))
@@ -250,7 +250,7 @@ async def timers(monkeypatch: pytest.MonkeyPatch) -> list[Timer]:
     return made
 
 
-async def test_renewals_wait_a_moment_for_each_other(timers: list[Timer]) -> None:
+async def test_renewals_are_batched_under_one_timer(timers: list[Timer]) -> None:
     """One timer for all of them; the next ones get another."""
     node = Node("n2")
     for _ in range(2):
@@ -265,7 +265,7 @@ async def test_renewals_wait_a_moment_for_each_other(timers: list[Timer]) -> Non
     assert len(timers) == 2
 
 
-async def test_renewals_go_with_what_is_forwarded_before(timers: list[Timer]) -> None:
+async def test_pending_renewals_piggyback_on_next_forwarded_operation(timers: list[Timer]) -> None:
     """Then there is nothing left for their timer to do, nor when the node stops."""
     node = Node("n2")
     node.forwarding.stop()
@@ -278,7 +278,7 @@ async def test_renewals_go_with_what_is_forwarded_before(timers: list[Timer]) ->
     assert timers[1].is_cancelled
 
 
-async def test_a_leader_collects_from_several_nodes_for_one_entry() -> None:
+async def test_leader_batches_operations_from_several_nodes_into_one_entry() -> None:
     """The second message does not replace the first, nor does the news that this node leads."""
     node = Node("n1")
     node.line.log.term = 4
@@ -292,7 +292,7 @@ async def test_a_leader_collects_from_several_nodes_for_one_entry() -> None:
 
 
 @pytest.mark.parametrize("is_told_first", [True, False])
-async def test_what_an_earlier_term_has_collected_is_dropped(is_told_first: bool) -> None:
+async def test_operations_collected_in_earlier_term_are_dropped(is_told_first: bool) -> None:
     """Those who sent it send it again. What comes in the new term stays, even before this node is told that it leads."""
     node = Node("n1")
     node.line.log.term = 4
@@ -309,7 +309,7 @@ async def test_what_an_earlier_term_has_collected_is_dropped(is_told_first: bool
     "payload",
     [b"", message(0), message(1, boot=0), msgpack.packb([2, 1, 1, []]), message(1) + b"x"],
 )
-async def test_what_is_no_message_of_a_peer_is_refused_whole(payload: bytes) -> None:
+async def test_malformed_peer_message_is_rejected_without_effect(payload: bytes) -> None:
     """It neither wakes the engine nor leaves anything."""
     node = Node("n1")
     with pytest.raises(UnreadableMessage):

@@ -24,7 +24,7 @@ def collector() -> Iterator[GcTuner]:
     made.uninstall()
 
 
-def test_what_survived_a_full_collection_is_set_aside(collector: GcTuner) -> None:
+def test_survivors_of_full_collection_are_frozen(collector: GcTuner) -> None:
     gc.collect()
     assert gc.get_freeze_count() > 1_000
     table = [[number] for number in range(1_000)]
@@ -33,7 +33,7 @@ def test_what_survived_a_full_collection_is_set_aside(collector: GcTuner) -> Non
     assert gc.get_freeze_count() >= before + len(table)
 
 
-def test_a_young_cycle_is_found_as_ever_and_an_old_one_at_the_next_sweep(
+def test_young_cycle_is_collected_normally_and_frozen_cycle_at_next_sweep(
     collector: GcTuner,
 ) -> None:
     gc.collect()

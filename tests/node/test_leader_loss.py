@@ -66,7 +66,7 @@ async def assert_first_in_queue(cluster: Cluster, attempt: asyncio.Task[Any]) ->
 
 
 @pytest.mark.parametrize(("node", "patience_ms"), [("n1", 100), ("n2", 400)])
-async def test_a_node_that_is_cut_off_responds_to_every_caller(
+async def test_partitioned_node_responds_to_every_caller(
     cluster: Cluster, node: str, patience_ms: int
 ) -> None:
     waiter = await enqueue(cluster, node, WAIT)
@@ -106,7 +106,7 @@ async def test_requests_get_more_time_while_the_timeouts_are_backed_off(cluster:
     assert isinstance(slow.result(), Unknown)
 
 
-async def test_a_waiter_keeps_its_place_through_a_long_time_without_a_leader(
+async def test_waiter_keeps_queue_position_through_long_leaderless_period(
     cluster: Cluster,
 ) -> None:
     first = await enqueue(cluster, "n2", WAIT)
@@ -122,7 +122,7 @@ async def test_a_waiter_keeps_its_place_through_a_long_time_without_a_leader(
     await assert_first_in_queue(cluster, await enqueue(cluster, "n1", WAIT))
 
 
-async def test_a_waiter_that_is_not_repeated_is_withdrawn(cluster: Cluster) -> None:
+async def test_waiter_is_withdrawn_unless_request_is_retried(cluster: Cluster) -> None:
     await enqueue(cluster, "n2", WAIT)
     cut_off(cluster, "n2")
     await pass_time(cluster, 400)
@@ -139,7 +139,7 @@ async def test_a_disconnect_withdraws_a_sole_attempt_at_once(cluster: Cluster) -
     assert count_waiters(cluster) == 0
 
 
-async def test_a_late_attempt_that_takes_the_waiter_does_not_cost_the_place(
+async def test_late_first_attempt_does_not_cost_retried_waiter_its_position(
     cluster: Cluster,
 ) -> None:
     """A frozen node reads the first attempt long after the second was queued, and only then the disconnect."""
@@ -165,7 +165,7 @@ async def test_an_abandoned_attempt_is_not_sent_again(cluster: Cluster) -> None:
     await assert_first_in_queue(cluster, second)
 
 
-async def test_the_caller_of_an_abandoned_attempt_never_gets_the_no_op(cluster: Cluster) -> None:
+async def test_abandoned_attempt_never_returns_no_op_outcome_to_caller(cluster: Cluster) -> None:
     """A stream request is abandoned without being marked as answered, and cannot encode a barrier's outcome."""
     responses: list[object] = []
 

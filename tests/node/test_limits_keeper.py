@@ -18,7 +18,7 @@ FORMER = with_former_defaults(Limits())
     ("initial", "in_file", "lifted"),
     [(100_000, 50_000_000, 50_000_000), (100_000, 7, 100_000), (500, 50_000_000, 500)],
 )
-def test_only_a_former_default_is_lifted_and_nothing_is_lowered(initial, in_file, lifted):
+def test_only_former_default_limits_are_raised_and_none_lowered(initial, in_file, lifted):
     limits = with_former_defaults(Limits(done_max=initial), ["done_bytes_max"])
     found = lift_former_defaults(limits, Limits(done_max=in_file, sessions_max=9))
     assert found == Limits(done_max=lifted)
@@ -34,7 +34,7 @@ def test_only_a_former_default_is_lifted_and_nothing_is_lowered(initial, in_file
         (Limits(quotas=(Quota(prefix="a", holds=1),)), 1, ["quotas"]),
     ],
 )
-def test_former_defaults_count_as_a_difference_only_after_the_lift(in_force, revision, names):
+def test_former_default_limits_are_outdated_only_after_being_raised(in_force, revision, names):
     config = SimpleNamespace(machine_limits=Limits(), initial_limits=FORMER)
     machine = SimpleNamespace(limits=in_force, limits_revision=revision)
     assert find_outdated_limits(cast("Any", config), cast("Any", machine)) == names

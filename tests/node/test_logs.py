@@ -48,7 +48,7 @@ def lines(stream: io.StringIO) -> list[dict[str, Any]]:
     return [json.loads(line) for line in stream.getvalue().splitlines()]
 
 
-def test_an_event_is_a_line_of_json_with_its_node_and_its_reason(stream: io.StringIO) -> None:
+def test_event_is_logged_as_json_line_with_node_and_reason(stream: io.StringIO) -> None:
     """From structlog and from the standard library alike."""
     configure_logging(LogSettings(), "n1", stream)
     structlog.get_logger("holdfast.node").warning("leader_lost", leader="n2", reason="silence")
@@ -66,7 +66,7 @@ def test_an_event_is_a_line_of_json_with_its_node_and_its_reason(stream: io.Stri
     assert (third["event"], third["level"]) == ("n2 refuses n1", "warning")
 
 
-def test_an_exception_is_part_of_its_line(stream: io.StringIO) -> None:
+def test_exception_is_logged_in_single_record(stream: io.StringIO) -> None:
     """Whoever collects logs gets one record, not thirty."""
     configure_logging(LogSettings(), "n1", stream)
     try:
@@ -81,7 +81,7 @@ def test_an_exception_is_part_of_its_line(stream: io.StringIO) -> None:
     ("level", "events"),
     [("debug", ["d", "i", "w"]), ("info", ["i", "w"]), ("warning", ["w"]), ("error", [])],
 )
-def test_nothing_below_the_level_is_written(
+def test_events_below_log_level_are_dropped(
     stream: io.StringIO, level: Any, events: list[str]
 ) -> None:
     configure_logging(LogSettings(level=level), "n1", stream)
@@ -95,7 +95,7 @@ def test_nothing_below_the_level_is_written(
     assert [line["event"] for line in lines(stream)] == events * 2
 
 
-def test_the_chatter_of_libraries_is_left_out(stream: io.StringIO) -> None:
+def test_library_logs_below_warning_are_dropped(stream: io.StringIO) -> None:
     """Their warnings are not."""
     configure_logging(LogSettings(level="debug"), "n1", stream)
     logging.getLogger("somebody.else").info("hello")
@@ -103,7 +103,7 @@ def test_the_chatter_of_libraries_is_left_out(stream: io.StringIO) -> None:
     assert [line["event"] for line in lines(stream)] == ["careful"]
 
 
-def test_auto_is_for_people_on_a_terminal_and_json_elsewhere(stream: io.StringIO) -> None:
+def test_auto_format_is_console_on_terminal_and_json_otherwise(stream: io.StringIO) -> None:
     terminal = Terminal()
     configure_logging(LogSettings(), "n1", terminal)
     structlog.get_logger("holdfast.node").info("ready")
@@ -118,7 +118,7 @@ def test_auto_is_for_people_on_a_terminal_and_json_elsewhere(stream: io.StringIO
     assert "\x1b" not in stream.getvalue(), "no colours where there is no terminal"
 
 
-def test_the_environment_comes_before_the_file_and_is_checked(tmp_path: Path) -> None:
+def test_log_environment_variables_override_config_and_are_validated(tmp_path: Path) -> None:
     assert resolve_log_format({}, "console") == "console"
     assert resolve_log_format({"HOLDFAST_LOG_FORMAT": "json"}, "console") == "json"
     file = tmp_path / "cluster.yml"
@@ -138,7 +138,7 @@ def test_the_environment_comes_before_the_file_and_is_checked(tmp_path: Path) ->
         load(file, {})
 
 
-def test_the_page_for_operators_lists_every_event() -> None:
+def test_operator_docs_list_every_log_event() -> None:
     """What the coordinator logs under a name, at which level; nothing is left over."""
     root = Path(__file__).parents[2]
     call = re.compile(r"""log\.(info|warning|error)\(\s*"([a-z_]+)"(?=[,)])""")
@@ -169,7 +169,7 @@ class Scene:
         )
 
 
-async def test_a_change_of_leader_is_told_once_with_its_reason() -> None:
+async def test_leader_change_is_logged_once_with_reason() -> None:
     """time 0: n2 leads; time 1: it is gone; time 2: n1 leads; time 3: it does not any more."""
     scene = Scene()
     with structlog.testing.capture_logs() as told:
@@ -186,7 +186,7 @@ async def test_a_change_of_leader_is_told_once_with_its_reason() -> None:
     assert [each["log_level"] for each in told] == ["info", "warning", "info", "warning"]
 
 
-async def test_readiness_is_told_when_it_changes_with_why() -> None:
+async def test_readiness_change_is_logged_once_with_reason() -> None:
     """Not ready at first, and why; ready; behind. Nothing is told twice."""
     scene = Scene()
     readiness = ReadinessLog(scene.node)
@@ -218,7 +218,7 @@ async def test_a_node_with_a_refused_directory_names_the_remedy(monkeypatch) -> 
     assert "holdfast replace-node n1" in (why_not_ready(scene.node) or "")
 
 
-async def test_a_node_that_has_just_started_says_that_it_catches_up() -> None:
+async def test_starting_node_reports_catching_up() -> None:
     """And what it says in one line for `systemctl status`."""
     scene = Scene()
     scene.log.elect("n2")

@@ -70,7 +70,7 @@ class Cluster:
         await self.settle()
 
 
-async def test_a_change_of_members_reaches_the_engine_as_it_was_asked() -> None:
+async def test_membership_change_is_passed_to_engine_unchanged() -> None:
     """On the node that was asked, whether it leads or not."""
     cluster = Cluster()
     await cluster.set_members()
@@ -86,7 +86,7 @@ async def test_a_change_of_members_reaches_the_engine_as_it_was_asked() -> None:
         ]
 
 
-async def test_members_stay_as_they_are_while_an_older_version_may_run() -> None:
+async def test_membership_change_is_refused_while_older_version_may_run() -> None:
     """It would not know what the log says of them. The level rises by itself once all have said that they know it."""
     cluster = Cluster()
     node = cluster.nodes["n1"]

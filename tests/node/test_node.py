@@ -104,7 +104,7 @@ def anonymous(key: str = "k", *, session: str = "a" * 32, wait_ms: int = 0) -> A
 
 
 @pytest.mark.parametrize("node", ["n1", "n2"])
-async def test_leader_and_follower_answer_alike(cluster: Cluster, node: str) -> None:
+async def test_leader_and_follower_return_same_outcomes(cluster: Cluster, node: str) -> None:
     """A follower forwards to the leader and answers from its own apply."""
     opened = await done(cluster, node, OpenSession(SESSION, 10_000))
     assert isinstance(opened, SessionOpened)
@@ -115,7 +115,7 @@ async def test_leader_and_follower_answer_alike(cluster: Cluster, node: str) -> 
     assert isinstance(released, Released)
 
 
-async def test_whoever_follows_the_trail_is_told_of_each_apply_on_every_node(
+async def test_event_log_subscriber_is_notified_of_each_apply_on_every_node(
     cluster: Cluster,
 ) -> None:
     """Also of a state that was taken over; until it has heard enough. The event log is the same everywhere, wall time and all."""
@@ -143,7 +143,7 @@ async def test_whoever_follows_the_trail_is_told_of_each_apply_on_every_node(
     assert told == before
 
 
-async def test_a_lost_message_is_sent_again_and_acts_once(cluster: Cluster) -> None:
+async def test_lost_forwarded_operation_is_resent_and_applied_once(cluster: Cluster) -> None:
     """time 0: n2 forwards, the message is lost; time 1: no progress for a while; time 2: n2 forwards again."""
     task = ask(cluster, "n2", anonymous())
     await asyncio.sleep(0)
@@ -158,7 +158,7 @@ async def test_a_lost_message_is_sent_again_and_acts_once(cluster: Cluster) -> N
     assert cluster.nodes["n1"].machine.last_token == 1
 
 
-async def test_a_leader_that_is_elected_again_serves_those_who_have_not_heard_of_it(
+async def test_reelected_leader_serves_follower_unaware_of_new_term(
     cluster: Cluster,
 ) -> None:
     """time 0: n1 does not lead for a moment, and what n3 forwards is lost; time 1: it leads again, and gets the next operation;
@@ -179,7 +179,7 @@ async def test_a_leader_that_is_elected_again_serves_those_who_have_not_heard_of
     assert [lost.result().token, late.result().token] == [1, 2]
 
 
-async def test_what_the_old_leader_appended_and_the_new_one_is_sent_again_acts_once(
+async def test_operation_resent_to_new_leader_is_applied_once(
     cluster: Cluster,
 ) -> None:
     """time 0: n1 appends n2's acquire and commits it, n2 has not applied; time 1: n3 leads, n2 forwards again."""
@@ -197,7 +197,7 @@ async def test_what_the_old_leader_appended_and_the_new_one_is_sent_again_acts_o
     assert all(node.machine.last_token == 1 for node in cluster.nodes.values())
 
 
-async def test_without_a_leader_the_refusal_is_definite(cluster: Cluster) -> None:
+async def test_operation_refused_without_leader_is_never_executed(cluster: Cluster) -> None:
     """It was never forwarded, and it is not executed when a leader comes."""
     cluster.log.elect(None)
     task = ask(cluster, "n2", anonymous())
@@ -213,7 +213,7 @@ async def test_without_a_leader_the_refusal_is_definite(cluster: Cluster) -> Non
     assert cluster.nodes["n1"].machine.last_token == 0
 
 
-async def test_what_was_forwarded_and_not_decided_is_unknown_and_given_back(
+async def test_undecided_acquire_returns_unknown_and_late_grant_is_released(
     cluster: Cluster,
 ) -> None:
     """The caller is told that the outcome is unknown; when the nameless grant is decided after all, the node releases it."""
@@ -229,7 +229,7 @@ async def test_what_was_forwarded_and_not_decided_is_unknown_and_given_back(
     assert machine.lock("k").holders == ()
 
 
-async def test_callers_of_a_removed_node_are_sent_away_at_once(cluster: Cluster) -> None:
+async def test_removed_node_fails_its_callers_immediately(cluster: Cluster) -> None:
     """It applies nothing any more. Whoever has asked it before hears that the outcome is unknown, and asks another node."""
     cluster.log.frozen.add("n3")
     before = ask(cluster, "n3", anonymous())
@@ -280,7 +280,7 @@ async def test_a_grant_that_its_caller_never_received_is_released(cluster: Clust
     assert cluster.nodes["n1"].machine.lock("k").holders == ()
 
 
-async def test_what_cannot_be_sent_to_the_leader_waits(
+async def test_operation_waits_until_leader_is_connected(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The node knows who leads, and is not connected with it yet."""
@@ -294,7 +294,7 @@ async def test_what_cannot_be_sent_to_the_leader_waits(
     assert isinstance(task.result(), Granted)
 
 
-async def test_a_named_grant_is_kept_for_the_caller_that_asks_again(cluster: Cluster) -> None:
+async def test_retry_with_same_request_id_returns_same_grant(cluster: Cluster) -> None:
     """The reply was lost; asking again under the same request id, at another node, gives the same token."""
     await done(cluster, "n1", OpenSession(SESSION, 10_000))
     task = ask(cluster, "n2", Acquire(("k",), SESSION, request_id=1))
@@ -322,7 +322,7 @@ async def test_a_waiting_acquire_is_answered_by_its_own_node_at_the_release(
     assert granted.previous[0].ended == "released"
 
 
-async def test_beyond_the_bound_the_answer_is_overloaded_and_nothing_is_forwarded(
+async def test_overloaded_node_refuses_operation_without_forwarding(
     cluster: Cluster,
 ) -> None:
     cluster.log.elect(None)
@@ -336,7 +336,7 @@ async def test_beyond_the_bound_the_answer_is_overloaded_and_nothing_is_forwarde
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def test_what_keeps_or_ends_something_is_taken_by_a_node_that_refuses_acquires(
+async def test_overloaded_node_still_accepts_renewals_and_releases(
     cluster: Cluster,
 ) -> None:
     """A refused renewal would lose a session that did nothing wrong, and a refused release prolongs what the others wait for."""
@@ -357,7 +357,7 @@ async def test_what_keeps_or_ends_something_is_taken_by_a_node_that_refuses_acqu
     await asyncio.gather(*crowd)
 
 
-async def test_renewals_wait_for_company_and_share_an_entry(cluster: Cluster) -> None:
+async def test_concurrent_renewals_are_batched_into_one_entry(cluster: Cluster) -> None:
     """Nobody waits for a renewal; most of what it costs is the entry."""
     sessions = [letter * 32 for letter in "xyz"]
     for session in sessions:
@@ -371,7 +371,7 @@ async def test_renewals_wait_for_company_and_share_an_entry(cluster: Cluster) ->
     assert len(cluster.log.entries) == before + 1
 
 
-async def test_a_renewal_without_company_goes_alone(cluster: Cluster) -> None:
+async def test_single_renewal_is_sent_after_batch_delay(cluster: Cluster) -> None:
     await done(cluster, "n2", OpenSession(SESSION, 10_000))
     renewal = ask(cluster, "n2", RenewSession(SESSION))
     await cluster.settle()
@@ -380,7 +380,7 @@ async def test_a_renewal_without_company_goes_alone(cluster: Cluster) -> None:
     assert isinstance(renewal.result(), Renewed)
 
 
-async def test_a_message_that_is_not_ours_changes_nothing(cluster: Cluster) -> None:
+async def test_malformed_peer_message_is_counted_and_ignored(cluster: Cluster) -> None:
     node = cluster.nodes["n1"]
     await cluster.settle()
     before = list(cluster.log.entries)
@@ -398,13 +398,13 @@ async def test_an_entry_of_a_newer_version_stops_the_node(cluster: Cluster) -> N
         cluster.nodes["n1"].apply(7, 1, newer)
 
 
-async def test_a_barrier_passes_only_with_a_leader(cluster: Cluster) -> None:
+async def test_barrier_completes_only_with_leader(cluster: Cluster) -> None:
     passing = asyncio.ensure_future(cluster.nodes["n2"].barrier())
     await cluster.settle()
     assert passing.result() is None
 
 
-async def test_the_session_ref_is_the_same_on_every_node_and_not_the_session(
+async def test_session_ref_is_equal_on_all_nodes_and_hides_session_id(
     cluster: Cluster,
 ) -> None:
     refs = {node.session_ref(SESSION) for node in cluster.nodes.values()}
@@ -427,7 +427,7 @@ async def test_large_operations_are_forwarded_in_several_messages(cluster: Clust
     assert sorted(task.result().token for task in tasks) == list(range(1, 41))
 
 
-async def test_what_a_gone_caller_leaves_is_given_back_however_long_the_next_leader_takes(
+async def test_disconnected_callers_waiter_is_withdrawn_after_long_election(
     cluster: Cluster,
 ) -> None:
     """time 0: a nameless waiter's caller leaves n2; time 1: there is no leader for longer than an operation waits for one;
@@ -447,7 +447,7 @@ async def test_what_a_gone_caller_leaves_is_given_back_however_long_the_next_lea
     assert not cluster.nodes["n3"].machine.lock("k").holders
 
 
-async def test_a_wait_that_outlasted_its_caller_leaves_no_lock(cluster: Cluster) -> None:
+async def test_grant_after_caller_timed_out_is_released(cluster: Cluster) -> None:
     """time 0: a nameless acquire waits at n2; time 1: no leader, so its wait does not end in time and its caller is told
     `unknown_outcome`; time 2: the new leader's first entry grants it, before the withdrawal. The grant is given back."""
     holder = await done(cluster, "n1", anonymous())
@@ -472,7 +472,7 @@ async def test_a_wait_that_outlasted_its_caller_leaves_no_lock(cluster: Cluster)
     assert not machine.lock("k").waiters
 
 
-async def test_a_full_node_still_gives_back(cluster: Cluster) -> None:
+async def test_overloaded_node_still_releases_abandoned_grants(cluster: Cluster) -> None:
     """Giving back is not refused for overload: each of them stems from an operation that was admitted within the bound."""
     holder = await done(cluster, "n1", anonymous())
     waiting = ask(cluster, "n2", anonymous(session="b" * 32, wait_ms=30_000))
@@ -490,7 +490,7 @@ async def test_a_full_node_still_gives_back(cluster: Cluster) -> None:
     assert cluster.nodes["n1"].machine.is_key_held_by_token("k", holder.token)
 
 
-async def test_a_node_that_starts_again_withdraws_its_callers_without_being_asked(
+async def test_restarted_node_withdraws_waiters_of_previous_boot(
     cluster: Cluster,
 ) -> None:
     """time 0: a nameless acquire waits at n2; time 1: n2 is killed and starts again, and no caller comes to it any more;
@@ -506,7 +506,7 @@ async def test_a_node_that_starts_again_withdraws_its_callers_without_being_aske
     waiting.cancel()
 
 
-async def test_a_grant_that_was_skipped_with_a_taken_over_state_is_given_back(
+async def test_anonymous_grant_skipped_by_snapshot_install_is_released(
     cluster: Cluster,
 ) -> None:
     """time 0: n2's nameless acquire is granted in the log, n2 has not applied it; time 1: n2 takes over a later state, and
@@ -525,7 +525,7 @@ async def test_a_grant_that_was_skipped_with_a_taken_over_state_is_given_back(
     assert not leader.machine.lock("k").holders
 
 
-async def test_the_leader_withdraws_those_who_wait_at_a_dead_node(cluster: Cluster) -> None:
+async def test_leader_withdraws_anonymous_waiters_of_dead_node(cluster: Cluster) -> None:
     """time 0: callers wait at n2, one without a name, one with; time 1: n2 is killed and does not come back; time 2: the lock is
     released. It goes to the one who can ask for it again through another node."""
     holder = await done(cluster, "n1", anonymous())
@@ -550,7 +550,7 @@ async def test_the_leader_withdraws_those_who_wait_at_a_dead_node(cluster: Clust
     named.cancel()
 
 
-async def test_a_caller_of_a_living_node_that_was_cut_off_is_told(cluster: Cluster) -> None:
+async def test_waiter_at_node_presumed_dead_is_answered_withdrawn(cluster: Cluster) -> None:
     """The leader took its node for dead: the wait ends at once and definitely when the node hears of it."""
     await done(cluster, "n1", anonymous())
     waiting = ask(cluster, "n2", anonymous(session="b" * 32, wait_ms=30_000))
@@ -565,7 +565,7 @@ async def test_a_caller_of_a_living_node_that_was_cut_off_is_told(cluster: Clust
     assert isinstance(await waiting, Withdrawn)
 
 
-async def test_a_node_goes_by_new_addresses_of_others_when_it_is_told_to(cluster: Cluster) -> None:
+async def test_node_applies_updated_peer_addresses(cluster: Cluster) -> None:
     """It shows them, has the engine use them, and says of which epoch they are; what is refused changes nothing."""
 
     class Book:
@@ -652,7 +652,7 @@ class Moving(Cluster):
 
 
 @pytest.mark.parametrize("seed", [1, 8, 13, 15, 33])
-async def test_every_node_serves_after_every_change(
+async def test_all_callers_are_answered_and_tables_converge_after_leader_changes(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each caller has an answer in the end, the tables are equal, and no node waits for yet another term."""

@@ -78,7 +78,9 @@ def node(request: pytest.FixtureRequest, pair: Pair) -> Node:
     return pair.one if request.param == "n1" else pair.two
 
 
-async def test_many_at_once_are_answered_one_by_one(pair: Pair, node: Node) -> None:
+async def test_bulk_submit_answers_each_operation_in_order_from_one_entry(
+    pair: Pair, node: Node
+) -> None:
     """In the order in which they were given, by one entry."""
     entries = len(pair.log.entries)
     calls = [
@@ -98,7 +100,7 @@ async def test_many_at_once_are_answered_one_by_one(pair: Pair, node: Node) -> N
 
 
 @pytest.mark.parametrize("is_awaited", [True, False])
-async def test_renewals_alone_wait_for_company(
+async def test_only_renewals_are_delayed_for_batching(
     pair: Pair, monkeypatch: pytest.MonkeyPatch, is_awaited: bool
 ) -> None:
     """For a moment, and then they go. Anything else goes at once, and takes them along."""
@@ -128,7 +130,7 @@ async def test_renewals_alone_wait_for_company(
     assert [type(call.said[0]) for call in last] == [Renewed, Passed]
 
 
-async def test_an_apply_says_which_other_nodes_wait_for_it(pair: Pair) -> None:
+async def test_apply_reports_other_nodes_with_waiting_callers(pair: Pair) -> None:
     """Then the leader tells that node at once how far the log is committed."""
     applied: list[object] = []
     apply = pair.one.apply
@@ -143,7 +145,7 @@ async def test_an_apply_says_which_other_nodes_wait_for_it(pair: Pair) -> None:
     assert applied == [set(), {"n2"}, set()]
 
 
-async def test_those_for_which_there_is_no_room_are_refused_one_by_one(pair: Pair) -> None:
+async def test_bulk_submit_refuses_operations_over_capacity_individually(pair: Pair) -> None:
     """What ends something is taken all the same."""
     pair.log.elect(None)
     node = pair.two
@@ -163,7 +165,7 @@ async def test_those_for_which_there_is_no_room_are_refused_one_by_one(pair: Pai
     assert not any(call.said for call in crowd)
 
 
-async def test_a_caller_of_many_that_goes_leaves_nothing(pair: Pair) -> None:
+async def test_abandoned_bulk_submit_operation_is_cleaned_up(pair: Pair) -> None:
     """As if it had been alone."""
     call = Call(NAMELESS)
     pair.two.submit_all([call])
@@ -190,7 +192,7 @@ async def test_observers_see_every_entry_and_all_of_its_outcomes(pair: Pair) -> 
     assert seconds == [0.0]
 
 
-async def test_a_barrier_says_why_it_did_not_pass(pair: Pair) -> None:
+async def test_failed_barrier_reports_reason(pair: Pair) -> None:
     """None: it did. A refusal is definite, and an unknown outcome is none."""
     for outcome in (Refused("no_leader", ""), Unknown("stopping"), Passed()):
         waiting = asyncio.ensure_future(pair.two.barrier())
@@ -201,7 +203,7 @@ async def test_a_barrier_says_why_it_did_not_pass(pair: Pair) -> None:
         pair.two._submissions.admitted.clear()
 
 
-async def test_a_node_that_stops_tells_everybody_who_still_waits(pair: Pair) -> None:
+async def test_stopping_node_answers_pending_callers_with_unknown_outcome(pair: Pair) -> None:
     """Whether it was sent, or waits for a lock, or for a leader: nobody knows what becomes of it."""
     held, waiting, sent, admitted = (
         Call(NAMELESS),
@@ -222,7 +224,7 @@ async def test_a_node_that_stops_tells_everybody_who_still_waits(pair: Pair) -> 
     ] * 3
 
 
-async def test_housekeeping_that_has_died_is_noticed(
+async def test_dead_housekeeping_timer_is_detected(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its timer may be late after a pause, and no more than that."""
@@ -241,7 +243,7 @@ async def test_housekeeping_that_has_died_is_noticed(
     await node.stop()
 
 
-async def test_what_a_node_says_of_itself(pair: Pair) -> None:
+async def test_node_status_reports_state_and_counts_leader_changes(pair: Pair) -> None:
     """The leaders that it has known are counted, and not the times without one."""
     assert pair.two.status().leader_changes == 1
     for leader in (None, "n1", "n1", "n2"):
@@ -253,7 +255,7 @@ async def test_what_a_node_says_of_itself(pair: Pair) -> None:
     assert len(pair.two.session_ref(SESSION)) == 16
 
 
-async def test_outcomes_of_an_earlier_life_answer_nobody(pair: Pair) -> None:
+async def test_outcomes_of_previous_boot_are_not_delivered_to_new_callers(pair: Pair) -> None:
     """Time 0: n2's first operation is applied, and n2 is killed. Time 1: it starts again, and its first caller comes while it reads
     the log. That caller gets the outcome of its own operation."""
     pair.two.submit_all([Call(OpenSession(SESSION, 10_000))])
@@ -274,7 +276,7 @@ async def test_outcomes_of_an_earlier_life_answer_nobody(pair: Pair) -> None:
     assert [type(said) for said in call.said] == [Granted]
 
 
-async def test_a_state_that_is_taken_over_is_the_state(pair: Pair) -> None:
+async def test_installed_snapshot_replaces_existing_state(pair: Pair) -> None:
     """Whatever was there before."""
     pair.two.submit_all([Call(OpenSession(SESSION, 10_000)), Call(Acquire(("k",), SESSION))])
     await pair.settle()

@@ -40,7 +40,7 @@ def without_boottime(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("without_boottime")
-def test_a_system_without_a_boot_clock_has_a_clock() -> None:
+def test_clock_falls_back_to_monotonic_without_clock_boottime() -> None:
     """macOS: its monotonic clock runs on in suspend, and there is none of the other name."""
     assert boot_clock.BOOT_CLOCK_ID == time.CLOCK_MONOTONIC
     before = time.monotonic_ns()
@@ -53,7 +53,7 @@ def test_engine_and_node_read_one_clock() -> None:
 
 
 @pytest.mark.parametrize("most", [OPEN_MAX, 300_000])
-def test_no_limit_that_is_not_taken_leaves_room_for_callers(
+def test_open_file_limit_is_raised_when_infinite_limit_is_rejected(
     monkeypatch: pytest.MonkeyPatch, most: int
 ) -> None:
     """256 descriptors, a hard limit of "infinite", and an error for whoever asks for that."""
@@ -73,11 +73,11 @@ def test_no_limit_that_is_not_taken_leaves_room_for_callers(
     assert room == min(HttpLimits().connections_max, taken - descriptors.RESERVED_DESCRIPTORS)
 
 
-def test_a_process_with_few_descriptors_takes_callers() -> None:
+def test_low_open_file_limit_caps_connections() -> None:
     assert descriptors.cap_connection_limits(HttpLimits(), 256).connections_max == 128
 
 
-async def test_a_name_that_is_loopback_here_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_hostname_resolving_to_loopback_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     """Debian's /etc/hosts gives a machine's own name the address 127.0.1.1: no other node reaches what listens there."""
     known = {"n1.example": ["127.0.1.1"], "both.example": ["127.0.1.1", "10.0.0.1"]}
 
@@ -90,7 +90,9 @@ async def test_a_name_that_is_loopback_here_is_told(monkeypatch: pytest.MonkeyPa
     assert await find_loopback_hostnames(NodeConfig("n1", local, hidden, Path())) == [hidden]
 
 
-def test_no_limit_at_all_is_no_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unlimited_open_files_leave_connection_limits_unchanged(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(resource, "getrlimit", lambda _: (resource.RLIM_INFINITY,) * 2)
     assert (
         descriptors.cap_connection_limits(HttpLimits(), descriptors.raise_open_file_limit())
@@ -99,7 +101,7 @@ def test_no_limit_at_all_is_no_limit(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("knows_it", [True, False])
-def test_files_and_directories_go_through_the_cache_of_the_drive(
+def test_sync_uses_f_fullfsync_and_falls_back_when_unsupported(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, knows_it: bool
 ) -> None:
     """Where there is F_FULLFSYNC, `fsync` promises less. A network file system may not know it: then `fsync` is all there is."""
@@ -124,7 +126,7 @@ def test_files_and_directories_go_through_the_cache_of_the_drive(
     assert plain == ([] if knows_it else synced)
 
 
-def test_an_error_of_the_disk_is_no_reason_to_promise_less(
+def test_f_fullfsync_disk_error_raises_without_fallback(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     def broken(_: int, __: int) -> int:

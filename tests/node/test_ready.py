@@ -44,7 +44,7 @@ async def started() -> Started:
     return started
 
 
-async def test_a_node_that_has_not_heard_how_far_the_log_is_is_not_ready(started: Started) -> None:
+async def test_node_is_not_ready_before_learning_leader_commit_index(started: Started) -> None:
     """time 0: n1 starts with a disk that is 1,000 entries old; time 1: it hears who leads, and all that it knows of is applied."""
     for _ in range(8):
         started.run_housekeeping()
@@ -53,7 +53,7 @@ async def test_a_node_that_has_not_heard_how_far_the_log_is_is_not_ready(started
         assert started.node.lag_ms is None
 
 
-async def test_a_node_that_catches_up_is_ready_when_it_is_there(started: Started) -> None:
+async def test_node_becomes_ready_after_catching_up(started: Started) -> None:
     started.engine.leader_commit_index = 1_000
     for applied in (0, 300, 999):
         started.engine.applied_index = applied
@@ -64,7 +64,7 @@ async def test_a_node_that_catches_up_is_ready_when_it_is_there(started: Started
     assert started.node.lag_ms == 0
 
 
-async def test_a_node_that_keeps_up_under_load_is_ready_although_it_is_never_at_the_end(
+async def test_node_slightly_behind_under_load_stays_ready(
     started: Started,
 ) -> None:
     """Whenever housekeeping looks, the leader has committed a little more than is applied here."""
@@ -87,7 +87,7 @@ async def test_a_node_that_lags_for_longer_than_the_bound_is_not_ready(started: 
     assert started.node.lag_ms == (started.now_ns - began_ns) // 1_000_000
 
 
-async def test_a_failover_is_a_moment_without_a_leader_and_not_another_start(
+async def test_caught_up_node_is_ready_as_soon_as_new_leader_is_known(
     started: Started,
 ) -> None:
     """Who was at the end a moment ago needs no new word of the new leader to take callers."""

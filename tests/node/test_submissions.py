@@ -33,7 +33,7 @@ class Books(SubmissionTracker):
         return made
 
 
-async def test_each_gets_its_number_when_a_leader_is_known() -> None:
+async def test_operations_get_gapless_sequence_numbers_once_leader_is_known() -> None:
     """Without a gap; who has gone by then gets none."""
     books = Books()
     _, gone, answered, last = books.admit(*[Barrier()] * 4)
@@ -52,7 +52,7 @@ async def test_each_gets_its_number_when_a_leader_is_known() -> None:
     assert (books.in_flight, books.applied_count) == (2, 1)
 
 
-async def test_a_leader_is_sent_what_it_has_not_got_in_pieces() -> None:
+async def test_unapplied_operations_are_sent_to_leader_in_batches() -> None:
     """From the oldest that is not applied, however much was sent before."""
     books = Books()
     assert books.next_unsent_batch(9) == (0, [])
@@ -73,7 +73,7 @@ async def test_a_leader_is_sent_what_it_has_not_got_in_pieces() -> None:
     assert books.next_unsent_batch(9) == (0, [])
 
 
-async def test_what_is_before_an_answered_one_is_not_sent_again() -> None:
+async def test_operations_before_answered_one_are_not_resent() -> None:
     """Renewals are answered first, however many an entry has."""
     books = Books()
     books.admit(*[Barrier()] * 5_000)
@@ -85,7 +85,7 @@ async def test_what_is_before_an_answered_one_is_not_sent_again() -> None:
     assert books.next_unsent_batch(9)[1] == []
 
 
-async def test_a_caller_is_answered_once() -> None:
+async def test_caller_is_answered_once_with_its_own_outcome() -> None:
     """By its own outcome, at its end. What is not known here is nobody's."""
     books = Books()
     one, two = books.admit(NAMELESS, NAMED)
@@ -115,7 +115,7 @@ class TestACallerThatHasGone:
             (Release("s" * 32, 1), Released(1), False),
         ],
     )
-    async def test_before_the_outcome(
+    async def test_caller_leaving_before_outcome_releases_later_anonymous_grant(
         self, operation: Operation, outcome: Outcome, is_given_back: bool
     ) -> None:
         """Nothing can be said yet; the node learns of the grant later."""
@@ -127,7 +127,7 @@ class TestACallerThatHasGone:
         orphan = books.record_outcome(1, outcome)
         assert orphan == (OrphanedAcquire(gone, granted()) if is_given_back else None)
 
-    async def test_while_it_waits(self) -> None:
+    async def test_caller_leaving_while_queued_withdraws_waiter(self) -> None:
         """The waiter is withdrawn at once; and if it begins to wait afterwards, then."""
         books = Books()
         waiting, late = books.admit(NAMELESS, NAMELESS)
@@ -137,7 +137,7 @@ class TestACallerThatHasGone:
         assert books.mark_caller_disconnected(late) is None
         assert books.record_outcome(2, Queued(0)) == OrphanedAcquire(late, may_be_repeated=True)
 
-    async def test_after_the_outcome_which_it_has_not_taken(self) -> None:
+    async def test_caller_leaving_with_unread_outcome_releases_anonymous_grant(self) -> None:
         """The grant came in the same turn of the loop."""
         books = Books()
         nameless, named, refused = books.admit(NAMELESS, NAMED, NAMELESS)
@@ -151,7 +151,7 @@ class TestACallerThatHasGone:
 
 
 class TestTime:
-    async def test_without_a_leader_it_is_refused_for_certain(self) -> None:
+    async def test_unsent_operation_is_refused_after_leader_timeout(self) -> None:
         """At the limit, and not before; each by its own age."""
         books = Books()
         first, second = books.admit(Barrier()) + books.admit(Barrier(), now_ms=1)
@@ -164,7 +164,7 @@ class TestTime:
         assert not second.future.done()
         assert list(books.admitted) == [second]
 
-    async def test_what_was_sent_to_a_leader_is_unknown(self) -> None:
+    async def test_sent_operation_times_out_with_unknown_outcome(self) -> None:
         """It may still act. A nameless grant is given back when it comes after all."""
         books = Books()
         first, second = books.admit(NAMELESS) + books.admit(NAMELESS, now_ms=1)
@@ -178,7 +178,7 @@ class TestTime:
         assert books.record_outcome(1, granted()) == OrphanedAcquire(first, granted())
         assert books.record_outcome(2, granted(2)) is None
 
-    async def test_a_wait_may_take_as_long_as_it_was_asked_for(self) -> None:
+    async def test_waiting_acquire_times_out_after_wait_plus_grace_period(self) -> None:
         """And a while, in which its end is decided. Then its waiter is withdrawn, once."""
         books = Books()
         (waiting,) = books.admit(Acquire(("k",), "s" * 32, ttl_ms=1_000, wait_ms=700))
@@ -193,7 +193,7 @@ class TestTime:
         assert books.record_outcome(1, granted()) == OrphanedAcquire(waiting, granted())
 
 
-async def test_a_state_that_is_taken_over_has_no_outcomes() -> None:
+async def test_snapshot_install_ends_covered_operations_except_live_waiters() -> None:
     """What it contains ends without one, but for those who still wait there; of these, the ones without a caller are withdrawn."""
     books = Books()
     decided, patient, left, left_before, queued, dequeued, later = books.admit(*[NAMELESS] * 7)

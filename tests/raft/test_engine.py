@@ -119,7 +119,7 @@ async def three(tmp_path: Path) -> AsyncIterator[Nodes]:
     await nodes.stop_all()
 
 
-async def test_three_engines_agree_and_report(three: Nodes) -> None:
+async def test_three_engines_replicate_and_report_consistent_status(three: Nodes) -> None:
     """Elect, propose, apply everywhere; what the engine says of itself is consistent."""
     leader = await three.leader()
     engine = three.engines[leader]
@@ -174,7 +174,7 @@ async def test_messages_to_a_peer_that_does_not_read_are_refused(three: Nodes) -
     assert sent > 3
 
 
-async def test_the_buffer_may_be_full_to_the_last_byte(
+async def test_send_buffer_accepts_messages_up_to_exact_limit(
     three: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one = three.engines["n1"]
@@ -183,7 +183,7 @@ async def test_the_buffer_may_be_full_to_the_last_byte(
     assert [one.send_to_peer("n2", bytes(size)) for size in (11, 10)] == [False, True]
 
 
-async def test_a_restarted_node_has_a_new_boot_and_everything_it_had(three: Nodes) -> None:
+async def test_restarted_node_has_new_boot_number_and_replays_journal(three: Nodes) -> None:
     """It replays its journal, and follows the present leader."""
     leader = await three.leader()
     three.hosts[leader].queue.append(b"x")
@@ -241,7 +241,7 @@ async def test_d12_a_host_that_raises_stops_the_engine(tmp_path: Path) -> None:
     await nodes.stop("n1")
 
 
-async def test_an_error_of_the_disk_stops_the_engine(three: Nodes) -> None:
+async def test_disk_error_stops_engine(three: Nodes) -> None:
     """What could not be synced is never acknowledged, and the others go on."""
     nodes = three
     leader = await nodes.leader()
@@ -264,7 +264,9 @@ async def test_an_error_of_the_disk_stops_the_engine(three: Nodes) -> None:
     assert await nodes.leader() != leader
 
 
-async def test_an_error_of_the_disk_while_an_operator_asks_stops_the_engine(three: Nodes) -> None:
+async def test_disk_error_during_admin_request_stops_engine_with_unknown_outcome(
+    three: Nodes,
+) -> None:
     """The entry may be on the disk or not: the operator is told that it is unknown, and the node leads no more."""
     nodes = three
     leader = await nodes.leader()
@@ -286,7 +288,7 @@ async def test_an_error_of_the_disk_while_an_operator_asks_stops_the_engine(thre
     assert await nodes.leader() != leader
 
 
-async def test_a_port_in_use_is_a_sentence_and_frees_the_directory(tmp_path: Path) -> None:
+async def test_port_in_use_fails_startup_and_unlocks_directory(tmp_path: Path) -> None:
     """Nothing is damaged: the next start, on a free port, works."""
     nodes = Nodes(tmp_path, 1)
     with socket.socket() as taken:
@@ -330,7 +332,7 @@ async def test_an_impossible_configuration_is_refused(
     assert list(tmp_path.iterdir()) == []  # noqa: ASYNC240 - a test may block
 
 
-async def test_d25_after_a_stall_sockets_are_read_before_an_election(three: Nodes) -> None:
+async def test_d25_stalled_follower_reads_sockets_before_starting_election(three: Nodes) -> None:
     """A follower's loop stands still for far longer than an election time, while heartbeats wait
     in its socket: it does not stand for election when it goes on."""
     leader = await three.leader()
@@ -360,7 +362,7 @@ def driven(node: Node, tmp_path: Path) -> RoundScheduler:
     return scheduler
 
 
-def test_d25_also_between_a_heartbeat_and_its_round(tmp_path: Path) -> None:
+def test_d25_stall_between_heartbeat_and_round_starts_no_election(tmp_path: Path) -> None:
     """Time 0: a heartbeat puts the election off, for less long than the last one. Time 1: the loop stands still for longer."""
     node = follower()
     scheduler = driven(node, tmp_path)
@@ -372,7 +374,7 @@ def test_d25_also_between_a_heartbeat_and_its_round(tmp_path: Path) -> None:
     assert node.kernel.leader == "n2"
 
 
-def test_a_round_is_made_at_the_earliest_deadline(tmp_path: Path) -> None:
+def test_engine_schedules_round_at_earliest_deadline(tmp_path: Path) -> None:
     """Time 0: a node alone has none. Time 1: it connects, and would stand for election after the longest time."""
     node = Node("n2", "n3")
     scheduler = driven(node, tmp_path)
@@ -390,31 +392,37 @@ def test_a_round_is_made_at_the_earliest_deadline(tmp_path: Path) -> None:
 class TestSeams:
     """The engine starts only on the library that it was written against."""
 
-    def test_the_installed_library_is_right(self) -> None:
+    def test_installed_pysyncobj_passes_compatibility_check(self) -> None:
         """Otherwise the rest of the suite would mean nothing."""
         pysyncobj_adapter.check_library_compatibility()
 
-    def test_another_version_is_refused(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_other_pysyncobj_version_is_refused(self, monkeypatch: pytest.MonkeyPatch) -> None:
         """The sentence says which one to install."""
         monkeypatch.setattr(pysyncobj_adapter, "VERSION", "0.3.18")
         with pytest.raises(EngineFailure, match=r"install pysyncobj==0\.3\.17"):
             pysyncobj_adapter.check_library_compatibility()
 
     @pytest.mark.parametrize("name", pysyncobj_adapter.REQUIRED_METHODS)
-    def test_a_missing_method_is_named(self, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_missing_pysyncobj_method_is_named_in_error(
+        self, name: str, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         """Each that is replaced or called."""
         monkeypatch.delattr(pysyncobj_adapter.library.SyncObj, name)
         with pytest.raises(EngineFailure, match=name):
             pysyncobj_adapter.check_library_compatibility()
 
     @pytest.mark.parametrize("name", pysyncobj_adapter.REQUIRED_GLOBALS)
-    def test_a_missing_name_is_named(self, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_missing_patched_pysyncobj_name_is_named_in_error(
+        self, name: str, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         """Each that is patched."""
         monkeypatch.delattr(pysyncobj_adapter.library, name)
         with pytest.raises(EngineFailure, match=name):
             pysyncobj_adapter.check_library_compatibility()
 
-    def test_a_missing_attribute_is_named(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_missing_pysyncobj_attribute_is_named_in_error(
+        self, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         """Checked on the object that is made, before it is used."""
         monkeypatch.setattr(
             pysyncobj_adapter,
@@ -425,7 +433,7 @@ class TestSeams:
             kernel("n1", ("n2",), clock=VirtualClock())
 
 
-async def test_a_leader_that_is_removed_gives_the_leadership_away_first(three: Nodes) -> None:
+async def test_leader_transfers_leadership_before_its_removal(three: Nodes) -> None:
     """It would not remove itself. The new leader may ask for a moment before it changes the members."""
     leader = await three.leader()
     with contextlib.suppress(AdminRefused):
@@ -436,7 +444,7 @@ async def test_a_leader_that_is_removed_gives_the_leadership_away_first(three: N
     assert (engine.members_index > 0) == (len(engine.members) < 3)
 
 
-async def test_an_engine_that_does_not_run_has_nothing_and_refuses(three: Nodes) -> None:
+async def test_engine_refuses_requests_before_start_and_after_stop(three: Nodes) -> None:
     """Neither before its start nor after its end. A new directory founds no cluster unless it is told to."""
     config = three.config("n1")
     idle = Engine(config, NoisyHost(), rng=random.Random(0))  # noqa: S311 - a seeded run

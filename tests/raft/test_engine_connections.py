@@ -29,7 +29,7 @@ from holdfast_jepsen.doubles.memory_cluster import VirtualClock
 from kit.waiting import until
 
 
-async def test_nothing_is_replicated_over_a_full_connection(three: Nodes) -> None:  # noqa: F811
+async def test_replication_pauses_on_full_connection_and_resumes(three: Nodes) -> None:  # noqa: F811
     """Its peer gets what it missed as soon as there is room; the others do not wait for it."""
     leader = await three.leader()
     slow, quick = (name for name in three.members if name != leader)
@@ -68,7 +68,7 @@ class Closed(AcceptAllPeers):
         return HandshakeVerdict(NEW_DIRECTORY)
 
 
-async def test_a_peer_that_refuses_is_dialed_less_often_than_one_that_is_away() -> None:
+async def test_refusing_peer_is_redialed_less_often_than_unreachable_peer() -> None:
     """Only an operator can change the one; the other may be there any moment."""
     ports = find_free_ports(2)
     members = {"n1": ("127.0.0.1", ports[0]), "n2": ("127.0.0.1", ports[1])}
@@ -90,7 +90,7 @@ async def test_a_peer_that_refuses_is_dialed_less_often_than_one_that_is_away() 
 
 
 @pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="needs the list of descriptors")
-def test_a_kernel_opens_nothing() -> None:
+def test_kernel_opens_no_socket_or_pipe() -> None:
     """Neither a socket nor a pipe, although pysyncobj would: the engine has its own."""
     before = set(Path("/proc/self/fd").iterdir())
     kernels = [kernel("n1", ("n2", "n3"), clock=VirtualClock()) for _ in range(5)]
@@ -100,7 +100,7 @@ def test_a_kernel_opens_nothing() -> None:
     assert len(kernels) == 5
 
 
-def test_a_kernel_leaves_the_library_as_it_was() -> None:
+def test_kernel_restores_patched_pysyncobj_names() -> None:
     """Its names are replaced only while the node is made. The clock is set before each call."""
     names = set(pysyncobj_adapter.REQUIRED_GLOBALS) - {"monotonicTime"}
     before = {name: getattr(pysyncobj_adapter.library, name) for name in names}

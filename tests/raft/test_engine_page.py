@@ -74,7 +74,7 @@ def test_a_row_names_a_test_that_shows_the_stock_library_failing(number: int) ->
 
 
 @pytest.mark.parametrize("cited", TESTS)
-def test_a_test_that_the_page_names_exists(cited: str) -> None:
+def test_every_test_cited_by_engine_page_exists(cited: str) -> None:
     name, *path = cited.split("::")
     assert (ROOT / name).is_file()
     if path:
@@ -84,7 +84,7 @@ def test_a_test_that_the_page_names_exists(cited: str) -> None:
 
 
 @pytest.mark.parametrize("cited", NAMES)
-def test_a_function_that_the_page_names_exists(cited: str) -> None:
+def test_every_function_cited_by_engine_page_exists(cited: str) -> None:
     module, *path = cited.split(".")
     (file,) = RAFT.rglob(f"{module}.py")
     found = importlib.import_module(".".join(file.relative_to(ROOT).with_suffix("").parts[1:]))
@@ -98,13 +98,13 @@ def test_the_page_lists_every_private_member_that_the_adapter_uses() -> None:
     assert {name for name in used if f"`{name}`" not in PAGE} == set()
 
 
-def test_the_page_names_enough_for_these_checks_to_mean_something() -> None:
+def test_engine_page_yields_enough_references_to_check() -> None:
     """A change of the page's form must not switch them off."""
     assert len(TESTS) > 80
     assert len(NAMES) > 40
 
 
-def test_d26_stock_fails_a_command_that_it_has_queued_and_ours_has_no_queue(
+def test_d26_stock_fails_queued_command_and_holdfast_has_no_queue(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Stock opens a pipe that can be full, and queues what it then reports as failed."""
@@ -131,7 +131,7 @@ def test_d26_stock_fails_a_command_that_it_has_queued_and_ours_has_no_queue(
         node._raft._applyCommand(b"x", None, 0)
 
 
-def test_d27_a_leader_never_goes_beyond_the_end_of_its_log() -> None:
+def test_d27_leader_next_index_never_exceeds_log_end() -> None:
     """A follower that has more than the leader asks for an entry that does not exist."""
     assert next_index_after_rejection(Ack(1, 500, False, True, 1), 0, 7) == 8
     three = Shielded()

@@ -53,7 +53,7 @@ def network(node: str, ports: Sequence[int], secret: bytes = b"secret") -> tuple
     return PeerNetwork(config, ears, rng=rng, new_nonce=os.urandom), ears
 
 
-async def test_a_peer_is_dialed_where_it_is_now() -> None:
+async def test_moved_peer_is_dialed_at_new_address() -> None:
     """time 0: connected; time 1: n2 dies, and comes back elsewhere; time 2: n1 is told where."""
     here, old, new = find_free_ports(3)
     one, ears = network("n1", (here, old))
@@ -71,7 +71,7 @@ async def test_a_peer_is_dialed_where_it_is_now() -> None:
     await moved.stop()
 
 
-async def test_an_address_makes_nobody_a_peer() -> None:
+async def test_listener_at_new_address_without_secret_is_refused() -> None:
     """Who listens there and does not know the secret is refused, as anywhere."""
     here, old, new = find_free_ports(3)
     one, ears = network("n1", (here, old))

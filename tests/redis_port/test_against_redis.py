@@ -149,11 +149,11 @@ async def run_scenario(real, scenario):
 
 @examples(120)
 @given(scenario=generated.scenario)
-def test_commands_transactions_and_scripts(real, scenario):
+def test_commands_transactions_and_scripts_match_real_redis(real, scenario):
     asyncio.run(run_scenario(real, scenario))
 
 
-async def test_lua_snippets(pair):
+async def test_lua_snippets_match_real_redis(pair):
     for snippet in SNIPPETS:
         await pair.compare(
             ["DEL", "a", "b"], ["EVAL", snippet, 2, "a", "b", "x", "y", "z"], ["MGET", "a", "b"]
@@ -163,13 +163,13 @@ async def test_lua_snippets(pair):
 @examples(300)
 @given(text=generated.json_text | generated.damaged_json)
 @example(text='{"a":[1,2,{"b":null}],"c":"\\ud83d\\ude00/\\u00e9"}')
-async def test_cjson(pair, text):
+async def test_cjson_matches_real_redis(pair, text):
     await pair.compare(["EVAL", "return cjson.encode(cjson.decode(ARGV[1]))", 0, text])
 
 
 @examples(200)
 @given(number=st.floats() | st.decimals(-(10**12), 10**12, places=3))
-async def test_numbers_as_arguments(pair, number):
+async def test_lua_numbers_as_command_arguments_match_real_redis(pair, number):
     """Redis sometimes prints a seventeenth digit where sixteen identify the number, so longer ones are compared by value."""
     request = ["EVAL", "return redis.call('echo', tonumber(ARGV[1]))", 0, str(number)]
     (ours,), (theirs,) = await pair.ask_port(request), pair.real.pipeline(request)
@@ -178,7 +178,7 @@ async def test_numbers_as_arguments(pair, number):
 
 @examples(300)
 @given(pattern=generated.glob)
-async def test_glob_patterns(pair, pattern):
+async def test_glob_patterns_match_real_redis(pair, pattern):
     names = [*generated.KEYS, "ab", "aab", "*", "[", "]", "^", "-", "\\", "a-", "é"]
     await pair.compare(["MSET", *(word for name in names for word in (name, 1))], ["KEYS", pattern])
 

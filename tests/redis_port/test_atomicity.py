@@ -74,7 +74,7 @@ CHANGES = [
 
 @pytest.mark.parametrize("is_seen_by_node", [True, False])
 @pytest.mark.parametrize(("key", "changes"), CHANGES)
-async def test_watch_notices(say, node, key, changes, is_seen_by_node):
+async def test_exec_aborts_when_watched_key_changed(say, node, key, changes, is_seen_by_node):
     await say("SET", "held", "me")
     await say("WATCH", key)
     for change in changes:
@@ -83,14 +83,14 @@ async def test_watch_notices(say, node, key, changes, is_seen_by_node):
     assert (reply, await say("EXISTS", "mine")) == (NULL_ARRAY, 0)
 
 
-async def test_watch_notices_an_expiry(say, node):
+async def test_exec_aborts_when_watched_key_expired(say, node):
     await say("SET", "held", "me", "PX", 100)
     await say("WATCH", "held")
     node.pass_time(100)
     assert (await say.pipeline(["MULTI"], ["EXEC"]))[-1] is NULL_ARRAY
 
 
-async def test_watch_fails_safely_once_the_history_has_forgotten():
+async def test_exec_aborts_when_history_of_watched_key_was_evicted():
     say = Port(OneNode(Limits(previous_max=2))).connect()
     await say("WATCH", "free")
     for key in ("free", "a", "b"):

@@ -67,7 +67,7 @@ def faults(cluster: Cluster, libraries: Libraries) -> Iterator[dict[Story, str]]
 
 
 @pytest.mark.parametrize("story", STORIES, ids=str)
-def test_a_client_has_its_locks(faults: dict[Story, str], story: Story) -> None:
+def test_third_party_lock_client_scenario_passes(faults: dict[Story, str], story: Story) -> None:
     assert not faults[story]
 
 
@@ -78,7 +78,7 @@ def test_redis_py_passes_its_own_tests(
     assert not libraries.fault_of_redis_py(version, cluster.ports[0])
 
 
-async def test_redis_py_with_asyncio(cluster: Cluster) -> None:
+async def test_redis_py_asyncio_lock_works(cluster: Cluster) -> None:
     first, second = (redis.asyncio.Redis(port=port, protocol=3) for port in cluster.ports[:2])
     async with first, second:
         async with first.lock("asyncio", timeout=60) as lock:
@@ -90,7 +90,7 @@ async def test_redis_py_with_asyncio(cluster: Cluster) -> None:
             assert await first.execute_command("FENCE", "asyncio", lock.local.token) > fence
 
 
-def test_both_kinds_of_clients_exclude_each_other(cluster: Cluster) -> None:
+def test_redis_and_native_clients_exclude_each_other(cluster: Cluster) -> None:
     with (
         redis.Redis(port=cluster.ports[0]) as client,
         holdfast.connect_sync(cluster.endpoints) as hf,
@@ -107,7 +107,7 @@ def test_both_kinds_of_clients_exclude_each_other(cluster: Cluster) -> None:
         client.delete("both")
 
 
-def test_the_command_tells_the_port_from_a_redis(cluster: Cluster) -> None:
+def test_capabilities_command_distinguishes_port_from_real_redis(cluster: Cluster) -> None:
     address = f"redis://127.0.0.1:{cluster.ports[1]}"
     shown = CliRunner().invoke(command, ["capabilities", address, "--require", "failover=keeps"])
     assert shown.exit_code == 0
@@ -120,7 +120,7 @@ def test_the_command_tells_the_port_from_a_redis(cluster: Cluster) -> None:
         hf.lock("k", wait=0).__enter__()
 
 
-async def test_tls_and_identities_are_those_of_http(
+async def test_redis_port_uses_same_tls_and_identities_as_http(
     tmp_path: Path, new_cluster: ClusterFactory
 ) -> None:
     ca, callers, token = trustme.CA(), trustme.CA(), "holdfast_of-a-test"
@@ -161,7 +161,7 @@ access:
                 await stranger.get("payments/1")
 
 
-def test_the_programs_of_the_page_work(cluster: Cluster, tmp_path: Path) -> None:
+def test_documented_example_programs_run(cluster: Cluster, tmp_path: Path) -> None:
     page = (Path(__file__).parents[2] / "docs" / "guide" / "redis-port.md").read_text()
     programs = re.findall(r"^```python\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
     said = [

@@ -32,7 +32,7 @@ OK = StatusReply("OK")
 DAY_MS = 24 * 3600 * 1000
 
 
-async def test_a_lock_from_set_to_del(say: Speaker, node: OneNode) -> None:
+async def test_set_nx_excludes_others_until_del(say: Speaker, node: OneNode) -> None:
     assert await say("SET", "k", "me", "NX", "PX", 10_000) == OK
     assert await say("SET", "k", "you", "NX", "PX", 10_000) is None
     assert await say("SET", "k", "me", "NX", "PX", 10_000) is None
@@ -44,7 +44,7 @@ async def test_a_lock_from_set_to_del(say: Speaker, node: OneNode) -> None:
     assert (await say("GET", "k"), await say("PTTL", "k"), await say("DEL", "k")) == (None, -2, 0)
 
 
-async def test_a_lock_ends_with_its_time(say: Speaker, node: OneNode) -> None:
+async def test_lock_expires_after_its_ttl(say: Speaker, node: OneNode) -> None:
     await say("SET", "k", "me", "EX", 5)
     assert await say("PEXPIRE", "k", 8_000) == 1
     node.pass_time(7_500)
@@ -55,7 +55,7 @@ async def test_a_lock_ends_with_its_time(say: Speaker, node: OneNode) -> None:
     assert await say("PEXPIRE", "k", 8_000) == 0
 
 
-async def test_without_a_time_a_lock_has_no_end(say: Speaker, node: OneNode) -> None:
+async def test_lock_without_ttl_never_expires(say: Speaker, node: OneNode) -> None:
     await say("SET", "k", "me", "NX")
     await say("SET", "timed", "me", "PX", DAY_MS)
     node.skip_time(30 * DAY_MS)
@@ -96,7 +96,7 @@ async def test_a_redisson_owner_keeps_one_fence(say: Speaker) -> None:
     assert await say("FENCE", "k", "c:1") == 2
 
 
-async def test_set_takes_a_lock_from_another_client(say: Speaker, node: OneNode) -> None:
+async def test_set_xx_takes_over_lock_of_another_client(say: Speaker, node: OneNode) -> None:
     await say("SET", "k", "me", "PX", 5_000)
     assert await say("FENCE", "k", "me") == 1
     assert await say("SET", "k", "you", "XX", "PX", 9_000) == OK
@@ -125,7 +125,9 @@ async def test_holdfast_clients_and_redis_clients_exclude_each_other(
     assert not isinstance(node.apply(Acquire(("k",), "holdfast-client")), Granted)
 
 
-async def test_what_was_read_is_what_is_changed(say: Speaker, node: OneNode) -> None:
+async def test_conditional_write_fails_if_holder_changed_after_read(
+    say: Speaker, node: OneNode
+) -> None:
     """The lock ends, and somebody else takes it, between the look at the table and the operation."""
     await say("SET", "k", "me", "PX", 5_000)
     another = set_elsewhere("k", "you", 5_000)
@@ -136,7 +138,7 @@ async def test_what_was_read_is_what_is_changed(say: Speaker, node: OneNode) -> 
     assert await say("SET", "k", "me", "NX", "PX", 5_000) == OK
 
 
-async def test_only_one_of_two_releases_counts(say: Speaker, node: OneNode) -> None:
+async def test_only_one_of_two_concurrent_releases_succeeds(say: Speaker, node: OneNode) -> None:
     """The same lock is released at another node, which this one does not know yet."""
     await say("SET", "k", "me", "PX", 5_000)
     node.before = [set_elsewhere("k", None)]
@@ -159,7 +161,7 @@ async def test_only_one_of_two_releases_counts(say: Speaker, node: OneNode) -> N
         bytes(range(256)) * 16,
     ],
 )
-async def test_any_value_of_up_to_4_kib_comes_back(say: Speaker, value: bytes) -> None:
+async def test_any_value_of_up_to_4_kib_round_trips(say: Speaker, value: bytes) -> None:
     assert await say("SET", "k", value) == OK
     assert await say("GET", "k") == value
     assert await say("SET", "k", "me", "IFEQ", value) == OK
@@ -194,16 +196,14 @@ async def test_any_value_of_up_to_4_kib_comes_back(say: Speaker, value: bytes) -
         (("EVALSHA", "0" * 40, 0), "NOSCRIPT"),
     ],
 )
-async def test_what_is_refused_names_the_cause(
+async def test_refused_command_error_names_cause(
     say: Speaker, words: tuple[str, ...], reason: str
 ) -> None:
     assert reason in said(await say(*words))
     assert await say("PING") == StatusReply("PONG")
 
 
-async def test_a_transaction_acts_as_one_or_not_at_all(
-    say: Speaker, connect: Callable[..., Speaker]
-) -> None:
+async def test_transaction_is_atomic(say: Speaker, connect: Callable[..., Speaker]) -> None:
     await say("SET", "k", "me", "PX", 5_000)
     other = connect()
 
@@ -225,7 +225,7 @@ async def test_a_transaction_acts_as_one_or_not_at_all(
     assert "EXECABORT" in said(await say("EXEC"))
 
 
-async def test_who_may_do_what_is_asked_as_everywhere(connect: Callable[..., Speaker]) -> None:
+async def test_commands_require_authentication_and_rights(connect: Callable[..., Speaker]) -> None:
     may = [PermissionSettings(["acquire"], ["mine/"]), PermissionSettings(["read"], ["seen/"])]
 
     token = "a token of the test"  # noqa: S105
@@ -246,7 +246,7 @@ async def test_who_may_do_what_is_asked_as_everywhere(connect: Callable[..., Spe
     assert isinstance(await connect(access)("HELLO", 3, "AUTH", "default", token), dict)
 
 
-async def test_what_clients_ask_when_they_connect(say: Speaker) -> None:
+async def test_connection_handshake_commands_are_supported(say: Speaker) -> None:
     hello = await say("HELLO", 3, "SETNAME", "worker-7")
     assert isinstance(hello, dict)
     assert hello[b"proto"] == 3
@@ -259,7 +259,7 @@ async def test_what_clients_ask_when_they_connect(say: Speaker) -> None:
     assert (await say("ECHO", "x"), await say("WAIT", 1, 100)) == (b"x", 1)
 
 
-async def test_who_waits_for_a_lock_is_told_when_it_is_free(
+async def test_blpop_waiter_is_woken_when_lock_is_freed(
     say: Speaker, connect: Callable[..., Speaker], node: OneNode
 ) -> None:
     """As python-redis-lock waits: whatever ends the lock, the first who waits is told, and the next one if it stays free."""
@@ -282,14 +282,14 @@ async def test_who_waits_for_a_lock_is_told_when_it_is_free(
         assert "not lists" in said(await say(*words))
 
 
-async def test_who_has_gone_waits_no_more(say: Speaker) -> None:
+async def test_disconnect_ends_blpop_wait(say: Speaker) -> None:
     await say("SET", "lock:k", "me", "NX")
     waiting = asyncio.create_task(say("BLPOP", "lock-signal:k", 0))
     say.disconnected.set_result(None)
     assert await waiting == NULL_ARRAY
 
 
-async def test_redisson_counts_how_often_its_owner_has_entered(say: Speaker) -> None:
+async def test_redisson_reentry_count_is_tracked(say: Speaker) -> None:
     assert await say("HINCRBY", "k", "thread 7", 1) == 1
     assert await say("PEXPIRE", "k", 5_000) == 1
     assert await say("HINCRBY", "k", "thread 7", 1) == 2
@@ -304,7 +304,7 @@ async def test_redisson_counts_how_often_its_owner_has_entered(say: Speaker) -> 
     assert (await say("GET", latch), await say("DEL", latch)) == (None, 0)
 
 
-async def test_a_channel_tells_when_its_lock_is_free(say: Speaker) -> None:
+async def test_subscriber_is_notified_when_lock_is_freed(say: Speaker) -> None:
     """Between the answers to other requests, as long as somebody subscribes."""
     channel = b"redisson_lock__channel:{k}"
     await say("SET", "k", "me", "NX")

@@ -177,7 +177,7 @@ async def test_whole_and_split_requests_get_the_same_responses(seed: int) -> Non
     assert {b"+OK\r\n", b":1\r\n", b":0\r\n", b"+QUEUED\r\n"} <= answers
 
 
-async def test_a_table_that_cannot_be_read_now_is_read_a_moment_later(port: Port) -> None:
+async def test_request_waits_for_half_applied_log_entry(port: Port) -> None:
     """Time 0: a long entry is half applied. Time 1: a lock is asked for. Time 2: the entry is applied."""
     stream, socket = port.connect()
     port.node.is_table_readable = False
@@ -195,7 +195,7 @@ async def test_an_invalid_key_is_refused_without_waiting_for_a_batch(gathering: 
     assert socket.answer.startswith(b"-ERR")
 
 
-async def test_what_comes_behind_a_request_is_answered_behind_it(port: Port) -> None:
+async def test_pipelined_requests_are_answered_in_order(port: Port) -> None:
     stream, socket = port.connect()
     port.node.is_slow = True
     stream.data_received(SET)
@@ -216,7 +216,7 @@ def gathering(port: Port, monkeypatch: pytest.MonkeyPatch) -> Port:
     return port
 
 
-async def test_requests_of_all_connections_are_looked_at_together(gathering: Port) -> None:
+async def test_requests_of_all_connections_are_batched_together(gathering: Port) -> None:
     clients = [gathering.connect() for _ in range(module.BATCH_SIZE_MIN)]
     requests = [packed("SET", n, "v", "NX", "PX", 10_000) for n in range(len(clients) - 1)]
     for (stream, _), request in zip(clients, [*requests, packed("GET", "0")], strict=True):
@@ -226,7 +226,7 @@ async def test_requests_of_all_connections_are_looked_at_together(gathering: Por
     assert len(gathering.locks) == len(requests)
 
 
-async def test_a_part_of_a_request_waits_for_the_rest_and_not_for_others(gathering: Port) -> None:
+async def test_partial_request_waits_for_its_rest_but_not_for_batch(gathering: Port) -> None:
     stream, socket = gathering.connect()
     cut = len(SET) - 5
     stream.data_received(SET[:cut])
@@ -238,7 +238,7 @@ async def test_a_part_of_a_request_waits_for_the_rest_and_not_for_others(gatheri
     assert gathering.locks == {"k": "v", "l": "v"}
 
 
-async def test_what_was_asked_is_done_though_its_client_has_gone(gathering: Port) -> None:
+async def test_request_is_executed_although_client_disconnected(gathering: Port) -> None:
     """As by Redis: a program that ends sends its release, and waits for nothing."""
     stream, socket = gathering.connect()
     stream.data_received(SET)
@@ -250,7 +250,7 @@ async def test_what_was_asked_is_done_though_its_client_has_gone(gathering: Port
     assert socket.answer == b""
 
 
-async def test_what_ends_with_its_connection_is_not_begun(gathering: Port) -> None:
+async def test_queued_request_of_aborted_connection_is_not_executed(gathering: Port) -> None:
     """The node itself has cut it off."""
     stream, _ = gathering.connect()
     stream.data_received(SET)
@@ -262,7 +262,7 @@ async def test_what_ends_with_its_connection_is_not_begun(gathering: Port) -> No
     assert gathering.locks == {"l": "v"}
 
 
-async def test_what_is_under_way_is_given_back_with_its_connection(port: Port) -> None:
+async def test_in_flight_request_is_abandoned_when_connection_is_aborted(port: Port) -> None:
     stream, _ = port.connect()
     port.node.is_slow = True
     stream.data_received(SET)
@@ -272,7 +272,7 @@ async def test_what_is_under_way_is_given_back_with_its_connection(port: Port) -
     assert submission.is_answered
 
 
-async def test_an_unknown_outcome_is_told_and_nothing_is_done_again(port: Port) -> None:
+async def test_unknown_outcome_is_reported_and_not_retried(port: Port) -> None:
     stream, socket = port.connect()
     port.node.is_slow = True
     stream.data_received(SET)
@@ -286,7 +286,7 @@ async def test_an_unknown_outcome_is_told_and_nothing_is_done_again(port: Port) 
     assert socket.answer == b":0\r\n"
 
 
-async def test_who_ends_after_a_request_is_answered(gathering: Port) -> None:
+async def test_request_before_half_close_is_answered(gathering: Port) -> None:
     stream, socket = gathering.connect()
     gathering.requests.batcher.returning.count = 1
     stream.data_received(SET)
@@ -300,7 +300,7 @@ async def test_who_ends_after_a_request_is_answered(gathering: Port) -> None:
     assert (socket.answer, socket.has_session_ended) == (b":1\r\n", True)
 
 
-async def test_who_has_ended_waits_for_no_lock(port: Port) -> None:
+async def test_disconnected_client_stops_waiting_for_lock(port: Port) -> None:
     """Killed while it waits as python-redis-lock does: it would be told of the lock in place of the next one."""
     (holder, _), (killed, socket), (next_one, told) = (port.connect() for _ in range(3))
     holder.data_received(packed("SET", "lock:k", "v", "NX"))
@@ -315,7 +315,7 @@ async def test_who_has_ended_waits_for_no_lock(port: Port) -> None:
     assert told.answer == b"*2\r\n$13\r\nlock-signal:k\r\n$1\r\n1\r\n"
 
 
-async def test_no_request_begins_while_answers_are_not_taken(
+async def test_no_request_starts_while_client_reads_no_replies(
     port: Port, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     stream, socket = port.connect()

@@ -35,7 +35,7 @@ async def test_separate_databases_have_their_own_locks(node):
     assert "prefix of database 1" in said(await one("SET", "k" * 512, 1))
 
 
-async def test_a_cluster_keeps_sharing_and_warns(node):
+async def test_cluster_with_shared_databases_keeps_sharing_and_warns(node):
     port = Port(node)
     one, two, _idle = await clients(port, 1, 2, 3)
     with capture_logs() as logs:
@@ -51,7 +51,7 @@ async def test_a_cluster_keeps_sharing_and_warns(node):
     assert port.databases.list_shared_in_use() == (1,)
 
 
-async def test_a_lock_from_before_the_switch_excludes_everyone_until_it_ends(node):
+async def test_lock_taken_before_database_separation_excludes_all_until_it_ends(node):
     zero, one, two = await clients(Port(node), 0, 1, 2)
     await one("SET", "k", "me", "NX", "PX", 5_000)
     native = node.apply(Acquire(("native",), "native", 5_000))
@@ -67,7 +67,7 @@ async def test_a_lock_from_before_the_switch_excludes_everyone_until_it_ends(nod
         assert await say("MSETNX", "k", "you", "native", "you") == 1
 
 
-async def test_a_request_that_overlaps_the_switch_runs_again(node):
+async def test_request_overlapping_database_separation_is_rerun(node):
     one, rival = await clients(Port(node), 1, 1)
     await rival("WATCH", "watched")
     node.before_write = [SEPARATE]

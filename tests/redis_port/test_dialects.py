@@ -65,7 +65,9 @@ def pairs(cluster: Cluster) -> Iterator[list[tuple[Worker, Worker]]]:
             worker.close()
 
 
-def test_two_clients_of_one_lock(pairs: list[tuple[Worker, Worker]]) -> None:
+def test_lock_is_exclusive_and_only_owner_extends_or_releases(
+    pairs: list[tuple[Worker, Worker]],
+) -> None:
     for mine, yours in pairs:
         assert mine.takes()
         assert not yours.takes()
@@ -80,7 +82,7 @@ def test_two_clients_of_one_lock(pairs: list[tuple[Worker, Worker]]) -> None:
         assert yours.releases()
 
 
-def test_a_lock_ends_with_its_time(pairs: list[tuple[Worker, Worker]]) -> None:
+def test_lock_expires_after_its_ttl(pairs: list[tuple[Worker, Worker]]) -> None:
     assert all(mine.takes(1_000) for mine, _ in pairs)
     for _, yours in pairs:
         block_until(yours.takes)
@@ -89,7 +91,7 @@ def test_a_lock_ends_with_its_time(pairs: list[tuple[Worker, Worker]]) -> None:
         assert yours.releases()
 
 
-def test_a_lock_survives_the_leader(pairs: list[tuple[Worker, Worker]], cluster: Cluster) -> None:
+def test_lock_survives_leader_kill(pairs: list[tuple[Worker, Worker]], cluster: Cluster) -> None:
     """Killed while all of them are held."""
     assert all(mine.takes(60_000) for mine, _ in pairs)
     with cluster.without_leader():

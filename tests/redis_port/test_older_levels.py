@@ -24,7 +24,7 @@ def raise_level(node):
     node.apply(Barrier())
 
 
-async def test_lock_cycles_work(say):
+async def test_lock_cycle_works_below_format_level_6(say):
     digest = await say("SCRIPT", "LOAD", RELEASE)
     replies = await say.pipeline(
         ["SET", "k", "me", "NX", "PX", 5_000],
@@ -49,7 +49,7 @@ async def test_lock_cycles_work(say):
         ["KEYS", "*"],
     ],
 )
-async def test_what_needs_the_new_level_is_refused_until_then(say, node, words):
+async def test_level_6_commands_are_refused_until_upgrade(say, node, words):
     assert "unavailable until every node" in said(await say(*words))
     assert await say("EXISTS", "k") == 0
     raise_level(node)
@@ -96,7 +96,7 @@ async def test_held_locks_keep_their_values_deadlines_and_fences(say, node):
         (["GETSET", "k", "you"], b"me", [b"you", None]),
     ],
 )
-async def test_a_request_that_overlaps_the_rise_acts_once(say, node, words, reply, values):
+async def test_request_overlapping_format_level_upgrade_acts_once(say, node, words, reply, values):
     await say("SET", "k", "me", "PX", 5_000)
     node.level = 6
     assert await say(*words) == reply

@@ -44,7 +44,7 @@ async def test_a_refused_command_fails_alone(say):
     assert "limited to 4096" in said(error)
 
 
-async def test_fence_follows_its_set(say):
+async def test_pipelined_fence_sees_preceding_set(say):
     assert await say.pipeline(["SET", "k", "me"], ["FENCE", "k", "me"], ["DEL", "k"]) == [OK, 1, 1]
 
 
@@ -84,7 +84,7 @@ async def test_an_unknown_outcome_is_never_reported_as_a_refusal(say, node):
     assert said(not_run).startswith("LOADING")
 
 
-async def test_without_a_leader_nothing_is_done(say, node):
+async def test_pipeline_without_leader_is_refused_with_loading(say, node):
     node.failure = Refused("no_leader", "no leader")
     assert all(said(each).startswith("LOADING") for each in await say.pipeline(*take(3)))
 
@@ -101,7 +101,7 @@ async def test_the_rest_of_a_pipeline_waits_for_a_client_that_does_not_read(say,
     assert [await say._answers.get() for _ in requests] == [OK, 1, OK]
 
 
-async def test_a_group_that_is_cut_runs_again_only_in_a_later_turn_of_the_loop(say, node):
+async def test_rest_of_split_command_group_runs_in_later_loop_iteration(say, node):
     """Otherwise a pipeline of slow scripts could block the node for several times their limit."""
     requests = [["SET", "a", 1], ["EVAL", "while true do end", 0]]
     say._client.handle_requests([encode_words(each) for each in requests])

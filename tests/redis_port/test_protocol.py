@@ -49,7 +49,7 @@ SENT = [
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_requests_are_the_same_however_they_are_cut(seed: int) -> None:
+def test_requests_parse_identically_for_any_chunking(seed: int) -> None:
     chance = random.Random(seed)  # noqa: S311 - a test
     data = b"".join(sent for sent, _ in SENT)
     reader, found = RequestReader(), []
@@ -76,7 +76,7 @@ def test_requests_are_the_same_however_they_are_cut(seed: int) -> None:
         b"*" + b"1" * 2_000,
     ],
 )
-def test_what_is_no_request_is_named(sent: bytes) -> None:
+def test_malformed_request_raises_protocol_error(sent: bytes) -> None:
     reader = RequestReader()
     reader.feed(sent)
     with pytest.raises(ProtocolError, match="Protocol error"):
@@ -86,7 +86,7 @@ def test_what_is_no_request_is_named(sent: bytes) -> None:
 @pytest.mark.parametrize(
     "line", [b"POST /v1/locks HTTP/1.1", b"GET / HTTP/1.1", b"Host: a", b"post"]
 )
-def test_no_web_page_sends_commands(line: bytes) -> None:
+def test_http_request_is_rejected_before_its_lines_run_as_commands(line: bytes) -> None:
     """The lines after the head of such a request would be commands."""
     reader = RequestReader()
     reader.feed(line + b"\r\n\r\nDEL k\r\n")
@@ -94,7 +94,7 @@ def test_no_web_page_sends_commands(line: bytes) -> None:
         reader.next()
 
 
-def test_an_argument_that_never_ends_takes_no_memory() -> None:
+def test_endless_argument_uses_bounded_memory() -> None:
     reader = RequestReader()
     reader.feed(b"*1\r\n$536870912\r\n")
     for _ in range(100):
@@ -104,7 +104,7 @@ def test_an_argument_that_never_ends_takes_no_memory() -> None:
 
 
 @pytest.mark.parametrize("seed", range(200))
-def test_any_bytes_end_in_requests_or_an_error(seed: int) -> None:
+def test_random_bytes_yield_requests_or_protocol_error(seed: int) -> None:
     chance = random.Random(seed)  # noqa: S311 - a test
     pieces = [
         b"*",
@@ -139,5 +139,5 @@ def test_any_bytes_end_in_requests_or_an_error(seed: int) -> None:
         ({b"a": 1}, b"*2\r\n$1\r\na\r\n:1\r\n", b"%1\r\n$1\r\na\r\n:1\r\n"),
     ],
 )
-def test_replies_in_both_versions(reply: Reply, second: bytes, third: bytes) -> None:
+def test_replies_encode_as_resp2_and_resp3(reply: Reply, second: bytes, third: bytes) -> None:
     assert (encode_reply(reply, 2), encode_reply(reply, 3)) == (second, third)

@@ -49,7 +49,7 @@ def ask(batcher: RequestBatcher, count: int, tenant: str = "") -> list[Submissio
     return submissions
 
 
-async def test_the_first_of_many_waits_for_the_others(node: Node, batcher: RequestBatcher) -> None:
+async def test_batch_waits_for_all_expected_clients(node: Node, batcher: RequestBatcher) -> None:
     batcher.returning.count = BATCH_SIZE_MIN
     ask(batcher, BATCH_SIZE_MIN - 1)
     assert node.got == []
@@ -57,13 +57,15 @@ async def test_the_first_of_many_waits_for_the_others(node: Node, batcher: Reque
     assert node.got == [BATCH_SIZE_MIN]
 
 
-async def test_few_never_wait(node: Node, batcher: RequestBatcher) -> None:
+async def test_requests_of_few_clients_are_submitted_without_delay(
+    node: Node, batcher: RequestBatcher
+) -> None:
     batcher.returning.count = BATCH_SIZE_MIN - 1
     ask(batcher, 2)
     assert node.got == [1, 1]
 
 
-async def test_nobody_waits_for_long_and_the_next_one_not_at_all(
+async def test_batch_wait_times_out_and_next_request_is_not_delayed(
     node: Node, batcher: RequestBatcher
 ) -> None:
     """The others do something else."""
@@ -74,7 +76,7 @@ async def test_nobody_waits_for_long_and_the_next_one_not_at_all(
     assert node.got == [1, 1]
 
 
-async def test_those_who_are_late_are_expected_if_most_came(
+async def test_late_clients_are_still_expected_if_most_returned(
     node: Node, batcher: RequestBatcher
 ) -> None:
     batcher.returning.count, batcher.latency_seconds = 30, 0.0
@@ -87,7 +89,7 @@ async def test_those_who_are_late_are_expected_if_most_came(
     assert node.got == [20, 10]
 
 
-async def test_each_tenant_is_named_and_who_has_gone_is_left_out(
+async def test_batch_is_split_by_tenant_and_omits_abandoned_requests(
     node: Node, batcher: RequestBatcher
 ) -> None:
     batcher.returning.count = BATCH_SIZE_MIN
@@ -98,7 +100,7 @@ async def test_each_tenant_is_named_and_who_has_gone_is_left_out(
     assert node.got == [2, BATCH_SIZE_MIN - 5]
 
 
-async def test_a_client_that_has_ended_is_waited_for_twice_at_the_most(
+async def test_departed_client_delays_at_most_two_batches(
     node: Node, batcher: RequestBatcher
 ) -> None:
     batcher.latency_seconds = 0.0

@@ -81,7 +81,9 @@ return #KEYS
         ("", None),
     ],
 )
-async def test_what_a_script_answers(say: Speaker, script: str, answer: Reply) -> None:
+async def test_script_return_values_convert_to_redis_replies(
+    say: Speaker, script: str, answer: Reply
+) -> None:
     assert await say("EVAL", script, 0) == answer
 
 
@@ -151,7 +153,9 @@ MISTAKES = [
 @pytest.mark.parametrize(
     ("script", "reason"), LIMITS + ISOLATION + MISTAKES, ids=lambda text: text[:50]
 )
-async def test_what_a_script_may_not(say: Speaker, script: str, reason: str) -> None:
+async def test_forbidden_or_runaway_script_is_refused_with_reason(
+    say: Speaker, script: str, reason: str
+) -> None:
     """The bound on CPU time is wide enough for a busy machine; `bench/redis_keys.py` measures the real one."""
     began = time.thread_time()
     assert reason in said(await say("EVAL", script, 1, "k"))
@@ -159,7 +163,7 @@ async def test_what_a_script_may_not(say: Speaker, script: str, reason: str) -> 
     assert await say("EVAL", "return #('a'):rep(4e5)", 0) == 400_000
 
 
-async def test_a_script_leaves_nothing_behind(say: Speaker) -> None:
+async def test_script_leaves_no_global_state(say: Speaker) -> None:
     await say("EVAL", "table.insert(math, 'left') table.insert(_G, 'left') KEYS.left = 1", 0)
     assert await say("EVAL", "return {math[1] or 0, table.maxn(_G), KEYS.left or 0}", 0) == [0] * 3
 
@@ -257,7 +261,7 @@ async def test_a_node_that_is_behind_catches_up_before_it_denies_a_script(
     assert replies == [OK, 7]
 
 
-async def test_the_oldest_loaded_script_makes_room(
+async def test_oldest_loaded_script_is_evicted_at_capacity(
     say: Speaker, node: OneNode, monkeypatch
 ) -> None:
     monkeypatch.setattr(redis_keys, "SCRIPTS_MAX", 2)

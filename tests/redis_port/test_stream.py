@@ -129,7 +129,7 @@ async def test_requests_are_answered_in_order_and_one_at_a_time(
     assert connected.told == [b"+a\r\n", b"+1\r\n", b"+b\r\n", b"+2\r\n", b"+c\r\n"]
 
 
-async def test_a_caller_who_speaks_http_is_told_where_to_ask(connected: Connected) -> None:
+async def test_http_request_gets_400_pointing_to_http_port(connected: Connected) -> None:
     """In HTTP, so that every program shows it; and none of its lines is run."""
     connected.stream.data_received(b"POST /v1/locks/acquire HTTP/1.1\r\nHost: a\r\n\r\nDEL k\r\n")
     answer, end = connected.told
@@ -142,7 +142,7 @@ async def test_a_caller_who_speaks_http_is_told_where_to_ask(connected: Connecte
     assert connected.client.asked == []
 
 
-async def test_many_requests_that_came_together_share_the_loop(connected: Connected) -> None:
+async def test_long_pipeline_yields_to_event_loop(connected: Connected) -> None:
     connected.stream.data_received(b"SET\r\n" * 5 * PIPELINED_REQUESTS_MAX)
     connected.stream.eof_received()
     assert PIPELINED_REQUESTS_MAX <= len(connected.client.asked) <= 2 * PIPELINED_REQUESTS_MAX
@@ -170,7 +170,7 @@ async def test_an_oversized_request_aborts_the_open_transaction(connected: Conne
         connected.client.transaction.commit()
 
 
-async def test_nothing_more_is_read_while_much_waits(connected: Connected) -> None:
+async def test_reading_pauses_while_request_backlog_is_large(connected: Connected) -> None:
     connected.stream.data_received(b"WAIT\r\n")
     connected.stream.data_received(b"\r\n" * (READ_BYTES // 2))
     assert not connected.told
@@ -182,7 +182,7 @@ async def test_nothing_more_is_read_while_much_waits(connected: Connected) -> No
     assert connected.told == [b"+1\r\n", "resume"]
 
 
-async def test_nothing_is_begun_for_a_client_that_takes_no_answers(
+async def test_client_that_reads_no_replies_is_stalled_then_aborted(
     connected: Connected, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     stream = connected.stream
@@ -197,7 +197,7 @@ async def test_nothing_is_begun_for_a_client_that_takes_no_answers(
     assert connected.told == ["abort"]
 
 
-async def test_a_request_that_has_begun_has_to_come(
+async def test_incomplete_request_times_out_connection(
     connected: Connected, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "REQUEST_SECONDS_MAX", 0)
@@ -209,7 +209,7 @@ async def test_a_request_that_has_begun_has_to_come(
     assert connected.told == ["abort"]
 
 
-async def test_a_client_has_to_say_who_it_is(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unauthenticated_connection_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     """Requests that are refused give it no more time."""
     monkeypatch.setattr(module, "REQUEST_SECONDS_MAX", 0)
     stranger, friend = Connected(identity=None), Connected(identity=None)
@@ -228,14 +228,14 @@ async def test_a_client_has_to_say_who_it_is(monkeypatch: pytest.MonkeyPatch) ->
 
 
 @pytest.mark.parametrize("last", [b"*1\r\n$4\r\nQUIT\r\n", b"QUIT\r\n", b"*1\r\nQUIT\r\n"])
-async def test_who_has_quit_is_asked_no_more(connected: Connected, last: bytes) -> None:
+async def test_quit_or_protocol_error_closes_connection(connected: Connected, last: bytes) -> None:
     """Nor who sent what is no request."""
     connected.stream.data_received(last)
     assert connected.told[-1] == "close"
     assert connected.client.has_quit
 
 
-async def test_what_came_before_the_end_is_answered(connected: Connected) -> None:
+async def test_requests_received_before_eof_are_answered(connected: Connected) -> None:
     connected.stream.data_received(b"WAIT\r\na\r\n")
     assert connected.stream.eof_received()
     assert not connected.told
@@ -244,7 +244,7 @@ async def test_what_came_before_the_end_is_answered(connected: Connected) -> Non
     assert connected.told == [b"+1\r\n", b"+a\r\n", "close"]
 
 
-async def test_nothing_is_written_to_who_has_gone(connected: Connected) -> None:
+async def test_no_reply_is_written_after_disconnect(connected: Connected) -> None:
     connected.stream.data_received(b"WAIT\r\na\r\n")
     connected.stream.connection_lost(None)
     connected.client.answer("1")

@@ -53,7 +53,7 @@ def test_a_flipped_bit_in_a_table_file_is_reported_or_harmless(path, tmp_path):
 
 
 @pytest.mark.parametrize("pattern", ["*.sst", "CURRENT", "MANIFEST-*"])
-def test_a_missing_file_is_damage(path, pattern):
+def test_missing_file_raises_store_damaged(path, pattern):
     for file in path.glob(pattern):
         file.unlink()
     with pytest.raises(StoreDamaged, match="records"):
@@ -66,7 +66,7 @@ def test_a_reader_creates_no_database(tmp_path):
     assert not list(tmp_path.iterdir())
 
 
-def test_absent_keys_need_no_read_in_the_files_of_any_generation(path):
+def test_absent_keys_are_filtered_without_reading_table_files(path):
     writer = Database(path, "records", writable=True)
     writer.write((key + b"/second", value) for key, value in ITEMS.items())
     writer.close()

@@ -73,7 +73,7 @@ def receive(tmp_path, info, stream, chunk_bytes):
     return store
 
 
-def test_the_next_generation_shares_large_files_and_changes_none(node):
+def test_next_generation_hard_links_large_files_and_modifies_none(node):
     before = {path: path.read_bytes() for path in node.store_path.glob("*/*")}
     old = table_file(node)
     node.complete("more")
@@ -191,7 +191,7 @@ def test_a_read_of_a_corrupt_block_stops_the_node(node):
         node.acquire("pay/0")
 
 
-def test_an_older_store_is_refused(node):
+def test_store_older_than_snapshot_is_refused(node):
     older = node.store_path
     node.complete("more")
     node.take_snapshot()
@@ -199,7 +199,7 @@ def test_an_older_store_is_refused(node):
         node.store.switch(node.machine, older)
 
 
-def test_a_failed_write_loses_nothing_and_is_no_damage(node):
+def test_failed_write_loses_no_data_and_is_not_reported_as_damage(node):
     def limit_file_size():
         signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
         resource.setrlimit(resource.RLIMIT_FSIZE, (150_000, 150_000))

@@ -153,7 +153,7 @@ def test_a_search_continues_on_the_next_archive(node, monkeypatch, newest_first)
     assert search.found == node.events[:51][:: -1 if newest_first else 1]
 
 
-def test_only_unarchived_blocks_stay_in_memory_and_no_snapshot_has_them(node):
+def test_snapshot_moves_event_blocks_from_memory_to_archive(node):
     node.write(10 * BLOCK)
     assert (len(node.log.unarchived), node.log.first_revision) == (8, 8 * BLOCK + 1)
     assert node.log.find_horizon() == (1, 100 * DAY_MS)
@@ -284,7 +284,7 @@ def test_an_export_survives_a_snapshot_and_stops_if_pruning_overtakes_it(node):
         list(slow)
 
 
-def test_a_missing_block_is_damage_and_not_an_empty_history(node):
+def test_missing_block_raises_store_damaged(node):
     node.write(5 * BLOCK, "k")
     node.snapshot()
     writer = Database(node.path, "history", writable=True)

@@ -27,7 +27,7 @@ def list_pages(machine, prefix, by, limit):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_no_answer_depends_on_when_records_move_to_the_store(tmp_path, monkeypatch, seed):
+def test_outcomes_are_independent_of_when_records_move_to_store(tmp_path, monkeypatch, seed):
     monkeypatch.setattr("holdfast.table.stored_records.READ_AHEAD_RECORDS", 3)
     monkeypatch.setattr("holdfast.table.scanning.STORED_KEYS_PER_STEP", 3)
     rng = random.Random(seed)  # noqa: S311 - seeded test data
@@ -66,7 +66,7 @@ def test_no_answer_depends_on_when_records_move_to_the_store(tmp_path, monkeypat
     node.close()
 
 
-def test_a_snapshot_without_its_store_never_answers_not_done(node):
+def test_snapshot_without_store_raises_instead_of_reporting_not_done(node):
     node.complete("pay/1")
     node.take_snapshot()
     machine = Machine.restore(node.machine.snapshot_beside_store())

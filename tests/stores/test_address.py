@@ -29,7 +29,7 @@ from holdfast.stores.store_address import UnpooledPostgresAddress
         ("rediss://host:6379/0", capabilities.REDIS),
     ],
 )
-def test_the_scheme_names_the_store(address: str, store: capabilities.Capabilities) -> None:
+def test_url_scheme_selects_store(address: str, store: capabilities.Capabilities) -> None:
     """Also as the only one of a sequence."""
     for given in (address, [address]):
         found = parse_store_address(given)
@@ -40,7 +40,7 @@ def test_the_scheme_names_the_store(address: str, store: capabilities.Capabiliti
 @pytest.mark.parametrize(
     "address", ["http://a:1,https://b:2", "localhost:7601", ["http://a:1", "b:2"]]
 )
-def test_nodes_are_a_cluster(address: str | list[str]) -> None:
+def test_http_or_schemeless_address_selects_cluster(address: str | list[str]) -> None:
     """With a scheme of HTTP, or without one."""
     assert parse_store_address(address) is None
 
@@ -64,15 +64,13 @@ def test_nodes_are_a_cluster(address: str | list[str]) -> None:
         ("redis://h?direct=h", "applies only to PostgreSQL behind a pooler"),
     ],
 )
-def test_what_cannot_be_a_store_is_refused_in_a_sentence(
-    address: str | list[str], why: str
-) -> None:
+def test_invalid_store_address_raises_value_error(address: str | list[str], why: str) -> None:
     """At once, without I/O."""
     with pytest.raises(ValueError, match=why):
         holdfast.connect(address)
 
 
-def test_a_credential_of_the_http_api_is_not_for_a_store() -> None:
+def test_http_token_is_rejected_for_store_address() -> None:
     """It would be ignored, and its owner would believe otherwise."""
     with pytest.raises(ValueError, match="credentials in its address"):
         holdfast.connect("memory://", token="secret")  # noqa: S106 - not one
@@ -89,7 +87,7 @@ def test_a_credential_of_the_http_api_is_not_for_a_store() -> None:
         "postgresql://h/n?user=u&password=hunter2&sslpassword=hunter2",
     ],
 )
-async def test_a_password_is_never_shown(address: str) -> None:
+async def test_password_is_masked_in_settings_and_endpoint_name(address: str) -> None:
     """Neither in what is printed of the settings nor in the name of the endpoint, which stands in errors."""
     client = holdfast.connect(address)
     assert "hunter2" not in repr(client._settings)
@@ -110,7 +108,7 @@ async def test_a_password_is_never_shown(address: str) -> None:
         ("postgresql+psycopg2://h/n?direct=h:1", "postgresql+psycopg2://h/n"),
     ],
 )
-def test_an_address_means_one_thing_wherever_the_process_goes(
+def test_store_address_is_normalized_to_absolute_driver_url(
     monkeypatch: pytest.MonkeyPatch, address: str, url: str
 ) -> None:
     """Relative paths are whole, the driver is named, and what is for Holdfast does not reach it."""
@@ -120,7 +118,7 @@ def test_an_address_means_one_thing_wherever_the_process_goes(
     assert found.url == url
 
 
-def test_the_floor_and_the_direct_address_are_read_from_any_place() -> None:
+def test_fence_floor_and_direct_are_parsed_anywhere_in_query() -> None:
     """Whatever else is behind the address."""
     found = parse_store_address(
         "postgresql://h/n?direct=%5B::1%5D:5433/m&sslmode=require&fence_floor=41"

@@ -15,19 +15,19 @@ from holdfast.stores import capabilities
 PAGE = Path(__file__).parents[2] / "docs" / "reference" / "capabilities.md"
 
 
-def test_the_page_is_made_from_the_data() -> None:
+def test_capabilities_page_matches_generated_output() -> None:
     """Renew it with `python -m holdfast.stores.capabilities > docs/reference/capabilities.md`."""
     assert PAGE.read_text() == capabilities.render_reference_page()
 
 
 @pytest.mark.parametrize("name", capabilities.NAMES)
-def test_every_value_is_explained(name: str) -> None:
+def test_every_capability_value_is_documented(name: str) -> None:
     """The page says what each value of each capability means."""
     for value in type(capabilities.CLUSTER.values()[name]):
         assert f"`{value.value}`" in PAGE.read_text()
 
 
-def test_the_cluster_promises_the_most() -> None:
+def test_cluster_has_strongest_value_of_every_capability() -> None:
     """Whatever can be required, the cluster gives it."""
     for name, best in capabilities.CLUSTER.values().items():
         assert best.strength == len(type(best)) - 1, name
@@ -43,9 +43,7 @@ def test_the_cluster_promises_the_most() -> None:
         ("sqlite:///locks.db", "waiting=pushed, fencing=global"),
     ],
 )
-def test_a_store_that_promises_less_is_refused_in_a_sentence(
-    address: str, require: str | list[str]
-) -> None:
+def test_store_below_required_capability_is_refused(address: str, require: str | list[str]) -> None:
     """The sentence says what is missing and which stores have it; nothing was asked of the store."""
     for connect in (holdfast.connect, holdfast.connect_sync):
         with pytest.raises(
@@ -54,20 +52,20 @@ def test_a_store_that_promises_less_is_refused_in_a_sentence(
             connect(address, require=require)
 
 
-def test_a_store_that_promises_enough_is_taken() -> None:
+def test_store_meeting_required_capabilities_is_accepted() -> None:
     """A stronger value will do."""
     holdfast.connect("sqlite:///locks.db", require="fencing=per_key, durability=process")
     holdfast.connect("http://127.0.0.1:7601", require=("failover=keeps", "clock=steady"))
 
 
 @pytest.mark.parametrize("require", ["speed=high", "fencing", "fencing=", "fencing=strong"])
-def test_a_requirement_that_does_not_exist_is_an_error(require: str) -> None:
+def test_unknown_requirement_raises_value_error(require: str) -> None:
     """A typing mistake must not pass as met."""
     with pytest.raises(ValueError, match=r"not '"):
         holdfast.connect("memory://", require=require)
 
 
-def test_the_command_shows_one_store_and_checks_it(redis_url: str) -> None:
+def test_capabilities_command_shows_store_and_checks_requirements(redis_url: str) -> None:
     """`holdfast capabilities URL`, with exit codes for scripts."""
     shown = CliRunner().invoke(command, ["capabilities", redis_url])
     assert shown.exit_code == 0
@@ -84,7 +82,7 @@ def test_the_command_shows_one_store_and_checks_it(redis_url: str) -> None:
     assert '"cluster": {"fencing": "global"' in everything.output
 
 
-def test_a_redis_that_does_not_answer_is_shown_as_one() -> None:
+def test_capabilities_of_unreachable_redis_are_shown_with_warning() -> None:
     """Nobody listens at an address that is taken: it is refused at once."""
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))

@@ -25,7 +25,7 @@ def test_lock_ls_and_show_work_on_any_store(tmp_path: Path) -> None:
     assert "nobody holds it" in shown.output
 
 
-def test_locks_in_memory_are_refused_where_nobody_could_see_them() -> None:
+def test_lock_command_rejects_memory_store() -> None:
     """The lock would end with the command, and protect from nobody."""
     refused = CliRunner().invoke(
         command, ["lock", "-n", "--endpoints", "memory://", "nightly", "--", "true"]

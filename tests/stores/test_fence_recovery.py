@@ -19,7 +19,7 @@ GRANTS_PER_SECOND = 10_000
     lasted_ms=st.integers(1, 10**11),
     remembered=st.floats(0, 1),
 )
-def test_whatever_was_forgotten_the_next_fence_is_above_it(
+def test_next_fence_exceeds_all_fences_after_data_loss(
     begun_ms: int, lasted_ms: int, remembered: float
 ) -> None:
     """It began and granted without a pause; then it knows only the first part of that, or nothing."""
@@ -31,7 +31,7 @@ def test_whatever_was_forgotten_the_next_fence_is_above_it(
 
 
 @given(last=st.integers(1, FOLLOWS_CLOCK_FROM - 1))
-def test_a_counter_of_an_earlier_version_goes_on_by_one(last: int) -> None:
+def test_legacy_counter_increments_by_one(last: int) -> None:
     """Its fences may stand in columns that hold no more."""
     assert next_fence(last, YEAR_2026_MS) == last + 1
 
@@ -41,13 +41,11 @@ def test_a_counter_of_an_earlier_version_goes_on_by_one(last: int) -> None:
     floor=st.integers(0, wire.INTEGER_MAX - 1),
     wall_ms=st.integers(0, YEAR_2286_MS),
 )
-def test_a_fence_is_above_the_one_before_and_above_the_floor(
-    last: int, floor: int, wall_ms: int
-) -> None:
+def test_next_fence_exceeds_last_fence_and_floor(last: int, floor: int, wall_ms: int) -> None:
     """Also if the clock was set back."""
     assert next_fence(last, wall_ms, floor) > max(last, floor)
 
 
-def test_a_fence_is_exact_for_every_reader() -> None:
+def test_clock_based_fence_fits_json_integer_precision() -> None:
     """Below 2^53 for readers of JSON, and 14 digits for the JSON of older Redis servers."""
     assert fence_from_clock(YEAR_2286_MS) < min(10**14, wire.INTEGER_MAX)

@@ -13,7 +13,7 @@ from holdfast.stores.base import Refusal
 from holdfast.stores.threads import StoreThreadPool
 
 
-async def test_a_full_line_refuses_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_full_queue_rejects_call_immediately(monkeypatch: pytest.MonkeyPatch) -> None:
     """It did nothing, so it is a refusal that may be repeated; what stands in the line is done."""
     monkeypatch.setattr(threads, "QUEUED_CALLS_MAX", 2)
     gate, ended = threading.Event(), threading.Event()
@@ -34,7 +34,7 @@ async def test_a_full_line_refuses_at_once(monkeypatch: pytest.MonkeyPatch) -> N
         await few.run(lambda: 1)
 
 
-async def test_a_cancelled_call_that_has_not_begun_is_never_made() -> None:
+async def test_cancelled_queued_call_never_runs() -> None:
     """The caller has gone, and withdraws by itself; a call from the past would only come too late."""
     gate, ended, made = threading.Event(), threading.Event(), []
     few = StoreThreadPool("test", 1, ended.set)
@@ -51,7 +51,7 @@ async def test_a_cancelled_call_that_has_not_begun_is_never_made() -> None:
     assert made == []
 
 
-async def test_what_a_call_raises_comes_to_its_caller() -> None:
+async def test_worker_exception_propagates_to_caller() -> None:
     """Whatever it is."""
     few = StoreThreadPool("test", 2, lambda: None)
 

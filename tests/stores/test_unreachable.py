@@ -35,7 +35,7 @@ async def refusal_of(address: str) -> str:
         ("/postgres", "/postgres?sslmode=require", "SSL was required"),
     ],
 )
-async def test_postgresql_turns_the_address_down(
+async def test_wrong_postgres_database_role_or_sslmode_fails_fast(
     postgres_url: str, right: str, wrong: str, told: str
 ) -> None:
     head, _, _ = postgres_url.rpartition("/")
@@ -43,7 +43,7 @@ async def test_postgresql_turns_the_address_down(
     assert told in await refusal_of(address)
 
 
-async def test_a_sqlite_file_that_cannot_be_made_says_what_to_change(tmp_path: Path) -> None:
+async def test_uncreatable_sqlite_file_error_names_cause(tmp_path: Path) -> None:
     """SQLite says "unable to open database file" in each case."""
     missing = tmp_path / "new"
     assert f"there is no folder {missing}: make it" in await refusal_of(
@@ -52,7 +52,7 @@ async def test_a_sqlite_file_that_cannot_be_made_says_what_to_change(tmp_path: P
     assert f"{tmp_path} is a folder" in await refusal_of(f"sqlite:///{tmp_path}")
 
 
-def test_rights_that_a_sqlite_file_needs_are_named(
+def test_sqlite_open_failure_names_missing_permissions(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Tests may run as root, who may do everything."""
@@ -65,7 +65,7 @@ def test_rights_that_a_sqlite_file_needs_are_named(
     assert "may not read and write" in str(files.diagnose_open_failure(str(file)))
 
 
-async def test_the_certificate_of_a_redis_is_not_accepted() -> None:
+async def test_untrusted_redis_certificate_fails_fast() -> None:
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     trustme.CA().issue_cert("127.0.0.1").configure_cert(context)
 

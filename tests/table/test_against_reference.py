@@ -126,7 +126,7 @@ limit quota.holds:owner o1 | limit quota.waiters:a | limit quota.waiters:owner o
 
 
 @pytest.mark.parametrize("chunk", range(3))
-def test_long_walks_stay_in_step_with_the_model(chunk: int) -> None:
+def test_random_walks_match_reference_model(chunk: int) -> None:
     """Seeded walks, with and without bounds in their way: the same outcomes, locks, event log, tokens and time throughout. They
     meet with every outcome that there is: a walk that has become trivial would agree as well."""
     met: Counter[str] = Counter()
@@ -146,7 +146,7 @@ limit done_max | limit done_bytes_max | limit checkpoints_max | limit checkpoint
 """
 
 
-def test_attempts_and_failed_holds_stay_in_step_with_the_model() -> None:
+def test_attempts_and_failed_holds_match_reference_model() -> None:
     """The walks cross an upgrade and snapshots, and reach every rule of level 5, also at small limits."""
     met: Counter[str] = Counter()
     for seed in range(90):
@@ -165,7 +165,7 @@ above unclean_max | above checkpoints_max
 STORE_WALKS: Final = 60
 
 
-def test_stores_and_changed_limits_stay_in_step_with_the_model(
+def test_stores_and_limit_changes_match_reference_model(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The walks rise to level 7 with records in place, switch stores, lower limits below the usage, and leave expired records."""

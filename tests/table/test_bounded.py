@@ -50,7 +50,7 @@ def refused(outcome: Outcome) -> Refused:
 
 
 @pytest.mark.parametrize("level", [BOUNDED_REFUSALS_LEVEL - 1, BOUNDED_REFUSALS_LEVEL])
-def test_a_refusal_names_some_holders_and_counts_all(level: int) -> None:
+def test_refusal_lists_bounded_holders_and_total_count(level: int) -> None:
     """Below the level that brings it everything is as the older version does it: replicas would part otherwise."""
     table = Table(level)
     table.ask(*(Acquire(("k",), ALICE, terms=SHARED) for _ in range(MANY)))
@@ -66,7 +66,7 @@ def test_a_refusal_names_some_holders_and_counts_all(level: int) -> None:
     assert restored.state_hash() == table.machine.state_hash()
 
 
-def test_a_look_at_a_lock_is_as_long_as_is_asked_for() -> None:
+def test_lock_view_is_truncated_to_requested_length() -> None:
     table = Table()
     table.ask(*(Acquire(("k",), ALICE, terms=SHARED) for _ in range(MANY)))
     table.ask(*(Acquire(("k",), BOB, wait_ms=9_000) for _ in range(MANY)))
@@ -76,7 +76,7 @@ def test_a_look_at_a_lock_is_as_long_as_is_asked_for() -> None:
     assert (some.more_holders, some.more_waiters) == (MANY - 7, MANY - 7)
 
 
-def test_a_long_circle_is_told_in_part() -> None:
+def test_long_deadlock_cycle_is_reported_truncated() -> None:
     """It begins with who asks, and the last step closes it."""
     table = Table()
     names = [f"{n:032}" for n in range(MANY)]
@@ -107,7 +107,7 @@ def test_a_force_release_is_confined_to_the_prefixes_that_it_names() -> None:
     assert table.ask(ForceRelease("pay/1", 1, "r", "o")) == [ForceReleased((1,), 3)]
 
 
-def test_an_older_table_knows_no_confined_force_release() -> None:
+def test_prefix_confined_force_release_is_refused_at_older_format_level() -> None:
     """It would not know what the prefixes mean: nothing ends."""
     table = Table(BOUNDED_REFUSALS_LEVEL - 1)
     table.ask(Acquire(("pay/1",), ALICE))

@@ -81,7 +81,7 @@ def test_an_attempt_in_doubt_is_recovered_when_every_budget_is_full():
 
 
 @pytest.mark.parametrize("crashed_at_level", [6, 7])
-def test_busy_keys_do_not_evict_a_crash(crashed_at_level):
+def test_busy_keys_do_not_evict_in_doubt_record(crashed_at_level):
     table = Table(crashed_at_level, previous_max=2, unclean_max=1)
     table.acquire("pay")
     table.wait(1_000)
@@ -93,7 +93,7 @@ def test_busy_keys_do_not_evict_a_crash(crashed_at_level):
     assert table.acquire("pay", require_clean=True).code == "in_doubt"
 
 
-def test_the_oldest_unclean_end_gives_way_and_raises_the_horizon():
+def test_oldest_unclean_end_is_evicted_and_raises_horizon():
     table = Table(unclean_max=2)
     first = table.acquire("a")
     for key in "bc":
@@ -120,7 +120,7 @@ def test_mass_expiry_is_incremental_and_no_expired_record_counts_as_done():
     assert table.machine.counts().done == 0
 
 
-def test_a_complete_of_level_6_is_retried_at_level_7():
+def test_complete_applied_at_level_6_is_idempotent_at_level_7():
     table = Table(6)
     grant = table.acquire("pay")
     operation = Complete(grant.session, grant.token, "paid", 5_000)

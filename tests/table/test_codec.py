@@ -101,7 +101,7 @@ def test_an_entry_survives_the_round_trip(entry: Entry) -> None:
 
 
 @given(operations)
-def test_an_operation_survives_forwarding(operation: object) -> None:
+def test_forwarded_operation_round_trips(operation: object) -> None:
     """What a node encoded is what the leader copies and every node reads."""
     encoded = encode_operation(operation)  # type: ignore[arg-type]
     assert decode_operation(encoded) == operation
@@ -109,7 +109,7 @@ def test_an_operation_survives_forwarding(operation: object) -> None:
 
 
 @given(entries)
-def test_the_machine_survives_any_entry(entry: Entry) -> None:
+def test_machine_keeps_invariants_for_any_well_typed_entry(entry: Entry) -> None:
     """Whatever an entry of the right types says, apply answers, and its invariants hold."""
     machine = Machine()
     machine.apply(entry)
@@ -120,13 +120,13 @@ def test_the_machine_survives_any_entry(entry: Entry) -> None:
 
 
 @given(st.binary(max_size=60))
-def test_bytes_that_are_no_entry_are_an_empty_one(data: bytes) -> None:
+def test_arbitrary_bytes_decode_to_an_entry_without_error(data: bytes) -> None:
     """Decoding any bytes gives an entry."""
     assert isinstance(decode_entry(data), Entry)
 
 
 @given(primitives)
-def test_values_that_are_no_operation_are_malformed(raw: object) -> None:
+def test_non_operation_values_decode_as_malformed(raw: object) -> None:
     """Decoding any msgpack value gives an operation, and any entry made of such values an entry."""
     packed = msgpack.packb(raw, unicode_errors="surrogatepass")
     decode_operation(packed)
@@ -146,21 +146,19 @@ def _readable_by_all(packed: bytes) -> None:
 
 
 @given(st.binary(max_size=40))
-def test_bytes_that_are_no_operation_do_not_spoil_the_entry_that_carries_them(data: bytes) -> None:
+def test_malformed_operation_bytes_do_not_corrupt_enclosing_entry(data: bytes) -> None:
     """A leader appends what other nodes forward: were it unreadable, every replica would stop at that entry."""
     _readable_by_all(data)
 
 
 @pytest.mark.parametrize("data", [b"\x91" * 100_000, b"\x93\x05\xa1\xff\x01", b"", b"\x91\x08\x08"])
-def test_bytes_that_end_a_decoder_early_are_malformed(data: bytes) -> None:
+def test_bytes_that_abort_decoder_decode_as_malformed(data: bytes) -> None:
     assert isinstance(decode_operation(data), Malformed)
     _readable_by_all(data)
 
 
 @given(entries, st.data())
-def test_an_entry_is_the_same_in_one_step_and_piece_by_piece(
-    entry: Entry, data: st.DataObject
-) -> None:
+def test_one_step_and_incremental_entry_decoding_agree(entry: Entry, data: st.DataObject) -> None:
     """Also when it was damaged: whatever the one step accepts, the other reads alike."""
     encoded = bytearray(encode_entry(entry))
     for _ in range(data.draw(st.integers(0, 2))):
@@ -244,12 +242,12 @@ def test_entries_of_an_older_version_stay_readable() -> None:
         [1, 7, 250],
     ],
 )
-def test_an_entry_with_a_tail_that_is_not_ours_is_an_empty_one(raw: object) -> None:
+def test_entry_with_invalid_trailing_fields_decodes_as_empty(raw: object) -> None:
     """A wall time that is no integer, or more fields than there are: nothing of the entry is taken."""
     assert decode_entry(msgpack.packb(raw)) == Entry(0, 0)
 
 
-def test_plain_terms_are_told_apart_by_value_only() -> None:
+def test_default_lock_options_are_omitted_from_encoding() -> None:
     """Terms that say what is the default cost no bytes, and come back as the plain ones."""
     spelled_out = Acquire(("k",), "s", terms=Terms("exclusive", None, "grant", 0, False))
     plain = [4, ["k"], "s", None, 0, None, None, None, None]

@@ -88,7 +88,7 @@ def wander(seed: int) -> tuple[int, int]:
 
 
 @pytest.mark.parametrize("chunk", range(3))
-def test_a_circle_is_told_exactly_when_there_is_one(chunk: int) -> None:
+def test_deadlock_is_reported_exactly_when_cycle_exists(chunk: int) -> None:
     """Random tasks over few keys, exclusive, shared and with one permit, one key or several: short circles and long ones."""
     walks = [wander(1_000 * chunk + seed) for seed in range(20)]
     assert sum(circles for circles, _ in walks) > 40
@@ -96,7 +96,9 @@ def test_a_circle_is_told_exactly_when_there_is_one(chunk: int) -> None:
 
 
 @pytest.mark.parametrize(("limit", "told"), [(1, True), (2, False)])
-def test_permits_of_several_take_no_part(limit: int, told: bool) -> None:
+def test_multi_permit_semaphores_are_excluded_from_deadlock_detection(
+    limit: int, told: bool
+) -> None:
     """Any one of several permits may go, so whoever waits for one is not taken for deadlocked, and `wait_ms` ends the wait; the
     only permit is as good as an exclusive hold."""
     machine = Machine()
@@ -111,7 +113,7 @@ def test_permits_of_several_take_no_part(limit: int, told: bool) -> None:
     assert isinstance(answer, Refused if told else Queued)
 
 
-def test_nothing_is_searched_unless_a_task_that_holds_something_waits(
+def test_deadlock_search_runs_only_when_lock_holder_waits(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """No context, nothing held in this context, a grant at once, no wait: none of them begins a search. The last one does."""
@@ -167,7 +169,7 @@ class Counted(OrderedDict[int, Any]):
             yield self[number]
 
 
-def test_a_search_reads_a_queue_once() -> None:
+def test_deadlock_search_reads_each_queue_once() -> None:
     """Twice as many tasks behind one another are twice the work, not four times: a queue is not read anew for each waiter."""
     looked = []
     for size in (50, 100):
@@ -181,7 +183,7 @@ def test_a_search_reads_a_queue_once() -> None:
     assert 0 < looked[1] <= 2 * looked[0] + 10
 
 
-def test_a_search_ends_at_its_bound(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_deadlock_search_stops_at_step_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     """A circle too far away to be found in so many steps is not found: the request waits, and `wait_ms` is what ends it."""
     machine, _ = crowd(20)
     ask(machine, Acquire(("mine",), "first", wait_ms=9_000, context="t"))

@@ -45,7 +45,7 @@ def kept(event_log: EventLog) -> list[EventRecord]:
     return event_log.read(event_log.first_revision - 1, event_log.last_revision)
 
 
-def test_revisions_have_no_gaps_and_reads_go_on_where_the_last_ended() -> None:
+def test_paged_reads_return_each_revision_once_without_gaps() -> None:
     """Read in pages of any size, across full blocks and the open one: each record once, numbered one by one."""
     event_log = EventLog(10, 1_000_000)
     written(event_log, 3 * EVENT_BLOCK_RECORDS + 17)
@@ -63,7 +63,7 @@ def test_revisions_have_no_gaps_and_reads_go_on_where_the_last_ended() -> None:
     assert event_log.read(event_log.last_revision + 5, 10) == []
 
 
-def test_nothing_was_written_and_everything_of_it_can_be_read() -> None:
+def test_empty_event_log_is_readable_from_revision_1() -> None:
     """An empty event log: the next revision is 1, and whoever follows it from the beginning misses nothing."""
     event_log = EventLog(1, 1)
     assert (event_log.last_revision, event_log.first_revision, event_log.head) == (
@@ -76,7 +76,7 @@ def test_nothing_was_written_and_everything_of_it_can_be_read() -> None:
 
 
 @pytest.mark.parametrize("bounds", [(2, 1_000_000), (100, 12_000), (1, 1)])
-def test_what_was_dropped_is_no_longer_kept_and_nothing_else(bounds: tuple[int, int]) -> None:
+def test_no_longer_kept_is_raised_only_for_dropped_records(bounds: tuple[int, int]) -> None:
     """`NoLongerKept` exactly when a record that follows has been dropped; the bounds hold after every single record."""
     event_log = EventLog(*bounds)
     for _ in range(5 * EVENT_BLOCK_RECORDS):
@@ -95,7 +95,7 @@ def test_what_was_dropped_is_no_longer_kept_and_nothing_else(bounds: tuple[int, 
             ]
 
 
-def test_a_block_is_full_by_its_keys_too() -> None:
+def test_block_is_sealed_at_key_count_limit() -> None:
     """Records of many keys fill a block before there are many of them."""
     event_log = EventLog(10, 10_000_000)
     written(event_log, EVENT_BLOCK_KEYS // 64 - 1, keys=64)
@@ -116,7 +116,7 @@ def verify(before: bytes, blocks: list[SealedEventBlock]) -> bool:
     return True
 
 
-def test_the_chain_verifies_from_any_kept_block() -> None:
+def test_hash_chain_verifies_from_any_retained_block() -> None:
     """With the hash that the oldest kept block follows, or that of any block, the rest of the copy is checked."""
     event_log = EventLog(5, 1_000_000)
     written(event_log, 8 * EVENT_BLOCK_RECORDS)
@@ -132,7 +132,7 @@ def test_the_chain_verifies_from_any_kept_block() -> None:
 
 
 @given(st.data())
-def test_tampering_is_noticed(data: st.DataObject) -> None:
+def test_tampered_event_log_fails_verification(data: st.DataObject) -> None:
     """A byte changed, a block left out, put in twice or renumbered: the copy does not verify."""
     event_log = EventLog(5, 1_000_000)
     written(event_log, 4 * EVENT_BLOCK_RECORDS)
@@ -171,7 +171,7 @@ def test_tampering_is_noticed(data: st.DataObject) -> None:
     assert not verify(event_log.before, blocks)
 
 
-def test_the_records_of_a_key_are_those_a_scan_finds() -> None:
+def test_events_of_key_matches_full_scan() -> None:
     """`events_of_key` passes over blocks by their bytes; it must find what reading everything finds, and no key by a part of it."""
     event_log = EventLog(3, 1_000_000)
     written(event_log, 5 * EVENT_BLOCK_RECORDS + 100, keys=2)
@@ -218,7 +218,7 @@ def busy(seed: int, machine: Machine) -> None:
         machine.apply(Entry(1, rng.choice((0, 100)), addressed, wall_ms=1_000 + n))
 
 
-def test_the_trail_is_equal_on_replicas_and_after_a_restore() -> None:
+def test_event_log_is_identical_on_replicas_and_after_restore() -> None:
     """Two replicas, and one that was restored in the middle, from a block that was half full: the same blocks and records."""
     first, second = Machine(Limits(trail_blocks_max=3)), Machine(Limits(trail_blocks_max=3))
     busy(1, first)
@@ -239,7 +239,7 @@ def test_the_trail_is_equal_on_replicas_and_after_a_restore() -> None:
     assert first.event_log.first_revision > 1
 
 
-def test_time_for_people_is_written_and_decides_nothing() -> None:
+def test_wall_time_is_recorded_but_does_not_affect_outcomes() -> None:
     """Two logs that differ in wall time only: the same outcomes, tokens and order; the records tell the leader's clock."""
     told = []
     for wall_ms in (0, 1_700_000_000_000):

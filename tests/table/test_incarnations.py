@@ -93,7 +93,7 @@ def cluster() -> Cluster:
 
 
 @pytest.mark.parametrize("keep_holds", [True, False])
-def test_a_resource_refuses_everything_old_and_nothing_new(
+def test_resource_rejects_old_cluster_fences_and_accepts_new_after_restore(
     cluster: Cluster, keep_holds: bool
 ) -> None:
     """time 0: the backup; time 1: the old cluster goes on granting, and its holders write; time 2: the backup is restored; time 3:
@@ -121,7 +121,7 @@ def test_a_resource_refuses_everything_old_and_nothing_new(
             guard.raise_floor(key, token)
 
 
-def test_the_first_token_is_the_first_of_the_incarnation(cluster: Cluster) -> None:
+def test_first_token_after_restore_starts_new_incarnation(cluster: Cluster) -> None:
     """And the incarnation is told by it, also when nothing was granted in between."""
     new = restored(cluster.backup(), keep_holds=True, incarnation=3)
     assert incarnation_of(new.machine) == 3
@@ -140,12 +140,12 @@ def test_an_incarnation_that_could_repeat_a_token_is_refused(
     assert machine.snapshot() == backup
 
 
-def test_the_last_incarnation_stays_below_two_to_the_53(cluster: Cluster) -> None:
+def test_tokens_of_last_incarnation_stay_below_2_pow_53(cluster: Cluster) -> None:
     new = restored(cluster.backup(), keep_holds=True, incarnation=INCARNATION_MAX)
     assert new.grant("k", "a").token < 1 << 53
 
 
-def test_kept_holds_stay_and_their_sessions_have_a_whole_lease(cluster: Cluster) -> None:
+def test_restore_keeping_holds_gives_sessions_full_lease(cluster: Cluster) -> None:
     """Although little was left of it in the backup; and after that lease the end is an unclean one."""
     token = cluster.grant("k", "a").token
     cluster.pass_time(9_500)
@@ -186,7 +186,7 @@ def test_dropped_holds_end_as_if_their_session_had_expired(cluster: Cluster) -> 
     ]
 
 
-def test_a_clean_end_is_not_claimed_any_more_and_an_unclean_one_is(cluster: Cluster) -> None:
+def test_restore_forgets_clean_ends_and_keeps_unclean_ends(cluster: Cluster) -> None:
     """After the backup the key may have been held again, and have ended otherwise: the horizon says that nothing is known."""
     cluster.do(Release("a", cluster.grant("clean", "a").token))
     cluster.grant("unclean", "i" * 32, ttl_ms=1_000)
@@ -199,7 +199,7 @@ def test_a_clean_end_is_not_claimed_any_more_and_an_unclean_one_is(cluster: Clus
     assert granted.previous[0].ended == "expired"
 
 
-def test_work_that_is_done_stays_done(cluster: Cluster) -> None:
+def test_restore_keeps_done_records(cluster: Cluster) -> None:
     token = cluster.grant("k", "a").token
     cluster.do(Complete("a", token, "receipt 7", 60_000))
     new = restored(cluster.backup(), keep_holds=False)
@@ -211,7 +211,7 @@ def test_work_that_is_done_stays_done(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("keep_holds", [True, False])
-def test_whoever_waited_has_gone(cluster: Cluster, keep_holds: bool) -> None:
+def test_restore_drops_all_waiters(cluster: Cluster, keep_holds: bool) -> None:
     """With or without a name, and nobody is granted what nobody would hear of."""
     cluster.grant("k", "a")
     cluster.do(Acquire(("k",), "b", wait_ms=30_000, request_id=1))
@@ -221,14 +221,14 @@ def test_whoever_waited_has_gone(cluster: Cluster, keep_holds: bool) -> None:
     assert (counts.waiters, counts.holds) == (0, int(keep_holds))
 
 
-def test_new_nodes_are_heard_from_their_first_boot_on(cluster: Cluster) -> None:
+def test_restored_table_accepts_operations_from_boot_1(cluster: Cluster) -> None:
     """Their directories are new, so their boots count from 1, below those of the old cluster."""
     cluster.machine.apply(Entry(1, 0, ((Origin("n1", 7, 1), OpenSession("c", 10_000)),)))
     new = restored(cluster.backup(), keep_holds=True)
     assert new.grant("k", "a").token == BASE + 1
 
 
-def test_a_reader_that_joins_a_kept_phase_has_a_new_fence(cluster: Cluster) -> None:
+def test_reader_joining_restored_shared_lock_gets_new_fence(cluster: Cluster) -> None:
     """A writer of the old cluster may have raised the floor above the fence that the phase had."""
     guard = MemoryGuard()
     shared = Terms("shared")
@@ -249,7 +249,7 @@ def test_a_reader_that_joins_a_kept_phase_has_a_new_fence(cluster: Cluster) -> N
     assert new.grant("k", "c").token > second.fence
 
 
-def test_whoever_follows_the_trail_is_told_that_it_began_again(cluster: Cluster) -> None:
+def test_event_log_reader_detects_restore_and_revisions_are_not_reused(cluster: Cluster) -> None:
     """Revisions of the old cluster that are beyond the backup are never given to anything else."""
     cluster.grant("k", "a")
     backup = cluster.backup()
@@ -263,7 +263,7 @@ def test_whoever_follows_the_trail_is_told_that_it_began_again(cluster: Cluster)
     assert (record.revision, record.kind) == (BASE + 1, "granted")
 
 
-def test_the_same_restore_gives_the_same_bytes(cluster: Cluster) -> None:
+def test_restore_is_deterministic(cluster: Cluster) -> None:
     """So that it can be done on each machine for itself; another way of doing it gives others."""
     cluster.grant("k", "a")
     cluster.do(Acquire(("k",), "b", wait_ms=30_000))
@@ -273,7 +273,7 @@ def test_the_same_restore_gives_the_same_bytes(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_whatever_the_state_was_its_successor_is_whole_and_goes_on(seed: int) -> None:
+def test_restore_of_random_state_keeps_invariants(seed: int) -> None:
     """Sessions, waiters, readers, doubts, done records, forced ends, at random; the invariants are checked after every step."""
     rng = random.Random(seed)  # noqa: S311 - a seeded run
     cluster = Cluster()
@@ -306,7 +306,7 @@ def test_whatever_the_state_was_its_successor_is_whole_and_goes_on(seed: int) ->
 
 
 @pytest.mark.parametrize("sessions", [100, 1000])
-def test_a_state_with_many_sessions_is_whole_after_a_restore_without_them(sessions: int) -> None:
+def test_restore_dropping_many_sessions_keeps_invariants(sessions: int) -> None:
     """Their deadlines go with them: what is left of these must not make the state unfit to begin with."""
     machine = Machine()
     opened = tuple(

@@ -245,7 +245,9 @@ BROKEN: list[tuple[Callable[[State], None], str]] = [
 
 
 @pytest.mark.parametrize(("spoil", "sentence"), BROKEN, ids=[sentence for _, sentence in BROKEN])
-def test_a_broken_table_is_noticed(spoil: Callable[[State], None], sentence: str) -> None:
+def test_invariant_check_names_each_kind_of_corruption(
+    spoil: Callable[[State], None], sentence: str
+) -> None:
     """The violation names what is not as it must be."""
     machine = sound()
     spoil(machine.state)

@@ -60,7 +60,7 @@ def keys(count: int) -> tuple[str, ...]:
         Acquire(("k",), "s", terms=Terms(on_unclean="delay", delay_ms=wire.DELAY_MS_MAX)),
     ],
 )
-def test_an_acquire_may_go_to_the_limits(acquire: Acquire) -> None:
+def test_acquire_fields_at_limits_are_accepted(acquire: Acquire) -> None:
     assert check_acquire(acquire, LIMITS) is None
 
 
@@ -79,13 +79,13 @@ def test_an_acquire_may_go_to_the_limits(acquire: Acquire) -> None:
         ("context", Acquire(("k",), "s", context="\n")),
     ],
 )
-def test_and_not_one_further(field: str, acquire: Acquire) -> None:
+def test_acquire_field_beyond_limit_is_refused(field: str, acquire: Acquire) -> None:
     refusal = check_acquire(acquire, LIMITS)
     assert refusal is not None
     assert refusal.field == field
 
 
-def test_other_operations_may_go_to_the_limits_too() -> None:
+def test_other_operation_fields_at_limits_are_accepted() -> None:
     """Whatever a caller names, chooses or leaves behind."""
     for ttl_ms in (LIMITS.ttl_ms_min, LIMITS.ttl_ms_max):
         assert (
@@ -110,7 +110,7 @@ def test_other_operations_may_go_to_the_limits_too() -> None:
     assert check_key(LOCK * (wire.KEY_BYTES_MAX // 4) + "k") is not None
 
 
-def test_a_heap_gives_the_smallest_of_both_parts() -> None:
+def test_swept_heap_returns_minimum_across_old_and_new_parts() -> None:
     """Of the one that was set aside, and of what was pushed since."""
     heap: LazyDeletionHeap[tuple[int]] = LazyDeletionHeap()
     for number in range(0, 4 * SWEEP_BATCH_SIZE, 2):
@@ -142,7 +142,7 @@ def test_records_of_a_key_are_found_in_all_blocks() -> None:
     assert [each.revision for each in event_log.events_of_key("k", 4 * size + 1)] == []
 
 
-def test_the_last_record_of_a_block_is_found_from_the_one_before_it() -> None:
+def test_last_record_of_block_is_found_from_preceding_revision() -> None:
     """By whoever reads on, and by whoever looks for a key."""
     event_log = EventLog(100, 2**20)
     for number in range(1, 2 * EVENT_BLOCK_RECORDS + 1):

@@ -60,7 +60,7 @@ def table() -> Table:
 
 
 @pytest.mark.parametrize("ttl_ms", [2_000, 30_000])
-def test_a_lease_is_made_shorter_or_longer(table: Table, ttl_ms: int) -> None:
+def test_set_lease_shortens_or_extends_lease(table: Table, ttl_ms: int) -> None:
     assert table.ask(SetLease("s1", 1, ttl_ms)) == Renewed(ttl_ms)
     table.pass_time(ttl_ms - 500)
     assert table.holder("k") == "first"
@@ -68,7 +68,7 @@ def test_a_lease_is_made_shorter_or_longer(table: Table, ttl_ms: int) -> None:
     assert table.holder("k") is None
 
 
-def test_a_lease_that_was_changed_meanwhile_is_left_alone(table: Table) -> None:
+def test_set_lease_with_stale_deadline_is_refused(table: Table) -> None:
     deadline_ms = table.machine.state.sessions["s1"].deadline_ms
     assert isinstance(table.ask(SetLease("s1", 1, 20_000, deadline_ms)), Renewed)
     refused = table.ask(SetLease("s1", 1, 30_000, deadline_ms))
@@ -76,7 +76,7 @@ def test_a_lease_that_was_changed_meanwhile_is_left_alone(table: Table) -> None:
     assert refused.field == "deadline_ms"
 
 
-def test_a_hold_is_replaced_before_anybody_who_waits(table: Table) -> None:
+def test_replace_hold_takes_precedence_over_waiters(table: Table) -> None:
     waiting = Acquire(("k",), "s2", 10_000, wait_ms=5_000, context="waits")
     assert isinstance(table.ask(waiting), Queued)
     granted = table.ask(ReplaceHold("s1", 1, "s3", 5_000, "owner", "second"))
@@ -87,7 +87,7 @@ def test_a_hold_is_replaced_before_anybody_who_waits(table: Table) -> None:
     assert table.holder("k") == "waits"
 
 
-def test_only_the_hold_that_is_meant_is_changed(table: Table) -> None:
+def test_invalid_set_lease_or_replace_hold_leaves_lock_unchanged(table: Table) -> None:
     for operation in (
         SetLease("s1", 7, 5_000),
         SetLease("s9", 1, 5_000),
@@ -102,7 +102,7 @@ def test_only_the_hold_that_is_meant_is_changed(table: Table) -> None:
         assert table.machine.lock("k") == before
 
 
-def test_a_session_of_several_holds_is_left_alone(table: Table) -> None:
+def test_set_lease_and_replace_hold_refuse_session_with_several_holds(table: Table) -> None:
     table.ask(OpenSession("shared", 10_000))
     granted = table.ask(Acquire(("other",), "shared"))
     assert isinstance(granted, Granted)
@@ -110,7 +110,7 @@ def test_a_session_of_several_holds_is_left_alone(table: Table) -> None:
     assert isinstance(table.ask(ReplaceHold("shared", granted.token, "s3", 5_000)), Refused)
 
 
-def test_only_the_session_that_had_it_is_told_how_a_hold_ended(table: Table) -> None:
+def test_only_owning_session_learns_how_hold_ended(table: Table) -> None:
     """Others learn that they do not have it."""
     table.ask(Release("s1", 1))
     for session, ended in (("s1", "released"), ("s2", None)):

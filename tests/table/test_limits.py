@@ -128,7 +128,7 @@ class Desk:
         ("keys", Resolve("k\n", 1, "why", "olga")),
     ],
 )
-def test_a_value_out_of_range_is_refused_by_name(field: str, operation: Operation) -> None:
+def test_out_of_range_value_is_refused_with_field_name(field: str, operation: Operation) -> None:
     """The refusal names the field, and the state is as before."""
     desk = Desk()
     desk.open("a")
@@ -166,7 +166,7 @@ def test_held_keys_are_limited_and_waiters_count() -> None:
     assert desk.refusal(Acquire(("k",), "b")).code == "held"
 
 
-def test_a_key_that_somebody_waits_for_takes_the_room_of_one_more() -> None:
+def test_waited_for_key_counts_against_held_keys_limit() -> None:
     """Also for the acquires that go the short way."""
     desk = Desk(Limits(keys_held_max=3, ttl_ms_min=10))
     desk.open("a", "b")
@@ -176,7 +176,7 @@ def test_a_key_that_somebody_waits_for_takes_the_room_of_one_more() -> None:
     assert desk.refusal(Acquire(("m",), "a", request_id=3)).limit == "keys_held_max"
 
 
-def test_waiters_are_limited_per_key_and_in_all() -> None:
+def test_waiters_are_limited_per_key_and_in_total() -> None:
     """A queue that is too long refuses at once."""
     desk = Desk()
     desk.open("a", "b")
@@ -202,7 +202,7 @@ def test_remembered_requests_are_limited_until_settled() -> None:
     assert isinstance(desk.ask(Acquire(("m",), "a", request_id=3, settled=2)), Granted)
 
 
-def test_the_oldest_previous_hold_is_dropped_and_the_horizon_tells() -> None:
+def test_oldest_previous_hold_is_evicted_and_horizon_advances() -> None:
     """`previous` is forgotten in the order of tokens, and everything forgotten lies at or below the horizon."""
     desk = Desk(Limits(previous_max=2))
     desk.open("a")
@@ -218,7 +218,7 @@ def test_the_oldest_previous_hold_is_dropped_and_the_horizon_tells() -> None:
     assert second.previous == (Previous(2, "released"),)
 
 
-def test_a_release_is_repeated_as_long_as_it_is_remembered() -> None:
+def test_release_is_idempotent_while_its_ending_is_remembered() -> None:
     """After `endings_max` further endings the repeat can only say `not_held`."""
     desk = Desk()
     desk.open("a")
@@ -230,7 +230,7 @@ def test_a_release_is_repeated_as_long_as_it_is_remembered() -> None:
     assert (forgotten.code, forgotten.ended) == ("not_held", None)
 
 
-def test_ended_sessions_are_remembered_for_a_while() -> None:
+def test_oldest_ended_session_ids_are_forgotten_at_limit() -> None:
     """The oldest ended ids become unknown, and may be opened again."""
     desk = Desk()
     for session in ("a", "b", "c"):
@@ -242,7 +242,7 @@ def test_ended_sessions_are_remembered_for_a_while() -> None:
     assert not isinstance(desk.ask(RenewSession("a")), Refused)
 
 
-def test_one_lock_a_payment_leaves_nothing_behind() -> None:
+def test_state_stays_bounded_after_10000_single_use_locks() -> None:
     """Ten thousand payments, each its own key and implicit session of a day: what remains is bounded."""
     limits = Limits(previous_max=50, endings_max=50, ended_sessions_max=50, trail_blocks_max=4)
     machine = Machine(limits)
@@ -264,7 +264,7 @@ def test_one_lock_a_payment_leaves_nothing_behind() -> None:
     assert len(heap) < 200
 
 
-def test_tokens_never_run_into_the_next_incarnation() -> None:
+def test_acquire_is_refused_when_incarnation_runs_out_of_tokens() -> None:
     """The last token of an incarnation is granted; after it every acquire is refused rather than given a doubtful one."""
     desk = Desk()
     desk.open("a")
@@ -273,7 +273,7 @@ def test_tokens_never_run_into_the_next_incarnation() -> None:
     assert desk.refusal(Acquire(("l",), "a")).limit == "tokens"
 
 
-def test_locks_are_listed_in_the_order_of_their_bytes_page_by_page() -> None:
+def test_locks_are_listed_in_byte_order_with_pagination() -> None:
     """Held keys and keys that are only waited for, under a prefix, after a key, at most so many."""
     desk = Desk(Limits())
     desk.open("a", "b")
@@ -309,7 +309,7 @@ def test_results_are_limited_in_number_and_never_forgotten_early() -> None:
     assert isinstance(desk.ask(Acquire(("k",), "a")), Granted)
 
 
-def test_results_are_limited_in_bytes_of_every_key() -> None:
+def test_result_byte_limit_counts_each_key() -> None:
     """The result of two keys counts twice, in UTF-8; exactly as much as fits is kept."""
     desk = Desk(Limits(done_bytes_max=10))
     desk.open("a")
@@ -338,7 +338,7 @@ def test_checkpoints_are_limited_in_number() -> None:
     assert isinstance(desk.ask(Checkpoint("a", 2, "two")), Checkpointed)
 
 
-def test_checkpoints_are_limited_in_bytes_of_every_key() -> None:
+def test_checkpoint_byte_limit_counts_each_key() -> None:
     """What is replaced counts no more, each key counts, and a refused note leaves the one before."""
     desk = Desk(Limits(checkpoint_bytes_max=10))
     desk.open("a")
@@ -366,7 +366,7 @@ def test_closed_keys_count_as_held() -> None:
     assert isinstance(desk.ask(Acquire(("n",), "b")), Granted)
 
 
-def test_forced_ends_are_told_up_to_a_bound() -> None:
+def test_forced_ends_reported_to_session_are_bounded() -> None:
     """A client that never lets go is told of the last thousand, not of ever more."""
     desk = Desk(Limits())
     desk.open("a")
@@ -388,7 +388,7 @@ TENANTS = Limits(
 )
 
 
-def test_a_tenant_has_so_many_holds_by_prefix_or_owner() -> None:
+def test_tenant_quota_limits_holds_by_prefix_or_owner() -> None:
     """Keys count, not requests; whoever lies outside is not touched; an end gives back."""
     desk = Desk(TENANTS)
     desk.ask(OpenSession("a", 60_000, "o"))
@@ -404,7 +404,7 @@ def test_a_tenant_has_so_many_holds_by_prefix_or_owner() -> None:
     assert isinstance(desk.ask(Acquire(("p/3", "s2"), "a")), Granted)
 
 
-def test_a_tenant_has_so_many_waiters() -> None:
+def test_tenant_quota_limits_waiters() -> None:
     """Waited-for keys count until the wait ends, however it ends; a grant out of the queue asks no quota again."""
     desk = Desk(TENANTS)
     desk.open("a", "b")
@@ -425,7 +425,7 @@ def test_a_tenant_has_so_many_waiters() -> None:
     assert [holder.session for holder in desk.machine.lock("p/1").holders] == ["b"]
 
 
-def test_a_tenant_has_so_many_sessions() -> None:
+def test_tenant_quota_limits_sessions() -> None:
     """Of one owner; an implicit session is counted by its hold."""
     desk = Desk(TENANTS)
     for session in ("a", "b"):

@@ -157,7 +157,7 @@ REFUSED: list[tuple[str, Operation]] = [
 
 
 @pytest.mark.parametrize(("code", "operation"), REFUSED, ids=lambda each: str(each)[:50])
-def test_a_refused_request_leaves_no_trace(code: str, operation: Operation) -> None:
+def test_refused_request_leaves_state_unchanged(code: str, operation: Operation) -> None:
     """The refusal has this code, and the state is, byte for byte, as though it had not been asked."""
     asked, unasked = scene(), scene()
     origin = Origin("n2", 1, 1)
@@ -171,7 +171,7 @@ def test_a_refused_request_leaves_no_trace(code: str, operation: Operation) -> N
     assert asked.state_hash() == unasked.state_hash()
 
 
-def test_every_refusal_of_the_machine_is_in_the_list() -> None:
+def test_refusal_cases_cover_every_code_and_limit() -> None:
     """All codes that the machine gives at once (a wait that ended is another thing), and every limit that stands in LIMITS."""
     codes = {code for code, _ in REFUSED}
     assert codes == {

@@ -63,7 +63,7 @@ def draw_operation(rng, model, number):
 @pytest.mark.parametrize(
     "limits", [WIDE, dataclasses.replace(TIGHT, redis_keys_max=2)], ids=["wide", "tight"]
 )
-def test_walks_stay_in_step_with_the_model(limits):
+def test_random_walks_with_redis_transactions_match_reference_model(limits):
     met = Counter()
     for seed in range(12):
         rng, pair = random.Random(seed), Pair(limits, 5)  # noqa: S311 - a reproducible walk

@@ -114,7 +114,7 @@ def test_the_oldest_locks_include_redis_keys():
 
 
 @pytest.mark.parametrize("keep_holds", [True, False])
-def test_a_restore_keeps_a_key_without_a_ttl_endless_under_other_limits(keep_holds):
+def test_restore_with_other_limits_keeps_key_without_ttl_unexpiring(keep_holds):
     log = Log()
     log.write(("endless", b"1"), ("timed", b"1", 900))
     log.apply(LoadRedisScript(b"return 1"), 500)

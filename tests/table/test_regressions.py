@@ -43,7 +43,7 @@ def ask(machine: Machine, *operations: Operation) -> Outcome:
     return last
 
 
-def test_a_forced_end_is_told_again_after_the_next_hold_has_ended() -> None:
+def test_force_release_retry_is_idempotent_after_next_hold_ends() -> None:
     """The answer to a force was lost, the next holder came and went: the repeat gets the same floor, not a refusal of what was
     done; and only for a key of that very hold."""
     machine = Machine()
@@ -63,7 +63,7 @@ def test_a_forced_end_is_told_again_after_the_next_hold_has_ended() -> None:
         assert other.code == "not_held"
 
 
-def test_a_result_is_known_while_any_key_of_its_hold_is_closed() -> None:
+def test_result_is_retained_while_any_key_of_its_hold_is_closed() -> None:
     """Work on two keys is completed, the first one is resolved: the repeat of the completion says how long the rest is remembered,
     on a restored replica as on one that was there."""
     machine = Machine()
@@ -81,7 +81,7 @@ def test_a_result_is_known_while_any_key_of_its_hold_is_closed() -> None:
     assert machine.state_hash() == restored.state_hash()
 
 
-def test_a_forced_hold_can_be_let_go_of_after_its_end_was_forgotten() -> None:
+def test_forced_hold_can_be_released_after_its_ending_is_evicted() -> None:
     """The end is one of too many to remember, but its session still tells of it: a release puts an end to that too."""
     machine = Machine(Limits(endings_max=1))
     ask(
@@ -99,7 +99,7 @@ def test_a_forced_hold_can_be_let_go_of_after_its_end_was_forgotten() -> None:
     assert ask(machine, RenewSession("a")) == Renewed(9_000)
 
 
-def test_a_grant_says_nothing_of_checkpoints_if_its_keys_have_none() -> None:
+def test_grant_omits_checkpoints_when_its_keys_have_none() -> None:
     """Whether somebody else's key carries one makes no difference."""
     machine = Machine()
     ask(machine, OpenSession("a", 9_000), Acquire(("k",), "a"), Checkpoint("a", 1, "half"))

@@ -66,7 +66,7 @@ changes = st.one_of(
     limit=st.integers(1, 6),
     after=st.none() | names,
 )
-def test_whatever_happens_meanwhile_the_page_is_that_of_the_last_step(
+def test_page_reflects_state_at_last_step_despite_concurrent_changes(
     before: list[Operation], meanwhile: list[Operation], limit: int, after: str | None
 ) -> None:
     """Nothing is missing that is in use at the end, up to where the page ends; nothing is there that is not."""
@@ -95,7 +95,7 @@ def _next(operations: Iterator[Operation]) -> list[Operation]:
     return [operation for operation, _ in zip(operations, range(1), strict=False)]
 
 
-def test_a_list_goes_on_where_a_page_ends() -> None:
+def test_pagination_lists_each_key_once_in_order() -> None:
     """However many prefixes are asked for: each key once, in order, and one pass over all keys for a page."""
     table = Table()
     for name in NAMES:
@@ -113,7 +113,7 @@ def test_a_list_goes_on_where_a_page_ends() -> None:
     assert found == [name for name in sorted(NAMES) if name.startswith(PREFIXES)]
 
 
-def test_another_state_is_looked_through_from_the_beginning() -> None:
+def test_scan_restarts_after_snapshot_install() -> None:
     """A node took over a leader's snapshot between two steps."""
     first, second = Table(), Table()
     for name in NAMES:
@@ -126,7 +126,7 @@ def test_another_state_is_looked_through_from_the_beginning() -> None:
     assert scan.keys == ["b/1"]
 
 
-def test_a_page_whose_keys_were_released_does_not_jump_over_others() -> None:
+def test_page_skips_no_keys_when_found_keys_are_released() -> None:
     """Time 0: a page of one key is looked for, and b/1 and b/2 are found. Time 1: both are released, and d is taken. Time 2: the
     page is made. What stands between b/2 and d has not been looked at: the page ends at b/2, and the next one has b/3."""
     table = Table()

@@ -8,7 +8,7 @@ from holdfast.table.operations import RedisTransaction, RedisWrite
 from holdfast.table.sharded_dict import ShardedDict
 
 
-def test_ascending_tokens_keep_the_order_of_a_dict():
+def test_sharded_dict_with_ascending_tokens_keeps_dict_order():
     rng = random.Random(1)  # noqa: S311 - seeded test data
     plain, token = {1: "first"}, 1
     sharded = ShardedDict(sharded_dict.shard_of_token, plain)

@@ -64,14 +64,14 @@ def table() -> Table:
     return Table()
 
 
-def test_a_session_has_the_ttl_that_it_was_opened_with(table: Table) -> None:
+def test_session_keeps_ttl_it_was_opened_with(table: Table) -> None:
     """To open it again under the same changes nothing."""
     assert not isinstance(table.ask(OpenSession(ALICE, 10_000)), Refused)
     assert table.refusal(OpenSession(ALICE, 10_001)) == ("conflict", "ttl_ms")
     assert table.sessions == 2
 
 
-def test_a_renewal_saves_a_session_that_ends_in_the_same_entry(table: Table) -> None:
+def test_renewal_saves_session_expiring_in_same_entry(table: Table) -> None:
     """Its client sent it in time. Anything else comes too late."""
     table.ask(Acquire(("k",), ALICE))
     for _ in range(19):
@@ -87,7 +87,7 @@ def test_a_renewal_saves_a_session_that_ends_in_the_same_entry(table: Table) -> 
     assert not table.machine.is_key_held_by_token("k", 1)
 
 
-def test_a_lock_with_a_session_of_its_own_needs_an_id_that_is_free(table: Table) -> None:
+def test_implicit_session_requires_unused_id(table: Table) -> None:
     """Neither that of an open session, nor one that another lock has."""
     for request_id in (None, 1):
         acquire = Acquire(("k",), ALICE, ttl_ms=10_000, request_id=request_id)
@@ -99,7 +99,7 @@ def test_a_lock_with_a_session_of_its_own_needs_an_id_that_is_free(table: Table)
 
 
 @pytest.mark.parametrize("has_waiter", [False, True])
-def test_a_session_of_its_own_ends_with_the_lock(table: Table, has_waiter: bool) -> None:
+def test_implicit_session_ends_with_its_lock(table: Table, has_waiter: bool) -> None:
     """Whoever waits behind it gets the lock."""
     table.ask(Acquire(("k",), OWN, ttl_ms=10_000))
     if has_waiter:
@@ -111,7 +111,7 @@ def test_a_session_of_its_own_ends_with_the_lock(table: Table, has_waiter: bool)
 
 
 @pytest.mark.parametrize("context", [None, "pay"])
-def test_the_last_key_that_may_be_held_is_granted_and_no_other(context: str | None) -> None:
+def test_acquire_is_granted_up_to_held_keys_limit_and_refused_beyond(context: str | None) -> None:
     """Released keys make room, also with several locks of one task."""
     table = Table(Limits(keys_held_max=3))
     for token in (1, 2, 3):
@@ -124,7 +124,7 @@ def test_the_last_key_that_may_be_held_is_granted_and_no_other(context: str | No
     assert isinstance(table.ask(Acquire(("k4",), ALICE, context=context)), Granted)
 
 
-def test_who_stands_in_the_way_is_named_before_a_delay() -> None:
+def test_refusal_reports_holder_before_lock_delay() -> None:
     """One key is closed for a while, and another one is held: the holder is what a person can do something about."""
     table = Table()
     table.ask(Acquire(("a",), ALICE, terms=Terms(on_unclean="delay", delay_ms=60_000)))
@@ -137,7 +137,7 @@ def test_who_stands_in_the_way_is_named_before_a_delay() -> None:
     assert (refused.code, [each.token for each in refused.holders]) == ("held", [held.token])
 
 
-def test_an_operator_is_told_whether_there_was_anything_to_resolve(table: Table) -> None:
+def test_resolve_reports_whether_anything_was_resolved(table: Table) -> None:
     """A closed key, or an end that nobody has checked yet; once."""
     table.ask(Acquire(("open",), ALICE))
     table.ask(Acquire(("closed",), ALICE, terms=Terms(on_unclean="refuse")))
@@ -147,7 +147,7 @@ def test_an_operator_is_told_whether_there_was_anything_to_resolve(table: Table)
         assert table.ask(Resolve(key, token, "looked at it", "olga")) == Resolved(False)
 
 
-def test_a_hold_that_replaces_another_one_has_not_waited(table: Table) -> None:
+def test_replacing_hold_records_no_wait_time(table: Table) -> None:
     """Nor does the history say so."""
     table.ask(Acquire(("k",), OWN, ttl_ms=10_000))
     replaced = table.ask(ReplaceHold(OWN, 1, "d" * 32, 10_000), elapsed_ms=300)
@@ -156,7 +156,7 @@ def test_a_hold_that_replaces_another_one_has_not_waited(table: Table) -> None:
     assert [each.waited_ms for each in granted] == [0, 0]
 
 
-def test_what_is_asked_of_a_session_that_is_not_there_is_nothing(table: Table) -> None:
+def test_queries_for_unknown_session_return_nothing(table: Table) -> None:
     """Nodes ask before they know."""
     machine = table.machine
     table.ask(Acquire(("k",), ALICE, request_id=1))

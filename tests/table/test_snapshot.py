@@ -81,7 +81,7 @@ def busy_machine() -> Machine:
     return machine
 
 
-def test_a_restored_machine_is_the_same_machine() -> None:
+def test_restored_machine_has_same_bytes_hash_and_outcomes() -> None:
     """Same bytes, same hash, and the same answers to whatever comes next."""
     machine = busy_machine()
     restored = Machine.restore(machine.snapshot())
@@ -128,7 +128,7 @@ def test_a_snapshot_is_read_in_steps_that_do_not_grow_with_the_state(
     assert read[0].state_hash() == machine.state_hash()
 
 
-def test_the_hash_tells_states_apart() -> None:
+def test_state_hash_differs_for_different_states() -> None:
     """One entry that carries nothing but a millisecond makes another state."""
     machine, other = busy_machine(), busy_machine()
     assert machine.state_hash() == other.state_hash()
@@ -137,7 +137,7 @@ def test_the_hash_tells_states_apart() -> None:
 
 
 @given(st.data())
-def test_damaged_bytes_are_refused(data: st.DataObject) -> None:
+def test_corrupt_snapshot_is_refused(data: st.DataObject) -> None:
     """A snapshot cut anywhere raises SnapshotUnreadable, and so do bytes that never were one."""
     snapshot = busy_machine().snapshot()
     cut = data.draw(st.integers(0, len(snapshot) - 1))
@@ -147,7 +147,7 @@ def test_damaged_bytes_are_refused(data: st.DataObject) -> None:
         Machine.restore(b"\x93" + data.draw(st.binary(max_size=20)))
 
 
-def test_no_order_depends_on_hash_seeds() -> None:
+def test_state_is_independent_of_python_hash_seed() -> None:
     """Replicas are processes with different hash seeds: the same log makes the same state in each."""
     told = set()
     for seed in ("1", "2", "77"):

@@ -13,7 +13,7 @@ CHANGES = st.lists(
 
 
 @given(changes=CHANGES)
-def test_what_means_something_comes_up_in_order(changes: list[tuple[str, int]]) -> None:
+def test_live_items_pop_in_order_across_sweeps(changes: list[tuple[str, int]]) -> None:
     """Against a plain set: whatever is pushed, dropped and taken in between, and however often it is swept."""
     heap: LazyDeletionHeap[tuple[int, int]] = LazyDeletionHeap()
     living: set[tuple[int, int]] = set()
@@ -33,7 +33,7 @@ def test_what_means_something_comes_up_in_order(changes: list[tuple[str, int]]) 
     assert living <= set(heap)
 
 
-def test_no_change_looks_at_more_than_a_few_left_overs() -> None:
+def test_each_operation_sweeps_bounded_number_of_stale_items() -> None:
     """A hundred thousand items end at once: what follows clears them away in small pieces, and they are gone in time."""
     heap: LazyDeletionHeap[tuple[int]] = LazyDeletionHeap()
     for number in range(100_000):

@@ -71,7 +71,7 @@ def test_a_lock_that_is_released_between_two_steps_is_not_listed(table: Table) -
     assert keys(table, search) == ["0", "2", "3", "4"]
 
 
-def test_another_state_is_searched_from_the_beginning(table: Table) -> None:
+def test_search_restarts_after_snapshot_install(table: Table) -> None:
     """A node took over a leader's snapshot between two steps."""
     table.do(*(Acquire((f"{number}",), ALICE) for number in range(5)))
     search, other = TopKeysSearch("held", ("",), 10, 2), Table()
@@ -80,7 +80,7 @@ def test_another_state_is_searched_from_the_beginning(table: Table) -> None:
     assert keys(other, search) == ["b"]
 
 
-def test_sessions_that_hold_come_before_those_that_wait_and_the_others(table: Table) -> None:
+def test_sessions_are_ordered_holders_then_waiters_then_idle(table: Table) -> None:
     """Each once."""
     table.do(Acquire(("k",), CAROL), Acquire(("j",), CAROL), Acquire(("k",), BOB, wait_ms=WAIT))
     search = TopSessionsSearch(lambda session: True, 10, 2)
@@ -103,7 +103,7 @@ def test_a_wait_chain_ends_at_the_holder_who_waits_for_nothing(table: Table) -> 
     assert trace_wait_chain(table.machine.state, "free") == ([], False)
 
 
-def test_a_cycle_is_told_once_around(table: Table) -> None:
+def test_cyclic_wait_chain_is_reported_once(table: Table) -> None:
     """Requests without a context are not refused as a deadlock."""
     table.do(Acquire(("a",), ALICE), Acquire(("b",), BOB))
     table.do(Acquire(("b",), ALICE, wait_ms=WAIT), Acquire(("a",), BOB, wait_ms=WAIT))
@@ -114,7 +114,7 @@ def test_a_cycle_is_told_once_around(table: Table) -> None:
     assert ([link.key for link in links], is_cycle) == (["a"], False)
 
 
-def test_a_long_chain_is_cut(table: Table) -> None:
+def test_long_wait_chain_is_truncated(table: Table) -> None:
     """Each holds its own lock and waits for the next one."""
     names = [f"{number:032}" for number in range(CHAIN_LINKS_MAX + 5)]
     table.do(*(OpenSession(name, 3_600_000) for name in names))
@@ -124,7 +124,7 @@ def test_a_long_chain_is_cut(table: Table) -> None:
     assert (len(links), is_cycle) == (CHAIN_LINKS_MAX, False)
 
 
-def test_only_the_sessions_that_are_meant_are_listed(table: Table) -> None:
+def test_session_listing_returns_only_matching_sessions(table: Table) -> None:
     """Whether they hold something, wait, or do neither."""
     table.do(Acquire(("k",), ALICE), Acquire(("k",), BOB, wait_ms=WAIT))
     for owner in "abc":

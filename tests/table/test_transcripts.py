@@ -311,7 +311,7 @@ def perform(text: str) -> str:
 
 
 @pytest.mark.parametrize("story", STORIES, ids=lambda story: story.stem)
-def test_the_story_is_told_as_written(story: Path) -> None:
+def test_machine_output_matches_transcript(story: Path) -> None:
     """The machine gives exactly the answers that the transcript says."""
     written = story.read_text()
     performed = perform(written)
@@ -321,6 +321,6 @@ def test_the_story_is_told_as_written(story: Path) -> None:
         assert performed == written
 
 
-def test_there_are_stories() -> None:
+def test_transcript_folder_is_not_empty() -> None:
     """An empty folder would pass silently."""
     assert len(STORIES) >= 12

@@ -42,7 +42,7 @@ def table() -> Table:
     return Table()
 
 
-def test_a_lock_says_who_has_it_and_who_waits(table: Table) -> None:
+def test_lock_view_lists_holders_and_waiters_with_times(table: Table) -> None:
     """Since when, and for how long still."""
     table.do(Acquire(("k",), ALICE, context="pay"))
     table.do(Acquire(("k", "l"), BOB, wait_ms=1_000, context="ship"), after_ms=100)
@@ -65,7 +65,7 @@ def test_a_lock_says_who_has_it_and_who_waits(table: Table) -> None:
 @pytest.mark.parametrize(
     ("shown", "holders", "waiters"), [(None, 3, 2), (3, 3, 2), (2, 2, 2), (1, 1, 1), (0, 0, 0)]
 )
-def test_a_list_that_is_cut_says_by_how_much(
+def test_truncated_list_reports_omitted_count(
     table: Table, shown: int | None, holders: int, waiters: int
 ) -> None:
     """From the first on, of each."""
@@ -80,7 +80,7 @@ def test_a_list_that_is_cut_says_by_how_much(
     assert (view.more_holders, view.more_waiters) == (3 - holders, 2 - waiters)
 
 
-def test_an_explanation_names_what_stands_in_the_way(table: Table) -> None:
+def test_explanation_names_blockers_of_each_waiter(table: Table) -> None:
     """Of each waiter, on whichever of its keys."""
     table.do(Acquire(("k",), ALICE, context="pay"))
     table.do(Acquire(("l",), BOB))
@@ -92,7 +92,7 @@ def test_an_explanation_names_what_stands_in_the_way(table: Table) -> None:
     )
 
 
-def test_how_long_grants_took_and_lasted(table: Table) -> None:
+def test_key_statistics_report_median_and_max_wait_and_hold_times(table: Table) -> None:
     """The lower median, and the longest. What another key went through does not count."""
 
     def statistics() -> GrantStatistics:
@@ -117,7 +117,7 @@ def test_how_long_grants_took_and_lasted(table: Table) -> None:
     assert (statistics().count, statistics().waited_ms) == (6, DurationsView(0, 70))
 
 
-def test_a_closed_key_says_by_what_and_until_when(table: Table) -> None:
+def test_closed_key_view_reports_cause_and_expiry(table: Table) -> None:
     """Its holder has completed it."""
     table.do(Acquire(("k",), ALICE))
     table.do(Complete(ALICE, 1, "receipt 7", 5_000))
@@ -135,7 +135,7 @@ def test_a_closed_key_says_by_what_and_until_when(table: Table) -> None:
     assert table.machine.lock("other").closed is None
 
 
-def test_a_refusal_tells_the_longest_of_the_queues(table: Table) -> None:
+def test_refusal_reports_longest_queue_among_requested_keys(table: Table) -> None:
     """Of all keys that were asked for."""
     table.do(Acquire(("k",), ALICE))
     table.do(Acquire(("l",), ALICE))

@@ -24,7 +24,7 @@ def cluster(holdfast_cluster: Cluster) -> Cluster:
     return holdfast_cluster
 
 
-async def test_one_holder_at_a_time(cluster: Cluster) -> None:
+async def test_lock_is_exclusive_and_waiter_is_granted_on_release(cluster: Cluster) -> None:
     """Two clients are two processes; who waits is granted at the release, in order."""
     first, second = cluster.connect(owner="first"), cluster.connect(owner="second")
     assert await first.acquire_lock("k")
@@ -38,7 +38,7 @@ async def test_one_holder_at_a_time(cluster: Cluster) -> None:
     assert (await first.read_lock("k")).holders[0].owner == "second"
 
 
-async def test_time_moves_only_when_it_is_moved(cluster: Cluster) -> None:
+async def test_virtual_time_moves_only_when_advanced(cluster: Cluster) -> None:
     """A held lock is renewed for as long as the test likes, in no time at all; a wait ends at its instant."""
     hf, other = cluster.connect(), cluster.connect()
     async with hf.lock("k") as grant:
@@ -53,7 +53,7 @@ async def test_time_moves_only_when_it_is_moved(cluster: Cluster) -> None:
         assert cluster.now() == pytest.approx(started + 7.6)
 
 
-async def test_what_has_just_begun_is_not_jumped_over(cluster: Cluster) -> None:
+async def test_session_opened_during_advance_is_renewed(cluster: Cluster) -> None:
     """A session that is opened while the time is being moved is renewed in that time, too."""
     hf = cluster.connect(ttl=5.0)
     getting = asyncio.create_task(hf.acquire_lock("k"))
@@ -62,7 +62,7 @@ async def test_what_has_just_begun_is_not_jumped_over(cluster: Cluster) -> None:
     assert len(cluster.held()) == 1
 
 
-async def test_a_lease_that_the_cluster_ended(cluster: Cluster) -> None:
+async def test_lease_ended_by_cluster_cancels_body_at_next_renewal(cluster: Cluster) -> None:
     """The next holder is told, with a higher token; the old one hears of it at its next renewal, and its body is cancelled."""
     lost: list[int] = []
     hf, other = cluster.connect(on_lost=lambda grant: lost.append(grant.token)), cluster.connect()
@@ -82,7 +82,9 @@ async def test_a_lease_that_the_cluster_ended(cluster: Cluster) -> None:
         cluster.expire(grant)
 
 
-async def test_a_partition(cluster: Cluster) -> None:
+async def test_partitioned_client_is_warned_then_loses_lock_before_cluster_expiry(
+    cluster: Cluster,
+) -> None:
     """At risk first, lost at the client's own deadline, which is before the cluster's; healed, it works again."""
     told: list[tuple[str, float]] = []
     hf = cluster.connect(
@@ -111,7 +113,7 @@ async def test_a_partition(cluster: Cluster) -> None:
     assert await hf.acquire_lock("k") is True
 
 
-async def test_what_was_on_its_way_stays_lost(cluster: Cluster) -> None:
+async def test_grant_lost_in_partition_is_requested_again_after_heal(cluster: Cluster) -> None:
     """A waiter is granted while its client is cut off: the cluster believes in the hold, the client never hears of it by
     that answer, and asks again when it can."""
     hf, other = cluster.connect(), cluster.connect()
@@ -130,7 +132,7 @@ async def test_what_was_on_its_way_stays_lost(cluster: Cluster) -> None:
     assert await waiting is True
 
 
-async def test_a_pause(cluster: Cluster) -> None:
+async def test_paused_client_discovers_lock_loss_on_resume(cluster: Cluster) -> None:
     """Nothing of the client runs, though time passes: no renewal, no cancellation. It wakes up and finds out."""
     hf, other = cluster.connect(ttl=5.0), cluster.connect()
     go_on = asyncio.Event()
@@ -158,7 +160,7 @@ async def test_a_pause(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("lose", ["lose_reply", "lose_request"])
-async def test_a_lost_message_costs_nothing(cluster: Cluster, lose: str) -> None:
+async def test_lost_message_is_retried_and_grants_once(cluster: Cluster, lose: str) -> None:
     """Asked again under the same request id: one grant, whether the first one acted or not."""
     hf = cluster.connect()
     getattr(cluster, lose)(hf, "open")
@@ -172,7 +174,7 @@ async def test_a_lost_message_costs_nothing(cluster: Cluster, lose: str) -> None
     assert hf.grant_of("k").token == 2  # type: ignore[union-attr]
 
 
-async def test_an_unknown_outcome(cluster: Cluster) -> None:
+async def test_losing_all_responses_raises_unknown_outcome_and_frees_lock(cluster: Cluster) -> None:
     """Every reply is lost until the time is over: the caller is told that nobody knows, and the lock is given back."""
     hf = cluster.connect(timeout=3.0)
     await hf.acquire_lock("warm")
@@ -184,7 +186,7 @@ async def test_an_unknown_outcome(cluster: Cluster) -> None:
     assert list(cluster.held()) == ["warm"]
 
 
-async def test_mistakes_are_named(cluster: Cluster) -> None:
+async def test_misuse_of_simulated_cluster_raises_explanatory_errors(cluster: Cluster) -> None:
     """A client of another cluster, a call that there is not, time that goes back."""
     stranger = Cluster().connect()
     with pytest.raises(ValueError, match="does not belong to this cluster"):
@@ -207,7 +209,7 @@ async def test_a_cluster_is_closed_with_its_clients() -> None:
         await hf.acquire_lock("k")
 
 
-async def test_the_same_test_always_goes_the_same_way() -> None:
+async def test_simulated_runs_are_deterministic() -> None:
     """No real clock, no chance: two runs of a story tell it alike, to the instant."""
 
     async def story() -> list[tuple[str, float]]:
@@ -231,7 +233,7 @@ async def test_the_same_test_always_goes_the_same_way() -> None:
     assert await story() == await story()
 
 
-async def test_run_moves_the_time_as_far_as_it_has_to(cluster: Cluster) -> None:
+async def test_run_advances_time_until_call_finishes(cluster: Cluster) -> None:
     """A wait that has to end by itself, and one that never would."""
     hf, other = cluster.connect(), cluster.connect()
     assert await hf.acquire_lock("k")
@@ -249,7 +251,7 @@ async def test_run_moves_the_time_as_far_as_it_has_to(cluster: Cluster) -> None:
 class TestBlocking:
     """The same for `connect_sync`: nothing sleeps there either."""
 
-    def test_time_is_moved_from_the_test_s_thread(self, cluster: Cluster) -> None:
+    def test_advancing_time_renews_blocking_clients_lock(self, cluster: Cluster) -> None:
         """Renewals happen on the client's own thread, at their instants."""
         hf, other = cluster.connect_sync(ttl=5.0), cluster.connect_sync()
         with hf.lock("k") as grant:
@@ -258,7 +260,7 @@ class TestBlocking:
             assert other.acquire_lock("k") is False
         assert other.acquire_lock("k") is True
 
-    def test_a_waiting_call_waits_for_the_test(self, cluster: Cluster) -> None:
+    def test_blocking_wait_ends_only_on_release_or_virtual_timeout(self, cluster: Cluster) -> None:
         """Until the lock is free, or the time is over."""
         hf, other = cluster.connect_sync(), cluster.connect_sync()
         assert hf.acquire_lock("k")
@@ -270,7 +272,7 @@ class TestBlocking:
             cluster.advance_sync(2.0)
             assert waiting.result(10) is False
 
-    def test_a_lost_lock_is_told(self, cluster: Cluster) -> None:
+    def test_lock_loss_calls_on_lost_and_raises_lock_lost(self, cluster: Cluster) -> None:
         """On a thread, and by `LockLost` at the end of the block."""
         told = threading.Event()
         hf = cluster.connect_sync(on_lost=lambda _: told.set())
@@ -280,7 +282,9 @@ class TestBlocking:
             assert told.wait(10)
             assert grant.is_lost
 
-    def test_a_lock_at_risk_is_told_too(self, cluster: Cluster) -> None:
+    def test_at_risk_callback_gets_remaining_time_and_lock_stays_releasable(
+        self, cluster: Cluster
+    ) -> None:
         """With the seconds that are left, from a thread on which the client may be used; and it can still be released."""
         told: list[tuple[float, bool]] = []
         called = threading.Event()
@@ -312,7 +316,7 @@ class TestBlocking:
             with other.lock("k") as next_grant:
                 assert next_grant.previous == holdfast.Previous(grant.token, "expired")
 
-    async def test_both_faces_share_one_cluster(self, cluster: Cluster) -> None:
+    async def test_blocking_and_async_clients_share_one_cluster(self, cluster: Cluster) -> None:
         """A blocking worker and an asynchronous one, in one test."""
         blocking, hf = cluster.connect_sync(), cluster.connect()
         assert await asyncio.to_thread(blocking.acquire_lock, "k")
@@ -321,7 +325,7 @@ class TestBlocking:
         assert await hf.acquire_lock("k") is False
 
 
-async def test_a_worker_may_sleep_on_the_cluster_s_time(cluster: Cluster) -> None:
+async def test_cluster_sleep_uses_virtual_time(cluster: Cluster) -> None:
     """What `asyncio.sleep` is outside."""
     sleeping = asyncio.create_task(cluster.sleep(100.0))
     await cluster.advance(99.9)
@@ -330,7 +334,7 @@ async def test_a_worker_may_sleep_on_the_cluster_s_time(cluster: Cluster) -> Non
     assert sleeping.done()
 
 
-def test_the_plugin_costs_nothing_until_it_is_used() -> None:
+def test_pytest_plugin_imports_nothing_heavy_until_used() -> None:
     """pytest loads it in every project in whose environment Holdfast is installed."""
     script = "import sys, holdfast.pytest_plugin; print([m for m in ('aiohttp', 'asyncio') if m in sys.modules])"
     told = subprocess.run(  # noqa: S603 - our own script

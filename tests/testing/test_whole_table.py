@@ -19,7 +19,7 @@ def cluster(holdfast_cluster: Cluster) -> Cluster:
     return holdfast_cluster
 
 
-def test_a_blocking_worker_completes(cluster: Cluster) -> None:
+def test_blocking_complete_keeps_result_for_retention_time(cluster: Cluster) -> None:
     """Its result answers everybody for as long as it said, to the second."""
     hf, other = cluster.connect_sync(), cluster.connect_sync()
     with hf.lock("k") as grant:
@@ -36,7 +36,9 @@ def test_a_blocking_worker_completes(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("lose", ["lose_reply", "lose_request"])
-async def test_a_lost_message_about_the_work_costs_nothing(cluster: Cluster, lose: str) -> None:
+async def test_lost_checkpoint_or_complete_message_is_retried_and_recorded_once(
+    cluster: Cluster, lose: str
+) -> None:
     """Notes and results are sent again, and recorded once."""
     hf, other = cluster.connect(), cluster.connect()
     getattr(cluster, lose)(hf, "checkpoint", times=2)
@@ -48,7 +50,7 @@ async def test_a_lost_message_about_the_work_costs_nothing(cluster: Cluster, los
     assert [each.kind async for each in other.history("k")] == ["granted", "ended"]
 
 
-async def test_waiters_get_the_lock_in_their_order_at_the_instant(cluster: Cluster) -> None:
+async def test_waiters_are_granted_in_order_as_each_lease_expires(cluster: Cluster) -> None:
     """One after the other dies with it: each lease ends at its second, and the next in the queue is granted then."""
     granted: list[tuple[int, float]] = []
 
@@ -85,7 +87,7 @@ async def test_a_dead_worker_leaves_its_key_in_doubt(cluster: Cluster) -> None:
     assert await other.acquire_lock("k")
 
 
-async def test_a_watch_misses_nothing_while_it_is_cut_off(cluster: Cluster) -> None:
+async def test_watch_misses_no_event_across_partition(cluster: Cluster) -> None:
     """It notices, asks another node, and goes on after what it had; each event comes once, with the time of the test."""
     worker, observer = cluster.connect(), cluster.connect()
     async with observer.watch("k") as watch:
@@ -106,7 +108,7 @@ async def test_a_watch_misses_nothing_while_it_is_cut_off(cluster: Cluster) -> N
         assert first.at == datetime(2026, 1, 1, tzinfo=UTC)
 
 
-async def test_a_leader_that_is_cut_off_leads_no_more_before_the_next_does(
+async def test_partitioned_leader_steps_down_before_successor_leads(
     cluster: Cluster,
 ) -> None:
     """It steps aside before its lease ends; the next leads, and observers see it, at that instant."""
@@ -143,7 +145,7 @@ async def test_a_leader_that_is_cut_off_leads_no_more_before_the_next_does(
     tasks[0].cancel()
 
 
-async def test_readers_and_permits(cluster: Cluster) -> None:
+async def test_held_reports_first_holder_of_shared_lock_and_semaphore(cluster: Cluster) -> None:
     """`held` names the first of several holders."""
     one, other = cluster.connect(), cluster.connect()
     async with one.shared("r") as first, other.shared("r"), one.semaphore("s", 2) as permit:
@@ -151,7 +153,7 @@ async def test_readers_and_permits(cluster: Cluster) -> None:
         assert await other.acquire_lock("r") is False
 
 
-async def test_an_operator(cluster: Cluster) -> None:
+async def test_force_release_reaches_holder_at_next_renewal(cluster: Cluster) -> None:
     """The holder hears of it with its next renewal, a third of its lease later."""
     hf, admin = cluster.connect(ttl=9), cluster.connect()
     with pytest.raises(holdfast.LockLost) as lost:  # noqa: PT012

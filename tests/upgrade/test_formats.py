@@ -61,7 +61,7 @@ def replayed(level: int) -> Machine:
     return machine
 
 
-def test_entries_are_read_and_lead_to_the_state_that_they_led_to(level: int) -> None:
+def test_entries_of_every_version_replay_to_recorded_state(level: int) -> None:
     """To the byte: a node of the older version that applies the same log has the same hash."""
     told = kept.read_json(level, "entries.json")
     assert {peek_format_level(bytes.fromhex(each)) for each in told["entries"]} == {level}
@@ -70,7 +70,7 @@ def test_entries_are_read_and_lead_to_the_state_that_they_led_to(level: int) -> 
     assert machine.state_hash().hex() == told["state_hash"]
 
 
-def test_a_snapshot_is_read_and_written_again_as_it_was(level: int) -> None:
+def test_snapshot_of_every_version_round_trips_byte_for_byte(level: int) -> None:
     """An older version can go on with what this one writes at its level: whoever takes the snapshot, the bytes are the same."""
     data = (kept.folder(level) / "snapshot.bin").read_bytes()
     machine = Machine.restore(data)
@@ -80,7 +80,7 @@ def test_a_snapshot_is_read_and_written_again_as_it_was(level: int) -> None:
     assert replayed(level).snapshot() == data
 
 
-def test_the_frames_of_a_connection_are_understood(level: int) -> None:
+def test_peer_frames_of_every_version_are_decoded(level: int) -> None:
     """Hello, proof, verdict, every kind of message, and forwarded operations of every kind."""
     told = {
         name: bytes.fromhex(text) for name, text in kept.read_json(level, "frames.json").items()
@@ -181,7 +181,7 @@ def test_a_data_directory_is_restored_with_its_journal(level: int, tmp_path: Pat
         check_kept_state(machine, level, ("stored", "journal"))
 
 
-def test_a_backup_is_restored_whole(level: int, tmp_path: Path) -> None:
+def test_backup_of_every_version_is_restored_completely(level: int, tmp_path: Path) -> None:
     """Below level 7, a node's snapshot file is its backup."""
     if level >= STORED_RECORDS_LEVEL:
         backup = tmp_path / "backup"
@@ -219,7 +219,7 @@ def test_the_records_of_a_snapshot_move_into_a_store(level: int, tmp_path: Path)
         assert [machine.lock(key) for key in keys] == [before.lock(key) for key in keys]
 
 
-def test_the_digest_of_the_limits_is_that_of_the_first_release(level: int) -> None:
+def test_limits_digest_matches_first_release(level: int) -> None:
     """Or nodes of two versions would refuse each other. A new limit goes into `LIMITS_ADDED_LATER`,
     and a changed default into `FORMER_DEFAULTS`."""
     del level
@@ -228,7 +228,7 @@ def test_the_digest_of_the_limits_is_that_of_the_first_release(level: int) -> No
     assert all(name in Limits.__dataclass_fields__ for name in LIMITS_ADDED_LATER)
 
 
-def test_every_level_that_this_version_reads_is_kept(level: int) -> None:
+def test_every_readable_format_level_has_fixtures(level: int) -> None:
     """Whoever adds a level runs tools/format_fixtures.py."""
     assert list(range(LOWEST_LEVEL, HIGHEST_LEVEL + 1)) == kept.LEVELS
     assert LOWEST_LEVEL <= level <= HIGHEST_LEVEL

@@ -125,7 +125,7 @@ async def cluster() -> Cluster:
     return cluster
 
 
-async def test_the_level_rises_when_the_last_node_knows_it_and_not_before(cluster: Cluster) -> None:
+async def test_format_level_rises_only_after_last_node_supports_it(cluster: Cluster) -> None:
     """Node by node, the leader last. Until then every entry is one that the old version reads; then one entry says it, and
     without any load."""
     for name in ("n3", "n2", "n1"):
@@ -142,7 +142,7 @@ async def test_the_level_rises_when_the_last_node_knows_it_and_not_before(cluste
     assert len({node.machine.state_hash() for node in cluster.nodes.values()}) == 1
 
 
-async def test_a_node_that_is_away_holds_the_level_down(cluster: Cluster) -> None:
+async def test_offline_node_blocks_format_level_raise(cluster: Cluster) -> None:
     """Nobody knows with which version it comes back. When it comes back with the old one, it can."""
     for name in cluster.names:
         cluster.stop(name)
@@ -158,7 +158,7 @@ async def test_a_node_that_is_away_holds_the_level_down(cluster: Cluster) -> Non
     assert set(cluster.written()) == {1}
 
 
-async def test_what_a_node_said_on_an_earlier_connection_does_not_count(cluster: Cluster) -> None:
+async def test_version_report_from_earlier_connection_is_discarded(cluster: Cluster) -> None:
     """time 0: n3 tells the leader that it knows level 2; time 1: it is restarted with the first version, which is silent;
     time 2: n2, the last of the others, comes with the new one."""
     for name in ("n1", "n3"):
@@ -177,7 +177,7 @@ async def test_what_a_node_said_on_an_earlier_connection_does_not_count(cluster:
     assert set(cluster.written()) == {1}
 
 
-def test_a_level_that_is_due_is_worth_an_entry_of_its_own() -> None:
+def test_idle_leader_proposes_entry_to_raise_format_level() -> None:
     """Where nothing else is to be said, and no lease runs. One at a time: without a majority they would pile up."""
     batcher = LogEntryBatcher(lambda: 0)
     batcher.begin_term(3)
@@ -195,7 +195,7 @@ def test_a_level_that_is_due_is_worth_an_entry_of_its_own() -> None:
     assert build_next_entry_if_due(9, raises=True) is not None
 
 
-async def test_a_node_that_does_not_know_the_level_stops_with_a_sentence(cluster: Cluster) -> None:
+async def test_node_stops_with_error_on_unsupported_format_level(cluster: Cluster) -> None:
     """Whether it is told by a peer, by an entry, or by a snapshot; and by name of the setting, if that is what holds it."""
     node = cluster.nodes["n3"]
     said = FormatLevelTracker("n1", cluster.names, NEW, "9.9").encode_report(2)
@@ -214,7 +214,7 @@ async def test_a_node_that_does_not_know_the_level_stops_with_a_sentence(cluster
     assert "remove format_level_max" in held
 
 
-async def test_a_node_that_is_too_new_for_the_log_stops_with_a_sentence(cluster: Cluster) -> None:
+async def test_node_too_new_for_log_format_stops_with_error(cluster: Cluster) -> None:
     """It has forgotten what level 1 means: somebody left out a version."""
     node = cluster.nodes["n3"]
     node._levels.supported = FormatLevelRange(lowest=2, highest=3)
@@ -227,7 +227,7 @@ async def test_a_node_that_is_too_new_for_the_log_stops_with_a_sentence(cluster:
         list(node.load_snapshot(9, 1, Machine(Limits()).snapshot()))
 
 
-async def test_a_peer_that_says_nonsense_is_counted_and_changes_nothing(cluster: Cluster) -> None:
+async def test_invalid_version_report_is_counted_and_ignored(cluster: Cluster) -> None:
     nonsense = (
         [2],
         [2, 0, 1, 1, ""],
@@ -245,7 +245,7 @@ async def test_a_peer_that_says_nonsense_is_counted_and_changes_nothing(cluster:
     )
 
 
-async def test_a_younger_operation_is_refused_until_all_know_it(
+async def test_newer_operation_is_refused_until_all_nodes_support_it(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """At the node, before it is sent; and by the machine, as a version refuses it that does not know it: nothing parts them."""
@@ -268,7 +268,7 @@ async def test_a_younger_operation_is_refused_until_all_know_it(
     assert not isinstance(await cluster.done("n1", younger), Refused)
 
 
-async def test_an_entry_of_a_leader_that_has_not_applied_the_raise_yet_lowers_nothing(
+async def test_entry_with_older_format_level_does_not_lower_level(
     cluster: Cluster,
 ) -> None:
     machine = cluster.nodes["n1"].machine
@@ -278,7 +278,7 @@ async def test_an_entry_of_a_leader_that_has_not_applied_the_raise_yet_lowers_no
     assert Machine.restore(machine.snapshot()).level == 2
 
 
-def test_a_snapshot_says_what_reads_it() -> None:
+def test_snapshot_declares_required_format_level() -> None:
     """Of level 1: as the first version wrote it. Of a higher one: its level. Of one that is not known: a sentence."""
     machine = Machine(Limits())
     first = machine.snapshot()
@@ -296,7 +296,7 @@ def test_a_snapshot_says_what_reads_it() -> None:
         Machine.restore(msgpack.packb([4, "whatever", "comes"]))
 
 
-def test_the_level_of_an_entry_is_seen_without_reading_it() -> None:
+def test_entry_format_level_is_read_without_full_decoding() -> None:
     """Of every one that there can be, and of nothing else."""
     for level in (1, 2, 100):
         assert peek_format_level(encode_entry(Entry(1, 0, level=level))) == level

@@ -27,7 +27,7 @@ def job(**changed: object) -> SnapshotJob:
 
 
 @pytest.mark.parametrize("level", kept.LEVELS)
-def test_a_newer_program_takes_the_snapshot_of_an_older_node(level: int) -> None:
+def test_newer_compactor_writes_snapshot_readable_by_older_node(level: int) -> None:
     """At the level of the log: an older node can read it, and gives the same bytes itself."""
     replayer = compaction.LockTableReplayer(PARAMETERS, None)
     for index, each in enumerate(kept.read_json(level, "entries.json")["entries"], 1):
@@ -35,7 +35,7 @@ def test_a_newer_program_takes_the_snapshot_of_an_older_node(level: int) -> None
     assert replayer.snapshot() == (kept.folder(level) / "snapshot.bin").read_bytes()
 
 
-def test_an_entry_that_the_program_does_not_know_is_never_passed_over() -> None:
+def test_compactor_never_skips_unknown_entry() -> None:
     """Not by this version; and with the field `version` the first one, which did, cannot even read the job."""
     replayer = compaction.LockTableReplayer(PARAMETERS, None)
     newer = encode_entry(Entry(1, 0, level=FormatLevelRange().highest + 1))
@@ -45,7 +45,7 @@ def test_an_entry_that_the_program_does_not_know_is_never_passed_over() -> None:
     assert set(written) - FIELDS_OF_THE_FIRST_VERSION == {"version"}
 
 
-def test_the_job_of_a_newer_node_is_refused_and_that_of_an_older_one_is_done() -> None:
+def test_compactor_refuses_job_of_newer_node_and_accepts_older() -> None:
     with pytest.raises(ValueError, match="newer version than the installed program"):
         SnapshotJob.from_json(job(version=JOB_VERSION + 1).to_json())
     older = {name: value for name, value in dataclasses.asdict(job()).items() if name != "version"}
@@ -53,7 +53,7 @@ def test_the_job_of_a_newer_node_is_refused_and_that_of_an_older_one_is_done() -
     assert (done.version, done.index, done.output) == (1, 9, "o")
 
 
-def test_parameters_of_an_older_node_are_enough() -> None:
+def test_limits_missing_from_older_nodes_parameters_get_defaults() -> None:
     """A limit that it does not know has its default, which is what it does."""
     limits = {name: value for name, value in PARAMETERS["limits"].items() if name != "done_max"}
     replayer = compaction.LockTableReplayer({"limits": limits}, None)

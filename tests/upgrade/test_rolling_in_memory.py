@@ -141,7 +141,7 @@ def test_an_upgrade_under_load_loses_no_lock_and_then_raises_the_level(
     assert upgrade.held
 
 
-def test_an_upgrade_that_is_taken_back_half_way_loses_nothing() -> None:
+def test_upgrade_rolled_back_halfway_loses_nothing() -> None:
     """Two nodes are upgraded, and go back to the version before: nothing that they wrote is strange to it."""
     upgrade = Upgrade(5, "hot-key")
     upgrade.until(lambda: bool(upgrade.held) and upgrade.all_caught_up())
@@ -152,7 +152,7 @@ def test_an_upgrade_that_is_taken_back_half_way_loses_nothing() -> None:
     assert upgrade.held
 
 
-def test_a_node_that_goes_back_after_the_level_was_raised_stops_itself() -> None:
+def test_node_downgraded_after_level_raise_stops_with_error() -> None:
     """On its own journal or snapshot, with a sentence; the others go on."""
     upgrade = Upgrade(7, "hot-key")
     for name in NAMES:

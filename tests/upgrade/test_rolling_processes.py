@@ -120,7 +120,7 @@ async def test_the_directories_of_level_1_are_upgraded_node_by_node_under_load(
         await release(cluster, http, told)
 
 
-async def test_level_4_is_upgraded_under_load_and_then_serves_once(
+async def test_level_4_cluster_upgrades_under_load_and_then_serves_once_api(
     tmp_path: Path, new_cluster: ClusterFactory
 ) -> None:
     """Below level 5 a failed block still frees its lock, and `once` is refused before its body. Attempts then survive restarts.

@@ -58,7 +58,9 @@ async def charge() -> int:
     return holdfast.current_grant().fence
 
 
-async def test_locks_that_were_held_are_held(kept: Callable[[str], str], release: Path) -> None:
+async def test_held_locks_survive_sql_schema_migration(
+    kept: Callable[[str], str], release: Path
+) -> None:
     """Tokens, waiters and released holds are kept. The next fence is above them all; small fences stay small."""
     url = kept("store")
     tokens = dict(execute(url, "SELECT key, token FROM holdfast_locks"))
@@ -143,7 +145,9 @@ async def test_a_role_without_ddl_rights_keeps_its_locks(kept: Callable[[str], s
         execute(url, f'DROP OWNED BY "{role}"; DROP ROLE "{role}"')
 
 
-def test_a_ledger_is_whole_and_refuses_what_it_refused(kept: Callable[[str], str]) -> None:
+def test_old_ledger_keeps_data_and_rejects_duplicates_and_stale_fences(
+    kept: Callable[[str], str],
+) -> None:
     """Payments, floors and balances; a repeat is a duplicate, and an old holder is stale."""
     with Ledger(kept("ledger")) as ledger:
         order = {"payment": "p-1", "customer": "größe", "amount": 1999, "currency": "EUR"}

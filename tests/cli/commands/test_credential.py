@@ -22,7 +22,7 @@ def digest(given: str | bytes) -> Result:
 
 
 @pytest.mark.parametrize("length", [1, 52, BEARER_BYTES_MAX])
-def test_a_node_takes_what_a_digest_was_made_of(length: int) -> None:
+def test_node_authenticates_token_by_generated_digest(length: int) -> None:
     token = "t" * length
     result = digest(f"{token}\r\n")
     assert (result.exit_code, result.output.strip()) == (
@@ -37,7 +37,7 @@ def test_a_node_takes_what_a_digest_was_made_of(length: int) -> None:
     assert found.name == "worker"
 
 
-def test_a_token_may_come_as_an_editor_saved_it() -> None:
+def test_digest_ignores_utf16_encoding_and_trailing_whitespace() -> None:
     """In UTF-16, as Notepad and PowerShell write it: the digest is that of what its owner sees."""
     result = digest("holdfast_token \r\n".encode("utf-16"))
     assert result.output.strip() == hashlib.sha256(b"holdfast_token").hexdigest()
@@ -55,7 +55,7 @@ def test_a_token_may_come_as_an_editor_saved_it() -> None:
         ("token".encode("utf-16-le"), "is UTF-16 without a byte-order mark"),
     ],
 )
-def test_no_digest_is_made_of_what_no_node_takes(given: str | bytes, why: str) -> None:
+def test_digest_rejects_invalid_token_without_echoing_it(given: str | bytes, why: str) -> None:
     """It would be put into cluster.yml, and every call answered with 401."""
     result = digest(given)
     assert result.exit_code == 2

@@ -115,7 +115,7 @@ def cut_off(node: str, *others: str) -> dict[str, Any]:
     return {"peers": [p | {"connected": not {node, p["name"]} & set(others)} for p in peers]}
 
 
-def test_nothing_is_wrong_with_a_cluster_that_is_well() -> None:
+def test_healthy_cluster_passes_every_check() -> None:
     """And each check says so."""
     found = diagnose(look(0.0), look(3.0), now_ms=NOW_MS)
     assert {each.severity for each in found} == {"ok"}
@@ -144,7 +144,7 @@ def test_nothing_is_wrong_with_a_cluster_that_is_well() -> None:
         ({"settings": {"limits": "aa", "timing": "50 ms"}}, "settings", "warning", "timing differs"),
     ],
 )  # fmt: skip
-def test_what_is_wrong_with_one_node_is_found_and_nothing_else(
+def test_single_node_problem_yields_exactly_one_finding(
     changed: dict[str, Any], check: str, severity: str, words: str
 ) -> None:
     found = wrong(look(0.0, n2=changed), look(3.0, n2=changed))
@@ -152,7 +152,7 @@ def test_what_is_wrong_with_one_node_is_found_and_nothing_else(
     assert words in found[0].seen
 
 
-def test_a_forgotten_bootstrap_is_thought_of() -> None:
+def test_bootstrap_is_suggested_only_if_all_nodes_respond() -> None:
     """Not if a node does not answer: its data directory may be the only one that is left."""
     new = {"leader": None, "term": 0, "ready": False, "lag_ms": None}
     (found,) = wrong(look(n1=new, n2=new, n3=new))
@@ -162,7 +162,7 @@ def test_a_forgotten_bootstrap_is_thought_of() -> None:
     assert not any("--bootstrap" in each.advice for each in partly)
 
 
-def test_a_majority_at_risk_is_found_from_whoever_answers() -> None:
+def test_quorum_risk_is_derived_from_responding_nodes() -> None:
     """One of three is down; then two. A node that does not answer us, but is connected with others, is up."""
     gone = [{"name": "n3", "connected": False, "version": None, "format_level_max": None}]
     partly = {"peers": [*raw("n1")["peers"][:1], *gone]}
@@ -183,7 +183,7 @@ def test_a_majority_at_risk_is_found_from_whoever_answers() -> None:
     assert [each.check for each in wrong(unseen)] == ["answers"]
 
 
-def test_a_leader_that_is_gone_is_not_taken_for_one() -> None:
+def test_stale_leader_report_counts_as_no_leader() -> None:
     """A node that hears nothing names the leader that it heard last."""
     peers = [{**peer, "connected": False} for peer in raw("n2")["peers"]]
     alone = look(without=("n1", "n3"), n2={"peers": peers})
@@ -191,7 +191,7 @@ def test_a_leader_that_is_gone_is_not_taken_for_one() -> None:
     assert "no node knows a leader" in {each.check: each.seen for each in wrong(alone)}["leader"]
 
 
-def test_a_lost_data_directory_is_found_and_nothing_else_is_blamed() -> None:
+def test_lost_data_directory_is_reported_without_blaming_network() -> None:
     """The node forgot all terms, and the others refuse it. Neither addresses nor firewall are wrong, and it has no vote."""
     peers = {
         name: [
@@ -227,7 +227,7 @@ def test_a_rolled_back_node_is_named_and_counts_in_no_quorum(reporter: str) -> N
 
 
 @pytest.mark.parametrize("is_older_version", [False, True])
-def test_a_lone_survivor_is_pointed_to_the_offline_backup(is_older_version: bool) -> None:
+def test_lone_surviving_node_gets_offline_backup_advice(is_older_version: bool) -> None:
     reports = {name: cut_off(name, *NAMES) | NOT_READY | {"term": 0} for name in NAMES}
     reports["n1"]["term"] = 3
     if not is_older_version:
@@ -255,14 +255,14 @@ def test_a_learner_counts_in_no_quorum_and_gets_one_finding(is_connected: bool) 
 @pytest.mark.parametrize(
     ("nodes", "expected"), [("n1 raft a; n4 raft d", []), ("n1 raft b", ["settings"])]
 )
-def test_a_file_may_list_more_nodes_but_not_other_addresses(
+def test_config_may_list_extra_nodes_but_differing_addresses_are_reported(
     nodes: str, expected: list[str]
 ) -> None:
     poll = look(n1={"settings__nodes": "n1 raft a"}, n2={"settings__nodes": nodes})
     assert [each.check for each in wrong(poll)] == expected
 
 
-def test_an_upgrade_blames_neither_the_network_nor_the_file() -> None:
+def test_restart_during_upgrade_is_not_blamed_on_network_or_config() -> None:
     """n3 restarts during the check, as a version with another default."""
     reports = {name: cut_off(name, "n3") for name in NAMES}
     reports["n3"] |= NOT_READY | {"boot": 2, "version": "0.2.0", "settings__limits": "bb"}
@@ -274,13 +274,13 @@ def test_an_upgrade_blames_neither_the_network_nor_the_file() -> None:
     assert "finish the upgrade" in found["settings"].advice
 
 
-def test_an_unpolled_node_that_holds_the_level_back_is_not_called_down() -> None:
+def test_unpolled_node_blocking_format_level_gets_upgrade_advice() -> None:
     newer = {"format_levels": {"current": 2, "min": 1, "max": 3}}
     (found,) = wrong(ClusterPoll(look(n1=newer, n2=newer).reports[:2]))
     assert (found.nodes, "upgrade these nodes" in found.advice) == (("n3",), True)
 
 
-def test_a_node_that_was_removed_is_named_and_nothing_else_is_blamed() -> None:
+def test_removed_node_still_running_is_reported_without_other_findings() -> None:
     """n3 was removed, and still runs: it knows no leader, and nobody is connected with it."""
 
     def known(*names: str, connected: bool = True) -> dict[str, Any]:
@@ -304,13 +304,13 @@ def test_a_node_that_was_removed_is_named_and_nothing_else_is_blamed() -> None:
     assert "omits n4" in answers.seen
 
 
-def test_two_nodes_that_answer_and_are_not_connected_are_found() -> None:
+def test_missing_connection_between_responding_nodes_is_reported() -> None:
     peers = [raw("n2")["peers"][0], {**raw("n2")["peers"][1], "connected": False}]
     found = wrong(look(n2={"peers": peers}))
     assert [(each.check, each.nodes) for each in found] == [("connections", ("n2 and n3",))]
 
 
-def test_a_level_that_could_rise_says_who_holds_it() -> None:
+def test_format_level_finding_names_node_blocking_upgrade() -> None:
     """A node that knows no higher one; or one that is not there."""
     low = {"format_levels": {"current": 1, "min": 1, "max": 2}}
     held = {"format_levels": {"current": 1, "min": 1, "max": 1}}
@@ -323,7 +323,7 @@ def test_a_level_that_could_rise_says_who_holds_it() -> None:
 
 
 @pytest.mark.parametrize("rate", [0.9, 0.97, 0.995, 1.0, 1.0004, 1.006, 1.02, 1.5])
-def test_a_clock_that_runs_apart_is_found_however_long_answers_take(rate: float) -> None:
+def test_clock_drift_is_detected_despite_response_latency(rate: float) -> None:
     """The true rate lies between the bounds; what is said to be wrong surely is."""
     first, second = look(0.0, n2={"rate": rate}), look(3.0, n2={"rate": rate})
     pairs = {name: (first.by_node[name], second.by_node[name]) for name in NAMES}
@@ -338,7 +338,7 @@ def test_a_clock_that_runs_apart_is_found_however_long_answers_take(rate: float)
         assert found == []
 
 
-def test_clocks_that_cannot_be_compared_are_not_called_good() -> None:
+def test_incomparable_clocks_are_not_reported_as_ok() -> None:
     """Answers that took as long as the time between: that nothing was found says nothing. Nor does a clock that was restarted."""
     slow_way = [
         ClusterPoll(
@@ -365,20 +365,20 @@ def test_clocks_that_cannot_be_compared_are_not_called_good() -> None:
         (20, "warning", "expires in 20.0 days"),
     ],
 )
-def test_a_certificate_near_its_end_is_found(days: int, severity: str, words: str) -> None:
+def test_expiring_certificate_is_reported(days: int, severity: str, words: str) -> None:
     ending = {"use": "raft_tls.ca", "file": "ca.pem", "not_after_ms": NOW_MS + days * DAY_MS, "error": None}  # fmt: skip
     (found,) = wrong(look(n3={"certificates": [ending]}))
     assert (found.check, found.severity, found.nodes) == ("certificates", severity, ("n3",))
     assert f"raft_tls.ca (ca.pem) {words}" in found.seen
 
 
-def test_a_certificate_that_cannot_be_read_is_found() -> None:
+def test_unreadable_certificate_is_reported() -> None:
     lost = {"use": "raft_tls.ca", "file": "ca.pem", "not_after_ms": None, "error": "No such file"}
     (found,) = wrong(look(n3={"certificates": [lost]}))
     assert (found.severity, found.seen) == ("bad", "raft_tls.ca (ca.pem): No such file")
 
 
-def test_what_changes_while_we_look_is_found() -> None:
+def test_leader_changes_and_stalls_between_polls_are_reported() -> None:
     """Not what changed because a node was restarted."""
     later = look(3.0, n2={"leader_changes": 2}, n3={"stalls": 1})
     assert [(each.check, each.nodes) for each in wrong(look(0.0), later)] == [
@@ -424,7 +424,7 @@ def invoke(monkeypatch: pytest.MonkeyPatch, rounds: list[ClusterPoll], *words: s
 NOBODY = ClusterPoll((), {"http://n1": holdfast.Unreachable("connection refused")})
 
 
-def test_doctor_tells_what_to_do_and_ends_with_1(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_doctor_prints_advice_and_exits_1_on_bad_finding(monkeypatch: pytest.MonkeyPatch) -> None:
     full = {"n2": {"storage__free_bytes": 1 << 20}}
     result = invoke(monkeypatch, [look(0.0, **full), look(3.0, **full)], "doctor")
     assert result.exit_code == 1
@@ -434,7 +434,7 @@ def test_doctor_tells_what_to_do_and_ends_with_1(monkeypatch: pytest.MonkeyPatch
     assert "ok      leader: n1 is the leader" in others
 
 
-def test_doctor_of_a_cluster_that_is_well_ends_with_0(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_doctor_exits_0_on_healthy_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
     """The certificates of these reports are of a time when they were good."""
     good = {name: {"certificates": []} for name in NAMES}
     result = invoke(monkeypatch, [look(0.0, **good), look(3.0, **good)], "doctor", "--json")
@@ -443,13 +443,13 @@ def test_doctor_of_a_cluster_that_is_well_ends_with_0(monkeypatch: pytest.Monkey
     assert {each["severity"] for each in findings} == {"ok"}
 
 
-def test_doctor_of_nobody_ends_with_69(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_doctor_exits_69_when_no_node_responds(monkeypatch: pytest.MonkeyPatch) -> None:
     result = invoke(monkeypatch, [NOBODY], "doctor", "--json")
     assert result.exit_code == 69
     assert "connection refused" in result.output
 
 
-def test_doctor_measures_a_disk_of_this_machine(tmp_path: Path) -> None:
+def test_doctor_measures_local_fsync_latency(tmp_path: Path) -> None:
     found = doctor.measure_fsync_latency(tmp_path)
     assert found.check == "disk here"
     assert "fsync takes" in found.seen
@@ -457,7 +457,7 @@ def test_doctor_measures_a_disk_of_this_machine(tmp_path: Path) -> None:
     assert doctor.measure_fsync_latency(tmp_path / "missing").severity == "bad"
 
 
-def test_watch_prints_a_line_for_each_look_where_no_terminal_is(
+def test_watch_prints_one_line_per_poll_without_terminal(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """With rates from the second one on, over the time that the nodes say has passed."""
@@ -474,7 +474,7 @@ def test_watch_prints_a_line_for_each_look_where_no_terminal_is(
 
 
 @pytest.mark.parametrize("json_option", [[], ["--json"]])
-def test_watch_goes_on_while_no_node_answers_and_ends_with_69(
+def test_watch_keeps_polling_unreachable_cluster_and_exits_69(
     monkeypatch: pytest.MonkeyPatch, json_option: list[str]
 ) -> None:
     words = ["status", "--watch", "--rounds", "3", *json_option]
@@ -503,7 +503,7 @@ def test_watch_draws_a_table_on_a_terminal(monkeypatch: pytest.MonkeyPatch) -> N
     assert rows["http://n3"] == ["-", "unreachable"]
 
 
-def test_a_store_has_no_nodes_to_look_at() -> None:
+def test_node_diagnostics_exit_2_on_store_url() -> None:
     for words in (["doctor"], ["status", "--watch"]):
         result = CliRunner().invoke(command, [*words, "--endpoints", "sqlite:///locks.db"])
         assert result.exit_code == 2, result.output
@@ -518,7 +518,7 @@ def test_a_store_has_no_nodes_to_look_at() -> None:
         (holdfast.Refused("not_found: no such path", code="not_found"), "upgrade it", "not_found"),
     ],
 )  # fmt: skip
-def test_a_node_that_gives_no_report_is_not_always_one_that_is_gone(
+def test_missing_node_report_is_explained_by_its_cause(
     error: holdfast.HoldfastError, advice: str, word: str
 ) -> None:
     """What is advised, and what is shown, says which it is."""
@@ -533,7 +533,7 @@ def test_a_node_that_gives_no_report_is_not_always_one_that_is_gone(
     assert status_watch.format_status_line({}, shown).endswith(f"http://n3 {word}")
 
 
-def test_older_nodes_are_checked_by_their_counts() -> None:
+def test_older_nodes_are_checked_against_limits_by_usage_counts() -> None:
     """The most advanced node counts: n1 lags, and n3 is too old to report its limits."""
     limits = {"done_max": 100, "done_bytes_max": 1_000}
     empty = {"done": 0, "attempts": 0, "done_bytes": 0}
@@ -585,7 +585,7 @@ def test_a_limit_warns_from_80_percent_with_its_remedy(
 @pytest.mark.parametrize(
     ("used", "needed", "warns"), [(79, 300, False), (99, 100, False), (80, 300, True)]
 )
-def test_the_history_budget_warns_only_if_it_comes_before_the_age(
+def test_history_warning_appears_only_if_size_limit_precedes_retention(
     used: int, needed: int, warns: bool
 ) -> None:
     sizes = {"bytes": used << 20, "bytes_max": 100 << 20, "needed_bytes": needed << 20}
@@ -596,7 +596,7 @@ def test_the_history_budget_warns_only_if_it_comes_before_the_age(
         assert "set history.size_mib_max to at least 375" in each.advice
 
 
-def test_an_outdated_or_refused_file_is_a_warning() -> None:
+def test_outdated_or_rejected_config_file_is_warning() -> None:
     outdated = upgraded(outdated_limits=["done_max", "quotas"])
     differs, refused = wrong(look(n1=outdated, n2=upgraded(reload_refused=True), n3=outdated))
     assert (differs.check, differs.severity, differs.nodes) == ("cluster.yml", "warning", ("n1", "n3"))  # fmt: skip
@@ -605,7 +605,7 @@ def test_an_outdated_or_refused_file_is_a_warning() -> None:
     assert (refused.check, refused.severity, refused.nodes) == ("cluster.yml", "warning", ("n2",))
 
 
-def test_a_rotation_an_upgrade_and_a_lagging_replica_are_no_differing_settings() -> None:
+def test_secret_rotation_upgrade_and_lag_are_not_settings_mismatches() -> None:
     rotating = upgraded(secondary_secret=True)
     rotating["settings"] = {"limits": "bb", "format_level_max": "7", "added_later": "1"}
     poll = look(n1=rotating, n2={"settings__format_level_max": "6"})

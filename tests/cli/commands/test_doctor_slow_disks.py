@@ -38,7 +38,7 @@ def test_a_slow_leader_is_named_in_any_version(leader: dict[str, Any]) -> None:
     assert "holdfast step-down" in finding.advice
 
 
-def test_a_former_leader_gets_no_advice_about_its_cpu() -> None:
+def test_former_leader_with_slow_disk_gets_disk_advice_not_cpu_advice() -> None:
     (finding,) = find_problems(n2=timing(slow_sync_ms=90, slow_disk_transfers=1) | {"stalls": 9})
     assert "transferred its leadership" in finding.seen
     assert "faster, dedicated disk" in finding.advice

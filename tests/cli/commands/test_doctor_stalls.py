@@ -52,7 +52,7 @@ class ProxiedClient:
 
 
 @pytest.mark.parametrize("cause", StallCause)
-def test_each_cause_is_read_back_and_has_a_remedy(cause):
+def test_each_stall_cause_is_reported_with_remedy(cause):
     assert parse_stall(str(stalled("n3", cause))) == Stall("n3", cause, 12.5)
     reports = (report_without_n3("n1"), report_without_n3("n2"))
     first, *others = find_problems(ClusterPoll(reports, {"http://n3": stalled("n3", cause)}))
@@ -60,14 +60,14 @@ def test_each_cause_is_read_back_and_has_a_remedy(cause):
     assert [(each.check, "start" in each.advice) for each in others] == [("majority", False)]
 
 
-def test_no_good_finding_contradicts_a_stall_that_the_peers_have_not_noticed():
+def test_stall_unnoticed_by_peers_suppresses_ok_findings():
     poll = ClusterPoll((report("n1", 0.0), report("n2", 0.0)), {"http://n3": stalled("n3")})
     findings = explain_stalls(diagnose(poll, poll, now_ms=NOW_MS), poll)
     named = [each for each in findings if each.check in ("disk", "lag", "majority")]
     assert [each.severity for each in named] == ["bad"]
 
 
-def test_a_cluster_whose_disks_all_hang_is_not_called_stopped():
+def test_hung_disks_on_all_nodes_are_reported_as_disk_problems():
     errors = {f"http://{name}": stalled(name) for name in ("n1", "n2", "n3")}
     assert [each.check for each in find_problems(ClusterPoll((), errors))] == ["disk"] * 3
 
@@ -85,7 +85,7 @@ async def test_a_stalled_node_is_found_behind_a_proxy():
     assert "holdfast replace-node n3" in first.advice
 
 
-async def test_a_stalled_node_that_the_proxy_hides_is_asked_directly():
+async def test_stalled_node_hidden_by_proxy_is_polled_directly():
     async def refuse(reader, writer):
         with contextlib.closing(writer):
             await reader.readuntil(b"\r\n\r\n")
@@ -98,7 +98,7 @@ async def test_a_stalled_node_that_the_proxy_hides_is_asked_directly():
     assert (first.check, first.nodes) == ("disk", ("n3",))
 
 
-async def test_a_direct_address_and_a_failed_one_are_not_polled_for_long():
+async def test_polling_stops_early_for_direct_or_failed_endpoint():
     direct, failed = ProxiedClient(report("n1", 0.0)), ProxiedClient(holdfast.Unreachable("down"))
     await poll_all_members(direct)
     await poll_all_members(failed)

@@ -43,7 +43,7 @@ def resolve(key: str, token: int, *more: str) -> Any:
     return run("resolve", key, f"--token={token}", "--reason=checked", "--operator=ops", *more)
 
 
-def test_the_next_command_is_told_how_the_last_one_ended(key, tmp_path, monkeypatch, line):
+def test_next_command_receives_outcome_of_previous_hold(key, tmp_path, monkeypatch, line):
     """A failure keeps the command's exit code, and frees the key at once."""
     monkeypatch.setenv("HOLDFAST_PREVIOUS", "of an outer lock")
 
@@ -69,7 +69,7 @@ def test_the_next_command_is_told_how_the_last_one_ended(key, tmp_path, monkeypa
 
 
 @cluster_only
-def test_unclean_on_error_closes_the_key_and_the_advice_of_explain_works(key):
+def test_unclean_on_error_closes_key_until_suggested_resolve_runs(key):
     strict = ("lock", "-n", "--unclean-on-error", "--on-unclean=refuse", key)
     run("lock", "--on-unclean=refuse", key, "false")
     assert run(*strict, "true").exit_code == 0

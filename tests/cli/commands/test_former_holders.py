@@ -42,7 +42,7 @@ def run(*words: str) -> Any:
     return result
 
 
-def test_history_of_a_day_without_events_names_the_hold_that_spans_it() -> None:
+def test_history_of_range_without_events_shows_spanning_hold() -> None:
     result = run("history", "k", "--since", "2026-11-24", "--until", "2026-11-24T23:59")
     nothing, began, ended, horizon = result.stderr.splitlines()
     assert (result.stdout, "in this time range" in nothing, HORIZON in horizon) == ("", True, True)
@@ -53,12 +53,12 @@ def test_history_of_a_day_without_events_names_the_hold_that_spans_it() -> None:
     )
 
 
-def test_history_accepts_the_first_and_the_last_time_there_is() -> None:
+def test_history_accepts_minimum_and_maximum_timestamps() -> None:
     result = run("history", "k", "--since", "0", "--until", "9999-12-31T23:59:59.999")
     assert (len(result.stdout.splitlines()), len(result.stderr.splitlines())) == (4, 1)
 
 
-def test_explain_and_closed_name_who_left_a_key_in_doubt_and_when() -> None:
+def test_explain_and_closed_show_owner_and_time_of_in_doubt_key() -> None:
     told = run("explain", "k").stdout
     assert re.search(r"\(token 2\) forced; left by anna .*at 2026-11-25T09:00:00\+00:00;", told)
     assert "last held by anna" in told

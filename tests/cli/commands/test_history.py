@@ -28,7 +28,7 @@ from holdfast.cli.commands.history import TimestampType
         ("0", datetime(1970, 1, 1, tzinfo=UTC)),
     ],
 )
-def test_a_time_is_what_its_writer_means(written: str, meant: datetime) -> None:
+def test_timestamp_option_parses_supported_formats(written: str, meant: datetime) -> None:
     """A number of eight digits is a day; one of thirteen is what the records themselves have."""
     assert TimestampType().convert(written, None, None) == meant
 
@@ -47,6 +47,6 @@ def test_a_time_is_what_its_writer_means(written: str, meant: datetime) -> None:
         "1" * 400,
     ],
 )
-def test_what_could_mean_several_times_is_refused(written: str) -> None:
+def test_timestamp_option_rejects_ambiguous_values(written: str) -> None:
     with pytest.raises(click.BadParameter, match="is not a valid time; use 2026-11-24"):
         TimestampType().convert(written, None, None)

@@ -111,14 +111,14 @@ def request(*words: str, grace: float = 30.0) -> lock_runner.LockCommandArgument
     )
 
 
-def test_the_command_runs_with_the_lock_and_its_status_is_ours(client: FakeClient) -> None:
+def test_lock_returns_command_exit_code_and_releases(client: FakeClient) -> None:
     """Exit code 7 of the command is exit code 7 of `holdfast lock`, and the lock is given back."""
     result = holdfast_lock("k", "--", "/bin/sh", "-c", "exit 7")
     assert result.exit_code == 7
     assert client.released
 
 
-def test_the_command_learns_key_token_and_deadline(client: FakeClient, tmp_path: Any) -> None:
+def test_command_environment_has_key_token_and_deadline(client: FakeClient, tmp_path: Any) -> None:
     """By its environment; the deadline is on the clock of /proc/uptime."""
     out = tmp_path / "out"
     before = time.clock_gettime(time.CLOCK_BOOTTIME)
@@ -133,7 +133,7 @@ def test_the_command_learns_key_token_and_deadline(client: FakeClient, tmp_path:
 @pytest.mark.parametrize(
     ("options", "wait"), [(["-n"], 0.0), (["-w", "2.5"], 2.5), (["-w", "0"], 0.0), ([], None)]
 )
-def test_waiting_is_asked_for_as_with_flock(
+def test_wait_options_match_flock(
     client: FakeClient, options: list[str], wait: float | None
 ) -> None:
     """-n does not wait, -w waits so long, neither waits as long as it takes."""
@@ -141,13 +141,13 @@ def test_waiting_is_asked_for_as_with_flock(
     assert client.asked["wait"] == wait
 
 
-def test_options_of_the_command_are_its_own(client: FakeClient) -> None:
+def test_options_after_key_are_passed_to_command(client: FakeClient) -> None:
     """What stands after KEY is never read as an option of ours, with and without `--`."""
     assert holdfast_lock("-n", "k", "sh", "-c", "exit 5").exit_code == 5
     assert holdfast_lock("-n", "k", "--", "sh", "-c", "exit 6").exit_code == 6
 
 
-def test_a_held_key_is_exit_code_1_or_the_chosen_one(client: FakeClient, tmp_path: Any) -> None:
+def test_held_key_exits_1_or_configured_conflict_code(client: FakeClient, tmp_path: Any) -> None:
     """The command is not run, and standard error says who is at it."""
     holder = holdfast.Holder(
         token=16, session_ref="ab12", owner="web-3", mode="exclusive", remaining=4.2
@@ -161,7 +161,7 @@ def test_a_held_key_is_exit_code_1_or_the_chosen_one(client: FakeClient, tmp_pat
     assert not ran.exists()
 
 
-def test_quiet_a_held_key_is_told_by_the_exit_code_alone(client: FakeClient) -> None:
+def test_quiet_suppresses_held_message_but_not_in_doubt_error(client: FakeClient) -> None:
     """So that cron sends no mail. What somebody has to look at is told all the same."""
     client.outcome = holdfast.NotAcquired("held", code="held")
     assert "was not acquired" in holdfast_lock("-n", "k", "true").stderr
@@ -171,7 +171,7 @@ def test_quiet_a_held_key_is_told_by_the_exit_code_alone(client: FakeClient) -> 
     assert "holdfast resolve" in holdfast_lock("-q", "-n", "k", "true").stderr
 
 
-def test_the_example_for_cron_says_nothing_where_the_key_is_held(client: FakeClient) -> None:
+def test_cron_example_is_silent_when_key_is_held(client: FakeClient) -> None:
     """Cron sends whatever a job says as a mail."""
     line = (ROOT / "examples" / "cron" / "nightly-report").read_text().splitlines()[-1]
     options = line.partition(" holdfast lock ")[2].partition(" reports/nightly ")[0].split()
@@ -192,7 +192,7 @@ def test_the_example_for_cron_says_nothing_where_the_key_is_held(client: FakeCli
         (holdfast.Refused("another limit of holders", code="conflict", status=409), 2),
     ],
 )
-def test_what_the_cluster_cannot_do_is_an_exit_code_with_a_sentence(
+def test_cluster_errors_print_message_and_never_exit_1(
     client: FakeClient, error: holdfast.HoldfastError, exit_code: int
 ) -> None:
     """None is 1: a script that takes a wrong token for "somebody else does it" would leave the work undone for ever."""
@@ -202,7 +202,7 @@ def test_what_the_cluster_cannot_do_is_an_exit_code_with_a_sentence(
     assert str(error) in result.stderr
 
 
-def test_a_missing_credential_is_told_with_the_option_for_it(client: FakeClient) -> None:
+def test_missing_credential_error_suggests_bearer_file_option(client: FakeClient) -> None:
     """The node can only name the header."""
     client.outcome = holdfast.NotAllowed("Authorization: Bearer ...", code="unauthenticated")
     result = holdfast_lock("k", "--", "true")
@@ -210,7 +210,7 @@ def test_a_missing_credential_is_told_with_the_option_for_it(client: FakeClient)
     assert "--bearer-file FILE" in result.stderr
 
 
-def test_a_release_that_nobody_heard_does_not_change_how_the_command_ended(
+def test_failed_release_keeps_command_exit_code(
     client: FakeClient,
 ) -> None:
     """The work is done; the lock ends with its lease."""
@@ -218,7 +218,7 @@ def test_a_release_that_nobody_heard_does_not_change_how_the_command_ended(
     assert holdfast_lock("k", "--", "true").exit_code == 0
 
 
-def test_a_line_of_shell_is_no_command(client: FakeClient) -> None:
+def test_shell_string_as_command_is_rejected_with_hint(client: FakeClient) -> None:
     """`consul lock` runs it. Here the message names the way; and the key, which may be what was meant as the command."""
     result = holdfast_lock("k", "echo a; echo b")
     assert result.exit_code == 127
@@ -226,7 +226,7 @@ def test_a_line_of_shell_is_no_command(client: FakeClient) -> None:
     assert "-- sh -c" in result.stderr
 
 
-def test_a_command_that_is_not_there_is_127_and_one_that_may_not_run_126(
+def test_missing_command_exits_127_and_non_executable_exits_126(
     client: FakeClient, tmp_path: Any
 ) -> None:
     """As in the shell, and the lock is given back."""
@@ -250,14 +250,16 @@ def test_a_command_that_is_not_there_is_127_and_one_that_may_not_run_126(
         ["k", "-n", "--", "true"],
     ],
 )
-def test_wrong_arguments_are_exit_code_2(client: FakeClient, arguments: list[str]) -> None:
+def test_invalid_arguments_exit_2_without_request(client: FakeClient, arguments: list[str]) -> None:
     """Nothing is asked of the cluster."""
     assert holdfast_lock(*arguments).exit_code == 2
     assert client.asked == {}
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-async def test_a_signal_ends_the_waiting(client: FakeClient, number: signal.Signals) -> None:
+async def test_signal_while_waiting_withdraws_acquire_and_exits(
+    client: FakeClient, number: signal.Signals
+) -> None:
     """Stopping a service that waits for a lock takes no time, and leaves nothing in the queue."""
     client.outcome = "wait"
     task = asyncio.ensure_future(lock_runner.run_under_lock(request("true")))
@@ -267,7 +269,7 @@ async def test_a_signal_ends_the_waiting(client: FakeClient, number: signal.Sign
     assert client.withdrawn
 
 
-async def test_a_person_is_told_that_the_command_waits(
+async def test_waiting_notice_is_printed_on_terminal(
     client: FakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Where standard error is a terminal. A log or cron gets nothing of it."""
@@ -283,7 +285,7 @@ async def test_a_person_is_told_that_the_command_waits(
 
 
 @pytest.mark.parametrize(("is_lost", "exit_code"), [(False, 7), (True, 75)])
-async def test_a_signal_after_the_command_does_not_undo_how_it_ended(
+async def test_signal_during_release_keeps_exit_code(
     client: FakeClient, line: Any, is_lost: bool, exit_code: int
 ) -> None:
     """The release and the closing may take seconds. 128+n would say that the command was not run."""
@@ -299,7 +301,7 @@ async def test_a_signal_after_the_command_does_not_undo_how_it_ended(
     assert await working == exit_code
 
 
-async def test_a_signal_while_the_command_runs_is_the_commands(
+async def test_signal_is_forwarded_to_running_command_and_lock_released(
     client: FakeClient, line: Any
 ) -> None:
     """It dies of it; we tell so, and give the lock back."""
@@ -311,7 +313,7 @@ async def test_a_signal_while_the_command_runs_is_the_commands(
     assert client.released
 
 
-async def test_a_lost_lock_stops_the_command_and_is_75(
+async def test_lost_lock_terminates_command_and_exits_75(
     client: FakeClient, line: Any, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """SIGTERM first: the command may clean up. Its own status does not matter any more."""
@@ -327,7 +329,7 @@ async def test_a_lost_lock_stops_the_command_and_is_75(
     assert "lost the lock 'k'; stopping the command" in capsys.readouterr().err
 
 
-async def test_a_command_that_will_not_stop_is_killed_after_the_grace_time(
+async def test_command_ignoring_sigterm_is_killed_after_grace_period(
     client: FakeClient, line: Any
 ) -> None:
     """Two at work under one key is what this program is there to prevent."""

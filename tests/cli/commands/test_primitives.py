@@ -199,7 +199,7 @@ def run(*words: str) -> Any:
     return CliRunner().invoke(command, list(words))
 
 
-def test_show_tells_modes_tasks_checkpoint_and_the_hold_before(client: FakeClient) -> None:
+def test_show_prints_modes_tasks_checkpoint_and_previous_hold(client: FakeClient) -> None:
     """And of a closed key why nobody gets it."""
     shown = run("show", "k").stdout
     assert "held as one of 2 with token 9 by anna (session aa, task 1)" in shown
@@ -211,7 +211,7 @@ def test_show_tells_modes_tasks_checkpoint_and_the_hold_before(client: FakeClien
     assert "in doubt: its last hold (token 7) expired" in run("show", "k").stdout
 
 
-def test_explain_says_who_waits_for_whom_and_how_long_it_takes(client: FakeClient) -> None:
+def test_explain_prints_blockers_and_wait_times(client: FakeClient) -> None:
     """In words, or as the cluster said it."""
     told = run("explain", "k").stdout
     assert "1. has waited 0.2 s, for:\n       k, token 9 of anna (session aa)" in told
@@ -219,7 +219,7 @@ def test_explain_says_who_waits_for_whom_and_how_long_it_takes(client: FakeClien
     assert json.loads(run("explain", "k", "--json").stdout)["grants"]["count"] == 4
 
 
-def test_closed_lists_what_nobody_gets(client: FakeClient) -> None:
+def test_closed_lists_closed_keys_with_filter_and_paging(client: FakeClient) -> None:
     """By reason if wanted; and says how to go on."""
     result = run("closed", "pay/", "--by", "in_doubt")
     assert "until resolved" in result.stdout
@@ -228,7 +228,7 @@ def test_closed_lists_what_nobody_gets(client: FakeClient) -> None:
     assert json.loads(run("closed", "--json").stdout)["closed"] == [CLOSED]
 
 
-def test_history_of_a_key_between_two_times(client: FakeClient) -> None:
+def test_history_filters_key_by_time_range(client: FakeClient) -> None:
     """A time without a zone is UTC on every machine; Unix seconds do as well."""
     result = run("history", "k", "--since", "2026-11-24T09:30", "--until", "1700000000.5")
     assert result.exit_code == 0
@@ -241,7 +241,7 @@ def test_history_of_a_key_between_two_times(client: FakeClient) -> None:
     assert run("history", "k", "--since", "yesterday").exit_code == 2
 
 
-def test_a_key_that_is_named_like_a_command_has_a_history_too(client: FakeClient) -> None:
+def test_history_of_accepts_key_named_like_subcommand(client: FakeClient) -> None:
     """`history of` says that the next word is a key; nothing known is said to be bounded by what is kept."""
     client.records = []
     result = run("history", "of", "verify")
@@ -249,7 +249,9 @@ def test_a_key_that_is_named_like_a_command_has_a_history_too(client: FakeClient
     assert "since revision 12" in result.stderr
 
 
-def test_an_export_appears_when_it_is_whole_and_checked(client: FakeClient, tmp_path: Path) -> None:
+def test_export_file_appears_only_when_complete_and_verified(
+    client: FakeClient, tmp_path: Path
+) -> None:
     """One that broke off, or does not check, leaves no file that looks like one; what was there stays."""
     file = tmp_path / "trail.jsonl"
     assert run("history", "export", str(file), "--after", "0").exit_code == 0
@@ -285,7 +287,7 @@ def test_verify_needs_no_cluster_and_names_the_first_bad_block(tmp_path: Path) -
     assert (told["ok"], told["block"]) == (False, EVENT_BLOCK_RECORDS + 1)
 
 
-def test_force_carries_the_floor_to_a_ledger(client: FakeClient, tmp_path: Path) -> None:
+def test_force_raises_ledger_fence_floor(client: FakeClient, tmp_path: Path) -> None:
     """After which the holder that was forced out is refused there."""
     url = f"sqlite:///{tmp_path / 'ledger.db'}"
     with Ledger(url) as ledger:
@@ -305,7 +307,7 @@ def test_force_carries_the_floor_to_a_ledger(client: FakeClient, tmp_path: Path)
     assert "--token 9" in failed.stderr
 
 
-def test_an_operator_has_a_name_and_a_reason(
+def test_force_requires_operator_name_and_reason(
     client: FakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Without them nothing is asked; the name may come from the environment."""
@@ -318,7 +320,7 @@ def test_an_operator_has_a_name_and_a_reason(
     assert run("force", "k", "--reason", "hung").exit_code == 1
 
 
-def test_resolve_opens_what_that_hold_closed(client: FakeClient) -> None:
+def test_resolve_reopens_key_closed_under_given_token(client: FakeClient) -> None:
     """Exit code 1 if nothing was closed under that token."""
     words = ("resolve", "k", "--token", "7", "--reason", "looked", "--operator", "olga")
     assert run(*words).exit_code == 0
@@ -335,7 +337,7 @@ def test_resolve_opens_what_that_hold_closed(client: FakeClient) -> None:
     assert (failed.exit_code, json.loads(failed.stdout)) == (1, {"resolved": False})
 
 
-async def test_watch_ends_when_nobody_reads_it_any_more(
+async def test_watch_exits_when_output_pipe_closes(
     client: FakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """`holdfast watch k | head -n 1` shall not go on until another event comes."""
@@ -353,7 +355,7 @@ async def test_watch_ends_when_nobody_reads_it_any_more(
             await watch._watch_until_pipe_closes("", "k", None, False, False)
 
 
-def test_watch_prints_a_line_for_each_event_until_it_is_ended(client: FakeClient) -> None:
+def test_watch_prints_one_line_per_event_until_interrupted(client: FakeClient) -> None:
     """Ctrl-C is the usual end; a gap is an error, or a line if that was asked for."""
     client.events = [parse_event_record(RECORD), holdfast.Restarted(9)]
     result = run("watch", "k", "--after", "2", "--restart")
@@ -377,7 +379,7 @@ def test_watch_prints_a_line_for_each_event_until_it_is_ended(client: FakeClient
         (("--require-clean",), {"require_clean": True}),
     ],
 )
-def test_lock_takes_its_options(
+def test_lock_maps_cli_options_to_client_options(
     monkeypatch: pytest.MonkeyPatch, words: tuple[str, ...], options: dict[str, Any]
 ) -> None:
     """Each option becomes what the client calls it, and nothing else."""
@@ -395,11 +397,11 @@ def test_lock_takes_its_options(
 @pytest.mark.parametrize(
     "words", [("--on-unclean", "delay"), ("--on-unclean", "refuse", "--delay", "3")]
 )
-def test_terms_that_contradict_each_other_start_nothing(words: tuple[str, ...]) -> None:
+def test_lock_rejects_conflicting_options(words: tuple[str, ...]) -> None:
     assert run("lock", *words, "k", "--", "true").exit_code == 2
 
 
-def test_elect_campaigns_until_it_leads(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_elect_waits_for_lock_without_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """It is a lock that is waited for as long as it takes."""
     seen: list[Any] = []
 
@@ -412,7 +414,7 @@ def test_elect_campaigns_until_it_leads(monkeypatch: pytest.MonkeyPatch) -> None
     assert (seen[0].key, seen[0].command, seen[0].wait) == ("boss", ("run", "it"), None)
 
 
-def test_what_a_refused_lock_says() -> None:
+def test_lock_refusal_shows_stored_result_or_resolve_command() -> None:
     """The result of work that is done; what to do about a key in doubt."""
     closed = holdfast.Closure("k", "done", 7, "completed", 60.0, "psp-77")
     done = holdfast.AlreadyDone("'k' is done already", keys=("k",), closed=closed)

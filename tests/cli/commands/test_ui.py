@@ -56,7 +56,7 @@ def invoke(*words: str) -> Result:
     return CliRunner().invoke(command, ["ui", *words])
 
 
-def test_it_opens_the_lock_at_a_node_that_knows_a_leader(opened: list[str]) -> None:
+def test_ui_opens_lock_page_on_node_with_known_leader(opened: list[str]) -> None:
     """The key is behind the #, where no server gets it. `--print` opens nothing."""
     with node(ready=503) as alone, node() as good:
         result = invoke("pay/a b", "--endpoints", f"{alone},{good}")
@@ -66,7 +66,7 @@ def test_it_opens_the_lock_at_a_node_that_knows_a_leader(opened: list[str]) -> N
         assert len(opened) == 1
 
 
-def test_why_there_is_nothing_to_open(opened: list[str]) -> None:
+def test_ui_explains_disabled_console_unreachable_cluster_or_store_url(opened: list[str]) -> None:
     """It is turned off, nobody answers, or the address is that of a store."""
     with node(page=404) as off:
         result = invoke("--endpoints", off)
@@ -79,7 +79,7 @@ def test_why_there_is_nothing_to_open(opened: list[str]) -> None:
     assert opened == []
 
 
-def test_a_machine_without_a_screen() -> None:
+def test_ui_detects_machine_without_display() -> None:
     """There Python would start a browser for terminals."""
     assert not HAS_SCREEN("linux", {})
     assert HAS_SCREEN("linux", {"WAYLAND_DISPLAY": "wayland-0"})

@@ -46,7 +46,7 @@ async def addresses(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[dict[str, 
         ("{closed}", "{closed}", "{raft}", None),  # no node's HTTP address answers from here
     ],
 )  # fmt: skip
-async def test_only_an_evidently_wrong_address_is_refused(
+async def test_member_add_rejects_only_provably_wrong_address(
     addresses: dict[str, str], member: str, http: str, raft: str, expected: str | None
 ) -> None:
     nodes = [{"name": "n1", "http": f"http://{member}".format(**addresses)}]
@@ -65,7 +65,7 @@ async def test_only_an_evidently_wrong_address_is_refused(
         (["follower", *["unreachable"] * 30, "voter"], 32, None),  # a restart while it catches up
     ],
 )  # fmt: skip
-async def test_a_learner_that_never_connects_is_not_waited_for(
+async def test_member_add_stops_waiting_for_learner_that_never_connects(
     states: list[str], polls: int, expected: str | None
 ) -> None:
     seen: list[str] = []

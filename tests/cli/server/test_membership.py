@@ -79,7 +79,7 @@ async def test_missing_nodes_are_added_one_after_the_other() -> None:
     ]
 
 
-async def test_nothing_is_done_where_nothing_is_left_to_do() -> None:
+async def test_apply_is_noop_when_members_match_config() -> None:
     """So a script can run it at any time."""
     nodes = Nodes(patience=0)
     assert await nodes.become("n1", "n2", "n3") == []
@@ -96,7 +96,7 @@ async def test_other_members_stay_unless_their_removal_is_asked_for() -> None:
     )
 
 
-async def test_a_refused_step_is_tried_again() -> None:
+async def test_refused_membership_change_is_retried_and_reported_once() -> None:
     """The reason is told once, however often it comes."""
     nodes = Nodes(refusals=["an election was a moment ago"] * 3)
     await nodes.become("n1", "n2", "n3", "n4")
@@ -104,7 +104,7 @@ async def test_a_refused_step_is_tried_again() -> None:
     assert nodes.said.count("n4 is not added yet: an election was a moment ago") == 1
 
 
-async def test_it_waits_for_a_leader() -> None:
+async def test_apply_waits_for_leader_election() -> None:
     """A cluster that is just being founded has none for a moment."""
     nodes = Nodes(has_leader=False)
 
@@ -116,7 +116,7 @@ async def test_it_waits_for_a_leader() -> None:
     assert nodes.said == [membership.NO_LEADER_MESSAGE]
 
 
-async def test_it_ends_when_time_is_over() -> None:
+async def test_apply_times_out_and_names_pending_step() -> None:
     nodes = Nodes(refusals=["without n3 the cluster could decide nothing"] * 99)
     with pytest.raises(
         MembershipChangeError,
@@ -138,7 +138,7 @@ async def test_it_ends_when_time_is_over() -> None:
         ("c", "n4", "n3", "the file gives n4 the address of member n3"),
     ],
 )
-async def test_what_no_waiting_mends_is_told_at_once(
+async def test_apply_fails_fast_on_wrong_cluster_or_duplicate_address(
     cluster: str, name: str, where: str, said: str
 ) -> None:
     """A file of another cluster, or with an address that another member has: nothing is added or removed."""

@@ -109,14 +109,14 @@ def started(cluster: Cluster) -> Cluster:
 STEPS = ["reload n1", "reload n2", "admit by n1"]
 
 
-async def test_one_node_after_another_then_the_admission() -> None:
+async def test_replacement_reloads_peers_in_turn_then_admits_node() -> None:
     cluster = started(Cluster())
     said = await cluster.replace()
     assert cluster.done == STEPS
     assert said[-1] == "n3 has caught up and counts towards the quorum again"
 
 
-async def test_asking_again_does_nothing_again() -> None:
+async def test_repeated_replacement_is_noop() -> None:
     cluster = started(Cluster())
     await cluster.replace()
     assert await cluster.replace() == [
@@ -126,14 +126,14 @@ async def test_asking_again_does_nothing_again() -> None:
 
 
 @pytest.mark.parametrize("done", [1, 2])
-async def test_it_goes_on_where_it_was_interrupted(done: int) -> None:
+async def test_interrupted_replacement_resumes_at_next_step(done: int) -> None:
     """After the first, or the second node has read the new address."""
     cluster = started(Cluster(epochs=dict.fromkeys(("n1", "n2")[:done], 8)))
     await cluster.replace()
     assert cluster.done == STEPS[done:]
 
 
-async def test_it_waits_for_the_new_machine_and_says_so() -> None:
+async def test_replacement_reports_waiting_for_new_machine() -> None:
     cluster = Cluster()
     cluster.on_wait = lambda: cluster.down.discard("n3")
     said = await cluster.replace()
@@ -141,14 +141,14 @@ async def test_it_waits_for_the_new_machine_and_says_so() -> None:
     assert cluster.done == STEPS
 
 
-async def test_a_machine_that_does_not_come_ends_it_before_the_admission() -> None:
+async def test_replacement_aborts_before_admission_if_new_machine_never_starts() -> None:
     cluster = Cluster()
     with pytest.raises(UnsafeReplacementError, match="start it there with an empty data directory"):
         await cluster.replace()
     assert cluster.done == STEPS[:2]
 
 
-async def test_it_waits_until_the_others_have_met_the_newcomer() -> None:
+async def test_admission_waits_until_peers_connect_to_new_node() -> None:
     """They dial it; until then there is no directory to admit."""
     cluster = started(Cluster(has_come=False))
 
@@ -160,7 +160,7 @@ async def test_it_waits_until_the_others_have_met_the_newcomer() -> None:
     assert cluster.done == STEPS
 
 
-async def test_a_node_that_was_moved_with_its_directory_is_not_admitted_anew() -> None:
+async def test_node_moved_with_data_directory_skips_admission() -> None:
     """The others know the directory, and let it in as soon as they look in the right place."""
     cluster = started(Cluster(has_come=False))
 
@@ -173,7 +173,7 @@ async def test_a_node_that_was_moved_with_its_directory_is_not_admitted_anew() -
     assert said[-1] == "n3 has caught up and counts towards the quorum again"
 
 
-async def test_another_node_that_is_down_is_refused() -> None:
+async def test_replacement_is_refused_while_another_node_is_down() -> None:
     """With one more gone, nobody would be left if anything went wrong; and of three it is no majority."""
     cluster = started(Cluster())
     cluster.down.add("n2")
@@ -181,7 +181,7 @@ async def test_another_node_that_is_down_is_refused() -> None:
     await cluster.refuses("1 of 3 nodes remain .* not a quorum", without=frozenset({"n2"}))
 
 
-async def test_of_five_nodes_two_may_be_lost_if_the_operator_says_so() -> None:
+async def test_five_node_cluster_allows_replacement_with_one_excluded_down_peer() -> None:
     """Then three are asked, which are a majority of five."""
     cluster = started(Cluster(names=("n1", "n2", "n3", "n4", "n5")))
     cluster.down.add("n4")
@@ -192,31 +192,31 @@ async def test_of_five_nodes_two_may_be_lost_if_the_operator_says_so() -> None:
     await two_more.refuses("not a quorum", without=frozenset({"n4", "n5"}))
 
 
-async def test_a_cluster_of_one_or_two_has_no_majority_without_the_node() -> None:
+async def test_replacement_is_refused_in_one_or_two_node_cluster() -> None:
     await started(Cluster(names=("n2", "n3"))).refuses("not a quorum")
     await started(Cluster(names=("n3",))).refuses("not a quorum")
 
 
 @pytest.mark.parametrize("address", ["old:7601", "old:7701"])
-async def test_an_old_machine_that_still_answers_is_refused(address: str) -> None:
+async def test_replacement_is_refused_while_old_node_is_listening(address: str) -> None:
     """By HTTP, or to other nodes: it is cut off from the cluster, not dead."""
     cluster = started(Cluster(listening={address}))
     await cluster.refuses(f"the old n3 is still listening at {address}")
 
 
-async def test_a_node_that_is_connected_is_not_replaced() -> None:
+async def test_replacement_is_refused_while_old_node_is_connected() -> None:
     cluster = started(Cluster(admitted=True))
     await cluster.refuses("n1 is still connected to n3; stop the old node")
 
 
 @pytest.mark.parametrize("epoch", [5, 6, 9])
-async def test_a_node_that_goes_by_another_epoch_is_refused(epoch: int) -> None:
+async def test_replacement_is_refused_on_epoch_mismatch(epoch: int) -> None:
     """It has missed a change, or the file is an old one."""
     cluster = started(Cluster(epochs={"n2": epoch}))
     await cluster.refuses(f"n2 uses epoch {epoch}, but the file has 8")
 
 
-async def test_a_newcomer_with_an_old_file_is_not_admitted() -> None:
+async def test_new_node_with_outdated_config_is_not_admitted() -> None:
     cluster = started(Cluster(own_epoch=7))
     with pytest.raises(
         UnsafeReplacementError, match=r"n3 was started with a different cluster\.yml"
@@ -225,11 +225,11 @@ async def test_a_newcomer_with_an_old_file_is_not_admitted() -> None:
     assert "admit by n1" not in cluster.done
 
 
-async def test_without_a_leader_nothing_is_done() -> None:
+async def test_replacement_is_refused_without_leader() -> None:
     await started(Cluster(leader=None)).refuses("n1 is not ready")
 
 
-async def test_nodes_that_name_different_leaders_are_refused() -> None:
+async def test_replacement_is_refused_when_nodes_disagree_on_leader() -> None:
     cluster = started(Cluster())
     told = await cluster.fetch_status("n2")
     assert told is not None
@@ -237,14 +237,14 @@ async def test_nodes_that_name_different_leaders_are_refused() -> None:
     await cluster.refuses("different leaders")
 
 
-async def test_another_cluster_at_these_addresses_is_refused() -> None:
+async def test_replacement_is_refused_on_cluster_id_mismatch() -> None:
     """Such as the one before a restore."""
     await started(Cluster(cluster="c#1")).refuses(
         "belongs to cluster c#1, but the file describes cluster c"
     )
 
 
-async def test_two_changes_at_once_are_refused() -> None:
+async def test_replacement_is_refused_with_second_address_or_member_change() -> None:
     """Of an address, or of who there is."""
     cluster = started(Cluster())
     addresses = {name: place(name) for name in cluster.names} | {"n3": NEW}
@@ -255,19 +255,19 @@ async def test_two_changes_at_once_are_refused() -> None:
     await five.refuses("has different members", addresses=addresses | {"n4": place("n4")})
 
 
-async def test_a_file_with_the_old_address_is_refused() -> None:
+async def test_replacement_is_refused_when_config_has_old_address() -> None:
     cluster = started(Cluster())
     addresses = {name: place(name) for name in cluster.names} | {"n3": OLD}
     await cluster.refuses("no new address for n3", addresses=addresses)
 
 
-async def test_a_node_that_does_not_take_over_the_address_ends_it() -> None:
+async def test_replacement_aborts_when_peer_rejects_address_reload() -> None:
     """Its own machine may have been given another file; and the nodes after it are not asked."""
     cluster = started(Cluster(reload_refusals={"n1": "epoch is 7 there"}))
     await cluster.refuses("n1 did not confirm the reload of the new address: epoch is 7 there")
 
 
-async def test_a_node_that_goes_down_between_two_steps_ends_it() -> None:
+async def test_replacement_aborts_when_peer_fails_between_steps() -> None:
     cluster = started(Cluster())
     reload = cluster.reload_node_config
 

@@ -138,7 +138,7 @@ async def up(running: Running) -> None:
     await running.world.advance(READY_POLL_SECONDS)
 
 
-async def test_every_node_is_started_and_all_ready_is_told_once() -> None:
+async def test_supervisor_starts_all_nodes_and_emits_all_ready_once() -> None:
     """Three processes; each is told when it can serve, and the cluster when all can."""
     async with supervising() as running:
         assert [event.node for event in running.told("started")] == ["n1", "n2", "n3"]
@@ -150,7 +150,7 @@ async def test_every_node_is_started_and_all_ready_is_told_once() -> None:
         assert running.told("all_ready") == [SupervisorEvent("all_ready", nodes=("n1", "n2", "n3"))]
 
 
-async def test_a_killed_node_is_reported_with_its_process_and_started_again() -> None:
+async def test_killed_node_is_reported_with_pid_and_restarted() -> None:
     """The report names the process id and the signal; the new process comes after the pause and not before."""
     async with supervising() as running:
         await up(running)
@@ -170,7 +170,7 @@ async def test_a_killed_node_is_reported_with_its_process_and_started_again() ->
         assert len(running.told("all_ready")) == 1
 
 
-async def test_the_pause_doubles_for_a_node_that_keeps_dying_up_to_a_bound() -> None:
+async def test_restart_backoff_doubles_up_to_maximum() -> None:
     """Nobody burns a processor on a node that cannot stay up."""
     async with supervising() as running:
         await up(running)
@@ -181,7 +181,7 @@ async def test_the_pause_doubles_for_a_node_that_keeps_dying_up_to_a_bound() -> 
         assert pauses == [1, 2, 4, 8, 16, 30, 30, 30]
 
 
-async def test_the_pause_is_small_again_after_a_steady_time() -> None:
+async def test_restart_backoff_resets_after_stable_uptime() -> None:
     """A node that ran for long died of something new."""
     async with supervising() as running:
         await up(running)
@@ -193,7 +193,7 @@ async def test_the_pause_is_small_again_after_a_steady_time() -> None:
         assert [event.after_seconds for event in running.told("restarting")] == [1, 1]
 
 
-async def test_no_restart_leaves_the_dead_dead_and_ends_when_all_are() -> None:
+async def test_no_restart_exits_after_last_node_dies() -> None:
     """The exit code is 1: a cluster without a node is not what was asked for."""
     async with supervising(restart=False) as running:
         await up(running)
@@ -206,7 +206,7 @@ async def test_no_restart_leaves_the_dead_dead_and_ends_when_all_are() -> None:
         assert await running.done == 1
 
 
-async def test_a_node_that_refuses_to_start_gives_up_the_whole_start() -> None:
+async def test_node_startup_refusal_stops_other_nodes_and_sets_exit_code() -> None:
     """A wrong data directory: the others are stopped, and its exit code is ours."""
     async with supervising() as running:
         running.world.ready |= {"n1", "n3"}
@@ -226,7 +226,7 @@ async def test_a_node_that_is_killed_before_it_is_ready_is_started_again() -> No
         assert len(running.world.children["n2"]) == 2
 
 
-async def test_no_process_can_be_made() -> None:
+async def test_spawn_failure_is_reported_and_exits_1() -> None:
     """The machine is out of processes: a sentence and exit code 1, not a traceback."""
     world = FakeWorld()
     world.cannot_start = True
@@ -235,7 +235,7 @@ async def test_no_process_can_be_made() -> None:
         assert "no more processes" in str(running.told("refused")[0].how)
 
 
-async def test_a_stop_ends_all_nodes_in_an_orderly_way() -> None:
+async def test_stop_terminates_all_nodes_gracefully_and_exits_0() -> None:
     """SIGTERM to each, and exit code 0."""
     async with supervising() as running:
         await up(running)
@@ -245,7 +245,7 @@ async def test_a_stop_ends_all_nodes_in_an_orderly_way() -> None:
         assert [event.event for event in running.events[-2:]] == ["stopping", "stopped"]
 
 
-async def test_a_stop_during_the_pause_does_not_start_the_node_again() -> None:
+async def test_stop_during_backoff_cancels_restart() -> None:
     """Ctrl-C right after a death ends at once."""
     async with supervising() as running:
         await up(running)
@@ -256,7 +256,7 @@ async def test_a_stop_during_the_pause_does_not_start_the_node_again() -> None:
         assert len(running.world.children["n1"]) == 1
 
 
-async def test_a_node_that_does_not_end_is_killed_after_a_while() -> None:
+async def test_node_ignoring_sigterm_is_killed_after_timeout() -> None:
     """A hung node cannot keep the supervisor."""
     world = FakeWorld()
     world.obeys = False
@@ -270,7 +270,7 @@ async def test_a_node_that_does_not_end_is_killed_after_a_while() -> None:
         assert world.last("n1").status == KILLED
 
 
-async def test_a_second_stop_does_not_wait() -> None:
+async def test_second_stop_request_kills_nodes_immediately() -> None:
     """Ctrl-C twice: kill."""
     world = FakeWorld()
     world.obeys = False
@@ -283,7 +283,7 @@ async def test_a_second_stop_does_not_wait() -> None:
         assert world.last("n3").status == KILLED
 
 
-async def test_whoever_waits_long_for_the_start_is_told_for_whom() -> None:
+async def test_slow_startup_names_the_unready_nodes() -> None:
     """A node that replays a long journal is not a riddle."""
     async with supervising() as running:
         running.world.ready |= {"n1", "n3"}
@@ -304,12 +304,12 @@ async def test_a_cancelled_supervisor_leaves_no_process() -> None:
     ("status", "words"),
     [(0, "exit code 0"), (3, "exit code 3"), (-15, "signal 15 (SIGTERM)"), (-200, "signal 200")],
 )
-def test_an_end_is_described_in_words(status: int, words: str) -> None:
+def test_exit_status_is_formatted_as_readable_text(status: int, words: str) -> None:
     """A number alone says nothing to the person who has to act."""
     assert describe_exit_status(status) == words
 
 
-def test_an_event_as_json_has_only_what_it_has() -> None:
+def test_event_json_omits_empty_fields() -> None:
     """One line a script can read, without empty fields."""
     assert SupervisorEvent("died", node="n1", pid=7, how="signal 9 (SIGKILL)").as_json() == {
         "event": "died",

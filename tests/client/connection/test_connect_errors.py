@@ -61,7 +61,7 @@ class Door:
 class TestNobodyThere:
     """No endpoint has anybody, and none ever had. Time stands still in these tests: whoever waited would wait for ever."""
 
-    async def test_it_is_told_at_once(self, kit: Any) -> None:
+    async def test_refused_connection_raises_unreachable_immediately(self, kit: Any) -> None:
         """With what to do about it on this machine, whatever was asked."""
         client = kit.client(urls=CLOSED)
         for ask in (client.acquire_lock("k"), client.status(), client.watch().begin()):
@@ -70,7 +70,9 @@ class TestNobodyThere:
         with pytest.raises(holdfast.Unreachable, match="refused"):
             await anext(client.export_history())
 
-    async def test_https_to_a_node_of_plain_http_is_told_at_once(self, kit: Any) -> None:
+    async def test_https_to_plain_http_node_fails_immediately_with_correct_address(
+        self, kit: Any
+    ) -> None:
         """With the address that works."""
 
         async def refuse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -87,7 +89,7 @@ class TestNobodyThere:
             (told,) = (await client.statuses()).values()
             assert f"write http://127.0.0.1:{port}" in str(told)
 
-    async def test_the_remedy_is_for_this_machine_only(
+    async def test_error_for_remote_cluster_does_not_suggest_holdfast_up(
         self, kit: Any, names: dict[str, Any]
     ) -> None:
         """Who looks for a cluster elsewhere does not want one here."""
@@ -96,13 +98,15 @@ class TestNobodyThere:
             await kit.client(urls=["http://n1.internal:1"]).status()
         assert "holdfast up" not in str(told.value)
 
-    async def test_a_name_that_does_not_exist(self, kit: Any, names: dict[str, Any]) -> None:
+    async def test_unknown_host_name_raises_unreachable(
+        self, kit: Any, names: dict[str, Any]
+    ) -> None:
         """A mistake in the address, most likely."""
         names["n1.internal"] = socket.gaierror(socket.EAI_NONAME, "Name or service not known")
         with pytest.raises(holdfast.Unreachable, match=r"n1.internal:7601 .* not known"):
             await kit.client(urls=["http://n1.internal:7601"]).acquire_lock("k")
 
-    async def test_who_waits_for_the_lock_waits_for_the_cluster(self, kit: Any) -> None:
+    async def test_waiting_acquire_waits_for_cluster_to_start(self, kit: Any) -> None:
         """It is being started: a wait was asked for, and is kept to."""
         client = kit.client()
         door = Door(client)
@@ -113,7 +117,7 @@ class TestNobodyThere:
         await kit.drive(waiting.done, by=0.01)
         assert await waiting is True
 
-    async def test_and_no_longer_than_its_time_out(self, kit: Any) -> None:
+    async def test_waiting_acquire_raises_unreachable_at_timeout(self, kit: Any) -> None:
         """As ever."""
         client, began = kit.client(timeout=4.0), kit.clock.now()
         Door(client)
@@ -124,7 +128,9 @@ class TestNobodyThere:
         assert 4.0 <= kit.clock.now() - began < 5.0
 
 
-async def test_a_cluster_that_was_there_is_restarting(kit: Any) -> None:
+async def test_previously_connected_client_retries_refused_connections_until_timeout(
+    kit: Any,
+) -> None:
     """A client that has had an answer rides it out, also where no wait was asked for."""
     client = kit.client(timeout=3.0)
     await client.status()
@@ -137,7 +143,7 @@ async def test_a_cluster_that_was_there_is_restarting(kit: Any) -> None:
     assert kit.clock.now() - began >= 2.0
 
 
-async def test_a_silent_name_server_is_not_a_silent_node(
+async def test_dns_timeout_raises_unreachable_not_unknown_outcome(
     kit: Any, names: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Nothing was sent to anybody, so the outcome is no unknown one. The look-up goes on, and serves who asks again."""
@@ -156,7 +162,7 @@ async def test_a_silent_name_server_is_not_a_silent_node(
 
 
 @pytest.mark.parametrize("code", ["overloaded", "no_leader"])
-async def test_a_refusal_that_lasts_is_told_at_once(kit: Any, step: Any, code: str) -> None:
+async def test_full_or_read_only_store_error_is_not_retried(kit: Any, step: Any, code: str) -> None:
     """A store that is full or read-only says so; asking for fifteen seconds would change nothing."""
     client = kit.client()
     assert await client.acquire_lock("warm")

@@ -96,7 +96,7 @@ async def ask(endpoint: str, shown: holdfast.Credentials) -> None:
         await transport.aclose()
 
 
-async def test_everything_that_the_environment_names_is_shown(
+async def test_token_and_certificate_from_environment_are_presented(
     node: Callable[..., Any], ca: trustme.CA, files: dict[str, str]
 ) -> None:
     """To a node that is verified by its host name."""
@@ -107,7 +107,7 @@ async def test_everything_that_the_environment_names_is_shown(
     assert ("DNS", "worker.example") in certificate["subjectAltName"]
 
 
-async def test_a_node_of_another_name_or_ca_is_told_nothing(
+async def test_no_request_is_sent_to_node_with_wrong_host_name_or_ca(
     node: Callable[..., Any], ca: trustme.CA, files: dict[str, str]
 ) -> None:
     """And the request certainly took no effect."""
@@ -123,7 +123,7 @@ async def test_a_node_of_another_name_or_ca_is_told_nothing(
 
 
 @pytest.mark.parametrize("stream", [True, False])
-async def test_a_certificate_that_is_not_taken_is_named(
+async def test_rejected_client_certificate_is_named_in_error(
     node: Callable[..., Any], ca: trustme.CA, files: dict[str, str], tmp_path: Path, stream: bool
 ) -> None:
     """Of another authority, expired, or none at all: definitely refused, at once, and nothing was asked for before."""
@@ -151,14 +151,14 @@ async def test_a_certificate_that_is_not_taken_is_named(
     assert told == []
 
 
-def test_a_credential_is_in_no_repr(files: dict[str, str]) -> None:
+def test_token_does_not_appear_in_repr(files: dict[str, str]) -> None:
     shown = holdfast.credentials_from_environment(files)
     assert shown.token == TOKEN
     assert TOKEN not in repr(shown)
     assert TOKEN not in repr(holdfast.connect("http://n1:1", **shown.keywords))
 
 
-def test_nothing_is_shown_where_nothing_is_named() -> None:
+def test_empty_environment_gives_empty_credentials() -> None:
     assert holdfast.credentials_from_environment({}) == holdfast.Credentials()
 
 
@@ -176,7 +176,7 @@ def test_nothing_is_shown_where_nothing_is_named() -> None:
         ({"HOLDFAST_KEY_FILE": "{ca}"}, "cannot be used"),
     ],
 )
-def test_what_cannot_be_used_is_named_and_no_token_is(
+def test_invalid_credentials_error_names_cause_and_hides_token(
     files: dict[str, str], changes: dict[str, str | None], words: str
 ) -> None:
     """Before anything is sent."""
@@ -199,7 +199,7 @@ def test_a_certificate_and_its_key_may_be_one_file(files: dict[str, str]) -> Non
 # -- the command -----------------------------------------------------------------------------------------------------------
 
 
-def test_a_new_credential_is_random_and_its_digest_is_right() -> None:
+def test_credential_command_generates_random_token_with_matching_digest() -> None:
     """As a line each for a person, as JSON for a script; `digest` says the same of one that comes from elsewhere."""
     runner = CliRunner()
     made = [
@@ -217,7 +217,7 @@ def test_a_new_credential_is_random_and_its_digest_is_right() -> None:
 
 
 @pytest.mark.parametrize("arguments", [["ls"], ["step-down"], ["replace-node", "n1"]])
-def test_a_command_names_the_file_that_it_cannot_use(
+def test_command_names_unusable_credential_file(
     files: dict[str, str], arguments: list[str]
 ) -> None:
     """And asks nobody."""
@@ -228,14 +228,16 @@ def test_a_command_names_the_file_that_it_cannot_use(
     assert TOKEN not in done.output
 
 
-def test_a_store_that_is_no_cluster_is_shown_nothing(files: dict[str, str], tmp_path: Path) -> None:
+def test_sqlite_store_ignores_credentials_in_environment(
+    files: dict[str, str], tmp_path: Path
+) -> None:
     """Whoever has a credential in the environment can use `sqlite://` all the same."""
     url = f"sqlite:///{tmp_path}/locks.db"
     done = CliRunner().invoke(command, ["ls", "--endpoints", url, "--json"], env=files)
     assert done.exit_code == 0, done.output
 
 
-def test_the_names_of_the_variables_are_those_of_the_options() -> None:
+def test_credential_variable_names_appear_in_command_help() -> None:
     shown = CliRunner().invoke(command, ["status", "--help"], env={"COLUMNS": "200"}).output
     for name in ("ENV_BEARER_FILE", "ENV_CA_FILE", "ENV_CERTIFICATE_FILE", "ENV_KEY_FILE"):
         assert getattr(credentials, name) in shown

@@ -72,7 +72,7 @@ def test_the_handshake_has_the_path_and_the_credential_and_is_never_logged(caplo
 
 
 @pytest.mark.parametrize("size", [1, 124, 125, 126, 127, 255, 256, 65_535, 65_536])
-def test_the_library_reads_what_the_fast_path_encodes(size):
+def test_websockets_library_decodes_fast_path_frames(size):
     payload, server = bytes(range(256)) * 256, Protocol(Side.SERVER)
     server.receive_data(direct_stream.encode_frame(payload[:size]))
     assert server.events_received() == [Frame(Opcode.BINARY, payload[:size])]

@@ -91,14 +91,14 @@ class Network:
         raise AssertionError("the requests did not end")
 
 
-async def test_a_fast_node_gets_each_request_once():
+async def test_fast_node_gets_no_hedged_requests():
     network = Network(a=0.01, b=0.01)
     (final,) = await network.run(network.renew())
     assert (network.sent, network.distrusted, final.may_have_acted) == (["a"], [], False)
 
 
 @pytest.mark.parametrize("silent", [1, 2, 3])
-async def test_silent_nodes_are_passed_within_the_promised_time(silent):
+async def test_silent_nodes_cost_under_400_ms_each(silent):
     network = Network(**{name: SILENT if n < silent else 0.01 for n, name in enumerate("abcde")})
     (final,) = await network.run(network.renew())
     assert network.elapsed < 0.4 * silent
@@ -108,7 +108,7 @@ async def test_silent_nodes_are_passed_within_the_promised_time(silent):
     assert network.open_attempts == 0
 
 
-async def test_one_endpoint_is_asked_again_because_it_may_be_a_proxy():
+async def test_single_endpoint_is_hedged_because_it_may_be_a_proxy():
     network = Network(proxy=SILENT)
     await network.run(network.renew(), changes=[(0.1, "proxy", 0.01)])
     assert network.elapsed < 0.4
@@ -148,7 +148,7 @@ async def test_one_slow_node_is_left_unless_it_is_the_leader():
         assert network.sent == list(endpoints)
 
 
-async def test_a_fast_response_ends_the_patience_with_slow_ones():
+async def test_fast_response_resets_raised_hedge_delay():
     network = Network(proxy=1.0)
     release = bodies.ReleaseBody(1, "session")
     await network.run(network.renew())
@@ -160,7 +160,7 @@ async def test_a_fast_response_ends_the_patience_with_slow_ones():
     assert network.requester.hedger.policy.delay(network.clock.now()) < 0.4
 
 
-async def test_a_new_leader_ends_the_patience_with_slow_responses():
+async def test_new_leader_resets_raised_hedge_delay():
     network = Network(a=1.0, b=1.0)
     network.endpoints.set_leader("a")
     await network.run(network.renew())
@@ -200,7 +200,7 @@ async def test_a_stalled_cluster_gets_each_request_about_twice():
     assert 200 <= len(network.sent) <= 215
 
 
-async def test_all_requests_follow_the_one_that_found_a_working_node():
+async def test_all_requests_switch_endpoint_once_one_finds_a_working_node():
     network = Network(a=SILENT, b=SILENT, c=0.01)
     await network.run(*(network.renew() for _ in range(100)))
     assert network.elapsed < 1.0

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 CLUSTER = StatusBody()
 
 
-def test_endpoints_are_addresses() -> None:
+def test_parse_endpoints_accepts_only_address_strings_or_sequences() -> None:
     """A string with commas or a sequence; the scheme may be left out; nothing else is taken."""
     assert parse_endpoints("http://a:1/, b:2 ,a:1") == ("http://a:1", "http://b:2")
     assert parse_endpoints(["https://a"]) == ("https://a",)
@@ -54,13 +54,13 @@ def test_a_client_stays_with_an_endpoint_until_it_fails() -> None:
         {"encoding": "xml"},
     ],
 )
-def test_wrong_arguments_are_refused_before_anything_is_sent(wrong: dict[str, Any]) -> None:
+def test_invalid_client_argument_raises_value_error_naming_it(wrong: dict[str, Any]) -> None:
     """A ValueError that names the argument."""
     with pytest.raises(ValueError, match=next(iter(wrong))):
         holdfast.connect("http://a", **wrong)
 
 
-async def test_wrong_arguments_of_a_lock(kit: Any) -> None:
+async def test_invalid_lock_arguments_raise_before_any_request(kit: Any) -> None:
     """Likewise: no key, a negative wait, an impossible TTL."""
     client = kit.client()
     calls: tuple[Callable[[], object], ...] = (
@@ -74,7 +74,7 @@ async def test_wrong_arguments_of_a_lock(kit: Any) -> None:
     assert kit.cluster.seen == []
 
 
-async def test_msgpack_does_the_same(kit: Any) -> None:
+async def test_client_calls_work_with_msgpack_encoding(kit: Any) -> None:
     """Every call in the other encoding; problems stay JSON."""
     client = kit.client(encoding="msgpack", token="secret-of-mine")  # noqa: S106
     assert await client.acquire_lock("k")
@@ -88,7 +88,9 @@ async def test_msgpack_does_the_same(kit: Any) -> None:
     assert "secret-of-mine" not in repr(client._settings)
 
 
-async def test_no_connection_means_not_sent(clock: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_connection_failure_raises_not_sent(
+    clock: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A refused connection, a name that does not exist, an address that is none."""
 
     def no_such_name(*_: object, **__: object) -> None:
@@ -103,7 +105,7 @@ async def test_no_connection_means_not_sent(clock: Any, monkeypatch: pytest.Monk
 
 
 @pytest.mark.parametrize("kind", ["text", "list", "garbage", "huge"])
-async def test_an_answer_that_is_not_ours_is_no_answer(
+async def test_malformed_or_foreign_response_raises_no_response(
     cluster: Any, clock: Any, step: Any, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A proxy's page, a wrong shape, an endless body: the outcome is not known from that."""

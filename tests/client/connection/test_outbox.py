@@ -34,7 +34,7 @@ class Box:
         return [number for number, _ in msgpack.unpackb(frame)] if frame else []
 
 
-def test_what_gathers_behind_two_frames_leaves_together_in_its_order() -> None:
+def test_requests_queued_behind_two_frames_are_batched_in_order() -> None:
     """As soon as anything of one of them is answered, or given up."""
     box = Box()
     for number in (1, 2):
@@ -47,7 +47,7 @@ def test_what_gathers_behind_two_frames_leaves_together_in_its_order() -> None:
     assert box.leaves() == []
 
 
-def test_what_is_withdrawn_does_not_leave() -> None:
+def test_withdrawn_request_is_not_sent() -> None:
     """It says whether that was in time."""
     box = Box()
     box.ask(1, 2)
@@ -57,7 +57,7 @@ def test_what_is_withdrawn_does_not_leave() -> None:
 
 
 @pytest.mark.parametrize(("kind", "left"), [("waits", 5), ("renewals", 2)])
-def test_what_is_answered_late_holds_up_no_call(kind: str, left: int) -> None:
+def test_pending_waits_and_renewals_do_not_delay_other_requests(kind: str, left: int) -> None:
     """Acquires that wait leave at once. A third frame of nothing but renewals gathers, and a call takes them along."""
     box = Box()
     for number in range(5):
@@ -70,7 +70,7 @@ def test_what_is_answered_late_holds_up_no_call(kind: str, left: int) -> None:
 
 
 @pytest.mark.parametrize("operations_max", [1, 2, 512])
-def test_a_frame_has_no_more_than_the_node_takes(operations_max: int) -> None:
+def test_frames_respect_node_limits_and_oversized_request_is_refused(operations_max: int) -> None:
     """What no frame can carry is refused, wherever it stands, and holds up nothing behind it."""
     box = Box(operations_max=operations_max, bytes_max=100)
     box.ask(1, size=200)

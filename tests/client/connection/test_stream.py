@@ -142,7 +142,7 @@ async def transport() -> AsyncIterator[StreamTransport]:
     await made.aclose()
 
 
-async def test_what_tasks_ask_in_one_turn_of_the_loop_leaves_in_one_frame(serve, transport):
+async def test_requests_of_one_loop_iteration_share_one_frame(serve, transport):
     """And one connection serves all of them."""
     node = await serve(Node())
     await transport.send_once(node.url, renewal(), seconds=50)
@@ -156,7 +156,7 @@ async def test_what_tasks_ask_in_one_turn_of_the_loop_leaves_in_one_frame(serve,
     assert node.plain == []
 
 
-async def test_what_is_asked_while_frames_are_on_their_way_gathers(serve, transport):
+async def test_requests_are_batched_while_two_frames_are_in_flight(serve, transport):
     """Two frames are on their way; the rest leaves as one, as soon as one of them is answered, given up, or cancelled."""
     node = await serve(Node())
     await transport.send_once(node.url, renewal(), seconds=50)
@@ -189,7 +189,7 @@ async def test_what_is_asked_while_frames_are_on_their_way_gathers(serve, transp
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def test_what_has_not_left_in_time_took_no_effect(serve, transport):
+async def test_request_timed_out_in_queue_raises_not_sent_and_is_dropped(serve, transport):
     """`NotSent`, and it does not leave later: by then its caller has asked elsewhere."""
     node = await serve(Node())
     await transport.send_once(node.url, renewal(), seconds=50)
@@ -214,7 +214,7 @@ async def test_what_has_not_left_in_time_took_no_effect(serve, transport):
     await asyncio.gather(*first, return_exceptions=True)
 
 
-async def test_what_cannot_be_packed_is_told_to_its_caller_alone(serve, transport):
+async def test_unencodable_request_fails_only_its_caller(serve, transport):
     """Others of the same moment are answered; the connection goes on."""
     node = await serve(Node())
     await transport.send_once(node.url, renewal(), seconds=50)
@@ -229,7 +229,7 @@ async def test_what_cannot_be_packed_is_told_to_its_caller_alone(serve, transpor
 
 
 @pytest.mark.parametrize("behind", [False, True])
-async def test_a_call_that_no_frame_can_carry_is_refused_alone(serve, transport, behind):
+async def test_oversized_request_is_refused_without_affecting_others(serve, transport, behind):
     """Definite, as by the plain call. A frame of it would end the connection, and leave the outcomes of all others unknown."""
     node = await serve(Node())
     await transport.send_once(node.url, renewal(), seconds=50)
@@ -245,7 +245,7 @@ async def test_a_call_that_no_frame_can_carry_is_refused_alone(serve, transport,
     assert len(node.sockets) == 1
 
 
-async def test_renewals_gather_but_hold_up_nothing_else(serve, transport):
+async def test_renewals_are_batched_without_delaying_other_requests(serve, transport):
     """A node gathers them too, for 50 ms, and answers at once when something else comes."""
     node = await serve(Node())
     await transport.send_once(node.url, renewal(), seconds=50)
@@ -279,7 +279,7 @@ async def test_renewals_gather_but_hold_up_nothing_else(serve, transport):
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def test_acquires_that_wait_hold_up_no_frame(serve, transport):
+async def test_waiting_acquires_do_not_block_later_frames(serve, transport):
     """They are answered when somebody lets go, which may be long."""
     node = await serve(Node(answer=lambda entry: None))
     asked = []
@@ -293,7 +293,7 @@ async def test_acquires_that_wait_hold_up_no_frame(serve, transport):
     await asyncio.gather(*asked, return_exceptions=True)
 
 
-async def test_each_answer_finds_who_asked(serve, transport):
+async def test_out_of_order_responses_reach_their_callers(serve, transport):
     """In whatever order they come."""
     node = await serve(Node(answer=lambda entry: None))
     asked = [
@@ -322,7 +322,9 @@ async def test_each_answer_finds_who_asked(serve, transport):
 
 
 @pytest.mark.parametrize("status", [404, 426, 403, 502])
-async def test_where_there_is_no_stream_plain_calls_do_it(serve, transport, monkeypatch, status):
+async def test_client_falls_back_to_http_when_node_has_no_stream(
+    serve, transport, monkeypatch, status
+):
     """An old node, or a proxy that lets no WebSocket through. It is tried again later."""
     node = await serve(Node(refuses_with=status))
     for _ in range(3):
@@ -338,7 +340,7 @@ async def test_where_there_is_no_stream_plain_calls_do_it(serve, transport, monk
 @pytest.mark.parametrize(
     "hello", [[], "?", [[numbers.HELLO, 0, {"version": 2}]], [[numbers.HELLO, 0, {}]]]
 )
-async def test_a_node_that_speaks_another_stream_is_asked_by_plain_calls(serve, transport, hello):
+async def test_unknown_stream_version_falls_back_to_http(serve, transport, hello):
     """A version that this client does not know, or something else altogether."""
     node = await serve(Node(hello=hello))
     assert (await transport.send_once(node.url, renewal(), seconds=50)).code is None
@@ -362,7 +364,7 @@ async def test_a_proxy_that_swallows_the_upgrade_delays_one_call(serve, transpor
     never.set()
 
 
-async def test_what_an_entry_cannot_carry_goes_as_a_plain_call(serve, transport):
+async def test_request_not_expressible_as_stream_entry_is_sent_over_http(serve, transport):
     """So that the node itself says what is wrong with it."""
     node = await serve(Node())
     implicit = bodies.AcquireBody("k", session=SESSION, request_id=1, ttl_ms=1_000)
@@ -374,13 +376,13 @@ async def test_what_an_entry_cannot_carry_goes_as_a_plain_call(serve, transport)
     assert node.frames == []
 
 
-async def test_a_node_that_is_not_there_took_nothing(transport):
+async def test_unreachable_node_raises_not_sent(transport):
     """`NotSent`: the caller may say that nothing happened."""
     with pytest.raises(NotSent):
         await transport.send_once("http://127.0.0.1:1", renewal(), seconds=50)
 
 
-async def test_a_connection_that_breaks_leaves_outcomes_unknown(serve, transport):
+async def test_broken_connection_fails_in_flight_requests_with_no_response(serve, transport):
     """`NoResponse`, for each that was on its way; the next call connects anew."""
     node = await serve(Node(answer=lambda entry: None))
     asked = [
@@ -398,7 +400,7 @@ async def test_a_connection_that_breaks_leaves_outcomes_unknown(serve, transport
 
 
 @pytest.mark.parametrize("which", [0, 1])
-async def test_a_connection_whose_tasks_are_cancelled_is_over(serve, transport, which):
+async def test_connection_is_replaced_after_its_tasks_are_cancelled(serve, transport, which):
     """The end of `asyncio.run` cancels them with everything else; a body that then gives its lock back must not wait in vain."""
     node = await serve(Node(answer=lambda entry: None))
     asked = asyncio.ensure_future(transport.send_once(node.url, acquiring(1), seconds=60))
@@ -411,7 +413,7 @@ async def test_a_connection_whose_tasks_are_cancelled_is_over(serve, transport, 
     assert len(node.sockets) == 2
 
 
-async def test_a_node_that_says_nothing_is_given_up(serve, transport):
+async def test_silent_node_times_out_and_its_connection_is_dropped(serve, transport):
     """A frozen node: the call has no answer in its time, and the connection is not used again."""
     node = await serve(Node())
     assert (await transport.send_once(node.url, renewal(), seconds=50)).code is None
@@ -423,7 +425,7 @@ async def test_a_node_that_says_nothing_is_given_up(serve, transport):
     assert len(node.sockets) == 2
 
 
-async def test_one_late_answer_does_not_end_a_connection_that_speaks(serve, transport):
+async def test_one_late_response_does_not_close_an_active_connection(serve, transport):
     """Others are answered on it meanwhile."""
     node = await serve(
         Node(answer=lambda entry: None if entry[2].endswith("late") else [2, entry[1], 10_000, []])
@@ -439,7 +441,7 @@ async def test_one_late_answer_does_not_end_a_connection_that_speaks(serve, tran
     assert len(node.sockets) == 1
 
 
-async def test_waiting_acquires_never_stand_in_the_way_of_a_renewal(serve, transport):
+async def test_full_window_of_waiting_acquires_does_not_block_renewal(serve, transport):
     """The window is full of acquires: one more waits in the client, and a renewal does not."""
     room = 3
     node = await serve(
@@ -467,7 +469,7 @@ async def test_waiting_acquires_never_stand_in_the_way_of_a_renewal(serve, trans
     await asyncio.gather(*asked, return_exceptions=True)
 
 
-async def test_closing_ends_what_is_on_its_way(serve, transport):
+async def test_close_fails_in_flight_requests(serve, transport):
     """Nobody waits for an answer that cannot come."""
     node = await serve(Node(answer=lambda entry: None))
     asked = asyncio.ensure_future(transport.send_once(node.url, acquiring(1), seconds=20))
@@ -478,7 +480,7 @@ async def test_closing_ends_what_is_on_its_way(serve, transport):
         await transport.send_once(node.url, renewal(), seconds=50)
 
 
-async def test_a_node_that_says_nothing_of_a_watch_is_given_up(serve, transport):
+async def test_watch_without_heartbeats_raises_no_response(serve, transport):
     """Its signs of life do not come. Others of the same connection count as well: then it is this watch alone that ends."""
     node = await serve(Node(hello=GREETING, answer=begin_watch))
     feed = await transport.open_feed(node.url, "", None, seconds=50)
@@ -497,7 +499,7 @@ async def test_a_node_that_says_nothing_of_a_watch_is_given_up(serve, transport)
 
 
 @pytest.mark.parametrize("push", ["ended", "forced"])
-async def test_a_lost_lease_that_is_pushed_ends_the_body_at_once(serve, push):
+async def test_pushed_lease_loss_cancels_body_immediately(serve, push):
     """Long before a renewal would tell it (never, in the time of this test)."""
     entries: list[list[Any]] = []
 
@@ -529,7 +531,7 @@ async def test_a_lost_lease_that_is_pushed_ends_the_body_at_once(serve, push):
     assert lost.value.code == ("forced" if push == "forced" else "session_ended")
 
 
-async def test_a_lost_answer_is_asked_for_again_under_the_same_id(serve):
+async def test_lost_response_is_retried_with_same_request_id(serve):
     """The connection breaks after the acquire, and again after the release: each is sent anew as the same request."""
     entries: list[list[Any]] = []
 
@@ -557,7 +559,9 @@ async def test_a_lost_answer_is_asked_for_again_under_the_same_id(serve):
 
 @pytest.mark.parametrize("options", [{}, {"on_unclean": "refuse"}], ids=["quick", "long"])
 @pytest.mark.parametrize("ends", ["silence", "the session", "the connection"])
-async def test_a_wait_without_an_answer_is_asked_for_again(serve, monkeypatch, options, ends):
+async def test_unanswered_waiting_acquire_is_retried_with_same_id_while_session_lives(
+    serve, monkeypatch, options, ends
+):
     """Both ways to ask, that of an ordinary lock and that of one with terms, do the same: as long as the session lives it is the
     same request, and the silence of a node that has nothing to tell ends no connection."""
     monkeypatch.setattr(requester, "RESEND_INTERVAL_SECONDS", 0.05 if ends == "silence" else 60.0)
@@ -589,7 +593,7 @@ async def test_a_wait_without_an_answer_is_asked_for_again(serve, monkeypatch, o
     assert len(node.sockets) == (2 if ends == "the connection" else 1)
 
 
-async def test_a_client_may_do_without(serve):
+async def test_stream_false_sends_each_call_over_http(serve):
     """`stream=False`: a request for each call."""
     node = await serve(Node())
     hf = holdfast.connect(node.url, stream=False)
@@ -600,7 +604,7 @@ async def test_a_client_may_do_without(serve):
     await hf.aclose()
 
 
-async def test_the_credential_is_shown_at_the_handshake(serve):
+async def test_bearer_token_is_sent_in_handshake(serve):
     """The connection is its client's from then on."""
     node = Node()
     shown: list[str | None] = []
@@ -631,7 +635,7 @@ def endpoints(transport, monkeypatch) -> Callable[..., Endpoints]:
     return steered
 
 
-async def test_a_client_goes_to_the_leader(serve, transport, endpoints):
+async def test_client_switches_to_leader_and_drains_old_stream(serve, transport, endpoints):
     """Once it has a stream there. What waits on the old one is answered on it, and then that is over."""
     node, leader = await serve(Node(answer=lambda entry: None)), await serve(Node())
     chosen = endpoints(node.url, leader.url)
@@ -648,7 +652,7 @@ async def test_a_client_goes_to_the_leader(serve, transport, endpoints):
     assert not leader.sockets[0].closed
 
 
-async def test_what_is_held_is_made_known_to_the_leader_at_once(serve, monkeypatch):
+async def test_client_renews_session_immediately_after_switching_to_leader(serve, monkeypatch):
     """A node pushes the loss of a lock only where its session was used. The next renewal would come in twenty minutes."""
     monkeypatch.setattr(leader_endpoint, "SWITCH_JITTER_SECONDS", 0.0)
     renewed = asyncio.Event()
@@ -677,7 +681,9 @@ async def test_what_is_held_is_made_known_to_the_leader_at_once(serve, monkeypat
                 await lose()
 
 
-async def test_a_watch_stays_where_it_is_when_the_calls_move(serve, transport, endpoints):
+async def test_watch_keeps_its_connection_when_client_switches_to_leader(
+    serve, transport, endpoints
+):
     """Its connection stays open for it, and for the next one."""
     node, leader = await serve(Node(hello=GREETING, answer=begin_watch)), await serve(Node())
     chosen = endpoints(node.url, leader.url)
@@ -690,7 +696,7 @@ async def test_a_watch_stays_where_it_is_when_the_calls_move(serve, transport, e
     assert len(node.sockets) == 1
 
 
-async def test_a_client_that_is_told_at_the_beginning_goes_too(serve, transport, endpoints):
+async def test_leader_hint_in_first_frame_switches_client_to_leader(serve, transport, endpoints):
     """What a node says of the leader stands behind its first entry."""
     leader = await serve(Node())
     told = {"version": 1, "node": "n1", "window": 1_000, "frame_operations_max": 512, "frame_bytes_max": 65_536}  # fmt: skip
@@ -702,7 +708,7 @@ async def test_a_client_that_is_told_at_the_beginning_goes_too(serve, transport,
     await until(lambda: node.sockets[0].closed)
 
 
-async def test_a_client_goes_nowhere_but_to_its_own_endpoints(serve, transport, endpoints):
+async def test_leader_hint_outside_known_endpoints_is_ignored(serve, transport, endpoints):
     """It would show its credential there."""
     node, stranger = await serve(Node()), await serve(Node())
     chosen = endpoints(node.url)
@@ -714,7 +720,9 @@ async def test_a_client_goes_nowhere_but_to_its_own_endpoints(serve, transport, 
     assert stranger.sockets == []
 
 
-async def test_a_client_learns_where_new_nodes_are(serve, transport, endpoints):
+async def test_client_learns_new_member_addresses_and_fails_over_to_them(
+    serve, transport, endpoints
+):
     """From a node that it uses. It goes there when its own has gone."""
     node, new = await serve(Node()), await serve(Node())
     chosen = endpoints(node.url, "http://127.0.0.1:1")
@@ -734,14 +742,14 @@ async def test_a_client_learns_where_new_nodes_are(serve, transport, endpoints):
         ("https://x", ["https://x", "https://d"], ("https://a", "https://b")),
     ],
 )
-def test_what_a_client_learns(told_by, addresses, known):
+def test_client_ignores_insecure_or_unusable_member_addresses(told_by, addresses, known):
     """Not where the connection would be plain, nor what is of no use to it."""
     chosen = Endpoints(("https://a", "https://b"), lambda: 0.0)
     chosen.update_members(told_by, addresses)
     assert chosen.all == known
 
 
-def test_an_endpoint_of_a_removed_node_is_left():
+def test_client_leaves_learned_endpoint_of_removed_node():
     """It was learnt, and is no member any more."""
     chosen = Endpoints(("http://a",), lambda: 0.0)
     chosen.update_members("http://a", ["http://a", "http://d"])
@@ -752,7 +760,7 @@ def test_an_endpoint_of_a_removed_node_is_left():
 
 
 @pytest.mark.parametrize("refuses_with", [404, 503, None])
-async def test_a_client_stays_while_the_leader_takes_no_stream(
+async def test_client_keeps_its_node_while_leader_refuses_streams(
     serve, transport, endpoints, refuses_with
 ):
     """Nothing that works is given up for it."""
@@ -773,7 +781,7 @@ async def test_a_client_stays_while_the_leader_takes_no_stream(
     assert len(node.sockets) == 1
 
 
-async def test_nodes_that_point_at_each_other_move_a_client_seldom(clock):
+async def test_conflicting_leader_hints_cause_rate_limited_switches(clock):
     """Whatever they say, a second move follows the first at once, and then one in ten seconds."""
     chosen = Endpoints(("a", "b"), lambda: 0.0)
     left: list[str] = []
@@ -814,9 +822,7 @@ async def opening(clock) -> AsyncIterator[tuple[Opening, leader_endpoint.LeaderT
     await made.aclose()
 
 
-async def test_a_leader_that_is_heard_of_while_the_last_one_is_tried_is_not_forgotten(
-    opening, clock
-):
+async def test_leader_hint_received_during_switch_is_followed_afterwards(opening, clock):
     """Whatever comes of the attempt at the last one."""
     one, made, chosen = opening
     made.set_leader("b")
@@ -830,7 +836,7 @@ async def test_a_leader_that_is_heard_of_while_the_last_one_is_tried_is_not_forg
     assert (one.asked, one.left) == (["b", "c"], ["a"])
 
 
-async def test_a_leader_that_took_no_stream_is_tried_again(opening, clock):
+async def test_switch_is_retried_after_leader_refused_stream(opening, clock):
     """Nobody says again that it leads; one attempt in ten seconds."""
     one, made, chosen = opening
     made.set_leader("b")
@@ -843,7 +849,7 @@ async def test_a_leader_that_took_no_stream_is_tried_again(opening, clock):
     assert (one.asked, one.left) == (["b"] * 3, ["a"])
 
 
-async def test_a_client_that_leaves_a_leader_for_overload_comes_back(opening, clock):
+async def test_client_returns_to_leader_after_leaving_it_for_overload(opening, clock):
     """Although nobody says anything, for the streams to all nodes are open. Not sooner than ten seconds after the last time."""
     one, made, chosen = opening
     for _ in range(3):
@@ -865,7 +871,9 @@ async def test_a_client_that_leaves_a_leader_for_overload_comes_back(opening, cl
 
 
 @pytest.mark.parametrize(("code", "comes_back"), [("overloaded", True), ("no_leader", False)])
-async def test_who_is_told_that_a_node_is_overloaded_may_come_back(clock, code, comes_back):
+async def test_client_may_return_to_overloaded_node_but_not_to_leaderless_one(
+    clock, code, comes_back
+):
     """A node without a leader is not where the client should be."""
     refusal = response_from_http(503, {"code": code}, 0.0, "a")
 

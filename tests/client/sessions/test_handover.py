@@ -33,7 +33,7 @@ def test_every_sequence_of_events_follows_the_table():
             assert event not in wins or result == (state == wins[event]), events
 
 
-def test_the_architecture_page_draws_every_state():
+def test_architecture_diagram_shows_every_handover_state():
     page = (Path(__file__).parents[3] / "ARCHITECTURE.md").read_text()
     (diagram,) = [
         each for each in re.findall(r"```\n(.*?)```", page, re.DOTALL) if "requested" in each

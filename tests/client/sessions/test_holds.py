@@ -68,7 +68,7 @@ class Books(HoldRegistry):
 
 
 @pytest.mark.parametrize("plain", [True, False])
-def test_a_holder_has_what_it_acquired_until_all_of_it_is_forgotten(plain: bool) -> None:
+def test_registry_counts_grants_per_holder_until_unregistered(plain: bool) -> None:
     """Several keys of one grant count once."""
     books = Books()
     assert books.counts() == {}
@@ -82,7 +82,7 @@ def test_a_holder_has_what_it_acquired_until_all_of_it_is_forgotten(plain: bool)
     assert (len(books), books.counts()) == (0, {})
 
 
-def test_only_plain_grants_that_are_valid_are_listed() -> None:
+def test_manual_grants_lists_only_valid_acquire_lock_grants() -> None:
     """Those of blocks are given back by their blocks."""
     books = Books()
     plain, _ = books.grant("a"), books.grant("b", plain=False)
@@ -92,7 +92,7 @@ def test_only_plain_grants_that_are_valid_are_listed() -> None:
 
 
 class TestWhatIsReleased:
-    def test_the_own_hold_comes_first(self) -> None:
+    def test_release_prefers_callers_own_shared_hold(self) -> None:
         """Of several shared ones on one key."""
         books = Books()
         books.grant("k", holder=OTHER, mode="shared")
@@ -101,7 +101,7 @@ class TestWhatIsReleased:
         assert books.find_hold_to_release("k", ME) is mine
         assert books.find_manual_hold("other", ME) is None
 
-    def test_that_of_another_one_if_it_is_the_only_one(self) -> None:
+    def test_release_takes_another_holders_hold_only_if_unambiguous(self) -> None:
         """A lock may be acquired in one thread and released in another. With two it would be a guess."""
         books = Books()
         theirs = books.grant("k", holder=OTHER, mode="shared")
@@ -112,7 +112,7 @@ class TestWhatIsReleased:
             books.find_hold_to_release("k", ME)
         )
 
-    def test_who_asked_itself_releases_nothing_else(self) -> None:
+    def test_caller_with_own_acquire_never_releases_another_holders_lock(self) -> None:
         """Its own request was refused; or it got a token, on whichever thread."""
         books = Books()
         theirs = books.grant("k", holder=OTHER)
@@ -126,7 +126,7 @@ class TestWhatIsReleased:
         )
         assert contextvars.copy_context().run(release, theirs.token) is theirs
 
-    def test_a_block_keeps_its_own(self) -> None:
+    def test_hold_of_with_block_is_not_released_by_key(self) -> None:
         books = Books()
         books.grant("k", holder=OTHER, plain=False)
         assert "a block of thread 'other' holds the lock" in str(
@@ -135,14 +135,14 @@ class TestWhatIsReleased:
         books.grant("l", plain=False)
         assert "a block of thread 'me' holds the lock" in str(books.find_hold_to_release("l", ME))
 
-    def test_a_grant_is_released_as_long_as_it_is_here(self) -> None:
+    def test_grant_is_releasable_only_while_registered(self) -> None:
         books = Books()
         grant = books.grant("k")
         assert books.find_hold_to_release(grant.grant, OTHER) is grant
         books.unregister(grant)
         assert books.find_hold_to_release(grant.grant, ME) == NOT_HELD_MESSAGE
 
-    def test_a_lost_lock_says_why_once(self) -> None:
+    def test_release_of_lost_lock_reports_loss_reason_once(self) -> None:
         """Unless the key was acquired again. So many are remembered, and the oldest are not."""
         books = Books()
         lost = [books.grant(f"k{number}") for number in range(LOST_REMEMBERED_MAX + 1)]
@@ -157,7 +157,7 @@ class TestWhatIsReleased:
 
 
 class TestTheSameHolderAgain:
-    def test_it_enters_a_grant_that_covers_the_keys(self) -> None:
+    def test_holder_reenters_valid_grant_that_covers_requested_keys(self) -> None:
         """In the same mode, and while that is valid."""
         books = Books()
         grant = books.grant("a", "b")
@@ -172,7 +172,7 @@ class TestTheSameHolderAgain:
         books.clock.time = 10.0
         assert books.find_reenterable(("a",), DEFAULTS, ME) is None
 
-    def test_or_is_refused_because_it_would_wait_for_itself(self) -> None:
+    def test_acquire_that_would_wait_for_own_hold_is_refused(self) -> None:
         """At once. Another holder may ask, and a reader beside a reader."""
         books = Books()
         grant = books.grant("b")
@@ -190,7 +190,7 @@ class TestTheSameHolderAgain:
         books.raise_if_self_deadlock(("b", "c"), DEFAULTS, ME, None)
 
 
-def test_a_line_of_the_log_names_a_few_locks() -> None:
+def test_describe_grants_truncates_long_lists() -> None:
     """And says how many more there are."""
     books = Books()
     grants = [books.grant(f"k{number}") for number in range(LOGGED_LOCKS_MAX + 1)]

@@ -15,7 +15,7 @@ from holdfast.sessions.lease import (
 )
 
 
-def test_the_deadline_counts_from_the_send_less_a_margin() -> None:
+def test_lease_deadline_counts_from_send_time_minus_margin() -> None:
     """1 % and 10 ms before the cluster may end the session, counted from when the request left."""
     assert safe_lease_deadline(100.0, 10.0) == pytest.approx(100.0 + 9.9 - 0.01)
 
@@ -26,7 +26,7 @@ def test_the_deadline_counts_from_the_send_less_a_margin() -> None:
     remaining=st.floats(0, 1e5),
     skew=st.floats(0.995, 1.005),
 )
-def test_no_delay_and_no_small_skew_makes_the_client_believe_too_long(
+def test_client_deadline_never_exceeds_cluster_expiry_under_delay_and_skew(
     sent: float, travel: float, remaining: float, skew: float
 ) -> None:
     """Whenever the cluster applied the request, its end of the session is not before the client's, on clocks within 0.5 %."""
@@ -35,7 +35,7 @@ def test_no_delay_and_no_small_skew_makes_the_client_believe_too_long(
     assert safe_lease_deadline(sent, remaining) <= cluster_ends
 
 
-def test_a_lease_goes_from_good_to_at_risk_to_ended() -> None:
+def test_lease_goes_from_valid_to_at_risk_to_ended() -> None:
     """A third of the TTL before the deadline the holder is at risk; at the deadline it is over."""
     lease = Lease.for_new_session(9.0, sent_at=0.0, remaining=9.0)
     assert lease.deadline == pytest.approx(8.9)
@@ -46,7 +46,7 @@ def test_a_lease_goes_from_good_to_at_risk_to_ended() -> None:
     assert lease.remaining(100.0) == 0.0
 
 
-def test_a_late_answer_never_shortens_a_lease() -> None:
+def test_late_response_never_shortens_lease() -> None:
     """An older request that is acknowledged after a younger one changes nothing."""
     lease = Lease.for_new_session(10.0, sent_at=0.0, remaining=10.0)
     lease.record_renewal(5.0, 10.0)
@@ -61,7 +61,7 @@ def ask(failure: FailureKind, attempts: int, **changes: float) -> float | None:
     return next_retry_delay(RetryPolicy(), failure=failure, attempts=attempts, endpoints=3, **at)
 
 
-def test_untried_endpoints_come_without_a_pause() -> None:
+def test_untried_endpoints_are_tried_without_backoff() -> None:
     """A dead endpoint costs no backoff as long as another one was not tried; a refusal for lack of a leader does."""
     assert ask(FailureKind.NOT_SENT, 1) == 0.0
     assert ask(FailureKind.UNKNOWN, 2) == 0.0
@@ -69,13 +69,13 @@ def test_untried_endpoints_come_without_a_pause() -> None:
     assert ask(FailureKind.REFUSED, 1)
 
 
-def test_a_stalled_node_is_left_without_a_pause_a_few_times() -> None:
+def test_first_retries_after_stalled_node_have_no_backoff() -> None:
     pauses = [ask(FailureKind.REFUSED, attempts, retry_after=0.0) for attempts in range(1, 7)]
     assert pauses[:4] == [0.0] * 4
     assert all(pauses[4:])
 
 
-def test_the_pause_grows_up_to_a_ceiling_and_has_jitter() -> None:
+def test_backoff_grows_to_ceiling_with_jitter() -> None:
     """Exponential, between half and all of the ceiling, never longer than a second on its own."""
     pauses = [ask(FailureKind.REFUSED, attempts, draw=0.999) for attempts in range(1, 12)]
     assert pauses == sorted(p for p in pauses if p is not None)
@@ -83,19 +83,19 @@ def test_the_pause_grows_up_to_a_ceiling_and_has_jitter() -> None:
     assert ask(FailureKind.REFUSED, 11, draw=0.0) == pytest.approx(0.5)
 
 
-def test_the_node_may_ask_for_a_longer_pause() -> None:
+def test_retry_after_from_node_lengthens_backoff() -> None:
     """`retry_after_ms` counts when it is longer than our own pause."""
     assert ask(FailureKind.REFUSED, 1, retry_after=3.0) == 3.0
 
 
-def test_it_ends_with_the_time_or_the_attempts() -> None:
+def test_retries_stop_at_deadline_or_attempt_limit() -> None:
     """No attempt after the budget, none that could only start after it, and never endlessly many."""
     assert ask(FailureKind.NOT_SENT, 1, now=10.0) is None
     assert ask(FailureKind.REFUSED, 1, now=9.99) is None
     assert ask(FailureKind.NOT_SENT, 10_000) is None
 
 
-def test_an_acknowledged_renewal_moves_the_deadline_by_what_was_left_of_the_session() -> None:
+def test_acknowledged_renewal_sets_deadline_from_remaining_session_time() -> None:
     """Any answer that says so does. A renewal also counts as success after failures."""
     lease = Lease.for_new_session(8.0, sent_at=0.0, remaining=8.0)
     lease.renewals_failed = 3
@@ -114,7 +114,7 @@ def test_an_acknowledged_renewal_moves_the_deadline_by_what_was_left_of_the_sess
         assert lease.phase(at - 0.001) is not phase
 
 
-def test_a_bound_ends_with_whatever_comes_first() -> None:
+def test_hold_bound_ends_at_earlier_of_max_hold_and_progress_timeout() -> None:
     """The whole time, which nothing moves, or the time without progress."""
     bound = HoldTimeLimit(100.0, max_hold=60.0, progress_within=9.0)
     assert (bound.ends_at(), bound.warning_due_at(30.0)) == (109.0, 106.0)

@@ -10,7 +10,7 @@ from holdfast.connection.transport import Response
 from holdfast.sessions.lease_keeper import RETRY_FRACTION, fail_over_and_back_off
 
 
-async def test_it_pauses_for_a_part_of_the_lease(clock: Any) -> None:
+async def test_renewal_backs_off_after_transient_refusal(clock: Any) -> None:
     """Clients that asked again at once would be a storm."""
     failed: list[str] = []
     requester = SimpleNamespace(
@@ -27,7 +27,9 @@ async def test_it_pauses_for_a_part_of_the_lease(clock: Any) -> None:
     await trying
 
 
-async def test_a_renewal_that_ends_its_own_session_is_the_last(holdfast_cluster: Any) -> None:
+async def test_renewer_stops_after_forced_release_ends_dedicated_session(
+    holdfast_cluster: Any,
+) -> None:
     """It reports the forced release of a dedicated session's only hold. A further one would find the client closed."""
     async with holdfast_cluster as cluster:
         hf, operator = cluster.connect(), cluster.connect()

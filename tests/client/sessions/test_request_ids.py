@@ -18,7 +18,7 @@ def allocate(ids):
     return request.request_id
 
 
-def test_the_mark_stays_below_the_oldest_unsettled_id():
+def test_settled_mark_stays_below_oldest_unsettled_id():
     ids = RequestIdAllocator()
     assert [allocate(ids) for _ in range(5)] == [1, 2, 3, 4, 5]
     ids.mark_settled(2)
@@ -32,7 +32,7 @@ def test_the_mark_stays_below_the_oldest_unsettled_id():
 
 
 @given(st.lists(st.integers(1, 9)))
-def test_the_mark_equals_its_definition(order):
+def test_settled_mark_is_one_below_lowest_unsettled_id(order):
     ids = RequestIdAllocator()
     unsettled = {allocate(ids) for _ in range(10)}
     for request_id in order:

@@ -146,20 +146,22 @@ async def status(caller: Caller, call: str, headers: dict[str, str], **how: Any)
         return response.status
 
 
-def test_every_call_has_a_right_and_is_tried_here():
+def test_every_route_has_an_access_rule_and_a_test_case():
     """A route that is added has to be thought about twice: in `rights.ROUTE_ACCESS_RULES` (or no node starts), and here."""
     assert set(DESCRIBED) == set(WHO)
     assert set(DESCRIBED) <= set(rights.ROUTE_ACCESS_RULES)
 
 
-def test_a_route_without_a_right_is_not_served(node: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_route_without_access_rule_fails_startup(
+    node: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.delitem(rights.ROUTE_ACCESS_RULES, "GET /v1/history")
     with pytest.raises(RuntimeError, match="/v1/history"):
         create_app(node)
 
 
 @pytest.mark.parametrize("call", DESCRIBED)
-async def test_each_call_is_for_those_who_may(guarded: Caller, call: str) -> None:
+async def test_each_route_requires_credential_right_and_prefix(guarded: Caller, call: str) -> None:
     """401 for a stranger and for a wrong credential, 403 without the right or for another prefix, and success otherwise."""
     who, how = WHO[call]
     wrong = [
@@ -185,7 +187,7 @@ async def test_each_call_is_for_those_who_may(guarded: Caller, call: str) -> Non
         assert code in (101, *range(200, 300)) or (code == 409 and name != min(who)), name
 
 
-async def test_a_401_says_how_and_a_403_says_nothing(guarded: Caller) -> None:
+async def test_401_names_auth_scheme_and_403_leaks_no_state(guarded: Caller) -> None:
     """Neither depends on what there is: for a key that is held, one that is not, and a session that is another's or nobody's."""
     stranger = await send(guarded, "GET", "/v1/locks", None, params=LOCK)
     assert stranger.code == "unauthenticated"
@@ -216,14 +218,14 @@ async def test_several_keys_need_the_right_for_each(guarded: Caller, node: Any) 
     assert (await send(guarded, "POST", "/v1/locks/acquire", "worker", json=body)).status == 200
 
 
-async def test_what_a_body_would_cost_is_not_paid_for_a_stranger(guarded: Caller) -> None:
+async def test_unauthorized_request_is_refused_before_body_is_parsed(guarded: Caller) -> None:
     """Who may not make a call at all is refused before its body is looked at."""
     for who, code in ((None, "unauthenticated"), ("reader", "forbidden")):
         refused = await send(guarded, "POST", "/v1/locks/acquire", who, data=b"{")
         assert refused.code == code
 
 
-async def test_a_credential_among_several_headers_is_none(guarded: Caller) -> None:
+async def test_duplicate_authorization_headers_are_refused(guarded: Caller) -> None:
     """Which of them a proxy before us has looked at, nobody knows."""
     path, params = "/v1/locks", LOCK
     both = [*bearer("nobody").items(), *bearer("auditor").items()]
@@ -232,7 +234,7 @@ async def test_a_credential_among_several_headers_is_none(guarded: Caller) -> No
         assert reply.status in (400, 401)
 
 
-async def test_a_page_of_another_site_may_not_call(serve: Callable[..., Any], node: Any) -> None:
+async def test_cross_origin_request_is_forbidden(serve: Callable[..., Any], node: Any) -> None:
     """Not even where everybody may do everything: it would run in the browser of somebody on the machine. The node's own may."""
     caller: Caller = await serve(node)
     await caller.acquire("k")
@@ -247,40 +249,42 @@ async def test_a_page_of_another_site_may_not_call(serve: Callable[..., Any], no
     assert allowed.status == 200
 
 
-async def test_metrics_can_be_opened(serve: Callable[..., Any], node: Any) -> None:
+async def test_open_metrics_setting_exposes_only_metrics_route(
+    serve: Callable[..., Any], node: Any
+) -> None:
     """For a Prometheus that has no credential; nothing else is opened with it."""
     caller: Caller = await serve(node, access=access_of(identity("a"), metrics_open=True))
     assert (await caller.get("/metrics")).status == 200
     assert (await caller.get("/v1/cluster")).status == 401
 
 
-async def test_the_hash_of_the_state_is_for_administrators(guarded: Caller) -> None:
+async def test_state_hash_requires_admin_right(guarded: Caller) -> None:
     """It holds up the node."""
     params = {"state_hash": "true"}
     assert (await send(guarded, "GET", "/v1/cluster", "auditor", params=params)).status == 403
     assert (await send(guarded, "GET", "/v1/cluster", "admin", params=params)).status == 200
 
 
-def test_without_access_everybody_may_do_everything():
+def test_identity_is_unrestricted_without_access_control():
     for call in rights.ROUTE_ACCESS_RULES:
         rights.authorize(UNRESTRICTED_IDENTITY, call, ["any key"])
     assert UNRESTRICTED_IDENTITY.permitted_prefixes(Right.READ, "p") == ("p",)
 
 
-def test_a_call_that_nobody_has_described_is_refused_to_everybody():
+def test_unknown_call_name_is_forbidden():
     """What carries calls by name may be asked for one that is none."""
     with pytest.raises(Problem) as refused:
         rights.authorize(UNRESTRICTED_IDENTITY, "DELETE /v1/everything")
     assert refused.value.status == 403
 
 
-async def test_a_path_that_is_none_stays_404(guarded: Caller) -> None:
+async def test_unknown_path_stays_404_under_access_control(guarded: Caller) -> None:
     """The paths are no secret: they stand in openapi.yaml."""
     assert (await guarded.get("/v1/nothing")).code == "not_found"
     assert (await guarded.send("PUT", "/v1/locks")).code == "method_not_allowed"
 
 
-async def test_head_needs_what_get_needs(guarded: Caller) -> None:
+async def test_head_requires_same_right_as_get(guarded: Caller) -> None:
     async with aiohttp.ClientSession() as http:
         for headers, expected in (({}, 401), (bearer("nothing"), 403), (bearer("reader"), 200)):
             async with http.head(

@@ -80,7 +80,7 @@ async def test_another_identity_cannot_use_a_session_it_knows_the_id_of(three: T
     assert (await ada.post("/v1/locks/release", session=SESSION, **hold)).status == 200
 
 
-async def test_two_identities_may_call_their_sessions_alike(three: Three) -> None:
+async def test_two_identities_can_use_same_session_id_independently(three: Three) -> None:
     """They are two: neither is refused, nor sees, nor ends what is the other's."""
     ada, bob, _ = three
     await ada.open()
@@ -91,7 +91,7 @@ async def test_two_identities_may_call_their_sessions_alike(three: Three) -> Non
     assert (await ada.post("/v1/sessions/renew", session=SESSION)).status == 200
 
 
-async def test_a_repeat_at_another_node_is_the_same_request(
+async def test_retry_at_another_node_resolves_to_same_session(
     serve: Callable[..., Any], node: Any
 ) -> None:
     """Every node makes the same id of it, from the name alone: the table that a second server reads knows the session."""
@@ -104,7 +104,9 @@ async def test_a_repeat_at_another_node_is_the_same_request(
     assert (await second.post("/v1/sessions/renew", session=SESSION)).status == 200
 
 
-async def test_a_new_credential_keeps_the_sessions(serve: Callable[..., Any], node: Any) -> None:
+async def test_rotated_credential_keeps_identitys_sessions(
+    serve: Callable[..., Any], node: Any
+) -> None:
     """Both are valid while they are changed; the identity is the same."""
     digest = ACCESS.identities[0]
     assert digest.name == "ada"
@@ -121,9 +123,7 @@ def _digests(name: str) -> list[str]:
     return identity(name).bearer_sha256
 
 
-async def test_the_table_never_sees_the_id_by_which_a_session_is_used(
-    three: Three, node: Any
-) -> None:
+async def test_lock_table_never_stores_callers_session_id(three: Three, node: Any) -> None:
     """So that a journal, a snapshot or a backup is no help to who finds it. What is an implicit session's is its caller's too."""
     ada, _, _ = three
     await ada.open()
@@ -140,7 +140,7 @@ async def test_the_table_never_sees_the_id_by_which_a_session_is_used(
     assert Machine.restore(snapshot, Limits()).counts().sessions == 1
 
 
-def test_no_two_pairs_of_name_and_session_are_one() -> None:
+def test_distinct_identity_and_session_pairs_get_distinct_ids() -> None:
     """Moving a letter from one to the other makes another session."""
     names = [identity(name) for name in ("a", "ab", "abc")]
     access = access_of(*names)
@@ -155,7 +155,7 @@ def test_no_two_pairs_of_name_and_session_are_one() -> None:
 # -- what is shown ---------------------------------------------------------------------------------------------------------
 
 
-async def test_a_listing_is_what_may_be_read_in_pages_without_gaps(three: Three) -> None:
+async def test_listing_pages_through_readable_keys_without_gaps(three: Three) -> None:
     """Each key once, in order, across prefixes, whatever the size of a page; the last page says that it is the last."""
     ada, bob, chief = three
     for key in ("a/1", "a/2", "b/1", "c/1", "c/2", "d", "shared/1"):
@@ -179,7 +179,7 @@ async def test_a_listing_is_what_may_be_read_in_pages_without_gaps(three: Three)
         assert (await bob.get("/v1/locks", prefix=prefix)).code == "forbidden"
 
 
-async def test_closed_keys_are_listed_by_the_same_rule(three: Three) -> None:
+async def test_closed_key_listing_shows_only_readable_keys(three: Three) -> None:
     ada, bob, chief = three
     for key in ("a/1", "b/1", "shared/1"):
         granted = (await chief.acquire(key, ttl_ms=10_000)).body
@@ -202,9 +202,7 @@ async def test_closed_keys_are_listed_by_the_same_rule(three: Three) -> None:
             assert seen == expected
 
 
-async def test_keys_beside_the_one_that_is_asked_for_are_shown_only_if_they_may_be(
-    three: Three, node: Any
-) -> None:
+async def test_related_keys_are_shown_only_if_readable(three: Three, node: Any) -> None:
     """Those of a waiter, of the hold it waits for, of a record of the history."""
     ada, bob, chief = three
     await chief.open("session-of-the-chief")
@@ -239,7 +237,7 @@ async def test_keys_beside_the_one_that_is_asked_for_are_shown_only_if_they_may_
     (await waiting).close()
 
 
-async def test_a_stream_of_events_tells_of_what_may_be_read(three: Three) -> None:
+async def test_event_stream_shows_only_readable_keys(three: Three) -> None:
     """Without a prefix it is of everything that may be; other keys of the same event are left out."""
     ada, _, chief = three
     caller = ada._caller
@@ -255,9 +253,7 @@ async def test_a_stream_of_events_tells_of_what_may_be_read(three: Three) -> Non
     assert [each["keys"] for each in data[1:]] == [["shared/2", "a/1"], ["c/9"]]
 
 
-async def test_the_steps_of_a_deadlock_at_the_keys_of_others_are_left_out(
-    three: Three, node: Any
-) -> None:
+async def test_deadlock_cycle_omits_steps_on_inaccessible_keys(three: Three, node: Any) -> None:
     """Whoever may neither lock nor read them need not know which they are."""
     ada, _, chief = three
     await chief.open("session-of-the-chief")
@@ -298,7 +294,7 @@ def audits(logs: list[Any]) -> list[dict[str, Any]]:
     ]
 
 
-async def test_who_steps_in_is_logged_and_stands_in_the_history(three: Three) -> None:
+async def test_operator_action_is_audited_and_recorded_in_history(three: Three) -> None:
     """As the cluster knows it, before what it says of itself. The line has the tokens, and no key."""
     ada, _, chief = three
     await chief.acquire("a/1", ttl_ms=60_000)
@@ -333,7 +329,7 @@ async def test_who_steps_in_is_logged_and_stands_in_the_history(three: Three) ->
     assert [each.get("operator") for each in records] == [None, "chief: Ann", "chief"]
 
 
-async def test_what_was_refused_is_logged_too(three: Three, node: Any) -> None:
+async def test_refused_operator_action_is_audited(three: Three, node: Any) -> None:
     """For its rights, for what it says, and by the machine."""
     ada, _, chief = three
     with capture_logs() as logs:
@@ -356,7 +352,7 @@ async def test_what_was_refused_is_logged_too(three: Three, node: Any) -> None:
 # -- forcing ---------------------------------------------------------------------------------------------------------------
 
 
-async def test_a_hold_is_forced_by_who_may_force_all_of_its_keys(
+async def test_force_release_requires_right_on_all_keys_of_hold(
     serve: Callable[..., Any], node: FakeNode
 ) -> None:
     """Time 0: an operator of `pay/` forces `pay/1`. Its hold stands on `payroll/9`, too, which would be in doubt from then on."""

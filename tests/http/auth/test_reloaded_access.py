@@ -34,7 +34,7 @@ async def try_acquire(caller: Any, key: str, name: str = "worker", **fields: Any
 
 
 @pytest.mark.parametrize("loss", LOSSES)
-async def test_a_credential_that_loses_a_right_loses_what_it_has_open(serve, node, loss):
+async def test_revoking_a_right_ends_open_stream_watch_and_waiter(serve, node, loss):
     """Its stream, its watch and its waiter end; the stream of another identity stays."""
     caller = await serve(node, access=access_of(OTHER, WORKER))
     assert await try_acquire(caller, "b/held", "other") == 200
@@ -56,7 +56,7 @@ async def test_a_credential_that_loses_a_right_loses_what_it_has_open(serve, nod
         assert (await other.ask(numbers.OPEN, 1, SESSION, 10_000))[0] == numbers.OPEN
 
 
-async def test_a_kept_alive_connection_is_judged_by_the_rules_of_each_request(serve, node):
+async def test_keep_alive_connection_uses_reloaded_rules_for_each_request(serve, node):
     """These requests take the fast path, also after access control or a rate limit is turned on."""
     caller = await serve(node)
     assert await try_acquire(caller, "b/1") == 200

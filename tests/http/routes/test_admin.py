@@ -35,7 +35,7 @@ async def test_step_down_names_the_new_leader(make_node: Any) -> None:
     assert await post(make_node(), "/v1/cluster/step-down") == (200, {"leader": "n2"})
 
 
-async def test_replace_node_names_the_node(make_node: Any) -> None:
+async def test_replace_node_response_names_replaced_node(make_node: Any) -> None:
     """It is admitted when the answer comes."""
     body = {"node": "n2"}
     assert await post(make_node(), "/v1/cluster/replace-node", body) == (200, {"node": "n2"})
@@ -66,9 +66,7 @@ async def test_a_node_is_added_and_removed(make_node: Any) -> None:
         ("http", "http://10.0.0.4:7601/v1"),
     ],
 )
-async def test_an_address_that_nobody_could_use_is_refused(
-    make_node: Any, field: str, value: str
-) -> None:
+async def test_add_member_refuses_unusable_address(make_node: Any, field: str, value: str) -> None:
     """It would stand in the log of every node."""
     node = make_node()
     status, problem = await post(node, "/v1/cluster/members/add", N4 | {field: value})
@@ -76,13 +74,13 @@ async def test_an_address_that_nobody_could_use_is_refused(
     assert field in problem["detail"]
 
 
-async def test_reload_names_the_epoch(make_node: Any) -> None:
+async def test_reload_returns_address_epoch(make_node: Any) -> None:
     """Of the addresses that the node goes by now."""
     assert await post(make_node(), "/v1/cluster/reload") == (200, {"epoch": 7})
 
 
 @pytest.mark.parametrize(("code", "status", "shown"), REFUSALS)
-async def test_what_the_engine_does_not_do_is_a_problem(
+async def test_engine_refusal_becomes_problem_response_with_its_message(
     make_node: Any, code: Any, status: int, shown: str
 ) -> None:
     """With its sentence."""
@@ -99,7 +97,7 @@ async def test_what_the_engine_does_not_do_is_a_problem(
         assert (answered, problem["code"], problem["detail"]) == (status, shown, "because of this")
 
 
-async def test_a_node_that_is_not_of_the_cluster_is_named(make_node: Any) -> None:
+async def test_unknown_node_is_refused_with_list_of_members(make_node: Any) -> None:
     """And those that are."""
     status, problem = await post(make_node(), "/v1/cluster/replace-node", {"node": "n9"})
     assert (status, problem["field"]) == (400, "node")

@@ -15,7 +15,9 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 
-async def test_what_is_sent_is_a_whole_file(caller: Any, node: Any, tmp_path: Path) -> None:
+async def test_backup_is_complete_and_includes_acknowledged_writes(
+    caller: Any, node: Any, tmp_path: Path
+) -> None:
     """And holds what was acknowledged before."""
     await caller.acquire("k")
     reply = await caller.post("/v1/cluster/backup", None)
@@ -31,7 +33,7 @@ async def test_what_is_sent_is_a_whole_file(caller: Any, node: Any, tmp_path: Pa
     ("code", "status", "shown"),
     [("no_leader", 503, "no_leader"), ("conflict", 409, "conflict")],
 )
-async def test_a_node_that_has_none_to_give_says_why(
+async def test_unavailable_backup_returns_problem_code(
     caller: Any, node: Any, code: Any, status: int, shown: str
 ) -> None:
     node.admin_refusal = AdminRefused(code, "because of this")
@@ -39,14 +41,14 @@ async def test_a_node_that_has_none_to_give_says_why(
     assert (reply.status, reply.code) == (status, shown)
 
 
-async def test_without_a_majority_there_is_none(caller: Any, node: Any) -> None:
+async def test_backup_without_quorum_returns_503_no_leader(caller: Any, node: Any) -> None:
     """What a node alone knows may lack what was acknowledged."""
     node.read_refusal = Refused("no_leader", "nobody leads")
     reply = await caller.post("/v1/cluster/backup", None)
     assert (reply.status, reply.code) == (503, "no_leader")
 
 
-async def test_one_is_sent_at_a_time(caller: Any, node: Any) -> None:
+async def test_concurrent_backup_returns_503_overloaded(caller: Any, node: Any) -> None:
     """Who comes meanwhile may ask another node, or again."""
     began, go_on = asyncio.Event(), asyncio.Event()
     open_backup = node.open_backup

@@ -15,7 +15,7 @@ ALICE = "alice-0123456789abcdef"
 BOB = "bob-0123456789abcdef"
 
 
-async def test_the_first_acquire_gets_token_1_and_the_next_is_told_who_holds_it(caller, node):
+async def test_first_acquire_gets_token_1_and_second_is_refused_with_holder(caller, node):
     """One caller works; the other learns at once that somebody does, and who, but not how to act as them."""
     granted = await caller.acquire("1234collectPayment", owner="worker 7")
     assert granted.status == 200
@@ -49,7 +49,7 @@ async def test_the_first_acquire_gets_token_1_and_the_next_is_told_who_holds_it(
     assert session.encode() not in held.raw
 
 
-async def test_a_release_can_be_repeated(caller):
+async def test_release_is_idempotent(caller):
     """A caller whose answer was lost asks again and hears the same."""
     grant = (await caller.acquire("k")).body
     body = {"token": grant["token"], "session": grant["session"]}
@@ -60,7 +60,7 @@ async def test_a_release_can_be_repeated(caller):
     assert again.body["previous"] == {"token": 1, "ended": "released"}
 
 
-async def test_a_release_by_somebody_else_is_not_held(caller):
+async def test_release_by_another_session_is_refused(caller):
     """A token is not a secret: it takes the session's id as well to end a hold."""
     grant = (await caller.acquire("k")).body
     await caller.open(BOB)
@@ -69,7 +69,7 @@ async def test_a_release_by_somebody_else_is_not_held(caller):
     assert (await caller.get("/v1/locks/check", key="k", token=1)).body == {"current": True}
 
 
-async def test_several_keys_are_granted_with_one_token_and_tell_of_each_what_was_before(caller):
+async def test_multi_key_grant_has_one_token_and_previous_hold_per_key(caller):
     """`previous` of several keys is a mapping."""
     first = (await caller.acquire("a")).body
     await caller.post("/v1/locks/release", {"token": 1, "session": first["session"]})
@@ -99,7 +99,7 @@ async def test_a_session_without_an_id_gets_128_random_bits(caller):
     assert len(bytes.fromhex(new_session_id())) == 16
 
 
-async def test_the_implicit_sessions_id_is_the_callers_if_it_brings_one(caller):
+async def test_implicit_session_uses_id_supplied_by_caller(caller):
     """So that it can ask again under the same request id."""
     first = await caller.acquire("k", session=ALICE, ttl_ms=5_000, request_id="r")
     again = await caller.acquire("k", session=ALICE, ttl_ms=5_000, request_id="r")
@@ -116,7 +116,7 @@ async def test_a_waiting_acquire_is_granted_when_the_holder_releases(caller, nod
     assert (await waiting).body["token"] == 2
 
 
-async def test_a_wait_ends_in_wait_timeout(caller, node):
+async def test_expired_wait_returns_409_wait_timeout(caller, node):
     await caller.acquire("k", ttl_ms=60_000)
     waiting = asyncio.create_task(caller.acquire("k", wait_ms=1_000))
     await node.queued.wait()
@@ -125,7 +125,7 @@ async def test_a_wait_ends_in_wait_timeout(caller, node):
     assert (timeout.status, timeout.code) == (409, "wait_timeout")
 
 
-async def test_a_cancel_gives_up_what_was_granted(caller):
+async def test_cancel_releases_already_granted_lock(caller):
     """The caller that never heard of its grant takes it back by its name."""
     await caller.open(ALICE)
     await caller.acquire("k", session=ALICE, request_id=1, settled=0)
@@ -133,7 +133,7 @@ async def test_a_cancel_gives_up_what_was_granted(caller):
     assert (cancelled.status, cancelled.body) == (200, {"released": 1})
 
 
-async def test_everything_that_an_acquire_may_say_reaches_the_machine(caller, node):
+async def test_every_acquire_field_reaches_state_machine(caller, node):
     """No field is dropped on the way."""
     await caller.open(ALICE)
     await caller.post(
@@ -223,13 +223,13 @@ async def test_a_key_of_any_script_survives_the_query(caller):
     assert (await caller.get("/v1/locks/check", key=key, token=1)).body == {"current": True}
 
 
-async def test_a_check_tells_the_present_token_from_an_old_one(caller):
+async def test_check_distinguishes_current_token_from_stale_one(caller):
     await caller.acquire("k")
     assert (await caller.get("/v1/locks/check", key="k", token=1)).body == {"current": True}
     assert (await caller.get("/v1/locks/check", key="k", token=2)).body == {"current": False}
 
 
-async def test_a_local_read_needs_no_leader_and_says_how_old_it_is(caller, node):
+async def test_local_read_needs_no_leader_and_reports_staleness(caller, node):
     """While there is no leader a linearizable read is refused, definitely; the node's own view is not."""
     await caller.acquire("k")
     node.read_refusal = Refused("no_leader", "there is none")
@@ -246,14 +246,14 @@ async def test_a_local_read_needs_no_leader_and_says_how_old_it_is(caller, node)
     assert read.body["age_ms"] is None
 
 
-async def test_a_read_that_cannot_be_confirmed_is_never_an_unknown_outcome(caller, node):
+async def test_unconfirmed_read_returns_no_leader_not_unknown_outcome(caller, node):
     """Reading has no effect, so there is nothing to be unsure of."""
     node.read_refusal = Unknown("no majority answered")
     refused = await caller.get("/v1/locks", key="k")
     assert (refused.status, refused.code) == (503, "no_leader")
 
 
-async def test_the_cluster_is_shown_as_the_node_sees_it(caller):
+async def test_cluster_route_returns_nodes_view_of_cluster(caller):
     cluster = await caller.get("/v1/cluster")
     assert cluster.body == {
         "cluster": "test",
@@ -285,7 +285,7 @@ async def test_the_cluster_is_shown_as_the_node_sees_it(caller):
     }
 
 
-async def test_the_hash_of_the_state_is_shown_when_asked_for(caller, node):
+async def test_state_hash_is_returned_only_on_request(caller, node):
     """Nodes that have applied the same entries show the same; so it changes with the state, and with nothing else."""
     assert "state_hash" not in (await caller.get("/v1/cluster", state_hash="false")).body
     before = (await caller.get("/v1/cluster", state_hash="true")).body["state_hash"]
@@ -302,7 +302,7 @@ async def test_a_state_too_large_to_hash_between_two_heartbeats_is_refused(calle
     assert (refused.status, refused.code) == (429, "limit_reached")
 
 
-async def test_alive_is_not_ready(caller, node):
+async def test_leaderless_node_is_healthy_but_not_ready(caller, node):
     """A node without a leader must not be restarted for it, and must not be sent callers."""
     assert (await caller.get("/readyz")).body == {"ready": True}
     node.is_ready = False
@@ -314,7 +314,7 @@ async def test_alive_is_not_ready(caller, node):
 
 
 @pytest.mark.parametrize("path", ["/v1/locks/acquire", "/v1/sessions"])
-async def test_msgpack_goes_both_ways(caller, path):
+async def test_msgpack_is_negotiated_separately_for_request_and_response(caller, path):
     """The body by Content-Type, the answer by Accept, independently."""
     body = {"ttl_ms": 5_000} | ({"key": "k"} if "locks" in path else {})
     packed = await caller.send(
@@ -352,7 +352,7 @@ async def test_an_unknown_outcome_is_504_and_not_a_refusal(caller, node):
         assert (unknown.status, unknown.code) == (504, "unknown_outcome")
 
 
-async def test_a_wait_that_the_leader_ended_is_a_definite_refusal(caller, node):
+async def test_wait_aborted_by_leader_returns_503_no_leader(caller, node):
     """The leader took this node for dead: nothing was acquired, and the caller may ask again."""
     node.answers = [Withdrawn(removed=True)]
     refused = await caller.acquire("k")
@@ -375,7 +375,7 @@ async def test_a_wait_that_the_leader_ended_is_a_definite_refusal(caller, node):
         ("bad_request", 400),
     ],
 )
-async def test_each_refusal_has_its_status(caller, node, code, status):
+async def test_each_refusal_code_maps_to_its_http_status(caller, node, code, status):
     """And carries what the machine said of it; the two that pass by themselves say when to come again."""
     node.answers = [Refused(code, "because", "keys", "sessions_max", "expired")]
     refused = await caller.acquire("k")
@@ -389,12 +389,12 @@ async def test_each_refusal_has_its_status(caller, node, code, status):
     assert ("holders" in refused.body) == (code == "held")
 
 
-async def test_an_answer_that_fits_no_call_is_a_fault_not_a_success(caller, node):
+async def test_unexpected_state_machine_result_is_internal_error(caller, node):
     node.answers = [Passed()]
     assert (await caller.acquire("k")).code == "internal"
 
 
-async def test_a_port_in_use_is_one_clear_sentence(caller, node):
+async def test_port_in_use_raises_listen_error_naming_address(caller, node):
     """Nothing is left running by the attempt."""
     with pytest.raises(
         HttpListenError, match=rf"cannot listen for HTTP on 127.0.0.1:{caller.port}: "

@@ -140,7 +140,7 @@ async def node(make_node: Callable[..., FakeNode]) -> FakeNode:
     return node
 
 
-async def test_a_stream_begins_with_where_it_is_and_tells_what_happens_in_order(caller, node):
+async def test_stream_starts_with_current_revision_then_sends_events_in_order(caller, node):
     """From now on: what was before is not told. An id is the revision."""
     await _cycle(node)
     async with watching(caller) as watch:
@@ -166,9 +166,7 @@ async def test_a_stream_begins_with_where_it_is_and_tells_what_happens_in_order(
     assert (ended.id, ended.kind, ended.data["ended"]) == ("4", "ended", "released")
 
 
-async def test_a_reader_resumes_where_it_was_without_gap_or_repeat_on_any_node(
-    caller, node, serve, make_node
-):
+async def test_watcher_resumes_on_any_node_without_gap_or_duplicate(caller, node, serve, make_node):
     """Revisions are those of the log, so another node goes on where the first one stopped. The header is later than the URL."""
     for _ in range(3):
         await _cycle(node)
@@ -211,7 +209,7 @@ async def test_a_watcher_of_a_prefix_sees_the_keys_under_it_and_no_others(caller
     assert (granted.id, ended.id) == ("3", "4")
 
 
-async def test_a_quiet_stream_shows_that_it_is_alive_and_where(serve, node):
+async def test_idle_stream_sends_heartbeat_with_current_revision(serve, node):
     """Its comment carries an id: a reader of a quiet prefix resumes after what happened elsewhere."""
     caller = await serve(node, timeouts=StreamTimeouts(heartbeat_seconds=0.01))
     async with watching(caller, prefix="quiet/") as watch:
@@ -225,7 +223,7 @@ async def test_a_quiet_stream_shows_that_it_is_alive_and_where(serve, node):
         await asyncio.wait([reading])
 
 
-async def test_events_that_are_no_longer_kept_are_a_clear_410(serve, make_node):
+async def test_compacted_revision_returns_410_with_oldest_revision(serve, make_node):
     """It says which is the oldest. The one right before that is still a place to begin."""
     limits = Limits(trail_blocks_max=1)
     node = make_node(limits)
@@ -242,7 +240,7 @@ async def test_events_that_are_no_longer_kept_are_a_clear_410(serve, make_node):
         assert at.data["first_revision"] == int(first.id or 0) == oldest
 
 
-async def test_a_watcher_that_was_overtaken_is_told_and_let_go(serve, make_node):
+async def test_watcher_overtaken_by_snapshot_ends_with_no_longer_kept(serve, make_node):
     """time 0: a watcher has seen revision 2. time 1: its node takes over a state whose event log begins later: there is a gap,
     and the stream says so rather than going on behind it."""
     limits = Limits(trail_blocks_max=1)
@@ -282,9 +280,7 @@ async def test_a_node_that_is_behind_the_reader_catches_up_first(caller, node, m
         assert at.data["revision"] == 2
 
 
-async def test_as_many_watchers_as_the_configuration_allows_and_room_again_when_one_leaves(
-    serve, node
-):
+async def test_watcher_limit_refuses_with_429_until_a_watcher_leaves(serve, node):
     metrics = Observed()
     caller = await serve(node, http_limits=HttpLimits(watchers_max=1), metrics=metrics)
     async with watching(caller) as watch:
@@ -300,9 +296,7 @@ async def test_as_many_watchers_as_the_configuration_allows_and_room_again_when_
         assert (await watch.next()).kind == "at"
 
 
-async def test_many_watchers_are_all_woken_although_a_turn_of_the_loop_wakes_only_some(
-    serve, node, monkeypatch
-):
+async def test_batched_wakeups_reach_all_watchers(serve, node, monkeypatch):
     """Each has both events, however many groups they are woken in."""
     monkeypatch.setattr("holdfast_coordinator.http.stream.watchers.WAKE_BATCH_SIZE", 10)
     caller = await serve(node)
@@ -315,7 +309,7 @@ async def test_many_watchers_are_all_woken_although_a_turn_of_the_loop_wakes_onl
     assert ids == [["1", "2"]] * len(watches)
 
 
-async def test_a_crowd_that_is_far_behind_is_read_to_one_at_a_time(caller, node, monkeypatch):
+async def test_lagging_watchers_are_served_one_per_loop_iteration(caller, node, monkeypatch):
     """Blocks that have been packed take a moment each to read: one in a turn of the loop. Nobody is forgotten."""
     await _cycles(node, 2 * EVENT_BLOCK_RECORDS)
     last = node.machine.event_log.last_revision
@@ -343,7 +337,7 @@ async def test_a_crowd_that_is_far_behind_is_read_to_one_at_a_time(caller, node,
     assert reads.total() == 4 * 4
 
 
-async def test_who_waits_in_vain_is_not_remembered(node):
+async def test_timed_out_watcher_waits_do_not_accumulate(node):
     """A quiet cluster for a year: nothing grows with each comment line that is sent meanwhile."""
     watchers = WatcherRegistry(node)
     watchers.register(1)
@@ -360,7 +354,7 @@ async def test_who_waits_in_vain_is_not_remembered(node):
     assert not watchers._waiting
 
 
-async def test_a_node_that_stops_ends_its_streams_with_the_reason_and_at_once(node):
+async def test_stopping_node_ends_streams_immediately_with_reason(node):
     """The reader goes on with another node; the node does not wait for it."""
     server = await start_http(node, "127.0.0.1", 0, shutdown_grace_seconds=60)
     reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
@@ -374,7 +368,7 @@ async def test_a_node_that_stops_ends_its_streams_with_the_reason_and_at_once(no
     node.tell()  # nobody listens any more, and nothing happens
 
 
-async def test_a_stream_is_got_and_not_asked_for_by_head(caller):
+async def test_head_request_for_events_returns_405(caller):
     assert (await caller.send("HEAD", "/v1/events")).status == 405
 
 
@@ -420,7 +414,7 @@ async def _fill(node: FakeNode, metrics: Observed) -> None:
     assert metrics.ended == ["slow_reader"]
 
 
-async def test_a_reader_that_is_too_slow_is_told_so_when_it_reads_at_last(serve, node):
+async def test_slow_reader_gets_buffered_events_then_slow_reader_reason(serve, node):
     """What it was sent before is whole and in order; then comes the reason, and the end."""
     metrics = Observed()
     timeouts = StreamTimeouts(slow_reader_seconds=1.5)
@@ -437,7 +431,7 @@ async def test_a_reader_that_is_too_slow_is_told_so_when_it_reads_at_last(serve,
     assert metrics.watchers == 0
 
 
-async def test_a_reader_that_never_reads_is_cut_off_and_costs_nothing_more(serve, node):
+async def test_reader_that_never_reads_is_disconnected(serve, node):
     """It does not even take the reason. Its connection, and what is buffered for it, do not stay."""
     metrics = Observed()
     # After three times as long the kernel ends the connection, also if this process has stood still: then nobody is told why.
@@ -450,7 +444,7 @@ async def test_a_reader_that_never_reads_is_cut_off_and_costs_nothing_more(serve
 
 
 @pytest.mark.skipif(TCP_USER_TIMEOUT is None, reason="this system has no such option")
-async def test_a_reader_whose_machine_is_gone_is_noticed_by_the_kernel(caller, monkeypatch):
+async def test_event_stream_sets_tcp_user_timeout_for_dead_readers(caller, monkeypatch):
     """It acknowledges nothing any more; three times the patience is enough."""
     timeouts = []
     prepare = StreamResponse.prepare
@@ -466,7 +460,7 @@ async def test_a_reader_whose_machine_is_gone_is_noticed_by_the_kernel(caller, m
     assert timeouts == [30_000]
 
 
-async def test_a_slow_reader_holds_up_nobody(serve, node):
+async def test_slow_reader_does_not_delay_other_watchers(serve, node):
     """Others have every event long before the slow one is given up."""
     caller = await serve(node, timeouts=StreamTimeouts(slow_reader_seconds=3_600))
     async with _deaf(caller), watching(caller) as watch:
@@ -483,9 +477,7 @@ async def _cycles_of_long_keys(node: FakeNode) -> None:
         await asyncio.sleep(0)
 
 
-async def test_a_fault_of_ours_ends_the_stream_in_the_middle_and_is_logged(
-    caller, node, monkeypatch
-):
+async def test_internal_error_aborts_stream_and_is_logged(caller, node, monkeypatch):
     """A second answer in the same connection would be taken for a part of the first."""
 
     text = "customers/4711"

@@ -45,7 +45,7 @@ async def _cycle(caller: Caller, key: str, token: int) -> None:
     await caller.post("/v1/locks/release", {"session": ALICE, "token": token})
 
 
-async def test_the_history_says_who_held_a_key_when_and_how_it_ended(worker, node):
+async def test_history_lists_holders_times_and_end_reasons(worker, node):
     """With the time of day for people, and whoever stepped in by name."""
     await worker.acquire("k", session=ALICE, owner="worker 7", context="task 3")
     node.advance(1_500)
@@ -108,7 +108,7 @@ async def test_a_history_is_paged_and_bounded_by_the_time_of_day(worker, node):
     assert (local["records"], local["consistency"], local["age_ms"]) == ([], "local", 7)
 
 
-async def test_a_long_search_lets_others_in(worker, node, monkeypatch):
+async def test_long_history_search_yields_to_event_loop(worker, node, monkeypatch):
     """And finds the same, also what comes after the step in which nothing matched."""
     monkeypatch.setattr("holdfast.table.event_log.EVENT_BLOCK_RECORDS", 4)
     monkeypatch.setattr("holdfast.protocol.history_search.BLOCKS_PER_STEP", 1)
@@ -123,7 +123,7 @@ async def test_a_long_search_lets_others_in(worker, node, monkeypatch):
     assert rest["next"] is None
 
 
-async def test_what_was_dropped_from_the_trail_is_said_to_be(serve, make_node):
+async def test_truncated_history_reports_first_kept_revision(serve, make_node):
     """A history without its beginning must not look like one that has it."""
     limits = Limits(trail_blocks_max=1)
     caller = await serve(make_node(limits))
@@ -192,7 +192,7 @@ async def test_archived_events_answer_who_held_a_key_and_how_it_ended(worker, no
     assert _check(_lines((await worker.get("/v1/history/export")).raw)) == 12
 
 
-async def test_an_explanation_says_since_when_its_figures_count(worker, node, monkeypatch):
+async def test_explain_reports_start_revision_and_time_of_its_statistics(worker, node, monkeypatch):
     monkeypatch.setattr("holdfast.protocol.history_details.EVENTS_EXPLAINED_MAX", 4)
     for token in range(1, 6):
         node.wall_ms = token * 1_000
@@ -203,7 +203,7 @@ async def test_an_explanation_says_since_when_its_figures_count(worker, node, mo
     assert explained["first_wall_ms"] == 1_000
 
 
-async def test_a_listing_of_closed_keys_bounds_its_search_and_the_next_continues(
+async def test_closed_key_listing_bounds_history_search_and_next_request_continues(
     worker, monkeypatch
 ):
     monkeypatch.setattr("holdfast.protocol.history_details.CLOSED_PAGE_STEPS_MAX", 1)
@@ -320,7 +320,7 @@ async def test_an_export_can_be_checked_without_the_cluster(worker, node):
         _check(lines)
 
 
-async def test_an_export_continues_another_one(worker, node):
+async def test_export_continues_hash_chain_of_previous_export(worker, node):
     """The chain runs through both files; what the first had of the open block comes again in a full one."""
     await _cycle(worker, "k", 1)
     first = _lines((await worker.get("/v1/history/export")).raw)
@@ -337,7 +337,7 @@ async def test_an_export_continues_another_one(worker, node):
     assert _check(nothing) == 0
 
 
-async def test_what_is_dropped_while_somebody_reads_an_export_is_sent_all_the_same(worker, node):
+async def test_export_includes_events_compacted_while_it_is_read(worker, node):
     """The file is the event log of one moment."""
     await _many(worker, node)
     pieces = export_event_log(node.machine.event_log, "test", 0)
@@ -350,7 +350,7 @@ async def test_what_is_dropped_while_somebody_reads_an_export_is_sent_all_the_sa
     assert _check(_lines(data + b"".join(pieces))) == last
 
 
-async def test_an_export_leaves_the_loop_to_others_between_its_blocks(worker, node, monkeypatch):
+async def test_export_yields_to_event_loop_between_blocks(worker, node, monkeypatch):
     """A heartbeat that waits for a whole event log is late, however fast the reader is. Here every piece takes more than its
     share."""
     spend = TimeSliceScheduler.charge_time

@@ -120,7 +120,7 @@ async def test_a_lowered_limit_keeps_the_locks_and_refuses_more(caller: Any, nod
         ),
     ],
 )
-async def test_the_server_refuses_what_cluster_yml_would(
+async def test_limit_change_is_validated_like_cluster_yml(
     caller: Any, node: Any, body: dict[str, Any], words: str
 ) -> None:
     for path in (PREVIEW, LIMITS):
@@ -196,7 +196,7 @@ async def test_every_limit_that_can_fill_has_a_metric(serve: Any, node: Any) -> 
     assert (await scrape(caller, "holdfast_limit_used"))["quota.acquires_per_second:1", "node"] == 0
 
 
-async def test_the_command_in_a_finding_ends_it(caller: Any) -> None:
+async def test_command_advised_by_finding_resolves_the_finding(caller: Any) -> None:
     """Also for a quota that the node's file lacks. Metrics, the report and findings never show its prefix."""
 
     async def advice() -> list[str]:
@@ -217,7 +217,7 @@ async def test_the_command_in_a_finding_ends_it(caller: Any) -> None:
 
 
 @pytest.mark.parametrize(("days", "needed"), [(10, 2_700), (30, 900)])
-async def test_the_needed_history_size_follows_from_the_time_that_it_spans(
+async def test_needed_history_size_is_derived_from_covered_time_span(
     caller: Any, node: Any, days: int, needed: int
 ) -> None:
     assert (await caller.get("/v1/cluster/node")).body["history"]["needed_bytes"] == 0

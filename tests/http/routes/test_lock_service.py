@@ -43,7 +43,7 @@ async def _expire(node: FakeNode, caller: Caller, *alive: str) -> None:
 # -- modes -----------------------------------------------------------------------------------------------------------------
 
 
-async def test_every_term_of_an_acquire_reaches_the_machine(workers, node):
+async def test_every_acquire_option_reaches_state_machine(workers, node):
     """No field is dropped on the way."""
     await workers.acquire("k", session=ALICE, mode="shared", limit=3, require_clean=True)
     terms = Terms("shared", 3, "grant", 0, require_clean=True)
@@ -90,9 +90,7 @@ async def test_a_semaphore_has_no_fence_and_refuses_another_limit(workers):
 # -- unclean ends ----------------------------------------------------------------------------------------------------------
 
 
-async def test_after_an_expiry_the_key_stays_closed_for_as_long_as_the_hold_had_asked(
-    workers, node
-):
+async def test_expired_hold_closes_key_for_requested_delay(workers, node):
     """For a resource that cannot check tokens: the last holder's calls are over by then."""
     await workers.acquire("k", session=ALICE, on_unclean="delay", delay_ms=60_000)
     await _expire(node, workers, BOB)
@@ -114,7 +112,7 @@ async def test_after_an_expiry_the_key_stays_closed_for_as_long_as_the_hold_had_
     assert granted["previous"] == {"token": 1, "ended": "expired"}
 
 
-async def test_in_doubt_a_key_is_closed_until_somebody_resolves_it_by_name(workers, node):
+async def test_in_doubt_key_stays_closed_until_resolved_by_token(workers, node):
     await workers.acquire("k", session=ALICE, on_unclean="refuse")
     await _expire(node, workers, BOB)
     refused = _refused(await workers.acquire("k", session=BOB, wait_ms=5_000), 409, "in_doubt")
@@ -129,7 +127,7 @@ async def test_in_doubt_a_key_is_closed_until_somebody_resolves_it_by_name(worke
     assert granted["previous"] == {"token": 1, "ended": "expired", "resolved": True}
 
 
-async def test_who_requires_a_clean_end_is_refused_what_others_are_granted(workers, node):
+async def test_acquire_requiring_clean_end_is_refused_after_expiry(workers, node):
     await workers.acquire("k", session=ALICE)
     await _expire(node, workers, BOB)
     refused = await workers.acquire("k", session=BOB, require_clean=True)
@@ -140,7 +138,7 @@ async def test_who_requires_a_clean_end_is_refused_what_others_are_granted(worke
 # -- checkpoints and done records ------------------------------------------------------------------------------------------
 
 
-async def test_the_next_holder_reads_how_far_the_last_one_came(workers, node):
+async def test_next_holder_gets_checkpoint_of_expired_hold(workers, node):
     """A clean end takes the checkpoint away; an expiry does not. Who has lost the hold writes nothing any more."""
     await workers.acquire("k", session=ALICE)
     note = {"session": ALICE, "token": 1, "value": "psp_called\nref=77"}
@@ -157,7 +155,7 @@ async def test_the_next_holder_reads_how_far_the_last_one_came(workers, node):
     assert (await workers.acquire("k", session=CAROL)).body["checkpoint"] is None
 
 
-async def test_of_several_keys_each_tells_its_checkpoint(workers, node):
+async def test_multi_key_grant_has_checkpoint_per_key(workers, node):
     await workers.acquire("a", session=ALICE)
     await workers.post("/v1/locks/checkpoint", {"session": ALICE, "token": 1, "value": "v"})
     await _expire(node, workers, BOB)
@@ -165,7 +163,7 @@ async def test_of_several_keys_each_tells_its_checkpoint(workers, node):
     assert both.body["checkpoint"] == {"a": {"token": 1, "value": "v"}, "b": None}
 
 
-async def test_work_that_is_done_is_answered_and_not_worked_again(workers, node):
+async def test_acquire_of_completed_key_returns_stored_result(workers, node):
     """The message that comes a second time an hour later gets the result. Completing is repeatable."""
     await workers.acquire("k", session=ALICE)
     done = {"session": ALICE, "token": 1, "result": '{"capture":"c-9"}', "retain_ms": 60_000}
@@ -194,7 +192,7 @@ async def test_work_that_is_done_is_answered_and_not_worked_again(workers, node)
     assert granted.body["previous"] == {"token": 1, "ended": "completed"}
 
 
-async def test_at_the_limit_of_results_a_hold_cannot_be_completed_and_goes_on(serve, make_node):
+async def test_complete_at_done_max_is_refused_and_hold_continues(serve, make_node):
     """A result is never forgotten early to make room for another."""
     limits = Limits(done_max=1)
     caller = await serve(make_node(limits))
@@ -208,7 +206,7 @@ async def test_at_the_limit_of_results_a_hold_cannot_be_completed_and_goes_on(se
     assert (await caller.get("/v1/locks/check", key="b", token=2)).body == {"current": True}
 
 
-async def test_the_closed_keys_are_listed_by_prefix_and_by_what_closes_them(workers, node):
+async def test_closed_keys_are_listed_by_prefix_and_closure_reason(workers, node):
     """Paged like locks; GET and POST read the same."""
     for token, key in enumerate(("pay/1", "pay/2", "other"), start=1):
         await workers.acquire(key, session=ALICE)
@@ -233,7 +231,7 @@ async def test_the_closed_keys_are_listed_by_prefix_and_by_what_closes_them(work
 # -- an operator -----------------------------------------------------------------------------------------------------------
 
 
-async def test_a_forced_release_answers_a_floor_and_the_old_holder_is_told(workers):
+async def test_force_release_returns_fence_floor_and_notifies_old_holder(workers):
     """The floor is above the token that was forced out and below every grant to come: a ledger refuses the old one by it."""
     await workers.acquire("k", session=ALICE)
     for _ in range(2):  # with the token, a repeat is answered as the first time
@@ -252,7 +250,7 @@ async def test_a_forced_release_answers_a_floor_and_the_old_holder_is_told(worke
     assert renewed.body["forced"] == []
 
 
-async def test_nothing_is_forced_where_nobody_holds_or_somebody_else_does(workers):
+async def test_force_release_refuses_free_key_or_stale_token(workers):
     """An operator who looked a minute ago does not strike the next holder."""
     nobody = await workers.post("/v1/locks/force-release", {"key": "k", **BY_OPS})
     _refused(nobody, 409, "not_held")
@@ -279,7 +277,7 @@ async def _crossed(workers: Caller, node: FakeNode) -> tuple[asyncio.Task[Reply]
     return waiting, await asked
 
 
-async def test_who_would_close_a_circle_of_waits_is_refused_and_shown_it(workers, node):
+async def test_acquire_that_would_deadlock_is_refused_with_cycle(workers, node):
     """Its sessions are shown as references: nobody learns to act as another."""
     waiting, reply = await _crossed(workers, node)
     refused = _refused(reply, 409, "deadlock")
@@ -458,7 +456,7 @@ WAIT = ("/v1/locks/acquire", {"key": "j", "wait_ms": 9})
         ({"quotas": (Quota(owner="o", waiters=1),)}, "quota.waiters:owner o", WAIT),
     ],
 )  # fmt: skip
-async def test_a_limit_that_is_reached_is_named_and_leaves_no_trace(
+async def test_limit_reached_names_limit_and_leaves_state_unchanged(
     serve, make_node, limits, limit, ask
 ):
     """Neither a result nor a checkpoint of another key is forgotten to make room; the hold goes on."""
@@ -483,7 +481,7 @@ async def test_a_limit_that_is_reached_is_named_and_leaves_no_trace(
 
 
 @pytest.mark.parametrize("refusal", REFUSALS)
-async def test_a_refused_request_leaves_no_trace(caller, node, refusal):
+async def test_refused_request_leaves_state_unchanged(caller, node, refusal):
     """The state is the same to the last bit, but for what counts requests."""
     waiting = await _set_the_stage(caller, node)
     code, path, body = REFUSALS[refusal]

@@ -7,7 +7,7 @@ from typing import Any
 import holdfast
 
 
-async def test_a_node_tells_of_itself(caller: Any) -> None:
+async def test_node_report_has_version_clock_peers_disk_and_counts(caller: Any) -> None:
     """Versions, clock, peers, disk, certificates, settings, and how much there is; no key, no owner."""
     await caller.acquire("secret/key", owner="somebody")
     reply = await caller.get("/v1/cluster/node")
@@ -40,7 +40,7 @@ async def test_a_node_tells_of_itself(caller: Any) -> None:
     assert "somebody" not in str(body)
 
 
-async def test_the_client_reads_it_from_each_endpoint(caller: Any) -> None:
+async def test_client_reads_node_report_from_each_endpoint(caller: Any) -> None:
     """With the time before and after; or says why not."""
     nobody = "http://127.0.0.1:9"
     async with holdfast.connect(f"{caller.url},{nobody}") as client:

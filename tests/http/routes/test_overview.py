@@ -29,7 +29,7 @@ async def waiting(caller: Any, node: Any, key: str, **fields: Any) -> AsyncItera
     await asyncio.gather(request, return_exceptions=True)
 
 
-async def test_the_top_lock_shows_its_holder_and_how_its_lease_stands(caller, node):
+async def test_top_locks_show_holder_and_lease_state(caller, node):
     """A client renews every third of its lease: one that is much later has stopped."""
     await caller.open(ALICE)
     await caller.acquire("old", ttl_ms=60_000)
@@ -58,7 +58,7 @@ async def test_the_top_lock_shows_its_holder_and_how_its_lease_stands(caller, no
     assert (answer["consistency"], answer["age_ms"]) == ("local", 7)
 
 
-async def test_the_wait_chain_leads_to_the_cause(caller, node):
+async def test_wait_chain_leads_to_blocking_holder(caller, node):
     """`a` stands still because its holder waits for `b`."""
     await caller.open(ALICE)
     await caller.open(BOB)
@@ -74,7 +74,7 @@ async def test_the_wait_chain_leads_to_the_cause(caller, node):
 
 
 @pytest.mark.parametrize("by", ["ref", "token", "owner"])
-async def test_a_session_is_found_by_what_others_know_of_it(caller, node, by):
+async def test_session_is_looked_up_without_revealing_its_id(caller, node, by):
     """Its id is not shown: whoever knows it could act in its name."""
     await caller.post("/v1/sessions", {"session": ALICE, "ttl_ms": 10_000, "owner": "worker 7"})
     await caller.open(BOB)
@@ -93,14 +93,14 @@ async def test_a_session_is_found_by_what_others_know_of_it(caller, node, by):
     assert (await caller.post("/v1/sessions/read", asked[by])).body["sessions"] == []
 
 
-async def test_one_session_is_asked_for_in_one_way(caller):
+async def test_session_lookup_refuses_more_than_one_selector(caller):
     """A second field would be ignored, and people would not notice."""
     for more in ({"owner": "w"}, {"limit": 3}, {"token": 1}):
         refused = await caller.post("/v1/sessions/read", {"session_ref": "x", **more})
         assert (refused.code, refused.body["field"]) == ("bad_request", *more)
 
 
-async def test_keys_that_an_identity_may_not_read_are_in_no_answer(serve, node):
+async def test_unreadable_keys_appear_in_no_response(serve, node):
     """Neither as a lock, nor beside another key, nor in a chain, nor as a session's."""
     everybody = identity("all", grant("read"), grant("acquire"))
     mine = identity("me", grant("read", "mine/"))
@@ -123,7 +123,7 @@ async def test_keys_that_an_identity_may_not_read_are_in_no_answer(serve, node):
     assert (await post("me", "/v1/locks/wait-chain", {"key": "secret/1"})).code == "forbidden"
 
 
-async def test_findings_say_what_to_do(caller, node):
+async def test_findings_include_severity_and_advice(caller, node):
     """The node that answers has a peer which it does not reach."""
     findings = (await caller.get("/v1/cluster/findings")).body["findings"]
     assert all(each["severity"] in ("warning", "bad") and each["advice"] for each in findings)

@@ -47,7 +47,7 @@ async def test_a_half_closed_connection_counts_as_gone(caller, node):
     await writer.wait_closed()
 
 
-async def test_a_fault_of_ours_is_a_500_problem_and_logged_without_what_was_sent(caller, node):
+async def test_internal_error_returns_500_and_is_logged_without_request_data(caller, node):
     """The log names the place; a key, even one in the exception's text, is in neither."""
     node.answers = [
         KeyError("customers/4711"),
@@ -77,7 +77,7 @@ async def test_nothing_is_logged_of_an_ordinary_request(caller, capsys, caplog):
     assert "customers" not in captured.out + captured.err + repr(logs) + repr(ours)
 
 
-async def test_more_requests_at_once_than_the_bound_are_overloaded(serve, node):
+async def test_requests_beyond_concurrency_limit_get_503_overloaded(serve, node):
     """A definite refusal: it was never given to the node. Room comes back when a request ends."""
     caller = await serve(node, http_limits=HttpLimits(requests_in_flight_max=1))
     grant = (await caller.acquire("k")).body
@@ -92,7 +92,7 @@ async def test_more_requests_at_once_than_the_bound_are_overloaded(serve, node):
     assert (await caller.acquire("other")).status == 200
 
 
-async def test_stopping_cancels_who_waits(node):
+async def test_stopping_node_withdraws_waiters(node):
     """A node that stops keeps nobody, and the machine keeps no waiter of it."""
     server = await start_http(node, "127.0.0.1", 0, shutdown_grace_seconds=0.01)
     reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
@@ -108,7 +108,7 @@ async def test_stopping_cancels_who_waits(node):
     await server.close()
 
 
-async def test_the_description_names_the_metrics_and_no_others(serve, node):
+async def test_documented_metrics_match_exported_metrics(serve, node):
     caller = await serve(node, metrics=Metrics())
     text = (await caller.get("/metrics")).raw.decode()
     shown = set(re.findall(r"^# TYPE holdfast_(\w+) (?!unknown)", text, re.MULTILINE))
@@ -187,7 +187,7 @@ async def test_the_metrics_count_and_never_name_a_key(serve, node):
 
 
 @pytest.mark.parametrize("accept", ["*/*", "application/msgpack"])
-async def test_an_answer_is_never_kept_by_a_cache(caller, accept):
+async def test_responses_have_cache_control_no_store(caller, accept):
     """A lock's state of a second ago is wrong."""
     for path in ("/v1/locks", "/v1/cluster", "/no/such"):
         reply = await caller.send("GET", path, headers={"Accept": accept})

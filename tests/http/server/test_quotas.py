@@ -38,7 +38,7 @@ def _refused(rates: RateLimiter, *keys: str, owner: str | None = None) -> Proble
     return None
 
 
-def test_a_second_may_come_at_once_and_then_one_at_a_time(clock):
+def test_rate_limiter_allows_one_second_burst_then_steady_rate(clock):
     """A crowd that starts together is let in; who floods is told when there will be room."""
     rates = RateLimiter([TenantRateLimit("pay/", None, 4)], clock)
     assert [_refused(rates, "pay/1") for _ in range(4)] == [None] * 4
@@ -57,7 +57,7 @@ def test_a_second_may_come_at_once_and_then_one_at_a_time(clock):
     assert [_refused(rates, "pay/1") is None for _ in range(5)] == [True] * 4 + [False]
 
 
-def test_a_rate_concerns_its_tenant_and_no_other(clock):
+def test_rate_limit_applies_only_to_its_tenant(clock):
     """By prefix of any of the keys, or by owner; a refusal takes nothing from the other buckets that it would have counted for."""
     rates = RateLimiter(
         [TenantRateLimit(None, "batch", 1), TenantRateLimit("pay/", None, 1)], clock
@@ -73,12 +73,12 @@ def test_a_rate_concerns_its_tenant_and_no_other(clock):
     assert by_owner.limit == "quota.acquires_per_second:owner batch"
 
 
-def test_without_a_rate_nothing_is_asked(clock):
+def test_rate_limiter_without_rates_is_falsy(clock):
     assert not RateLimiter([], clock)
     assert RateLimiter([TenantRateLimit("p", None, 1)], clock)
 
 
-async def test_what_comes_too_often_is_refused_before_the_cluster_hears_of_it(serve, node, clock):
+async def test_rate_limited_request_is_refused_before_submission(serve, node, clock):
     """With the limit's name and when to come again; other tenants notice nothing."""
     metrics = Metrics(clock)
     caller = await serve(node, rates=[TenantRateLimit("pay/", None, 2)], metrics=metrics)
@@ -117,7 +117,7 @@ async def test_metrics_name_no_tenant(serve, make_node, clock):
         assert not any(name in text for name in ("pay/", "batch", "slow/"))
 
 
-async def test_who_asks_again_is_not_asking_once_more(serve, node, clock):
+async def test_retry_does_not_count_against_rate_limit(serve, node, clock):
     """time 0: the answer to a request is lost, or its wait goes on. time 1: it is asked again under the same id. A refusal now
     would look like the outcome of the request, and might cost it its place in the queue."""
     caller = await serve(node, rates=[TenantRateLimit(None, "batch", 2)], metrics=Metrics(clock))
@@ -137,7 +137,7 @@ async def test_who_asks_again_is_not_asking_once_more(serve, node, clock):
     assert (taken_over.code, granted.body["token"]) == ("unknown_outcome", 2)
 
 
-async def test_a_quota_of_holds_names_itself(serve, make_node):
+async def test_hold_quota_refusal_names_the_quota(serve, make_node):
     """Exact and the same on all nodes, because the machine counts; a release makes room."""
     limits = Limits(quotas=(Quota(prefix="pay/", holds=1, waiters=1),))
     node = make_node(limits)

@@ -30,7 +30,7 @@ class Timeline:
         return self.detector.is_stalled, self.detector.is_hung
 
 
-def test_a_hung_sync_refuses_then_disconnects_and_ends_with_the_call():
+def test_hung_fsync_causes_refusals_then_disconnects_until_it_returns():
     timeline = Timeline()
     assert timeline.run(0.5, SYNC) == (False, False)
     assert timeline.run(0.3, SYNC) == (True, False)
@@ -40,7 +40,7 @@ def test_a_hung_sync_refuses_then_disconnects_and_ends_with_the_call():
 
 
 @pytest.mark.parametrize("seconds", [0.5, 1.0, 2.0, 2.5])
-def test_a_slow_disk_is_refused_for_at_most_its_first_sync(seconds):
+def test_slow_disk_causes_refusals_at_most_during_first_fsync(seconds):
     timeline = Timeline()
     assert not timeline.run(seconds, SYNC)[1]
     for _ in range(100):
@@ -49,7 +49,7 @@ def test_a_slow_disk_is_refused_for_at_most_its_first_sync(seconds):
     assert timeline.run(3.0, SYNC) == (True, True), "a slow disk can still hang"
 
 
-def test_a_slow_spell_is_forgotten():
+def test_stall_threshold_resets_after_slow_disk_period():
     timeline = Timeline()
     timeline.run(2.0, SYNC)
     timeline.run(SLOW_CALL_MEMORY_SECONDS + 1, None)
@@ -69,7 +69,7 @@ def test_a_paused_process_is_not_stalled():
     assert timeline.run(0.2, SYNC) == (False, False)
 
 
-def test_a_call_outside_the_storage_gets_more_time():
+def test_non_storage_call_has_longer_stall_threshold():
     timeline, call = Timeline(), BlockingCall(StallCause.OTHER, "apply")
     assert timeline.run(2.9, call) == (False, False)
     assert timeline.run(0.3, call) == (True, True)

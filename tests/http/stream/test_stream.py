@@ -78,7 +78,7 @@ def acquire(call: int, session: str, request_id: int, key: str, wait_ms: int = 0
     return [numbers.ACQUIRE, call, session, request_id, key, wait_ms]
 
 
-async def test_the_node_speaks_first_and_tells_its_bounds(caller):
+async def test_node_sends_hello_with_its_limits_first(caller):
     """A client need not know them in advance."""
     async with caller.http.ws_connect(caller.url + numbers.STREAM_PATH) as socket:
         (hello,) = msgpack.unpackb(await socket.receive_bytes())
@@ -96,7 +96,7 @@ async def test_the_node_speaks_first_and_tells_its_bounds(caller):
     ]
 
 
-async def test_what_is_asked_in_one_frame_is_answered_in_one(peer):
+async def test_requests_of_one_frame_are_answered_in_one_frame(peer):
     """Each answer repeats the number of its call."""
     await peer.say(
         [numbers.OPEN, 7, SESSION, 10_000],
@@ -125,7 +125,7 @@ async def test_what_is_asked_in_one_frame_is_answered_in_one(peer):
     assert told[16] == (numbers.CLOSE, [])
 
 
-async def test_a_grant_tells_what_was_before_and_what_was_noted(peer, node):
+async def test_grant_entry_carries_previous_hold_and_checkpoint(peer, node):
     """As the plain call does, with the keys left out: the caller knows them."""
     await peer.ask(numbers.OPEN, 1, SESSION, 10_000)
     await peer.ask(*acquire(2, SESSION, 1, "k"))
@@ -167,7 +167,7 @@ BAD = [
 
 
 @pytest.mark.parametrize(("path", "body"), BAD)
-async def test_a_refusal_is_the_problem_of_the_plain_call(caller, peer, path, body):
+async def test_stream_refusal_equals_http_problem(caller, peer, path, body):
     """Word for word, with the field that is wrong; and nothing else of its frame is refused."""
     assert (await caller.open(SESSION)).status == 201
     held = {"session": SESSION, "request_id": 100}
@@ -193,7 +193,7 @@ async def test_a_refusal_is_the_problem_of_the_plain_call(caller, peer, path, bo
         ["acquire", 5],
     ],
 )
-async def test_an_entry_of_the_wrong_shape_is_refused_alone(peer, entry):
+async def test_malformed_entry_is_refused_without_affecting_its_frame(peer, entry):
     """Under its own number."""
     await peer.say([numbers.OPEN, 4, SESSION, 10_000], entry)
     answers = {answer[1]: answer for answer in (await peer.hear(), await peer.hear())}
@@ -207,7 +207,7 @@ async def test_an_entry_of_the_wrong_shape_is_refused_alone(peer, entry):
     [b"", b"\xc1", msgpack.packb("no array"), msgpack.packb([[4]]), msgpack.packb([7]),
      msgpack.packb([[numbers.RENEW, 0, SESSION, "more"]]), msgpack.packb([[99, True]])],
 )  # fmt: skip
-async def test_a_frame_that_nobody_could_be_answered_of_ends_the_connection(peer, data):
+async def test_frame_without_readable_call_numbers_closes_with_1002(peer, data):
     """1002: a protocol error. Nothing of it took effect."""
     await peer.socket.send_bytes(data)
     assert await peer.ended() == numbers.CLOSE_PROTOCOL
@@ -233,7 +233,7 @@ async def test_a_frame_of_too_many_bytes_ends_the_connection(peer):
     assert await peer.ended() == numbers.CLOSE_TOO_BIG
 
 
-async def test_a_frame_of_as_many_bytes_as_it_may_have_is_taken(peer):
+async def test_frame_of_exactly_maximum_size_is_accepted(peer):
     """The bound is the last that is allowed."""
     room = numbers.FRAME_BYTES_MAX - len(msgpack.packb([[numbers.RENEW, 1, "x" * 65_536]])) + 65_536
     frame = msgpack.packb([[numbers.RENEW, 1, "x" * room]])
@@ -242,7 +242,7 @@ async def test_a_frame_of_as_many_bytes_as_it_may_have_is_taken(peer):
     assert (await peer.hear())[:3] == [numbers.REFUSED, 1, 400]
 
 
-async def test_beyond_the_window_an_operation_is_overloaded(peer, monkeypatch):
+async def test_operation_beyond_window_is_refused_as_overloaded(peer, monkeypatch):
     """Definite: it took no effect. Waiting acquires count."""
     monkeypatch.setattr(numbers, "WINDOW", 1)
     await peer.ask(numbers.OPEN, 1, SESSION, 10_000)
@@ -252,7 +252,7 @@ async def test_beyond_the_window_an_operation_is_overloaded(peer, monkeypatch):
     assert (kind, call, status, problem["code"]) == (numbers.REFUSED, 4, 503, "overloaded")
 
 
-async def test_a_frame_fills_the_window_and_goes_no_further(peer, monkeypatch):
+async def test_window_is_enforced_within_one_frame(peer, monkeypatch):
     """The window holds within a frame as between two."""
     monkeypatch.setattr(numbers, "WINDOW", 3)
     await peer.ask(numbers.OPEN, 1, SESSION, 10_000)
@@ -265,7 +265,7 @@ async def test_a_frame_fills_the_window_and_goes_no_further(peer, monkeypatch):
     ]
 
 
-async def test_a_wait_is_answered_when_it_ends_and_holds_up_nobody(caller, peer):
+async def test_waiting_acquire_does_not_block_other_requests(caller, peer):
     """The grant comes by itself; other calls of the connection go on meanwhile."""
     await peer.ask(numbers.OPEN, 1, SESSION, 10_000)
     await peer.ask(*acquire(2, SESSION, 1, "k"))
@@ -291,7 +291,7 @@ async def test_a_lost_lease_is_pushed(caller, peer, node):
         assert (await stranger.ask(numbers.RENEW, 2, OTHER))[:2] == [numbers.RENEW, 2]
 
 
-async def test_a_session_that_was_closed_makes_room_for_another(peer, node, monkeypatch):
+async def test_closed_session_frees_its_slot_on_the_connection(peer, node, monkeypatch):
     """A client may have many, one after the other."""
     monkeypatch.setattr(connection, "TRACKED_SESSIONS_MAX", 1)
     await peer.ask(numbers.OPEN, 1, SESSION, 60_000)
@@ -301,7 +301,7 @@ async def test_a_session_that_was_closed_makes_room_for_another(peer, node, monk
     assert await peer.hear() == [numbers.ENDED, 0, OTHER]
 
 
-async def test_a_hold_that_an_operator_ends_is_pushed(caller, peer):
+async def test_force_release_is_pushed_to_holder(caller, peer):
     """With its token, once."""
     await peer.ask(numbers.OPEN, 1, SESSION, 10_000)
     await peer.ask(*acquire(2, SESSION, 1, "k"))
@@ -318,7 +318,7 @@ async def happen(peer: Peer, key: str, request_id: int) -> int:
     return token
 
 
-async def test_a_watch_tells_what_happens_under_its_prefix(caller, peer):
+async def test_watch_delivers_events_under_its_prefix_in_order(caller, peer):
     """In the order of the log, with the revisions by which it can be resumed; on a connection that goes on with its calls."""
     await peer.ask(numbers.OPEN, 1, SESSION, 60_000)
     async with connected(caller) as watcher:
@@ -342,7 +342,7 @@ async def test_a_watch_tells_what_happens_under_its_prefix(caller, peer):
         assert [each["revision"] for each in events] == [4, 5]
 
 
-async def test_a_quiet_watch_is_told_how_far_the_node_has_looked(serve, node):
+async def test_idle_watch_gets_progress_revision(serve, node):
     """From time to time, whether anything happened elsewhere or not; no room is needed for it."""
     caller = await serve(node, timeouts=StreamTimeouts(heartbeat_seconds=0.01))
     async with connected(caller) as peer, connected(caller) as watcher:
@@ -354,7 +354,7 @@ async def test_a_quiet_watch_is_told_how_far_the_node_has_looked(serve, node):
             assert told in ([numbers.EVENTS, 7, [], 0], [numbers.EVENTS, 7, [], 1])
 
 
-async def test_a_watch_sends_no_more_than_its_client_has_room_for(caller, peer):
+async def test_watch_respects_client_flow_control_window(caller, peer):
     """The rest stays in the event log, and comes when the client says so."""
     await peer.ask(numbers.OPEN, 1, SESSION, 60_000)
     for number in range(1, 4):
@@ -369,7 +369,7 @@ async def test_a_watch_sends_no_more_than_its_client_has_room_for(caller, peer):
         assert [each["revision"] for each in (await watcher.hear())[2]] == [4, 5, 6]
 
 
-async def test_a_watch_that_ends_while_nothing_is_taken_ends_nothing_else(
+async def test_ending_a_watch_under_backpressure_keeps_other_watch_and_connection(
     caller, peer, monkeypatch
 ):
     """The other watch and the connection wait on until there is room for what is on its way, and then go on."""
@@ -412,7 +412,7 @@ async def test_a_watch_that_ends_while_nothing_is_taken_ends_nothing_else(
             told |= {each["token"] for each in rest[0]} if kind == numbers.EVENTS else set()
 
 
-async def test_what_is_no_longer_kept_is_told_to_a_watch(peer, node):
+async def test_watch_from_compacted_revision_is_refused_with_410(peer, node):
     """Then it is over: the locks have to be read anew."""
     node.machine.event_log.open_first = 100
     kind, call, status, problem = await peer.ask(numbers.WATCH, 7, "", 5)
@@ -420,7 +420,7 @@ async def test_what_is_no_longer_kept_is_told_to_a_watch(peer, node):
     assert problem["first_revision"] == 100
 
 
-async def test_a_client_that_was_too_slow_for_the_trail_is_told(caller, peer, node):
+async def test_watcher_overtaken_by_compaction_is_refused_and_counted(caller, peer, node):
     """And it is counted: an operator sees that readers cannot follow."""
     await peer.ask(numbers.OPEN, 1, SESSION, 60_000)
     async with connected(caller) as watcher:
@@ -445,7 +445,7 @@ async def test_a_client_that_was_too_slow_for_the_trail_is_told(caller, peer, no
         ([numbers.WATCH, 7, "", None, numbers.EVENTS_WINDOW_MAX + 1], "window"),
     ],
 )
-async def test_a_watch_that_makes_no_sense_is_refused_by_name(peer, entry, field):
+async def test_invalid_watch_is_refused_naming_the_field(peer, entry, field):
     """As everything is."""
     kind, call, status, problem = await peer.ask(*entry)
     assert (kind, call, status, problem["field"]) == (numbers.REFUSED, 7, 400, field)
@@ -459,7 +459,7 @@ async def test_a_watch_that_makes_no_sense_is_refused_by_name(peer, entry, field
         ([numbers.WATCH, 7], "call"),
     ],
 )
-async def test_a_refusal_with_the_number_of_a_watch_ends_it(caller, peer, entry, field):
+async def test_refusal_with_call_number_of_watch_ends_that_watch(caller, peer, entry, field):
     """Its client cannot tell it from any other end; so no event follows, and the number of its watches is one less."""
     await peer.ask(numbers.OPEN, 1, SESSION, 60_000)
     async with connected(caller) as watcher:
@@ -476,7 +476,7 @@ async def test_a_refusal_with_the_number_of_a_watch_ends_it(caller, peer, entry,
         assert "holdfast_watchers 1.0" in (await caller.get("/metrics")).raw.decode()
 
 
-async def test_watches_are_few_and_end_with_their_connection(caller, peer, node):
+async def test_watches_are_limited_and_end_with_their_connection(caller, peer, node):
     """A connection has a bound of its own, a node another."""
     async with connected(caller) as watcher:
         for number in range(1, numbers.WATCHES_MAX + 1):
@@ -490,7 +490,7 @@ async def test_watches_are_few_and_end_with_their_connection(caller, peer, node)
     await until(lambda: caller.get("/metrics"), lambda got: b"holdfast_watchers 0.0" in got.raw)
 
 
-async def test_who_comes_back_stands_where_it_stood(caller, peer, node, monkeypatch):
+async def test_reconnecting_waiter_keeps_queue_position(caller, peer, node, monkeypatch):
     """A connection breaks while an acquire waits; asked for again on another one, under the same request id, it has its place."""
     monkeypatch.setattr(connection, "RECONNECT_GRACE_SECONDS", 50.0)
     await peer.ask(numbers.OPEN, 1, SESSION, 60_000)
@@ -508,7 +508,7 @@ async def test_who_comes_back_stands_where_it_stood(caller, peer, node, monkeypa
     assert node.withdrawn == []
 
 
-async def test_who_does_not_come_back_is_withdrawn(caller, peer, node, monkeypatch):
+async def test_waiter_that_does_not_reconnect_is_withdrawn(caller, peer, node, monkeypatch):
     """After a while that is short beside a lease, so that nobody is granted to a dead client for long."""
     monkeypatch.setattr(connection, "RECONNECT_GRACE_SECONDS", 0.0)
     await peer.ask(numbers.OPEN, 1, SESSION, 60_000)
@@ -532,7 +532,7 @@ async def test_an_unknown_outcome_is_never_a_refusal(peer, node, outcome, status
     assert (kind, told, problem["code"]) == (numbers.REFUSED, status, code)
 
 
-async def test_a_node_that_stops_says_so(caller, node, serve):
+async def test_stopping_node_closes_stream_with_1001(caller, node, serve):
     """1001: go on with another node."""
     other = await serve(node)
     async with connected(other) as peer:
@@ -564,14 +564,14 @@ async def test_a_client_that_reads_nothing_is_cut_off(node, serve):
         writer.transport.abort()
 
 
-async def test_what_is_no_websocket_is_told_so(caller):
+async def test_non_websocket_request_gets_426(caller):
     """426, with the protocol that is needed."""
     refused = await caller.get(numbers.STREAM_PATH)
     assert (refused.status, refused.code) == (426, "upgrade_required")
     assert refused.headers["Upgrade"] == "websocket"
 
 
-async def test_a_page_of_another_origin_may_not_connect(caller):
+async def test_cross_origin_handshake_is_forbidden(caller):
     """A browser would let it, to the loopback of whoever looks at that page."""
     with pytest.raises(aiohttp.WSServerHandshakeError) as refused:
         await caller.http.ws_connect(
@@ -582,7 +582,7 @@ async def test_a_page_of_another_origin_may_not_connect(caller):
         pass
 
 
-async def test_rates_hold_on_the_stream_too(node, serve):
+async def test_rate_limits_apply_to_stream_acquires(node, serve):
     """A quota's rate is asked for each new acquire, and not for its repeats."""
     caller = await serve(
         node, rates=[TenantRateLimit("k", None, 1)], metrics=Metrics(lambda: 1_000.0)
@@ -595,7 +595,7 @@ async def test_rates_hold_on_the_stream_too(node, serve):
         assert (await peer.ask(*acquire(4, SESSION, 1, "k1")))[:3] == [numbers.ACQUIRE, 4, 1]
 
 
-async def test_the_metrics_count_what_comes_over_the_stream(caller, peer):
+async def test_metrics_count_stream_operations(caller, peer):
     """Acquires by their outcome, refusals by their code, connections, and renewals beside those that came as requests."""
     await peer.ask(numbers.OPEN, 1, SESSION, 10_000)
     await peer.ask(*acquire(2, SESSION, 1, "k"))
@@ -614,7 +614,7 @@ async def test_the_metrics_count_what_comes_over_the_stream(caller, peer):
     assert "holdfast_streams 1.0" in told
 
 
-async def test_a_node_says_who_leads_if_it_is_another(caller, node):
+async def test_follower_announces_leader_on_connect_and_on_change(caller, node):
     """At the beginning, and when there is a new leader; so that its clients may go there. The leader says nothing of it."""
     node.leader = "n2"
     there = [numbers.LEADER, 0, "n2", "http://127.0.0.1:7602"]
@@ -632,7 +632,7 @@ async def test_a_node_says_who_leads_if_it_is_another(caller, node):
         assert (await peer.hear())[0] == numbers.OPEN
 
 
-async def test_a_node_says_where_all_are_when_that_has_changed(caller, node):
+async def test_node_announces_changed_member_addresses(caller, node):
     """At the beginning, and when it changes again."""
     node.has_changed = True
     there = [numbers.MEMBERS, 0, ["http://127.0.0.1:7601", "http://127.0.0.1:7602"]]
@@ -646,7 +646,7 @@ async def test_a_node_says_where_all_are_when_that_has_changed(caller, node):
         assert await peer.hear() == there
 
 
-async def test_who_comes_while_there_is_no_leader_is_told_of_the_next(caller, node):
+async def test_client_connecting_during_election_gets_next_leader_hint(caller, node):
     """Also if that is the one that there was before."""
     node.leader = "n2"
     node.tell()
@@ -657,7 +657,7 @@ async def test_who_comes_while_there_is_no_leader_is_told_of_the_next(caller, no
         assert await peer.hear() == [numbers.LEADER, 0, "n2", "http://127.0.0.1:7602"]
 
 
-async def test_who_comes_alone_is_told_if_the_leader_before_leads_again(caller, node):
+async def test_sole_client_gets_leader_hint_when_previous_leader_is_reelected(caller, node):
     async with connected(caller):
         node.leader = "n2"
         node.tell()

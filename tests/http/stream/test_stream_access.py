@@ -42,7 +42,7 @@ def entries(session: str, token: int) -> list[list[Any]]:
     ]
 
 
-async def test_each_entry_asks_for_the_right_that_its_plain_call_asks_for(guarded):
+async def test_stream_entry_requires_same_right_as_http_request(guarded):
     """Every key of a request is looked at, and a frame is not refused for one of its entries."""
     async with connected(guarded, headers=bearer("worker")) as worker:
         await worker.say(
@@ -57,7 +57,7 @@ async def test_each_entry_asks_for_the_right_that_its_plain_call_asks_for(guarde
     assert told[3][1]["code"] == told[4][1]["code"] == "forbidden"
 
 
-async def test_who_may_only_read_can_ask_nothing_on_the_stream(guarded):
+async def test_read_only_identity_gets_403_for_stream_operations(guarded):
     """It carries calls of those who lock."""
     async with connected(guarded, headers=bearer("reader")) as reader:
         for entry in (
@@ -69,7 +69,7 @@ async def test_who_may_only_read_can_ask_nothing_on_the_stream(guarded):
             assert (kind, status) == (numbers.REFUSED, 403)
 
 
-async def test_the_session_of_another_identity_does_not_exist(guarded):
+async def test_session_of_another_identity_is_invisible(guarded):
     """Whoever learns its id can do nothing with it: it names another session, on the stream and off it."""
     async with connected(guarded, headers=bearer("worker")) as worker:
         await worker.ask(numbers.OPEN, 1, SESSION, 10_000)
@@ -85,7 +85,7 @@ async def test_the_session_of_another_identity_does_not_exist(guarded):
         assert kind == numbers.RENEW
 
 
-async def test_a_lost_session_is_told_by_the_name_that_its_caller_gave_it(guarded, node):
+async def test_session_end_push_uses_callers_session_id(guarded, node):
     """The lock table knows it by another one."""
     async with connected(guarded, headers=bearer("worker")) as worker:
         await worker.ask(numbers.OPEN, 1, SESSION, 1_000)

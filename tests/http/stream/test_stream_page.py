@@ -42,7 +42,7 @@ def test_the_frames_on_the_page_come_from_the_replayed_exchange():
     assert excerpt == [frame for frame in shown(EXCHANGE) if frame in excerpt]
 
 
-async def test_the_exchange_is_what_a_node_says(caller):
+async def test_documented_exchange_matches_node_byte_for_byte(caller):
     """Byte for byte, in this order, on one connection. What the page shows in one frame may come in two, if something else is
     decided in between."""
     frames = list(shown(EXCHANGE))
@@ -62,13 +62,13 @@ async def test_the_exchange_is_what_a_node_says(caller):
             assert entries == frame.data[1:]
 
 
-def test_the_bytes_are_what_the_lines_above_them_say():
+def test_documented_bytes_decode_to_documented_json():
     """So that a reader may believe the JSON."""
     for frame in shown(EXCHANGE):
         assert msgpack.unpackb(frame.data) == frame.value
 
 
-def test_every_kind_is_in_the_tables_with_all_its_fields():
+def test_reference_tables_list_every_entry_kind_and_field():
     """A field that is added must be told here."""
     for kind, fields in stream_frames.ENTRY_FIELD_NAMES.items():
         row = re.findall(rf"^\| {kind} \| `\[{kind}, (.*?)\]` \|", PAGE, re.MULTILINE)[0]
@@ -85,7 +85,7 @@ KINDS = {
 }  # fmt: skip
 
 
-def test_the_bounds_of_the_page_are_those_of_the_node():
+def test_documented_limits_match_node_constants():
     """Numbers in prose grow old."""
     assert f"for {connection.RECONNECT_GRACE_SECONDS:g} s after" in PROSE
     assert f"{connection.SEND_BUFFER_HIGH_WATER_BYTES // 1024} KiB are unread" in PROSE

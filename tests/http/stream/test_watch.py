@@ -62,7 +62,7 @@ async def test_watches_share_the_connection_of_the_calls(caller, node):
     assert await sample(caller, EVENT_REQUESTS) == 0
 
 
-async def test_a_watch_goes_on_at_another_node_without_gap_or_repeat(node, serve, make_node):
+async def test_watch_resumes_at_another_node_without_gap_or_duplicate(node, serve, make_node):
     """When its node stops in the middle of what it has to tell."""
     await happen(node, times=3)
     other = make_node()
@@ -79,7 +79,7 @@ async def test_a_watch_goes_on_at_another_node_without_gap_or_repeat(node, serve
             assert await sample(callers[1], "holdfast_watchers") == 1
 
 
-async def test_a_quiet_watch_knows_how_far_its_node_has_looked(node, serve):
+async def test_idle_watch_advances_its_revision(node, serve):
     """So that it may go on elsewhere, later, although what follows its last event is not kept any more."""
     caller = await serve(node, timeouts=StreamTimeouts(heartbeat_seconds=0.01))
     async with holdfast.connect(caller.url) as hf, hf.watch("quiet/") as watch:
@@ -94,7 +94,7 @@ async def test_a_quiet_watch_knows_how_far_its_node_has_looked(node, serve):
         assert (await waiting).revision == 11
 
 
-async def test_a_slow_reader_holds_up_nobody(caller, node):
+async def test_slow_reader_blocks_no_calls_and_misses_no_events(caller, node):
     """The node sends as much as there is room for; the calls of the client go on; and in the end nothing is missing."""
     count = 2 * numbers.EVENTS_WINDOW_MAX
     async with holdfast.connect(caller.url) as hf, hf.watch("k") as watch:
@@ -113,7 +113,7 @@ async def test_a_slow_reader_holds_up_nobody(caller, node):
 
 
 @pytest.mark.parametrize("how", ["closed", "cancelled", "forgotten"])
-async def test_a_watch_that_nobody_wants_any_more_ends_at_the_node(node, serve, how):
+async def test_abandoned_watch_is_ended_at_the_node(node, serve, how):
     """Also if it was never closed: `async for` closes nothing. The connection stays."""
     caller = await serve(node, timeouts=StreamTimeouts(heartbeat_seconds=0.01))
     async with holdfast.connect(caller.url) as hf:
@@ -145,7 +145,7 @@ async def test_a_watch_that_nobody_wants_any_more_ends_at_the_node(node, serve, 
 
 
 @pytest.mark.parametrize("restart", [False, True])
-async def test_events_that_are_gone_are_told(caller, node, restart):
+async def test_compacted_events_raise_or_yield_restarted_marker(caller, node, restart):
     """At the beginning; the marker comes when the new watch has begun."""
     await happen(node)
     node.machine.event_log.open_first = 100
@@ -159,7 +159,7 @@ async def test_events_that_are_gone_are_told(caller, node, restart):
         assert lost.value.first_revision == 100
 
 
-async def test_more_watches_than_a_connection_takes_are_requests_of_their_own(caller, node):
+async def test_watches_beyond_connection_limit_fall_back_to_sse(caller, node):
     """Nobody has to know how many there may be."""
     async with holdfast.connect(caller.url) as hf:
         watches = [hf.watch() for _ in range(numbers.WATCHES_MAX + 1)]
@@ -178,7 +178,7 @@ async def test_more_watches_than_a_connection_takes_are_requests_of_their_own(ca
             assert isinstance(again._feed, StreamFeed)
 
 
-async def test_an_older_node_is_watched_by_a_request(caller, node, monkeypatch):
+async def test_watch_on_older_node_falls_back_to_sse(caller, node, monkeypatch):
     """It would not say how far it has looked, and a quiet watch could not go on elsewhere."""
     hello = frames.build_greeting
 

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 
-async def test_the_watches_of_one_frame_are_counted_one_by_one(
+async def test_watcher_limit_is_enforced_within_one_frame(
     serve: Callable[..., Any], node: Any
 ) -> None:
     """Sixteen at a node that takes five; and when they are over, there is room again."""

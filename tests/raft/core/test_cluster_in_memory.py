@@ -14,7 +14,7 @@ from holdfast_coordinator.raft.core.messages import Append, VoteRequest
 from holdfast_jepsen.doubles.memory_cluster import Cluster, MemoryJournal, VirtualClock
 
 
-def test_three_nodes_elect_a_leader_and_apply_the_same() -> None:
+def test_three_nodes_elect_leader_and_apply_same_entries_in_order() -> None:
     """Every node applies every proposal, in one order."""
     three = Shielded()
     leader = three.elect()
@@ -39,7 +39,7 @@ def test_the_same_seed_gives_the_same_run() -> None:
     assert run() == run()
 
 
-def test_a_crashed_leader_costs_one_election() -> None:
+def test_leader_crash_elects_new_leader_and_keeps_applied_entries() -> None:
     """The others agree on a new one within two election times, and keep what was applied."""
     three = Shielded()
     first = three.elect()
@@ -55,7 +55,7 @@ def test_a_crashed_leader_costs_one_election() -> None:
     assert [three.hosts[n].payloads for n in three.names] == [[b"kept", b"next"]] * 3
 
 
-def test_a_restart_replays_the_journal_from_its_commit_index() -> None:
+def test_restart_reapplies_committed_entries_once_before_new_ones() -> None:
     """Everything committed is applied again, once, before anything new."""
     three = Shielded()
     leader = three.elect()
@@ -73,7 +73,7 @@ def test_a_restart_replays_the_journal_from_its_commit_index() -> None:
 class TestD19Elections:
     """No pre-vote, no stickiness, no terms in rejections."""
 
-    def test_a_node_that_was_cut_off_does_not_depose_the_leader(self) -> None:
+    def test_rejoining_partitioned_node_does_not_depose_leader(self) -> None:
         """It asks first, is told that the leader lives, and follows it again."""
         three = Shielded()
         leader = three.elect()
@@ -91,7 +91,7 @@ class TestD19Elections:
         assert {three.kernel(n).term for n in three.names} == {term}
         assert three.kernel(other).leader == three.kernel(third).leader == leader
 
-    def test_a_higher_term_does_not_make_a_node_deaf_for_ever(self) -> None:
+    def test_cluster_recovers_when_node_rejoins_with_higher_term(self) -> None:
         """A node that reached a higher term all the same is heard, and the cluster goes on."""
         three = Shielded()
         leader = three.elect()
@@ -111,7 +111,7 @@ class TestD19Elections:
         three.cluster.run_for(1)
         assert all(three.hosts[n].payloads[-1:] == [b"alive"] for n in three.names)
 
-    def test_a_leader_without_a_majority_steps_down_within_an_election_time(self) -> None:
+    def test_leader_without_quorum_steps_down_within_election_timeout(self) -> None:
         """And the others have a new one by then."""
         three = Shielded()
         leader = three.elect()
@@ -121,7 +121,7 @@ class TestD19Elections:
         three.cluster.run_for(1)
         assert three.leader() not in (None, leader)
 
-    def test_a_request_for_votes_is_not_heard_while_the_leader_is(self) -> None:
+    def test_vote_request_is_ignored_while_leader_is_active(self) -> None:
         """Not by a follower, and not by the leader itself."""
         three = Shielded()
         leader = three.elect()
@@ -132,7 +132,7 @@ class TestD19Elections:
         assert three.kernel(follower).term == three.kernel(leader).term == term
 
 
-def test_a_leaders_broken_connections_bring_an_early_election() -> None:
+def test_closed_leader_connections_trigger_early_election() -> None:
     """A dead process is replaced long before an election time has passed."""
     waits = []
     for seed in range(20):
@@ -146,7 +146,7 @@ def test_a_leaders_broken_connections_bring_an_early_election() -> None:
     assert sorted(waits)[len(waits) // 2] < 0.15
 
 
-def test_a_connection_to_the_leader_that_breaks_for_one_node_changes_nothing() -> None:
+def test_one_follower_losing_leader_connection_does_not_change_leader() -> None:
     """The other one still hears the leader, and says so."""
     three = Shielded()
     leader = three.elect()
@@ -163,7 +163,7 @@ def test_a_connection_to_the_leader_that_breaks_for_one_node_changes_nothing() -
 class TestD20OldAnswersAreNoNews:
     """A leader is stopped; acknowledgements wait in its sockets; it goes on."""
 
-    def test_ours_knows_how_old_they_are(self) -> None:
+    def test_holdfast_resumed_leader_steps_down_despite_buffered_acks(self) -> None:
         """They belong to appends from before, so it steps down at once."""
         three = Shielded()
         leader = three.elect()
@@ -191,7 +191,7 @@ class TestD2InAWholeCluster:
     L goes on sending behind the gap, so that F asks for the backlog more than once. F gets it, L
     answers its clients, F gets the beginning of the second copy, and L is killed: one crash."""
 
-    def test_stock_loses_what_clients_were_told(self) -> None:
+    def test_stock_loses_acknowledged_entries_after_duplicate_backlog(self) -> None:
         """F cut its log at the second copy, and is elected without the rest."""
         clock = VirtualClock()
         names = ["n1", "n2", "n3"]
@@ -234,7 +234,7 @@ class TestD2InAWholeCluster:
         assert set(told) - set(survivors[0]) - set(survivors[1])
 
     @pytest.mark.parametrize("more", range(6))
-    def test_ours_keeps_it(self, more: int) -> None:
+    def test_holdfast_keeps_acknowledged_entries_after_duplicate_backlog(self, more: int) -> None:
         """Wherever the leader dies after it has answered."""
         three = Shielded(max_entry_bytes=150)
         leader = three.elect()
@@ -348,7 +348,7 @@ def _shielded_run(seed: int, *, seconds: int = 30) -> tuple[int, int]:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_nothing_applied_is_ever_lost_or_changed(seed: int) -> None:
+def test_applied_entries_survive_random_partitions_delays_and_power_losses(seed: int) -> None:
     """Random cuts, delays and power losses: every node applies the same entry at an index, what
     one has applied all have in the end, a term has one leader, and the cluster recovers."""
     applied, leaders = _shielded_run(seed)
@@ -356,7 +356,7 @@ def test_nothing_applied_is_ever_lost_or_changed(seed: int) -> None:
     assert leaders > 1
 
 
-def test_a_peer_that_is_far_behind_gets_its_backlog_in_portions() -> None:
+def test_lagging_peer_receives_backlog_in_bounded_batches() -> None:
     """Neither in one tick, nor with a burst of every later entry: and it catches up in a second."""
     three = Shielded(max_entry_bytes=512 * 1024)
     leader = three.elect()
@@ -379,7 +379,7 @@ def test_a_peer_that_is_far_behind_gets_its_backlog_in_portions() -> None:
     assert len(three.hosts[other].payloads) == 60
 
 
-def test_a_host_is_not_asked_for_more_than_may_be_uncommitted() -> None:
+def test_leader_without_quorum_bounds_uncommitted_entries() -> None:
     """A leader without a majority does not pile up entries that would have to be taken back."""
     three = Shielded(max_uncommitted_entries=8)
     leader = three.elect()
@@ -391,7 +391,7 @@ def test_a_host_is_not_asked_for_more_than_may_be_uncommitted() -> None:
     assert len(three.hosts[leader].queue) == 92
 
 
-def test_a_cluster_of_one_works() -> None:
+def test_single_node_cluster_elects_itself_and_applies_entries() -> None:
     """It elects itself and applies."""
     one = Shielded(1)
     leader = one.elect()
@@ -400,7 +400,7 @@ def test_a_cluster_of_one_works() -> None:
     assert one.hosts[leader].payloads == [b"x"]
 
 
-def test_five_nodes_survive_two() -> None:
+def test_five_node_cluster_survives_two_node_failures() -> None:
     """A majority of three goes on."""
     five = Shielded(5)
     leader = five.elect()

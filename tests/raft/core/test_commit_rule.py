@@ -15,7 +15,7 @@ from holdfast_coordinator.raft.core.pysyncobj_adapter import KernelTransport
 from holdfast_jepsen.doubles.memory_cluster import MemoryJournal, VirtualClock
 
 
-def test_the_library_handles_every_append_acknowledgement_and_commit(
+def test_pysyncobj_handles_every_append_ack_and_commit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Each of 20 entries passes the library's transport to both followers and back, and commits in a tick of the library."""
@@ -59,7 +59,7 @@ def clock() -> VirtualClock:
     return VirtualClock()
 
 
-def test_an_entry_of_an_older_term_is_committed_only_with_one_of_the_own(
+def test_older_term_entry_commits_only_with_current_term_entry(
     clock: VirtualClock,
 ) -> None:
     """Time 0: n1 leads term 2 with entry 3 of term 1; time 1: a majority has that one, and not the first of term 2."""
@@ -79,7 +79,7 @@ def test_an_entry_of_an_older_term_is_committed_only_with_one_of_the_own(
     assert leader.commit_index == 4
 
 
-def test_a_leader_that_comes_back_with_a_higher_term_is_followed_into_it(
+def test_follower_adopts_higher_term_from_append_of_reelected_leader(
     clock: VirtualClock,
 ) -> None:
     """Its next append fits the log, and is still the first that the follower hears of the term."""

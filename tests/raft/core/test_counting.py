@@ -16,7 +16,7 @@ from holdfast_coordinator.raft.membership.peers import (
 )
 
 
-def test_the_members_say_which_disks_belong() -> None:
+def test_configuration_from_snapshot_determines_accepted_data_directories() -> None:
     """A snapshot may bring them without the entries that admitted those disks: the old one of n3 must not serve beside the new one.
     What they say of the node itself is the log's matter."""
     cluster = Gated()
@@ -33,7 +33,7 @@ def test_the_members_say_which_disks_belong() -> None:
     assert book.check_peer("n3", old).code == DIRECTORY_MISMATCH
 
 
-def test_who_gets_a_vote_may_use_it_also_if_its_disk_was_replaced_meanwhile() -> None:
+def test_learner_whose_disk_was_replaced_can_vote_after_promotion() -> None:
     """It needs an entry behind the admission of its present disk: what the one before had is gone."""
     cluster = Changing()
     leader = cluster.elect()
@@ -58,7 +58,7 @@ def test_who_gets_a_vote_may_use_it_also_if_its_disk_was_replaced_meanwhile() ->
     assert cluster.books["n4"].may_vote(kernel.term + 1)
 
 
-def test_a_snapshot_is_on_its_way_until_the_peer_has_all_of_it() -> None:
+def test_snapshot_transfer_is_pending_until_peer_acks_its_last_index() -> None:
     """One entry less is not enough."""
     nodes = Nodes(seed=1)
     leader = nodes.elect()

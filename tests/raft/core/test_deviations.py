@@ -77,7 +77,9 @@ def ack(next_index: int, *, term: int, stamp: int = 1) -> Ack:
 class TestD2FollowerCutsWhatItHasAcknowledged:
     """Two copies of one backlog are on the way; the leader dies within the second one."""
 
-    def test_stock_forgets_acknowledged_entries(self, clock: VirtualClock) -> None:
+    def test_stock_duplicate_append_truncates_acknowledged_entries(
+        self, clock: VirtualClock
+    ) -> None:
         """The first batch of the second copy cuts the log below what was acknowledged."""
         follower = stock("n1", TWO, clock=clock)
         follower.receive("n2", stock_append(1, 9))
@@ -85,7 +87,9 @@ class TestD2FollowerCutsWhatItHasAcknowledged:
         follower.receive("n2", stock_append(1, 4))
         assert last_index(follower.journal) == 4
 
-    def test_ours_keeps_them(self, clock: VirtualClock) -> None:
+    def test_holdfast_duplicate_append_keeps_acknowledged_entries(
+        self, clock: VirtualClock
+    ) -> None:
         """What is present and agrees stays, and is acknowledged only as far as the batch goes."""
         journal = MemoryJournal()
         follower = kernel("n1", TWO, clock=clock, journal=journal)
@@ -96,7 +100,7 @@ class TestD2FollowerCutsWhatItHasAcknowledged:
         assert say(follower) == [("n2", ack(5, term=1, stamp=2))]
         assert follower.commit_index == 4
 
-    def test_a_conflict_cuts_exactly_where_it_begins(self, clock: VirtualClock) -> None:
+    def test_follower_truncates_log_at_first_conflicting_entry(self, clock: VirtualClock) -> None:
         """A new leader's entries replace the old ones from the first that differs."""
         journal = MemoryJournal()
         follower = kernel("n1", TWO, clock=clock, journal=journal)
@@ -106,14 +110,16 @@ class TestD2FollowerCutsWhatItHasAcknowledged:
         assert [(index, term) for _, index, term in journal[1:]] == [(2, 1), (3, 1), (4, 2), (5, 2)]
         assert say(follower)[-1] == ("n3", ack(6, term=2, stamp=7))
 
-    def test_a_conflict_with_what_is_committed_stops_the_node(self, clock: VirtualClock) -> None:
+    def test_conflict_with_committed_entry_stops_node(self, clock: VirtualClock) -> None:
         """Nothing that Raft allows does this, so it is not covered up."""
         follower = kernel("n1", TWO, clock=clock)
         follower.receive("n2", append(1, 6, commit=5))
         with pytest.raises(EngineFailure, match="contradicts entry 4"):
             follower.receive("n3", append(3, 4, term=2, prev_term=1))
 
-    def test_a_leader_goes_back_once_for_one_gap(self, clock: VirtualClock) -> None:
+    def test_leader_resends_backlog_once_for_repeated_rejections_of_one_gap(
+        self, clock: VirtualClock
+    ) -> None:
         """Three appends behind one gap come back as three resets; the backlog is sent once."""
         host = RecordingHost()
         leader = kernel("n1", TWO, clock=clock, host=host)
@@ -132,7 +138,7 @@ class TestD2FollowerCutsWhatItHasAcknowledged:
             sent += [m for p, m in say(leader) if p == "n2" and isinstance(m, Append) and m.entries]
         assert [(m.prev_index, len(m.entries)) for m in sent] == [(1, 4)]
 
-    def test_an_acknowledgement_does_not_move_the_leader_back(self, clock: VirtualClock) -> None:
+    def test_earlier_ack_does_not_resend_in_flight_entries(self, clock: VirtualClock) -> None:
         """Entries on their way are not sent again when an earlier one is acknowledged."""
         host = RecordingHost()
         leader = kernel("n1", TWO, clock=clock, host=host)
@@ -149,7 +155,7 @@ class TestD2FollowerCutsWhatItHasAcknowledged:
 class TestD3AcknowledgementsWithoutATerm:
     """An acknowledgement of an earlier leadership arrives in a later one."""
 
-    def test_stock_counts_it(self, clock: VirtualClock) -> None:
+    def test_stock_commits_on_ack_from_older_term(self, clock: VirtualClock) -> None:
         """The entry is committed, and its client told so, with the leader as its only holder."""
         leader = stock("n1", TWO, clock=clock)
         lead_stock(leader, clock, "n2")
@@ -161,7 +167,7 @@ class TestD3AcknowledgementsWithoutATerm:
         leader.tick()
         assert leader.applied == ["grant"]
 
-    def test_ours_drops_it(self, clock: VirtualClock) -> None:
+    def test_holdfast_drops_ack_from_older_term(self, clock: VirtualClock) -> None:
         """Only an acknowledgement of the present term counts."""
         host = RecordingHost()
         leader = kernel("n1", TWO, clock=clock, host=host)
@@ -177,7 +183,7 @@ class TestD3AcknowledgementsWithoutATerm:
         leader.tick()
         assert host.payloads == [b"grant"]
 
-    def test_a_promise_that_was_overtaken_is_not_sent(self, clock: VirtualClock) -> None:
+    def test_ack_is_not_sent_for_entry_truncated_in_same_round(self, clock: VirtualClock) -> None:
         """Within one round: an entry is appended, then cut by a newer leader. Its acknowledgement
         must not leave, or the old leader would count an entry that is nowhere."""
         follower = kernel("n1", TWO, clock=clock)
@@ -185,7 +191,9 @@ class TestD3AcknowledgementsWithoutATerm:
         follower.receive("n3", append(1, 2, term=2))
         assert say(follower) == [("n3", ack(3, term=2))]
 
-    def test_what_was_never_sent_cannot_be_acknowledged(self, clock: VirtualClock) -> None:
+    def test_leader_drops_ack_beyond_its_log_or_with_future_stamp(
+        self, clock: VirtualClock
+    ) -> None:
         """An acknowledgement beyond the own log, or with a stamp of the future, is dropped."""
         leader = kernel("n1", TWO, clock=clock)
         lead(leader, clock, "n2")
@@ -211,7 +219,7 @@ class TestD4SupersededSocketsDeliver:
     """A peer connects again while its earlier socket still holds unread messages. The other half
     of this, on real sockets, is in test_transport.py."""
 
-    def test_stock_delivers_from_both(self, clock: VirtualClock) -> None:
+    def test_stock_delivers_messages_from_superseded_socket(self, clock: VirtualClock) -> None:
         """An old append arrives after a newer one."""
 
         class Owner:
@@ -232,7 +240,7 @@ class TestD4SupersededSocketsDeliver:
         older.deliver("old")
         assert received == ["new", "old"]
 
-    def test_ours_would_not_be_harmed_even_then(self, clock: VirtualClock) -> None:
+    def test_holdfast_stale_append_leaves_matching_log_unchanged(self, clock: VirtualClock) -> None:
         """An append of the past changes nothing in a log that agrees with it."""
         journal = MemoryJournal()
         follower = kernel("n1", TWO, clock=clock, journal=journal)
@@ -256,14 +264,14 @@ class _Watched(MemoryJournal):
 class TestD5NothingIsPromisedBeforeItIsOnDisk:
     """The durability barrier. (What the journal itself does is tested with the journal.)"""
 
-    def test_stock_acknowledges_at_once(self, clock: VirtualClock) -> None:
+    def test_stock_acks_entry_before_fsync(self, clock: VirtualClock) -> None:
         """A power loss after the acknowledgement takes the entry with it."""
         follower = stock("n1", TWO, clock=clock)
         follower.receive("n2", stock_append(1, 3))
         assert follower.take()[-1][1]["success"] is True
         assert follower.journal.durable_index == 0
 
-    def test_ours_syncs_first(self, clock: VirtualClock) -> None:
+    def test_holdfast_fsyncs_before_sending_votes_and_acks(self, clock: VirtualClock) -> None:
         """Votes and acknowledgements leave after the sync, for many messages after one sync."""
         events: list[str] = []
         follower = kernel("n1", TWO, clock=clock, journal=_Watched(events))
@@ -275,7 +283,7 @@ class TestD5NothingIsPromisedBeforeItIsOnDisk:
         )
         assert events == ["sync", "Vote", "Ack", "Ack"]
 
-    def test_entries_may_leave_before_the_leaders_own_sync(self, clock: VirtualClock) -> None:
+    def test_leader_may_send_entries_before_its_own_fsync(self, clock: VirtualClock) -> None:
         """The leader counts itself only in a later round; until then the sync is done."""
         events: list[str] = []
         host = RecordingHost()
@@ -289,7 +297,7 @@ class TestD5NothingIsPromisedBeforeItIsOnDisk:
         )
         assert events == ["Append", "Append", "sync"]
 
-    def test_after_a_failed_sync_nothing_leaves(self, clock: VirtualClock) -> None:
+    def test_failed_fsync_sends_no_ack(self, clock: VirtualClock) -> None:
         """The failure goes to the owner, and the acknowledgement is gone."""
 
         class Broken(MemoryJournal):
@@ -303,7 +311,7 @@ class TestD5NothingIsPromisedBeforeItIsOnDisk:
             follower.sync_and_send(lambda _peer, messages: said.extend(messages))
         assert said == []
 
-    def test_a_candidate_votes_for_itself_on_disk(self, clock: VirtualClock) -> None:
+    def test_candidate_persists_own_vote_before_requesting_votes(self, clock: VirtualClock) -> None:
         """Its own vote survives a power loss before anybody hears of the candidacy."""
         journal = MemoryJournal()
         candidate = kernel("n1", TWO, clock=clock, journal=journal)
@@ -313,7 +321,7 @@ class TestD5NothingIsPromisedBeforeItIsOnDisk:
         after = journal.copy_after_crash()
         assert (after.getCurrentTerm(), after.getVotedForNodeId()) == (1, "n1")
 
-    def test_a_cluster_of_one_applies_only_what_is_on_disk(self, clock: VirtualClock) -> None:
+    def test_single_node_cluster_applies_only_fsynced_entries(self, clock: VirtualClock) -> None:
         """With nobody to wait for, the own sync still comes first."""
         journal, host = MemoryJournal(), RecordingHost()
         alone = kernel("n1", (), clock=clock, journal=journal, host=host)
@@ -332,7 +340,7 @@ class TestD5NothingIsPromisedBeforeItIsOnDisk:
 class TestD12CallbackThatRaises:
     """The application fails while it is told of an applied entry."""
 
-    def test_stock_applies_the_entry_again(self, clock: VirtualClock) -> None:
+    def test_stock_reapplies_entry_after_callback_raises(self, clock: VirtualClock) -> None:
         """One replica has then executed it twice."""
         alone = stock("n1", (), clock=clock)
         lead_stock(alone, clock)
@@ -347,7 +355,9 @@ class TestD12CallbackThatRaises:
         alone.tick()
         assert alone.applied == ["once", "once"]
 
-    def test_ours_never_does(self, clock: VirtualClock) -> None:
+    def test_holdfast_does_not_reapply_entry_after_callback_raises(
+        self, clock: VirtualClock
+    ) -> None:
         """The failure comes out, and whoever ticks on does not get the entry a second time."""
 
         class Fails(RecordingHost):
@@ -370,7 +380,7 @@ class TestD12CallbackThatRaises:
 class TestD13PoisonPill:
     """The replicated operation itself fails half-way."""
 
-    def test_stock_repeats_the_first_half_for_ever(self, clock: VirtualClock) -> None:
+    def test_stock_reapplies_half_failed_entry_forever(self, clock: VirtualClock) -> None:
         """Nothing behind the entry is ever applied, and the damage grows with each tick."""
         alone = stock("n1", (), clock=clock)
         lead_stock(alone, clock)
@@ -382,7 +392,7 @@ class TestD13PoisonPill:
                 alone.tick()
         assert alone.applied == ["half"] * 3
 
-    def test_ours_stops_at_the_first(self, clock: VirtualClock) -> None:
+    def test_holdfast_stops_at_half_failed_entry_without_retry(self, clock: VirtualClock) -> None:
         """The entry counts as applied before the host sees it, so there is no second time."""
 
         class Fails(RecordingHost):
@@ -406,7 +416,9 @@ class TestD13PoisonPill:
 class TestD15RepliesToAnEarlierLife:
     """A follower restarts; a reply to a request of its earlier life arrives."""
 
-    def test_stock_resolves_the_new_request_with_the_old_reply(self, clock: VirtualClock) -> None:
+    def test_stock_resolves_new_request_with_reply_from_before_restart(
+        self, clock: VirtualClock
+    ) -> None:
         """Request numbers begin at 1 in every life."""
         follower = stock("n1", TWO, clock=clock)
         follower.receive("n2", stock_append(1, 1))
@@ -417,7 +429,7 @@ class TestD15RepliesToAnEarlierLife:
         follower.receive("n2", old_reply)
         assert outcomes == [6]
 
-    def test_ours_has_no_such_message(self, clock: VirtualClock) -> None:
+    def test_holdfast_schema_has_no_command_forwarding_messages(self, clock: VirtualClock) -> None:
         """Commands are not forwarded inside the library, and nothing else is in the schema."""
         follower = kernel("n1", TWO, clock=clock)
         with pytest.raises(EngineFailure, match="this is a bug in Holdfast"):
@@ -432,13 +444,15 @@ class TestD15RepliesToAnEarlierLife:
 class TestD17VotesAreCountedNotVoters:
     """One vote is delivered twice, in a cluster of five."""
 
-    def test_stock_is_elected_by_two_of_five(self, clock: VirtualClock) -> None:
+    def test_stock_counts_duplicate_vote_and_elects_with_two_of_five(
+        self, clock: VirtualClock
+    ) -> None:
         """Another candidate can be elected in the same term by the other three."""
         candidate = stock("n1", FOUR, clock=clock)
         lead_stock(candidate, clock, "n2", "n2")
         assert candidate.is_leader
 
-    def test_ours_counts_each_voter_once(self, clock: VirtualClock) -> None:
+    def test_holdfast_counts_each_voter_once(self, clock: VirtualClock) -> None:
         """It takes a third node."""
         candidate = kernel("n1", FOUR, clock=clock)
         stand(candidate, clock, "n2", "n3")
@@ -476,7 +490,7 @@ def _no_explosions_before() -> None:
 class TestD18PickleFromTheWire:
     """Any stranger who can connect sends a frame. Strangers on real sockets: test_transport.py."""
 
-    def test_stock_executes_it(self) -> None:
+    def test_stock_unpickles_frame_from_unauthenticated_client(self) -> None:
         """The frame is unpickled before anybody knows who sent it."""
         import zlib
 
@@ -487,7 +501,7 @@ class TestD18PickleFromTheWire:
         connection._TcpConnection__processParseMessage()
         assert _exploded == ["wire"]
 
-    def test_ours_has_a_closed_schema(self) -> None:
+    def test_holdfast_rejects_bytes_outside_message_schema(self) -> None:
         """Bytes that are not a message are refused, whatever they are."""
         for raw in (pickle.dumps(Bomb("wire")), ["readonly"], {"type": "status"}, [0], [1, "x"], 7):
             with pytest.raises(MessageError):
@@ -514,12 +528,12 @@ class TestD18PickleFromTheWire:
             [3, 1, 1],
         ],
     )
-    def test_what_contradicts_itself_is_refused(self, raw: Any) -> None:
+    def test_inconsistent_message_is_rejected(self, raw: Any) -> None:
         """The schema is checked in depth."""
         with pytest.raises(MessageError):
             decode(raw, entry_bytes_max=100)
 
-    def test_an_entry_at_the_limit_is_taken(self) -> None:
+    def test_entry_at_size_limit_is_accepted(self) -> None:
         """Its mark does not count."""
         command = b"\x10" + bytes(100)
         told = decode([0, 2, 1, 1, 1, 1, [[2, command]]], entry_bytes_max=100)
@@ -540,7 +554,7 @@ class TestD34PickleInTheLog:
             follower.tick()
         assert _exploded == ["log"]
 
-    def test_stock_sends_large_entries_as_pickled_pieces(self, clock: VirtualClock) -> None:
+    def test_stock_sends_large_entries_as_pickled_chunks(self, clock: VirtualClock) -> None:
         """From the batch size on."""
         leader = stock("n1", TWO, clock=clock)
         lead_stock(leader, clock, "n2")
@@ -549,7 +563,7 @@ class TestD34PickleInTheLog:
         assert any("transmission" in message for _, message in leader.take())
 
     @pytest.mark.parametrize("kind", [0, 2, 3, 4, 19, 255])
-    def test_ours_refuses_every_other_type_of_entry_from_a_peer(self, kind: int) -> None:
+    def test_holdfast_rejects_unknown_entry_types_from_peer(self, kind: int) -> None:
         """Also the library's own: regular, membership, version."""
         command = bytes([kind]) + pickle.dumps(Bomb("log"))
         raw = [0, 1, 1, 1, 0, 1, [[1, command]]]
@@ -557,7 +571,7 @@ class TestD34PickleInTheLog:
             decode(msgpack.unpackb(msgpack.packb(raw)), entry_bytes_max=1000)
         assert _exploded == []
 
-    def test_ours_stops_at_one_in_the_own_log(self, clock: VirtualClock) -> None:
+    def test_holdfast_stops_at_unknown_entry_type_in_own_log(self, clock: VirtualClock) -> None:
         """It is neither executed nor skipped: a newer version may know what it means."""
         journal = MemoryJournal()
         journal.add(b"\x01", 1, 0)
@@ -568,7 +582,7 @@ class TestD34PickleInTheLog:
             follower.tick()
         assert _exploded == []
 
-    def test_ours_refuses_an_entry_that_would_travel_in_pieces(self, clock: VirtualClock) -> None:
+    def test_holdfast_rejects_proposal_that_would_need_chunking(self, clock: VirtualClock) -> None:
         """The bound is checked where the host proposes."""
         host = RecordingHost()
         alone = kernel("n1", (), clock=clock, host=host, max_entry_bytes=1000)
@@ -578,7 +592,7 @@ class TestD34PickleInTheLog:
         with pytest.raises(EngineFailure, match="the limit is 1000"):
             alone.tick()
 
-    def test_entries_of_the_largest_size_travel_whole(self, clock: VirtualClock) -> None:
+    def test_maximum_size_entries_replicate_unchunked(self, clock: VirtualClock) -> None:
         """Several of them, to a peer that was away."""
         host = RecordingHost()
         leader = kernel("n1", TWO, clock=clock, host=host, max_entry_bytes=1000)
@@ -594,7 +608,7 @@ class TestD34PickleInTheLog:
 class TestD35StaleStamps:
     """A command is stamped and queued on a leader that is deposed before it appends it."""
 
-    def test_stock_forwards_it_as_it_is(self, clock: VirtualClock) -> None:
+    def test_stock_forwards_stale_timestamp_to_new_leader(self, clock: VirtualClock) -> None:
         """The new leader appends the old leader's idea of now."""
         leader = stock("n1", TWO, clock=clock)
         lead_stock(leader, clock, "n2")
@@ -604,7 +618,9 @@ class TestD35StaleStamps:
         leader.tick()
         assert [message["type"] for _, message in leader.take()] == ["apply_command"]
 
-    def test_ours_is_not_even_stamped(self, clock: VirtualClock) -> None:
+    def test_holdfast_deposed_leader_does_not_take_command_from_host(
+        self, clock: VirtualClock
+    ) -> None:
         """The host is asked only in the step that appends, in the term of the entry."""
         host = RecordingHost()
         leader = kernel("n1", TWO, clock=clock, host=host)
@@ -617,7 +633,9 @@ class TestD35StaleStamps:
         assert list(host.queue) == [b"stamped now"]
         assert not [m for _, m in say(leader) if isinstance(m, Append)]
 
-    def test_the_host_knows_of_its_leadership_before_it_is_asked(self, clock: VirtualClock) -> None:
+    def test_host_is_notified_of_leadership_before_first_proposal(
+        self, clock: VirtualClock
+    ) -> None:
         """So it can begin to account time at the right moment."""
         host = RecordingHost()
         order: list[str] = []
@@ -643,7 +661,9 @@ class TestD7CommitIndexBeyondTheLog:
         journal.setRaftCommitIndex(30)
         return journal
 
-    def test_stock_commits_alone(self, clock: VirtualClock) -> None:
+    def test_stock_commits_without_quorum_when_commit_index_exceeds_log(
+        self, clock: VirtualClock
+    ) -> None:
         """A leader answers its clients without any acknowledgement."""
         leader = stock("n1", TWO, clock=clock, journal=self._journal(lambda _journal: 30))
         lead_stock(leader, clock, "n2")
@@ -652,7 +672,9 @@ class TestD7CommitIndexBeyondTheLog:
         leader.tick()
         assert leader.applied == ["alone"]
 
-    def test_ours_waits_for_a_majority(self, clock: VirtualClock) -> None:
+    def test_holdfast_waits_for_quorum_when_commit_index_exceeds_log(
+        self, clock: VirtualClock
+    ) -> None:
         """Whatever the journal says."""
         host = RecordingHost()
         leader = kernel(
@@ -670,7 +692,9 @@ class TestD7CommitIndexBeyondTheLog:
 class TestD22BacktrackingOneIndexAProbe:
     """A follower has 200 entries of a leader that has gone."""
 
-    def test_ours_is_corrected_in_two_answers(self, clock: VirtualClock) -> None:
+    def test_holdfast_repairs_divergent_follower_in_two_responses(
+        self, clock: VirtualClock
+    ) -> None:
         """The answer names the beginning of the conflicting term, not the index before."""
         follower = kernel("n1", TWO, clock=clock)
         follower.receive("n2", append(1, 3, commit=3))
@@ -679,7 +703,7 @@ class TestD22BacktrackingOneIndexAProbe:
         follower.receive("n3", append(150, 151, term=4, prev_term=3))
         assert say(follower) == [("n3", Ack(4, 4, False, True, 1))]
 
-    def test_stock_goes_back_by_one(self, clock: VirtualClock) -> None:
+    def test_stock_backtracks_one_index_per_round_trip(self, clock: VirtualClock) -> None:
         """One index for each round trip and heartbeat."""
         follower = stock("n1", TWO, clock=clock)
         follower.receive("n2", stock_append(1, 3, commit=3))
@@ -692,7 +716,7 @@ class TestD22BacktrackingOneIndexAProbe:
 class TestD30TheClockRunsInSuspend:
     """Election times and stamps use the clock that the engine gives."""
 
-    def test_ours_uses_the_given_clock(self, clock: VirtualClock) -> None:
+    def test_holdfast_timers_use_injected_clock(self, clock: VirtualClock) -> None:
         """No time passes for a node unless its clock says so."""
         alone = kernel("n1", (), clock=clock)
         for _ in range(10):
@@ -702,7 +726,7 @@ class TestD30TheClockRunsInSuspend:
         alone.tick()
         assert alone.is_leader
 
-    def test_the_engines_clock_is_boottime(self) -> None:
+    def test_engine_clock_is_clock_boottime(self) -> None:
         """On a system that has it."""
         import time
 
@@ -717,7 +741,7 @@ class TestD30TheClockRunsInSuspend:
 class TestNeedlessRounds:
     """What costs a sync, a frame or a wake, and changes nothing, is left out."""
 
-    def test_an_empty_append_behind_an_acknowledgement_is_not_answered(
+    def test_follower_does_not_ack_commit_only_append_after_recent_ack(
         self, clock: VirtualClock
     ) -> None:
         """It only says how far the log is committed. A heartbeat, later, is answered."""
@@ -732,7 +756,7 @@ class TestNeedlessRounds:
         follower.receive("n2", append(3, 3, commit=3, stamp=3))
         assert say(follower) == [("n2", ack(4, term=1, stamp=3))]
 
-    def test_a_cluster_of_one_node_commits_without_waiting_for_a_heartbeat(
+    def test_single_node_cluster_commits_without_waiting_for_heartbeat(
         self, clock: VirtualClock
     ) -> None:
         """What it has proposed is on disk after `release`: the next tick is due at once, and applies it."""
@@ -752,7 +776,7 @@ class TestNeedlessRounds:
         assert host.payloads == [b"x"]
         assert (alone.next_deadline() or 0) > clock.now
 
-    def test_after_a_new_connection_it_is_answered(self, clock: VirtualClock) -> None:
+    def test_follower_acks_commit_only_append_after_reconnect(self, clock: VirtualClock) -> None:
         """The acknowledgement before may be lost."""
         follower = kernel("n1", TWO, clock=clock)
         follower.receive("n2", append(1, 3))
@@ -790,7 +814,7 @@ class TestNeedlessRounds:
         leader.tick()
         return told_by
 
-    def test_what_is_proposed_next_says_what_was_committed(self, clock: VirtualClock) -> None:
+    def test_next_append_piggybacks_commit_index(self, clock: VirtualClock) -> None:
         """A caller who was answered asks again at once: one append for each peer says both."""
         leader, host = self.committing(clock)
         host.queue.append(b"y")
@@ -801,7 +825,7 @@ class TestNeedlessRounds:
         assert say(leader) == []
 
     @pytest.mark.parametrize("transferring", [False, True])
-    def test_only_a_peer_at_which_callers_wait_is_told_at_once(
+    def test_commit_index_is_sent_immediately_only_to_peers_with_waiting_callers(
         self, clock: VirtualClock, transferring: bool
     ) -> None:
         """Also by a leader that proposes nothing more. The other one hears it a moment later. One that has left hears nothing."""
@@ -816,7 +840,9 @@ class TestNeedlessRounds:
         self.a_moment_later(leader, clock)
         assert {peer for peer, m in say(leader) if type(m) is Append} == {"n2", "n3"}
 
-    def test_a_peer_that_lacks_entries_gets_them_first(self, clock: VirtualClock) -> None:
+    def test_lagging_peer_gets_commit_index_with_its_missing_entries(
+        self, clock: VirtualClock
+    ) -> None:
         """What it is sent says how far the log is committed, too."""
         leader, host = self.acknowledged(clock)
         host.awaited_at = ("n2", "n3")
@@ -828,7 +854,7 @@ class TestNeedlessRounds:
         told = [(peer, m.commit_index, len(m.entries)) for peer, m in say(leader)]
         assert sorted(told) == [("n2", 3, 0), ("n3", 3, 1)]
 
-    def test_a_peer_whose_connection_is_full_is_told_nothing(self, clock: VirtualClock) -> None:
+    def test_commit_index_is_not_sent_over_full_connection(self, clock: VirtualClock) -> None:
         """It has more to read than it can."""
         leader, host = self.acknowledged(clock)
         host.awaited_at = ("n2", "n3")
@@ -836,7 +862,7 @@ class TestNeedlessRounds:
         leader.tick()
         assert [peer for peer, m in say(leader) if type(m) is Append] == ["n2"]
 
-    def test_what_is_applied_behind_the_round_is_told_in_the_next_one(
+    def test_commit_notice_for_apply_after_round_is_sent_next_round(
         self, clock: VirtualClock
     ) -> None:
         """Such as the end of a long entry."""
@@ -846,7 +872,7 @@ class TestNeedlessRounds:
         leader.tick()
         assert {peer for peer, m in say(leader) if type(m) is Append} == {"n2", "n3"}
 
-    def test_when_nobody_waits_for_it_there_it_is_told_a_moment_later(
+    def test_commit_index_is_sent_after_short_delay_to_peer_without_callers(
         self, clock: VirtualClock
     ) -> None:
         """The next round may come at once, and has nothing to say; two milliseconds later it is said, whether anything is
@@ -857,7 +883,7 @@ class TestNeedlessRounds:
         assert [(m.commit_index, len(m.entries)) for m in told] == [(3, 0)] * 2
         assert (leader.next_deadline() or 0) > told_by
 
-    def test_a_follower_answers_its_leader_before_it_applies(self, clock: VirtualClock) -> None:
+    def test_follower_acks_before_applying(self, clock: VirtualClock) -> None:
         """Callers wait for the answer, and the leader for nothing else. It applies in the same round all the same."""
         host = RecordingHost()
         follower = kernel("n1", TWO, clock=clock, host=host)
@@ -869,9 +895,7 @@ class TestNeedlessRounds:
         assert applied_when_said == [0]
         assert [index for index, _, _ in host.applied] == [2, 3]
 
-    def test_only_an_acknowledgement_of_what_is_committed_needs_no_tick(
-        self, clock: VirtualClock
-    ) -> None:
+    def test_only_ack_of_already_committed_entry_skips_tick(self, clock: VirtualClock) -> None:
         """The first follower's word commits an entry; the second's only moves its own index."""
         host = RecordingHost()
         leader = kernel("n1", TWO, clock=clock, host=host)
@@ -894,7 +918,7 @@ def test_two_leaders_in_one_term_stop_the_node() -> None:
         follower.receive("n3", append(1, 2))
 
 
-def test_a_follower_never_asks_its_host() -> None:
+def test_follower_never_asks_host_for_proposals() -> None:
     """Only a leader proposes."""
     three = Shielded()
     leader = three.elect()

@@ -24,7 +24,7 @@ from holdfast_coordinator.raft.core.messages import (
 
 
 class TestWhenItStarts:
-    def test_the_deadline_itself_is_still_in_time(self) -> None:
+    def test_pre_vote_starts_only_after_election_deadline(self) -> None:
         """Behind it the others are asked whether they would vote; nothing has changed yet."""
         node = follower()
         assert node.after(SHORTEST) == []
@@ -37,7 +37,7 @@ class TestWhenItStarts:
         assert node.host.leaders[-1] == (None, 1)
 
     @pytest.mark.parametrize("falls", [0.0, 0.25, 1.0])
-    def test_the_time_is_drawn_between_the_shortest_and_the_longest(self, falls: float) -> None:
+    def test_election_timeout_is_randomized_between_min_and_max(self, falls: float) -> None:
         """Anew with each heartbeat, and for each attempt."""
         node = follower()
         node.dice.falls = falls
@@ -48,7 +48,7 @@ class TestWhenItStarts:
         assert node.kernel.next_deadline() == node.clock.now + wait
 
     @pytest.mark.parametrize("falls", [0.0, 0.5, 1.0])
-    def test_a_follower_whose_leader_is_disconnected_starts_early(self, falls: float) -> None:
+    def test_follower_starts_election_early_when_leader_disconnects(self, falls: float) -> None:
         """And tries again soon, as long as that was less than an election time ago."""
         node = follower()
         node.dice.falls = falls
@@ -68,7 +68,7 @@ class TestWhenItStarts:
         usual = SHORTEST + falls * (LONGEST - SHORTEST)
         assert node.kernel.next_deadline() == node.clock.now + usual
 
-    def test_a_follower_that_is_left_alone_forgets_its_leader(self) -> None:
+    def test_isolated_follower_forgets_leader(self) -> None:
         """Its callers are told so; it has nobody to ask for a vote, and waits for a connection."""
         node = follower()
         for peer in ("n2", "n3"):
@@ -79,7 +79,7 @@ class TestWhenItStarts:
         assert node.host.leaders[-1] == (None, 1)
         assert (node.kernel.term, node.kernel.next_deadline()) == (1, None)
 
-    def test_a_leader_that_connects_again_has_an_election_time(self) -> None:
+    def test_leader_reconnect_restores_full_election_timeout(self) -> None:
         """Its process was there all the time."""
         node = follower()
         node.kernel.on_peer_disconnected("n2")
@@ -89,20 +89,20 @@ class TestWhenItStarts:
         node.kernel.on_peer_connected("n3")
         assert node.kernel.next_deadline() == 1000 + SHORTEST
 
-    def test_another_peer_that_disconnects_changes_nothing(self) -> None:
+    def test_non_leader_disconnect_does_not_trigger_early_election(self) -> None:
         """Only the leader is waited for."""
         node = follower()
         node.kernel.on_peer_disconnected("n3")
         assert node.kernel.next_deadline() == node.clock.now + SHORTEST
 
-    def test_a_leader_that_loses_a_peer_goes_on(self) -> None:
+    def test_leader_keeps_leading_when_peer_disconnects(self) -> None:
         """It stands for no election against itself."""
         node = leader()
         node.kernel.on_peer_disconnected("n2")
         assert [peer for peer, _ in node.after(HEARTBEAT + JUST)] == ["n3"]
         assert node.kernel.is_leader
 
-    def test_a_postponed_election_is_never_earlier_than_before(self) -> None:
+    def test_postponing_election_never_moves_deadline_earlier(self) -> None:
         """A stall puts it off, and brings none forward."""
         node = follower()
         node.dice.falls = 1.0
@@ -112,14 +112,14 @@ class TestWhenItStarts:
         node.kernel.postpone_election()
         assert node.kernel.next_deadline() == node.clock.now + LONGEST
 
-    def test_the_time_after_the_next_leader_is_the_usual_one(self) -> None:
+    def test_election_timeout_returns_to_normal_under_next_leader(self) -> None:
         """That the one before was lost a moment ago does not hurry anybody any more."""
         node = follower()
         node.kernel.on_peer_disconnected("n2")
         node.hears("n3", append(2, 3, term=2, prev_term=1))
         assert node.kernel.next_deadline() == node.clock.now + SHORTEST
 
-    def test_a_cluster_of_one_needs_no_second_look(self) -> None:
+    def test_single_node_cluster_elects_itself_after_one_timeout(self) -> None:
         """There is nobody to ask."""
         node = Node()
         assert node.kernel.next_deadline() == node.clock.now + SHORTEST
@@ -128,7 +128,7 @@ class TestWhenItStarts:
         assert (node.kernel.is_leader, node.kernel.term) == (True, 1)
 
     @pytest.mark.parametrize("reads", range(1, 12))
-    def test_a_clock_that_jumps_within_a_tick_starts_no_election(self, reads: int) -> None:
+    def test_clock_jump_within_tick_does_not_skip_pre_vote(self, reads: int) -> None:
         """The deadline passes between two looks at the clock: the others are asked first all the same, however often it comes."""
         node = follower()
         for _ in range(2):
@@ -137,7 +137,7 @@ class TestWhenItStarts:
             assert not any(isinstance(each, VoteRequest) for each in said)
             assert node.kernel.term == 1
 
-    def test_nobody_is_asked_by_a_node_that_is_alone(self) -> None:
+    def test_isolated_node_sends_no_pre_vote_and_has_no_deadline(self) -> None:
         """Nothing but a message can change that, so there is no deadline either."""
         node = follower()
         node.kernel.on_peer_disconnected("n2")
@@ -148,7 +148,7 @@ class TestWhenItStarts:
 
 
 class TestPreVotes:
-    def test_a_majority_of_them_starts_the_election(self) -> None:
+    def test_pre_vote_quorum_starts_election(self) -> None:
         """Of five, two others; one of them who says it twice is one."""
         node = follower("n2", "n3", "n4", "n5")
         node.after(SHORTEST + JUST)
@@ -162,7 +162,7 @@ class TestPreVotes:
         assert node.kernel.term == 2
         assert node.kernel.stats.elections == 1
 
-    def test_those_for_another_round_do_not_count(self) -> None:
+    def test_pre_votes_for_another_round_are_ignored(self) -> None:
         """Neither earlier nor later ones."""
         node = follower()
         assert node.hears("n3", PreVote(2)) == []
@@ -172,7 +172,7 @@ class TestPreVotes:
         assert node.after(0) == []
         assert node.dropped("pre-vote without a question") == 3
 
-    def test_a_leader_that_is_heard_again_makes_them_void(self) -> None:
+    def test_leader_heartbeat_cancels_pending_pre_vote(self) -> None:
         """time 0: n1 asks; time 1: its leader speaks; time 2: an answer comes, late. The leader stays."""
         node = follower()
         node.after(SHORTEST + JUST)
@@ -182,7 +182,7 @@ class TestPreVotes:
         assert node.after(HEARTBEAT) == []
         assert (node.kernel.term, node.kernel.leader) == (1, "n2")
 
-    def test_those_of_the_last_attempt_do_not_count_for_the_next(self) -> None:
+    def test_pre_votes_do_not_carry_over_to_next_attempt(self) -> None:
         """Of five: one answered the first question, one the second."""
         node = follower("n2", "n3", "n4", "n5")
         node.after(SHORTEST + JUST)
@@ -198,7 +198,7 @@ class TestPreVotes:
 class TestTheLeaderLease:
     LEASE = SHORTEST * LEADER_LEASE_FRACTION
 
-    def test_a_follower_that_hears_its_leader_gives_no_vote(self) -> None:
+    def test_follower_refuses_votes_during_leader_lease(self) -> None:
         """Until most of an election time has passed, and no longer."""
         node = follower()
         node.clock.now += self.LEASE - JUST
@@ -213,7 +213,7 @@ class TestTheLeaderLease:
         assert node.hears("n3", VoteRequest(2, 2, 1, is_transfer=False)) == [("n3", Vote(2))]
         assert node.kernel.term == 2
 
-    def test_any_heartbeat_begins_it_anew(self) -> None:
+    def test_empty_heartbeat_renews_leader_lease(self) -> None:
         """Also one that brings nothing."""
         node = follower()
         node.clock.now += self.LEASE
@@ -221,23 +221,23 @@ class TestTheLeaderLease:
         node.clock.now += self.LEASE - JUST
         assert node.hears("n3", PreVoteRequest(2, 2, 1)) == []
 
-    def test_it_does_not_speak_against_the_leader_itself(self) -> None:
+    def test_leader_lease_does_not_block_vote_for_same_leader(self) -> None:
         """Which has lost its leadership, and wants it again."""
         node = follower()
         assert node.hears("n2", PreVoteRequest(2, 2, 1)) == [("n2", PreVote(2))]
 
-    def test_it_ends_with_the_connection(self) -> None:
+    def test_leader_lease_ends_when_leader_connection_closes(self) -> None:
         """A closed socket says that the process has gone."""
         node = follower()
         node.kernel.on_peer_disconnected("n2")
         assert node.hears("n3", PreVoteRequest(2, 2, 1)) == [("n3", PreVote(2))]
 
-    def test_a_transfer_that_the_leader_wants_is_exempt(self) -> None:
+    def test_leadership_transfer_bypasses_leader_lease(self) -> None:
         """It has called for it itself."""
         node = follower()
         assert node.hears("n3", VoteRequest(2, 2, 1, is_transfer=True)) == [("n3", Vote(2))]
 
-    def test_a_leader_that_a_majority_answers_gives_no_vote(self) -> None:
+    def test_leader_with_recent_quorum_acks_refuses_votes(self) -> None:
         """It counts from when it asked them, and not from when it heard them."""
         node = leader("n2", "n3", "n4", "n5")
         sent = {
@@ -259,7 +259,7 @@ class TestAsAVoter:
         ("last", "last_term", "is_given"),
         [(2, 1, False), (3, 1, True), (4, 1, True), (2, 2, True), (9, 0, False)],
     )
-    def test_only_a_log_that_is_as_recent_gets_a_vote(
+    def test_vote_requires_up_to_date_candidate_log(
         self, last: int, last_term: int, is_given: bool
     ) -> None:
         """The later term first, then the longer log. The own one ends with entry 3 of term 1."""
@@ -272,21 +272,23 @@ class TestAsAVoter:
         assert node.kernel.term == 3
 
     @pytest.mark.parametrize(("term", "is_given"), [(0, False), (1, False), (2, True)])
-    def test_who_is_behind_is_told_the_term(self, term: int, is_given: bool) -> None:
+    def test_candidate_with_stale_term_receives_current_term(
+        self, term: int, is_given: bool
+    ) -> None:
         """Without an answer it would ask for ever."""
         node = follower()
         node.clock.now += SHORTEST
         answer = PreVote(2) if is_given else TermNotice(1)
         assert node.hears("n3", PreVoteRequest(term, 9, 1)) == [("n3", answer)]
 
-    def test_a_request_of_an_older_term_gets_no_vote(self) -> None:
+    def test_vote_request_from_older_term_is_refused(self) -> None:
         """Also if the candidate is the leader, or was called."""
         node = follower()
         node.clock.now += SHORTEST
         assert node.hears("n3", VoteRequest(0, 9, 0, is_transfer=True)) == [("n3", TermNotice(1))]
         assert node.dropped("vote request of an older term") == 1
 
-    def test_a_term_has_one_vote(self) -> None:
+    def test_voter_grants_one_vote_per_term(self) -> None:
         """The second candidate gets none, the first one its own again."""
         node = follower()
         node.clock.now += SHORTEST
@@ -308,7 +310,7 @@ class TestAsACandidate:
         return node
 
     @pytest.mark.parametrize("reads", range(1, 12))
-    def test_its_next_election_begins_with_pre_votes_again(self, reads: int) -> None:
+    def test_candidate_restarts_with_pre_vote_after_timeout(self, reads: int) -> None:
         """However the clock jumps while it asks for them."""
         node = self.candidate()
         node.clock.now += SHORTEST + JUST
@@ -316,7 +318,7 @@ class TestAsACandidate:
         assert not any(isinstance(message, VoteRequest) for _, message in node.after(0))
         assert node.kernel.term == 2
 
-    def test_voters_are_counted_in_the_present_term(self) -> None:
+    def test_candidate_counts_each_voter_once_in_current_term_only(self) -> None:
         """Not a vote of another term, nor one twice."""
         node = self.candidate()
         for peer, term in (("n3", 2), ("n3", 2), ("n4", 1), ("n4", 3)):
@@ -330,7 +332,7 @@ class TestAsACandidate:
         assert node.kernel.is_leader
         assert node.host.leaders[-1] == ("n1", 2)
 
-    def test_a_vote_for_a_node_that_has_given_up_counts_for_nothing(self) -> None:
+    def test_vote_is_ignored_after_candidate_steps_down(self) -> None:
         """Somebody else leads that term."""
         node = self.candidate()
         node.hears("n3", Vote(2))
@@ -342,7 +344,7 @@ class TestAsACandidate:
 
 
 class TestACallToStartAnElection:
-    def test_it_is_followed_at_once(self) -> None:
+    def test_transfer_request_starts_election_without_pre_vote(self) -> None:
         """Without a pre-vote, and although a heartbeat has come since. The term after it is an ordinary one again."""
         node = follower()
         node.hears("n2", TimeoutNow(1))
@@ -350,7 +352,7 @@ class TestACallToStartAnElection:
         assert [each for _, each in node.after(0)] == [VoteRequest(2, 2, 1, is_transfer=True)] * 2
         assert [each for _, each in node.after(SHORTEST + JUST)] == [PreVoteRequest(3, 2, 1)] * 2
 
-    def test_whoever_can_ask_nobody_for_a_vote_waits(self) -> None:
+    def test_transfer_target_with_full_connections_delays_election(self) -> None:
         """The connections are full: a node that were always about to stand would do nothing else."""
         node = follower()
         node.hears("n2", TimeoutNow(1))
@@ -362,7 +364,9 @@ class TestACallToStartAnElection:
         assert [each for _, each in node.after(0)] == [VoteRequest(2, 2, 1, is_transfer=True)] * 2
 
     @pytest.mark.parametrize(("peer", "term"), [("n3", 1), ("n2", 0), ("n2", 2)])
-    def test_only_the_leader_of_this_term_may_call(self, peer: str, term: int) -> None:
+    def test_transfer_request_is_accepted_only_from_current_leader(
+        self, peer: str, term: int
+    ) -> None:
         """Anybody else is not listened to."""
         node = follower()
         node.hears(peer, TimeoutNow(term))
@@ -371,7 +375,7 @@ class TestACallToStartAnElection:
 
 
 class TestALeaderOfAnotherTerm:
-    def test_one_of_an_older_term_is_told_the_present_one(self) -> None:
+    def test_leader_of_older_term_is_rejected_with_current_term(self) -> None:
         """And is not followed."""
         node = follower()
         node.hears("n3", TermNotice(4))
@@ -381,7 +385,7 @@ class TestALeaderOfAnotherTerm:
         assert node.kernel.leader is None
         assert node.kernel.last_index == 2
 
-    def test_a_notice_of_a_term_that_is_known_changes_nothing(self) -> None:
+    def test_notice_of_known_term_is_ignored(self) -> None:
         """Nor does it take the leader away."""
         node = follower()
         node.hears("n3", TermNotice(1))

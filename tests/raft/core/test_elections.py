@@ -26,7 +26,7 @@ class TestAClosedConnectionIsAReasonToStand:
     """A process that dies closes its sockets; one that freezes does not."""
 
     @pytest.mark.parametrize("seed", range(40))
-    def test_a_dead_leader_is_followed_within_the_shortest_election_time(self, seed: int) -> None:
+    def test_crashed_leader_is_replaced_within_min_election_timeout(self, seed: int) -> None:
         """Also when the two others stand in the same moment, and split the votes."""
         three = Shielded(seed=seed)
         leader = three.elect()
@@ -34,7 +34,7 @@ class TestAClosedConnectionIsAReasonToStand:
         three.crash(leader)
         assert seconds_until_a_leader(three, besides=leader) < 0.4
 
-    def test_most_of_the_time_it_is_a_tenth_of_a_second(self) -> None:
+    def test_median_failover_after_leader_crash_is_under_150_ms(self) -> None:
         """The median of the same twenty."""
         times = []
         for seed in range(20):
@@ -45,7 +45,7 @@ class TestAClosedConnectionIsAReasonToStand:
             times.append(seconds_until_a_leader(three, besides=leader))
         assert sorted(times)[10] < 0.15
 
-    def test_a_leader_that_lives_is_not_deposed_by_who_lost_the_connection(self) -> None:
+    def test_disconnected_follower_does_not_depose_live_leader(self) -> None:
         """The third node still hears it, and grants no pre-vote."""
         three = Shielded()
         leader = three.elect()
@@ -59,7 +59,7 @@ class TestAClosedConnectionIsAReasonToStand:
         assert three.leader() == leader
         assert {three.kernel(name).term for name in three.names} == {term}
 
-    def test_a_frozen_leader_is_followed_within_an_election_time(self) -> None:
+    def test_frozen_leader_is_replaced_within_election_timeout(self) -> None:
         """Nothing closes; the heartbeats stay away."""
         three = Shielded()
         leader = three.elect()
@@ -70,7 +70,7 @@ class TestAClosedConnectionIsAReasonToStand:
         assert seconds_until_a_leader(three, besides=leader) < 0.95
 
 
-def test_what_a_former_leader_still_says_holds_up_no_proposal() -> None:
+def test_append_from_former_leader_does_not_delay_proposals() -> None:
     """Its entries are of an older term, and the leader has to answer them; it proposes in the same tick all the same."""
     three = Shielded()
     leader = three.elect()
@@ -86,7 +86,7 @@ def test_what_a_former_leader_still_says_holds_up_no_proposal() -> None:
 class TestD20ALeaderWithoutAMajority:
     """It is one no longer within about an election time, and answers nothing meanwhile."""
 
-    def test_it_steps_down(self) -> None:
+    def test_leader_without_quorum_steps_down_after_max_election_timeout(self) -> None:
         """After the longest election time, whatever old answers lie in its buffers."""
         three = Shielded()
         leader = three.elect()
@@ -94,7 +94,7 @@ class TestD20ALeaderWithoutAMajority:
         three.cluster.run_for(0.91)
         assert not three.kernel(leader).is_leader
 
-    def test_while_two_believe_to_lead_only_one_can_answer_a_linearizable_read(self) -> None:
+    def test_partitioned_old_leader_cannot_serve_linearizable_read(self) -> None:
         """A read is an entry: the old leader cannot commit it, so its caller is never answered from the old
         state. time 0: the leader is cut off; time 1: the others have another one, which commits W; time 2:
         the old leader, which still believes to lead, is asked for a read."""
@@ -120,7 +120,7 @@ class TestD20ALeaderWithoutAMajority:
 class TestD19ACutOffNodeReturns:
     """It has heard nothing for a minute."""
 
-    def test_it_does_not_depose_the_leader(self) -> None:
+    def test_rejoining_node_does_not_raise_term_or_depose_leader(self) -> None:
         """Its term has not risen, because nobody granted it a pre-vote."""
         five = Shielded(5)
         leader = five.elect()
@@ -140,7 +140,7 @@ class TestD22Backtracking:
     def _append_requests(self, three: Shielded, peer: str, leader: str) -> list[Append]:
         return [m for m in three.cluster.messages_in_flight(leader, peer) if isinstance(m, Append)]
 
-    def test_two_hundred_divergent_entries_cost_a_few_round_trips(self) -> None:
+    def test_200_divergent_entries_are_repaired_in_few_round_trips(self) -> None:
         """The old leader wrote them alone, cut off; it follows within two heartbeats."""
         three = Shielded()
         old = three.elect()
@@ -162,7 +162,7 @@ class TestD22Backtracking:
         )
         assert three.clock.now - began < 0.25
 
-    def test_a_hundred_thousand_entries_behind(self) -> None:
+    def test_follower_100000_entries_behind_catches_up_in_large_batches(self) -> None:
         """In batches as large as a frame, not one by one."""
         three = Shielded(max_uncommitted_entries=5000)
         leader = three.elect()
@@ -182,7 +182,7 @@ class TestD22Backtracking:
 class TestD36LeadershipTransfer:
     """The leader stops proposing, waits until one peer has everything, and asks it to start an election."""
 
-    def test_it_takes_a_few_round_trips(self) -> None:
+    def test_leadership_transfer_completes_in_few_round_trips(self) -> None:
         """No leader lease check and no pre-vote prevents it, and no heartbeat delays it."""
         three = Shielded()
         leader = three.elect()
@@ -190,7 +190,7 @@ class TestD36LeadershipTransfer:
         assert three.kernel(leader).transfer_leadership()
         assert seconds_until_a_leader(three, besides=leader) < 12 * LATENCY
 
-    def test_under_load_nothing_is_lost_and_what_waits_goes_on_afterwards(self) -> None:
+    def test_leadership_transfer_under_load_loses_no_proposal(self) -> None:
         """What was proposed is committed by the new leader; what was not stays with the host."""
         three = Shielded()
         leader = three.elect()
@@ -205,7 +205,7 @@ class TestD36LeadershipTransfer:
         for name in three.names:
             assert three.hosts[name].payloads == [b"%d" % number for number in range(50)]
 
-    def test_a_target_that_lags_gets_the_whole_log_first(self) -> None:
+    def test_lagging_transfer_target_catches_up_before_election(self) -> None:
         """It is asked only once it has the whole log; without it the vote would be refused."""
         three = Shielded()
         leader = three.elect()
@@ -221,7 +221,7 @@ class TestD36LeadershipTransfer:
             three.cluster.resume_link(leader, other)
         assert seconds_until_a_leader(three, besides=leader) < 0.3
 
-    def test_without_success_the_leader_goes_on_after_a_second(self) -> None:
+    def test_leader_resumes_one_second_after_failed_transfer(self) -> None:
         """The targets acknowledge entries, and start no election."""
         three = Shielded()
         leader = three.elect()
@@ -238,7 +238,7 @@ class TestD36LeadershipTransfer:
         assert three.leader() == leader
         assert three.hosts[leader].payloads == [b"x"]
 
-    def test_only_the_leader_may_call(self) -> None:
+    def test_only_current_leader_can_request_transfer_election(self) -> None:
         """And only in its own term."""
         clock = VirtualClock()
         follower = kernel("n1", ("n2", "n3"), clock=clock)
@@ -252,7 +252,7 @@ class TestD36LeadershipTransfer:
         follower.tick()
         assert [m for _, m in say(follower)] == [VoteRequest(2, 2, 1, is_transfer=True)] * 2
 
-    def test_without_a_connected_peer_it_does_not_begin(self) -> None:
+    def test_transfer_is_refused_without_connected_peer(self) -> None:
         """Said at once."""
         three = Shielded()
         leader = three.elect()

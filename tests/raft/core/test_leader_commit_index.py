@@ -17,13 +17,13 @@ def settled() -> tuple[Shielded, str, str]:
     return three, leader, next(name for name in three.names if name != leader)
 
 
-def test_all_nodes_know_it_once_the_leader_has_committed_in_its_term() -> None:
+def test_all_nodes_learn_commit_index_once_leader_commits_in_its_term() -> None:
     three, leader, _ = settled()
     end = three.kernel(leader).commit_index
     assert [three.kernel(name).leader_commit_index for name in three.names] == [end] * 3
 
 
-def test_a_node_that_starts_again_does_not_believe_its_own_disk() -> None:
+def test_restarted_node_takes_leader_commit_index_from_leader_not_disk() -> None:
     """time 0: it is away while entries are committed, in the same term; time 1: it has started, and applied all that it has;
     time 2: the leader's first append says how far the others are; time 3: it is there."""
     three, leader, away = settled()
@@ -42,7 +42,7 @@ def test_a_node_that_starts_again_does_not_believe_its_own_disk() -> None:
     assert node.leader_commit_index == end
 
 
-def test_what_was_heard_on_an_earlier_connection_does_not_count() -> None:
+def test_leader_commit_index_from_earlier_connection_is_discarded() -> None:
     three, leader, follower = settled()
     assert three.kernel(follower).leader_commit_index is not None
     three.cluster.cut_link(leader, follower)
@@ -53,7 +53,7 @@ def test_what_was_heard_on_an_earlier_connection_does_not_count() -> None:
     )
 
 
-def test_a_new_leader_that_does_not_know_yet_what_was_committed_is_not_believed() -> None:
+def test_new_leaders_commit_index_is_ignored_until_it_commits_in_its_term() -> None:
     """time 0: the leader commits an entry, the others do not hear that it is committed; time 1: it dies; time 2: another is
     elected, whose own entry is not acknowledged yet. What it says may be too little."""
     three, leader, _ = settled()
@@ -83,7 +83,7 @@ def test_a_new_leader_that_does_not_know_yet_what_was_committed_is_not_believed(
     assert all(three.kernel(name).leader_commit_index for name in others)
 
 
-def test_an_older_term_is_not_believed() -> None:
+def test_commit_index_from_older_term_is_ignored() -> None:
     three, leader, follower = settled()
     node = three.kernel(follower)
     before = node.leader_commit_index

@@ -28,7 +28,7 @@ def slow(
 
 
 @pytest.mark.parametrize("where", ["leader", "follower"])
-def test_a_long_entry_is_applied_once_and_in_its_place(where: str) -> None:
+def test_multi_round_entry_is_applied_once_and_in_order(where: str) -> None:
     """Whoever leads goes on to lead, and nothing behind the entry is applied before it."""
     three = Shielded()
     leader = three.elect()
@@ -46,7 +46,7 @@ def test_a_long_entry_is_applied_once_and_in_its_place(where: str) -> None:
     assert (three.leader(), three.kernel(leader).term) == (leader, term)
 
 
-def test_a_node_that_ends_in_the_middle_begins_the_entry_anew() -> None:
+def test_restart_during_multi_round_entry_reapplies_it_from_start() -> None:
     three = Shielded()
     leader = three.elect()
     name = next(each for each in three.names if each != leader)

@@ -114,7 +114,7 @@ AT_THE_BOUNDS: list[Message] = [
 
 
 @pytest.mark.parametrize("message", AT_THE_BOUNDS, ids=lambda each: type(each).__name__)
-def test_the_last_value_that_is_allowed_is_taken(message: Message) -> None:
+def test_message_with_boundary_values_round_trips(message: Message) -> None:
     """It means the same at the other end. With a field more or less it is refused."""
     found = raw(message)
     assert decode(found, ENTRY_BYTES_MAX) == message
@@ -124,7 +124,7 @@ def test_the_last_value_that_is_allowed_is_taken(message: Message) -> None:
 
 
 @pytest.mark.parametrize("message", AT_THE_BOUNDS, ids=lambda each: type(each).__name__)
-def test_no_number_is_negative_or_too_large(message: Message) -> None:
+def test_negative_or_oversized_number_is_rejected_in_every_field(message: Message) -> None:
     """Whichever field it is in."""
     found = raw(message)
     numbers = [place for place, value in enumerate(found) if place and type(value) is int]
@@ -167,13 +167,13 @@ TOO_MUCH: list[Message] = [
 
 
 @pytest.mark.parametrize("message", TOO_MUCH, ids=lambda each: type(each).__name__)
-def test_one_further_is_refused(message: Message) -> None:
+def test_message_just_beyond_bounds_is_rejected(message: Message) -> None:
     """Too long, too many, or against the order of terms."""
     with pytest.raises(MessageError):
         decode(raw(message), ENTRY_BYTES_MAX)
 
 
-def test_an_admission_names_a_node_and_a_directory() -> None:
+def test_admission_entry_carries_node_name_and_directory_id() -> None:
     """In the log as in a message; a name of one letter, and one as long as a name may be."""
     for name in ("n", NAME):
         assert decode_directory_admission_entry(
@@ -186,7 +186,7 @@ def test_an_admission_names_a_node_and_a_directory() -> None:
         decode_directory_admission_entry(encode_directory_admission_entry("", DIRECTORY)[:-1])
 
 
-def test_an_entry_of_the_log_may_be_as_long_as_a_payload_and_its_type() -> None:
+def test_entry_size_limit_excludes_type_byte() -> None:
     """The byte of the type does not count."""
     validate_log_entry(own(ENTRY_BYTES_MAX), ENTRY_BYTES_MAX)
     with pytest.raises(MessageError):
@@ -196,7 +196,7 @@ def test_an_entry_of_the_log_may_be_as_long_as_a_payload_and_its_type() -> None:
 @pytest.mark.parametrize(
     "entry", [[], [1], [1, own(0), 0], [1, "text"], [True, own(0)], [1.0, own(0)], own(0), 1, {}]
 )
-def test_what_is_no_entry_is_refused(entry: object) -> None:
+def test_malformed_entry_is_rejected(entry: object) -> None:
     message = [0, 3, 0, 1, 0, 0, [entry]]
     with pytest.raises(MessageError):
         decode(message, ENTRY_BYTES_MAX)

@@ -53,12 +53,12 @@ LOG = log(5, 1, 1, 3, 3, 3)
         (append(6, 2), LogMismatch(6)),
     ],
 )
-def test_only_what_is_missing_or_in_conflict_is_passed_on(message: Append, plan: object) -> None:
+def test_append_is_trimmed_to_missing_or_conflicting_entries(message: Append, plan: object) -> None:
     """Everything up to entry 5 is committed."""
     assert compare_append_with_log(message, LOG, 5) == plan
 
 
-def test_the_first_entry_of_a_log_is_compared_too() -> None:
+def test_append_is_checked_against_first_log_entry() -> None:
     """There is none before it to go back to."""
     assert compare_append_with_log(append(5, 2), LOG, 4) == LogMismatch(6)
     assert compare_append_with_log(append(5, 1), LOG, 4) == NoNewEntries(5)
@@ -66,7 +66,7 @@ def test_the_first_entry_of_a_log_is_compared_too() -> None:
 
 
 @pytest.mark.parametrize("message", [append(7, 2), append(6, 1, 4), append(5, 1, 1, 4)])
-def test_a_leader_that_contradicts_what_is_committed_stops_the_node(message: Append) -> None:
+def test_append_conflicting_with_committed_entry_stops_node(message: Append) -> None:
     """One entry further it is an ordinary conflict."""
     assert not isinstance(compare_append_with_log(message, LOG, 6), NoNewEntries)
     with pytest.raises(EngineFailure, match="contradicts entry 7, which is committed here"):
@@ -77,14 +77,14 @@ def test_a_leader_that_contradicts_what_is_committed_stops_the_node(message: App
     ("wanted", "match", "following"),
     [(8, 3, 8), (3, 6, 7), (6, 6, 7), (1, 0, 2), (99, 3, 11), (11, 3, 11)],
 )
-def test_a_leader_goes_back_to_where_the_peer_wants_it(
+def test_next_index_follows_peer_hint_between_match_index_and_log_end(
     wanted: int, match: int, following: int
 ) -> None:
     """Never behind what it has acknowledged, nor beyond the own end, which is entry 10."""
     assert next_index_after_rejection(Ack(1, wanted, False, True, 1), match, 10) == following
 
 
-def test_votes_are_of_one_term() -> None:
+def test_vote_tally_resets_in_new_term() -> None:
     """A new term begins without any."""
     voters = VoteTally()
     assert voters.voter_names(-1) == frozenset()
@@ -94,7 +94,7 @@ def test_votes_are_of_one_term() -> None:
     assert (voters.voter_names(4), voters.voter_names(3)) == ({"a"}, frozenset())
 
 
-def test_the_last_entry_may_be_committed_too() -> None:
+def test_append_after_fully_committed_log_is_no_conflict() -> None:
     """What comes behind it contradicts nothing."""
     with pytest.raises(EngineFailure, match="contradicts entry 9"):
         compare_append_with_log(append(8, 3, 4), LOG, 9)

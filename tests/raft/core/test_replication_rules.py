@@ -68,7 +68,7 @@ class TestWhatIsSent:
         missed = appends(node.after(0))["n3"]
         assert (missed.prev_index, len(missed.entries)) == (last + 2, 1)
 
-    def test_a_heartbeat_is_sent_when_it_is_due(self) -> None:
+    def test_heartbeat_is_sent_only_when_due(self) -> None:
         """And not with every tick."""
         node = established()
         node.after(HEARTBEAT + JUST)
@@ -77,7 +77,7 @@ class TestWhatIsSent:
         assert sorted(due) == ["n2", "n3"]
         assert due["n2"].entries == ()
 
-    def test_no_more_is_proposed_than_may_be_uncommitted(self) -> None:
+    def test_proposals_stop_at_uncommitted_entry_limit(self) -> None:
         """The host keeps the rest."""
         node = established(max_uncommitted_entries=3)
         propose(node, *[b"x"] * 5)
@@ -89,14 +89,14 @@ class TestWhatIsSent:
         assert node.kernel.last_index - node.kernel.commit_index == 3
         assert node.host.queue == type(node.host.queue)()
 
-    def test_an_entry_over_the_limit_stops_the_leader(self) -> None:
+    def test_oversized_entry_stops_leader(self) -> None:
         """Its peers would refuse it, and it would never be committed. One at the limit is sent."""
         node = established(max_entry_bytes=10)
         assert appends(propose(node, bytes(10)))
         with pytest.raises(EngineFailure, match="11 bytes was proposed; the limit is 10"):
             propose(node, bytes(11))
 
-    def test_a_peer_whose_connection_is_full_gets_nothing(self) -> None:
+    def test_replication_pauses_while_peer_connection_is_full(self) -> None:
         """Until there is room: then all at once. News of room where it was never full is none."""
         node = established()
         node.kernel.pause_peer("n3")
@@ -108,7 +108,7 @@ class TestWhatIsSent:
         node.kernel.resume_peer("n3")
         assert node.after(0) == []
 
-    def test_a_long_backlog_goes_in_shares(self) -> None:
+    def test_long_backlog_is_sent_in_bounded_batches(self) -> None:
         """The next one when the last has left, so that no more than that is in memory for each peer."""
         payload = bytes(REPLICATION_BYTES_PER_TICK // 4)
         node = established(max_entry_bytes=len(payload))
@@ -125,7 +125,7 @@ class TestWhatIsSent:
             assert sum(share) == 10
             assert max(share) < 8
 
-    def test_what_was_meant_for_a_connection_is_void_without_it(self) -> None:
+    def test_disconnect_discards_pending_appends(self) -> None:
         """The next one begins with what the peer says that it has."""
         node = established()
         node.host.queue.append(b"a")
@@ -135,7 +135,7 @@ class TestWhatIsSent:
         first = [each for each in node.hears("n2", TermNotice(0)) if isinstance(each[1], Append)]
         assert [peer for peer, _ in first] == ["n2"]
 
-    def test_so_is_an_answer(self) -> None:
+    def test_disconnect_discards_pending_responses(self) -> None:
         """Whoever asked asks again. Others get theirs."""
         node = follower()
         node.clock.now += SHORTEST
@@ -147,7 +147,7 @@ class TestWhatIsSent:
 
 
 class TestWhatIsCommitted:
-    def test_a_majority_is_needed_and_enough(self) -> None:
+    def test_entry_commits_exactly_at_quorum(self) -> None:
         """Of five: this node and two others; which ones does not matter."""
         node = established("n2", "n3", "n4", "n5")
         before = node.kernel.commit_index
@@ -162,7 +162,7 @@ class TestWhatIsCommitted:
         node.after(0)
         assert node.host.payloads == [b"a", b"b"]
 
-    def test_the_same_peer_twice_is_one(self) -> None:
+    def test_duplicate_acks_from_one_peer_count_once(self) -> None:
         """Nor does an older acknowledgement take anything back."""
         node = established("n2", "n3", "n4", "n5")
         before = node.kernel.commit_index
@@ -180,7 +180,7 @@ class TestWhatIsCommitted:
         }
 
     @pytest.mark.parametrize(("term", "beyond", "later"), [(0, 0, 0), (1, 1, 0), (1, 0, 1)])
-    def test_what_was_never_asked_for_does_not_count(
+    def test_stale_term_or_unsolicited_ack_does_not_commit(
         self, term: int, beyond: int, later: int
     ) -> None:
         """Of an older term, of an entry that does not exist, or of a message that was not sent yet."""
@@ -194,7 +194,7 @@ class TestWhatIsCommitted:
         node.after(0)
         assert node.host.payloads == [b"a"]
 
-    def test_a_follower_of_a_later_term_ends_the_leadership(self) -> None:
+    def test_leader_steps_down_on_response_from_higher_term(self) -> None:
         """It has voted for somebody else."""
         node = established()
         node.hears("n2", Ack(3, 2, True, False, 1))
@@ -202,7 +202,7 @@ class TestWhatIsCommitted:
 
 
 class TestWithoutAMajority:
-    def test_a_leader_steps_down_after_the_longest_election_time(self) -> None:
+    def test_leader_without_quorum_steps_down_after_max_election_timeout(self) -> None:
         """It counts from when the last answered message was sent; who is connected does not matter."""
         node = established()
         heard_at = node.clock.now
@@ -213,7 +213,7 @@ class TestWithoutAMajority:
             node.after(HEARTBEAT / 2)
         assert not node.kernel.is_leader
 
-    def test_an_old_answer_is_no_fresh_news(self) -> None:
+    def test_delayed_old_ack_does_not_shorten_leader_lease(self) -> None:
         """Time 0: both peers answer. Time 1: an answer comes that lay in a buffer. The leader rejects a candidate all the same."""
         node = established()
         old = node.stamps["n2"]
@@ -228,7 +228,7 @@ class TestWithoutAMajority:
 
 
 class TestAFollower:
-    def test_what_a_leader_says_of_the_log_counts_once_it_has_committed_in_its_term(self) -> None:
+    def test_follower_trusts_commit_index_once_leader_commits_in_its_term(self) -> None:
         """It may know too little before. That this node is behind is certain."""
         node = follower(entries=2)
         node.clock.now += SHORTEST
@@ -242,7 +242,7 @@ class TestAFollower:
         assert node.kernel.leader is None
         assert node.kernel.leader_commit_index is None
 
-    def test_it_commits_no_further_than_it_agrees_with_the_leader(self) -> None:
+    def test_follower_commits_only_prefix_matching_leader(self) -> None:
         """The rest of its log may be another's."""
         node = follower(entries=5)
         node.clock.now += SHORTEST
@@ -250,19 +250,19 @@ class TestAFollower:
         assert node.kernel.commit_index == 3
         assert node.kernel.last_index == 6
 
-    def test_it_commits_no_further_than_it_has_entries(self) -> None:
+    def test_follower_commit_index_is_capped_at_its_last_entry(self) -> None:
         """However far the leader is."""
         node = follower(entries=1)
         node.hears("n2", append(2, 4, commit=99, stamp=2))
         assert node.kernel.commit_index == 4
 
-    def test_what_it_has_already_is_not_appended_again(self) -> None:
+    def test_follower_skips_duplicate_entries_in_append(self) -> None:
         """The leader has gone back a little, and sends old and new entries together."""
         node = follower(entries=4)
         assert node.hears("n2", append(3, 7, stamp=2)) == [("n2", Ack(1, 8, True, False, 2))]
         assert node.kernel.last_index == 7
 
-    def test_what_is_committed_is_applied_in_the_next_round(self) -> None:
+    def test_committed_entries_are_applied_in_next_round(self) -> None:
         """Which is due at once."""
         node = follower()
         node.kernel.receive("n2", append(2, 3, commit=3, stamp=2))
@@ -271,7 +271,7 @@ class TestAFollower:
         assert node.kernel.applied_index == 3
         assert (node.kernel.next_deadline() or 0.0) > node.clock.now
 
-    def test_a_promise_to_a_former_leader_is_not_kept(self) -> None:
+    def test_pending_ack_to_former_leader_is_dropped_on_term_change(self) -> None:
         """Time 0: an entry is taken from n2, leader of term 1. Time 1, before the answer has left: there is a term 4."""
         node = follower()
         node.kernel.receive("n2", append(2, 3, stamp=2))
@@ -279,7 +279,7 @@ class TestAFollower:
         assert node.dropped("ack of an older term") == 1
 
 
-def test_a_peer_that_lags_still_needs_old_entries() -> None:
+def test_connected_lagging_peer_holds_back_log_compaction() -> None:
     """As long as it is connected: another one gets a snapshot. The last entry that it has may go."""
     node = established()
     has = node.kernel.last_index
@@ -292,7 +292,7 @@ def test_a_peer_that_lags_still_needs_old_entries() -> None:
 
 
 class TestATransferOfTheLeadership:
-    def test_the_one_with_the_whole_log_is_asked_again_and_again(self) -> None:
+    def test_transfer_request_is_retried_to_caught_up_peer_until_timeout(self) -> None:
         """Every quarter of a second, until it is given up; nothing is proposed meanwhile."""
         node = established()
         propose(node, b"a")
@@ -319,7 +319,7 @@ class TestATransferOfTheLeadership:
         node.after(0)
         assert not node.host.queue
 
-    def test_it_ends_with_the_term(self) -> None:
+    def test_leadership_transfer_ends_on_term_change(self) -> None:
         """Whoever leads then has nothing to do with it."""
         node = established()
         assert node.kernel.transfer_leadership()

@@ -24,7 +24,7 @@ FAST = 0.001
 class TestSlowLeader:
     @pytest.mark.parametrize("seconds", [0.05, 0.35])
     @pytest.mark.parametrize("interval", [0.01, 0.25, 2.0])
-    def test_it_logs_the_cause_and_transfers_leadership_once(
+    def test_slow_disk_leader_logs_cause_and_transfers_leadership_once(
         self, seconds: float, interval: float, caplog: pytest.LogCaptureFixture
     ) -> None:
         cluster = SlowCluster(interval=interval)
@@ -43,7 +43,7 @@ class TestSlowLeader:
     @pytest.mark.parametrize(
         ("seconds", "count", "transfers"), [(0.3, 2, 0), (0.3, 3, 1), (0.401, 1, 0), (0.401, 2, 1)]
     )
-    def test_a_few_long_syncs_in_a_row_suffice(
+    def test_consecutive_slow_fsyncs_trigger_leadership_transfer(
         self, seconds: float, count: int, transfers: int
     ) -> None:
         cluster = SlowCluster()
@@ -53,7 +53,7 @@ class TestSlowLeader:
         cluster.run_for(15)
         assert node.kernel.timing.slow_disk_transfers == transfers
 
-    def test_it_proposes_at_once_when_it_leads_again_after_a_hung_sync(self) -> None:
+    def test_leader_reelected_after_hung_fsync_proposes_immediately(self) -> None:
         cluster = SlowCluster(interval=0.05)
         hung = cluster.roles()[0]
         durations = iter([20.0])
@@ -68,7 +68,7 @@ class TestSlowLeader:
         assert cluster.leader is hung
         assert cluster.longest_gap(2) < 0.2
 
-    def test_it_serves_its_clients_through_the_new_leader_before_it_stores_the_term(self) -> None:
+    def test_slow_old_leader_applies_new_leaders_entries_before_persisting_term(self) -> None:
         cluster = SlowCluster()
         old, term = cluster.roles()[0], cluster.term
         cluster.set_disks(0.3, old)
@@ -83,7 +83,7 @@ class TestSlowLeader:
         cluster.run_for(0.1)
         assert old.journal.copy_after_crash().getCurrentTerm() == term + 1
 
-    def test_it_transfers_if_few_syncs_are_slow_but_block_it_most_of_the_time(self) -> None:
+    def test_leader_transfers_when_rare_slow_fsyncs_block_most_of_the_time(self) -> None:
         cluster = SlowCluster(interval=0.02)
         slow = cluster.roles()[0]
         slow.sync_seconds = lambda: 0.2 if slow.journal.sync_count % 10 == 0 else FAST
@@ -92,7 +92,7 @@ class TestSlowLeader:
 
     @pytest.mark.parametrize("fault", ["slow", "lagging"])
     @pytest.mark.parametrize("unfit", [1, 2])
-    def test_it_never_chooses_a_slow_or_lagging_voter(self, fault: str, unfit: int) -> None:
+    def test_transfer_never_targets_slow_or_lagging_voter(self, fault: str, unfit: int) -> None:
         cluster = SlowCluster()
         nodes, term = cluster.roles(), cluster.term
         cluster.set_disks(0.09, nodes[0])
@@ -104,7 +104,7 @@ class TestSlowLeader:
         assert (cluster.leader, cluster.term) == (nodes[3 - unfit], term + 1)
 
     @pytest.mark.parametrize("followers", [0.09, 0.045])
-    def test_it_stays_unless_a_voter_is_much_faster(self, followers: float) -> None:
+    def test_slow_leader_stays_unless_another_voter_is_much_faster(self, followers: float) -> None:
         cluster = SlowCluster()
         term = cluster.term
         cluster.set_disks(followers)
@@ -112,14 +112,14 @@ class TestSlowLeader:
         cluster.run_for(15)
         assert cluster.term == term
 
-    def test_it_stays_if_the_election_would_wait_for_a_very_slow_voter(self) -> None:
+    def test_slow_leader_stays_if_election_needs_very_slow_voter(self) -> None:
         cluster = SlowCluster()
         term = cluster.term
         cluster.set_disks(2.0, *cluster.roles()[:2])
         assert cluster.longest_gap(30) < 5
         assert cluster.term == term
 
-    def test_it_stays_if_all_disks_are_slow_at_random(self) -> None:
+    def test_leader_stays_when_all_disks_are_randomly_slow(self) -> None:
         cluster = SlowCluster()
         term = cluster.term
         for node in cluster.nodes.values():
@@ -127,7 +127,9 @@ class TestSlowLeader:
         cluster.run_for(60)
         assert cluster.term == term
 
-    def test_it_stays_after_single_slow_syncs(self, caplog: pytest.LogCaptureFixture) -> None:
+    def test_leader_stays_after_isolated_slow_fsyncs(
+        self, caplog: pytest.LogCaptureFixture
+    ) -> None:
         cluster = SlowCluster()
         node, term = cluster.roles()[0], cluster.term
         node.sync_seconds = lambda: 0.25 if node.journal.sync_count % 8 == 0 else FAST
@@ -135,7 +137,7 @@ class TestSlowLeader:
         assert cluster.term == term
         assert "disk_slow" not in caplog.messages
 
-    def test_transfers_become_rare_if_the_fault_follows_the_leader(self) -> None:
+    def test_transfers_back_off_when_every_new_leader_turns_slow(self) -> None:
         cluster = SlowCluster()
         for node in cluster.nodes.values():
             node.sync_seconds = lambda node=node: 0.08 if node.kernel.is_leader else FAST
@@ -181,7 +183,7 @@ class TestBackoff:
         assert cluster.leader is old
 
     @pytest.mark.parametrize("seconds", [0.5, 2.0])
-    def test_slow_disks_can_elect_a_leader(self, seconds: float) -> None:
+    def test_cluster_with_slow_disks_elects_leader(self, seconds: float) -> None:
         cluster = SlowCluster()
         cluster.set_disks(seconds)
         cluster.run_for(3 * seconds)
@@ -204,7 +206,7 @@ class TestBackoff:
         cluster.roles()[0].is_running = False
         assert cluster.longest_gap(25 * latency) < 20 * latency
 
-    def test_timeouts_recover_and_failover_is_fast_again(
+    def test_backed_off_timeouts_recover_and_restore_fast_failover(
         self, caplog: pytest.LogCaptureFixture
     ) -> None:
         caplog.set_level(logging.INFO)
@@ -252,12 +254,12 @@ class TestLateResponses:
             node.hears("n2", Ack(1, 3, True, False, stamp))
             assert node.kernel.is_leader is not has_successor
 
-    def test_an_acknowledgement_makes_no_follower_a_leader(self) -> None:
+    def test_ack_does_not_make_follower_leader(self) -> None:
         node = follower()
         node.hears("n3", Ack(1, 3, True, False, 0))
         assert node.kernel.leader == "n2"
 
-    def test_a_candidate_repeats_its_request_on_a_new_connection(self) -> None:
+    def test_candidate_resends_vote_request_after_reconnect(self) -> None:
         node = Node("n2", "n3")
         node.after(SHORTEST + JUST)
         node.hears("n2", PreVote(1))

@@ -53,7 +53,7 @@ def stock_entries(*commands: bytes) -> dict[str, Any]:
 
 
 class TestD14CodeVersionsAndNumbersOfMethods:
-    def test_stock_applies_later_entries_twice_when_it_does_not_know_a_version(
+    def test_stock_applies_later_entries_twice_after_unknown_code_version(
         self, clock: VirtualClock
     ) -> None:
         """The rest of its log is counted one entry too low from then on."""
@@ -64,7 +64,7 @@ class TestD14CodeVersionsAndNumbersOfMethods:
         follower.tick()
         assert follower.applied == ["first", "second", "third", "third"]
 
-    def test_stock_calls_another_method_once_one_was_added(self, clock: VirtualClock) -> None:
+    def test_stock_replays_wrong_method_after_method_is_added(self, clock: VirtualClock) -> None:
         """time 0: "put" is the only method and has number 0; time 1: the next release has "pop" as well; time 2: it replays."""
 
         class NextRelease(Replica):
@@ -83,7 +83,9 @@ class TestD14CodeVersionsAndNumbersOfMethods:
         after.tick()
         assert after.applied == ["credit was taken away"]
 
-    def test_ours_has_neither_versions_nor_numbers(self, clock: VirtualClock) -> None:
+    def test_holdfast_rejects_code_version_and_method_number_entries(
+        self, clock: VirtualClock
+    ) -> None:
         """Both kinds of entries are refused before they are in the log, and the host's bytes come as they were written, once."""
         for command in (VERSION + pickle.dumps(1), put("first")):
             with pytest.raises(MessageError):
@@ -98,7 +100,7 @@ class TestD14CodeVersionsAndNumbersOfMethods:
 
 
 class TestD21CallbacksThatAreNeverCalled:
-    def test_stock_never_answers_what_was_lost_with_a_connection(self) -> None:
+    def test_stock_never_answers_command_lost_with_connection(self) -> None:
         """time 0: a follower forwards a command; time 1: the connection breaks and comes back, to the same leader. Nobody asks
         again, and nobody tells the caller."""
         three = Three()
@@ -120,7 +122,7 @@ class TestD21CallbacksThatAreNeverCalled:
         assert outcomes == []
         assert "lost" not in three.node(leader).applied
 
-    def test_stock_executes_what_its_caller_has_given_up(self, clock: VirtualClock) -> None:
+    def test_stock_executes_command_after_caller_timed_out(self, clock: VirtualClock) -> None:
         """time 0: there is no leader; time 1: the caller gives up; an hour later there is one, and it is done."""
         node = stock("n1", TWO, clock=clock, commandsWaitLeader=True)
         outcomes: list[Any] = []
@@ -139,7 +141,7 @@ def joined(name: str) -> bytes:
 
 
 class TestD28ThreeListsOfMembers:
-    def test_stock_is_elected_by_two_of_five_after_a_restart(self, clock: VirtualClock) -> None:
+    def test_stock_elects_with_two_of_five_votes_after_restart(self, clock: VirtualClock) -> None:
         """time 0: n4 and n5 have joined through the log, five nodes have committed it; time 1: n1 is killed within the second in
         which the library stores its commit index, and starts with the three members of its constructor; time 2: one vote of
         another makes it the leader, while n3, n4 and n5 are a majority of five."""
@@ -154,16 +156,14 @@ class TestD28ThreeListsOfMembers:
         lead_stock(after, clock, "n2")
         assert after.is_leader
 
-    def test_stock_counts_a_member_that_has_nothing(self, clock: VirtualClock) -> None:
+    def test_stock_lets_new_member_with_empty_log_vote(self, clock: VirtualClock) -> None:
         """A new member votes for whoever asks first, before it has a single entry."""
         new = stock("n4", ("n1", "n2", "n3"), clock=clock, dynamicMembershipChange=True)
         vote = {"type": "request_vote", "term": 9, "last_log_index": 1, "last_log_term": 0}
         new.receive("n1", vote)
         assert [message["type"] for _, message in new.take()] == ["response_vote"]
 
-    def test_ours_has_the_members_of_its_configuration_whatever_is_in_a_log(
-        self, clock: VirtualClock
-    ) -> None:
+    def test_holdfast_rejects_pysyncobj_membership_entries(self, clock: VirtualClock) -> None:
         with pytest.raises(MessageError):
             validate_log_entry(joined("n4"), entry_bytes_max=1000)
         node = kernel("n1", TWO, clock=clock)
@@ -176,13 +176,13 @@ class TestD28ThreeListsOfMembers:
 class TestD29TheLibrarysLockManager:
     """Applied directly: this is what every replica does with such an entry."""
 
-    def test_stock_gives_a_lock_away_that_is_held(self) -> None:
+    def test_stock_grants_held_lock_to_client_with_fast_clock(self) -> None:
         """B's clock is 20 s fast. A has asked a second ago and holds the lock for another 9 s by every honest clock."""
         locks = pysyncobj.batteries._ReplLockManagerImpl(10.0)
         assert locks.acquire("k", "A", 1000.0, _doApply=True)
         assert locks.acquire("k", "B", 1001.0 + 20.0, _doApply=True)
 
-    def test_stock_deletes_the_locks_of_others_when_one_prolongs_its_own(self) -> None:
+    def test_stock_renewal_deletes_locks_of_other_clients(self) -> None:
         locks = pysyncobj.batteries._ReplLockManagerImpl(10.0)
         assert locks.acquire("k", "A", 1000.0, _doApply=True)
         assert locks.acquire("other", "B", 1001.0 + 20.0, _doApply=True)
@@ -190,7 +190,7 @@ class TestD29TheLibrarysLockManager:
         locks.prolongate("B", 1002.0 + 20.0, _doApply=True)
         assert not locks.isAcquired("k", "A", 1002.0)
 
-    def test_ours_knows_no_clock_of_a_client(self) -> None:
+    def test_holdfast_lock_expiry_ignores_client_clocks(self) -> None:
         """Whoever asks, the lock is held until cluster time says that it is not; and the next holder has a higher token."""
         machine = Machine()
 
@@ -238,7 +238,9 @@ class TestD30TheClockInSuspend:
         monkeypatch.setattr(time, "clock_gettime", machine)
         return machine
 
-    def test_stock_believes_that_no_time_has_passed(self, machine: SuspendedMachine) -> None:
+    def test_stock_leader_keeps_leading_after_hour_of_suspend(
+        self, machine: SuspendedMachine
+    ) -> None:
         """An hour later it is still the leader, in the term of then."""
         leader = stock("n1", TWO, clock=the_librarys_clock)
         machine.awake(1)
@@ -250,7 +252,7 @@ class TestD30TheClockInSuspend:
         assert leader.is_leader
         assert leader.raft.hasQuorum
 
-    def test_ours_steps_down_at_once(self, machine: SuspendedMachine) -> None:
+    def test_holdfast_leader_steps_down_after_suspend(self, machine: SuspendedMachine) -> None:
         assert boot_clock.args == (time.CLOCK_BOOTTIME,)
         leader = kernel("n1", TWO, clock=partial(machine, *boot_clock.args))
         machine.awake(1)

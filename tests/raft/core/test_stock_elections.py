@@ -42,7 +42,7 @@ class Three:
         return self.leaders()[0]
 
 
-def test_d19_stock_deposes_a_healthy_leader_for_a_node_that_was_cut_off() -> None:
+def test_d19_stock_rejoining_node_deposes_healthy_leader() -> None:
     """It stands alone, again and again; when it is back, its term is the highest, and everybody follows that."""
     three = Three()
     leader = three.elect()
@@ -53,7 +53,7 @@ def test_d19_stock_deposes_a_healthy_leader_for_a_node_that_was_cut_off() -> Non
     assert three.node(third).term > term
 
 
-def test_d20_stock_takes_old_answers_for_news() -> None:
+def test_d20_stock_resumed_leader_counts_stale_acks_as_quorum() -> None:
     """time 0: a leader is stopped; time 1: five seconds pass, in which another may be elected; time 2: it goes on, reads what had
     lain in its sockets, and still believes that a majority is with it."""
     three = Three()
@@ -71,7 +71,7 @@ def test_d20_stock_takes_old_answers_for_news() -> None:
     assert node.is_leader
 
 
-def test_d25_stock_stands_for_election_with_the_leaders_heartbeat_unread() -> None:
+def test_d25_stock_starts_election_with_unread_heartbeat() -> None:
     """The heartbeat is there, but the tick looks at its deadline first."""
     clock = VirtualClock()
     follower = stock("n1", ("n2", "n3"), clock=clock)
@@ -83,7 +83,7 @@ def test_d25_stock_stands_for_election_with_the_leaders_heartbeat_unread() -> No
     assert "request_vote" in said
 
 
-def test_d27_stock_probes_with_nothing_beyond_the_end_of_its_log() -> None:
+def test_d27_stock_sends_empty_probe_beyond_its_log_end() -> None:
     """A follower with a longer log sends it there."""
     three = Three()
     leader = three.elect()
@@ -103,7 +103,7 @@ def test_d27_stock_probes_with_nothing_beyond_the_end_of_its_log() -> None:
     assert all(message.get("prevLogIdx") is None for message in probes)
 
 
-def test_d36_stock_does_not_hand_over_while_anything_is_unacknowledged() -> None:
+def test_d36_stock_does_not_transfer_leadership_with_unacked_entries() -> None:
     """Which under load is always."""
     three = Three()
     leader = three.elect()

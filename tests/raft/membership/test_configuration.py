@@ -30,7 +30,7 @@ from holdfast_coordinator.raft.membership.configuration import (
 TWO = (Member("n1", ("10.0.0.1", 7701), "http://10.0.0.1:7601", directory="ab" * 16), Member("n2"))
 
 
-def test_a_snapshot_says_who_belongs_only_if_that_ever_changed() -> None:
+def test_snapshot_includes_configuration_only_after_membership_change() -> None:
     """Snapshots of a cluster that never changed have the bytes that they always had."""
     assert (
         build_snapshot_payload(None, b"state")
@@ -42,7 +42,7 @@ def test_a_snapshot_says_who_belongs_only_if_that_ever_changed() -> None:
     assert split_snapshot_payload(build_snapshot_payload(changed, b"state")) == (changed, b"state")
 
 
-def test_a_name_may_be_one_letter() -> None:
+def test_member_name_of_min_and_max_length_is_accepted() -> None:
     """And as long as a file name."""
     for name in ("a", "n" * 64):
         members = (Member(name),)
@@ -71,14 +71,14 @@ def fields(**changed: object) -> list[object]:
         [fields(name=f"n{number}") for number in range(MEMBERS_MAX + 1)],
     ],
 )
-def test_what_no_leader_writes_is_refused(members: list[object]) -> None:
+def test_invalid_configuration_is_rejected(members: list[object]) -> None:
     """Nobody, one twice, no order, no vote, a field out of range, or too many."""
     with pytest.raises(ConfigurationDecodeError):
         decode_configuration(1, msgpack.packb([1, 0, members]))
 
 
 @given(st.binary(max_size=60))
-def test_any_bytes_are_refused_or_mean_what_they_say(data: bytes) -> None:
+def test_arbitrary_bytes_are_rejected_or_decode_faithfully(data: bytes) -> None:
     """Nothing else is raised."""
     try:
         found = decode_configuration(1, data)
@@ -93,7 +93,7 @@ LARGEST = {
 }  # fmt: skip
 
 
-def test_the_largest_members_fit() -> None:
+def test_configuration_at_all_limits_is_decoded() -> None:
     """As many as there may be, each with the longest names, and the last epoch."""
     for changed in ({key: value} for key, value in LARGEST.items()):
         assert len(decode_configuration(1, msgpack.packb([1, 0, [fields(**changed)]])).members) == 1
@@ -109,7 +109,7 @@ def test_the_largest_members_fit() -> None:
         {"http": LARGEST["http"] + "u"}, {"id": "ab" * 15}, {"id": "ab" * 17}, {"at": NUMBER_MAX},
     ],
 )  # fmt: skip
-def test_one_further_is_refused(changed: dict[str, object]) -> None:
+def test_configuration_field_beyond_limit_is_rejected(changed: dict[str, object]) -> None:
     """Of each field; and of the epoch."""
     with pytest.raises(ConfigurationDecodeError):
         decode_configuration(1, msgpack.packb([1, 0, [fields(**changed)]]))
@@ -118,7 +118,7 @@ def test_one_further_is_refused(changed: dict[str, object]) -> None:
             decode_configuration(1, msgpack.packb([1, epoch, [fields()]]))
 
 
-def test_half_of_the_voters_are_no_majority() -> None:
+def test_half_of_voters_is_not_quorum() -> None:
     """Nobody counts who has no vote, nor anybody twice."""
     four = frozenset(["n1", "n2", "n3", "n4"])
     assert not is_majority(["n1", "n2", "n2", "n9"], four)
@@ -129,7 +129,7 @@ def test_half_of_the_voters_are_no_majority() -> None:
     assert not VoterSet("n9", four).has_quorum_with(["n2", "n4"])
 
 
-def test_a_later_cluster_yml_knows_better_where_nodes_are() -> None:
+def test_cluster_yml_with_newer_epoch_overrides_logged_addresses() -> None:
     """Than the log does; one of the same epoch does not, unless the members were never written."""
     places = {"n1": Member("n1", ("new", 1), "http://new"), "n9": Member("n9", ("else", 9))}
     written = Configuration(17, TWO, epoch=2)
@@ -140,7 +140,7 @@ def test_a_later_cluster_yml_knows_better_where_nodes_are() -> None:
     assert resolve_member_addresses(initial_configuration(["n1"]), places, 0) == (places["n1"],)
 
 
-def test_a_configuration_that_is_cut_off_is_refused() -> None:
+def test_truncated_configuration_is_rejected() -> None:
     """Wherever that is in front of the state."""
     whole = build_snapshot_payload(Configuration(17, TWO), b"")
     assert split_snapshot_payload(whole) == (Configuration(17, TWO), b"")

@@ -64,7 +64,9 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Engines]:
         await engines.stop(name)
 
 
-async def test_a_lost_directory_is_refused_counted_admitted_and_caught_up(cluster: Engines) -> None:
+async def test_node_with_lost_directory_is_refused_until_admitted_then_catches_up(
+    cluster: Engines,
+) -> None:
     """Asked at a node that does not lead; the flag to found a cluster does not help the newcomer."""
     with pytest.raises(AdminRefused, match="nothing to replace"):
         await cluster.engines["n1"].replace_node("n3")
@@ -93,7 +95,7 @@ async def test_a_lost_directory_is_refused_counted_admitted_and_caught_up(cluste
     await until(lambda: leader.match_index["n3"] == leader.last_index)
 
 
-async def test_the_leadership_moves_when_any_node_is_asked(cluster: Engines) -> None:
+async def test_leadership_transfer_can_be_requested_at_any_node(cluster: Engines) -> None:
     """By a node that does not lead; and by a leader that is about to stop."""
     first = cluster.leader()
     assert first is not None

@@ -47,7 +47,7 @@ def test_members_reported_by_a_peer_do_not_end_the_bootstrap(start, admission, r
     assert leader.newcomers == {"n5": directory_id("n5")}
 
 
-def test_a_founder_ends_its_bootstrap_after_meeting_a_reported_node(start):
+def test_founder_ends_bootstrap_after_handshake_with_reported_member(start):
     n1, n2, n3 = (start(name, NAMES[:3]) for name in NAMES[:3])
     n1.record_initial_member_directory("n3", directory_id("n3"))
     assert handshake(n1, n2)

@@ -134,7 +134,7 @@ async def test_a_node_with_an_outdated_file_replays_with_the_stored_limits(three
 @pytest.mark.parametrize(
     "copy", [None, b"\xff{", encode_limits(TWO)], ids=["absent", "bad", "other"]
 )
-async def test_without_a_usable_copy_only_the_old_values_start_the_node(make, copy):
+async def test_node_without_stored_limits_starts_only_with_original_values(make, copy):
     """A directory of an older version has only the digest. One start with the old values completes it."""
     cluster = make("n1")
     await cluster.start("n1", THREE)
@@ -149,7 +149,7 @@ async def test_without_a_usable_copy_only_the_old_values_start_the_node(make, co
     assert (await cluster.start("n1", TWO)).limits == THREE
 
 
-async def test_founders_with_other_limits_refuse_each_other_until_the_file_is_corrected(make):
+async def test_founders_with_different_limits_refuse_each_other_until_corrected(make):
     cluster = make("n1", "n2")
     await cluster.start("n1", THREE)
     await cluster.start("n2", TWO)
@@ -171,7 +171,7 @@ async def test_a_new_disk_adopts_the_limits_before_its_first_entry_and_keeps_the
     assert (await three.start("n3", TWO)).limits == THREE
 
 
-async def test_a_node_that_restarts_between_admission_and_adoption_starts_over(three):
+async def test_restart_between_admission_and_limits_adoption_repeats_adoption(three):
     """The leader is connected and sends entries, but none is accepted until the limits have arrived."""
     three.hosts["n1"].report = three.hosts["n2"].report = False
     host = await three.replace_disk_of_n3(TWO)

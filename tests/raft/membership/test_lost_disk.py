@@ -56,7 +56,7 @@ def schedule(cluster: Gated) -> tuple[str, str, str]:
 class TestD37ALostDiskVotes:
     """E is acknowledged by L and F, G is cut off; F's disk is lost; L dies; F (empty) meets G."""
 
-    def test_stock_loses_the_entry(self) -> None:
+    def test_stock_loses_committed_entry_when_wiped_node_votes(self) -> None:
         """F and G elect one of them; E was acknowledged, and is gone."""
         clock = VirtualClock()
         journals = {name: MemoryJournal() for name in NAMES}
@@ -96,7 +96,9 @@ class TestD37ALostDiskVotes:
         assert node(follower).applied == node(third).applied == ["later"]
 
     @pytest.mark.parametrize("bootstrap", [False, True])
-    def test_ours_refuses_it_whatever_flag_it_was_started_with(self, bootstrap: bool) -> None:
+    def test_holdfast_refuses_wiped_node_regardless_of_bootstrap_flag(
+        self, bootstrap: bool
+    ) -> None:
         """Without L there is no majority, so nothing is granted; with L back, E is there."""
         cluster = Gated()
         leader, follower, third = schedule(cluster)
@@ -115,7 +117,7 @@ class TestD37ALostDiskVotes:
         assert cluster.hosts[third].payloads == [b"E"]
         assert cluster.kernel(follower).last_index == 1
 
-    def test_ours_admits_it_when_told_and_it_has_everything_before_it_votes(self) -> None:
+    def test_holdfast_admitted_node_catches_up_before_voting(self) -> None:
         """replace-node, catching up, a later term: then L may die, and E survives."""
         cluster = Gated()
         leader, follower, third = schedule(cluster)
@@ -135,7 +137,7 @@ class TestD37ALostDiskVotes:
         for name in (follower, third):
             assert cluster.hosts[name].payloads == [b"E", b"F"]
 
-    def test_ours_needs_a_majority_without_it_to_admit_it(self) -> None:
+    def test_holdfast_admission_needs_quorum_without_wiped_node(self) -> None:
         """With G still cut off, L alone cannot admit F, and F gets no connection by waiting."""
         cluster = Gated()
         leader, follower, _ = schedule(cluster)
@@ -148,7 +150,7 @@ class TestD37ALostDiskVotes:
         assert cluster.leader() is None
         assert cluster.kernel(follower).last_index == 1
 
-    def test_the_old_directory_is_refused_once_its_successor_stands_in_the_log(self) -> None:
+    def test_old_directory_is_refused_once_replacement_is_logged(self) -> None:
         """Or both could serve as the same voter: the old one is found again after the replacement."""
         cluster = Gated()
         leader, follower, third = schedule(cluster)
@@ -165,7 +167,7 @@ class TestD37ALostDiskVotes:
         for name in (leader, third):
             assert cluster.books[name].check_peer(follower, old).code == DIRECTORY_MISMATCH
 
-    def test_founders_elect_nobody_before_all_have_met(self) -> None:
+    def test_founders_elect_no_leader_until_all_have_connected(self) -> None:
         """Two of three would be a majority; but they could not tell the third from its replacement."""
         cluster = Gated()
         cluster.crash("n3")
@@ -179,7 +181,7 @@ class TestD37ALostDiskVotes:
         cluster.start("n3")
         cluster.elect()
 
-    def test_five_nodes_go_on_while_one_is_replaced(self) -> None:
+    def test_five_node_cluster_stays_available_during_node_replacement(self) -> None:
         """And the replaced one counts afterwards, when two others are gone."""
         cluster = Gated(("n1", "n2", "n3", "n4", "n5"))
         leader = cluster.elect()
@@ -224,7 +226,7 @@ class TestWhatAnAdmittedNodeMayDo:
         say(made)
         return made, book
 
-    def test_it_neither_votes_nor_pre_votes_nor_stands(
+    def test_admitted_node_neither_votes_nor_campaigns_while_catching_up(
         self, newcomer: tuple[Kernel, PeerRegistry]
     ) -> None:
         """However long it hears nothing, and whoever asks; but it learns the term."""
@@ -238,7 +240,7 @@ class TestWhatAnAdmittedNodeMayDo:
         assert node.term == 7
         assert node.stats.elections == 0
 
-    def test_it_votes_in_the_term_after_the_one_in_which_it_has_its_admission_committed(
+    def test_admitted_node_votes_from_term_after_its_admission_commits(
         self, newcomer: tuple[Kernel, PeerRegistry]
     ) -> None:
         """Not in that term itself: an earlier life of it may have voted there."""
@@ -255,7 +257,9 @@ class TestWhatAnAdmittedNodeMayDo:
         node.receive("n3", VoteRequest(5, 3, 4))
         assert say(node) == [("n3", PreVote(5)), ("n3", Vote(5))]
 
-    def test_it_remembers_that_over_a_restart(self, newcomer: tuple[Kernel, PeerRegistry]) -> None:
+    def test_admitted_node_voting_term_survives_restart(
+        self, newcomer: tuple[Kernel, PeerRegistry]
+    ) -> None:
         """On disk before it votes."""
         _, book = newcomer
         book.enable_voting_if_caught_up(commit_index=3, term=4)
@@ -271,7 +275,7 @@ def through_verdict(admission: int) -> HandshakeVerdict:
     return HandshakeVerdict(ACCEPTED, admission)
 
 
-def test_a_leader_counts_an_admitted_node_from_its_admission_on() -> None:
+def test_leader_counts_admitted_nodes_acks_only_from_admission_index() -> None:
     """Acknowledgements below it move the leader on, and commit nothing."""
     clock = VirtualClock()
     book = Place(1).open_book("n1", bootstrap=True)
@@ -314,7 +318,7 @@ class TestThePeerBook:
             for place, name in enumerate(NAMES, 1)
         }
 
-    def test_the_boots_of_an_admitted_directory_come_after_all_earlier_ones(self) -> None:
+    def test_admitted_directory_boot_numbers_exceed_all_earlier_ones(self) -> None:
         """Callers are told of outcomes by (node, boot, sequence): a new directory must not name one again."""
         place = Place(1)
         founder = place.open_book("n1", bootstrap=True)
@@ -326,7 +330,7 @@ class TestThePeerBook:
         again.record_new_directory("n1", 9, again.directory)
         assert again.boot_id(1) > newcomer.boot_id(2_000)
 
-    def test_a_founder_votes_when_it_has_met_all(self) -> None:
+    def test_founder_votes_only_after_handshake_with_all_founders(self) -> None:
         """Not before: whoever votes must know which directories to refuse."""
         books = self.founders()
         assert handshake(books["n1"], books["n2"])
@@ -339,7 +343,7 @@ class TestThePeerBook:
         assert handshake(books["n2"], books["n3"])
         assert books["n2"].may_vote(1)
 
-    def test_a_newcomer_is_refused_by_founders_and_members_and_newcomers(self) -> None:
+    def test_unadmitted_node_is_refused_by_founders_members_and_new_nodes(self) -> None:
         """It was not told to found anything, and nobody has admitted it."""
         books = self.founders()
         late = Place(7).open_book("n3", bootstrap=False)
@@ -349,13 +353,13 @@ class TestThePeerBook:
         other = Place(8).open_book("n2", bootstrap=False)
         assert other.check_peer("n3", late.build_introduction()).code == NEW_DIRECTORY
 
-    def test_nodes_with_other_limits_refuse_each_other(self) -> None:
+    def test_nodes_with_different_limits_refuse_each_other(self) -> None:
         """Their machines would decide differently about one log."""
         books = self.founders()
         other = HandshakeIdentity(bytes.fromhex(directory_id(2)), b"x" * 16, FOUNDER)
         assert books["n1"].check_peer("n2", other).code == LIMITS_MISMATCH
 
-    def test_a_damaged_book_is_fail_stop(self) -> None:
+    def test_corrupt_peer_book_stops_node(self) -> None:
         """With a sentence: guessing would mean trusting anybody."""
         place = Place(1)
         place.open_book("n1", bootstrap=True)
@@ -365,13 +369,13 @@ class TestThePeerBook:
         with pytest.raises(EngineFailure, match="peers has a wrong checksum"):
             place.open_book("n1", bootstrap=True)
 
-    def test_a_node_whose_place_was_taken_stops(self) -> None:
+    def test_replaced_node_stops_on_admission_of_its_successor(self) -> None:
         """The log tells it, should its old directory come back."""
         book = self.founders()["n3"]
         with pytest.raises(EngineFailure, match="n3 was replaced"):
             book.record_new_directory("n3", 9, directory_id(33))
 
-    def test_an_older_admission_does_not_undo_a_newer_one(self) -> None:
+    def test_replayed_older_admission_does_not_undo_newer_one(self) -> None:
         """When a journal is replayed after a restart."""
         book = self.founders()["n1"]
         assert book.record_new_directory("n3", 9, directory_id(33))
@@ -379,9 +383,7 @@ class TestThePeerBook:
         assert not book.record_new_directory("n3", 9, directory_id(33))
         assert book.admitted_directories() == [("n3", 12, directory_id(34))]
 
-    def test_whether_a_directory_belongs_to_a_cluster_can_be_seen_from_outside(
-        self, tmp_path: Path
-    ) -> None:
+    def test_cluster_membership_of_directory_is_detectable_offline(self, tmp_path: Path) -> None:
         """That is how `holdfast up` knows whether to found a cluster."""
         from holdfast_coordinator.raft.storage.disk import OsDisk
 

@@ -44,7 +44,7 @@ def beat(node: Node) -> None:
 
 
 class TestALearner:
-    def test_it_votes_when_it_has_caught_up(self) -> None:
+    def test_learner_is_promoted_after_catching_up(self) -> None:
         """With all that was in the log when it came, and not an entry less."""
         node = joining()
         beat(node)
@@ -60,7 +60,7 @@ class TestALearner:
         beat(node)
         assert voters(node) == "n1 n2 n3 n4"
 
-    def test_one_that_takes_long_has_to_catch_up_once_more(self) -> None:
+    def test_slow_learner_needs_another_catch_up_round(self) -> None:
         """What was written meanwhile is the next round's. If that is quick, it delays nobody."""
         node = joining()
         beat(node)
@@ -80,7 +80,7 @@ class TestALearner:
         beat(node)
         assert voters(node) == "n1 n2 n3 n4"
 
-    def test_one_without_which_there_would_be_no_majority_waits(self) -> None:
+    def test_learner_promotion_waits_while_quorum_would_depend_on_it(self) -> None:
         """Time 0: n4 has everything. Time 1: n3 has not answered for an election time: of four, three are needed."""
         node = joining()
         beat(node)
@@ -92,7 +92,7 @@ class TestALearner:
         beat(node)
         assert voters(node) == "n1 n2 n3"
 
-    def test_one_that_never_comes_can_be_removed(self) -> None:
+    def test_learner_that_never_connects_can_be_removed(self) -> None:
         """Nobody knows its data directory."""
         cluster = Changing()
         cluster.change("n4", adds=True)
@@ -104,7 +104,7 @@ class TestALearner:
 
 
 class TestWhatIsRefused:
-    def test_who_belongs_is_not_added_again(self) -> None:
+    def test_existing_member_is_not_added_again(self) -> None:
         """To ask for what is so already changes nothing; at another address it would be another node."""
         node = joining()
         last = node.kernel.last_index
@@ -118,7 +118,7 @@ class TestWhatIsRefused:
         ):
             node.kernel.change_members(adds=False, member=Member("n9"))
 
-    def test_two_nodes_have_two_addresses(self) -> None:
+    def test_members_cannot_share_an_address(self) -> None:
         """For each other, and for callers. Addresses that are not known do not clash."""
         node = joining()
         for _ in range(3):
@@ -132,7 +132,7 @@ class TestWhatIsRefused:
         assert node.kernel.latest_membership.learner == Member("n5", ("else", 5), votes=False)
 
 
-def test_what_a_peer_says_of_the_members_is_good_for_finding_them() -> None:
+def test_peer_reported_members_supply_addresses_but_not_voters() -> None:
     """The latest that anybody has said. Who votes is a matter of the own log."""
     node = established()
 
@@ -154,7 +154,7 @@ def test_what_a_peer_says_of_the_members_is_good_for_finding_them() -> None:
     assert [each.configuration.index for each in told_on] == [18]
 
 
-def test_a_configuration_says_which_directories_belong() -> None:
+def test_configuration_determines_accepted_data_directories() -> None:
     """A node that was away while others were replaced accepts them, and refuses the ones before."""
     cluster = Gated()
     leader = cluster.elect()
@@ -172,7 +172,7 @@ def test_a_configuration_says_which_directories_belong() -> None:
     assert "n9" not in known
 
 
-def test_an_operator_who_asks_twice_admits_a_directory_once() -> None:
+def test_duplicate_admission_request_admits_directory_once() -> None:
     """As long as the first request is on its way."""
     cluster = Gated()
     leader = cluster.elect()
@@ -192,7 +192,7 @@ def test_an_operator_who_asks_twice_admits_a_directory_once() -> None:
 class TestTheBookOnDisk:
     """Every change is there after the next start."""
 
-    def test_whatever_a_node_has_learned_it_still_knows(self) -> None:
+    def test_peer_book_changes_survive_restart(self) -> None:
         """Whom it has met, who was replaced, and from which term on it votes."""
         place = Place(1)
         book = place.open_book("n1", bootstrap=False)
@@ -224,7 +224,7 @@ class TestTheBookOnDisk:
         assert [book.may_vote(term) for term in (4, 5)] == [False, True]
         assert book.known["n3"] == RegisteredDirectory(directory_id(33), 9)
 
-    def test_an_admitted_node_counts_for_what_it_has_with_its_admission(self) -> None:
+    def test_admitted_node_counts_for_quorum_once_it_has_its_admission_entry(self) -> None:
         """Both it and the leader have to have that entry; a founder always counts."""
         book = Place(1).open_book("n1", bootstrap=True)
         theirs = HandshakeIdentity(

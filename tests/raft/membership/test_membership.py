@@ -65,7 +65,7 @@ class Changing(Gated):
             assert self.hosts[name].payloads[-1] == payload
 
 
-def test_three_become_five_and_survive_two() -> None:
+def test_cluster_grows_from_three_to_five_and_survives_two_failures() -> None:
     """Each learns first, then votes; then two of the founders die at once."""
     cluster = Changing()
     cluster.serves(b"A")
@@ -80,7 +80,7 @@ def test_three_become_five_and_survive_two() -> None:
     cluster.serves(b"C")
 
 
-def test_a_cluster_moves_to_three_other_machines() -> None:
+def test_all_three_members_are_replaced_one_by_one() -> None:
     """One by one, the leader last: somebody else leads before it is removed."""
     cluster = Changing()
     for name in ("n4", "n5", "n6"):
@@ -101,7 +101,7 @@ def test_a_cluster_moves_to_three_other_machines() -> None:
     assert cluster.voters("n5") == {"n4", "n5", "n6"}
 
 
-def test_one_node_becomes_three_and_one_again() -> None:
+def test_cluster_grows_from_one_to_three_and_shrinks_back() -> None:
     """The smallest majorities there are."""
     cluster = Changing(("n1",))
     cluster.serves(b"A")
@@ -117,7 +117,7 @@ def test_one_node_becomes_three_and_one_again() -> None:
     cluster.serves(b"C")
 
 
-def test_a_node_that_learns_counts_in_no_majority() -> None:
+def test_learner_does_not_count_toward_quorum() -> None:
     """Two of three are away: the learner has everything, and nothing is committed."""
     cluster = Changing()
     leader = cluster.elect()
@@ -147,7 +147,7 @@ def four() -> tuple[Changing, str]:
     return cluster, leader
 
 
-def test_a_node_gets_the_entry_that_removes_it_only_when_that_is_committed() -> None:
+def test_removed_node_receives_removal_entry_only_after_commit() -> None:
     """Else it would be the only one with the newest log, and without a vote: after the leader's death nobody could lead."""
     cluster, leader = four()
     removed, *rest = [name for name in cluster.names if name != leader]
@@ -163,7 +163,7 @@ def test_a_node_gets_the_entry_that_removes_it_only_when_that_is_committed() -> 
     cluster.serves(b"E")
 
 
-def test_a_removed_node_learns_that_it_is() -> None:
+def test_removed_node_learns_of_its_removal() -> None:
     """Once the others have it, it gets the entry too, and leaves."""
     cluster, leader = four()
     removed = next(name for name in cluster.names if name != leader)
@@ -175,7 +175,7 @@ def test_a_removed_node_learns_that_it_is() -> None:
     cluster.serves(b"E")
 
 
-def test_a_change_is_undone_with_its_entry() -> None:
+def test_membership_change_is_reverted_when_its_entry_is_truncated() -> None:
     """A leader that is cut off adds a node in its own log alone; the next leader's log has nothing of it."""
     cluster = Changing()
     leader = cluster.elect()
@@ -191,7 +191,7 @@ def test_a_change_is_undone_with_its_entry() -> None:
     assert "n4" not in cluster.kernel(leader).allowed_peers
 
 
-def test_members_change_while_entries_come_without_a_pause() -> None:
+def test_membership_change_completes_under_continuous_load() -> None:
     """What a leader does once in a heartbeat does not wait for a quiet moment."""
     cluster = Changing()
     cluster.join("n4")
@@ -205,7 +205,7 @@ def test_members_change_while_entries_come_without_a_pause() -> None:
     assert "n4" in cluster.voters(leader)
 
 
-def test_a_log_that_is_cut_behind_a_change_keeps_it() -> None:
+def test_truncation_after_membership_entry_keeps_the_change() -> None:
     """The entry that names the members is the last one that is left."""
     kernel = Changing().kernel("n1")
     membership = kernel._membership
@@ -218,7 +218,7 @@ def test_a_log_that_is_cut_behind_a_change_keeps_it() -> None:
     assert kernel.latest_membership.names == {*NAMES, "n4"}
 
 
-def test_a_second_change_waits_for_the_first() -> None:
+def test_second_membership_change_waits_for_first() -> None:
     """Two at once could make two majorities that do not meet."""
     cluster, leader = four()
     kernel = cluster.kernel(leader)
@@ -231,7 +231,7 @@ def test_a_second_change_waits_for_the_first() -> None:
     assert len(cluster.voters(leader)) == 3
 
 
-def test_a_new_leader_changes_nothing_before_it_has_committed() -> None:
+def test_new_leader_changes_no_members_before_committing_in_its_term() -> None:
     """Until then a change of its predecessor may stand in other logs."""
     cluster = Changing()
     cluster.run_until(lambda: any(cluster.kernel(n).is_leader for n in NAMES), within=10)
@@ -243,7 +243,7 @@ def test_a_new_leader_changes_nothing_before_it_has_committed() -> None:
         )
 
 
-def test_a_node_that_the_others_need_stays() -> None:
+def test_removal_that_would_lose_quorum_is_refused() -> None:
     """Of four, two are dead: without the third voter the leader would be alone."""
     cluster, leader = four()
     dead, gone, needed = [name for name in cluster.names if name != leader]
@@ -259,7 +259,7 @@ def test_a_node_that_the_others_need_stays() -> None:
     cluster.serves(b"E")
 
 
-def test_a_new_node_joins_also_if_it_was_told_to_found_a_cluster() -> None:
+def test_new_node_joins_existing_cluster_despite_bootstrap_flag() -> None:
     """The units and charts of the deployment kit always say so."""
     cluster = Changing()
     cluster.join("n4", bootstrap=True)
@@ -271,7 +271,7 @@ def test_a_new_node_joins_also_if_it_was_told_to_found_a_cluster() -> None:
     assert cluster.voters("n4") == {*NAMES, "n4"}
 
 
-def test_a_longer_cluster_yml_changes_no_majority() -> None:
+def test_extra_node_in_cluster_yml_does_not_change_quorum() -> None:
     """An operator writes the new node into it everywhere, restarts the nodes, and adds the node later."""
     cluster = Changing()
     cluster.serves(b"A")
@@ -284,7 +284,7 @@ def test_a_longer_cluster_yml_changes_no_majority() -> None:
     assert cluster.voters("n1") == set(NAMES)
 
 
-def test_a_restarted_node_knows_the_members_by_its_log() -> None:
+def test_restarted_node_takes_members_from_log_not_cluster_yml() -> None:
     """Whatever its cluster.yml says."""
     cluster, _ = four()
     for name in (*NAMES, "n4"):
@@ -297,7 +297,7 @@ def test_a_restarted_node_knows_the_members_by_its_log() -> None:
     cluster.serves(b"E")
 
 
-def test_cluster_yml_says_who_founds_a_cluster_and_not_who_votes_later() -> None:
+def test_cluster_yml_sets_founders_but_not_later_voters() -> None:
     """A wrong name can be corrected until the cluster is founded. After that, a shorter file makes no smaller majority."""
     place = Place(1)
     assert place.open_book("n1", bootstrap=True, members=("n1", "n2", "m3")).founding
@@ -313,7 +313,7 @@ def test_cluster_yml_says_who_founds_a_cluster_and_not_who_votes_later() -> None
     assert place.open_book("n1", bootstrap=True, members=("n1", "n2")).founders == set(NAMES)
 
 
-def test_another_cluster_yml_at_the_upgrade_makes_no_other_majority() -> None:
+def test_changed_cluster_yml_during_upgrade_does_not_change_quorum() -> None:
     """The version before did not keep who founded the cluster."""
     place = Place(1)
     book = place.open_book("n1", bootstrap=True)
@@ -343,7 +343,7 @@ class Ticking(VirtualClock):
         return self.now
 
 
-def test_a_node_without_a_vote_is_no_candidate_however_time_passes() -> None:
+def test_non_voter_never_campaigns_despite_clock_jumps() -> None:
     """pysyncobj looks at the clock once more after the kernel has."""
     clock = Ticking()
     book = Place(1).open_book("n1", bootstrap=False)

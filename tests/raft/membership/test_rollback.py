@@ -105,7 +105,7 @@ async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
         await engines.stop(name)
 
 
-async def test_a_copy_without_a_run_elects_nobody_and_is_replaced(
+async def test_rolled_back_directory_is_refused_cannot_form_quorum_and_is_replaced(
     cluster: Copies, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Only n1 and n3 have the entry, and n2 has merely seen n3 start. No restart hides that."""
@@ -146,7 +146,7 @@ async def test_a_copy_without_a_run_elects_nobody_and_is_replaced(
     assert [cluster.refused(name) for name in NAMES] == [{}, {}, {}]
 
 
-async def test_a_copy_of_a_running_node_is_refused_after_all_have_restarted(
+async def test_stale_copy_of_running_node_is_refused_after_cluster_restart(
     cluster: Copies, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The copy has the run that its peers know, but not the entries. Only it and one peer return."""
@@ -167,7 +167,7 @@ async def test_a_copy_of_a_running_node_is_refused_after_all_have_restarted(
     await until(lambda: rejected[f"refused by peer: {DIRECTORY_MISMATCH}"] > 0)
 
 
-async def test_a_downgrade_and_an_upgrade_are_no_rollback(cluster: Copies) -> None:
+async def test_downgrade_then_upgrade_is_not_detected_as_rollback(cluster: Copies) -> None:
     for is_older in (True, False):
         await cluster.stop("n2")
         await cluster.start("n2", is_older=is_older)
@@ -175,7 +175,7 @@ async def test_a_downgrade_and_an_upgrade_are_no_rollback(cluster: Copies) -> No
     assert [cluster.refused(name) for name in NAMES] == [{}, {}, {}]
 
 
-def test_a_leader_refuses_an_older_version_that_lacks_what_it_acknowledged() -> None:
+def test_leader_refuses_older_version_peer_missing_acked_entries() -> None:
     """No handshake shows this rollback. The refusal survives the leader's restart."""
     cluster = Gated()
     leader = cluster.elect()
@@ -208,7 +208,7 @@ FIRST_RUN = Run(1, b"first", Position(0, has_voted=False, last_index=1))
         ((6, True, 9), "log entry 10"),
     ],
 )
-def test_only_what_raft_never_takes_back_is_evidence(
+def test_only_irrevocable_raft_state_counts_as_rollback_evidence(
     position: tuple[int, bool, int], loss: str | None
 ) -> None:
     """The same holds for a node that started at that position, and has since caught up elsewhere."""
@@ -220,7 +220,9 @@ def test_only_what_raft_never_takes_back_is_evidence(
         assert found is None if loss is None else str(found).startswith(loss)
 
 
-def test_a_damaged_or_trimmed_history_is_no_rollback(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_corrupt_or_trimmed_run_history_is_not_detected_as_rollback(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(run_history, "RUNS_MAX", 2)
     disk = MemoryDisk()
     files = disk.open_directory(DATA)
@@ -232,7 +234,7 @@ def test_a_damaged_or_trimmed_history_is_no_rollback(monkeypatch: pytest.MonkeyP
     assert [history.lacks(boot, b"other") for boot in (3, 4)] == [False, True]
 
 
-def test_a_power_cut_keeps_the_synced_evidence_and_a_kill_keeps_all() -> None:
+def test_rollback_evidence_survives_kill_and_if_synced_power_cut() -> None:
     disk = MemoryDisk()
     file = EvidenceFile(disk.open_directory(DATA))
     for term, sync in enumerate((True, False, True, False, False), 1):

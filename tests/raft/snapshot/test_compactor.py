@@ -56,7 +56,7 @@ OWN = b"\x10"
 # What is replayed.
 
 
-def test_the_process_gets_the_state_that_the_node_has() -> None:
+def test_compactor_snapshot_matches_node_state() -> None:
     """From nothing, and then from the snapshot before: at the same entry the bytes are equal."""
     life = Life(MemoryDisk())
     for start in (0, 10, 20):
@@ -66,7 +66,7 @@ def test_the_process_gets_the_state_that_the_node_has() -> None:
         assert life.journal[0][1] == info.index - 2
 
 
-def test_the_machines_process_gets_the_state_hash_of_the_machine(tmp_path: Path) -> None:
+def test_compactor_snapshot_matches_lock_table_state_hash(tmp_path: Path) -> None:
     """Grants, refusals, waits and expiries, some of them from a snapshot; with the node's own limits."""
     limits = Limits(ttl_ms_min=1, waiters_per_key_max=3)
     machine = Machine(limits)
@@ -123,7 +123,7 @@ def test_the_machines_process_gets_the_state_hash_of_the_machine(tmp_path: Path)
     directory.close()
 
 
-def test_the_journal_may_be_written_while_it_is_read() -> None:
+def test_compactor_reads_committed_entries_during_journal_writes() -> None:
     """At every step of an append, a cut and a roll, a reader finds exactly what it was told is committed."""
     life = Life(MemoryDisk(), peers=("n2", "n3"), segment_bytes=400)
     journal = life.journal
@@ -158,7 +158,7 @@ def test_the_journal_may_be_written_while_it_is_read() -> None:
     assert found > 20
 
 
-def test_entries_that_were_cut_and_written_again_are_read_as_they_are_now() -> None:
+def test_compactor_reads_rewritten_entries_after_truncation() -> None:
     life = Life(MemoryDisk(), peers=("n2", "n3"), segment_bytes=300)
     journal = life.journal
     for index in range(2, 12):
@@ -177,9 +177,7 @@ def test_entries_that_were_cut_and_written_again_are_read_as_they_are_now() -> N
 @pytest.mark.parametrize(
     ("after", "through", "term"), [(0, 99, 1), (0, 5, 2), (1, 5, 2)], ids=["end", "term", "term"]
 )
-def test_a_journal_that_does_not_hold_what_was_asked_for_gives_nothing(
-    after: int, through: int, term: int
-) -> None:
+def test_reading_entries_missing_from_journal_raises(after: int, through: int, term: int) -> None:
     life = Life(MemoryDisk())
     life.propose(*(b"%d" % number for number in range(9)))
     with pytest.raises(EntriesUnavailable):
@@ -192,7 +190,7 @@ def test_a_journal_that_does_not_hold_what_was_asked_for_gives_nothing(
         )
 
 
-def test_a_gap_behind_the_base_is_noticed() -> None:
+def test_gap_between_base_snapshot_and_journal_is_detected() -> None:
     """The base is older than the journal reaches: segments before it are dropped."""
     life = Life(MemoryDisk())
     for number in range(9):
@@ -206,14 +204,14 @@ def test_a_gap_behind_the_base_is_noticed() -> None:
 # When, and what stays.
 
 
-def test_a_snapshot_is_due_after_so_many_entries_or_bytes() -> None:
+def test_snapshot_is_due_at_entry_or_byte_threshold() -> None:
     config = CompactionConfig(command=(), after_entries=100, after_bytes=1000)
     assert not is_snapshot_due(config, entries=99, size=999)
     assert is_snapshot_due(config, entries=100, size=0)
     assert is_snapshot_due(config, entries=1, size=1000)
 
 
-def test_a_tail_stays_in_front_of_the_snapshot() -> None:
+def test_compaction_retains_log_tail_before_snapshot() -> None:
     log = [(b"x" * 10, index, 1) for index in range(5, 30)]
     config = CompactionConfig(command=(), keep_entries=4, keep_bytes=1000)
     assert first_retained_index(log, 20, config) == 16
@@ -223,7 +221,7 @@ def test_a_tail_stays_in_front_of_the_snapshot() -> None:
     assert first_retained_index(log, 20, replace(config, keep_entries=100)) == 5
 
 
-def test_a_peer_that_lags_less_than_the_tail_needs_no_snapshot() -> None:
+def test_peer_within_retained_tail_catches_up_without_snapshot() -> None:
     nodes = Nodes(seed=5)
     leader = nodes.elect()
     away = next(name for name in nodes.names if name != leader)
@@ -310,7 +308,7 @@ def words(count: int, start: int = 0) -> list[bytes]:
     return [b"%d" % number for number in range(start, start + count)]
 
 
-async def test_the_node_starts_the_process_uses_the_result_and_cuts_its_journal(
+async def test_node_runs_compactor_adopts_snapshot_and_trims_journal(
     real: Any, list_process: tuple[str, ...]
 ) -> None:
     life = real()
@@ -342,7 +340,7 @@ async def test_the_node_starts_the_process_uses_the_result_and_cuts_its_journal(
     assert again.host.state == before
 
 
-async def test_a_process_that_fails_costs_only_a_line_in_the_log(
+async def test_compactor_failure_is_logged_and_not_retried_immediately(
     real: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     """... and is not started again at once."""
@@ -360,7 +358,7 @@ async def test_a_process_that_fails_costs_only_a_line_in_the_log(
     assert (life.failures, life.names, life.journal[0][1]) == ([], [], 1)
 
 
-async def test_a_killed_process_is_retried_with_backoff_until_it_succeeds(
+async def test_killed_compactor_is_retried_with_backoff_until_success(
     real: Any, list_process: tuple[str, ...], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """SIGKILL is what the OOM killer sends. A success resets the delay."""
@@ -394,7 +392,7 @@ async def test_a_killed_process_is_retried_with_backoff_until_it_succeeds(
     assert life.failures == []
 
 
-async def test_the_node_kills_the_process_before_the_container_is_full(
+async def test_node_kills_compactor_before_cgroup_memory_limit(
     real: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The process prints a warning, and then reports its own growth into the reserve of a made-up control group."""
@@ -412,7 +410,7 @@ async def test_the_node_kills_the_process_before_the_container_is_full(
     assert (life.failures, compactor.stats.failed) == ([], 1)
 
 
-async def test_the_process_is_the_first_choice_of_the_oom_killer(
+async def test_compactor_is_preferred_oom_killer_victim(
     real: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """Only Linux has the score. A page cache that fills the container does not stop the snapshot."""
@@ -430,7 +428,7 @@ sys.exit("""
     assert await life.compactor((sys.executable, "-c", code)).take_snapshot_now() is not None
 
 
-async def test_a_node_that_stops_ends_the_process(real: Any) -> None:
+async def test_node_shutdown_kills_compactor(real: Any) -> None:
     life = real()
     life.propose(*words(10))
     compactor = life.compactor(
@@ -443,7 +441,7 @@ async def test_a_node_that_stops_ends_the_process(real: Any) -> None:
     assert life.failures == []
 
 
-async def test_a_leaders_snapshot_that_was_installed_meanwhile_wins(
+async def test_snapshot_installed_from_leader_supersedes_running_compaction(
     real: Any, list_process: tuple[str, ...]
 ) -> None:
     life = real()
@@ -463,7 +461,7 @@ async def test_a_leaders_snapshot_that_was_installed_meanwhile_wins(
     assert life.names == [f"snapshot-{90:020d}"]
 
 
-def test_d23_the_process_ends_with_its_parent(real: Any, list_process: tuple[str, ...]) -> None:
+def test_d23_compactor_exits_when_parent_dies(real: Any, list_process: tuple[str, ...]) -> None:
     """kill -9 closes the pipe; whatever the process was doing, it ends, and has renamed nothing."""
     life = real()
     life.propose(*words(10))
@@ -483,7 +481,7 @@ def test_d23_the_process_ends_with_its_parent(real: Any, list_process: tuple[str
     assert life.names == []
 
 
-def test_entries_that_are_not_the_hosts_are_passed_over_and_unknown_ones_are_not() -> None:
+def test_compactor_skips_internal_entries_and_rejects_unknown_types() -> None:
     """A new leader's NO_OP and an admission change nothing in the host's state."""
     life = Life(MemoryDisk())
     life.propose(b"one")

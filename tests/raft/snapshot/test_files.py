@@ -48,7 +48,7 @@ def write(files: MemoryDirectory, *, index: int = 12, payload: bytes = PAYLOAD) 
     return made
 
 
-def test_what_is_written_is_read_back(files: MemoryDirectory) -> None:
+def test_snapshot_file_round_trips(files: MemoryDirectory) -> None:
     made = write(files)
     assert made.newest == compute_snapshot_info(12, 3, PAYLOAD)
     header, payload = made.load(12)
@@ -57,7 +57,7 @@ def test_what_is_written_is_read_back(files: MemoryDirectory) -> None:
     assert files.list_files() == [file_name(12)]
 
 
-def test_every_flipped_bit_and_every_missing_end_is_noticed(files: MemoryDirectory) -> None:
+def test_every_bit_flip_and_truncation_is_detected(files: MemoryDirectory) -> None:
     made = write(files)
     disk = files._disk
     whole = disk.file_contents(PATH, file_name(12))
@@ -71,7 +71,7 @@ def test_every_flipped_bit_and_every_missing_end_is_noticed(files: MemoryDirecto
         made.load(12)
 
 
-def test_a_newer_format_and_a_foreign_file_are_named(files: MemoryDirectory) -> None:
+def test_newer_format_and_wrong_magic_number_are_reported(files: MemoryDirectory) -> None:
     header = encode_header(
         SnapshotHeader(compute_snapshot_info(12, 3, PAYLOAD), "c", installed=True)
     )
@@ -82,7 +82,7 @@ def test_a_newer_format_and_a_foreign_file_are_named(files: MemoryDirectory) -> 
     assert decode_header(header).installed
 
 
-def test_a_file_under_another_name_or_of_another_cluster_is_not_used(
+def test_misnamed_or_foreign_cluster_snapshot_is_rejected(
     files: MemoryDirectory,
 ) -> None:
     made = write(files)
@@ -94,7 +94,7 @@ def test_a_file_under_another_name_or_of_another_cluster_is_not_used(
         other.load(13)
 
 
-def test_names_that_are_not_exactly_ours_are_left_alone(files: MemoryDirectory) -> None:
+def test_files_with_non_snapshot_names_are_ignored(files: MemoryDirectory) -> None:
     made = write(files, index=20)
     strangers = ["snapshot-5", "snapshot-notes", "snapshot-0000000000000000000x", "journal-1"]
     for name in strangers:
@@ -106,7 +106,7 @@ def test_names_that_are_not_exactly_ours_are_left_alone(files: MemoryDirectory) 
     assert made.snapshot_indices() == [20]
 
 
-def test_a_temporary_file_that_is_not_the_one_reported_is_not_adopted(
+def test_temporary_file_not_matching_report_is_not_adopted(
     files: MemoryDirectory,
 ) -> None:
     made = write(files)
@@ -123,7 +123,7 @@ def test_a_temporary_file_that_is_not_the_one_reported_is_not_adopted(
 
 
 @pytest.mark.parametrize("call", ["create", "write", "sync", "rename", "sync directory"])
-def test_a_disk_that_refuses_is_a_sentence_and_leaves_the_old_snapshot(
+def test_disk_error_while_receiving_is_reported_and_keeps_old_snapshot(
     files: MemoryDirectory, call: str
 ) -> None:
     """While a leader's snapshot arrives: no space, or an error of the drive."""
@@ -152,7 +152,7 @@ def test_a_disk_that_refuses_is_a_sentence_and_leaves_the_old_snapshot(
     assert found.load(12)[1] == PAYLOAD
 
 
-def test_inspect_reads_a_file_wherever_it_is(tmp_path: Path) -> None:
+def test_inspect_verifies_snapshot_at_any_path_without_modifying_it(tmp_path: Path) -> None:
     """... and changes nothing; it checks every byte."""
     info = compute_snapshot_info(12, 3, PAYLOAD)
     path = tmp_path / "copy of a snapshot"
@@ -165,7 +165,7 @@ def test_inspect_reads_a_file_wherever_it_is(tmp_path: Path) -> None:
         read_verified_snapshot(path)
 
 
-def test_more_bytes_than_announced_are_not_written(files: MemoryDirectory) -> None:
+def test_chunk_beyond_announced_size_is_not_written(files: MemoryDirectory) -> None:
     receiver = SnapshotReceiver(store(files))
     receiver.accept_offer(compute_snapshot_info(30, 5, b"four"))
     assert receiver.receive_chunk(30, 0, b"fours") is None

@@ -31,7 +31,7 @@ def snapshot(tmp_path: Path) -> Path:
     return tmp_path / file_name(42)
 
 
-def test_a_whole_file_says_what_it_holds_and_no_key(snapshot: Path) -> None:
+def test_inspect_prints_snapshot_summary_without_keys(snapshot: Path) -> None:
     result = CliRunner().invoke(command, ["snapshot", "inspect", str(snapshot)])
     assert result.exit_code == 0
     assert "is intact" in result.output
@@ -43,7 +43,7 @@ def test_a_whole_file_says_what_it_holds_and_no_key(snapshot: Path) -> None:
     assert (found["holds"], found["last_token"]) == (1, 1)
 
 
-def test_a_damaged_file_and_one_of_another_kind_are_refused_with_a_sentence(snapshot: Path) -> None:
+def test_inspect_reports_corrupt_or_non_snapshot_file(snapshot: Path) -> None:
     data = bytearray(snapshot.read_bytes())
     data[-1] ^= 1
     snapshot.write_bytes(data)

@@ -53,7 +53,7 @@ STATISTICS = {
         pytest.param(V1, "4:memory:/a", "/b", {".": 1024 * MIB}, [], id="another group's mount"),
     ],
 )
-def test_limits_are_found_and_measured(
+def test_cgroup_memory_limits_are_found_and_headroom_measured(
     tmp_path: Path,
     kind: str,
     membership: str,

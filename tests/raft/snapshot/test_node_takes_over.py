@@ -72,7 +72,7 @@ def acquire(key: str, *, wait_ms: int = 0, request_id: str | int | None = None) 
     return Acquire((key,), SESSION, None, wait_ms, request_id)
 
 
-async def test_the_state_is_the_one_that_was_taken_over(cluster: Cluster) -> None:
+async def test_installed_snapshot_replaces_lock_table(cluster: Cluster) -> None:
     await cluster.asked("n1", OpenSession(SESSION, 10_000))
     cluster.log.frozen.add("n2")
     await cluster.asked("n1", acquire("k"))
@@ -83,7 +83,7 @@ async def test_the_state_is_the_one_that_was_taken_over(cluster: Cluster) -> Non
     assert two.lock("k").holders
 
 
-async def test_a_caller_whose_operation_is_in_it_is_told_that_its_outcome_is_unknown(
+async def test_operation_covered_by_snapshot_returns_unknown_outcome(
     cluster: Cluster,
 ) -> None:
     """... and asks again under the same request id, on the same node: the same grant."""
@@ -96,7 +96,7 @@ async def test_a_caller_whose_operation_is_in_it_is_told_that_its_outcome_is_unk
     assert again.token == cluster.nodes["n1"].machine.lock("k").holders[0].token
 
 
-async def test_an_operation_that_is_not_in_it_is_decided_as_ever(cluster: Cluster) -> None:
+async def test_operation_not_covered_by_snapshot_completes_normally(cluster: Cluster) -> None:
     await cluster.asked("n1", OpenSession(SESSION, 10_000))
     cluster.log.frozen.add("n2")
     await cluster.asked("n1", acquire("other"))
@@ -106,7 +106,7 @@ async def test_an_operation_that_is_not_in_it_is_decided_as_ever(cluster: Cluste
     assert isinstance(await task, Granted)
 
 
-async def test_a_wait_that_goes_on_is_granted_and_one_that_has_ended_is_unknown(
+async def test_snapshot_install_keeps_pending_waiter_and_ends_decided_one_as_unknown(
     cluster: Cluster,
 ) -> None:
     """Two callers wait at n2. One is granted while n2 is behind; the other after it has caught up."""
@@ -128,7 +128,7 @@ async def test_a_wait_that_goes_on_is_granted_and_one_that_has_ended_is_unknown(
     assert isinstance(await waiting[1], Granted)
 
 
-async def test_a_wait_that_began_while_the_node_was_behind_is_its_callers(cluster: Cluster) -> None:
+async def test_waiter_queued_inside_installed_snapshot_keeps_waiting(cluster: Cluster) -> None:
     """The operation is in the snapshot and its end is not: the caller goes on waiting."""
     assert isinstance(await cluster.asked("n1", OpenSession(SESSION, 10_000)), SessionOpened)
     grant = await cluster.asked("n1", acquire("k"))

@@ -150,7 +150,7 @@ def run(seed: int, *, rounds: int = 120) -> Unreliable:
 
 
 @pytest.mark.parametrize("seed", range(16))
-def test_the_power_of_all_nodes_fails_again_and_again(seed: int) -> None:
+def test_applied_entries_survive_repeated_cluster_wide_power_cuts(seed: int) -> None:
     """Everything that any node had applied is there afterwards, on all of them, at the same index."""
     nodes = run(seed)
     assert nodes.all_cuts > 2
@@ -168,7 +168,7 @@ def test_the_same_seed_gives_the_same_run() -> None:
     )
 
 
-def test_the_runs_are_worth_their_name() -> None:
+def test_runs_cover_torn_writes_interrupted_starts_and_snapshot_recovery() -> None:
     """Between them they tear writes, interrupt starts, and go on from snapshots."""
     runs = [run(seed, rounds=60) for seed in range(100, 108)]
     assert sum(nodes.torn for nodes in runs) > 3
@@ -176,7 +176,7 @@ def test_the_runs_are_worth_their_name() -> None:
     assert any(life.host.restored for nodes in runs for life in nodes.lives.values())
 
 
-def test_a_disk_that_lies_about_its_syncs_is_caught_by_these_checks(
+def test_checks_detect_disk_that_ignores_fsync(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The checks can fail: without syncs, what was promised is lost."""

@@ -154,7 +154,7 @@ def assert_nothing_is_lost(locks: Locks) -> None:
         assert machine.is_key_held_by_token(key, token)
 
 
-async def test_a_node_that_was_away_gets_a_snapshot_and_serves(locks: Locks) -> None:
+async def test_lagging_node_installs_snapshot_and_serves_requests(locks: Locks) -> None:
     """The others have dropped what it misses. Afterwards it counts in a majority, and answers by itself."""
     await locks.receive_chunk("n1")
     await locks.cluster.kill("n3")
@@ -171,7 +171,7 @@ async def test_a_node_that_was_away_gets_a_snapshot_and_serves(locks: Locks) -> 
     assert_nothing_is_lost(locks)
 
 
-async def test_kill_9_across_compactions_loses_nothing_that_was_acknowledged(locks: Locks) -> None:
+async def test_sigkill_during_compactions_loses_no_acknowledged_operation(locks: Locks) -> None:
     """Nine kills under load, of one random node and of all three by turns, while each takes snapshots all the time.
 
     A kill may meet a node before its snapshot is whole, every time: that each still takes them is waited for at the end.

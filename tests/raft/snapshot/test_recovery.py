@@ -39,7 +39,7 @@ def words(life: Life) -> list[bytes]:
     return [item[2].encode() for item in life.host.state]
 
 
-def test_a_start_goes_on_from_the_snapshot_and_the_rest_of_the_journal() -> None:
+def test_startup_restores_snapshot_and_replays_remaining_journal() -> None:
     life = alone(MemoryDisk())
     life.propose(*WORDS[:8])
     info = life.take_snapshot()
@@ -83,7 +83,7 @@ def test_d1_a_crash_at_any_step_of_taking_a_snapshot_loses_nothing() -> None:
     assert tried > 60
 
 
-def test_d1_what_an_orphaned_compactor_does_later_changes_nothing() -> None:
+def test_d1_orphaned_compactor_does_not_affect_restarted_node() -> None:
     """Time 0: a compactor is at work; time 1: its node is killed, with entries acknowledged since; time 2: the node
     starts again; time 3: the orphan finishes; time 4, 5: two more starts. The library's orphan renames its dump, and
     the next start but one clears the journal."""
@@ -100,7 +100,7 @@ def test_d1_what_an_orphaned_compactor_does_later_changes_nothing() -> None:
         assert second.names == []
 
 
-def test_d32_no_two_lives_of_a_node_share_a_temporary_name() -> None:
+def test_d32_temporary_snapshot_names_are_unique_across_restarts() -> None:
     life = alone(MemoryDisk())
     names = {life.store.new_temporary_name(7), life.store.new_temporary_name(7)}
     again = alone(life.disk.copy_after_process_kill())
@@ -140,7 +140,7 @@ class Followed:
         return self.say()
 
 
-def test_a_crash_at_any_step_of_an_installation_leaves_the_old_or_the_new_one_whole() -> None:
+def test_crash_during_snapshot_install_leaves_old_or_new_state_intact() -> None:
     """... and the new one for certain once the leader may have heard of it."""
     node = Followed(MemoryDisk())
     node.follow()
@@ -179,7 +179,7 @@ def test_a_crash_at_any_step_of_an_installation_leaves_the_old_or_the_new_one_wh
     assert seen == {50}
 
 
-def test_a_crash_in_the_recovery_from_a_crash_is_recovered_from() -> None:
+def test_crash_during_install_recovery_is_recoverable() -> None:
     """The first start finishes the installation; the power fails at each of its steps."""
     node = Followed(MemoryDisk())
     node.follow()
@@ -231,7 +231,7 @@ def flip(life: Life, name: str, at: int) -> None:
 
 
 @pytest.mark.parametrize("at", [0, 9, 20, 40, 400, 511, 512, -1])
-def test_d16_a_damaged_snapshot_without_the_entries_in_its_place_stops_the_start(at: int) -> None:
+def test_d16_corrupt_snapshot_without_covering_journal_fails_startup(at: int) -> None:
     """The library starts with an empty state, can lead, and never applies anything again."""
     life = alone(MemoryDisk())
     life.propose(*WORDS)
@@ -243,9 +243,7 @@ def test_d16_a_damaged_snapshot_without_the_entries_in_its_place_stops_the_start
     assert before.file_contents(PATH, life.names[0]) == life.disk.file_contents(PATH, life.names[0])
 
 
-def test_a_damaged_snapshot_is_passed_over_while_an_older_one_and_the_journal_say_the_same() -> (
-    None
-):
+def test_corrupt_snapshot_falls_back_to_older_snapshot_and_journal() -> None:
     life = two_snapshots(keep=100)
     flip(life, life.names[1], -1)
     found = alone(life.disk.copy_after_power_cut())
@@ -254,7 +252,7 @@ def test_a_damaged_snapshot_is_passed_over_while_an_older_one_and_the_journal_sa
     assert found.host.restored == [found.store.newest.index]
 
 
-def test_a_damaged_snapshot_is_passed_over_while_the_journal_has_everything() -> None:
+def test_corrupt_snapshot_falls_back_to_complete_journal() -> None:
     life = alone(MemoryDisk())
     life.propose(*WORDS)
     life.take_snapshot(keep=100)
@@ -264,14 +262,14 @@ def test_a_damaged_snapshot_is_passed_over_while_the_journal_has_everything() ->
     assert words(found) == WORDS
 
 
-def test_an_older_snapshot_is_not_enough_when_the_journal_begins_behind_it() -> None:
+def test_gap_between_older_snapshot_and_journal_fails_startup() -> None:
     life = two_snapshots(keep=1)
     flip(life, life.names[1], -1)
     with pytest.raises(SnapshotError, match="newest usable snapshot"):
         alone(life.disk.copy_after_power_cut())
 
 
-def test_d16_a_journal_whose_snapshot_is_missing_stops_the_start() -> None:
+def test_d16_compacted_journal_without_snapshot_fails_startup() -> None:
     """Without it the node would begin in the middle of history, with an empty table."""
     life = alone(MemoryDisk())
     life.propose(*WORDS)
@@ -282,7 +280,7 @@ def test_d16_a_journal_whose_snapshot_is_missing_stops_the_start() -> None:
         alone(life.disk.copy_after_power_cut())
 
 
-def test_a_snapshot_whose_journal_is_missing_stops_the_start() -> None:
+def test_snapshot_without_journal_fails_startup() -> None:
     """With the journal went the vote: this node could vote twice in one term."""
     life = alone(MemoryDisk())
     life.propose(*WORDS)
@@ -307,7 +305,7 @@ def test_a_snapshot_of_another_cluster_is_not_used() -> None:
         alone(life.disk.copy_after_power_cut())
 
 
-def test_a_journal_that_lost_its_end_is_not_taken_for_an_interrupted_installation() -> None:
+def test_truncated_journal_is_not_mistaken_for_interrupted_install() -> None:
     """The snapshot was made of this journal, so its last entry was in it: a disk has gone back in time."""
     life = alone(MemoryDisk())
     life.propose(*WORDS[:4])

@@ -99,7 +99,7 @@ def seeded(names: tuple[str, ...] = THREE, seed: InitialState = SEED) -> dict[st
 
 
 @pytest.mark.parametrize("names", [THREE, FIVE], ids=["three", "five"])
-def test_a_cluster_goes_on_from_the_state_that_it_was_given(names: tuple[str, ...]) -> None:
+def test_restored_cluster_continues_from_seeded_state(names: tuple[str, ...]) -> None:
     """However many nodes the cluster before had; and the power may fail at any time afterwards."""
     cluster = Founding(names, seeded(names))
     leader = cluster.elect()
@@ -118,7 +118,7 @@ def test_a_cluster_goes_on_from_the_state_that_it_was_given(names: tuple[str, ..
         assert [each[2] for each in again.hosts[name].state] == ["old", "new"]
 
 
-def test_nobody_leads_before_all_have_met() -> None:
+def test_restored_cluster_elects_no_leader_until_all_nodes_connect() -> None:
     """Two of three are a majority, but could not tell the third from a node of the cluster before."""
     cluster = Founding(("n1", "n2"), seeded(), members=THREE)
     cluster.run_for(10)
@@ -141,7 +141,7 @@ def test_nodes_that_were_restored_differently_do_not_found_a_cluster() -> None:
     assert not cluster.books["n1"].knows_all_voter_directories
 
 
-def test_a_node_that_has_met_all_is_met_by_one_that_has_not_heard_of_it() -> None:
+def test_founder_that_crashed_mid_handshake_rejoins_bootstrapped_peer() -> None:
     """time 0: n1 has accepted n2, and n2 dies before it has noted that; time 1: n2 comes back: n1 founds nothing any more."""
     disks = seeded()
     before = disks["n2"].copy_after_power_cut()
@@ -182,13 +182,13 @@ def admitted(cluster: Founding, name: str) -> None:
     cluster.run_for(1)
 
 
-def test_a_node_that_was_restored_again_is_admitted_like_an_empty_one() -> None:
+def test_node_restored_again_is_admitted_like_empty_node() -> None:
     cluster = restored_again(SEED)
     admitted(cluster, "n3")
     assert [each[2] for each in cluster.hosts["n3"].state] == ["old", "new"]
 
 
-def test_an_empty_node_gets_the_state_of_a_cluster_that_began_with_entry_1() -> None:
+def test_empty_node_receives_state_seeded_at_index_1() -> None:
     """As after a restore without a backup. An empty journal has an entry 1 of its own."""
     cluster = Founding(THREE, seeded(seed=InitialState(NEW, 1, 1, b'[[1, 1, "old"]]')))
     cluster.elect()
@@ -199,14 +199,14 @@ def test_an_empty_node_gets_the_state_of_a_cluster_that_began_with_entry_1() -> 
     assert [each[2] for each in cluster.hosts["n3"].state] == ["old", "new"]
 
 
-def test_a_node_that_was_restored_again_in_another_way_cannot_be_admitted() -> None:
+def test_node_restored_again_with_different_state_cannot_be_admitted() -> None:
     """Its log would fit, and its state would not."""
     cluster = restored_again(InitialState(SEED.cluster, SEED.index, SEED.term, b"[]"))
     assert LIMITS_MISMATCH in cluster.verdicts
     assert cluster.books["n1"].refused == cluster.books["n2"].refused == {}
 
 
-def test_a_directory_of_the_cluster_before_is_refused_whole() -> None:
+def test_directory_of_pre_restore_cluster_is_refused() -> None:
     """By the name of the cluster it does not even start, and with the new name it would be another directory."""
     disk = MemoryDisk()
     DataDirectory.open(place("n1"), cluster="c", node="n1", disk=disk).close()
@@ -216,7 +216,7 @@ def test_a_directory_of_the_cluster_before_is_refused_whole() -> None:
         DataDirectory.open(place("n1"), cluster=NEW, node="n1", disk=disk)
 
 
-def test_a_directory_that_is_not_empty_is_refused_and_no_other_is_touched() -> None:
+def test_restore_refuses_non_empty_directory_and_writes_no_other() -> None:
     disk = MemoryDisk()
     DataDirectory.open(place("n2"), cluster="c", node="n2", disk=disk).close()
     with pytest.raises(EngineFailure, match=r"data directory /data/n2 is not empty \(boot\)"):
@@ -224,7 +224,7 @@ def test_a_directory_that_is_not_empty_is_refused_and_no_other_is_touched() -> N
     assert set(disk.open_directory(place("n1")).list_files()) <= {"lock"}
 
 
-def test_a_directory_in_use_is_refused(tmp_path: Path) -> None:
+def test_restore_refuses_directory_in_use(tmp_path: Path) -> None:
     """On a real disk, where the lock of another process counts."""
     running = DataDirectory.open(tmp_path, cluster="c", node="n1")
     with pytest.raises(EngineFailure, match="in use by a running node"):
@@ -255,7 +255,7 @@ def interrupted(steps: int) -> MemoryDisk | None:
     return None
 
 
-def test_a_restore_that_was_interrupted_leaves_nothing_that_starts() -> None:
+def test_interrupted_restore_leaves_no_startable_partial_state() -> None:
     """At whatever step: a node takes the directory for empty, or refuses it, until it is whole."""
     found = []
     while (disk := interrupted(len(found) + 1)) is not None:

@@ -127,7 +127,7 @@ def dump_of(stock: Callable[..., Stock], path: Path, last: int) -> bytes:
     return path.read_bytes()
 
 
-def test_d1_stock_clears_its_journal_when_it_was_not_cut_to_the_dump(stock, tmp_path) -> None:
+def test_d1_stock_clears_journal_after_crash_between_dump_and_trim(stock, tmp_path) -> None:
     """Time 0: the dump gets its name; time 1: kill -9 before the journal is cut, at a later tick; time 2: a start."""
     path = tmp_path / "dump"
     node = stock(fullDumpFile=str(path))
@@ -146,7 +146,7 @@ def test_d1_stock_clears_its_journal_when_it_was_not_cut_to_the_dump(stock, tmp_
     assert again.raft.applied == list(range(1, 11))
 
 
-def test_d10_stock_goes_back_below_what_it_has_acknowledged(stock, tmp_path) -> None:
+def test_d10_stock_late_snapshot_discards_acknowledged_entries(stock, tmp_path) -> None:
     """A late snapshot of entry 11 reaches a follower that has acknowledged up to 20."""
     dump = dump_of(stock, tmp_path / "leader", 9)
     node = stock("n1", ("n2", "n3"), fullDumpFile=str(tmp_path / "follower"))
@@ -158,7 +158,7 @@ def test_d10_stock_goes_back_below_what_it_has_acknowledged(stock, tmp_path) -> 
     assert node.last_index < 20
 
 
-def test_d11_stock_acknowledges_a_snapshot_that_it_could_not_read(stock, tmp_path) -> None:
+def test_d11_stock_acks_unreadable_snapshot(stock, tmp_path) -> None:
     """A piece is missing; its own good dump is gone, and the leader hears of success."""
     dump = dump_of(stock, tmp_path / "leader", 9)
     own = tmp_path / "follower"
@@ -188,7 +188,7 @@ def test_d16_stock_starts_with_an_empty_state_when_its_dump_is_damaged(stock, tm
     assert 1 not in again.raft.applied
 
 
-def test_d31_stock_clears_its_journal_when_entries_come_back_as_lists(stock, tmp_path) -> None:
+def test_d31_stock_clears_journal_when_deserializer_returns_lists(stock, tmp_path) -> None:
     """As every deserializer that is not pickle returns them."""
     journal = MemoryJournal()
     for index in range(1, 22):
@@ -206,7 +206,7 @@ def test_d31_stock_clears_its_journal_when_entries_come_back_as_lists(stock, tmp
     assert len(journal) < 21
 
 
-def test_d32_stock_replaces_a_good_dump_by_whatever_lies_under_the_temporary_name(tmp_path) -> None:
+def test_d32_stock_replaces_good_dump_with_unverified_temporary_file(tmp_path) -> None:
     """With a serializer of one's own, the rename happens when it returns, written or not."""
     path = tmp_path / "dump"
     path.write_bytes(b"good")
@@ -223,6 +223,6 @@ def test_d32_stock_replaces_a_good_dump_by_whatever_lies_under_the_temporary_nam
     assert path.read_bytes() == b"stale"
 
 
-def test_d23_stock_forks_the_process_with_all_its_threads() -> None:
+def test_d23_stock_forks_multithreaded_process_for_snapshot() -> None:
     """The default: what a thread holds at that moment stays locked in the child for ever. Ours starts a new program."""
     assert SyncObjConf().useFork is True

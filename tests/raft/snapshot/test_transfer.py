@@ -57,7 +57,7 @@ def assert_equal(nodes: Nodes) -> None:
     assert [item[2] for item in states[0]][:1] == ["before"]
 
 
-def test_a_peer_that_was_away_gets_the_snapshot_and_then_the_entries_behind_it() -> None:
+def test_lagging_peer_receives_snapshot_then_following_entries() -> None:
     nodes, leader, away = behind()
     nodes.cluster.heal_all()
     nodes.settle(*nodes.names)
@@ -72,7 +72,7 @@ def test_a_peer_that_was_away_gets_the_snapshot_and_then_the_entries_behind_it()
     assert len(life.journal) < 10
 
 
-def test_what_was_installed_survives_a_power_cut() -> None:
+def test_installed_snapshot_survives_power_cut() -> None:
     nodes, _, away = behind()
     nodes.cluster.heal_all()
     nodes.settle(*nodes.names)
@@ -83,7 +83,7 @@ def test_what_was_installed_survives_a_power_cut() -> None:
     assert nodes.lives[away].kernel.stats.snapshots_installed == 0
 
 
-def test_a_new_leader_can_serve_the_one_that_was_away_and_be_succeeded_by_it() -> None:
+def test_cluster_converges_after_snapshot_install_and_leader_changes() -> None:
     """The node that installed a snapshot leads later on, with a log that begins with the snapshot."""
     nodes, leader, away = behind()
     nodes.cluster.heal_all()
@@ -103,7 +103,7 @@ def test_a_new_leader_can_serve_the_one_that_was_away_and_be_succeeded_by_it() -
     assert_equal(nodes)
 
 
-def test_no_election_disturbs_a_transfer_however_slow_it_is() -> None:
+def test_slow_snapshot_transfer_triggers_no_election() -> None:
     """Offers and pieces are heartbeats: the follower stays with its leader, and the leader stays one."""
     nodes, leader, away = behind(entries=200)
     other = next(name for name in nodes.names if name not in (leader, away))
@@ -118,7 +118,7 @@ def test_no_election_disturbs_a_transfer_however_slow_it_is() -> None:
     assert nodes.lives[away].host.state == nodes.lives[leader].host.state
 
 
-def test_a_transfer_ends_although_the_leader_takes_snapshots_more_often() -> None:
+def test_transfer_completes_while_leader_takes_newer_snapshots() -> None:
     """Each next one would replace what the peer needs behind the one that it is getting."""
     nodes, leader, away = behind(entries=200)
     life = nodes.lives[leader]
@@ -163,7 +163,7 @@ DAMAGE: dict[str, Callable[[SnapshotChunk], Message]] = {
 
 @pytest.mark.parametrize("how", DAMAGE)
 @pytest.mark.parametrize("seed", range(3))
-def test_pieces_that_are_missing_or_wrong_cost_time_and_nothing_else(how: str, seed: int) -> None:
+def test_transfer_recovers_from_lost_or_corrupt_chunks(how: str, seed: int) -> None:
     """The whole is verified before anything is replaced (D11), and what is missing is sent again."""
     nodes, _, away = behind(seed=seed)
     nodes.carry = lossy(0.1, seed, DAMAGE[how])
@@ -179,7 +179,7 @@ def test_pieces_that_are_missing_or_wrong_cost_time_and_nothing_else(how: str, s
     assert_equal(nodes)
 
 
-def test_pieces_out_of_order_are_dropped_and_asked_for_again() -> None:
+def test_out_of_order_chunks_are_dropped_and_requested_again() -> None:
     nodes, leader, away = behind()
     nodes.cluster.heal_all()
     nodes.cluster.pause_link(leader, away)
@@ -203,7 +203,7 @@ def test_pieces_out_of_order_are_dropped_and_asked_for_again() -> None:
     assert nodes.lives[away].kernel.stats.dropped["piece of a snapshot out of order"] > 0
 
 
-def test_after_a_broken_connection_the_transfer_goes_on_where_it_was() -> None:
+def test_transfer_resumes_at_offset_after_reconnect() -> None:
     """What has arrived stays; a new connection does not begin with the first byte."""
     nodes, leader, away = behind(entries=200)
     offsets: list[int] = []
@@ -225,7 +225,7 @@ def test_after_a_broken_connection_the_transfer_goes_on_where_it_was() -> None:
     assert len(offsets) - len(set(offsets)) <= snapshot_transfer.WINDOW_CHUNKS
 
 
-def test_a_newer_snapshot_takes_the_place_of_the_one_that_is_on_its_way(
+def test_newer_snapshot_replaces_in_flight_transfer_after_compaction(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The leader's log has grown too large, and was cut behind the one on its way: the peer would need the newer one as well."""
@@ -281,7 +281,7 @@ def offer(
     return SnapshotOffer(term, stamp, index, info.term, info.length, info.digest)
 
 
-def test_d10_a_follower_that_has_more_refuses_the_snapshot_and_keeps_its_suffix() -> None:
+def test_d10_follower_ahead_of_snapshot_refuses_it_and_keeps_log_suffix() -> None:
     """It answers what it has instead; what it acknowledged behind the snapshot stays (Raft, section 7)."""
     life = follower()
     life.kernel.receive("n2", Append(1, 60, 1, 0, 1, own(2, 63)))
@@ -293,7 +293,7 @@ def test_d10_a_follower_that_has_more_refuses_the_snapshot_and_keeps_its_suffix(
         assert (life.kernel.last_index, life.host.restored) == (63, [])
 
 
-def test_a_log_that_contradicts_the_snapshot_is_replaced_and_a_term_is_needed_for_it() -> None:
+def test_snapshot_from_newer_term_replaces_conflicting_log() -> None:
     """Entries up to 55 of an older leader, never committed, in the place of what the snapshot holds."""
     life = follower()
     life.kernel.receive("n2", Append(1, 1, 1, 0, 1, own(2, 55)))
@@ -312,7 +312,7 @@ def test_a_log_that_contradicts_the_snapshot_is_replaced_and_a_term_is_needed_fo
     assert life.host.restored == [50], "an older leader is not heard"
 
 
-def test_d11_a_snapshot_of_which_a_piece_is_wrong_is_never_acknowledged() -> None:
+def test_d11_snapshot_with_corrupt_chunk_is_never_acked() -> None:
     life = follower()
     life.kernel.receive("n2", offer())
     life.kernel.receive("n2", SnapshotChunk(1, 2, 50, 0, bytes(len(PAYLOAD))))
@@ -324,7 +324,7 @@ def test_d11_a_snapshot_of_which_a_piece_is_wrong_is_never_acknowledged() -> Non
     assert say(life)[-1] == Ack(1, 51, True, False, 4)
 
 
-def test_a_snapshot_that_the_host_cannot_read_stops_the_node_and_replaces_nothing() -> None:
+def test_snapshot_unreadable_by_host_stops_node_and_keeps_old_state() -> None:
     """It comes from a newer version of the machine. The next life is the one before."""
     life = follower()
     unreadable = b"not json"
@@ -348,7 +348,7 @@ def reading() -> Life:
     return life
 
 
-def test_while_its_host_reads_a_node_answers_its_leader_and_asks_for_nothing_again() -> None:
+def test_follower_answers_leader_while_loading_snapshot() -> None:
     """Reading a state of 100,000 locks takes half a second, which is longer than an election."""
     life = reading()
     assert life.kernel.next_deadline() == 0.0
@@ -360,7 +360,7 @@ def test_while_its_host_reads_a_node_answers_its_leader_and_asks_for_nothing_aga
     assert (life.kernel.last_index, life.host.restored) == (50, [50])
 
 
-def test_entries_that_come_while_its_host_reads_are_worth_more_than_the_snapshot() -> None:
+def test_entries_appended_during_snapshot_load_supersede_snapshot() -> None:
     """time 0: the host reads the snapshot of entry 50; time 1: n3 is elected, whose log reaches back, and sends all entries up to
     60, which are acknowledged. The snapshot would take the log back to 50 (D10)."""
     life = reading()
@@ -376,7 +376,7 @@ def test_entries_that_come_while_its_host_reads_are_worth_more_than_the_snapshot
     assert life.names == []
 
 
-def test_a_newer_snapshot_takes_the_place_of_one_that_is_being_read() -> None:
+def test_newer_snapshot_supersedes_snapshot_being_loaded() -> None:
     life = reading()
     newer = b'[[70, 1, "newer"]]'
     life.kernel.receive("n2", offer(70, stamp=4, payload=newer))
@@ -387,7 +387,7 @@ def test_a_newer_snapshot_takes_the_place_of_one_that_is_being_read() -> None:
     assert life.names == [f"snapshot-{70:020d}"]
 
 
-def test_a_snapshot_of_an_earlier_leader_is_installed_and_acknowledged_to_nobody() -> None:
+def test_snapshot_from_former_leader_is_installed_without_ack() -> None:
     """What is in it is committed, whoever leads now; but the promise was asked for in another term."""
     life = reading()
     life.kernel.receive("n3", Append(2, 1, 55, 1, 9, ()))
@@ -397,13 +397,13 @@ def test_a_snapshot_of_an_earlier_leader_is_installed_and_acknowledged_to_nobody
     assert not [each for each in say(life) if isinstance(each, Ack)]
 
 
-def test_a_power_cut_while_the_host_reads_leaves_the_old_state() -> None:
+def test_power_cut_during_snapshot_load_keeps_old_state() -> None:
     life = reading()
     again = follower(life.disk.copy_after_power_cut())
     assert (again.kernel.last_index, again.names, again.store.newest) == (20, [], None)
 
 
-def test_a_leader_whose_own_file_has_decayed_stops_instead_of_offering_it_for_ever() -> None:
+def test_leader_with_corrupt_snapshot_file_stops_instead_of_retrying() -> None:
     """The peer refuses what arrives; the leader looks at its file, and says what is wrong with it."""
     nodes, leader, away = behind()
     life = nodes.lives[leader]
@@ -418,9 +418,7 @@ def test_a_leader_whose_own_file_has_decayed_stops_instead_of_offering_it_for_ev
     assert nodes.lives[away].host.restored == []
 
 
-def test_a_peer_that_needs_the_snapshot_does_not_think_that_it_is_there_before_it_is_installed() -> (
-    None
-):
+def test_follower_is_not_caught_up_until_snapshot_is_installed() -> None:
     """It has applied all that it knows of; that this is not all it must not mistake for being ready (node.py)."""
     nodes, _, away = behind()
     nodes.crash(away)

@@ -74,7 +74,7 @@ class Leader:
 
 
 class TestTheLeader:
-    def test_it_offers_what_it_has_once_in_a_while(self) -> None:
+    def test_leader_rate_limits_snapshot_offers(self) -> None:
         """Not with every append that cannot be sent."""
         leader = Leader()
         info = compute_snapshot_info(12, 3, PAYLOAD)
@@ -84,7 +84,7 @@ class TestTheLeader:
         assert again is not None
         assert again.stamp == 2
 
-    def test_it_offers_a_newer_one_where_the_log_begins_later(self) -> None:
+    def test_leader_offers_newer_snapshot_once_log_is_compacted_past_older(self) -> None:
         """At once: behind the older one the peer would lack entries again. Until then the first one goes on."""
         leader = Leader()
         leader.offer()
@@ -95,13 +95,13 @@ class TestTheLeader:
         assert newer is not None
         assert (first.index, newer.index) == (12, 20)
 
-    def test_it_offers_nothing_where_there_is_none(self) -> None:
+    def test_leader_without_snapshot_sends_no_offer(self) -> None:
         empty = SnapshotStore(MemoryDisk().open_directory(PATH), cluster="c", life=1)
         sender = SnapshotSender(empty, EVERY)
         assert sender.next_offer("n2", term=4, first_index=5, now=1.0, new_stamp=lambda: 1) is None
         assert sender.transfers == {}
 
-    def test_it_sends_a_window_and_what_each_answer_makes_room_for(self) -> None:
+    def test_leader_sends_chunks_in_sliding_window(self) -> None:
         """Every byte once, up to the end."""
         leader = Leader()
         leader.offer()
@@ -112,13 +112,13 @@ class TestTheLeader:
         assert leader.sends(len(PAYLOAD)) == []
         assert leader.sends(0, index=11) == []
 
-    def test_a_peer_that_has_a_part_gets_the_rest(self) -> None:
+    def test_leader_resumes_transfer_at_peers_offset(self) -> None:
         """It kept it from an earlier connection."""
         leader = Leader()
         leader.offer()
         assert leader.sends(30, stamp=1) == [30, 40, 50, 60]
 
-    def test_a_peer_that_has_lost_what_was_sent_gets_it_again(self) -> None:
+    def test_leader_resends_chunks_lost_by_peer(self) -> None:
         """Said in the answer to an offer that was made after that; older answers say nothing new."""
         leader = Leader()
         leader.offer()
@@ -128,7 +128,7 @@ class TestTheLeader:
         assert leader.sends(10, stamp=1) == [40]
         assert leader.sends(20, stamp=offer.stamp) == [20, 30, 40, 50]
 
-    def test_what_a_peer_refuses_is_sent_from_the_beginning(self) -> None:
+    def test_leader_restarts_transfer_after_peer_rejects_snapshot(self) -> None:
         """Unless the file here has decayed: then this node could not start again, and says so."""
         leader = Leader()
         leader.offer()
@@ -139,7 +139,7 @@ class TestTheLeader:
         with pytest.raises(SnapshotError, match="A peer refused this corrupt snapshot"):
             leader.sends(0, refused=True)
 
-    def test_it_is_there_when_the_peer_acknowledges_what_follows(self) -> None:
+    def test_transfer_completes_when_peer_acks_past_snapshot(self) -> None:
         """An entry of the log before that says nothing. One that was not sent whole does not count as sent."""
         leader = Leader()
         assert not leader.sender.finish_if_caught_up("n2", 12)
@@ -161,7 +161,7 @@ class TestTheFollower:
             SnapshotStore(MemoryDisk().open_directory(PATH), cluster="c", life=1)
         )
 
-    def test_it_takes_the_next_piece_and_no_other(self) -> None:
+    def test_follower_accepts_only_next_chunk_of_latest_offer(self) -> None:
         """Of the snapshot that was offered last, and not beyond its end."""
         receiver, info = self.receiver(), compute_snapshot_info(12, 3, PAYLOAD)
         assert receiver.receive_chunk(12, 0, b"x") is None
@@ -178,7 +178,7 @@ class TestTheFollower:
         assert receiver.store.read_payload(writer) == PAYLOAD
         assert receiver.finish_if_complete() is None
 
-    def test_another_offer_takes_its_place(self) -> None:
+    def test_new_offer_discards_partial_snapshot(self) -> None:
         """Nothing is left of the first one."""
         receiver = self.receiver()
         receiver.accept_offer(compute_snapshot_info(12, 3, PAYLOAD))
@@ -189,7 +189,7 @@ class TestTheFollower:
         receiver.discard()
         assert receiver.store._files.list_files() == []
 
-    def test_what_is_not_what_was_offered_is_thrown_away(self) -> None:
+    def test_follower_discards_snapshot_not_matching_offer(self) -> None:
         receiver, info = self.receiver(), compute_snapshot_info(12, 3, PAYLOAD)
         receiver.accept_offer(info)
         receiver.receive_chunk(12, 0, PAYLOAD[::-1])
@@ -201,7 +201,7 @@ class TestTheFollower:
         receiver.close()
 
 
-def test_a_snapshot_is_synced_as_it_comes() -> None:
+def test_follower_fsyncs_incoming_snapshot_incrementally() -> None:
     """In steps, or the last sync would hold up the loop for as long as the whole disk takes."""
     disk = MemoryDisk()
     store = SnapshotStore(disk.open_directory(PATH), cluster="c", life=1)
@@ -217,7 +217,7 @@ def test_a_snapshot_is_synced_as_it_comes() -> None:
 
 
 @pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="needs the list of descriptors")
-def test_no_file_stays_open(tmp_path: Path) -> None:
+def test_superseded_or_incomplete_transfer_leaks_no_open_file(tmp_path: Path) -> None:
     """Neither of a snapshot that another one has overtaken, nor of one that never came whole."""
 
     def count() -> int:

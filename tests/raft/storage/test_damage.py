@@ -49,7 +49,7 @@ def test_a_flipped_bit_anywhere_in_the_log_is_refused(filled) -> None:
         filled.disk.corrupt_file(filled.path, SEGMENT, data)
 
 
-def test_the_message_names_the_damaged_entry_and_its_offset(filled) -> None:
+def test_error_names_corrupt_entry_and_its_offset(filled) -> None:
     data = filled.disk.file_contents(filled.path, SEGMENT)
     offset = data.index(b"C" * 20)
     flip(filled, SEGMENT, offset + 3)
@@ -58,7 +58,7 @@ def test_the_message_names_the_damaged_entry_and_its_offset(filled) -> None:
     assert "valid entries follow" in message
 
 
-def test_a_refused_journal_is_left_as_it_is(filled) -> None:
+def test_corrupt_journal_is_left_unmodified(filled) -> None:
     """The operator may want to look at it, or send it to somebody."""
     flip(filled, SEGMENT, 200)
     before = (
@@ -74,7 +74,7 @@ def test_a_refused_journal_is_left_as_it_is(filled) -> None:
     assert before == after
 
 
-def test_an_end_that_is_cut_off_or_zeroed_is_missed(filled) -> None:
+def test_truncated_or_zeroed_synced_tail_is_detected(filled) -> None:
     """The vote file names a group that was on disk: a shorter log is not a torn tail."""
     data = filled.disk.file_contents(filled.path, SEGMENT)
     second = data.index(segments.GROUP_MAGIC, data.index(segments.GROUP_MAGIC) + 1)
@@ -111,7 +111,7 @@ def test_a_segment_of_another_directory_is_refused(filled) -> None:
     assert "another data directory (id " + "cc" * 16 in refused(filled)
 
 
-def test_a_missing_segment_is_noticed_wherever_it_was(store) -> None:
+def test_missing_segment_is_detected_at_any_position(store) -> None:
     for number in range(12):
         store.add(b"%d" % number * 60)
         store.journal.sync()
@@ -126,7 +126,7 @@ def test_a_missing_segment_is_noticed_wherever_it_was(store) -> None:
             assert name in str(caught.value)
 
 
-def test_segments_in_the_wrong_place_are_refused(store) -> None:
+def test_misnumbered_segment_is_refused(store) -> None:
     """A copy of the second segment under the name of the third."""
     for number in range(12):
         store.add(b"%d" % number * 60)
@@ -145,7 +145,7 @@ def test_damage_in_an_older_segment_is_never_a_torn_tail(store) -> None:
     assert "a later segment follows" in refused(store)
 
 
-def test_one_unreadable_vote_slot_is_repaired_from_its_equal(filled) -> None:
+def test_corrupt_vote_slot_is_repaired_from_other_slot(filled) -> None:
     """Both slots hold what was acted upon, so neither can bring back an older vote."""
     good = filled.disk.file_contents(filled.path, "vote")
     for offset in (0, 40, 511, 4096, 4140, 4607):
@@ -167,7 +167,7 @@ def test_one_unreadable_vote_slot_is_repaired_from_its_equal(filled) -> None:
         lambda data: data[:8] + b"\x02" + data[9:4104] + b"\x02" + data[4105:],
     ],
 )
-def test_a_vote_file_that_does_not_check_stops_the_node(filled, damage) -> None:
+def test_corrupt_vote_file_stops_node(filled, damage) -> None:
     """Guessing would be to vote twice in a term."""
     data = filled.disk.file_contents(filled.path, "vote")
     filled.disk.corrupt_file(filled.path, "vote", damage(data))
@@ -176,7 +176,7 @@ def test_a_vote_file_that_does_not_check_stops_the_node(filled, damage) -> None:
     assert "replace the node" in message
 
 
-def test_vote_slots_that_no_crash_can_leave_are_refused(filled) -> None:
+def test_impossible_vote_slot_order_is_refused(filled) -> None:
     """An older file copied over half of it: slot 1 must never be ahead of slot 0."""
     good = filled.disk.file_contents(filled.path, "vote")
     again = filled.killed()
@@ -201,7 +201,7 @@ def test_a_vote_file_older_than_the_log_stops_the_node(big_store) -> None:
     assert "it has term 0, but the log ends in term 4" in refused(big_store)
 
 
-def test_a_command_that_looks_like_a_group_is_only_a_command(big_store) -> None:
+def test_payload_resembling_group_header_is_not_parsed_as_group(big_store) -> None:
     """The search for a later group behind a torn tail must not find one inside somebody's payload."""
     group = segments.GroupHeader(9, 1, 9, 1)
     forged, _ = segments.encode_group(group, [], 0, bytes(16))
@@ -221,7 +221,7 @@ def test_a_command_that_looks_like_a_group_is_only_a_command(big_store) -> None:
         assert big_store.again(left).commands in ([b"a"], [b"a", forged, forged])
 
 
-def test_a_group_of_another_history_is_refused(big_store) -> None:
+def test_group_from_diverged_directory_copy_is_refused(big_store) -> None:
     """A part of a copy of this very directory that went its own way: right owner, right number, and yet
     not what followed here.
     """
@@ -243,7 +243,7 @@ def test_a_group_of_another_history_is_refused(big_store) -> None:
     )
 
 
-def test_a_segment_that_was_cut_anywhere_is_refused(filled) -> None:
+def test_segment_truncated_at_any_offset_is_refused(filled) -> None:
     """Also within what was written last, where only its length tells a cut from an end that was never synced."""
     data = filled.disk.file_contents(filled.path, SEGMENT)
     for length in range(segments.GROUPS_OFFSET + 1, len(data)):
@@ -263,7 +263,7 @@ def unsealed(store, payload: bytes) -> tuple[int, bytes]:
     return begins, store.disk.file_contents(store.path, SEGMENT)
 
 
-def test_a_flipped_bit_in_the_group_that_was_synced_last_is_refused(big_store) -> None:
+def test_bit_flip_in_last_synced_group_is_refused(big_store) -> None:
     """Its entries may be acknowledged. Nothing of it is missing, so it is no torn tail."""
     begins, data = unsealed(big_store, b"payload" * 20)
     ends = len(data.rstrip(b"\0"))
@@ -280,7 +280,7 @@ def test_a_flipped_bit_in_the_group_that_was_synced_last_is_refused(big_store) -
             big_store.again(big_store.disk.copy_after_process_kill())
 
 
-def test_a_group_of_which_a_sector_or_the_end_never_arrived_is_dropped(big_store) -> None:
+def test_torn_unsynced_group_is_dropped(big_store) -> None:
     """Its sync never returned, so nobody was promised anything about it."""
     begins, data = unsealed(big_store, b"payload" * 400)
     ends = len(data.rstrip(b"\0"))

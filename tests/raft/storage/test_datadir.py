@@ -19,7 +19,7 @@ def opened(disk: MemoryDisk, cluster: str = "c", node: str = "n1") -> DataDirect
     return DataDirectory.open(PATH, cluster=cluster, node=node, disk=disk)
 
 
-def test_a_missing_directory_is_made_for_its_owner_only(tmp_path) -> None:
+def test_missing_directory_is_created_with_owner_only_permissions(tmp_path) -> None:
     directory = DataDirectory.open(tmp_path / "a" / "n1", cluster="c", node="n1")
     assert directory.path.stat().st_mode & 0o777 == 0o700
     assert directory.boot == 1
@@ -27,7 +27,7 @@ def test_a_missing_directory_is_made_for_its_owner_only(tmp_path) -> None:
     directory.close()
 
 
-def test_each_opening_counts_and_the_id_stays(tmp_path) -> None:
+def test_each_open_increments_boot_counter_and_keeps_directory_id(tmp_path) -> None:
     identities = set()
     for boot in (1, 2, 3):
         directory = DataDirectory.open(tmp_path / "n1", cluster="c", node="n1")
@@ -37,7 +37,7 @@ def test_each_opening_counts_and_the_id_stays(tmp_path) -> None:
     assert len(identities) == 1
 
 
-def test_a_directory_in_use_is_refused_and_named_with_its_process(tmp_path) -> None:
+def test_directory_in_use_is_refused_with_holder_pid(tmp_path) -> None:
     first = DataDirectory.open(tmp_path / "n1", cluster="c", node="n1")
     with pytest.raises(EngineFailure, match=rf"in use by a running node \(pid {os.getpid()}\)"):
         DataDirectory.open(tmp_path / "n1", cluster="c", node="n1")
@@ -58,7 +58,7 @@ def test_the_directory_of_another_node_is_refused_unchanged(cluster, node) -> No
     opened(disk).close()  # and the lock was given back
 
 
-def test_a_directory_with_somebody_elses_files_is_refused(tmp_path) -> None:
+def test_directory_with_unrelated_files_is_refused(tmp_path) -> None:
     (tmp_path / "thesis.txt").write_text("years of work")
     with pytest.raises(EngineFailure, match=r"not empty \(thesis\.txt\)"):
         DataDirectory.open(tmp_path, cluster="c", node="n1")
@@ -69,7 +69,7 @@ def test_a_directory_with_somebody_elses_files_is_refused(tmp_path) -> None:
 @pytest.mark.parametrize(
     "content", [b"", b"{", b"[]", b"\xff\xfe", b'{"format": 1, "cluster": "c", "node": "n1"}']
 )
-def test_an_unreadable_identity_is_never_guessed(content) -> None:
+def test_unreadable_identity_file_is_refused(content) -> None:
     disk = MemoryDisk()
     opened(disk).close()
     disk.corrupt_file(PATH, "identity.json", content)
@@ -77,7 +77,7 @@ def test_an_unreadable_identity_is_never_guessed(content) -> None:
         opened(disk)
 
 
-def test_a_newer_format_asks_for_the_newer_program() -> None:
+def test_newer_directory_format_is_refused() -> None:
     disk = MemoryDisk()
     opened(disk).close()
     fields = json.loads(disk.file_contents(PATH, "identity.json")) | {"format": 2}
@@ -87,7 +87,7 @@ def test_a_newer_format_asks_for_the_newer_program() -> None:
 
 
 @pytest.mark.parametrize("content", [b"", b"4", b"four\n", b"-4\n", b"\n"])
-def test_an_unreadable_boot_counter_is_never_guessed(content) -> None:
+def test_unreadable_boot_counter_is_refused(content) -> None:
     disk = MemoryDisk()
     opened(disk).close()
     disk.corrupt_file(PATH, "boot", content)
@@ -109,7 +109,7 @@ def test_a_flipped_bit_in_the_boot_counter_is_refused() -> None:
             opened(disk)
 
 
-def test_a_boot_counter_that_was_mended_by_hand_is_taken() -> None:
+def test_manually_repaired_boot_counter_is_accepted() -> None:
     """As the sentence of the refusal says."""
     disk = MemoryDisk()
     opened(disk).close()
@@ -117,13 +117,13 @@ def test_a_boot_counter_that_was_mended_by_hand_is_taken() -> None:
     assert opened(disk).boot == 71
 
 
-def test_a_path_that_is_a_file_is_a_sentence(tmp_path) -> None:
+def test_data_directory_path_that_is_a_file_is_refused(tmp_path) -> None:
     (tmp_path / "n1").write_text("")
     with pytest.raises(EngineFailure, match="cannot be used"):
         DataDirectory.open(tmp_path / "n1", cluster="c", node="n1")
 
 
-def test_no_power_cut_ever_repeats_a_boot_or_blocks_a_start() -> None:
+def test_power_cut_during_open_never_repeats_boot_number_or_blocks_startup() -> None:
     """At every step of the first and of the second opening, whatever survives: the next opening works,
     and its boot is larger than every one that was returned before.
     """

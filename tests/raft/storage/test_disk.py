@@ -26,7 +26,7 @@ def remove(files: OsDirectory, name: str) -> None:
         thread.join()
 
 
-def test_a_large_file_is_whole_for_those_who_still_read_it(tmp_path: Path) -> None:
+def test_removed_large_file_stays_intact_for_open_readers(tmp_path: Path) -> None:
     """A leader sends its snapshot to a peer while the next one takes its place."""
     files = OsDirectory(tmp_path)
     file = files.create("snapshot")
@@ -37,7 +37,7 @@ def test_a_large_file_is_whole_for_those_who_still_read_it(tmp_path: Path) -> No
     file.close()
 
 
-def test_a_large_file_is_whole_under_its_other_name(tmp_path: Path) -> None:
+def test_removed_large_file_stays_intact_under_hard_link(tmp_path: Path) -> None:
     """An operator keeps copies of the directory by hard links."""
     files = OsDirectory(tmp_path)
     file = files.create("segment")
@@ -51,7 +51,7 @@ def test_a_large_file_is_whole_under_its_other_name(tmp_path: Path) -> None:
 @pytest.mark.skipif(
     sys.platform != "linux", reason="where there are no leases, it goes in one step"
 )
-def test_a_large_file_that_nobody_reads_goes_in_steps(
+def test_removed_large_file_without_readers_is_truncated_in_steps(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sizes = [SIZE]

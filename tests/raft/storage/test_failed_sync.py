@@ -34,7 +34,7 @@ def stopped_by_a_failed_sync(store, change, *, after: int = 0):
     return store.killed()
 
 
-def test_what_the_next_life_found_is_still_there_after_a_power_cut(store) -> None:
+def test_entries_recovered_after_failed_fsync_survive_power_cut(store) -> None:
     """It acknowledges the entries that it found at its start, so they have to be on its disk."""
     store.add(b"a")
     store.journal.sync()
@@ -43,7 +43,7 @@ def test_what_the_next_life_found_is_still_there_after_a_power_cut(store) -> Non
     assert again.power_cut().commands == [b"a", b"b"]
 
 
-def test_what_the_next_life_appends_follows_no_hole(store) -> None:
+def test_appends_after_failed_fsync_and_restart_leave_no_hole(store) -> None:
     """After the power cut the node starts, and has what was synced on top of what it had found."""
     store.add(b"a")
     store.journal.sync()
@@ -53,7 +53,7 @@ def test_what_the_next_life_appends_follows_no_hole(store) -> None:
     assert again.power_cut().commands == [b"a", b"b", b"c"]
 
 
-def test_a_second_failure_is_no_worse_than_the_first(store) -> None:
+def test_journal_recovers_from_second_fsync_failure_during_startup(store) -> None:
     """The start itself fails in its sync, and the one after it does not."""
     store.add(b"a")
     store.journal.sync()
@@ -63,7 +63,7 @@ def test_a_second_failure_is_no_worse_than_the_first(store) -> None:
 
 
 @pytest.mark.parametrize("slot", [0, 1])
-def test_a_vote_that_the_next_life_found_is_not_forgotten(store, slot: int) -> None:
+def test_vote_recovered_after_failed_fsync_survives_power_cut(store, slot: int) -> None:
     """It tells others of the vote, so the vote has to be on its disk, whichever slot the sync failed for."""
 
     def vote(journal) -> None:

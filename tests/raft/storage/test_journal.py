@@ -13,7 +13,7 @@ from holdfast_coordinator.raft.storage.journal import COMMAND_BYTES_MAX, Journal
 from holdfast_coordinator.raft.storage.vote import VOTE_FILE
 
 
-def test_it_reads_like_a_list_of_tuples(store) -> None:
+def test_journal_indexes_and_slices_like_list_of_tuples(store) -> None:
     """Positions, negative positions and slices work, and entries are tuples (pysyncobj compares them)."""
     store.add(b"a", b"b", b"c", term=2)
     assert len(store.journal) == 3
@@ -26,7 +26,7 @@ def test_it_reads_like_a_list_of_tuples(store) -> None:
     assert all(type(entry) is tuple for entry in again.journal[:])
 
 
-def test_what_was_synced_survives_a_power_cut_and_the_rest_does_not_matter(store) -> None:
+def test_synced_entries_and_vote_survive_power_cut(store) -> None:
     store.add(b"a", b"b")
     store.journal.setCurrentTerm(4, "n2")
     store.journal.sync()
@@ -38,7 +38,7 @@ def test_what_was_synced_survives_a_power_cut_and_the_rest_does_not_matter(store
     assert again.journal.durable_index == 2
 
 
-def test_the_durable_index_counts_only_what_is_on_disk_and_still_in_the_log(store) -> None:
+def test_durable_index_counts_only_synced_untruncated_entries(store) -> None:
     """The acknowledgement of a follower is clamped to it, so it must fall with a deletion."""
     journal = store.journal
     store.add(b"a", b"b", b"c")
@@ -73,7 +73,7 @@ def test_a_group_of_entries_costs_one_sync_of_one_file(big_store) -> None:
     assert big_store.journal.sync_count == 3
 
 
-def test_the_observer_is_told_how_long_a_sync_took(store) -> None:
+def test_observer_receives_fsync_duration(store) -> None:
     ticks = iter([10.0, 10.5])
     journal = Journal(
         store.again(store.disk.copy_after_process_kill()).directory, clock=lambda: next(ticks)
@@ -123,7 +123,7 @@ def test_negative_positions_cannot_be_deleted(store) -> None:
         store.journal.deleteEntriesTo(-1)
 
 
-def test_the_commit_index_is_between_one_and_the_end_of_the_log(store) -> None:
+def test_commit_index_is_clamped_between_one_and_last_index(store) -> None:
     journal = store.journal
     assert journal.getRaftCommitIndex() == 1
     store.add(b"a", b"b", b"c")
@@ -135,7 +135,7 @@ def test_the_commit_index_is_between_one_and_the_end_of_the_log(store) -> None:
     assert journal.getRaftCommitIndex() == 1, "the new entries are not known to be committed"
 
 
-def test_the_commit_index_rides_with_the_next_group(store) -> None:
+def test_commit_index_is_persisted_with_next_entry_group(store) -> None:
     store.add(b"a", b"b")
     journal = store.journal
     journal.sync()
@@ -147,7 +147,7 @@ def test_the_commit_index_rides_with_the_next_group(store) -> None:
     assert store.power_cut().journal.getRaftCommitIndex() == 2
 
 
-def test_an_idle_second_seals_the_log_once(store) -> None:
+def test_idle_journal_is_sealed_once_after_one_second(store) -> None:
     """Idle for a second: the commit index and a seal are written; then nothing more, for ever."""
     store.add(b"a", b"b")
     journal = store.journal
@@ -162,7 +162,7 @@ def test_an_idle_second_seals_the_log_once(store) -> None:
     assert store.power_cut().journal.getRaftCommitIndex() == 1
 
 
-def test_a_busy_second_writes_no_seal(store) -> None:
+def test_busy_journal_writes_no_seal(store) -> None:
     for command in (b"a", b"b", b"c"):
         store.add(command)
         store.journal.sync()
@@ -170,7 +170,7 @@ def test_a_busy_second_writes_no_seal(store) -> None:
     assert store.journal.sync_count == 3
 
 
-def test_dropped_entries_take_their_segments_with_them(store) -> None:
+def test_compaction_deletes_segments_of_dropped_entries(store) -> None:
     for number in range(40):
         store.add(b"entry %d" % number)
         store.journal.sync()
@@ -186,7 +186,7 @@ def test_dropped_entries_take_their_segments_with_them(store) -> None:
     assert again.journal[0][1] == 36
 
 
-def test_the_journal_knows_how_much_of_the_disk_it_takes(store) -> None:
+def test_journal_tracks_its_disk_usage(store) -> None:
     """Through new segments, dropped ones, and a start."""
 
     def segments(store) -> list[str]:
@@ -208,7 +208,7 @@ def test_the_journal_knows_how_much_of_the_disk_it_takes(store) -> None:
     check(store.power_cut())
 
 
-def test_deleting_everything_keeps_the_position(store) -> None:
+def test_deleting_all_entries_keeps_next_index(store) -> None:
     store.add(b"a", b"b")
     store.journal.sync()
     store.journal.deleteEntriesTo(2)
@@ -220,7 +220,7 @@ def test_deleting_everything_keeps_the_position(store) -> None:
     assert again.power_cut().journal[:] == [(b"c", 3, 1)]
 
 
-def test_a_cleared_log_may_begin_anywhere_and_changes_in_one_step(store) -> None:
+def test_cleared_log_restarts_at_any_index_atomically(store) -> None:
     """As after the installation of a snapshot: the old log or the new one, never an empty one."""
     store.add(b"a", b"b")
     store.journal.sync()
@@ -242,7 +242,7 @@ def test_a_cleared_log_may_begin_anywhere_and_changes_in_one_step(store) -> None
 
 @pytest.mark.parametrize("call", ["write", "sync", "reserve", "create", "rename", "sync directory"])
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EIO])
-def test_after_an_error_of_the_disk_nothing_is_ever_durable_again(store, call, code) -> None:
+def test_journal_never_reports_durability_after_disk_error(store, call, code) -> None:
     """No acknowledgement on top of a failed fsync: the second one would succeed, and prove nothing."""
     store.add(b"a")
     store.journal.sync()
@@ -289,7 +289,7 @@ def test_destroy_syncs_closes_and_may_be_called_twice(store) -> None:
     assert store.power_cut().commands == [b"a"]
 
 
-def test_the_same_on_the_real_disk(tmp_path) -> None:
+def test_roll_truncate_compact_vote_and_restart_work_on_real_disk(tmp_path) -> None:
     """Roll, cut, drop, vote and restart with real files."""
     path = tmp_path / "n1"
 
@@ -320,7 +320,7 @@ def test_the_same_on_the_real_disk(tmp_path) -> None:
     directory.close()
 
 
-def test_entries_may_be_dropped_before_they_were_ever_on_disk(store) -> None:
+def test_unsynced_entries_can_be_compacted_away(store) -> None:
     """Then the log on disk has no end that the next group could join."""
     store.add(b"a", b"b", b"c", b"d")
     store.journal.deleteEntriesTo(3)
@@ -331,7 +331,7 @@ def test_entries_may_be_dropped_before_they_were_ever_on_disk(store) -> None:
 
 
 @pytest.mark.parametrize("restart", [False, True])
-def test_segments_whose_entries_were_cut_off_are_dropped_as_well(store, restart) -> None:
+def test_compaction_deletes_segments_holding_only_truncated_entries(store, restart) -> None:
     """Entries 2 to 12 are written a second time, in later segments; the first ones hold nothing then."""
     for number in range(12):
         store.add(b"%d" % number * 60)
@@ -347,7 +347,7 @@ def test_segments_whose_entries_were_cut_off_are_dropped_as_well(store, restart)
     assert store.power_cut().journal[:] == [(b"instead", 2, 1)]
 
 
-def test_the_older_of_two_segments_goes_with_its_last_entry(store) -> None:
+def test_segment_is_deleted_only_with_its_last_entry(store) -> None:
     """And not before."""
     while store.journal.segment_count < 2:
         store.add(b"entry" * 10)
@@ -363,7 +363,7 @@ def test_the_older_of_two_segments_goes_with_its_last_entry(store) -> None:
     assert store.killed().journal[:] == store.journal[:]
 
 
-def test_a_start_clears_away_what_was_never_finished(store) -> None:
+def test_startup_removes_leftover_temporary_journal_files(store) -> None:
     """Files of the journal that a crash left under a temporary name. Those of others stay."""
     store.add(b"a")
     store.journal.sync()

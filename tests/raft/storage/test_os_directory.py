@@ -71,7 +71,7 @@ def system(monkeypatch: pytest.MonkeyPatch) -> Iterator[System]:
 
 
 class TestADirectory:
-    def test_it_is_made_with_its_parents_for_its_owner_alone(
+    def test_directory_and_parents_are_created_durably_and_owner_only(
         self, tmp_path: Path, system: System
     ) -> None:
         """Each name is on disk in the directory above it."""
@@ -81,7 +81,7 @@ class TestADirectory:
         OsDisk().open_directory(tmp_path / "data" / "n1")
         assert len(system.synced) == 2
 
-    def test_a_file_in_its_place_is_refused(self, tmp_path: Path) -> None:
+    def test_file_at_directory_path_is_refused(self, tmp_path: Path) -> None:
         """By the error that the system has for it."""
         (tmp_path / "file").touch()
         with pytest.raises(NotADirectoryError) as refused:
@@ -89,7 +89,7 @@ class TestADirectory:
         assert refused.value.errno == errno.ENOTDIR
         assert refused.value.filename == str(tmp_path / "file")
 
-    def test_names_are_sorted_and_durable_after_a_sync(
+    def test_file_names_are_listed_sorted_and_durable_after_sync(
         self, tmp_path: Path, system: System
     ) -> None:
         """A rename replaces what is there."""
@@ -102,7 +102,9 @@ class TestADirectory:
         files.sync()
         assert system.synced == [tmp_path.name]
 
-    def test_one_holder_has_the_lock(self, tmp_path: Path, system: System) -> None:
+    def test_directory_lock_is_exclusive_and_names_holder(
+        self, tmp_path: Path, system: System
+    ) -> None:
         """The other one is told by whom it is held. A shorter name replaces a longer one whole."""
         one, other = OsDirectory(tmp_path), OsDirectory(tmp_path)
         one.lock("lock", "process 12345")
@@ -118,7 +120,7 @@ class TestADirectory:
         other.close()
         assert stat.S_IMODE((tmp_path / "lock").stat().st_mode) == 0o600
 
-    def test_a_lock_that_the_system_does_not_know_is_an_error(
+    def test_unsupported_file_locking_raises_error(
         self, tmp_path: Path, system: System, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         """As on some network file systems: nobody may take it for free."""
@@ -131,7 +133,7 @@ class TestADirectory:
             OsDirectory(tmp_path).lock("lock", "me")
         assert system.opened == {}
 
-    def test_a_removed_file_takes_no_descriptor_and_little_time(
+    def test_file_removal_is_fast_and_leaks_no_descriptor(
         self, tmp_path: Path, system: System
     ) -> None:
         """Only the space of a large one is given back by a thread."""
@@ -149,7 +151,7 @@ class TestADirectory:
             assert len(begun) <= threads
             assert all(thread.daemon for thread in begun), "a node that ends does not wait for it"
 
-    def test_a_removed_file_stays_whole_where_nobody_can_tell_who_reads_it(
+    def test_removed_file_is_not_truncated_without_file_lease_support(
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         """Only Linux has leases for that. Elsewhere the system gives the space back after the last reader."""
@@ -171,9 +173,7 @@ class TestADirectory:
 
 
 class TestAFile:
-    def test_what_is_created_is_empty_and_for_its_owner_alone(
-        self, tmp_path: Path, system: System
-    ) -> None:
+    def test_created_file_is_empty_and_owner_only(self, tmp_path: Path, system: System) -> None:
         """An older one of that name is emptied; one that is opened is not."""
         files = OsDirectory(tmp_path)
         replace_file(files, "f", b"before")
@@ -186,14 +186,14 @@ class TestAFile:
         assert stat.S_IMODE((tmp_path / "f").stat().st_mode) == 0o600
         assert system.opened == {}
 
-    def test_a_small_file_is_replaced_whole(self, tmp_path: Path, system: System) -> None:
+    def test_small_file_is_replaced_atomically(self, tmp_path: Path, system: System) -> None:
         """Its bytes are on disk before its name is, and its name when the call returns."""
         files = OsDirectory(tmp_path)
         replace_file(files, "f", b"1")
         assert system.synced == ["f" + TEMPORARY_SUFFIX, tmp_path.name]
         assert (files.list_files(), read_file(files, "f")) == (["f"], b"1")
 
-    def test_a_file_is_closed_also_when_it_cannot_be_written(
+    def test_file_is_closed_after_write_error(
         self, tmp_path: Path, system: System, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         """And the one that is there stays."""
@@ -210,7 +210,7 @@ class TestAFile:
         assert system.opened == {}
         assert read_file(files, "f") == b"before"
 
-    def test_a_system_that_reads_and_writes_in_pieces_loses_nothing(
+    def test_short_reads_and_writes_lose_no_data(
         self, tmp_path: Path, system: System, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         """Both calls may do a part only."""
@@ -227,7 +227,9 @@ class TestAFile:
         file.close()
         assert system.synced == ["f"]
 
-    def test_reserved_space_reads_as_zeros_and_takes_nothing_away(self, tmp_path: Path) -> None:
+    def test_preallocated_space_reads_as_zeros_and_keeps_existing_data(
+        self, tmp_path: Path
+    ) -> None:
         """A file that is as long already stays as it is."""
         file = OsDirectory(tmp_path).create("f")
         file.write(0, b"abc")
@@ -238,7 +240,7 @@ class TestAFile:
         file.close()
 
     @pytest.mark.skipif(sys.platform == "darwin", reason="zeros are written there")
-    def test_space_that_is_not_there_leaves_the_file_as_it_was(
+    def test_failed_preallocation_leaves_file_unchanged(
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         """The system may have reserved a part of it."""
@@ -257,7 +259,7 @@ class TestAFile:
         file.close()
 
 
-def test_a_journal_that_has_ended_leaves_nothing_open(tmp_path: Path, system: System) -> None:
+def test_closed_journal_leaks_no_descriptors(tmp_path: Path, system: System) -> None:
     """Whether it was stopped, or could not begin. Then its directory may be opened again."""
     for name in ("n1", "n1", "n2"):
         try:
@@ -273,7 +275,7 @@ def test_a_journal_that_has_ended_leaves_nothing_open(tmp_path: Path, system: Sy
 
 
 @pytest.mark.parametrize("name", [VOTE_FILE, "journal-00000001.segment"])
-def test_a_journal_that_cannot_be_used_leaves_nothing_open(
+def test_journal_that_fails_to_open_leaks_no_descriptors(
     tmp_path: Path, system: System, name: str
 ) -> None:
     """The node does not start, and somebody may mend the file."""

@@ -97,7 +97,7 @@ EVERY_BYTE = ("append", "vote", "truncate and append at once")
 
 
 @pytest.mark.parametrize("story", STORIES)
-def test_a_power_cut_at_any_step_leaves_the_old_or_the_new(store, big_store, story) -> None:
+def test_power_cut_at_any_step_leaves_old_or_new_journal_state(store, big_store, story) -> None:
     """... and what the node found when it started stays, should the power fail again at once."""
     if story in EVERY_BYTE:
         store = big_store
@@ -126,7 +126,7 @@ def test_a_power_cut_at_any_step_leaves_the_old_or_the_new(store, big_store, sto
     assert tried > 100
 
 
-def test_the_first_start_can_be_interrupted_anywhere(store) -> None:
+def test_power_cut_during_journal_creation_is_recoverable(store) -> None:
     """No step of creating a journal leaves a directory that cannot be started."""
     fresh = type(store)
     disk = type(store.disk)()
@@ -143,7 +143,7 @@ def test_the_first_start_can_be_interrupted_anywhere(store) -> None:
     assert starts > 200
 
 
-def test_the_repair_of_a_torn_tail_can_be_interrupted_too(store) -> None:
+def test_power_cut_during_torn_tail_repair_is_recoverable(store) -> None:
     """A power cut in the middle of a recovery from a power cut."""
     store.add(b"a")
     store.journal.sync()
@@ -172,7 +172,7 @@ def test_the_repair_of_a_torn_tail_can_be_interrupted_too(store) -> None:
     store.journal.sync()
 
 
-def test_what_a_killed_process_left_in_the_cache_is_synced_before_it_is_believed(store) -> None:
+def test_startup_fsyncs_entries_left_in_page_cache_by_killed_process(store) -> None:
     """kill -9 in the middle of a sync, a start that reads the page cache, then a power cut."""
 
     class Killed(Exception):
@@ -196,7 +196,7 @@ def test_what_a_killed_process_left_in_the_cache_is_synced_before_it_is_believed
     assert second.power_cut().commands == [b"a"]
 
 
-def test_a_vote_in_the_cache_of_a_killed_process_is_synced_before_it_is_believed(store) -> None:
+def test_startup_fsyncs_vote_left_in_page_cache_by_killed_process(store) -> None:
     class Killed(Exception):
         pass
 
@@ -213,7 +213,7 @@ def test_a_vote_in_the_cache_of_a_killed_process_is_synced_before_it_is_believed
     assert state(second.power_cut().journal) == ((), (7, "n2"))
 
 
-def test_no_power_cut_during_the_start_after_a_kill_loses_the_older_vote(store) -> None:
+def test_power_cut_during_restart_after_kill_never_loses_older_vote(store) -> None:
     """The new vote is in the cache in one slot; the other slot, the last good one on the platter, must
     not be touched before the new one is on the platter as well.
     """
@@ -246,7 +246,7 @@ def test_no_power_cut_during_the_start_after_a_kill_loses_the_older_vote(store) 
     assert starts > 50
 
 
-def test_nothing_of_a_torn_tail_is_left_behind_the_log(store) -> None:
+def test_recovery_erases_torn_tail_bytes(store) -> None:
     """Whoever looks at the file later finds the log and unused space, and no second torn tail."""
     store.add(b"a")
     store.journal.sync()

@@ -42,7 +42,9 @@ def contents(path: Path) -> dict[str, bytes]:
 
 
 class TestInspection:
-    def test_it_says_what_a_start_would_find_and_changes_nothing(self, tmp_path: Path) -> None:
+    def test_inspect_reports_journal_like_startup_without_modifying_it(
+        self, tmp_path: Path
+    ) -> None:
         """Also while the node runs."""
         journal = write(tmp_path / "n1", b"a", b"b", b"c")
         before = contents(tmp_path / "n1")
@@ -61,7 +63,7 @@ class TestInspection:
         found = read_verified_journal(tmp_path / "n1")
         assert (found.first_index, found.last_index, found.entries) == (0, 0, ())
 
-    def test_a_group_that_never_arrived_whole_is_torn(self, tmp_path: Path) -> None:
+    def test_inspect_reports_incomplete_group_as_torn_tail(self, tmp_path: Path) -> None:
         """It says how much of it there is: nobody was promised anything about it."""
         journal = write(tmp_path / "n1", b"a")
         end = journal._offset
@@ -84,7 +86,7 @@ class TestInspection:
             ("*.segment", "holds no journal"),
         ],
     )
-    def test_what_is_no_data_directory_is_a_sentence(
+    def test_inspect_reports_path_that_is_not_a_data_directory(
         self, tmp_path: Path, lacks: str, sentence: str
     ) -> None:
         write(tmp_path / "n1", b"a")
@@ -94,13 +96,13 @@ class TestInspection:
             read_verified_journal(tmp_path / "n1")
 
     @pytest.mark.parametrize("name", [IDENTITY_FILE, BOOT_COUNTER_FILE])
-    def test_a_damaged_file_is_a_sentence_too(self, tmp_path: Path, name: str) -> None:
+    def test_inspect_reports_unreadable_file(self, tmp_path: Path, name: str) -> None:
         write(tmp_path / "n1", b"a")
         (tmp_path / "n1" / name).write_bytes(b"{}")
         with pytest.raises(JournalError, match="cannot be read"):
             read_verified_journal(tmp_path / "n1")
 
-    def test_a_journal_that_would_not_start_is_refused_alike(self, tmp_path: Path) -> None:
+    def test_inspect_reports_corrupt_journal_like_startup(self, tmp_path: Path) -> None:
         """By the same sentence, for the files where they are."""
         write(tmp_path / "n1", b"a")._destroy()
         shutil.copytree(tmp_path / "n1", tmp_path / "copy")
@@ -123,7 +125,7 @@ class TestReadingWhatIsCommitted:
         )
         return [index for _, index, _ in entries]
 
-    def test_any_part_of_the_log_can_be_read(self, store) -> None:
+    def test_reader_returns_any_index_range(self, store) -> None:
         """From any entry to any other."""
         for number in range(12):
             store.add(b"%d" % number * 20)
@@ -133,7 +135,7 @@ class TestReadingWhatIsCommitted:
             for through in range(after, 13):
                 assert self.read(store, after, through) == list(range(after + 1, through + 1))
 
-    def test_only_the_segments_that_are_needed_are_read(self, store, monkeypatch) -> None:
+    def test_reader_opens_only_needed_segments(self, store, monkeypatch) -> None:
         """There may be gigabytes of others, and the oldest may be gone in a moment."""
         for number in range(12):
             store.add(b"%d" % number * 20)
@@ -152,7 +154,7 @@ class TestReadingWhatIsCommitted:
         assert needed == sorted(needed, reverse=True)
         assert (needed[0], needed[-1]) == (len(names), 1)
 
-    def test_what_is_not_there_is_missing(self, store) -> None:
+    def test_reader_reports_entries_beyond_end_or_of_wrong_term_as_missing(self, store) -> None:
         """Beyond the end, or of another term than the writer has said."""
         store.add(b"a", b"b")
         store.journal.sync()
@@ -162,7 +164,7 @@ class TestReadingWhatIsCommitted:
         with pytest.raises(EntriesUnavailable, match="entry 2 does not have the expected term 2"):
             self.read(store, 1, 2, term=2)
 
-    def test_entries_that_were_cut_are_not_read(self, store) -> None:
+    def test_reader_skips_truncated_entries(self, store) -> None:
         """Those that took their place are."""
         store.add(b"a", b"b", b"c")
         store.journal.sync()

@@ -59,7 +59,7 @@ def syncs(monkeypatch):
     return synced
 
 
-def test_d5_stock_syncs_nothing(stock, syncs, tmp_path) -> None:
+def test_d5_stock_never_fsyncs_entries_or_vote(stock, syncs, tmp_path) -> None:
     """An acknowledged entry and a vote are in the page cache only; `flush` (msync) has no caller."""
     journal = stock()
     journal.add(b"acknowledged", 1, 1)
@@ -71,7 +71,7 @@ def test_d5_stock_syncs_nothing(stock, syncs, tmp_path) -> None:
     assert "raftLog.flush" not in source
 
 
-def test_d5_ours_syncs_the_vote_and_the_log_before_sync_returns(syncs, tmp_path) -> None:
+def test_d5_holdfast_fsyncs_vote_and_log_before_sync_returns(syncs, tmp_path) -> None:
     directory = DataDirectory.open(tmp_path / "n1", cluster="c", node="n1")
     journal = Journal(directory)
     journal.add(b"one", 1, 0)
@@ -89,7 +89,7 @@ def test_d5_ours_syncs_the_vote_and_the_log_before_sync_returns(syncs, tmp_path)
     directory.close()
 
 
-def test_d5_ours_keeps_what_it_acknowledged_when_the_power_fails(store) -> None:
+def test_d5_holdfast_keeps_acknowledged_entries_after_power_cut(store) -> None:
     store.add(b"acknowledged")
     store.journal.sync()
     assert store.power_cut().commands == [b"acknowledged"]
@@ -103,7 +103,7 @@ def test_d6_stock_forgets_its_vote_when_the_file_is_empty(stock, tmp_path) -> No
     assert stock().getVotedForNodeId() is None
 
 
-def test_d6_ours_does_not_start_without_its_vote(store) -> None:
+def test_d6_holdfast_refuses_to_start_without_its_vote(store) -> None:
     store.journal.setCurrentTerm(7, "n2")
     store.journal.sync()
     store.disk.corrupt_file(store.path, "vote", b"")
@@ -111,7 +111,7 @@ def test_d6_ours_does_not_start_without_its_vote(store) -> None:
         store.killed()
 
 
-def test_d7_stock_believes_a_commit_index_beyond_its_log(stock) -> None:
+def test_d7_stock_accepts_commit_index_beyond_its_log(stock) -> None:
     """The meta file survived the power cut, pages of the log did not: 30 committed, 10 present."""
     journal = stock()
     for index in range(1, 11):
@@ -121,7 +121,7 @@ def test_d7_stock_believes_a_commit_index_beyond_its_log(stock) -> None:
     assert stock().getRaftCommitIndex() == 30
 
 
-def test_d7_ours_ends_the_commit_index_with_the_log(big_store) -> None:
+def test_d7_holdfast_clamps_commit_index_to_log_end(big_store) -> None:
     big_store.add(*[b"x"] * 10)
     big_store.journal.setRaftCommitIndex(30)
     big_store.journal.sync()
@@ -146,7 +146,7 @@ def test_d8_stock_loses_entries_when_compaction_is_interrupted(stock, monkeypatc
     assert stock()[-1][1] == 58
 
 
-def test_d8_ours_keeps_the_end_of_the_log_wherever_compaction_is_interrupted(store) -> None:
+def test_d8_holdfast_keeps_log_tail_when_compaction_is_interrupted(store) -> None:
     for index in range(100):
         store.add(b"%d" % index)
         if index % 5 == 0:
@@ -167,7 +167,7 @@ def test_d8_ours_keeps_the_end_of_the_log_wherever_compaction_is_interrupted(sto
     assert tried > 5
 
 
-def test_d9_stock_serves_a_flipped_bit_and_a_gap(stock, tmp_path) -> None:
+def test_d9_stock_accepts_bit_flip_and_index_gap(stock, tmp_path) -> None:
     """No checksum, no check of the index, although lookups go by position."""
     journal = stock()
     journal.add(b"pay 100", 1, 1)
@@ -177,7 +177,7 @@ def test_d9_stock_serves_a_flipped_bit_and_a_gap(stock, tmp_path) -> None:
     assert stock()[:] == [(b"pay 900", 1, 1), (b"pay 100", 3, 1)]
 
 
-def test_d9_ours_refuses_both(store) -> None:
+def test_d9_holdfast_rejects_bit_flip_and_index_gap(store) -> None:
     store.add(b"pay 100")
     with pytest.raises(JournalError, match="cannot follow"):
         store.journal.add(b"pay 100", 3, 1)
@@ -189,7 +189,7 @@ def test_d9_ours_refuses_both(store) -> None:
         store.killed()
 
 
-def test_d24_stock_promises_space_that_the_disk_may_not_have(tmp_path) -> None:
+def test_d24_stock_maps_journal_space_without_allocating_it(tmp_path) -> None:
     """Its file is longer than what is reserved for it. Writing to a mapped page that the disk has no room for is SIGBUS."""
     file = pysyncobj.journal.ResizableFile(str(tmp_path / "stock"), defaultContent=b"header")
     file.write(1 << 20, b"one entry")
@@ -199,7 +199,7 @@ def test_d24_stock_promises_space_that_the_disk_may_not_have(tmp_path) -> None:
     assert found.st_blocks * 512 < found.st_size // 2
 
 
-def test_d24_ours_has_the_space_before_it_writes(tmp_path) -> None:
+def test_d24_holdfast_preallocates_space_before_writing(tmp_path) -> None:
     """A full disk is an error of the call that reserves it, with nothing half done."""
     directory = DataDirectory.open(tmp_path / "n1", cluster="c", node="n1")
     journal = Journal(directory, reserve_bytes=1 << 20)
@@ -212,7 +212,7 @@ def test_d24_ours_has_the_space_before_it_writes(tmp_path) -> None:
     directory.close()
 
 
-def test_d24_stock_differs_from_its_disk_from_4_gib_on(stock, monkeypatch) -> None:
+def test_d24_stock_journal_offset_overflows_at_4_gib(stock, monkeypatch) -> None:
     """The offset of the end has 32 bits, and is written after the entry is in memory."""
     journal = stock()
     journal.add(b"x", 1, 0)
@@ -249,7 +249,7 @@ def test_d33_stock_starts_from_commit_index_one_when_killed_within_a_second(stoc
     assert stock().getRaftCommitIndex() == 1
 
 
-def test_d33_ours_is_one_group_behind_at_most(big_store) -> None:
+def test_d33_holdfast_persisted_commit_index_lags_at_most_one_group(big_store) -> None:
     for index in range(1, 101):
         big_store.add(*[b"x"] * 10)
         big_store.journal.sync()

@@ -16,7 +16,7 @@ __all__ = ["pair", "time"]
 PINGS_PER_TIMEOUT = round(IDLE_TIMEOUT_SECONDS / PING_SECONDS)
 
 
-async def test_a_length_that_is_too_large_closes_the_connection(pair: Pair, time: Time) -> None:
+async def test_corrupt_oversized_length_prefix_closes_connection(pair: Pair, time: Time) -> None:
     """Later frames keep arriving, so the peer is not silent, but they only fill the announced length."""
     pair.one.network.send_application_messages("n2", [b"x"])
     frame = pair.one.wire.written.pop()

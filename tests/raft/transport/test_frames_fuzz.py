@@ -168,7 +168,7 @@ _cuts = st.lists(st.integers(0, 2000), max_size=8)
 
 @fuzz
 @given(st.lists(_frames_of_strangers, max_size=6).map(b"".join), _cuts, st.booleans())
-def test_whatever_a_stranger_sends_is_rejected_cleanly(
+def test_arbitrary_unauthenticated_bytes_are_rejected_and_counted(
     stream: bytes, cuts: list[int], dials: bool
 ) -> None:
     """To who waits for a call and to who made one: nothing comes through, little is kept, and one reason is counted."""
@@ -311,7 +311,7 @@ def _almost_messages(draw: st.DrawFn) -> Any:
     return raw
 
 
-def test_every_kind_of_message_is_generated_here() -> None:
+def test_fuzzer_generates_every_message_type() -> None:
     """A new one must be added to these tests."""
     kinds = set(schema.Message.__args__)
     assert len(schema.Message.__args__) == 17, kinds
@@ -320,13 +320,13 @@ def test_every_kind_of_message_is_generated_here() -> None:
 
 @fuzz
 @given(_messages)
-def test_a_message_is_the_same_after_the_journey(message: Message) -> None:
+def test_message_round_trips_through_wire_encoding(message: Message) -> None:
     assert decode(on_the_wire(message), entry_bytes_max=ENTRY_BYTES_MAX) == message
 
 
 @fuzz
 @given(_almost_messages() | _values)
-def test_what_is_almost_a_message_is_refused_or_means_exactly_what_it_says(raw: Any) -> None:
+def test_mutated_message_is_rejected_or_reencodes_identically(raw: Any) -> None:
     """The schema is closed: what is accepted has the types that the schema names, and would be written in the same way, to the
     byte."""
     try:
@@ -381,7 +381,7 @@ def leaves(raw: list[Any], path: tuple[int, ...] = ()) -> Iterator[tuple[int, ..
 
 
 @pytest.mark.parametrize("message", OF_ZEROS_AND_ONES, ids=lambda message: type(message).__name__)
-def test_no_field_of_any_message_takes_what_only_equals_it(message: Message) -> None:
+def test_message_fields_reject_equal_values_of_wrong_type(message: Message) -> None:
     """Each number as a float and as a boolean, each boolean as a number: all are refused."""
     assert decode(on_the_wire(message), entry_bytes_max=ENTRY_BYTES_MAX) == message
     for path in leaves(on_the_wire(message)):
@@ -415,9 +415,7 @@ _kinds = st.sampled_from([0, 1, 2, 3, False, True, 0.0, 1.0, 2.0, -0.0, None, b"
 @example(0.0, [])
 @example(True, [b"payload"])
 @example(1.0, [b"payload"])
-def test_a_frame_is_taken_for_what_it_says_and_nothing_that_equals_it(
-    kind: Any, items: list[Any]
-) -> None:
+def test_frame_kind_rejects_bool_and_float(kind: Any, items: list[Any]) -> None:
     """Its kind is an int: neither false nor 0.0 is a 0."""
     body = msgpack.packb([kind, items])
     try:
@@ -438,7 +436,9 @@ def test_a_frame_is_taken_for_what_it_says_and_nothing_that_equals_it(
 @example(2, "accepted", False)
 @example(2, "accepted", True)
 @example(2, "accepted", 1.0)
-def test_a_verdict_means_exactly_what_it_says(kind: Any, code: Any, admission: Any) -> None:
+def test_handshake_verdict_rejects_values_of_wrong_type(
+    kind: Any, code: Any, admission: Any
+) -> None:
     """True is no index of an admission, nor is 1.0."""
     body = msgpack.packb([kind, code, admission])
     try:
@@ -464,7 +464,7 @@ _bodies = st.one_of(
 @example([b"\x91" * 5000], [])
 @example([b"\xdd\xff\xff\xff\xff"], [])
 @example([msgpack.packb([0, [[0] * 5000]])], [3])
-def test_whatever_a_peer_sends_is_delivered_or_rejected(
+def test_arbitrary_peer_frames_are_delivered_in_order_until_first_bad_frame(
     bodies: list[bytes], cuts: list[int]
 ) -> None:
     """It has the secret, and is broken or hostile all the same. What came before the first bad frame is delivered, in order;
@@ -491,7 +491,7 @@ def test_whatever_a_peer_sends_is_delivered_or_rejected(
     at_a_door(scene)
 
 
-def test_the_end_of_a_frame_may_look_like_a_whole_one() -> None:
+def test_split_frame_tail_is_not_mistaken_for_whole_frame() -> None:
     """It arrives in two pieces, of which the second begins with the number of the bytes that follow."""
 
     def scene(door: Door) -> None:
@@ -550,7 +550,7 @@ def test_a_replayed_or_reordered_frame_closes_the_connection_and_is_counted(
 
 
 @pytest.mark.parametrize("is_peer", [False, True])
-def test_a_length_beyond_the_limit_ends_it_before_anything_is_collected(is_peer: bool) -> None:
+def test_oversized_length_prefix_closes_connection_before_buffering(is_peer: bool) -> None:
     """For a peer the limit is that of a frame, for a stranger that of a hello."""
 
     def scene(door: Door) -> None:
@@ -569,7 +569,7 @@ def test_a_length_beyond_the_limit_ends_it_before_anything_is_collected(is_peer:
     at_a_door(scene)
 
 
-def test_after_the_end_nothing_is_kept() -> None:
+def test_closed_connection_buffers_no_data() -> None:
     """Should a loop still deliver what it has read."""
 
     def scene(door: Door) -> None:
@@ -595,7 +595,7 @@ def hostile_bodies() -> Iterator[tuple[str, bytes]]:
 
 
 @pytest.mark.parametrize(("what", "body"), list(hostile_bodies()))
-def test_hostile_bodies_cost_little_memory_and_time(what: str, body: bytes) -> None:
+def test_hostile_frame_bodies_use_bounded_memory_and_time(what: str, body: bytes) -> None:
     """What they announce is not believed; what they contain is bounded by the frame."""
     begun = time.process_time()
     tracemalloc.start()

@@ -151,7 +151,7 @@ def bytewise(data: bytes) -> list[bytes]:
     return [data[place : place + 1] for place in range(len(data))]
 
 
-async def test_frames_may_arrive_in_any_pieces(time: Time) -> None:
+async def test_frames_are_reassembled_from_arbitrary_fragments(time: Time) -> None:
     """A byte at a time, or several frames and a half at once."""
     del time
     pair = Pair()
@@ -181,9 +181,7 @@ async def test_frames_and_bytes_are_counted(pair: Pair) -> None:
 
 
 class TestSilence:
-    async def test_a_connection_that_is_silent_is_kept_by_pings(
-        self, pair: Pair, time: Time
-    ) -> None:
+    async def test_idle_connection_is_kept_alive_by_pings(self, pair: Pair, time: Time) -> None:
         """Which nobody is told of. What is said instead saves them."""
         for _ in range(20):
             time.pass_by(PING_SECONDS)
@@ -196,7 +194,9 @@ class TestSilence:
         time.pass_by(PING_SECONDS / 2)
         assert (len(pair.one.wire.written), len(pair.two.wire.written)) == (0, 1)
 
-    async def test_a_peer_that_says_nothing_for_long_is_gone(self, pair: Pair, time: Time) -> None:
+    async def test_silent_peer_is_disconnected_after_idle_timeout(
+        self, pair: Pair, time: Time
+    ) -> None:
         """Not yet at the limit, and then at the next look."""
         time.pass_by(IDLE_TIMEOUT_SECONDS)
         assert not pair.one.wire.is_aborted
@@ -208,7 +208,7 @@ class TestSilence:
         assert pair.one.ears.events == [("connected", "n2"), ("disconnected", "n2")]
 
     @pytest.mark.parametrize(("piece", "is_closed"), [(100, True), (20_000, False)])
-    async def test_an_incomplete_frame_must_keep_growing(
+    async def test_stalled_incomplete_frame_closes_connection(
         self, pair: Pair, time: Time, piece: int, is_closed: bool
     ) -> None:
         """After a corrupted length, heartbeats arrive and nothing is delivered. A slow link is no such case."""
@@ -225,7 +225,9 @@ class TestSilence:
         time.pass_by(PING_SECONDS)
         assert pair.one.rejected == {"silent peer": 1}
 
-    async def test_a_process_that_stood_still_reads_first(self, pair: Pair, time: Time) -> None:
+    async def test_stalled_process_reads_socket_before_idle_timeout(
+        self, pair: Pair, time: Time
+    ) -> None:
         """What the peer said meanwhile is still in the socket; a peer that is gone is noticed a little later."""
         time.now += 10 * IDLE_TIMEOUT_SECONDS
         time.pass_by(0)
@@ -235,7 +237,7 @@ class TestSilence:
 
 
 class TestTheHandshake:
-    async def test_it_has_its_time(self, time: Time) -> None:
+    async def test_handshake_times_out_on_silent_client(self, time: Time) -> None:
         """A stranger that says nothing holds a socket no longer."""
         two = End("n2", None)
         two.open()
@@ -246,7 +248,7 @@ class TestTheHandshake:
         assert two.rejected == {"handshake timeout": 1}
         assert two.ears.events == []
 
-    async def test_who_has_the_wrong_secret_hears_nothing_more(self, time: Time) -> None:
+    async def test_handshake_with_wrong_secret_is_aborted_by_dialer(self, time: Time) -> None:
         """The dialer notices first, because the other side proves itself first."""
         del time
         pair = Pair(secret=b"another")
@@ -255,7 +257,7 @@ class TestTheHandshake:
         assert pair.one.wire.is_aborted
         assert (pair.one.ears.events, pair.two.ears.events) == ([], [])
 
-    async def test_a_connection_that_the_system_breaks_off_says_why(self, pair: Pair) -> None:
+    async def test_connection_aborted_by_os_reports_first_reason(self, pair: Pair) -> None:
         """The first reason counts."""
         pair.one.connection.connection_lost(ConnectionResetError("reset by peer"))
         assert pair.one.connection.close_reason == "reset by peer"
@@ -265,9 +267,7 @@ class TestTheHandshake:
 
 
 class TestAFullBuffer:
-    async def test_the_owner_is_told_when_it_is_full_and_when_there_is_room(
-        self, pair: Pair
-    ) -> None:
+    async def test_owner_is_notified_when_send_buffer_fills_and_drains(self, pair: Pair) -> None:
         """Not before the peer has proved itself."""
         assert pair.one.wire.limits == {"high": SEND_BUFFER_HIGH_BYTES}
         pair.one.connection.pause_writing()
@@ -279,7 +279,7 @@ class TestAFullBuffer:
         early.connection.resume_writing()
         assert early.ears.events == []
 
-    async def test_a_peer_is_cut_off_beyond_the_limit_and_not_at_it(self, pair: Pair) -> None:
+    async def test_peer_is_disconnected_only_above_send_buffer_limit(self, pair: Pair) -> None:
         """Then nothing more is written for it."""
         one = pair.one
         one.connection.pause_writing()
@@ -307,7 +307,7 @@ async def test_a_closed_connection_delivers_nothing(pair: Pair, time: Time) -> N
     assert pair.two.connection.close_reason == "this node closed the connection"
 
 
-async def test_a_peer_may_be_sent_away_as_it_comes(
+async def test_connection_closed_on_connect_leaves_no_ping_timer(
     time: Time, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Nothing of the connection is left that would ping, or miss it."""
@@ -320,7 +320,7 @@ async def test_a_peer_may_be_sent_away_as_it_comes(
     assert pair.one.rejected == {}
 
 
-async def test_nothing_is_sent_where_there_is_no_connection(pair: Pair) -> None:
+async def test_send_without_connection_or_messages_writes_nothing(pair: Pair) -> None:
     """The network may lose anything; an empty list is no frame."""
     pair.one.network.send_application_messages("n2", [])
     pair.one.network.send_application_messages("n3", [b"x"])

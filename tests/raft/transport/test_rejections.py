@@ -27,7 +27,7 @@ def told(caplog: pytest.LogCaptureFixture) -> Told:
     return Told(caplog)
 
 
-def test_it_says_who_and_why_and_what_to_do(told: Told) -> None:
+def test_rejection_log_names_peer_reason_and_remedy(told: Told) -> None:
     """A stranger has an address only."""
     assert told.record("wrong secret") == (
         "n1 closed a connection with n2 (10.0.0.9): wrong secret; "
@@ -40,12 +40,12 @@ def test_it_says_who_and_why_and_what_to_do(told: Told) -> None:
     )
 
 
-def test_noise_is_counted_only(told: Told) -> None:
+def test_malformed_hello_is_counted_but_not_logged(told: Told) -> None:
     assert told.record("malformed hello") == told.record("malformed hello") == ""
     assert told.rejections.counts == {"malformed hello": 2}
 
 
-def test_the_same_is_said_again_after_a_while(told: Told) -> None:
+def test_repeated_rejection_is_logged_again_only_after_interval(told: Told) -> None:
     """Not before. Another reason, and another peer, are something else."""
     assert told.record("wrong secret")
     assert not told.record("wrong secret", now=LOG_REPEAT_SECONDS - 1)
@@ -55,7 +55,7 @@ def test_the_same_is_said_again_after_a_while(told: Told) -> None:
     assert not told.record("wrong secret", now=LOG_REPEAT_SECONDS + 1)
 
 
-def test_after_a_connection_the_next_rejection_is_news(told: Told) -> None:
+def test_successful_connection_resets_rejection_log_suppression(told: Told) -> None:
     """Of that peer."""
     for peer in ("n2", "n3"):
         assert told.record("wrong secret", peer=peer)

@@ -99,7 +99,7 @@ async def make() -> AsyncIterator[Make]:
         await network.stop()
 
 
-async def test_three_nodes_speak_over_tls(make: Make, authority: Authority) -> None:
+async def test_three_nodes_exchange_messages_over_tls_1_3(make: Make, authority: Authority) -> None:
     """Each with each, in both directions, more than fits into one record; and it is TLS 1.3."""
     nodes = {
         name: make(name, PeerCertificates(authority.issue(name), name))
@@ -130,7 +130,7 @@ def without_connections(ears: Ears) -> list[tuple[str, Any]]:
     return [event for event in ears.events if event[0] in ("message", "payload")]
 
 
-def test_it_is_the_same_on_the_event_loop_of_production(tmp_path: Path) -> None:
+def test_tls_works_on_uvloop(tmp_path: Path) -> None:
     """uvloop has transports of its own."""
     authority = Authority(tmp_path)
 
@@ -186,7 +186,7 @@ WRONG: list[tuple[str, Shows, str]] = [
 
 @pytest.mark.parametrize(("what", "shows", "reason"), WRONG, ids=[each[0] for each in WRONG])
 @pytest.mark.parametrize("wrong", ["n1", "n2"])
-async def test_a_wrong_certificate_keeps_a_node_out(
+async def test_node_with_wrong_certificate_is_rejected(
     make: Make,
     authority: Authority,
     stranger: Authority,
@@ -217,7 +217,7 @@ async def test_a_wrong_certificate_keeps_a_node_out(
         )
 
 
-async def test_whoever_shows_no_certificate_is_refused(make: Make, authority: Authority) -> None:
+async def test_peer_without_certificate_is_rejected(make: Make, authority: Authority) -> None:
     """The secret alone does not open."""
     network, ears = make("n2", PeerCertificates(authority.issue("n2"), "n2"))
     await network.start()
@@ -233,7 +233,7 @@ async def test_whoever_shows_no_certificate_is_refused(make: Make, authority: Au
     assert ears.events == []
 
 
-async def test_the_listener_holds_the_hello_against_the_certificate(
+async def test_listener_rejects_hello_name_not_matching_certificate(
     make: Make, authority: Authority
 ) -> None:
     """n3 has a good certificate and the secret, says that it is n1, and is not answered."""
@@ -251,7 +251,9 @@ async def test_the_listener_holds_the_hello_against_the_certificate(
     honest.writer.close()
 
 
-async def test_the_secret_is_still_asked_for(make: Make, authority: Authority) -> None:
+async def test_valid_certificate_still_requires_cluster_secret(
+    make: Make, authority: Authority
+) -> None:
     """A certificate alone does not open either."""
     network, ears = make("n2", PeerCertificates(authority.issue("n2"), "n2"))
     await network.start()
@@ -268,7 +270,7 @@ async def test_the_secret_is_still_asked_for(make: Make, authority: Authority) -
 
 
 @pytest.mark.parametrize("plain", ["n1", "n2"])
-async def test_plain_and_tls_never_meet(
+async def test_plaintext_and_tls_nodes_reject_each_other(
     make: Make, authority: Authority, caplog: pytest.LogCaptureFixture, plain: str
 ) -> None:
     """Whoever dials: both ends count it, and neither falls back."""
@@ -289,7 +291,7 @@ async def test_plain_and_tls_never_meet(
     assert all("raft_tls" in record.getMessage() for record in caplog.records)
 
 
-async def test_a_handshake_that_never_ends_is_ended(
+async def test_stalled_tls_handshake_times_out(
     make: Make, authority: Authority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Silence in TLS counts as silence, and its places at the door are as few."""
@@ -304,7 +306,7 @@ async def test_a_handshake_that_never_ends_is_ended(
     assert network.stats.rejected == {"too many strangers": 1, "handshake timeout": 2}
 
 
-async def test_who_was_told_why_and_stays_is_closed(
+async def test_rejected_connection_left_open_is_closed_after_timeout(
     make: Make, authority: Authority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A refused connection waits for the other side to read the reason, not longer than for a handshake, and counts once."""
@@ -352,7 +354,7 @@ async def test_new_connections_show_the_renewed_certificate(
     assert ssl.DER_cert_to_PEM_cert(second) in files.certificate.read_text()
 
 
-async def test_a_peer_that_comes_again_is_news(make: Make) -> None:
+async def test_tls_rejection_is_logged_again_after_peer_reconnects(make: Make) -> None:
     """A reason is told once an hour for each peer, and anew after it was connected."""
     told = rejections.RejectionLog("n2")
     records: list[logging.LogRecord] = []

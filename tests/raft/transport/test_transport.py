@@ -172,7 +172,7 @@ async def test_messages_and_payloads_arrive_in_order(
     assert ears_one.events[1] == ("payload", ("n2", b"c"))
 
 
-async def test_a_connection_that_is_closed_twice_knows_the_first_reason(
+async def test_connection_closed_twice_keeps_first_reason(
     pair: tuple[PeerNetwork, Ears, PeerNetwork, Ears],
 ) -> None:
     """People are told why it ended, and not that it did."""
@@ -182,7 +182,7 @@ async def test_a_connection_that_is_closed_twice_knows_the_first_reason(
     assert connection.close_reason == "it was cut"
 
 
-def test_a_hello_ends_where_it_should() -> None:
+def test_hello_with_extra_or_missing_byte_is_rejected() -> None:
     """Nothing is passed over."""
     whole = frames.encode_hello("c", "n1", "n2", bytes(frames.NONCE_BYTES))
     assert frames.parse_hello(whole)[:3] == ("c", "n1", "n2")
@@ -191,7 +191,7 @@ def test_a_hello_ends_where_it_should() -> None:
             frames.parse_hello(wrong)
 
 
-async def test_what_is_too_much_for_one_frame_comes_in_several(
+async def test_oversized_message_batch_is_split_across_frames(
     pair: tuple[PeerNetwork, Ears, PeerNetwork, Ears],
 ) -> None:
     """All of it, in order. A frame has room for the largest append behind a full one."""
@@ -208,7 +208,7 @@ async def test_what_is_too_much_for_one_frame_comes_in_several(
     assert [each[1][1] for each in ears_two.events[1:]] == messages
 
 
-async def test_a_lost_connection_is_made_again(
+async def test_lost_connection_is_redialed(
     pair: tuple[PeerNetwork, Ears, PeerNetwork, Ears],
 ) -> None:
     """The one with the lower name dials until it is there."""
@@ -223,7 +223,9 @@ async def test_a_lost_connection_is_made_again(
     ]
 
 
-async def test_d4_the_newest_connection_counts_alone(two: tuple[PeerNetwork, Ears]) -> None:
+async def test_d4_frames_from_superseded_connection_are_not_delivered(
+    two: tuple[PeerNetwork, Ears],
+) -> None:
     """A peer connects again while its older connection still holds unread frames: they are never
     delivered, though their codes are right."""
     network, ears = two
@@ -253,7 +255,7 @@ async def test_d4_the_newest_connection_counts_alone(two: tuple[PeerNetwork, Ear
         ({"cluster": "d"}, "another cluster"),
     ],
 )
-async def test_a_node_of_another_cluster_or_secret_is_no_peer(
+async def test_node_with_other_cluster_or_secret_is_rejected(
     change: dict[str, Any], reason: str
 ) -> None:
     """Both sides refuse, and neither delivers anything."""
@@ -288,7 +290,7 @@ async def test_a_node_of_another_cluster_or_secret_is_no_peer(
         (bytes(5000), "frame too large"),
     ],
 )
-async def test_d18_strangers_are_closed_and_counted(
+async def test_d18_unauthenticated_connections_are_closed_and_counted(
     two: tuple[PeerNetwork, Ears], first: bytes, reason: str
 ) -> None:
     """Nothing of what they send is looked at beyond the hello."""
@@ -300,7 +302,7 @@ async def test_d18_strangers_are_closed_and_counted(
     assert ears.events == []
 
 
-async def test_a_caller_who_has_this_address_learns_whom_it_is_for(
+async def test_http_client_on_peer_port_gets_wrong_port_error(
     two: tuple[PeerNetwork, Ears],
 ) -> None:
     """At once, instead of trying again until the time is over."""
@@ -315,7 +317,7 @@ async def test_a_caller_who_has_this_address_learns_whom_it_is_for(
     assert ears.events == []
 
 
-async def test_a_proof_is_good_for_one_connection_only(two: tuple[PeerNetwork, Ears]) -> None:
+async def test_replayed_handshake_proof_is_rejected(two: tuple[PeerNetwork, Ears]) -> None:
     """A recorded handshake does not work again, because the acceptor's nonce is another."""
     network, ears = two
     mine = frames.encode_hello("c", "n1", "n2", bytes(32))
@@ -335,7 +337,7 @@ async def test_a_proof_is_good_for_one_connection_only(two: tuple[PeerNetwork, E
     first.writer.close()
 
 
-async def test_an_acceptors_proof_does_not_serve_a_dialer(two: tuple[PeerNetwork, Ears]) -> None:
+async def test_reflected_acceptor_proof_is_rejected(two: tuple[PeerNetwork, Ears]) -> None:
     """Reflecting what the node itself said does not open it."""
     network, _ = two
     stranger = await Stranger.connect(network)
@@ -373,7 +375,7 @@ async def test_a_bad_frame_of_a_peer_closes_its_connection(
     assert [event for event in ears.events if event[0] == "payload"] == [("payload", ("n1", b"x"))]
 
 
-async def test_strangers_are_few_and_short_lived(
+async def test_unauthenticated_connections_are_limited_in_number_and_time(
     two: tuple[PeerNetwork, Ears], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Beyond a number of them the one that has waited longest goes, and silence is not waited for long."""
@@ -386,7 +388,9 @@ async def test_strangers_are_few_and_short_lived(
     assert network.stats.rejected == {"too many strangers": 1, "handshake timeout": 2}
 
 
-async def test_a_door_full_of_strangers_keeps_no_peer_out(two: tuple[PeerNetwork, Ears]) -> None:
+async def test_peer_connects_when_unauthenticated_slots_are_full(
+    two: tuple[PeerNetwork, Ears],
+) -> None:
     """They hold every place and say nothing; a peer comes in at once all the same."""
     network, ears = two
     strangers = [await Stranger.connect(network) for _ in range(peer_network.UNAUTHENTICATED_MAX)]
@@ -399,7 +403,7 @@ async def test_a_door_full_of_strangers_keeps_no_peer_out(two: tuple[PeerNetwork
         stranger.writer.close()
 
 
-async def test_a_peer_that_does_not_read_is_cut_off(
+async def test_peer_that_stops_reading_is_disconnected(
     two: tuple[PeerNetwork, Ears], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its buffer never grows beyond the limit."""
@@ -419,7 +423,7 @@ async def test_a_peer_that_does_not_read_is_cut_off(
 
 @settings(max_examples=50, deadline=None)
 @given(st.binary(max_size=200))
-def test_any_bytes_are_a_hello_or_rejected(data: bytes) -> None:
+def test_hello_parser_accepts_or_cleanly_rejects_arbitrary_bytes(data: bytes) -> None:
     """The parser of what strangers send raises nothing else."""
     for candidate in (data, frames.MAGIC + data):
         try:
@@ -451,7 +455,7 @@ _values = st.recursive(
         lambda items: msgpack.packb([0, items])
     )
 )
-def test_any_body_is_messages_or_rejected(body: bytes) -> None:
+def test_frame_parser_accepts_or_cleanly_rejects_arbitrary_body(body: bytes) -> None:
     """The parser of what peers send raises nothing else."""
     try:
         kind, items = frames.decode_body(body, 1000)
@@ -461,7 +465,7 @@ def test_any_body_is_messages_or_rejected(body: bytes) -> None:
     assert isinstance(items, list)
 
 
-def test_a_frames_code_covers_its_place_and_content() -> None:
+def test_frame_mac_is_keyed_and_covers_sequence_and_content() -> None:
     """And is keyed."""
     frame = frames.pack_frame(b"k" * 32, 3, b"body")[4:]
     assert frames.verify_frame(b"k" * 32, 3, frame) == b"body"

@@ -60,7 +60,7 @@ async def turns() -> None:
         await asyncio.sleep(0)
 
 
-async def test_a_lease_ends_to_the_moment_and_the_waiter_is_granted(
+async def test_lease_expires_exactly_at_deadline_and_waiter_is_granted(
     node: MemoryNode, time: VirtualTime
 ) -> None:
     """0 s: one holds, two waits. 10 s: the lease of one ends, and not a millisecond before. Nobody else calls."""
@@ -78,7 +78,7 @@ async def test_a_lease_ends_to_the_moment_and_the_waiter_is_granted(
     assert (outcome.token, outcome.previous) == (2, (Previous(1, "expired"),))
 
 
-async def test_waiters_are_granted_in_their_order_at_their_instants(
+async def test_clock_jump_processes_deadlines_and_waiters_in_order(
     node: MemoryNode, time: VirtualTime
 ) -> None:
     """One jump of the clock over three ends: the first waiter had given up by the time that the lock came free, the second gets it,
@@ -100,7 +100,7 @@ async def test_waiters_are_granted_in_their_order_at_their_instants(
     assert third.outcome.previous == (Previous(2, "expired"),)
 
 
-def test_a_renewal_moves_the_end(node: MemoryNode, time: VirtualTime) -> None:
+def test_renewal_extends_lease_unless_already_expired(node: MemoryNode, time: VirtualTime) -> None:
     """Renewed at 9 s, it ends at 19 s; a renewal at the very instant of the end is too late."""
     opened(node, 10.0)
     for instant in (9.0, 18.9, 28.8):
@@ -112,7 +112,7 @@ def test_a_renewal_moves_the_end(node: MemoryNode, time: VirtualTime) -> None:
     assert late.code == "session_expired"
 
 
-def test_an_idle_table_does_not_pay_for_the_time_that_has_passed(
+def test_long_idle_period_costs_no_work_and_shortens_no_lease(
     node: MemoryNode, time: VirtualTime
 ) -> None:
     """A year in which nobody has anything costs nothing, and shortens no lease that begins behind it."""
@@ -123,7 +123,7 @@ def test_an_idle_table_does_not_pay_for_the_time_that_has_passed(
     assert node.query_table(lambda machine: machine.cluster_time_ms) == 9_900
 
 
-def test_a_result_that_is_kept_for_a_month_costs_no_time_either(
+def test_long_result_retention_adds_no_catch_up_entries(
     node: MemoryNode, time: VirtualTime
 ) -> None:
     """An idle process is asked again after most of it: at once, and not after millions of entries."""
@@ -144,9 +144,7 @@ def test_a_result_that_is_kept_for_a_month_costs_no_time_either(
     assert len(applied) == 2  # the end of the lease, and that of the result
 
 
-async def test_a_shorter_lease_that_comes_later_wakes_the_timekeeper(
-    node: MemoryNode, time: VirtualTime
-) -> None:
+async def test_earlier_deadline_wakes_expiry_timer(node: MemoryNode, time: VirtualTime) -> None:
     """It sleeps until the first deadline that it knows of, and hears of an earlier one."""
     opened(node, 600.0)
     node.submit(ask(ONE, "long"))
@@ -164,7 +162,7 @@ async def test_a_shorter_lease_that_comes_later_wakes_the_timekeeper(
     node.remove_event_listener(subscription)
 
 
-async def test_who_watches_an_idle_table_is_not_woken_by_what_is_over(
+async def test_closed_session_deadline_schedules_no_wakeup(
     node: MemoryNode, time: VirtualTime
 ) -> None:
     """The deadline of a session that was closed is no instant that anybody waits for."""
@@ -178,7 +176,7 @@ async def test_who_watches_an_idle_table_is_not_woken_by_what_is_over(
         assert time.next_due(START_SECONDS + 3600) is None
 
 
-async def test_a_caller_that_goes_away_leaves_nothing(node: MemoryNode) -> None:
+async def test_cancelled_caller_leaves_no_waiter_or_grant(node: MemoryNode) -> None:
     """Neither a waiter, nor a grant that was decided in the moment in which it went and that nobody can ask for again."""
     opened(node, 10.0, 10.0)
     token = node.submit(ask(ONE, "k"))
@@ -196,7 +194,7 @@ async def test_a_caller_that_goes_away_leaves_nothing(node: MemoryNode) -> None:
     assert node.query_table(lambda machine: machine.lock("k").holders) == ()
 
 
-async def test_what_was_decided_stays_for_a_caller_that_can_ask_again(node: MemoryNode) -> None:
+async def test_grant_with_request_id_survives_caller_cancellation(node: MemoryNode) -> None:
     """With a request id the grant is kept: the client asks again, or cancels."""
     opened(node, 10.0, 10.0)
     node.submit(ask(ONE, "k"))
@@ -209,7 +207,7 @@ async def test_what_was_decided_stays_for_a_caller_that_can_ask_again(node: Memo
     assert (again.token, node.submit(Cancel(TWO, 1)).released) == (2, 2)  # type: ignore[union-attr]
 
 
-def test_threads_change_it_one_at_a_time(node: MemoryNode) -> None:
+def test_concurrent_threads_get_unique_tokens(node: MemoryNode) -> None:
     """Eight threads take and complete keys of their own; every token is given out once."""
     opened(node, 10.0)
     tokens: list[int] = []

@@ -30,6 +30,6 @@ async def dead_client(
 
 
 @pytest.mark.parametrize("page", PAGES)
-async def test_the_page_keeps_its_word_in_memory(page: str) -> None:
+async def test_documentation_examples_run_on_memory_store(page: str) -> None:
     """All of its code, in one table."""
     await run_page(page, "memory://pages", dead_client)

@@ -31,7 +31,7 @@ def in_a_process(address: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-def test_only_locks_in_memory_load_the_table() -> None:
+def test_lock_table_is_imported_only_for_memory_store() -> None:
     """Whoever catches `holdfast.NotAcquired`, or has a cluster, pays nothing for it."""
     script = "import sys, holdfast; holdfast.connect({!r}); print('holdfast.table' in sys.modules)"
     told = [
@@ -46,7 +46,7 @@ def test_only_locks_in_memory_load_the_table() -> None:
     assert told == ["False", "True"]
 
 
-def test_tokens_rise_from_process_to_process_with_a_file(tmp_path: Path) -> None:
+def test_counter_file_keeps_tokens_rising_across_processes(tmp_path: Path) -> None:
     """Also from one that an earlier version has written, and when the file is lost between two; without a file they begin at 1."""
     path = tmp_path / "counter"
     address = f"memory://{path}"
@@ -62,7 +62,7 @@ def test_tokens_rise_from_process_to_process_with_a_file(tmp_path: Path) -> None
     assert [int(in_a_process("memory://").stdout) for _ in range(2)] == [1, 1]
 
 
-async def test_a_floor_in_the_address_lifts_the_fences(tmp_path: Path) -> None:
+async def test_fence_floor_in_address_raises_fences(tmp_path: Path) -> None:
     """Another store was under the same ledger before: its highest fence is given, and may stay in the configuration."""
     for address in ("memory://floor", f"memory://{tmp_path / 'counter'}"):
         async with holdfast.connect(address) as early, early.lock("k") as first:
@@ -79,7 +79,7 @@ async def test_a_floor_in_the_address_lifts_the_fences(tmp_path: Path) -> None:
                 assert grant.fence == floor + 2
 
 
-async def test_a_second_process_is_refused(tmp_path: Path) -> None:
+async def test_second_process_on_same_counter_file_is_refused(tmp_path: Path) -> None:
     """It would have locks of its own under the same name."""
     address = f"memory://{tmp_path / 'counter'}"
     async with holdfast.connect(address) as client:
@@ -89,7 +89,7 @@ async def test_a_second_process_is_refused(tmp_path: Path) -> None:
         assert "is used by another process" in other.stderr
 
 
-def test_a_file_of_something_else_is_left_alone(tmp_path: Path) -> None:
+def test_unrelated_file_is_not_overwritten_as_counter(tmp_path: Path) -> None:
     """A wrong path must not destroy anything."""
     path = tmp_path / "notes.txt"
     path.write_text("remember the milk")
@@ -100,7 +100,7 @@ def test_a_file_of_something_else_is_left_alone(tmp_path: Path) -> None:
         holdfast.connect(f"memory://{tmp_path / 'missing' / 'file'}")
 
 
-async def test_a_counter_that_was_removed_is_put_back(tmp_path: Path) -> None:
+async def test_deleted_counter_file_is_recreated(tmp_path: Path) -> None:
     """A cleaner of old files must neither let in a second process, nor make the fences fall."""
     path = tmp_path / "counter"
     for _ in range(3):
@@ -117,7 +117,7 @@ async def test_a_counter_that_was_removed_is_put_back(tmp_path: Path) -> None:
     assert [each.name for each in tmp_path.glob("*")] == ["counter"]  # noqa: ASYNC240
 
 
-async def test_a_counter_that_was_replaced_ends_the_locks(tmp_path: Path) -> None:
+async def test_replaced_counter_file_ends_holds_and_refuses_acquires(tmp_path: Path) -> None:
     """Another process may have them: the holder learns of it at its next renewal, and the next caller is told why."""
     path, other = tmp_path / "counter", tmp_path / "other"
     async with holdfast.connect(f"memory://{path}", ttl=1.0) as client:
@@ -131,7 +131,7 @@ async def test_a_counter_that_was_replaced_ends_the_locks(tmp_path: Path) -> Non
             await client.acquire_lock("k")
 
 
-async def test_names_are_tables_of_their_own() -> None:
+async def test_each_memory_address_has_separate_lock_table() -> None:
     """`memory://a` and `memory://b` have nothing to do with each other; two clients of one name share it."""
     async with (
         holdfast.connect("memory://a-name") as one,
@@ -191,7 +191,7 @@ def test_a_waiter_on_another_loop_is_woken() -> None:
     assert tokens == [1, 2]
 
 
-async def test_a_process_knows_that_it_does_not_know_what_was_before(tmp_path: Path) -> None:
+async def test_previous_horizon_covers_tokens_of_earlier_processes(tmp_path: Path) -> None:
     """With a file there may have been holds before: None as `previous` does not say that there was none."""
     address = f"memory://{tmp_path / 'counter'}"
     before = int(in_a_process(address).stdout)
@@ -200,7 +200,7 @@ async def test_a_process_knows_that_it_does_not_know_what_was_before(tmp_path: P
         assert before < grant.previous_horizon < grant.token
 
 
-async def test_what_is_given_out_was_written_down_before(tmp_path: Path) -> None:
+async def test_counter_file_stays_ahead_of_granted_tokens(tmp_path: Path) -> None:
     """However many it is: the next process begins above them."""
     path = tmp_path / "counter"
     address = f"memory://{path}"

@@ -56,7 +56,7 @@ async def client(redis_url: str) -> AsyncIterator[holdfast.AsyncClient]:
         yield made
 
 
-async def test_locks_that_were_held_are_held_and_can_be_given_back(
+async def test_legacy_holds_stay_held_and_can_be_released(
     kept: dict[str, Any], client: holdfast.AsyncClient
 ) -> None:
     """Holder, owner and queue are as they were; the session is renewed, and releases by its token."""
@@ -74,7 +74,7 @@ async def test_locks_that_were_held_are_held_and_can_be_given_back(
         }
 
 
-async def test_the_waiter_keeps_its_place(
+async def test_legacy_waiter_keeps_queue_position(
     kept: dict[str, Any], client: holdfast.AsyncClient
 ) -> None:
     """It asks again under its request id, after an upgrade of its own, and is granted before anybody else."""
@@ -86,7 +86,7 @@ async def test_the_waiter_keeps_its_place(
     assert granted.body["previous"] == {"token": token, "ended": "released"}
 
 
-async def test_a_repeat_gets_the_outcome_that_was_remembered(
+async def test_retry_gets_outcome_stored_by_earlier_version(
     kept: dict[str, Any], client: holdfast.AsyncClient
 ) -> None:
     """Its first answer was lost before the upgrade."""
@@ -98,7 +98,7 @@ async def test_a_repeat_gets_the_outcome_that_was_remembered(
 
 
 @pytest.mark.parametrize("ended", ["expired", "closed", "released"])
-async def test_how_the_last_hold_ended_is_known_and_fences_go_on(
+async def test_legacy_last_hold_is_reported_and_fences_continue(
     kept: dict[str, Any], client: holdfast.AsyncClient, ended: str
 ) -> None:
     """The next fence is the next number: what the earlier version gave may stand in columns for small ones."""

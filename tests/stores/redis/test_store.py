@@ -14,7 +14,7 @@ from holdfast.stores.redis.functions import PREFIX
 from kit.waiting import until
 
 
-async def test_each_call_is_one_script(redis_url: str) -> None:
+async def test_each_request_runs_one_lua_script(redis_url: str) -> None:
     """A lock cycle of a client that is warm is two commands."""
     with redis.Redis.from_url(redis_url) as server:
         async with holdfast.connect(redis_url) as client:
@@ -30,7 +30,7 @@ async def test_each_call_is_one_script(redis_url: str) -> None:
     assert calls(after, "eval") == calls(before, "eval")
 
 
-async def test_a_server_that_lost_its_scripts_gets_them_again(redis_url: str) -> None:
+async def test_scripts_are_reloaded_after_script_flush(redis_url: str) -> None:
     """After a restart, or SCRIPT FLUSH; nobody notices."""
     with redis.Redis.from_url(redis_url) as server:
         async with holdfast.connect(redis_url) as client:
@@ -40,7 +40,7 @@ async def test_a_server_that_lost_its_scripts_gets_them_again(redis_url: str) ->
             assert await client.release_lock("k")
 
 
-async def test_redis_tells_the_waiter(redis_url: str) -> None:
+async def test_waiter_is_woken_by_pubsub(redis_url: str) -> None:
     """With messages a waiter looks every few seconds by itself; it gets the lock long before that, because it is told."""
     async with holdfast.connect(redis_url) as holder, holdfast.connect(redis_url) as other:
         for _ in range(5):
@@ -53,7 +53,7 @@ async def test_redis_tells_the_waiter(redis_url: str) -> None:
             assert asyncio.get_running_loop().time() - started < 2.0
 
 
-async def test_a_waiter_whose_message_is_lost_looks_by_itself(redis_url: str) -> None:
+async def test_waiter_polls_when_pubsub_connection_is_lost(redis_url: str) -> None:
     """The subscription is killed while it waits: it takes a look, and goes on."""
     with redis.Redis.from_url(redis_url) as server:
         async with holdfast.connect(redis_url) as holder, holdfast.connect(redis_url) as other:
@@ -66,7 +66,7 @@ async def test_a_waiter_whose_message_is_lost_looks_by_itself(redis_url: str) ->
             await waiting
 
 
-async def test_nothing_grows_with_the_number_of_locks(
+async def test_redis_key_count_stays_bounded_after_many_locks(
     redis_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Of keys that nobody holds only a bounded number is remembered, and the answer says what was forgotten."""
@@ -94,7 +94,9 @@ async def test_nothing_grows_with_the_number_of_locks(
 
 @pytest.mark.parametrize("floor", [0, 60, 10**15 + 1])
 @pytest.mark.parametrize("last", [0, 1, 41, FOLLOWS_CLOCK_FROM - 1, FOLLOWS_CLOCK_FROM, 10**15 + 2])
-async def test_the_next_fence_is_that_of_every_store(redis_url: str, last: int, floor: int) -> None:
+async def test_lua_next_fence_matches_python_implementation(
+    redis_url: str, last: int, floor: int
+) -> None:
     """Lua says it again, since the counter is raised within the script: it must say the same as `forgotten.py`."""
     with redis.Redis.from_url(redis_url) as server:
         if last:

@@ -42,7 +42,7 @@ def installed(requirement: str, folder: Path) -> str:
 
 @pytest.mark.parametrize("end", ["oldest", "newest"])
 @pytest.mark.usefixtures("package_index")
-def test_the_versions_at_both_ends_work_without_a_warning(
+def test_oldest_and_newest_redis_py_work_without_warnings(
     end: str, redis_url: str, tmp_path: Path
 ) -> None:
     """Async and blocking, waiting for longer than the library's patience, and over TLS with a certificate of another name."""

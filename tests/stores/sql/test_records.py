@@ -114,7 +114,7 @@ async def test_once_survives_a_lost_response_to_each_commit(
         assert steps == ["lost", "repeat", "body", "lost", "repeat", "lost"]
 
 
-def test_sweeping_is_bounded_and_spares_doubt(
+def test_sweep_is_bounded_and_keeps_in_doubt_records(
     engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each complete and each sweep deletes a limited number of expired records, and nothing else."""
@@ -144,7 +144,7 @@ def test_sweeping_is_bounded_and_spares_doubt(
         ]
 
 
-async def test_a_worker_that_keeps_its_session_sweeps(
+async def test_old_lock_rows_are_swept_without_new_sessions(
     url: str, engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Old rows of locks are deleted although no new session is opened."""
@@ -165,7 +165,7 @@ async def test_a_worker_that_keeps_its_session_sweeps(
 @pytest.mark.parametrize(
     "url", [pytest.param("postgres", marks=pytest.mark.needs("postgres_server"))], indirect=True
 )
-async def test_a_complete_that_waits_for_the_row_sees_the_expiry(engine: Engine) -> None:
+async def test_complete_blocked_on_row_lock_sees_session_expiry(engine: Engine) -> None:
     """Complete starts while its session looks alive, and gets the row after another transaction has ended the session."""
     with engine.begin() as connection:
         token = attempt(connection, 1)

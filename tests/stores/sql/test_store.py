@@ -66,7 +66,7 @@ def store_of(client: holdfast.AsyncClient) -> SqlStore:
     return found
 
 
-def test_a_renewal_that_is_on_its_way_wins_against_a_takeover(postgres: Engine) -> None:
+def test_uncommitted_renewal_wins_against_takeover(postgres: Engine) -> None:
     """time 0: the holder renews in time, its transaction is not committed yet; time 1: the old deadline is past, and somebody else
     wants the lock; time 2: the renewal commits. The other is refused: there is one holder."""
     with postgres.begin() as connection:
@@ -97,7 +97,7 @@ def test_a_renewal_that_is_on_its_way_wins_against_a_takeover(postgres: Engine) 
     assert outcomes[0].code == "held"
 
 
-def test_a_takeover_that_came_first_ends_the_session_for_its_renewal(postgres: Engine) -> None:
+def test_renewal_after_takeover_finds_session_expired(postgres: Engine) -> None:
     """The other way round: the lock is given away, and then the renewal finds the session ended."""
     with postgres.begin() as connection:
         session_calls.open_session(connection, HOLDER, 1_000, None)
@@ -115,7 +115,7 @@ def test_a_takeover_that_came_first_ends_the_session_for_its_renewal(postgres: E
         session_calls.renew_session(connection, HOLDER)
 
 
-async def test_many_may_be_the_first_to_use_the_database(url: str) -> None:
+async def test_concurrent_first_clients_create_schema_once(url: str) -> None:
     """Eight clients at once on an empty database: the tables are made once, nobody fails, one gets the lock."""
     clients = [holdfast.connect(url) for _ in range(8)]
     got = await asyncio.gather(*(each.acquire_lock("k") for each in clients))
@@ -123,7 +123,7 @@ async def test_many_may_be_the_first_to_use_the_database(url: str) -> None:
     await asyncio.gather(*(each.aclose() for each in clients))
 
 
-async def test_tables_of_another_version_are_refused_in_a_sentence(url: str) -> None:
+async def test_unsupported_schema_version_is_refused(url: str) -> None:
     """A newer library has been here: this one must not guess."""
     async with holdfast.connect(url) as client:
         assert await client.acquire_lock("k")
@@ -138,7 +138,7 @@ async def test_tables_of_another_version_are_refused_in_a_sentence(url: str) -> 
             await client.acquire_lock("k")
 
 
-async def test_a_commit_that_fails_is_an_unknown_outcome_and_is_asked_for_again(
+async def test_commit_error_is_retried_and_returns_same_grant(
     url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The database has committed, and the answer is an error: asked again under the same id, the client gets that very grant."""
@@ -162,7 +162,7 @@ async def test_a_commit_that_fails_is_an_unknown_outcome_and_is_asked_for_again(
         assert [each.token for each in (await client.read_lock("k")).holders] == [grant.token]
 
 
-async def test_whoever_waits_holds_no_transaction(postgres_url: str) -> None:
+async def test_waiters_hold_no_open_transaction(postgres_url: str) -> None:
     """Twenty waiters, and no transaction is open in the database: a pool of connections is not used up by waiting."""
     watching = create_engine(postgres_url, isolation_level="AUTOCOMMIT")
     query = text(
@@ -180,7 +180,7 @@ async def test_whoever_waits_holds_no_transaction(postgres_url: str) -> None:
     watching.dispose()
 
 
-async def test_postgres_tells_the_waiter(
+async def test_waiter_is_woken_by_postgres_notify(
     postgres_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With messages a waiter looks every few seconds by itself, and here never: it gets the lock because it is told."""
@@ -206,7 +206,7 @@ async def test_postgres_tells_the_waiter(
         assert looks < 5 * 6  # the look after LISTEN, the one that was woken, the release
 
 
-def test_nothing_grows_with_the_number_of_locks(
+def test_row_count_stays_bounded_after_many_locks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Ended locks, ended sessions and their requests are swept; what is held stays, however old."""

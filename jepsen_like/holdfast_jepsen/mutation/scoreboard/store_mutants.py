@@ -77,4 +77,6 @@ TESTED: Final = (
 )  # fmt: skip
 """The mutants that need a store or a backlog of expired records, which `TEST` has."""
 
-TEST: Final = "tests/table/test_against_reference.py::test_stores_and_changed_limits_stay_in_step_with_the_model"
+TEST: Final = (
+    "tests/table/test_against_reference.py::test_stores_and_limit_changes_match_reference_model"
+)

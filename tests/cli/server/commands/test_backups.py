@@ -72,7 +72,7 @@ def config(tmp_path: Path) -> Callable[..., Path]:
     return make
 
 
-def test_verify_says_what_a_backup_is_of(file: Path) -> None:
+def test_verify_summarizes_backup_without_listing_keys(file: Path) -> None:
     """Not which keys are in it."""
     found = run_for_json("backup", "verify", file)
     assert found["ok"] is True
@@ -112,7 +112,7 @@ def test_a_damaged_backup_is_refused(file: Path, config: Callable[..., Path], wh
 
 
 @pytest.mark.parametrize("nodes", [1, 3, 5])
-def test_a_restore_machine_by_machine_is_the_same_as_one_of_all(
+def test_per_node_restore_gives_same_hash_as_restoring_all_nodes(
     file: Path, config: Callable[..., Path], nodes: int, tmp_path: Path
 ) -> None:
     """For any number of nodes: the state that each begins with has the same hash."""
@@ -129,7 +129,7 @@ def test_a_restore_machine_by_machine_is_the_same_as_one_of_all(
         assert (place / f"n{number}" / "identity.json").exists()
 
 
-def test_what_root_restores_belongs_to_the_user_of_the_node(
+def test_restore_as_root_assigns_files_to_data_dir_owner(
     file: Path, config: Callable[..., Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """That is who owns `data_dir`: with the unit for systemd, nobody else corrects it."""
@@ -145,7 +145,9 @@ def test_what_root_restores_belongs_to_the_user_of_the_node(
     assert given == dict.fromkeys(data.rglob("*"), user)
 
 
-def test_dropping_the_holds_is_another_restore(file: Path, config: Callable[..., Path]) -> None:
+def test_restore_dropping_holds_clears_sessions_and_changes_hash(
+    file: Path, config: Callable[..., Path]
+) -> None:
     path = config()
     kept = run_for_json("restore", file, "--holds", "keep", "--config", path)
     other = path.parent / "other"
@@ -156,7 +158,7 @@ def test_dropping_the_holds_is_another_restore(file: Path, config: Callable[...,
     assert dropped["sha256"] != kept["sha256"]
 
 
-def test_a_cluster_that_lost_everything_begins_above_all_its_tokens(
+def test_restore_without_backup_starts_above_all_earlier_tokens(
     config: Callable[..., Path],
 ) -> None:
     """Without a backup: nobody holds anything. The incarnation must have been raised for it."""
@@ -167,7 +169,7 @@ def test_a_cluster_that_lost_everything_begins_above_all_its_tokens(
     assert (begun["sessions"], begun["holds"]) == (0, 0)
 
 
-def test_no_cluster_is_founded_in_the_place_of_a_restore(
+def test_bootstrap_with_raised_incarnation_requires_restore(
     config: Callable[..., Path], file: Path
 ) -> None:
     """`--bootstrap` on an empty directory would give out tokens of the incarnation before; on a restored one it does nothing."""
@@ -185,7 +187,7 @@ def test_no_cluster_is_founded_in_the_place_of_a_restore(
     assert explain_ignored_bootstrap(load(config(0, nodes=3), {}), "n2") is None
 
 
-def test_a_start_that_would_wait_for_ever_is_refused(config: Callable[..., Path]) -> None:
+def test_up_refuses_when_no_data_directory_is_bootstrapped(config: Callable[..., Path]) -> None:
     """time 0: `serve` without `--bootstrap` begins a directory that waits to be admitted; time 1: `up` finds no cluster that could
     do so. Where one node belongs to a cluster, the others can still be admitted."""
     loaded = load(config(0, nodes=3), {})
@@ -213,7 +215,7 @@ def test_a_start_that_would_wait_for_ever_is_refused(config: Callable[..., Path]
 
 
 @pytest.mark.parametrize("arguments", [(), ("--without-backup", "the.backup")])
-def test_a_restore_is_from_a_file_or_from_nothing(
+def test_restore_requires_either_backup_file_or_without_backup_flag(
     config: Callable[..., Path], file: Path, arguments: tuple[str, ...]
 ) -> None:
     named = [file if each == "the.backup" else each for each in arguments]
@@ -221,7 +223,7 @@ def test_a_restore_is_from_a_file_or_from_nothing(
     assert (result.exit_code, "--without-backup" in result.stderr) == (2, True)
 
 
-def test_holds_must_be_decided(file: Path, config: Callable[..., Path]) -> None:
+def test_restore_requires_holds_option(file: Path, config: Callable[..., Path]) -> None:
     """Neither is right for everybody."""
     result = run("restore", file, "--config", config())
     assert result.exit_code == 2
@@ -229,7 +231,7 @@ def test_holds_must_be_decided(file: Path, config: Callable[..., Path]) -> None:
 
 
 @pytest.mark.parametrize(("before", "configured"), [(0, 0), (3, 3), (3, 1)])
-def test_an_incarnation_that_is_not_above_the_backups_is_refused(
+def test_restore_requires_incarnation_above_backup(
     file: Path, config: Callable[..., Path], before: int, configured: int
 ) -> None:
     """With the line that has to stand in cluster.yml."""
@@ -242,7 +244,7 @@ def test_an_incarnation_that_is_not_above_the_backups_is_refused(
     assert f"`incarnation: {before + 1}`" in result.stderr
 
 
-def test_a_directory_that_is_not_empty_is_refused(
+def test_restore_refuses_nonempty_directory(
     file: Path, config: Callable[..., Path], tmp_path: Path
 ) -> None:
     """And so none of the others is written to; a second restore over the first is refused like any other."""
@@ -260,7 +262,7 @@ def test_a_directory_that_is_not_empty_is_refused(
     assert (result.exit_code, "is not empty" in result.stderr) == (1, True)
 
 
-def test_a_directory_in_use_is_refused(
+def test_restore_refuses_directory_of_running_node(
     file: Path, config: Callable[..., Path], tmp_path: Path
 ) -> None:
     running = DataDirectory.open(tmp_path / "data" / "n1", cluster="test", node="n1")
@@ -270,7 +272,9 @@ def test_a_directory_in_use_is_refused(
     assert "in use by a running node" in result.stderr
 
 
-def test_a_node_that_still_answers_is_refused(file: Path, config: Callable[..., Path]) -> None:
+def test_restore_refuses_while_any_node_is_listening(
+    file: Path, config: Callable[..., Path]
+) -> None:
     """Also one of another machine, of which no directory is here."""
     path = config()
     address = path.read_text().split("raft: '")[1].split("'")[0]
@@ -280,24 +284,20 @@ def test_a_node_that_still_answers_is_refused(file: Path, config: Callable[..., 
     assert f"a process is listening at {address}" in result.stderr
 
 
-def test_a_node_that_is_not_in_the_configuration_is_named(
-    file: Path, config: Callable[..., Path]
-) -> None:
+def test_restore_rejects_node_missing_from_config(file: Path, config: Callable[..., Path]) -> None:
     result = run("restore", file, "--holds", "keep", "--config", config(), "--node", "n9")
     assert result.exit_code == 2
     assert "there is no node 'n9'" in result.stderr
 
 
-def test_a_state_that_does_not_fit_the_limits_is_refused(
-    file: Path, config: Callable[..., Path]
-) -> None:
+def test_restore_refuses_state_exceeding_limits(file: Path, config: Callable[..., Path]) -> None:
     path = config(more="limits: {keys_held_max: 1}")
     result = run("restore", file, "--holds", "keep", "--config", path)
     assert result.exit_code == 1
     assert "keys_held_max" in result.stderr
 
 
-def test_a_backup_needs_a_node(tmp_path: Path) -> None:
+def test_backup_of_unreachable_cluster_exits_69_and_leaves_no_file(tmp_path: Path) -> None:
     """And leaves nothing behind where there is none."""
     (port,) = find_free_ports(1)
     file = tmp_path / "the.backup"
@@ -306,7 +306,7 @@ def test_a_backup_needs_a_node(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_backup_says_who_belonged_and_a_restore_goes_by_cluster_yml(
+def test_backup_records_members_but_restore_uses_cluster_yml(
     tmp_path: Path, config: Callable[..., Path]
 ) -> None:
     """The members of the cluster had changed before the backup was made."""

@@ -36,7 +36,7 @@ def empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return folder
 
 
-def test_init_writes_a_file_that_a_node_starts_with() -> None:
+def test_init_writes_valid_three_node_config() -> None:
     """Three nodes on this machine, and `config check` is content with it."""
     assert invoke("config", "init").exit_code == 0
     result = invoke("config", "check")
@@ -45,7 +45,7 @@ def test_init_writes_a_file_that_a_node_starts_with() -> None:
     assert result.stderr == ""
 
 
-def test_the_command_that_init_names_can_be_typed() -> None:
+def test_init_shell_quotes_file_name_in_suggested_command() -> None:
     """Whatever the file is called."""
     (typed,) = re.findall(r"Start them with: (.*)$", invoke("config", "init", "a b.yml").stdout)
     assert shlex.split(typed) == ["holdfast", "up", "--config", "a b.yml"]
@@ -60,7 +60,7 @@ def test_init_never_writes_over_a_file() -> None:
     assert Path("cluster.yml").read_text() == "mine"
 
 
-def test_the_defaults_of_up_and_the_written_file_are_one_cluster() -> None:
+def test_init_config_matches_defaults_of_up() -> None:
     """Who begins without a file and writes one later goes on with the same data."""
     kept = load(first_config.ensure_default_config(Path("data")), {})
     first_config.write_default_config(Path("cluster.yml"))
@@ -69,7 +69,7 @@ def test_the_defaults_of_up_and_the_written_file_are_one_cluster() -> None:
     assert kept.nodes[0].data_dir == Path.cwd() / "data" / "n1"
 
 
-def test_a_file_that_is_named_is_the_one_that_is_read(
+def test_explicit_config_path_overrides_environment(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """From any folder, and whatever HOLDFAST_CONFIG says."""
@@ -86,7 +86,7 @@ def test_a_file_that_is_named_is_the_one_that_is_read(
     "words",
     [["config", "check"], ["serve", "--node", "n1"], ["restore", "--without-backup"]],
 )
-def test_without_any_file_a_sentence_says_how_to_get_one(words: list[str]) -> None:
+def test_missing_config_exits_2_and_suggests_config_init(words: list[str]) -> None:
     """Exit code 2."""
     result = invoke(*words)
     assert result.exit_code == 2
@@ -96,14 +96,14 @@ def test_without_any_file_a_sentence_says_how_to_get_one(words: list[str]) -> No
 @pytest.mark.parametrize(
     "words", [["up", "--config"], ["serve", "--node", "n1", "--config"], ["config", "check"]]
 )
-def test_a_file_that_is_named_and_is_not_there_is_told(words: list[str]) -> None:
+def test_missing_explicit_config_file_exits_2(words: list[str]) -> None:
     """It is no reason to take the defaults."""
     result = invoke(*words, "gone.yml")
     assert result.exit_code == 2
     assert "gone.yml: there is no such file" in result.stderr
 
 
-def test_config_check_of_a_good_file() -> None:
+def test_config_check_summarizes_valid_file() -> None:
     """Says what would be started."""
     Path("cluster.yml").write_text(ONE_NODE)
     result = invoke("config", "check", "--config", "cluster.yml")
@@ -115,7 +115,7 @@ def test_config_check_of_a_good_file() -> None:
     assert answer == {"cluster": "test", "nodes": ["n1"], "survives": 0, "ok": True}
 
 
-def test_config_check_takes_a_file_and_says_what_it_survives(tmp_path: Path) -> None:
+def test_config_check_reports_fault_tolerance(tmp_path: Path) -> None:
     """In plain words: one node is not available, an even number is of no use, and an odd one above it survives that many."""
     said = {}
     for count in (1, 2, 3, 4, 5, 7):
@@ -137,7 +137,7 @@ def test_config_check_takes_a_file_and_says_what_it_survives(tmp_path: Path) -> 
     ]
 
 
-def test_config_check_says_in_which_line_the_mistake_is(tmp_path: Path) -> None:
+def test_config_check_reports_line_of_invalid_setting(tmp_path: Path) -> None:
     """With the path, the nearest name, and exit code 2."""
     file = tmp_path / "cluster.yml"
     file.write_text(

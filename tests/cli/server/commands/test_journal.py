@@ -48,7 +48,7 @@ def snapshot_of(path: Path) -> dict[str, bytes]:
     return {each.name: each.read_bytes() for each in path.iterdir()}
 
 
-def test_a_whole_journal_is_described_and_not_changed(data: Path) -> None:
+def test_verify_describes_intact_journal_without_modifying_it(data: Path) -> None:
     """Whose it is, what it spans, what was voted."""
     before = snapshot_of(data)
     result = run("verify", str(data), "--json")
@@ -65,7 +65,7 @@ def test_a_whole_journal_is_described_and_not_changed(data: Path) -> None:
     assert snapshot_of(data) == before
 
 
-def test_a_torn_tail_is_told_and_left_alone(data: Path) -> None:
+def test_verify_reports_torn_tail_without_truncating(data: Path) -> None:
     """A start would drop it; looking does not."""
     directory = DataDirectory.open(data, cluster="c", node="n1")
     journal = Journal(directory)
@@ -84,7 +84,7 @@ def test_a_torn_tail_is_told_and_left_alone(data: Path) -> None:
     assert snapshot_of(data) == before
 
 
-def test_damage_is_refused_with_the_sentence_of_a_start(data: Path) -> None:
+def test_verify_and_dump_report_corrupt_journal_like_startup(data: Path) -> None:
     """Which file, which offset, what to do; exit code 1."""
     segment = next(data.glob("journal-*"))
     damaged = bytearray(segment.read_bytes())
@@ -97,7 +97,7 @@ def test_damage_is_refused_with_the_sentence_of_a_start(data: Path) -> None:
         assert "offset" in result.stderr
 
 
-def test_entries_are_shown_in_words_and_the_session_is_not(data: Path) -> None:
+def test_dump_decodes_entries_and_hides_session_ids(data: Path) -> None:
     """An operator looks for a key; the id of a session would let them act as it."""
     result = run("dump", str(data))
     assert result.exit_code == 0
@@ -107,7 +107,7 @@ def test_entries_are_shown_in_words_and_the_session_is_not(data: Path) -> None:
     assert "n3 has data directory abab" in result.stdout
 
 
-def test_a_range_in_json(data: Path) -> None:
+def test_dump_prints_inclusive_index_range_as_json_lines(data: Path) -> None:
     """One object a line, both ends included."""
     result = run("dump", str(data), "--from", "2", "--to", "3", "--json")
     entries = [json.loads(line) for line in result.stdout.splitlines()]
@@ -115,7 +115,7 @@ def test_a_range_in_json(data: Path) -> None:
     assert entries[1]["operations"][0]["keys"] == ["1234collectPayment"]
 
 
-def test_a_directory_without_a_journal_is_a_sentence(tmp_path: Path) -> None:
+def test_verify_exits_1_on_directory_without_journal(tmp_path: Path) -> None:
     """Somebody named the wrong one."""
     result = run("verify", str(tmp_path))
     assert result.exit_code == 1

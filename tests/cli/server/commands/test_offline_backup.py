@@ -107,13 +107,13 @@ def test_an_unusable_directory_is_refused_and_nothing_is_left(source: Path, tmp_
     assert [each.name for each in tmp_path.iterdir()] == ["old"]
 
 
-def test_a_backup_without_a_cluster_points_to_the_offline_one(tmp_path: Path) -> None:
+def test_backup_of_unreachable_cluster_suggests_data_dir_option(tmp_path: Path) -> None:
     (port,) = find_free_ports(1)
     result = run("backup", tmp_path / "file", "--endpoints", f"http://127.0.0.1:{port}")
     assert (result.exit_code, "holdfast backup --data-dir" in result.stderr) == (69, True)
 
 
-def test_a_long_step_shows_its_percentage(capsys: pytest.CaptureFixture[str]) -> None:
+def test_long_backup_step_prints_progress_percentage(capsys: pytest.CaptureFixture[str]) -> None:
     on_progress = begin_step("copying", iter((0.0, 1.0, INTERVAL_SECONDS)).__next__)
     on_progress(1, 4)
     on_progress(3, 4)

@@ -94,7 +94,7 @@ async def cluster_up(folder: Path) -> AsyncIterator[Up]:
 
 
 @pytest.mark.usefixtures("node_processes")
-async def test_a_cluster_is_started_used_hurt_and_stopped(tmp_path: Path) -> None:
+async def test_up_serves_locks_restarts_killed_node_and_stops_on_ctrl_c(tmp_path: Path) -> None:
     """Ready, a stale writer is refused, a lock around a command, a second `up` refuses, a killed node comes back, Ctrl-C."""
     async with cluster_up(tmp_path) as up:
         await up.until(event="all_ready")

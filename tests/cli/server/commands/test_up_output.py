@@ -32,7 +32,7 @@ def told(
     return [line for event in events for line in reporter.format_event(event).splitlines()]
 
 
-def test_what_nobody_reads_ends_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_closed_output_stream_does_not_abort_process(monkeypatch: pytest.MonkeyPatch) -> None:
     """The terminal was closed, or `holdfast up | head` has read enough: nodes, and a program whose lock is lost, must still be
     stopped in an orderly way."""
     for name in ("stdout", "stderr"):
@@ -46,7 +46,7 @@ def test_what_nobody_reads_ends_nothing(monkeypatch: pytest.MonkeyPatch) -> None
             output.print_notice("lost the lock; stopping the command")
 
 
-def test_a_healthy_start_is_one_line_a_node_and_what_to_do_next() -> None:
+def test_healthy_startup_prints_one_line_per_node_and_next_steps() -> None:
     """The addresses come last, with a command that works."""
     started = [SupervisorEvent("started", node=f"n{n}", pid=n) for n in (1, 2, 3)]
     ready = [SupervisorEvent("ready", node=f"n{n}") for n in (1, 2, 3)]
@@ -59,7 +59,7 @@ def test_a_healthy_start_is_one_line_a_node_and_what_to_do_next() -> None:
     assert "HOLDFAST_ENDPOINTS" not in lines[5]
 
 
-def test_other_addresses_are_part_of_what_to_type_next() -> None:
+def test_suggested_command_includes_non_default_endpoints() -> None:
     """The command would look at the default ones."""
     assert (
         "HOLDFAST_ENDPOINTS=http://127.0.0.1:7601 "
@@ -67,7 +67,7 @@ def test_other_addresses_are_part_of_what_to_type_next() -> None:
     )
 
 
-def test_every_other_event_has_its_sentence() -> None:
+def test_supervisor_events_are_printed_as_readable_messages() -> None:
     """A death says how."""
     died = SupervisorEvent("died", node="n1", pid=7, how="signal 9 (SIGKILL)")
     assert told([died]) == ["n1: process 7 died (signal 9 (SIGKILL))"]
@@ -81,7 +81,7 @@ def test_every_other_event_has_its_sentence() -> None:
     ]
 
 
-def test_a_node_that_was_written_into_the_file_later_is_told_how_to_join() -> None:
+def test_unadmitted_node_gets_members_apply_hint() -> None:
     """`up` starts it, and it waits until the cluster admits it."""
     reporter = up.EventPrinter(NODES, NodeLogs(), lambda name: name == "n3")
     told = reporter.format_event(SupervisorEvent("waiting", nodes=("n2", "n3"))).splitlines()
@@ -90,7 +90,7 @@ def test_a_node_that_was_written_into_the_file_later_is_told_how_to_join() -> No
     assert "members apply" in told[1]
 
 
-def test_a_node_that_refuses_to_start_says_why_on_the_terminal(tmp_path: Path) -> None:
+def test_startup_refusal_reason_is_printed_from_node_log(tmp_path: Path) -> None:
     """Its sentence for people, out of its log, and not that of an earlier start."""
     logs = NodeLogs({"n1": tmp_path / "n1.log"})
     for said in (b"holdfast: an older reason\n", b'{"event": "x"}\nholdfast: not its directory\n'):
@@ -106,7 +106,7 @@ def test_a_node_that_refuses_to_start_says_why_on_the_terminal(tmp_path: Path) -
     ]
 
 
-def test_a_node_whose_disk_is_full_says_so_on_the_terminal(tmp_path: Path) -> None:
+def test_full_disk_is_printed_without_traceback(tmp_path: Path) -> None:
     """In one sentence, and not with the traceback of its log."""
     logs = NodeLogs({"n1": tmp_path / "n1.log"})
     with logs.open_log("n1") as file:
@@ -122,7 +122,9 @@ def test_a_node_whose_disk_is_full_says_so_on_the_terminal(tmp_path: Path) -> No
     assert restarting.splitlines() == ["n1: no space left on device", "n1: starting again in 1 s"]
 
 
-def test_a_log_does_not_grow_for_ever(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_log_size_is_bounded_across_restarts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A node that dies again and again fills no disk."""
     monkeypatch.setattr(node_logs, "FILE_BYTES_MAX", 10)
     path = tmp_path / "n1.log"

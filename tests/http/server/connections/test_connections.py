@@ -77,7 +77,7 @@ def left(monkeypatch: pytest.MonkeyPatch) -> asyncio.Event:
     return event
 
 
-async def test_a_head_that_does_not_come_ends_the_connection(
+async def test_missing_or_partial_request_headers_time_out_connection(
     serve: Callable[..., Any], node: Any
 ) -> None:
     """Nothing at all, a part of it, and a part of the second one on the same connection."""
@@ -97,7 +97,7 @@ async def test_a_head_that_does_not_come_ends_the_connection(
     assert await ends_of(caller) == {"head_read_ms_max": 4.0}
 
 
-async def test_a_head_byte_by_byte_ends_the_connection(
+async def test_headers_trickled_byte_by_byte_time_out_connection(
     serve: Callable[..., Any], node: Any
 ) -> None:
     """Each byte is in time for itself; the head is not."""
@@ -114,7 +114,7 @@ async def test_a_head_byte_by_byte_ends_the_connection(
     writer.close()
 
 
-async def test_who_waits_for_a_lock_or_is_idle_is_not_cut_off(
+async def test_header_timeout_spares_waiting_and_idle_connections(
     serve: Callable[..., Any], node: Any
 ) -> None:
     """The bound is of a head, not of a connection: a wait, and a pause between two renewals, are longer."""
@@ -128,7 +128,7 @@ async def test_who_waits_for_a_lock_or_is_idle_is_not_cut_off(
     assert (await caller.get("/healthz")).status == 200
 
 
-async def test_who_is_refused_from_the_first_request_on_is_not_cut_off(
+async def test_header_timeout_spares_connection_whose_requests_were_all_refused(
     serve: Callable[..., Any], node: Any
 ) -> None:
     """Its heads came in time: all that an overloaded node owes it is to ask again."""
@@ -148,7 +148,7 @@ async def test_who_is_refused_from_the_first_request_on_is_not_cut_off(
     assert await ends_of(caller) == {"head_read_ms_max": 3.0}
 
 
-async def test_a_body_that_comes_after_its_response_is_not_taken_for_a_head(
+async def test_body_arriving_after_response_does_not_start_header_timeout(
     serve: Callable[..., Any], node: Any
 ) -> None:
     """Many clients send head and body apart, and a refusal may come in between. Their connections stay as long as others."""
@@ -164,7 +164,9 @@ async def test_a_body_that_comes_after_its_response_is_not_taken_for_a_head(
     writer.close()
 
 
-async def test_one_peer_gets_only_its_share(serve: Callable[..., Any], node: Any) -> None:
+async def test_connections_beyond_per_peer_limit_are_reset(
+    serve: Callable[..., Any], node: Any
+) -> None:
     """The next connection of it is reset; another peer comes in; a place that becomes free can be taken again."""
     limits = HttpLimits(connections_max=6, connections_per_peer_max=3)
     caller: Caller = await serve(node, http_limits=limits)
@@ -186,7 +188,7 @@ async def test_one_peer_gets_only_its_share(serve: Callable[..., Any], node: Any
         each.close()
 
 
-async def test_there_are_never_more_than_the_node_takes(
+async def test_connections_beyond_connections_max_are_refused(
     serve: Callable[..., Any], node: Any
 ) -> None:
     """Whoever is in stays in, and is answered."""
@@ -207,7 +209,7 @@ async def test_there_are_never_more_than_the_node_takes(
         each.close()
 
 
-async def test_renewals_of_others_go_on_in_a_flood_of_slow_connections(
+async def test_renewals_succeed_during_flood_of_slow_connections(
     serve: Callable[..., Any], node: Any
 ) -> None:
     """Three hundred connections that begin a head and do not end it, made again whenever they are ended, from one address up to its
@@ -253,7 +255,7 @@ async def test_renewals_of_others_go_on_in_a_flood_of_slow_connections(
         await asyncio.gather(*flood)
 
 
-async def test_too_many_or_too_long_lines_of_a_head_are_refused(
+async def test_too_many_or_too_long_header_lines_are_refused(
     serve: Callable[..., Any], node: Any
 ) -> None:
     """With a problem that names the limit as cluster.yml does, whatever else is in it; the bounds can be set."""
@@ -278,7 +280,7 @@ async def test_too_many_or_too_long_lines_of_a_head_are_refused(
     assert (await caller.send("GET", "/healthz", headers=fine)).status == 200
 
 
-async def test_an_answer_that_is_not_taken_ends_the_connection(
+async def test_unread_response_times_out_connection(
     serve: Callable[..., Any], node: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """What is on its way to a caller that reads nothing does not stay in the memory of the node."""
@@ -298,7 +300,7 @@ async def test_an_answer_that_is_not_taken_ends_the_connection(
 
 
 @pytest.mark.parametrize("ends", ["", "Connection: close\r\n"])
-async def test_the_rest_of_an_answer_does_not_keep_a_closed_connection(
+async def test_unsent_response_tail_does_not_keep_closed_connection_alive(
     serve: Callable[..., Any],
     node: Any,
     monkeypatch: pytest.MonkeyPatch,
@@ -348,7 +350,7 @@ async def secure(node: Any, tmp_path: Path) -> AsyncIterator[tuple[HttpServer, s
     await server.close()
 
 
-async def test_what_never_gets_through_tls_counts_and_is_ended(
+async def test_incomplete_tls_handshake_counts_toward_limit_and_times_out(
     secure: tuple[HttpServer, ssl.SSLContext], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It takes a place of its peer, for as long as a handshake may take, and none of anybody else."""
@@ -371,7 +373,7 @@ async def test_what_never_gets_through_tls_counts_and_is_ended(
     assert "holdfast_http_connections 1.0" in text
 
 
-async def test_a_connection_of_tls_leaves_its_place(
+async def test_closed_tls_connection_frees_its_slot(
     secure: tuple[HttpServer, ssl.SSLContext], left: asyncio.Event
 ) -> None:
     """Whichever end closes it first."""
@@ -387,7 +389,7 @@ async def test_a_connection_of_tls_leaves_its_place(
         assert server.connection_limiter.count == 0
 
 
-async def test_plain_http_is_told_to_use_https(
+async def test_plain_http_on_tls_port_gets_400_advising_https(
     secure: tuple[HttpServer, ssl.SSLContext],
 ) -> None:
     """As by any other refusal. Otherwise a mistyped address looks like a node that is down."""
@@ -399,7 +401,7 @@ async def test_plain_http_is_told_to_use_https(
     assert "write https://" in told["detail"]
 
 
-async def test_what_is_no_tls_leaves_its_place(
+async def test_non_tls_connection_frees_its_slot(
     secure: tuple[HttpServer, ssl.SSLContext],
 ) -> None:
     """Again and again: the places do not run out."""
@@ -424,7 +426,7 @@ async def test_what_is_no_tls_leaves_its_place(
 # -- pure ------------------------------------------------------------------------------------------------------------------
 
 
-def test_the_doors_count_right() -> None:
+def test_connection_limiter_keeps_bounds_in_any_open_close_order() -> None:
     """Whatever comes and goes, in whatever order: never more than the bounds, and nothing is remembered of who has left."""
     chance = random.Random(1)  # noqa: S311
     refused: list[str] = []
@@ -447,7 +449,7 @@ def test_the_doors_count_right() -> None:
     assert (connection_limiter.count, connection_limiter._by_peer) == (0, {})
 
 
-def test_a_network_of_ipv6_is_one_peer() -> None:
+def test_ipv6_network_counts_as_one_peer() -> None:
     """Whoever has one address of it has them all."""
     assert normalize_peer_address(("2001:db8:1:2::1", 1, 0, 0)) == normalize_peer_address(
         ("2001:db8:1:2:ffff::9", 2, 0, 0)
@@ -464,7 +466,7 @@ def test_a_network_of_ipv6_is_one_peer() -> None:
     assert normalize_peer_address(None) == normalize_peer_address("") == ""
 
 
-def test_callers_do_not_take_the_descriptors_of_the_node() -> None:
+def test_connection_limits_are_capped_by_file_descriptor_limit() -> None:
     """With few of them there are fewer connections, and one address gets half of those."""
     limits = HttpLimits()
     assert descriptors.cap_connection_limits(limits, 100_000) == limits

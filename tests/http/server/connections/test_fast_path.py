@@ -75,7 +75,7 @@ async def wire(caller) -> AsyncIterator[Wire]:
     wire.writer.close()
 
 
-async def test_the_early_refusal_is_that_of_the_node(wire, node):
+async def test_early_overload_refusal_equals_general_path_refusal(wire, node):
     node.answers = [overload_refusal(1_234)]
     status, headers, body = await wire.post(ACQUIRE, BODY)
     asked = len(node.submitted)
@@ -88,7 +88,7 @@ async def test_the_early_refusal_is_that_of_the_node(wire, node):
     assert len(node.submitted) == asked
 
 
-async def test_the_connection_works_on_once_there_is_room(wire, node):
+async def test_connection_stays_usable_after_overload_refusal(wire, node):
     node.is_full = True
     for _ in range(100):
         assert (await wire.post(ACQUIRE, BODY))[0] == 503
@@ -96,7 +96,7 @@ async def test_the_connection_works_on_once_there_is_room(wire, node):
     assert (await wire.post(ACQUIRE, BODY))[0] == 200
 
 
-async def test_a_release_passes_a_full_node(wire, node):
+async def test_overloaded_node_still_serves_release(wire, node):
     _, _, grant = await wire.post(ACQUIRE, BODY)
     node.is_full = True
     released = {"session": grant["session"], "token": grant["token"]}
@@ -105,7 +105,7 @@ async def test_a_release_passes_a_full_node(wire, node):
 
 @pytest.mark.parametrize("wait_ms", [0, 500, 60_000])
 @pytest.mark.parametrize("kind", ["json", "msgpack"])
-async def test_nobody_is_asked_to_return_after_its_own_wait(wire, node, wait_ms, kind):
+async def test_retry_after_never_exceeds_requests_wait(wire, node, wait_ms, kind):
     node.is_full = True
     body = getattr(msgspec, kind).encode(BODY | {"wait_ms": wait_ms})
     _, _, refused = await wire.post(ACQUIRE, body, f"Content-Type: application/{kind}")
@@ -122,7 +122,7 @@ async def test_pipelined_requests_are_answered_in_their_order(wire, node):
     assert [(await wire.answer())[0] for _ in range(4)] == [200, 200, 200, 409]
 
 
-async def test_an_acquire_inside_of_another_request_is_not_taken_for_one(caller, wire, node):
+async def test_request_body_resembling_acquire_is_not_parsed_as_request(caller, wire, node):
     """A body in a packet of its own may look like a request; the parser knows better."""
     inner = request(ACQUIRE, BODY)
     node.is_full = True
@@ -134,7 +134,7 @@ async def test_an_acquire_inside_of_another_request_is_not_taken_for_one(caller,
     assert (await wire.post(ACQUIRE, BODY))[0] == 503
 
 
-async def test_an_acquire_in_pieces_is_answered_too(caller, wire, node):
+async def test_fragmented_acquire_is_answered(caller, wire, node):
     node.is_full = True
     for cut in (50, -5):
         data = request(ACQUIRE, BODY | {"key": f"cut/{cut}"})
@@ -145,14 +145,14 @@ async def test_an_acquire_in_pieces_is_answered_too(caller, wire, node):
     assert (await wire.post(ACQUIRE, BODY))[0] == 503
 
 
-async def test_a_caller_that_ends_the_connection_is_told_that_it_ends(wire, node):
+async def test_early_refusal_honours_connection_close(wire, node):
     node.is_full = True
     node.answers = [overload_refusal(7)]
     status, headers, _ = await wire.post(ACQUIRE, BODY, "Connection: close")
     assert (status, headers["Connection"]) == (503, "close")
 
 
-async def test_the_refusals_are_counted(caller, wire, node):
+async def test_early_refusals_are_counted_in_metrics(caller, wire, node):
     node.is_full = True
     for _ in range(3):
         await wire.post(ACQUIRE, BODY)
@@ -188,7 +188,7 @@ CALLS = (
 
 @pytest.mark.parametrize("kind", ["json", "msgpack"])
 @pytest.mark.parametrize("with_access", [False, True])
-async def test_nobody_can_tell_which_way_a_call_went(
+async def test_fast_and_general_path_give_same_responses_and_metrics(
     serve, make_node, monkeypatch, kind, with_access
 ):
     """Status, headers, body and metrics are the same, whatever is asked, and however it ends."""
@@ -219,7 +219,7 @@ def _is_count_of_calls(line: str) -> bool:
     return line.startswith((*names, "holdfast_rejected_total", "holdfast_limit_reached_total"))
 
 
-async def test_the_usual_calls_need_no_task(wire, node, monkeypatch):
+async def test_fast_path_requests_create_no_task(wire, node, monkeypatch):
     """Or all of this would be for nothing."""
 
     async def ordinary(*_: Any) -> None:
@@ -271,7 +271,7 @@ class _Pensive:
         self._node.submit_all([submission])
 
 
-async def test_what_a_caller_sends_before_its_response_is_answered_after_it(serve, node):
+async def test_request_sent_before_pending_response_is_answered_after_it(serve, node):
     pensive = _Pensive(node)
     caller = await serve(pensive)
     wire = Wire(*await asyncio.open_connection("127.0.0.1", caller.port))
@@ -289,7 +289,7 @@ async def test_what_a_caller_sends_before_its_response_is_answered_after_it(serv
     wire.writer.close()
 
 
-async def test_a_caller_that_goes_away_is_given_up(serve, node):
+async def test_disconnected_callers_request_is_abandoned(serve, node):
     """The node is told so; it then gives back what it may still grant."""
     pensive = _Pensive(node)
     caller = await serve(pensive)
@@ -304,7 +304,7 @@ async def test_a_caller_that_goes_away_is_given_up(serve, node):
     assert 'holdfast_acquire_wait_seconds_count{outcome="cancelled"} 1.0' in counted
 
 
-async def test_a_grant_that_meets_a_closing_connection_is_given_back(serve, node, monkeypatch):
+async def test_grant_for_closing_connection_is_abandoned(serve, node, monkeypatch):
     """Time 0: the node cuts the connection off. Time 1: the grant comes. Time 2: the loop says that the connection is lost."""
     pensive = _Pensive(node)
     caller = await serve(pensive)
@@ -326,7 +326,7 @@ async def test_a_grant_that_meets_a_closing_connection_is_given_back(serve, node
     writer.close()
 
 
-async def test_a_node_that_stops_answers_what_it_was_asked(serve, node):
+async def test_stopping_node_answers_pending_request(serve, node):
     pensive = _Pensive(node)
     caller = await serve(pensive, shutdown_grace_seconds=10.0)
     wire = Wire(*await asyncio.open_connection("127.0.0.1", caller.port))
@@ -352,13 +352,13 @@ class _Parser:
         (web.RequestHandler, _Parser, "4.0.0"),
     ],
 )
-def test_nothing_is_refused_early_on_an_unknown_aiohttp(handler, parser, version):
+def test_fast_path_is_disabled_on_unknown_aiohttp_version(handler, parser, version):
     """One that lacks a part that this needs, or that was never tried."""
     assert connections.can_use_fast_path(web.RequestHandler, _Parser, "3.14.5")
     assert not connections.can_use_fast_path(handler, parser, version)
 
 
-async def test_without_early_refusals_the_node_refuses(serve, node, monkeypatch):
+async def test_overload_is_still_refused_without_fast_path(serve, node, monkeypatch):
     """On such an aiohttp every request is answered, in the same words."""
     monkeypatch.setattr(connections, "can_use_fast_path", lambda: False)
     caller = await serve(node)
@@ -371,7 +371,7 @@ async def test_without_early_refusals_the_node_refuses(serve, node, monkeypatch)
     wire.writer.close()
 
 
-async def test_each_tenant_has_its_share_and_strangers_none(serve, node):
+async def test_overload_is_per_identity_and_bad_credential_gets_401(serve, node):
     """The crowd of one identity fills the node; another one is let in, and a wrong credential is not told about the load."""
     access = access_of(*(identity(name, grant("acquire")) for name in ("crowd", "other")))
     caller = await serve(node, access=access)

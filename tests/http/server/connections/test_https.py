@@ -125,7 +125,7 @@ async def test_a_caller_verifies_the_node_by_its_host_name(
         assert response.status == 400
 
 
-async def test_new_files_are_shown_without_a_restart_and_bad_ones_are_not(
+async def test_valid_certificate_files_are_reloaded_and_invalid_ones_ignored(
     secure: Callable[..., Any], ca: trustme.CA, callers_ca: trustme.CA, files: HttpsCertificateFiles
 ) -> None:
     """To new connections; what is open goes on. A file that is half there leaves the former certificate in its place."""
@@ -142,7 +142,7 @@ async def test_new_files_are_shown_without_a_restart_and_bad_ones_are_not(
     assert await get(f"{url}/healthz", trusting(other)) == 200
 
 
-async def test_a_new_ca_of_callers_counts_without_a_restart(
+async def test_client_ca_is_reloaded_without_restart(
     secure: Callable[..., Any], ca: trustme.CA, callers_ca: trustme.CA, files: HttpsCertificateFiles
 ) -> None:
     """The former one does not count any more."""
@@ -158,7 +158,7 @@ async def test_a_new_ca_of_callers_counts_without_a_restart(
         await get(path, trusting(ca, old))
 
 
-async def test_a_certificate_is_an_identity(
+async def test_client_certificate_authenticates_identity(
     secure: Callable[..., Any], ca: trustme.CA, callers_ca: trustme.CA, files: HttpsCertificateFiles
 ) -> None:
     """By a DNS name or a URI in it. One that is nobody's, or of two, is a 401; one by another CA is not even heard; a bearer token
@@ -209,7 +209,7 @@ def _with_uri(ca: trustme.CA, uri: str) -> trustme.LeafCert:
     return trustme.LeafCert(private, made.public_bytes(Encoding.PEM), [])
 
 
-async def test_who_has_no_certificate_is_not_heard_if_one_is_required(
+async def test_required_client_certificate_is_enforced_on_every_route(
     secure: Callable[..., Any], ca: trustme.CA, callers_ca: trustme.CA, files: HttpsCertificateFiles
 ) -> None:
     """Not even for /healthz."""
@@ -222,7 +222,7 @@ async def test_who_has_no_certificate_is_not_heard_if_one_is_required(
         await get(url, trusting(ca))
 
 
-async def test_nothing_older_than_tls_1_3_is_spoken(
+async def test_tls_older_than_1_3_is_refused(
     secure: Callable[..., Any], ca: trustme.CA, files: HttpsCertificateFiles
 ) -> None:
     url = await secure(files)
@@ -263,7 +263,7 @@ async def test_closing_ends_handshakes_that_are_under_way(
         ),
     ],
 )
-def test_what_every_caller_would_refuse_is_refused_at_the_start(
+def test_unusable_server_certificate_is_refused_at_startup(
     ca: trustme.CA, files: HttpsCertificateFiles, breaks: Any, field: str, words: str
 ) -> None:
     breaks(ca, files)

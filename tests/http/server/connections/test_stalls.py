@@ -94,7 +94,7 @@ async def acquire_after_stall(port: int) -> int:
 
 
 @pytest.mark.parametrize("system_call", ["fdatasync", "pwrite"])
-async def test_a_hung_call_gets_a_definite_refusal_and_the_node_resumes(
+async def test_stalled_node_refuses_with_503_and_resumes_afterwards(
     caller, node, hang_disk, system_call
 ):
     with watching(caller.server.listener):
@@ -142,7 +142,7 @@ async def test_silent_clients_do_not_block_the_refusals(caller, hang_disk, monke
         assert hang_disk(crowd) == 503
 
 
-async def test_the_refusal_uses_tls(serve, node, hang_disk, tmp_path):
+async def test_stall_refusal_is_served_over_tls(serve, node, hang_disk, tmp_path):
     ca, tls = trustme.CA(), ssl.create_default_context()
     files = HttpsCertificateFiles(tmp_path / "node.pem", tmp_path / "node.key", None, False)
     issue(ca, files, "127.0.0.1")
@@ -152,7 +152,7 @@ async def test_the_refusal_uses_tls(serve, node, hang_disk, tmp_path):
         assert hang_disk(lambda: acquire(caller.port, tls))[0] == 503
 
 
-async def test_the_redis_port_answers_loading(caller, node, hang_disk):
+async def test_stalled_redis_port_answers_loading(caller, node, hang_disk):
     redis = await start_redis(node, caller.server, "127.0.0.1", 0, unix_ms=lambda: 0)
 
     def ping() -> bytes:

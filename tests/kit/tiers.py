@@ -1,0 +1,63 @@
+"""A pytest plugin that divides the tests into two tiers, and names the tests that exceed their tier's budget.
+
+A test is in the tier `full` if it needs a fixture of `kit.requirements`, or if it is a long computation, marked `slow`. All other
+tests are `fast`. `--tier` selects one of them; without it every test runs, so that any printed id can be passed to pytest.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Final
+
+import pytest
+
+from kit.requirements import find_requirements
+
+BUDGET_SECONDS: Final = {"fast": 3.0, "full": 90.0}
+"""The time of one test, with its fixtures, while all workers share two cores."""
+_PROPERTY: Final = "tier"
+
+
+def find_tier(item: pytest.Item) -> str:
+    """Return the tier of a test."""
+    return "full" if find_requirements(item) or item.get_closest_marker("slow") else "fast"
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--tier", choices=list(BUDGET_SECONDS), help="run only the tests of this tier")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.pluginmanager.register(BudgetReporter())
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    selected, deselected = [], []
+    for item in items:
+        tier = find_tier(item)
+        item.user_properties.append((_PROPERTY, tier))
+        (selected if config.option.tier in (None, tier) else deselected).append(item)
+    config.hook.pytest_deselected(items=deselected)
+    items[:] = selected
+
+
+class BudgetReporter:
+    """Lists the tests that took longer than their tier allows. They do not fail, because the load of the machine counts too."""
+
+    def __init__(self) -> None:
+        self._seconds: Counter[tuple[str, str]] = Counter()
+
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        # The report of a crashed worker has no properties.
+        if tier := dict(report.user_properties).get(_PROPERTY):
+            self._seconds[report.nodeid, tier] += report.duration
+
+    def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
+        lines = [
+            f"{seconds:6.1f} s, {tier} allows {BUDGET_SECONDS[tier]:g}: {test}"
+            for (test, tier), seconds in self._seconds.most_common()
+            if seconds > BUDGET_SECONDS[tier]
+        ]
+        if lines:
+            terminalreporter.section("over budget: shorten these tests, or mark a computation slow")
+            terminalreporter.write_line("\n".join(lines))
