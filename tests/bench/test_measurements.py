@@ -61,6 +61,7 @@ async def test_hypervisor_disturbance_repeats_round_for_all_contenders(
         assert [each[name].cycles for each in measured] == kept
 
 
+@pytest.mark.slow
 def test_simulator_run_without_invariants_has_same_events_and_verdict() -> None:
     """The same events, and the same verdict, as with them."""
     import simulator

@@ -218,6 +218,7 @@ print(json.dumps(told))
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("child", ["uses", "idle"])
 def test_a_child_that_ends_normally_does_not_disturb_its_parent(
     threaded_cluster: Any, child: str

@@ -32,6 +32,7 @@ def address(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     return local.get(request.param) or request.getfixturevalue(f"{request.param}_url")
 
 
+@pytest.mark.slow
 def test_forked_store_clients_work_and_parent_keeps_lock_and_connections(address: str) -> None:
     """Whether a child uses, closes, drops or ignores a blocking or asynchronous client, its parent notices nothing."""
     run_program(PROGRAM, "clients", address)

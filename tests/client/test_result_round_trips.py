@@ -251,6 +251,7 @@ def draw_type(draw, depth):
     return kind, values.map(build)
 
 
+@pytest.mark.slow
 @settings(derandomize=True, max_examples=200, deadline=None, database=None)
 @given(st.data())
 def test_value_of_generated_record_type_round_trips(data):

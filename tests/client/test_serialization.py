@@ -122,6 +122,7 @@ VALUES = st.recursive(
 )
 
 
+@pytest.mark.slow
 @settings(derandomize=True, max_examples=300, deadline=None)
 @given(
     VALUES, st.sampled_from([Any, dict, str, float, Receipt, dict[str, float], list[int] | None])

@@ -155,6 +155,7 @@ def program_of(line: str) -> str | None:
     return next((begin for begin in PROGRAMS if line.startswith(begin)), None)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("shape", PROGRAMS)
 def test_documented_program_shape_runs_and_leaves_no_lock(

@@ -317,6 +317,7 @@ few = settings(
 )
 
 
+@pytest.mark.slow
 @few
 @example(content={"a\nb": 1})
 @example(content={"limits": {"\x1b[2J": 1}})

@@ -337,6 +337,7 @@ def test_too_many_nodes_are_refused(write):
     assert "has 10 nodes; at most 9" in str(refused(write(raw)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("content", "words"),
     [

@@ -101,6 +101,7 @@ def test_setting_path_resolves_to_line_number(where: str, line: int | None) -> N
     assert find_setting_line(TEXT, where) == line
 
 
+@pytest.mark.slow
 def test_line_lookup_returns_none_for_invalid_yaml() -> None:
     """Nor does it raise: this is only ever asked while another mistake is told."""
     assert find_setting_line("a: [", "$.a") is None

@@ -58,6 +58,7 @@ async def start(address: str, books: Path) -> AsyncIterator[Start]:
         await worker.communicate()
 
 
+@pytest.mark.slow
 async def test_once_recovers_after_sigkill_and_sigterm(
     start: Start, clients: Clients, books: Path, key: str
 ) -> None:
@@ -93,6 +94,7 @@ async def test_once_recovers_after_sigkill_and_sigterm(
     assert len(charges_in(books)) == 4
 
 
+@pytest.mark.slow
 async def test_racing_processes_charge_each_order_once(
     start: Start, clients: Clients, books: Path, key: str
 ) -> None:

@@ -91,6 +91,7 @@ def sent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Async
         sys.modules.pop("prefork_payments", None)
 
 
+@pytest.mark.slow
 def test_prefork_workers_use_separate_sessions_and_never_overlap_on_key(
     sent: list[AsyncResult],
 ) -> None:

@@ -10,6 +10,7 @@ import pytest
 FRAMEWORKS = {"celery", "django", "starlette", "fastapi", "prometheus_client"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("module", "brings"),
     [

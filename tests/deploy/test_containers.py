@@ -65,6 +65,7 @@ def test_docker_build_context_contains_only_copied_files() -> None:
         assert not let_through(other), other
 
 
+@pytest.mark.slow
 def test_wheel_builds_from_files_copied_into_image(tmp_path: Path) -> None:
     """The step that could fail is run here: a wheel from these files alone, which has the server and its openapi.yaml."""
     for source in copied():

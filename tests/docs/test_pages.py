@@ -114,6 +114,7 @@ def test_readme_first_example_runs_against_cluster(
     assert capsys.readouterr().out.startswith("I hold the lock, with fence ")
 
 
+@pytest.mark.usefixtures("external_programs")
 def test_documented_curl_calls_return_documented_responses(cluster_endpoints: str) -> None:
     """Each block of the shell is followed by the answer, of which the page shows a part."""
     page = ROOT / "docs" / "guide" / "http.md"

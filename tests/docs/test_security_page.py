@@ -8,6 +8,8 @@ import ssl
 import subprocess
 from pathlib import Path
 
+import pytest
+
 import holdfast
 from holdfast.connection import credentials
 from holdfast_coordinator import server_certificates
@@ -54,6 +56,7 @@ def server_of(pair: Path) -> ssl.SSLContext:
     return context
 
 
+@pytest.mark.usefixtures("external_programs")
 def test_documented_openssl_commands_produce_valid_certificates(tmp_path: Path) -> None:
     """With the openssl of this machine; and a client can show the one of the worker."""
     (commands,) = blocks("sh")

@@ -113,6 +113,7 @@ def test_clients_import_without_docstrings() -> None:
     assert done.stdout == "None None\n"
 
 
+@pytest.mark.slow
 def test_manual_and_help_show_same_docstrings() -> None:
 
     site = tomllib.loads((ROOT / "zensical.toml").read_text())["project"]

@@ -54,6 +54,7 @@ def transfers() -> list[tuple[str, str | None, int]]:
         return books.execute("SELECT payment, refund_id, amount FROM transfers").fetchall()
 
 
+@pytest.mark.slow
 def test_readme_commands_print_documented_output() -> None:
     """A kill after the charge, timeouts after refunds, duplicates, a decline, and an excessive refund beside two in doubt."""
     statuses = []
@@ -93,6 +94,7 @@ def test_concurrent_workers_with_timeouts_move_money_once(postgres_url: str) -> 
     assert run("reconcile.py", "--ledger", postgres_url).returncode == 0
 
 
+@pytest.mark.slow
 def test_invalid_early_and_changed_orders_do_not_reach_the_provider() -> None:
     """The worker continues after each of them, and pays the early refund when it is delivered again."""
     invalid = ["{", "[]", order("p", 0), order("p", 1.5), order("p\n", 1), order("p", 1, "")]

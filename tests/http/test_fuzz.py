@@ -118,6 +118,7 @@ def machine_takes(operation: Any) -> None:
     assert decode_operation(encode_operation(operation)) == operation
 
 
+@pytest.mark.slow
 @fuzz
 @given(name=st.sampled_from(sorted(TO_REQUESTS)), value=structured)
 @example("attempt", {"digest": "d", "recover": True})

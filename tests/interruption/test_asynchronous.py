@@ -21,6 +21,7 @@ def test_a_cancellation_at_any_step_strands_no_lock(
     assert not run_stepped(sweeps.sweep_client(call, "cancel", stream=stream, waits=waits))
 
 
+@pytest.mark.slow
 @transports
 @acquires
 @pytest.mark.parametrize("fault", ["disconnect", "both"])
@@ -40,6 +41,7 @@ def test_a_cancellation_while_the_client_connects_strands_no_lock(stream: bool) 
     assert not run_stepped(sweep)
 
 
+@pytest.mark.slow
 @acquires
 def test_a_cancellation_while_two_nodes_have_the_request_strands_no_lock(waits: bool) -> None:
     sweep = sweeps.sweep_client(
@@ -48,6 +50,7 @@ def test_a_cancellation_while_two_nodes_have_the_request_strands_no_lock(waits: 
     assert not run_stepped(sweep)
 
 
+@pytest.mark.slow
 @transports
 def test_the_node_withdraws_the_waiter_of_a_client_that_vanished_at_any_step(stream: bool) -> None:
     assert not run_stepped(sweeps.sweep_vanishing_waiter(stream=stream))

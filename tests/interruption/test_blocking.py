@@ -9,6 +9,7 @@ from interruption import blocking_sweeps as sweeps
 pytestmark = sweeps.IGNORE_ABANDONED_OBJECTS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("call", "waits"),
     [

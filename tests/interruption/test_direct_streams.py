@@ -171,6 +171,7 @@ def test_direct_stream_and_event_loop_give_same_results(cluster, hf, other):
     assert run(hf, "direct") == run(other, "plain")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("call", [cycle, manual_cycle, completing_cycle])
 def test_an_interrupt_at_any_step_strands_nothing(hf, other, call):
     def interrupt(_):

@@ -84,6 +84,7 @@ def test_checker_agrees_with_brute_force() -> None:
     assert min(seen.values()) > 300, seen
 
 
+@pytest.mark.slow
 def test_checker_agrees_with_brute_force_on_all_lock_modes() -> None:
     """The same for readers, writers, semaphores and completed work on one key, with sessions that are closed and acquires that are
     cancelled."""
@@ -99,6 +100,7 @@ def test_checker_agrees_with_brute_force_on_all_lock_modes() -> None:
     assert min(seen.values()) > 400, seen
 
 
+@pytest.mark.slow
 def test_checker_agrees_with_brute_force_on_multi_key_requests() -> None:
     """The same on two keys, some asked for together: nothing is called illegal that an order explains; and nothing passes that none
     does, unless a reader of both keys was seen by nobody, who is looked for on each key alone."""
@@ -124,6 +126,7 @@ def test_checker_agrees_with_brute_force_on_multi_key_requests() -> None:
     assert seen["illegal together"] > 5, seen
 
 
+@pytest.mark.slow
 def test_checker_accepts_correct_histories_of_all_lock_modes() -> None:
     """Whatever a real lock answers to readers, writers, permits and completions is explained."""
     for seed in range(300):

@@ -87,6 +87,7 @@ def test_nemesis_name_must_be_known_group_or_kind() -> None:
         live_schedule.parse_kinds(["earthquake"])
 
 
+@pytest.mark.usefixtures("root_privileges")
 async def test_namespace_link_is_cut_one_way_and_healed() -> None:
     """n1 no longer reaches n2, which still reaches n1; afterwards as before, and no namespace is left. (Root only.)"""
     if (reason := namespaces.unavailable_reason()) is not None:

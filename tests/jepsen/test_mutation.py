@@ -143,6 +143,7 @@ def test_only_activated_mutant_changes_behavior() -> None:
     assert found == {0: [1, 4, 5], 1: [5, 4], 2: [4, 5, 1]}
 
 
+@pytest.mark.slow
 def test_instrumented_core_without_active_mutant_gives_same_trace() -> None:
     """A simulated run is the same run, event for event."""
     chosen = dict(command._sample(targets.read_sources(), 60, 1))
@@ -187,6 +188,7 @@ def test_mutant_is_isolated_in_child_process() -> None:
     assert list(child_process.run_in_child(what_it_sees)) == [40]
 
 
+@pytest.mark.slow
 @FORKS
 def test_the_quick_tests_run_under_the_mutant() -> None:
     """Pytest would import Holdfast from its files by itself: it has a plugin, whose whole package pytest rewrites."""
@@ -212,6 +214,7 @@ def test_crashing_mutant_reports_its_exception() -> None:
     assert list(child_process.run_in_child(breaks)) == ["it breaks: OSError('no')"]
 
 
+@pytest.mark.slow
 @FORKS
 def test_seeds_kill_harmful_mutant_and_pass_equivalent_mutant(tmp_path: Path) -> None:
     """One grants a lock that others hold. The other makes no difference, and its run is a valid one to the end."""

@@ -204,6 +204,7 @@ def test_file_corruption_fault_affects_synced_and_unsynced_files(*, is_synced: b
         assert disk.copy_after_power_cut().file_contents(path, "a") == left
 
 
+@pytest.mark.slow
 def test_crash_point_fault_fires_only_when_step_is_reached() -> None:
     """Planned for a node that has nothing to write any more, it has not fired; among nodes at work it has."""
     told: list[None] = []

@@ -65,6 +65,7 @@ def test_corpus_entry_round_trips_and_rejects_unknown_fault(tmp_path: Path) -> N
         corpus.read(path)
 
 
+@pytest.mark.slow
 def test_explicit_schedule_replaces_random_fault_plan() -> None:
     """A listed plan takes the place of the drawn one, stretched with everything else."""
     plan = (Fault(2500 * MILLISECOND, "kill-leader", 300 * MILLISECOND, 1),)

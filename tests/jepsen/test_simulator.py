@@ -66,7 +66,6 @@ def test_same_seed_gives_same_trace_across_processes_and_interpreters() -> None:
     assert hashes == {run(11, fault_seconds=SECONDS).trace_hash}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", CORPUS)
 def test_regression_seeds_stay_valid(seed: int) -> None:
     """What was valid once, or was found and mended, stays valid."""

@@ -10,6 +10,8 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
+import pytest
+
 from holdfast.fencing import Stale
 from holdfast_ledger import Duplicate, Ledger
 
@@ -83,6 +85,7 @@ def test_concurrent_threads_capture_each_payment_once(target: str) -> None:
         check(ledger, results)
 
 
+@pytest.mark.slow
 def test_concurrent_processes_capture_each_payment_once(target: str) -> None:
     """Three processes that all find no ledger, all create it, and then fight for the same payments."""
     writers = [

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import (
@@ -117,6 +118,7 @@ class LedgerModel(RuleBasedStateMachine):
         }
 
 
+@pytest.mark.slow
 def test_ledger_matches_reference_model(target: str) -> None:
     """Stale first, then duplicate, then what does not fit: on both databases."""
     run_state_machine_as_test(

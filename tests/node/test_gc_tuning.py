@@ -33,6 +33,7 @@ def test_survivors_of_full_collection_are_frozen(collector: GcTuner) -> None:
     assert gc.get_freeze_count() >= before + len(table)
 
 
+@pytest.mark.slow
 def test_young_cycle_is_collected_normally_and_frozen_cycle_at_next_sweep(
     collector: GcTuner,
 ) -> None:

@@ -145,6 +145,7 @@ def a_request(rng: random.Random) -> bytes:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 async def test_whole_and_split_requests_get_the_same_responses(seed: int) -> None:
     """Others change the same locks at the same moment."""

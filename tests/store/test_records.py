@@ -26,6 +26,7 @@ def list_pages(machine, prefix, by, limit):
             return pages
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_outcomes_are_independent_of_when_records_move_to_store(tmp_path, monkeypatch, seed):
     monkeypatch.setattr("holdfast.table.stored_records.READ_AHEAD_RECORDS", 3)

@@ -125,6 +125,7 @@ limit quota.holds:owner o1 | limit quota.waiters:a | limit quota.waiters:owner o
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("chunk", range(3))
 def test_random_walks_match_reference_model(chunk: int) -> None:
     """Seeded walks, with and without bounds in their way: the same outcomes, locks, event log, tokens and time throughout. They
@@ -146,6 +147,7 @@ limit done_max | limit done_bytes_max | limit checkpoints_max | limit checkpoint
 """
 
 
+@pytest.mark.slow
 def test_attempts_and_failed_holds_match_reference_model() -> None:
     """The walks cross an upgrade and snapshots, and reach every rule of level 5, also at small limits."""
     met: Counter[str] = Counter()
@@ -165,6 +167,7 @@ above unclean_max | above checkpoints_max
 STORE_WALKS: Final = 60
 
 
+@pytest.mark.slow
 def test_stores_and_limit_changes_match_reference_model(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

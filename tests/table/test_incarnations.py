@@ -272,6 +272,7 @@ def test_restore_is_deterministic(cluster: Cluster) -> None:
     assert restored(backup, keep_holds=True).backup() != restored(backup, keep_holds=False).backup()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_restore_of_random_state_keeps_invariants(seed: int) -> None:
     """Sessions, waiters, readers, doubts, done records, forced ends, at random; the invariants are checked after every step."""

@@ -60,6 +60,7 @@ def draw_operation(rng, model, number):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "limits", [WIDE, dataclasses.replace(TIGHT, redis_keys_max=2)], ids=["wide", "tight"]
 )

@@ -138,6 +138,7 @@ def test_deadlines_of_deleted_keys_do_not_pile_up():
     assert len(log.machine.state.deadlines.heap) < 3_000
 
 
+@pytest.mark.slow
 def test_a_key_needs_under_700_bytes():
     log, count = Log(trail_blocks_max=1), 25_000
     gc.collect()

@@ -59,6 +59,7 @@ changes = st.one_of(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(
     before=st.lists(changes, max_size=25),

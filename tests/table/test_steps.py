@@ -89,6 +89,7 @@ CASES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CASES)
 def test_large_entry_is_applied_in_bounded_steps_with_same_result(name: str) -> None:
     """What is done between two steps is bounded, by the keys that change; the outcomes and the state are those of one go."""

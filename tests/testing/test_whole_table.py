@@ -19,6 +19,7 @@ def cluster(holdfast_cluster: Cluster) -> Cluster:
     return holdfast_cluster
 
 
+@pytest.mark.slow
 def test_blocking_complete_keeps_result_for_retention_time(cluster: Cluster) -> None:
     """Its result answers everybody for as long as it said, to the second."""
     hf, other = cluster.connect_sync(), cluster.connect_sync()

@@ -151,6 +151,7 @@ def check_kept_state(machine: Machine, level: int, prefixes: tuple[str, ...]) ->
         assert machine.state.history.has_unresolved_unclean_end(f"{prefix}/unclean")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("node", ["n1", "n2", "n3"])
 def test_a_data_directory_is_read_offline(level: int, node: str, tmp_path: Path) -> None:
     """Journal, snapshot and store together give what was there when the nodes were stopped, also at the newest level."""
@@ -168,6 +169,7 @@ def test_a_data_directory_is_read_offline(level: int, node: str, tmp_path: Path)
         check_kept_state(machine, level, ("stored", "journal"))
 
 
+@pytest.mark.slow
 def test_a_data_directory_is_restored_with_its_journal(level: int, tmp_path: Path) -> None:
     kept.unpack_directories(level, tmp_path)
     source, path = tmp_path / "data" / "n2", tmp_path / "cluster.yml"

@@ -23,6 +23,7 @@ def far_behind() -> tuple[Nodes, str, str]:
     return nodes, leader, away
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["entries", "snapshot"])
 def test_a_peer_far_behind_catches_up_in_seconds(how: str) -> None:
     nodes, leader, away = far_behind()

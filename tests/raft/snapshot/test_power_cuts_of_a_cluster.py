@@ -149,6 +149,7 @@ def run(seed: int, *, rounds: int = 120) -> Unreliable:
     return nodes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(16))
 def test_applied_entries_survive_repeated_cluster_wide_power_cuts(seed: int) -> None:
     """Everything that any node had applied is there afterwards, on all of them, at the same index."""

@@ -96,6 +96,7 @@ STORIES: dict[str, list[list[Change]]] = {
 EVERY_BYTE = ("append", "vote", "truncate and append at once")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("story", STORIES)
 def test_power_cut_at_any_step_leaves_old_or_new_journal_state(store, big_store, story) -> None:
     """... and what the node found when it started stays, should the power fail again at once."""
@@ -143,6 +144,7 @@ def test_power_cut_during_journal_creation_is_recoverable(store) -> None:
     assert starts > 200
 
 
+@pytest.mark.slow
 def test_power_cut_during_torn_tail_repair_is_recoverable(store) -> None:
     """A power cut in the middle of a recovery from a power cut."""
     store.add(b"a")

@@ -184,6 +184,7 @@ WRONG: list[tuple[str, Shows, str]] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("what", "shows", "reason"), WRONG, ids=[each[0] for each in WRONG])
 @pytest.mark.parametrize("wrong", ["n1", "n2"])
 async def test_node_with_wrong_certificate_is_rejected(

@@ -31,6 +31,7 @@ def in_a_process(address: str) -> subprocess.CompletedProcess[str]:
     )
 
 
+@pytest.mark.slow
 def test_lock_table_is_imported_only_for_memory_store() -> None:
     """Whoever catches `holdfast.NotAcquired`, or has a cluster, pays nothing for it."""
     script = "import sys, holdfast; holdfast.connect({!r}); print('holdfast.table' in sys.modules)"
@@ -46,6 +47,7 @@ def test_lock_table_is_imported_only_for_memory_store() -> None:
     assert told == ["False", "True"]
 
 
+@pytest.mark.slow
 def test_counter_file_keeps_tokens_rising_across_processes(tmp_path: Path) -> None:
     """Also from one that an earlier version has written, and when the file is lost between two; without a file they begin at 1."""
     path = tmp_path / "counter"
@@ -100,6 +102,7 @@ def test_unrelated_file_is_not_overwritten_as_counter(tmp_path: Path) -> None:
         holdfast.connect(f"memory://{tmp_path / 'missing' / 'file'}")
 
 
+@pytest.mark.slow
 async def test_deleted_counter_file_is_recreated(tmp_path: Path) -> None:
     """A cleaner of old files must neither let in a second process, nor make the fences fall."""
     path = tmp_path / "counter"

@@ -209,6 +209,7 @@ async def test_connections_beyond_connections_max_are_refused(
         each.close()
 
 
+@pytest.mark.slow
 async def test_renewals_succeed_during_flood_of_slow_connections(
     serve: Callable[..., Any], node: Any
 ) -> None:

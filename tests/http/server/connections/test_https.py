@@ -158,6 +158,7 @@ async def test_client_ca_is_reloaded_without_restart(
         await get(path, trusting(ca, old))
 
 
+@pytest.mark.slow
 async def test_client_certificate_authenticates_identity(
     secure: Callable[..., Any], ca: trustme.CA, callers_ca: trustme.CA, files: HttpsCertificateFiles
 ) -> None:
