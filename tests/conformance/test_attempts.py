@@ -153,6 +153,7 @@ async def random_history(raw: Raw, key: str, seed: int, steps: int) -> list[Any]
     return log
 
 
+@pytest.mark.slow
 async def test_random_requests_get_the_responses_of_the_lock_table(
     raw: Raw, clients: Clients, key: str
 ) -> None:

@@ -15,6 +15,7 @@ def second(request: pytest.FixtureRequest) -> str:
     return request.param
 
 
+@pytest.mark.slow
 def test_id_printed_by_a_full_run_selects_the_test(request, store, second):
     """A full run loads this folder's conftest.py during collection; a run by id loads it at startup."""
     command = [sys.executable, "-m", "pytest", "--collect-only", "--quiet", request.node.nodeid]

@@ -63,6 +63,7 @@ def replace_by_an_empty_one(file: Path) -> None:
     new.rename(file)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("harm", [remove_all, replace_by_an_empty_one])
 async def test_deleted_database_file_ends_hold_and_fences_keep_rising(
     file: Path, connect: Connect, harm: Callable[[Path], None]

@@ -167,6 +167,7 @@ def check(handler: Handler, failure: str) -> None:
         assert not trial.unreached, f"{handler} has statements that this test does not reach"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("page", sorted(PAGES.keys() | WITH_HANDLERS))
 def test_documented_handlers_pay_once_under_injected_failures(page: str) -> None:
     """Under an exception, a cancellation or SIGTERM's exit, and a kill."""

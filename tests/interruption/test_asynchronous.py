@@ -33,6 +33,7 @@ def test_a_disconnect_at_any_step_strands_no_lock(
     assert not run_stepped(sweeps.sweep_client(call, fault, stream=stream, waits=waits))
 
 
+@pytest.mark.slow
 @transports
 def test_a_cancellation_while_the_client_connects_strands_no_lock(stream: bool) -> None:
     sweep = sweeps.sweep_client(

@@ -26,9 +26,11 @@ def test_an_interrupt_at_any_step_strands_no_lock(call: sweeps.Call, waits: bool
     assert sweeps.sweep_blocking(call, waits=waits) == []
 
 
+@pytest.mark.slow
 def test_an_interrupt_over_plain_http_strands_no_lock() -> None:
     assert sweeps.sweep_blocking(sweeps.lock, waits=False, stream=False) == []
 
 
+@pytest.mark.slow
 def test_an_interrupt_in_the_first_call_of_a_thread_strands_no_lock() -> None:
     assert sweeps.sweep_blocking(sweeps.lock, waits=False, new_threads=True) == []

@@ -229,6 +229,7 @@ def test_a_signal_handler_can_lock_at_any_step(cluster, hf):
     assert not hf._thread.core.sessions._shared.ids.unsettled
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", ["end", "retire"])
 def test_a_session_that_changes_at_any_step_leaves_no_false_hold(cluster, hf, change):
     sessions = hf._thread.core.sessions
@@ -254,6 +255,7 @@ def test_a_session_that_changes_at_any_step_leaves_no_false_hold(cluster, hf, ch
     assert len(sessions) == 1
 
 
+@pytest.mark.slow
 def test_once_runs_one_body_if_the_session_ends_at_any_step(hf, other):
     bodies = []
 

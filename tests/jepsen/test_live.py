@@ -354,7 +354,7 @@ def test_event_log_check_ignores_grants_older_than_retention() -> None:
     assert verdict_of(history, events=told).verdict == "valid"
     del told[2 * 15]
     assert (
-        "token 15 was granted, and watchers were not events"
+        "token 15 was granted, and watchers were not told"
         in verdict_of(history, events=told).reasons
     )
 
@@ -366,7 +366,7 @@ def test_release_missing_from_watch_events_is_detected() -> None:
     assert verdict_of(busy_history(), events=told).verdict == "valid"
     del told[2 * 15 + 1]
     assert verdict_of(busy_history(), events=told).reasons == [
-        "token 15 was released, and watchers were not events"
+        "token 15 was released, and watchers were not told"
     ]
 
 

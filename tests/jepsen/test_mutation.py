@@ -175,6 +175,7 @@ def breaks(say: Callable[[int], None]) -> None:
     raise OSError("no")
 
 
+@pytest.mark.slow
 @FORKS
 def test_mutant_is_isolated_in_child_process() -> None:
     """Holdfast is imported anew there, with the change in it; here everything stays as it was."""

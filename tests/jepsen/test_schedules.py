@@ -32,6 +32,7 @@ FAULTS = st.builds(
 SCHEDULES = st.lists(FAULTS, max_size=12).map(lambda faults: sorted(faults, key=lambda f: f.at))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", sorted(CORPUS.glob("*.json")), ids=lambda path: path.stem)
 def test_regression_corpus_runs_are_not_invalid(path: Path) -> None:
     """What was found once, and mended, stays mended."""

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 from dataclasses import replace
 from types import SimpleNamespace
-from typing import TYPE_CHECKING
+
+import pytest
 
 from holdfast_jepsen.sim import shrink as shrinking
 from holdfast_jepsen.sim.options import RunOptions
 from holdfast_jepsen.sim.run import run
 from holdfast_jepsen.sim.shrink import shrink
-
-if TYPE_CHECKING:
-    import pytest
 
 COUNT = 20
 
@@ -37,6 +35,7 @@ def test_shrinker_removes_faults_irrelevant_to_violation(monkeypatch: pytest.Mon
     assert len(tried) == 5  # the first one counts the faults
 
 
+@pytest.mark.slow
 def test_only_option_replays_subset_of_faults() -> None:
     """`only` keeps the faults as the seed drew them, each with its time and its own draw, and makes no others."""
     paused = RunOptions(kinds=("pause",))

@@ -151,6 +151,7 @@ def test_livelock_aborts_simulation(delay: int) -> None:
         world.run(SECOND)
 
 
+@pytest.mark.slow
 def test_replay_prints_plan_hash_and_verdict_and_writes_trace(
     capsys: pytest.CaptureFixture[str], tmp_path
 ) -> None:

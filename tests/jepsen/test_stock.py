@@ -40,6 +40,7 @@ def shielded() -> RunResult:
     return run(SEED, run_options=RunOptions(plan=POWER_FAILS), fault_seconds=3.0)
 
 
+@pytest.mark.slow
 def test_power_loss_breaks_stock_pysyncobj_but_not_holdfast(
     bare: RunResult, shielded: RunResult
 ) -> None:
@@ -50,6 +51,7 @@ def test_power_loss_breaks_stock_pysyncobj_but_not_holdfast(
     assert any(reason.startswith("key ") for reason in bare.reasons), bare.reasons
 
 
+@pytest.mark.slow
 def test_stock_run_is_deterministic_and_restores_patched_modules() -> None:
     """Time, chance and files are names of the library's modules, which the product uses in the same process."""
     names = syncobj.monotonicTime, syncobj.random, syncobj.createPoller, journal.ResizableFile

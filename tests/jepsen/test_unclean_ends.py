@@ -54,6 +54,7 @@ def test_checker_enforces_unclean_end_policies(
     assert bool(unclean_ends.check(History([asked]), story)) == is_wrong
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 def test_branch_coverage_report_lists_unreached_branches(
     capsys: pytest.CaptureFixture[str],

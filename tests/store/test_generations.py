@@ -199,6 +199,7 @@ def test_store_older_than_snapshot_is_refused(node):
         node.store.switch(node.machine, older)
 
 
+@pytest.mark.slow
 def test_failed_write_loses_no_data_and_is_not_reported_as_damage(node):
     def limit_file_size():
         signal.signal(signal.SIGXFSZ, signal.SIG_IGN)

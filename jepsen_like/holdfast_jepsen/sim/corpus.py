@@ -1,7 +1,7 @@
 """The regression corpus: small JSON files that each hold a seed, its faults and the reason to keep it.
 
 An entry specifies as much as it can, so that it changes little when the generators change. It has either `kinds` (the faults are
-drawn from these kinds) or `plan` (an explicit fault schedule, as shrunk by Hypothesis). `make test` replays every entry.
+drawn from these kinds) or `plan` (an explicit fault schedule, as shrunk by Hypothesis). The tests replay every entry.
 
     {"seed": 8, "fault_seconds": 8.0, "kinds": ["truncate", "kill-leader"], "why": "..."}
     {"seed": 3, "fault_seconds": 6.0, "plan": [[4000000000, "power", 1500000000, 7]], "why": "..."}
