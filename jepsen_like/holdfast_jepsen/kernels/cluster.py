@@ -1,0 +1,483 @@
+"""A deterministic cluster of bare kernels: the network, virtual time, the faults and an operator.
+
+The cluster drives each kernel as `raft.scheduler` does, and only when a message or the kernel's own deadline asks for it. A
+connection is ordered and loses nothing until it closes. Every step passes through the checkers, which raise `Violation`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import math
+import random
+from collections import defaultdict, deque
+from dataclasses import dataclass, field
+from operator import attrgetter
+from typing import TYPE_CHECKING, Final
+
+import msgpack
+
+from holdfast_coordinator.raft import scheduler
+from holdfast_coordinator.raft.core import messages
+from holdfast_coordinator.raft.core.kernel import KernelConfig
+from holdfast_coordinator.raft.errors import AdminRefused
+from holdfast_coordinator.raft.membership.peers import ACCEPTED
+from holdfast_coordinator.raft.storage.run_history import Position
+from holdfast_jepsen.kernels import rollbacks
+from holdfast_jepsen.kernels.history import History, Situation, Violation
+from holdfast_jepsen.kernels.node import (
+    FAST_SYNC_SECONDS,
+    Node,
+    PowerCut,
+    Storage,
+    describe_member,
+)
+from holdfast_jepsen.kernels.safety import SafetyChecker
+from holdfast_jepsen.kernels.timing import TimingChecker
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+LATENCY_SECONDS: Final = 0.001
+TIMER_LATENESS_SECONDS: Final = 0.0001
+"""The time by which a round follows its deadline, because pysyncobj compares strictly."""
+
+UPKEEP_SECONDS: Final = 0.1
+"""The interval at which nodes restart and dial, and at which the operator repeats `replace-node`."""
+
+IDLE_TIMEOUT_SECONDS: Final = 3.0
+"""The time after which a peer notices that a node has lost its power."""
+
+RESTART_SECONDS: Final = 0.3
+"""The time for which a node stays down after a power cut inside a sync."""
+
+IDLE_ROUNDS_MAX: Final = 200
+"""The number of immediate rounds in a row from which a kernel counts as spinning."""
+
+
+@dataclass(frozen=True, slots=True)
+class Settings:
+    """The size, limits and load of a cluster.
+
+    Attributes:
+        nodes: The number of initial members.
+        seed: The seed of the election timeouts, sync durations and payloads.
+        entry_bytes_max: The largest entry. A small one splits a backlog into many appends; a member list needs 256.
+        uncommitted_entries_max: The leader's window.
+        buffered_messages_max: The number of undelivered messages from which a send buffer is full.
+        message_seconds: The time that a message occupies its link. With 0, a round's messages arrive together.
+        proposal_seconds: The interval at which every leader, current or not, gets a proposal.
+    """
+
+    nodes: int = 3
+    seed: int = 0
+    entry_bytes_max: int = 4096
+    uncommitted_entries_max: int = 64
+    buffered_messages_max: int = 64
+    message_seconds: float = 0.0
+    proposal_seconds: float = 0.25
+
+
+@dataclass(slots=True, eq=False)
+class _Link:
+    """One direction of a connection: the messages in flight with their arrival times, and None once it has closed."""
+
+    sender: Process
+    queue: deque[tuple[float, messages.Message | None]] = field(default_factory=deque)
+    is_full: bool = False
+
+
+class Process:
+    """A running node with its checkers, its connections and the state of its scheduler."""
+
+    def __init__(self, node: Node, history: History) -> None:
+        self.node, self.name, self.kernel = node, node.name, node.kernel
+        self.safety = SafetyChecker(node, history)
+        self.timing = TimingChecker(node, history)
+        self.incoming: dict[str, _Link] = {}
+        self.outgoing: dict[str, tuple[Process, _Link]] = {}
+        self.round_at = self.wake_at = node.now
+        """The time of the next round, and the time of the next round or message."""
+        self.housekeeping_at = node.now + scheduler.JOURNAL_TIMER_SECONDS
+        self.late_at = math.inf
+        self.stalls = self.immediate_rounds = 0
+        self.last_sent: messages.Message | None = None
+        """The last message of the last round, if it sent any."""
+
+
+class KernelCluster:
+    """Raft kernels that run in virtual time, under the faults that the caller injects."""
+
+    def __init__(self, settings: Settings) -> None:
+        self.settings = settings
+        self.now = 1000.0
+        self.latency_seconds = LATENCY_SECONDS
+        founders = [f"n{number}" for number in range(1, settings.nodes + 1)]
+        self.history = History(founders)
+        self.running: dict[str, Process] = {}
+        self.names = founders
+        """Every node that has been started, member or not."""
+        self.replaced: str | None = None
+        """The node that has lost its disk and may not vote yet."""
+        self._rng = random.Random(settings.seed)
+        self._stopped = {
+            name: (self._create_storage(name, is_founder=True), 0.0) for name in founders
+        }
+        """The storage of each node that is down, and the time of its restart."""
+        self._held_until: defaultdict[tuple[str, str], float] = defaultdict(float)
+        self._cut_until: defaultdict[frozenset[str], float] = defaultdict(float)
+        self._upkeep_at = self._proposal_at = self.now
+        self._run_upkeep()
+
+    # State.
+
+    @property
+    def leader(self) -> Process | None:
+        """The running leader of the highest term."""
+        leaders = [each for each in self.running.values() if each.kernel.is_leader]
+        return max(leaders, key=attrgetter("kernel.term"), default=None)
+
+    @property
+    def members(self) -> list[Process]:
+        """The running members of the committed membership."""
+        names = self.history.committed.membership.names
+        return [self.running[name] for name in sorted(names & self.running.keys())]
+
+    def are_connected(self, one: Process, other: Process) -> bool:
+        """Return whether both nodes have the same connection open."""
+        there, back = one.outgoing.get(other.name), other.outgoing.get(one.name)
+        return there is not None and back is not None and there[0] is other and back[0] is one
+
+    # Time.
+
+    def run(
+        self, seconds: float, until: Callable[[Process], object] | None = None
+    ) -> Process | None:
+        """Run for `seconds`, or until a node satisfies `until` after a step of its own; return that node."""
+        end = self.now + seconds
+        while True:
+            process = min(self.running.values(), key=attrgetter("wake_at"), default=None)
+            wake_at = math.inf if process is None else process.wake_at
+            at = min(wake_at, self._upkeep_at, self._proposal_at)
+            if at > end:
+                self.now = end
+                return None
+            self.now = max(self.now, at)
+            if process is not None and at == wake_at:
+                self._perform(process, self._step)
+                if until is not None and process.name in self.running and until(process):
+                    return process
+            elif at == self._upkeep_at:
+                self._run_upkeep()
+            else:
+                self._proposal_at = self.now + self.settings.proposal_seconds
+                self.propose(1)
+
+    def call(self, process: Process, action: Callable[[Process], object]) -> None:
+        """Let a node act as soon as it is not blocked, and run a round after that."""
+        process.round_at = self.now
+        self._perform(process, action)
+
+    def _perform(self, process: Process, action: Callable[[Process], object]) -> None:
+        process.node.now = max(process.node.now, self.now)
+        try:
+            action(process)
+        except PowerCut:
+            self.history.situations[Situation.POWER_CUT_IN_SYNC] += 1
+            self.crash(process, RESTART_SECONDS)
+        else:
+            process.safety.after_step()
+            self._schedule(process)
+
+    # Faults.
+
+    def hold(self, sender: str, receiver: str, seconds: float) -> None:
+        """Deliver nothing from `sender` to `receiver` for `seconds` from now, without closing their connection."""
+        self._held_until[sender, receiver] = self.now + seconds
+        if (process := self.running.get(receiver)) is not None:
+            self._schedule(process)
+
+    def isolate(
+        self, name: str, seconds: float, *, inbound: bool = True, outbound: bool = True
+    ) -> None:
+        """Hold the messages to a node, those from it, or both."""
+        for peer in self.names:
+            if inbound:
+                self.hold(peer, name, seconds)
+            if outbound:
+                self.hold(name, peer, seconds)
+
+    def disconnect(self, one: str, other: str, seconds: float) -> None:
+        """Close a connection, lose its messages, and prevent a new one for `seconds`."""
+        self._cut_until[frozenset((one, other))] = self.now + seconds
+        for name, peer in ((one, other), (other, one)):
+            if (process := self.running.get(name)) is not None:
+                self._close(process, peer)
+
+    def freeze(self, process: Process, seconds: float) -> None:
+        """Stop a process for `seconds`, as SIGSTOP does."""
+        process.node.now = max(process.node.now, self.now + seconds)
+        self._schedule(process)
+
+    def crash(self, process: Process, seconds: float, *, is_kill: bool = False) -> None:
+        """Cut a node's power or kill it, and start it after `seconds`. What it has sent still arrives."""
+        del self.running[process.name]
+        storage = process.node.copy_storage(keeps_page_cache=is_kill)
+        self._stopped[process.name] = storage, self.now + seconds
+        for receiver, link in process.outgoing.values():
+            link.queue.append((self.now + (0.0 if is_kill else IDLE_TIMEOUT_SECONDS), None))
+            self._schedule(receiver)
+        process.outgoing.clear()
+
+    def lose_disk(self, process: Process) -> None:
+        """Restart a node with an empty directory, which the operator then has the leader admit."""
+        self.crash(process, 0.0)
+        self.replaced = name = process.name
+        self._stopped[name] = self._create_storage(name, is_founder=False), self.now
+
+    def heal(self) -> None:
+        """End every fault, and start every node."""
+        self._held_until.clear()
+        self._cut_until.clear()
+        self.latency_seconds = LATENCY_SECONDS
+        self._stopped = {name: (storage, 0.0) for name, (storage, _) in self._stopped.items()}
+        self._run_upkeep()
+        for process in self.running.values():
+            node = process.node
+            node.storage.sync_seconds = FAST_SYNC_SECONDS
+            node.hang_seconds, node.journal.cut_point = 0.0, None
+            self._schedule(process)
+
+    # Clients and the operator.
+
+    def propose(self, count: int) -> None:
+        """Give `count` proposals to every node that believes it leads."""
+        leaders = [each for each in self.running.values() if each.kernel.is_leader]
+        self.history.situations[Situation.TWO_LEADERS_OF_DIFFERENT_TERMS] += len(leaders) > 1
+        for process in leaders:
+            process.node.host.proposals += count
+            process.round_at = min(process.round_at, self.now)
+            self._schedule(process)
+
+    def elect(self, process: Process, seconds: float) -> bool:
+        """Postpone all other elections, as stalls do, until a node wins a new term; return whether it did in time."""
+        term = max(self.history.leaders)
+        for _ in range(math.ceil(seconds / 0.1)):
+            for other in self.running.values():
+                if other is not process:
+                    self._perform(other, lambda each: each.kernel.postpone_election())
+            if self.run(0.1, until=lambda each: each.kernel.is_leader and each.kernel.term > term):
+                return self.leader is process
+        return False
+
+    def change_members(self, process: Process, name: str, *, adds: bool) -> None:
+        """Ask a node to add or remove a member, which it may refuse. A new node is started first."""
+        if name not in self.names:
+            self.names = [*self.names, name]
+            self._stopped[name] = self._create_storage(name, is_founder=False), 0.0
+
+        def change(process: Process) -> None:
+            with contextlib.suppress(AdminRefused):
+                process.kernel.change_members(adds=adds, member=describe_member(name))
+
+        self.call(process, change)
+
+    # Rounds.
+
+    def _step(self, process: Process) -> None:
+        """Hand a node the messages that have arrived, and run a round if one is due."""
+        node, process.last_sent = process.node, None
+        is_due = process.round_at <= node.now
+        for peer, link in list(process.incoming.items()):
+            queue = link.queue
+            if queue and queue[0][0] <= self.now >= self._held_until[peer, process.name]:
+                is_due |= self._receive(process, link)
+        if is_due:
+            self._run_round(process)
+
+    def _receive(self, process: Process, link: _Link) -> bool:
+        node, sender, queue = process.node, link.sender, link.queue
+        peer, directory, is_due = sender.name, sender.node.directory.id, False
+        while queue and queue[0][0] <= self.now:
+            if (message := queue.popleft()[1]) is None:
+                self._close(process, peer)
+                return True
+            node.guard.observe_messages(peer, (message,))
+            process.timing.before_receive(peer, message)
+            is_due |= node.kernel.receive(peer, message)
+            process.safety.after_receive(peer, directory, message)
+            process.timing.after_receive(peer, message)
+            self._check_evidence(node, sender, rollbacks.list_forgetful_positions(message))
+            if isinstance(message, messages.Vote) and message.term == sender.kernel.term:
+                rollbacks.check_evidence_is_written(node, sender.node)
+        if link.is_full and not queue:
+            link.is_full = False
+            if self.running.get(peer) is sender and process.name in sender.outgoing:
+                self.call(sender, lambda each: each.kernel.resume_peer(process.name))
+        return is_due
+
+    def _run_round(self, process: Process) -> None:
+        node, kernel, started_at = process.node, process.kernel, process.node.now
+        process.stalls = process.stalls + 1 if started_at > process.late_at else 0
+        if 0 < process.stalls <= scheduler.ELECTION_POSTPONEMENTS_MAX:
+            kernel.postpone_election()
+        leader = kernel.leader
+        kernel.tick()
+        process.safety.after_step()
+        process.timing.after_tick(leader)
+        ticked_at = node.now
+        kernel.sync_and_send(lambda peer, batch: self._send(process, peer, batch))
+        process.safety.after_round()
+        process.timing.after_sync(node.now - ticked_at)
+        if started_at >= process.housekeeping_at:
+            self._run_housekeeping(process)
+        deadline = kernel.next_deadline()
+        due_at = min(math.inf if deadline is None else deadline, process.housekeeping_at)
+        wait = max(due_at - node.now, 0.0)
+        process.round_at = node.now + wait + TIMER_LATENESS_SECONDS
+        process.late_at = started_at + wait + node.config.election_s[0] * scheduler.STALL_FRACTION
+        is_spinning = not wait and node.now == started_at
+        process.immediate_rounds = process.immediate_rounds + 1 if is_spinning else 0
+        if process.immediate_rounds > IDLE_ROUNDS_MAX:
+            raise Violation(f"busy loop: {node.name} keeps asking for a round at {deadline}")
+        for peer in sorted(kernel.to_disconnect):
+            self._close(process, peer)
+        kernel.to_disconnect.clear()
+
+    def _run_housekeeping(self, process: Process) -> None:
+        node = process.node
+        process.kernel.run_housekeeping()
+        process.timing.check_timeouts()
+        process.housekeeping_at = node.now + scheduler.JOURNAL_TIMER_SECONDS
+        for peer, (receiver, link) in process.outgoing.items():
+            is_idle = not link.queue and self._held_until[node.name, peer] <= self.now
+            is_open = self.running.get(peer) is receiver and self.are_connected(process, receiver)
+            if is_idle and is_open:
+                self._report_progress(process, receiver)
+
+    def _report_progress(self, sender: Process, receiver: Process) -> None:
+        node, index = sender.node, sender.node.guard.stored_commit_index
+        receiver.node.guard.on_progress_report(node.name, index)
+        self._check_evidence(
+            receiver.node, sender, [Position(node.kernel.term + 1, True, index - 1)]
+        )
+        if receiver.kernel.is_leader:  # one witness is enough, and reading is slow
+            rollbacks.check_evidence_is_written(receiver.node, node)
+
+    def _check_evidence(
+        self, witness: Node, sender: Process, forgetful: Sequence[Position]
+    ) -> None:
+        directory, current = sender.node.directory.id, self.running.get(sender.name, sender).node
+        node = current if current.directory.id == directory else sender.node
+        rollbacks.check_evidence(witness, node, self.history, forgetful)
+
+    def _schedule(self, process: Process) -> None:
+        at = process.round_at
+        for peer, link in process.incoming.items():
+            if link.queue:
+                at = min(at, max(link.queue[0][0], self._held_until[peer, process.name]))
+        process.wake_at = max(at, process.node.now)
+
+    # The network.
+
+    def _send(self, process: Process, peer: str, batch: Sequence[messages.Message]) -> None:
+        for message in batch:
+            process.safety.on_send(peer, message)
+            process.timing.on_send(peer, message)
+        process.last_sent = batch[-1]
+        if peer not in process.outgoing:
+            return
+        receiver, link = process.outgoing[peer]
+        queue, settings = link.queue, self.settings
+        at = max(process.node.now + self.latency_seconds, queue[-1][0] if queue else 0.0)
+        for message in batch:
+            at += settings.message_seconds
+            wire = msgpack.unpackb(msgpack.packb(messages.encode(message)))
+            if messages.decode(wire, settings.entry_bytes_max) != message:
+                raise Violation(f"codec: {message} changes on the wire")
+            queue.append((at, message))
+        if len(queue) >= settings.buffered_messages_max and not link.is_full:
+            link.is_full = True
+            process.kernel.pause_peer(peer)
+            self.history.situations[Situation.FULL_SEND_BUFFER] += 1
+        self._schedule(receiver)
+
+    def _close(self, process: Process, peer: str) -> None:
+        """Close one end of a connection. The other end learns of it after the messages in flight."""
+        if process.incoming.pop(peer, None) is None:
+            return
+        receiver, link = process.outgoing.pop(peer)
+        link.queue.append((max(process.node.now, self.now) + self.latency_seconds, None))
+        self._schedule(receiver)
+        process.node.guard.on_peer_disconnected()
+        self.call(process, lambda each: self._report_connection(each, peer, is_open=False))
+
+    def _report_connection(self, process: Process, peer: str, *, is_open: bool) -> None:
+        process.timing.before_connection_change(peer, is_open=is_open)
+        (process.kernel.on_peer_connected if is_open else process.kernel.on_peer_disconnected)(peer)
+
+    def _connect(self, one: Process, other: Process) -> None:
+        """Run the handshake of `raft.transport`. A connection that both sides accept replaces an older one."""
+        sides = ((one.node, other.node), (other.node, one.node))
+        runs = [a.guard.build_introduction(b.name, b.directory.id) for b, a in sides]
+        identities = [b.registry.build_introduction() for _, b in sides]
+        verdicts = []
+        for (node, peer), run, identity in zip(sides, runs, identities, strict=True):
+            node.guard.check_self(peer.name, run)
+            if node.guard.is_rolled_back:
+                raise Violation(f"false accusation: the intact {node.name} fails {run}")
+            verdicts.append(node.registry.check_peer(peer.name, identity))
+        if any(verdict.code != ACCEPTED for verdict in verdicts):
+            return
+        for side, (node, peer) in enumerate(sides):
+            node.registry.on_peer_accepted(peer.name, identities[side], verdicts[1 - side])
+            if not node.guard.on_peer_accepted(peer.name, peer.directory.id, runs[side]):
+                raise Violation(f"false accusation: {node.name} rejects {runs[side]}")
+        for sender, receiver in ((one, other), (other, one)):
+            receiver.incoming[sender.name] = link = _Link(sender)
+            sender.outgoing[receiver.name] = receiver, link
+        self.call(one, lambda each: self._report_connection(each, other.name, is_open=True))
+        self.call(other, lambda each: self._report_connection(each, one.name, is_open=True))
+
+    def _can_dial(self, one: Process, other: Process) -> bool:
+        a, b = one.name, other.name
+        blocked_until = max(
+            self._cut_until[frozenset((a, b))], self._held_until[a, b], self._held_until[b, a]
+        )
+        is_known = b in one.kernel.allowed_peers or a in other.kernel.allowed_peers
+        return is_known and blocked_until <= self.now
+
+    # Upkeep.
+
+    def _run_upkeep(self) -> None:
+        self._upkeep_at = self.now + UPKEEP_SECONDS
+        for name, (storage, start_at) in list(self._stopped.items()):
+            if start_at <= self.now:
+                del self._stopped[name]
+                node = Node(storage, self.history, self.now, self._rng.random())
+                self.running[name] = Process(node, self.history)
+        for one, other in itertools.combinations(self.running.values(), 2):
+            if not self.are_connected(one, other) and self._can_dial(one, other):
+                self._connect(one, other)
+        if self.replaced is not None and (process := self.running.get(self.replaced)) is not None:
+            self._replace_node(process)
+
+    def _replace_node(self, process: Process) -> None:
+        name, directory = process.name, process.node.directory.id
+        if process.node.registry.may_vote(process.kernel.term + 1):
+            self.replaced = None
+            return
+        leader = self.leader
+        if leader is None or leader.node.now > self.now:
+            return
+        if leader.node.registry.refused.get(name) == directory:
+            self.call(leader, lambda each: each.kernel.propose_directory_admission(name, directory))
+
+    def _create_storage(self, name: str, *, is_founder: bool) -> Storage:
+        config = KernelConfig(
+            name,
+            tuple(sorted(self.history.committed.membership.names - {name})),
+            max_entry_bytes=self.settings.entry_bytes_max,
+            max_uncommitted_entries=self.settings.uncommitted_entries_max,
+        )
+        return Storage(config, is_founder)

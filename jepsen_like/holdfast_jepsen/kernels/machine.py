@@ -1,0 +1,527 @@
+"""The Hypothesis state machine whose rules are the faults of a `KernelCluster` and the passing of time.
+
+A probe, a handover or a candidacy lasts milliseconds, so a fault at a random time would rarely meet one. Some rules therefore
+provoke such a state and run until a node is in it. That node becomes the focus, at which the next faults aim.
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+from collections import Counter
+from typing import TYPE_CHECKING, Final
+
+from hypothesis import HealthCheck, Phase, seed, settings
+from hypothesis import strategies as st
+from hypothesis.stateful import (
+    RuleBasedStateMachine,
+    initialize,
+    precondition,
+    rule,
+    run_state_machine_as_test,
+)
+
+from holdfast_coordinator.raft.core.messages import PreVoteRequest, Vote
+from holdfast_jepsen.kernels import liveness, rollbacks
+from holdfast_jepsen.kernels.cluster import UPKEEP_SECONDS, KernelCluster, Process, Settings
+from holdfast_jepsen.kernels.history import Situation
+from holdfast_jepsen.kernels.node import FAST_SYNC_SECONDS, CutPoint
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+STEPS_MAX: Final = 25
+BATCH_EXAMPLES: Final = 10
+"""The number of examples per seed. After ten, Hypothesis mostly varies earlier examples, which reaches fewer states."""
+
+NAMES_MAX: Final = 6
+"""The number of nodes that one example may start, members or not."""
+
+SETTINGS: Final = st.builds(
+    Settings,
+    nodes=st.sampled_from((3, 5, 4, 3)),
+    seed=st.integers(0, 255),
+    entry_bytes_max=st.sampled_from((256, 256, 4096)),
+    uncommitted_entries_max=st.sampled_from((64, 8, 2)),
+    buffered_messages_max=st.sampled_from((64, 6)),
+    message_seconds=st.sampled_from((0.0, 0.002)),
+    proposal_seconds=st.sampled_from((0.5, 0.2)),
+)
+TARGETS: Final = st.sampled_from(("focus", "leader", "first follower", "last follower"))
+DURATIONS: Final = st.sampled_from((1.0, 0.05, 0.5, 2.0))
+PAUSES: Final = st.sampled_from((0.0, 0.003, 0.05, 0.5))
+"""The time that passes after a fault."""
+STRIKES: Final = st.sampled_from(
+    ("nothing", "power cut", "kill", "isolate", "deafen", "mute", "hang")
+)
+"""What happens to a node as soon as it is in a rare state."""
+
+
+class KernelMachine(RuleBasedStateMachine):
+    """Faults in any order, and then a heal. The cluster checks the invariants after every message and tick."""
+
+    cluster: KernelCluster
+
+    def __init__(self, situations: Counter[Situation] | None = None) -> None:
+        """Create a machine that adds the situations that it meets to `situations`."""
+        super().__init__()
+        self._situations = Counter() if situations is None else situations
+        self._focus = "n1"
+        self._outer_exception = sys.exception()
+
+    @initialize(settings=SETTINGS)
+    def start(self, settings: Settings) -> None:
+        """Bootstrap a cluster, and elect its first leader."""
+        self.cluster = KernelCluster(settings)
+        liveness.converge(self.cluster)
+
+    def teardown(self) -> None:
+        """Check that the healed cluster converges and keeps its leader, unless the example has failed or was abandoned."""
+        if sys.exception() is self._outer_exception:
+            liveness.isolate_follower(self.cluster, liveness.converge(self.cluster))
+            self._situations.update(self.cluster.history.situations)
+
+    # Time and load.
+
+    @rule()
+    def advance_one_hop(self) -> None:
+        """Let the messages in flight arrive.
+
+        Hypothesis orders rules by their number of arguments and name, and fills its first example with the first: keep that cheap.
+        """
+        self.cluster.run(0.002)
+
+    @rule(seconds=DURATIONS)
+    def wait(self, seconds: float) -> None:
+        """Let time pass."""
+        self.cluster.run(seconds)
+
+    @precondition(lambda self: self.cluster.leader)
+    @rule(count=st.sampled_from((1, 12)), pause=PAUSES)
+    def propose(self, count: int, pause: float) -> None:
+        """Give a burst of proposals to every leader."""
+        self.cluster.propose(count)
+        self.cluster.run(pause)
+
+    # The network.
+
+    @rule(
+        who=TARGETS,
+        direction=st.sampled_from(("both", "in", "out")),
+        seconds=DURATIONS,
+        pause=PAUSES,
+    )
+    def isolate(self, who: str, direction: str, seconds: float, pause: float) -> None:
+        """Hold a node's messages in one direction or both."""
+        name = self._find(who).name
+        self.cluster.isolate(name, seconds, inbound=direction != "out", outbound=direction != "in")
+        self.cluster.run(pause)
+
+    @rule(sender=TARGETS, receiver=TARGETS, seconds=DURATIONS)
+    def hold_link(self, sender: str, receiver: str, seconds: float) -> None:
+        """Hold the messages of one link."""
+        self.cluster.hold(self._find(sender).name, self._find(receiver).name, seconds)
+
+    @rule(one=TARGETS, other=TARGETS, seconds=DURATIONS, pause=PAUSES)
+    def disconnect(self, one: str, other: str, seconds: float, pause: float) -> None:
+        """Close one connection."""
+        self.cluster.disconnect(self._find(one).name, self._find(other).name, seconds)
+        self.cluster.run(pause)
+
+    @rule(seconds=st.sampled_from((0.001, 0.03, 0.15, 0.3)))
+    def set_latency(self, seconds: float) -> None:
+        """Change the delay of all links, which splits votes."""
+        self.cluster.latency_seconds = seconds
+
+    # Disks and processes.
+
+    @rule(who=TARGETS, seconds=st.sampled_from((FAST_SYNC_SECONDS, 0.06, 0.3, 0.9)), pause=PAUSES)
+    def set_disk(self, who: str, seconds: float, pause: float) -> None:
+        """Change the duration of a node's syncs."""
+        self._find(who).node.storage.sync_seconds = seconds
+        self.cluster.run(pause)
+
+    @rule(who=TARGETS, strike=STRIKES, seconds=DURATIONS, pause=PAUSES)
+    def strike(self, who: str, strike: str, seconds: float, pause: float) -> None:
+        """Crash, isolate or block a node, whatever it is doing."""
+        self._strike(self._find(who), strike, seconds)
+        self.cluster.run(pause)
+
+    @rule(who=TARGETS, seconds=DURATIONS)
+    def freeze(self, who: str, seconds: float) -> None:
+        """Stop a process for a while."""
+        self.cluster.freeze(self._find(who), seconds)
+        self.cluster.run(seconds)
+
+    @rule(who=TARGETS, point=st.sampled_from(CutPoint), pause=PAUSES)
+    def cut_power_in_next_sync(self, who: str, point: CutPoint, pause: float) -> None:
+        """Let a node's power fail inside its next sync."""
+        self._find(who).node.journal.cut_point = point
+        self.cluster.run(pause)
+
+    @rule(pause=PAUSES)
+    def cut_all_power(self, pause: float) -> None:
+        """Cut the power of all nodes at once."""
+        for process in list(self.cluster.running.values()):
+            self.cluster.crash(process, 0.0)
+        self.cluster.run(pause)
+
+    @rule(who=TARGETS)
+    def take_snapshot(self, who: str) -> None:
+        """Compact a node's log."""
+        self.cluster.call(self._find(who), lambda process: process.node.take_snapshot())
+
+    # Rare states.
+
+    @precondition(lambda self: self.cluster.leader)
+    @rule(
+        state=st.sampled_from(("handover", "probe")),
+        sync_seconds=st.sampled_from((0.32, 0.06, 0.45)),
+        strike=st.sampled_from(("power cut", "kill", "isolate", "nothing")),
+        seconds=DURATIONS,
+    )
+    def slow_down_leader_until(
+        self, state: str, sync_seconds: float, strike: str, seconds: float
+    ) -> None:
+        """Slow down the leader's disk, and strike during a probe or while the new term is not stored."""
+        self._find("leader").node.storage.sync_seconds = sync_seconds
+        if state == "probe":
+            self._strike_when(lambda each: each.node.is_probing, 2.0, strike, seconds)
+        else:
+            self._strike_when(lambda each: each.node.is_handing_over, 3.0, strike, seconds)
+
+    @precondition(lambda self: self.cluster.leader)
+    @rule(
+        cause=st.sampled_from(("kill", "isolate", "mute", "transfer")),
+        state=st.sampled_from(("elected", "voter", "candidate", "pre-vote")),
+        strike=STRIKES,
+        seconds=DURATIONS,
+    )
+    def depose_leader_until(self, cause: str, state: str, strike: str, seconds: float) -> None:
+        """Cause an election while the leader has entries of its own, and strike a node at one of its stages."""
+        cluster, leader = self.cluster, self._find("leader")
+        cluster.propose(3)
+        if cause == "transfer":
+            cluster.call(leader, lambda process: process.kernel.transfer_leadership())
+        else:
+            self._strike(leader, cause, 1.2)
+        self._strike_when(self._describe_stage(state), 2.0, strike, seconds)
+
+    @rule(
+        state=st.sampled_from(("elected", "voter", "candidate")),
+        strike=st.sampled_from(("power cut", "kill", "isolate", "mute")),
+        times=st.integers(2, 4),
+    )
+    def disturb_elections(self, state: str, strike: str, times: int) -> None:
+        """Kill the leader, and strike several elections in a row at the same stage."""
+        self._strike(self._find("leader"), "kill", 0.3)
+        for _ in range(times):
+            self._strike_when(self._describe_stage(state), 2.0, strike, 0.5)
+
+    @precondition(lambda self: self.cluster.leader)
+    @rule(
+        rival=st.sampled_from(("first follower", "last follower")),
+        entries=st.sampled_from((6, 1)),
+        delays=st.lists(st.sampled_from((0.0, 0.004, 0.03)), min_size=2, max_size=3),
+    )
+    def alternate_leaders(self, rival: str, entries: int, delays: list[float]) -> None:
+        """Let two nodes lead in turn, and cut each off soon after its election, as in figure 8 of the Raft paper.
+
+        The first leader has one witness, whose acknowledgements arrive only when it leads again.
+        """
+        cluster, first, second = self.cluster, self._find("leader"), self._find(rival)
+        witness = self._find("last follower" if rival == "first follower" else "first follower")
+        cluster.hold(witness.name, first.name, 4.0)
+        cluster.propose(entries)
+        cluster.run(0.03)
+        current, successor = first, second
+        for delay in delays:
+            cluster.propose(entries)
+            for name in cluster.names:
+                if name != witness.name or current is not first:
+                    cluster.disconnect(current.name, name, 0.0 if name == successor.name else 0.2)
+            cluster.hold(current.name, witness.name, 0.3)
+            cluster.hold(current.name, successor.name, 0.3)
+            if not cluster.elect(successor, 1.5):
+                break
+            if successor is first:
+                cluster.hold(witness.name, first.name, 0.0)
+            cluster.run(delay)
+            current, successor = successor, current
+
+    @precondition(lambda self: self.cluster.leader)
+    @rule()
+    def diverge_after_shared_entries(self) -> None:
+        """Give a leader uncommitted entries that all have and more that none has, and let it return two terms later.
+
+        It then asks for its whole term again, and receives appends that hold nothing new.
+        """
+        cluster, leader = self.cluster, self._find("leader")
+        cluster.isolate(leader.name, 0.05, outbound=False)
+        cluster.propose(6)
+        cluster.run(0.04)
+        for name in cluster.names:
+            cluster.disconnect(leader.name, name, 1.0)
+        cluster.propose(6)
+        cluster.run(0.5, until=self._describe_stage("elected"))
+        cluster.run(0.02)
+        self.depose_leader_until("transfer", "elected", "nothing", 0.0)
+        cluster.run(0.02)
+        cluster.heal()
+        cluster.run(0.05)
+
+    @precondition(lambda self: self.cluster.leader)
+    @rule()
+    def reelect_leader(self) -> None:
+        """Hold a follower's acknowledgements until transfers have made their receiver the leader of a later term."""
+        cluster, leader, late = self.cluster, self._find("leader"), self._find("last follower")
+        cluster.hold(late.name, leader.name, 2.0)
+        cluster.propose(2)
+        cluster.run(0.02)
+        self.depose_leader_until("transfer", "elected", "nothing", 0.0)
+        cluster.run(0.02)
+        self._strike(self._find("leader"), "kill", 0.0)
+        cluster.elect(leader, 1.0)
+        cluster.hold(late.name, leader.name, 0.0)
+        cluster.run(0.01)
+
+    @rule(who=st.sampled_from(("first follower", "last follower")))
+    def repeat_vote(self, who: str) -> None:
+        """Let a candidate reach a single voter, and ask it again on a new connection."""
+        cluster = self.cluster
+        self._strike(self._find("leader"), "kill", 0.3)
+        if (candidate := cluster.run(1.0, until=self._describe_stage("candidate"))) is None:
+            return
+        voters = [each.name for each in cluster.members if each is not candidate]
+        cluster.isolate(candidate.name, 0.25, outbound=False)
+        for name in voters[:1] if who == "first follower" else voters[-1:]:
+            cluster.hold(name, candidate.name, 0.0)
+            cluster.run(0.01)
+            cluster.disconnect(name, candidate.name, 0.0)
+        cluster.run(0.15)
+
+    @precondition(lambda self: self.cluster.leader)
+    @rule()
+    def depose_leader_in_probe(self) -> None:
+        """Cut off a slow leader until it has a successor, of which it learns during a probe."""
+        cluster, leader = self.cluster, self._find("leader")
+        leader.node.storage.sync_seconds = 0.32
+        if cluster.run(1.5, until=lambda _: leader.node.is_probing) is None:
+            return
+        cluster.run(0.01)
+        cluster.isolate(leader.name, 3.0)
+        term = leader.kernel.term
+        cluster.run(
+            2.5, until=lambda _: leader.node.is_probing and max(cluster.history.leaders) > term
+        )
+        cluster.isolate(leader.name, 0.0)
+        cluster.run(0.05)
+        leader.node.storage.sync_seconds = FAST_SYNC_SECONDS
+
+    @rule(times=st.integers(3, 6))
+    def lose_votes(self, times: int) -> None:
+        """Keep the votes from each candidate until there is another, so that terms pass without a leader."""
+        cluster = self.cluster
+        self._strike(self._find("leader"), "kill", 0.0)
+        for _ in range(times):
+            candidate = cluster.run(2.0, until=self._describe_stage("candidate"))
+            if candidate is None:
+                return
+            cluster.isolate(self._focus, 0.0, outbound=False)
+            self._focus = candidate.name
+            self._strike(candidate, "deafen", 2.0)
+
+    @precondition(lambda self: self.cluster.leader)
+    @rule(
+        meanwhile=st.sampled_from(
+            ("nothing", "election", "election known to the leader", "a long time")
+        ),
+        strike=STRIKES,
+        seconds=DURATIONS,
+    )
+    def delay_acks_until_step_down(self, meanwhile: str, strike: str, seconds: float) -> None:
+        """Hold the acknowledgements until the leader has stepped down, and deliver them one link after another."""
+        cluster, leader = self.cluster, self._find("leader")
+        term = leader.kernel.term
+        cluster.isolate(leader.name, 6.0, outbound=False)
+        if meanwhile != "nothing":
+            cluster.run(0.25)
+            cluster.isolate(leader.name, 6.0, inbound=False)
+        cluster.run(2.0, until=lambda _: not leader.kernel.is_leader)
+        if meanwhile == "a long time":
+            cluster.run(2.0)
+        elif meanwhile != "nothing":
+            rival = cluster.run(1.0, until=lambda each: each.kernel.term > term)
+            if rival is not None and meanwhile != "election":
+                cluster.hold(rival.name, leader.name, 0.0)
+                cluster.run(0.02)
+        for number, name in enumerate(cluster.names):
+            cluster.hold(name, leader.name, 0.002 * number)
+            cluster.hold(leader.name, name, 0.1)
+        self._strike_when(
+            lambda each: each is leader and each.kernel.is_leader, 0.1, strike, seconds
+        )
+
+    @precondition(lambda self: self.cluster.leader)
+    @rule(who=TARGETS, strike=STRIKES, delay=st.sampled_from((0.003, 0.006, 0.01)))
+    def compact_behind_follower(self, who: str, strike: str, delay: float) -> None:
+        """Compact the leader's log while a follower is away, and strike about when that receives the snapshot."""
+        cluster, follower = self.cluster, self._find("last follower")
+        cluster.disconnect(self._find("leader").name, follower.name, 0.05)
+        cluster.propose(3)
+        cluster.run(0.04)
+        self.take_snapshot("leader")
+        cluster.run(
+            0.2,
+            until=lambda each: (
+                each.last_sent and cluster.are_connected(follower, self._find("leader"))
+            ),
+        )
+        cluster.run(delay)
+        self._focus = follower.name
+        self._strike(self._find(who), strike, 0.5)
+
+    # Members and data directories.
+
+    @precondition(lambda self: self.cluster.leader)
+    @rule(
+        changes=st.lists(
+            st.sampled_from(("add", "first follower", "last follower", "leader")),
+            min_size=1,
+            max_size=2,
+        ),
+        moment=st.sampled_from(("now", "cut off", "just elected")),
+        pause=PAUSES,
+    )
+    def change_members(self, changes: list[str], moment: str, pause: float) -> None:
+        """Ask the leader to add a node or to remove one, perhaps twice in a row, or when it cannot commit."""
+        cluster = self.cluster
+        if moment == "cut off":
+            self._strike(self._find("leader"), "isolate", 1.5)
+        elif moment == "just elected":
+            self.depose_leader_until("transfer", "elected", "nothing", 0.0)
+        for change in changes:
+            leader = self._find("leader")
+            if change == "add" and len(cluster.names) < NAMES_MAX:
+                cluster.change_members(leader, f"n{len(cluster.names) + 1}", adds=True)
+            elif change != "add" and cluster.replaced is None:
+                cluster.change_members(leader, self._find(change).name, adds=False)
+        cluster.run(pause)
+
+    @precondition(lambda self: self.cluster.leader)
+    @rule(change=st.sampled_from(("add", "last follower")))
+    def overwrite_membership_change(self, change: str) -> None:
+        """Let a leader that is cut off append a change of the members, which its successor overwrites with another."""
+        cluster, leader = self.cluster, self._find("leader")
+        for name in cluster.names:
+            cluster.disconnect(leader.name, name, 0.3)
+        self.change_members(["add"], "now", 0.35)
+        self.change_members([change], "now", 0.1)
+
+    @rule(who=TARGETS, strike=STRIKES, pause=PAUSES)
+    def replace_disk(self, who: str, strike: str, pause: float) -> None:
+        """Empty a disk of a converged cluster, and strike the leader once it has appended the admission."""
+        cluster = self.cluster
+        liveness.converge(cluster)
+        if len(cluster.members) < 3:
+            return  # the others are no quorum
+        admissions = cluster.history.committed.admissions
+        cluster.propose(1)
+        cluster.run(pause / 100)
+        cluster.lose_disk(self._find(who))
+        self._strike_when(
+            lambda each: (
+                each.kernel.is_leader and each.node.journal.log.admissions is not admissions
+            ),
+            2.0,
+            strike,
+            1.0,
+        )
+        cluster.run(pause)
+
+    @rule(restarts=st.booleans(), strike=st.sampled_from(("nothing", "kill", "power cut")))
+    def start_older_copy(self, restarts: bool, strike: str) -> None:
+        """Copy a follower's directory, let it move on, strike the leader, and check the copy against that node's evidence."""
+        cluster = self.cluster
+        witness, original = liveness.converge(cluster), self._find("last follower")
+        copy = original.node.copy_storage(keeps_page_cache=True)
+        if restarts and original is not witness:
+            cluster.crash(original, 0.0, is_kill=True)
+        liveness.converge(cluster)
+        if witness.kernel.match_index.get(original.name, 0) <= copy.journal.durable_index:
+            return  # the witness has seen nothing that the copy lacks
+        if strike == "kill" or (strike == "power cut" and restarts):  # only runs are synced
+            cluster.disconnect(witness.name, original.name, 0.2)
+            self._strike(witness, strike, 0.0)
+            cluster.run(UPKEEP_SECONDS + 0.01)
+        nodes = cluster.running[original.name].node, cluster.running[witness.name].node
+        rollbacks.check_copy_is_refused(copy, *nodes, cluster.history)
+
+    # Helpers.
+
+    def _find(self, who: str) -> Process:
+        """Return the running node in a role, or another one if there is none; wait for a start if all are down."""
+        cluster = self.cluster
+        if not cluster.members:
+            cluster.heal()
+        members = cluster.members
+        leader = cluster.leader or members[0]
+        followers = [each for each in members if each is not leader] or members
+        focus = next((each for each in members if each.name == self._focus), leader)
+        roles = {"leader": leader, "first follower": followers[0], "last follower": followers[-1]}
+        return roles.get(who, focus)
+
+    def _describe_stage(self, stage: str) -> Callable[[Process], bool]:
+        if stage == "elected":
+            term = max(self.cluster.history.leaders)
+            return lambda each: each.kernel.is_leader and each.kernel.term > term
+        if stage == "candidate":
+            term = max(self.cluster.history.candidates)
+            return lambda each: each.kernel.term > term
+        kind = PreVoteRequest if stage == "pre-vote" else Vote
+        return lambda each: isinstance(each.last_sent, kind)
+
+    def _strike_when(
+        self, condition: Callable[[Process], bool], within: float, strike: str, seconds: float
+    ) -> None:
+        if (process := self.cluster.run(within, until=condition)) is not None:
+            self._focus = process.name
+            self._strike(process, strike, seconds)
+
+    def _strike(self, process: Process, strike: str, seconds: float) -> None:
+        cluster, node = self.cluster, process.node
+        if strike in ("power cut", "kill"):
+            cluster.history.situations[Situation.POWER_CUT_IN_PROBE] += node.is_probing
+            cluster.history.situations[Situation.POWER_CUT_IN_HANDOVER] += node.is_handing_over
+            cluster.crash(process, seconds, is_kill=strike == "kill")
+        elif strike == "hang":
+            node.hang_seconds = seconds
+        elif strike != "nothing":
+            cluster.isolate(
+                node.name, seconds, inbound=strike != "mute", outbound=strike != "deafen"
+            )
+
+
+def explore(
+    examples: int, *, random_seed: int = 0, steps_max: int = STEPS_MAX, shrinks: bool = True
+) -> Counter[Situation]:
+    """Run the state machine, and return how often it has met each situation. The same arguments give the same run.
+
+    Raises:
+        Violation: A kernel has broken a rule. The exception's notes are a program that repeats the failure.
+        EngineFailure: A kernel has stopped itself.
+    """
+    situations: Counter[Situation] = Counter()
+    options = settings(
+        max_examples=BATCH_EXAMPLES,
+        stateful_step_count=steps_max,
+        database=None,
+        deadline=None,
+        phases=(Phase.generate, Phase.shrink) if shrinks else (Phase.generate,),
+        report_multiple_bugs=False,
+        suppress_health_check=list(HealthCheck),
+    )
+    for number in range(math.ceil(examples / BATCH_EXAMPLES)):
+        create = seed(f"{random_seed}.{number}")(lambda: KernelMachine(situations))
+        run_state_machine_as_test(create, settings=options)  # type: ignore[arg-type]  # any factory works
+    return situations

@@ -1,0 +1,330 @@
+"""The rules of docs/internals/engine.md for timeouts, the leader lease, responses and slow-disk transfers.
+
+Breaking one of them loses no data, but deposes a healthy leader or prolongs an outage. The figures are those of the page, and
+deliberately not the product's constants.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from typing import TYPE_CHECKING, Final, NoReturn
+
+from holdfast_coordinator.raft.core.messages import (
+    Ack,
+    Message,
+    PreVote,
+    PreVoteRequest,
+    SnapshotResponse,
+    TermNotice,
+    Vote,
+    VoteRequest,
+)
+from holdfast_jepsen.kernels.history import History, Situation, Violation
+from holdfast_jepsen.kernels.safety import FROM_LEADER, is_quorum, is_up_to_date
+
+if TYPE_CHECKING:
+    from holdfast_jepsen.kernels.node import Node
+
+LEASE_FRACTION: Final = 0.75
+SLOW_SYNC_SECONDS: Final = 0.025
+LONG_SYNC_SECONDS: Final = 0.275
+SYNCS_PER_ELECTION_TIMEOUT: Final = 5
+BACKOFF_FACTOR_MAX: Final = 40
+HOLD_DOWN_SECONDS: Final = 10.0
+SLACK_SECONDS: Final = 0.003
+"""The tolerance for rounding to milliseconds, and for the lateness of a timer."""
+
+_RESPONSES: Final = (Ack, SnapshotResponse)
+
+
+class TimingChecker:
+    """Checker of when one process stands, votes, responds, steps down and syncs."""
+
+    def __init__(self, node: Node, history: History) -> None:
+        self._node = node
+        self._history = history
+        self._shortest, self._longest = node.config.election_s
+        self._term = node.kernel.term
+        self._is_leader = False
+        self._led_term = -1
+        self._leader_heard_at = -math.inf
+        self._has_lost_connection = False
+        """Whether the connection to the leader has closed since its last message, which permits an early election."""
+        self._elected_at = self._resumed_at = 0.0
+        self._responded_at: dict[str, float] = {}
+        """For each peer, when this leader sent the latest message to which that peer has responded."""
+        self._overdue_since = math.inf
+        self._unsynced_since = math.inf
+        self._transfers = 0
+        self._transferred_at = -math.inf
+        self._transfer_term = -2
+        """The last term in which this node started a slow-disk transfer."""
+        self._won_probes: defaultdict[str, set[int]] = defaultdict(set)
+        """For each peer, the entries of this term that it acknowledged before this leader had synced them."""
+        self._was_probing = False
+        self._stood_at = math.inf
+        self._deposed_by_stale_log_in = -1
+        self._is_disk_fast = True
+        """Whether this process has never had a slow sync."""
+        self._defended_term: int | None = None
+        """The term that the vote request being handled must leave unchanged, because a leader is live."""
+        self._pre_votes_allowed: set[tuple[str, int]] = set()
+        self._owed: dict[tuple[str, type], float] = {}
+        """The peer and type of each message that this node must send, and since when."""
+
+    # Inputs.
+
+    def before_connection_change(self, peer: str, *, is_open: bool) -> None:
+        """Record that a connection to a peer has closed or replaced an older one."""
+        node, kernel = self._node, self._node.kernel
+        self._owed = {key: since for key, since in self._owed.items() if key[0] != peer}
+        if peer == kernel.leader:
+            self._leader_heard_at, self._has_lost_connection = -math.inf, True
+        is_candidate = (
+            kernel.stats.elections
+            and node.journal.getVotedForNodeId() == node.name
+            and kernel.term not in self._history.leaders
+        )
+        if is_open and is_candidate and peer in kernel.latest_membership.voters:
+            self._owed[peer, VoteRequest] = node.now
+
+    def before_receive(self, peer: str, message: Message) -> None:
+        """Record a message, and the response that it requires."""
+        node, term = self._node, self._term
+        if isinstance(message, _RESPONSES):
+            if message.term == term == self._led_term:
+                known = self._responded_at.get(peer, 0.0)
+                self._responded_at[peer] = max(known, message.stamp / 1e6)
+                index = node.journal.durable_index + 1
+                if self._was_probing and isinstance(message, Ack) and message.next_index > index:
+                    self._won_probes[peer].add(index)
+        elif isinstance(message, FROM_LEADER):
+            if message.term < term:
+                self._owed.setdefault((peer, TermNotice), node.now)
+            else:
+                self._leader_heard_at, self._has_lost_connection = node.now, False
+        elif isinstance(message, PreVoteRequest):
+            if message.term <= term:
+                self._owed.setdefault((peer, TermNotice), node.now)
+            elif is_up_to_date(message, node.journal.log) and not self._has_live_leader(peer):
+                self._pre_votes_allowed.add((peer, message.term))
+                if self._is_free_to_vote(message.term):
+                    self._owed.setdefault((peer, PreVote), node.now)
+        elif isinstance(message, VoteRequest):
+            self._before_vote_request(peer, message)
+
+    def _before_vote_request(self, peer: str, request: VoteRequest) -> None:
+        node = self._node
+        if request.term < self._term:
+            self._owed.setdefault((peer, TermNotice), node.now)
+        elif not request.is_transfer and self._has_live_leader(peer):
+            self._defended_term = self._term
+        elif request.is_transfer or self._is_free_to_vote(request.term):
+            is_unspent = request.term > self._term or node.journal.getVotedForNodeId() == peer
+            is_electable = is_up_to_date(request, node.journal.log)
+            if is_unspent and is_electable and node.registry.may_vote(request.term):
+                self._owed.setdefault((peer, Vote), node.now)
+
+    def after_receive(self, peer: str, message: Message) -> None:
+        """Check the effect of a message on the node's role, and of a rival's vote request on its next election."""
+        node, kernel = self._node, self._node.kernel
+        self._history.situations[Situation.DEPOSED_IN_PROBE] += (
+            self._was_probing and kernel.term > self._term
+        )
+        self.after_step()
+        if not isinstance(message, VoteRequest) or message.term != kernel.term:
+            return
+        log = node.journal.log
+        if message.term == self._led_term + 1 and not is_up_to_date(message, log):
+            self._deposed_by_stale_log_in = message.term
+        is_rival = node.journal.getVotedForNodeId() == node.name and node.now > self._stood_at
+        if (
+            is_rival
+            and kernel.term not in self._history.leaders
+            and self._is_free_to_vote(kernel.term)
+        ):
+            delay = min(node.now - self._stood_at, 2 * self._longest)
+            is_better = (message.last_term, message.last_index, peer) > (
+                log.term,
+                log.index,
+                node.name,
+            )
+            if is_better and delay > self._shortest / 4 + SLACK_SECONDS:
+                self._check_next_election(6 * delay, math.inf, f"a slow split vote with {peer}")
+
+    def after_step(self) -> None:
+        """Check a change of term or role in one call of the kernel."""
+        node, kernel = self._node, self._node.kernel
+        term, is_leader = kernel.term, kernel.is_leader
+        if self._defended_term is not None:
+            if term != self._defended_term:
+                self._fail("leader lease", f"followed a candidate of term {term} against a leader")
+            self._defended_term = None
+        if is_leader and term != self._led_term:
+            self._led_term, self._elected_at, self._responded_at = term, node.now, {}
+            self._won_probes.clear()
+        elif is_leader and not self._is_leader:
+            self._resumed_at = node.now
+            if not self._has_quorum_within(kernel.timing.quorum_check_ms / 1000 + SLACK_SECONDS):
+                self._fail("quorum check", "leads again without recent responses of a quorum")
+        is_step_down = self._is_leader and not is_leader and term == self._term
+        if is_step_down and self._has_counted_quorum_within(self._longest - SLACK_SECONDS):
+            self._fail("quorum check", "stepped down although a quorum responds")
+        if term != self._term and node.journal.getVotedForNodeId() == node.name:
+            self._stood_at = node.now
+        if term != self._term and self._owed:
+            self._owed = {key: at for key, at in self._owed.items() if key[1] is not VoteRequest}
+        if term != self._term and node.host.announced == (None, term):
+            self.check_timeouts()
+        self._term, self._is_leader = term, is_leader
+
+    # Outputs.
+
+    def on_send(self, peer: str, message: Message) -> None:
+        """Settle an owed response, and check a pre-vote."""
+        if self._owed:
+            self._owed.pop((peer, type(message)), None)
+        if isinstance(message, PreVote) and (peer, message.term) not in self._pre_votes_allowed:
+            self._fail("pre-vote", f"supported {peer} against a live leader or a newer log")
+
+    def after_tick(self, leader_before: str | None) -> None:
+        """Check that a leader without a quorum steps down, and that a follower does not give up its leader early."""
+        node, kernel = self._node, self._node.kernel
+        self.after_step()
+        if self._is_leader:
+            self._check_step_down()
+            return
+        self._overdue_since = math.inf
+        is_given_up = kernel.leader is None and leader_before not in (None, node.name)
+        if is_given_up and self._is_disk_fast and node.journal.getVotedForNodeId() != node.name:
+            silence = node.now - self._leader_heard_at
+            is_early = silence < self._shortest and not self._has_lost_connection
+            if is_early and node.name in kernel.latest_membership.names:
+                self._fail("election timeout", f"gave up its leader after {silence:.3f} s")
+
+    def after_sync(self, seconds: float) -> None:
+        """Check the end of a round whose sync, if it had one, took `seconds`."""
+        node, kernel = self._node, self._node.kernel
+        if self._is_disk_fast and node.sync_durations:
+            self._is_disk_fast = max(node.sync_durations) < SLOW_SYNC_SECONDS
+        if seconds >= SLOW_SYNC_SECONDS:
+            # Without a leader the node has stored a vote, which takes up to three syncs.
+            self.check_timeouts(seconds if kernel.leader else seconds / 3)
+        if seconds > node.config.heartbeat_s:
+            self._after_long_sync(seconds)
+        self._was_probing = node.is_probing
+        deferral_max = node.config.heartbeat_s + SLACK_SECONDS
+        if not node.journal.has_unsynced_changes:
+            self._unsynced_since = math.inf
+        elif self._is_disk_fast:
+            self._fail("deferred sync", "put off a sync on a fast disk")
+        elif not self._is_leader and self._transfer_term != self._led_term:
+            self._fail("deferred sync", "put off a sync without a probe or a handover")
+        else:
+            self._unsynced_since = min(self._unsynced_since, node.now)
+            if (kernel.next_deadline() or 0.0) > self._unsynced_since + 2 * deferral_max:
+                self._fail("deferred sync", "put off a sync for longer than a probe and a handover")
+        for (peer, kind), since in self._owed.items():
+            if self._is_disk_fast or node.now > since + 2 * deferral_max:
+                self._fail("response", f"owes {peer} a {kind.__name__}")
+        if kernel.stats.slow_disk_transfers != self._transfers:
+            self._check_slow_disk_transfer()
+
+    def check_timeouts(self, sync_seconds: float = 0.0) -> None:
+        """Check that the timeouts have backed off as far as the last sync and the failed elections demand, and no further."""
+        node, timing = self._node, self._node.kernel.timing
+        doublings = min(max(node.host.terms_without_leader - 2, 0), 3)
+        self._history.situations[Situation.ELECTION_BACKOFF] += doublings > 0
+
+        def find_timeout(seconds: float) -> float:
+            wanted = max(self._shortest * 2.0**doublings, SYNCS_PER_ELECTION_TIMEOUT * seconds)
+            return min(wanted, self._shortest * BACKOFF_FACTOR_MAX)
+
+        low = find_timeout(sync_seconds if sync_seconds >= SLOW_SYNC_SECONDS else 0.0)
+        high = find_timeout(max(node.sync_durations, default=0.0))
+        if not low - SLACK_SECONDS <= timing.election_ms_min / 1000 <= high + SLACK_SECONDS:
+            self._fail("back-off", f"has {timing}; expected a timeout of {low:.3f} to {high:.3f} s")
+        limit_ms = self._longest * BACKOFF_FACTOR_MAX * 1000
+        if not timing.election_ms_max - 1 <= timing.quorum_check_ms <= limit_ms + 1:
+            self._fail("back-off", f"has a quorum check out of range: {timing}")
+
+    # Rules.
+
+    def _after_long_sync(self, seconds: float) -> None:
+        node, kernel = self._node, self._node.kernel
+        self._leader_heard_at = min(self._leader_heard_at + seconds, node.now)
+        if kernel.leader is None and kernel.term == self._deposed_by_stale_log_in:
+            if node.registry.may_vote(kernel.term):
+                self._check_next_election(0.0, seconds, "a candidate with an older log deposed it")
+        elif not self._is_leader and not self._has_lost_connection:
+            self._check_next_election(kernel.timing.election_ms_min / 1000, math.inf, "a long sync")
+
+    def _check_next_election(self, earliest: float, latest: float, cause: str) -> None:
+        node = self._node
+        deadline = node.kernel.next_deadline()
+        if deadline and self._transfer_term != self._led_term:  # else it may be that of other work
+            wait = deadline - node.now
+            if not earliest - SLACK_SECONDS <= wait <= latest + SLACK_SECONDS:
+                self._fail("election timeout", f"would stand {wait:.3f} s after {cause}")
+
+    def _has_live_leader(self, candidate: str) -> bool:
+        """Return whether this node is certainly bound by the lease of a leader other than `candidate`."""
+        lease = self._shortest * LEASE_FRACTION - SLACK_SECONDS
+        if self._is_leader:
+            return self._has_counted_quorum_within(lease)
+        node = self._node
+        return node.now - self._leader_heard_at < lease and candidate != node.kernel.leader
+
+    def _is_free_to_vote(self, term: int) -> bool:
+        """Return whether this node is certainly bound by no lease, and may vote in `term`."""
+        node = self._node
+        is_silent = node.now - self._leader_heard_at > self._shortest * LEASE_FRACTION
+        is_fast = max(node.sync_durations, default=0.0) < SLOW_SYNC_SECONDS and self._is_disk_fast
+        return is_silent and is_fast and not self._is_leader and node.registry.may_vote(term)
+
+    def _has_quorum_within(self, seconds: float) -> bool:
+        """Return whether the election, or the messages that a quorum has responded to, are at most `seconds` old."""
+        node = self._node
+        since = node.now - seconds
+        recent = [peer for peer, at in self._responded_at.items() if at > since]
+        return self._elected_at > since or is_quorum([node.name, *recent], node.journal.log)
+
+    def _has_counted_quorum_within(self, seconds: float) -> bool:
+        """Return whether a quorum has responded within `seconds`, without the responses that a leader may ignore."""
+        node, log = self._node, self._node.journal.log
+        since = max(node.now - seconds, self._resumed_at)
+        doubtful = log.admissions.keys() | node.registry.pending_replacements.keys()
+        doubtful |= {name for name, known in node.registry.known.items() if known.admission}
+        recent = {peer for peer, at in self._responded_at.items() if at > since}
+        return is_quorum([node.name, *(recent - doubtful)], log)
+
+    def _check_step_down(self) -> None:
+        node = self._node
+        if (
+            self._has_quorum_within(self._longest)
+            or node.is_probing
+            or self._has_quorum_within(node.kernel.timing.quorum_check_ms / 1000 + SLACK_SECONDS)
+        ):
+            self._overdue_since = math.inf
+        elif node.now > self._overdue_since + 2 * node.config.heartbeat_s:
+            self._fail("quorum check", "still leads without responses of a quorum")
+        else:
+            self._overdue_since = min(self._overdue_since, node.now)
+
+    def _check_slow_disk_transfer(self) -> None:
+        node = self._node
+        if node.now < self._transferred_at + HOLD_DOWN_SECONDS:
+            self._fail("slow-disk transfer", "started a second transfer within the hold-down time")
+        slow = [seconds for seconds in node.sync_durations if seconds >= SLOW_SYNC_SECONDS]
+        if len(slow) < 2 or node.sync_durations[-1] < SLOW_SYNC_SECONDS:
+            self._fail("slow-disk transfer", f"started a transfer after {len(slow)} slow syncs")
+        wins = max(map(len, self._won_probes.values()), default=0)
+        if wins < (1 if max(slow) > LONG_SYNC_SECONDS else 3):
+            self._fail("slow-disk transfer", f"started a transfer after {wins} won probes")
+        self._transfer_term = self._led_term
+        self._transfers, self._transferred_at = node.kernel.stats.slow_disk_transfers, node.now
+        self._history.situations[Situation.SLOW_DISK_TRANSFER] += 1
+
+    def _fail(self, rule: str, detail: str) -> NoReturn:
+        raise Violation(f"{rule}: {self._node.name} {detail}")

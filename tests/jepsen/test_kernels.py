@@ -1,0 +1,133 @@
+"""Bare Raft kernels under the faults of a state machine, and the planted mistakes that it must find.
+
+`HOLDFAST_TEST_KERNEL_EXAMPLES=2000` runs more examples.
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import os
+import textwrap
+
+import pytest
+
+from holdfast_coordinator.raft.core.election import Election
+from holdfast_coordinator.raft.core.kernel import Kernel
+from holdfast_coordinator.raft.core.replica import Replica
+from holdfast_coordinator.raft.membership.evidence import Evidence
+from holdfast_jepsen.kernels import liveness, machine, rollbacks
+from holdfast_jepsen.kernels.cluster import KernelCluster, Settings
+from holdfast_jepsen.kernels.history import Situation, Violation
+from holdfast_jepsen.kernels.machine import KernelMachine, explore
+
+EXAMPLES = int(os.environ.get("HOLDFAST_TEST_KERNEL_EXAMPLES", "50"))
+
+
+@pytest.fixture(autouse=True)
+def _silence_engine_log(caplog):
+    """Keep the warnings about slow disks and refused copies out of a failure's report."""
+    caplog.set_level(logging.CRITICAL, "holdfast_coordinator.raft")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(max(300, 2 * EXAMPLES))
+def test_random_faults_break_no_invariant_and_meet_every_rare_situation():
+    situations = explore(EXAMPLES)
+    assert [each.name for each in Situation if not situations[each]] == []
+
+
+@pytest.mark.parametrize("nodes", [3, 5])
+@pytest.mark.parametrize("experiment", liveness.EXPERIMENTS, ids=lambda each: each.__name__)
+def test_calm_cluster_handles_one_fault_in_time_and_regains_its_timeouts(experiment, nodes):
+    cluster = KernelCluster(Settings(nodes=nodes))
+    experiment(cluster, liveness.converge(cluster))
+    liveness.calm_down(cluster)
+
+
+def test_leader_refuses_rolled_back_follower_that_brings_no_evidence():
+    cluster = KernelCluster(Settings())
+    leader = liveness.converge(cluster)
+    follower = next(each for each in cluster.members if each is not leader)
+    copy = follower.node.copy_storage(keeps_page_cache=True)
+    cluster.propose(1)
+    cluster.run(liveness.COMMIT_SECONDS)
+    rollbacks.check_leader_refuses_copy(copy, leader.node, cluster.history)
+
+
+def test_same_settings_and_faults_give_the_same_history():
+    def run(seed):
+        state = KernelMachine()
+        state.start(Settings(nodes=5, seed=seed))
+        state.disturb_elections("voter", "power cut", times=3)
+        state.teardown()
+        history = state.cluster.history
+        return state.cluster.now, history.leaders, history.votes, history.committed.state
+
+    assert run(1) == run(1) != run(2)
+
+
+def plant(monkeypatch, owner, name, correct, mistake):
+    """Replace one piece of a method's source for the rest of the test."""
+    method = getattr(owner, name)
+    source = textwrap.dedent(inspect.getsource(method))
+    assert source.count(correct) == 1, f"{name} has changed; plant the mistake in its new source"
+    defined = {}
+    exec(source.replace(correct, mistake), method.__globals__, defined)  # noqa: S102 - the product's source
+    monkeypatch.setattr(owner, name, defined[name])
+
+
+MISTAKES = {
+    "resuming in the term of another leader": (
+        "election safety",
+        (
+            Election,
+            "resume_leading_if_quorum_responds",
+            "not ack.term == raft.term == self._led_term",
+            "ack.term != self._led_term",
+        ),
+    ),
+    "ticking during a probe": (
+        "durability",
+        (Kernel, "tick", "self._slow_leader.probe_deadline is not None", "False"),
+    ),
+    "voting while adopting a term": (
+        "election restriction",
+        (Replica, "adopt_term", '"last_log_term": -1', '"last_log_term": term'),
+    ),
+    "holding a truncated entry against a node": (
+        "false accusation",
+        (Evidence, "_find_loss_at", " if is_same_term else 0", ""),
+    ),
+}
+
+
+def find_failing_steps(rule, **options):
+    """Return the program with which the state machine reports a violation of `rule`."""
+    with pytest.raises(Violation, match=f"^{rule}:") as failure:
+        explore(100, **options)
+    return [note for note in failure.value.__notes__ if note.startswith("state")]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("rule", "mistake"), MISTAKES.values(), ids=MISTAKES)
+def test_planted_mistake_is_shrunk_to_a_program_that_fails_only_with_it(monkeypatch, rule, mistake):
+    with monkeypatch.context() as planted:
+        plant(planted, *mistake)
+        program = "\n".join(find_failing_steps(rule, steps_max=4))
+        with pytest.raises(Violation, match=f"^{rule}:"):
+            run_program(program)
+    run_program(program)
+
+
+@pytest.mark.slow
+def test_shrinking_removes_the_faults_that_a_failure_does_not_need(monkeypatch):
+    rule, mistake = MISTAKES["ticking during a probe"]
+    plant(monkeypatch, *mistake)
+    found = find_failing_steps(rule, steps_max=6, shrinks=False)
+    shrunk = find_failing_steps(rule, steps_max=6)
+    assert len(shrunk) < len(found)
+
+
+def run_program(program):
+    exec(program, dict(vars(machine)))  # noqa: S102 - the steps that Hypothesis has printed
