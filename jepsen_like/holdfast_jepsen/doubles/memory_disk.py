@@ -11,16 +11,21 @@ end the run there. `copy_after_process_kill` and `copy_after_power_cut` return t
 from __future__ import annotations
 
 import errno
+import functools
 import itertools
 import os
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from holdfast_coordinator.raft.storage.disk import DirectoryLocked
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
-    from pathlib import Path
+
+
+SUBDIRECTORIES = Path("/inodes")
+"""The parent of the keys under which the names in subdirectories are kept."""
 
 
 class Write(NamedTuple):
@@ -106,6 +111,8 @@ class MemoryDisk:
 
     def __init__(self) -> None:
         self.before: Callable[[DiskOperation], None] | None = None
+        self.before_read: Callable[[str], None] | None = None
+        """Called with the name of a database before each read of it. It may raise OSError."""
         self.unsynced: list[Effect] = []
         """The changes that a power cut may lose, oldest first."""
         self.steps = 0
@@ -119,6 +126,26 @@ class MemoryDisk:
         for state in (self._seen, self._safe):
             state.names.setdefault(path, {})
         return MemoryDirectory(self, path)
+
+    def create_subdirectory(self, parent: Path, name: str) -> None:
+        """Create an empty directory in the directory with the key `parent`."""
+        self.count_operation("create", name)
+        inode = self.new_inode()
+        self.open_directory(_subdirectory_key(inode))
+        self.apply_unsynced_change(Link(parent, name, inode))
+
+    def find_subdirectory(self, parent: Path, name: str) -> Path | None:
+        """Return the key of a directory in the directory with the key `parent`, or None if it has none of that name."""
+        key = _subdirectory_key(self._seen.names[parent].get(name, 0))
+        return key if key in self._seen.names else None
+
+    def list_tree(self, path: Path) -> list[tuple[Path, str]]:
+        """Return the directory key and the name of every file in and below the directory at `path`."""
+        found: list[tuple[Path, str]] = []
+        for name in sorted(self._seen.names.get(path, ())):
+            below = self.find_subdirectory(path, name)
+            found += [(path, name)] if below is None else self.list_tree(below)
+        return found
 
     # Crashes.
 
@@ -186,6 +213,11 @@ class MemoryDisk:
         if self.before is not None:
             self.before(DiskOperation(call, name))
 
+    def report_read(self, name: str) -> None:
+        """Call the fault injection hook for a read of a database."""
+        if self.before_read is not None:
+            self.before_read(name)
+
     def apply_unsynced_change(self, effect: Effect) -> None:
         """Apply a change to the cache and record it as unsynced."""
         self._seen.apply_change(effect)
@@ -212,6 +244,11 @@ class MemoryDisk:
         self.unsynced = left
 
 
+@functools.lru_cache(maxsize=1 << 14)
+def _subdirectory_key(inode: int) -> Path:
+    return SUBDIRECTORIES / str(inode)
+
+
 def _generate_torn_writes(write: Write, stride: int) -> Iterator[Write]:
     for at in range(stride, len(write.data), stride):
         yield write._replace(data=write.data[:at])
@@ -219,16 +256,16 @@ def _generate_torn_writes(write: Write, stride: int) -> Iterator[Write]:
 
 
 class MemoryDirectory:
-    """A directory on the in-memory disk."""
+    """A directory on the in-memory disk, which keeps its names under `key`."""
 
     def __init__(self, disk: MemoryDisk, path: Path) -> None:
-        self.path = path
+        self.path = self.key = path
         self._disk = disk
         self._locked: set[str] = set()
 
     @property
     def _inodes_by_name(self) -> dict[str, int]:
-        return self._disk._seen.names[self.path]
+        return self._disk._seen.names[self.key]
 
     def list_files(self) -> list[str]:
         """Return the sorted file names in the directory."""
@@ -238,7 +275,7 @@ class MemoryDirectory:
         """Create an empty file, replacing any file with that name."""
         self._disk.count_operation("create", name)
         inode = self._disk.new_inode()  # always new: a power cut may bring back the replaced file
-        self._disk.apply_unsynced_change(Link(self.path, name, inode))
+        self._disk.apply_unsynced_change(Link(self.key, name, inode))
         return MemoryFile(self._disk, name, inode)
 
     def open(self, name: str) -> MemoryFile:
@@ -250,29 +287,29 @@ class MemoryDirectory:
     def rename(self, old: str, new: str) -> None:
         """Rename a file, replacing any file with the new name."""
         self._disk.count_operation("rename", new)
-        self._disk.apply_unsynced_change(Link(self.path, new, self._inodes_by_name[old], old))
+        self._disk.apply_unsynced_change(Link(self.key, new, self._inodes_by_name[old], old))
 
     def remove(self, name: str) -> None:
         """Remove a file from the directory."""
         self._disk.count_operation("remove", name)
-        self._disk.apply_unsynced_change(Unlink(self.path, name))
+        self._disk.apply_unsynced_change(Unlink(self.key, name))
 
     def sync(self) -> None:
         """Make the directory's file names durable."""
         self._disk.count_operation("sync directory", "")
-        self._disk.persist_or_drop_changes(self.path)
+        self._disk.persist_or_drop_changes(self.key)
 
     def lock(self, name: str, holder: str) -> None:
         """Take the named lock file, or raise if it is already held."""
-        if (self.path, name) in self._disk._locks:
-            raise DirectoryLocked(self._disk._locks[self.path, name])
-        self._disk._locks[self.path, name] = holder
+        if (self.key, name) in self._disk._locks:
+            raise DirectoryLocked(self._disk._locks[self.key, name])
+        self._disk._locks[self.key, name] = holder
         self._locked.add(name)
 
     def close(self) -> None:
         """Release the lock files taken through this directory."""
         for name in self._locked:
-            del self._disk._locks[self.path, name]
+            del self._disk._locks[self.key, name]
         self._locked.clear()
 
 
@@ -282,11 +319,11 @@ class MemoryFile:
     def __init__(self, disk: MemoryDisk, name: str, inode: int) -> None:
         self.name = name
         self._disk = disk
-        self._inode = inode
+        self.inode = inode
 
     @property
     def _bytes(self) -> bytearray:
-        return self._disk._seen.bytes[self._inode]
+        return self._disk._seen.bytes[self.inode]
 
     def size(self) -> int:
         """Return the file's size in bytes."""
@@ -299,22 +336,22 @@ class MemoryFile:
     def write(self, offset: int, data: bytes) -> None:
         """Write `data` to the file at `offset`, without syncing."""
         self._disk.count_operation("write", self.name)
-        self._disk.apply_unsynced_change(Write(self._inode, offset, bytes(data)))
+        self._disk.apply_unsynced_change(Write(self.inode, offset, bytes(data)))
 
     def preallocate(self, size: int) -> None:
         """Extend the file with zeros to at least `size` bytes."""
         if len(self._bytes) < size:
             self._disk.count_operation("reserve", self.name)
-            self._disk.apply_unsynced_change(Resize(self._inode, size))
+            self._disk.apply_unsynced_change(Resize(self.inode, size))
 
     def sync(self) -> None:
         """Make the file's changes durable, or lose them if an I/O error is injected."""
         try:
             self._disk.count_operation("sync", self.name)
         except OSError:
-            self._disk.persist_or_drop_changes(self._inode, is_lost=True)
+            self._disk.persist_or_drop_changes(self.inode, is_lost=True)
             raise
-        self._disk.persist_or_drop_changes(self._inode)
+        self._disk.persist_or_drop_changes(self.inode)
 
     def close(self) -> None:
         """Close the file without syncing it."""

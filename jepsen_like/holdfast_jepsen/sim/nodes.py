@@ -128,8 +128,9 @@ class Nodes:
             self._admit_refused_nodes()
 
     def replace_if_refused(self, server: Server) -> None:
-        """Replace a node's disk and restart the node, if it has failed on damaged files."""
-        if server.failure is not None and server.is_damaged:
+        """Replace a node's disk and restart the node, if it has failed on damaged files or is rolled back."""
+        if server.older_copy is not None or (server.failure is not None and server.is_damaged):
+            server.kill()
             self.replace_disk(server)
             server.start()
 

@@ -1,69 +1,64 @@
 """The restore phase that ends some runs: the cluster is stopped, and a new one starts from its backup.
 
-The steps are those of `holdfast restore`, and use the product's code: read the state, apply the configured limits, begin the next
-incarnation, and seed empty data directories. The new cluster has lost what happened after the backup, but must not contradict it:
-its tokens, fences and revisions are higher than all earlier ones, and its event log is hash-linked to the old one.
+The product's `holdfast restore` writes the data directories. The new cluster has lost what happened after the backup, but must not
+contradict it: its tokens, fences and revisions are higher than all earlier ones, and its event log is hash-linked to the old one.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any
 from unittest import mock
 
 from holdfast import verifying
 from holdfast.protocol.export import export_event_log
-from holdfast.table import Machine, begin_incarnation, check_invariants
-from holdfast.table.levels import STORED_RECORDS_LEVEL
-from holdfast.table.limit_rules import replace_limits
+from holdfast.table import Machine, check_invariants
 from holdfast.table.limits import INCARNATION_BITS
 from holdfast.table.outcomes import UNCLEAN
 from holdfast.table.record_store import UNCLEAN_END, decode_record
 from holdfast.table.records import Closure, RedisKey, SharedHoldGroup
-from holdfast.table.steps import run_all_steps
+from holdfast_coordinator import backups
+from holdfast_coordinator.raft.snapshot import snapshots
 from holdfast_coordinator.raft.storage import seeding
 from holdfast_coordinator.raft.storage.journal import Journal
+from holdfast_jepsen.doubles.memory_disk import MemoryDisk
+from holdfast_jepsen.doubles.memory_paths import TreeDisk
 from holdfast_jepsen.sim.cluster import Cluster
+from holdfast_jepsen.sim.node import stores
 from holdfast_jepsen.sim.node.message_engine import DATA_DIR, RESERVE_BYTES, SEGMENT_BYTES
+from holdfast_jepsen.sim.node.stores import CLUSTER
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator, Sequence
+    from pathlib import Path
 
     from holdfast.table.event_log import EventLog
     from holdfast.table.state import State
     from holdfast_jepsen.rng import Rng
     from holdfast_jepsen.sim.node.server import NodeSettings
 
-CLUSTER: Final = "simulated"
 
+def take_backup(cluster: Cluster) -> Path | None:
+    """Return a backup file from the first running node with a readable lock table, or None if there is none.
 
-@dataclass(frozen=True, slots=True)
-class Backup:
-    """A backup of a running cluster: the lock table's snapshot at a log index and term.
-
-    `history` holds the verified export of the event log, and the hash to which the next block must link.
+    A node with a store gives its newest snapshot, and any other node its present state.
     """
-
-    index: int
-    term: int
-    state: bytes
-    history: tuple[verifying.Verified, str]
-
-
-def take_backup(cluster: Cluster) -> Backup | None:
-    """Take a backup from the first running node with a readable lock table, or return None if there is none."""
     for server in cluster.servers:
         node, engine = server.node, server.engine
         if node is not None and engine is not None and node.is_table_readable:
-            machine = node.machine
-            history = _verify_event_log(machine.event_log)
-            return Backup(engine.applied_index, engine.term, machine.snapshot(), history)
+            files = engine.store
+            if files is not None and files.newest is not None and files.attached_bytes:
+                return stores.download_backup(files.open_reader(files.newest))
+            state = node.machine.snapshot()
+            info = snapshots.compute_snapshot_info(engine.applied_index, engine.term, state)
+            return stores.write_backup(info, state)
     return None
 
 
 def restore_cluster(
-    old: Cluster, backup: Backup, seed: int, rng: Rng, settings: NodeSettings
+    old: Cluster, backup: Path, seed: int, rng: Rng, settings: NodeSettings
 ) -> Cluster:
     """Stop the `old` cluster, and return a new, started cluster restored from `backup`.
 
@@ -71,13 +66,9 @@ def restore_cluster(
     """
     for server in old.servers:
         server.kill()
-    machine = Machine.restore(backup.state, settings.limits)
-    before = Machine.restore(backup.state, settings.limits).state
+    if old.servers[0].settings.store is not None:
+        settings = replace(settings, store=stores.StoreSettings())
     keep_holds = rng.chance(0.5)
-    if machine.level >= STORED_RECORDS_LEVEL:
-        run_all_steps(replace_limits(machine.state, settings.limits))
-    begin_incarnation(machine, 1, keep_holds=keep_holds)
-    check_invariants(machine)
     new = Cluster(
         old.world,
         seed + 1,
@@ -87,22 +78,74 @@ def restore_cluster(
         carry=None,
     )
     new.invariants.previous_holds = old.invariants.previous_holds
-    for wrong in _find_restore_errors(before, machine.state, keep_holds=keep_holds):
+    config = _build_config(new.names, settings)
+    for server in new.servers:
+        _run_restore(backup, config, server.name, server.disk, server.new_id, keep_holds=keep_holds)
+    highest = old.invariants.last_token
+    for wrong in _check_restored(backup, new.servers[0].disk, settings, highest, keep_holds):
         new.invariants.report_violation(f"after a restore {wrong}")
-    _check_continuity(new, machine, backup.history, old.invariants.last_token)
-    seed_state = seeding.InitialState(CLUSTER, backup.index, backup.term, machine.snapshot())
-    small = partial(Journal, segment_bytes=SEGMENT_BYTES, reserve_bytes=RESERVE_BYTES)
-    with mock.patch.object(seeding, "Journal", small):  # the shipped sizes write megabytes of zeros
-        for server in new.servers:
-            seeding.seed_data_directories(
-                seed_state,
-                {server.name: DATA_DIR},
-                new.names,
-                disk=server.disk,
-                new_id=server.new_id,
-            )
     new.start()
     return new
+
+
+def rehearse_restore(backup: Path, settings: NodeSettings, *, keep_holds: bool) -> Iterator[str]:
+    """Restore `backup` to a spare disk that then loses power, and yield a message for each error in the restored state."""
+    disk, config = MemoryDisk(), _build_config(("n1",), settings)
+    _run_restore(backup, config, "n1", disk, lambda size: "00" * size, keep_holds=keep_holds)
+    for wrong in _check_restored(backup, disk.copy_after_power_cut(), settings, 0, keep_holds):
+        yield f"after a restore {wrong}"
+
+
+def _build_config(names: Sequence[str], settings: NodeSettings) -> Any:
+    """Return the part of cluster.yml that a restore reads. The history is not pruned."""
+    nodes = {name: SimpleNamespace(name=name, data_dir=DATA_DIR) for name in names}
+    return SimpleNamespace(
+        cluster_id=CLUSTER,
+        incarnation=1,
+        initial_limits=settings.limits,
+        machine_limits=settings.limits,
+        history=stores.StoreSettings(),
+        nodes=list(nodes.values()),
+        node=nodes.get,
+    )
+
+
+def _run_restore(
+    backup: Path,
+    config: Any,
+    name: str,
+    disk: MemoryDisk,
+    new_id: Callable[[int], str],
+    *,
+    keep_holds: bool,
+) -> None:
+    seed = partial(seeding.seed_data_directories, disk=TreeDisk(disk), new_id=new_id)
+    small = partial(Journal, segment_bytes=SEGMENT_BYTES, reserve_bytes=RESERVE_BYTES)
+    with (
+        mock.patch.multiple(seeding, Journal=small, seed_data_directories=seed),
+        mock.patch.object(backups, "_chown_like_parent"),
+    ):
+        backups.restore(backup, config, (name,), keep_holds=keep_holds)
+
+
+def _check_restored(
+    backup: Path, disk: MemoryDisk, settings: NodeSettings, highest_token: int, keep_holds: bool
+) -> Iterator[str]:
+    files = snapshots.SnapshotStore(
+        TreeDisk(disk).open_directory(DATA_DIR), cluster=CLUSTER, life=0
+    )
+    reader = files.open_reader(files.load(files.snapshot_indices()[0])[0].info)
+    before = stores.load_backup(backup, settings.limits)
+    after = stores.load_backup(stores.download_backup(reader), settings.limits)
+    check_invariants(after)
+    yield from _find_restore_errors(before.state, after.state, keep_holds=keep_holds)
+    history = _verify_event_log(before.event_log)
+    yield from _check_continuity(after, history, max(highest_token, before.last_token))
+    if before.event_log.archive is not None:
+        export = export_event_log(after.event_log, CLUSTER, 0, across_restores=True)
+        first = verifying.verify(b"".join(export).splitlines()).first_revision
+        if history[0].last_revision >= history[0].first_revision < first:
+            yield f"the history begins at revision {first}, not at {history[0].first_revision}"
 
 
 def _find_restore_errors(before: State, after: State, *, keep_holds: bool) -> Iterator[str]:
@@ -158,27 +201,18 @@ def _open_records(
 
 
 def _check_continuity(
-    new: Cluster, machine: Machine, before: tuple[verifying.Verified, str], highest: int
-) -> None:
+    machine: Machine, before: tuple[verifying.Verified, str], highest: int
+) -> Iterator[str]:
     old, head = before
     found, _ = _verify_event_log(machine.event_log)
     first = (1 << INCARNATION_BITS) + 1
-    if (
-        found.first_revision == first and found.before != head
-    ):  # the link can be checked only while the first revision is retained
-        new.invariants.report_violation(
-            "the history of the restored cluster is not linked to the one before"
-        )
+    # The link can be checked only while the first revision is retained.
+    if found.first_revision == first and found.before != head:
+        yield "the history is not linked to the one before"
     if found.first_revision <= old.last_revision:
-        new.invariants.report_violation(
-            f"revision {found.first_revision} is told a second time after a restore"
-        )
+        yield f"revision {found.first_revision} is told a second time"
     if machine.last_token <= highest:
-        new.invariants.report_violation(
-            f"token {highest} may be granted a second time after a restore"
-        )
+        yield f"token {highest} may be granted a second time"
     for key, occupant in machine.state.occupants.items():
         if isinstance(occupant, SharedHoldGroup) and occupant.fence <= highest:
-            new.invariants.report_violation(
-                f"{key}: fence {occupant.fence} is shown a second time after a restore"
-            )
+            yield f"{key}: fence {occupant.fence} is shown a second time"

@@ -13,6 +13,7 @@ import contextlib
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final
 
+from holdfast.protocol import history_search
 from holdfast.sessions import session
 from holdfast.table import (
     deadlines,
@@ -30,9 +31,10 @@ from holdfast.table.limits import DEADLOCK_STEPS_MAX, ELAPSED_MS_MAX, Quota
 from holdfast_coordinator.node import batch_delay, batcher, forwarding, node, orphans
 from holdfast_coordinator.raft.core import apply, replication
 from holdfast_coordinator.raft.core import pysyncobj_adapter as library
-from holdfast_coordinator.raft.snapshot import snapshot_transfer, snapshots
+from holdfast_coordinator.raft.snapshot import attachments, snapshot_transfer, snapshots
 from holdfast_coordinator.raft.transport import peer_connection
 from holdfast_coordinator.raft.transport import peer_network as transport
+from holdfast_coordinator.store import database, history_writer
 from holdfast_jepsen.checker.reference_model import ReferenceModelChecker
 
 if TYPE_CHECKING:
@@ -45,8 +47,8 @@ SHIPPED: Final = -1
 SIZES: Final[tuple[tuple[tuple[ModuleType, ...], str, tuple[int, ...]], ...]] = (
     ((snapshot_transfer,), "SNAPSHOT_CHUNK_BYTES", (128, 512, SHIPPED)),
     ((snapshot_transfer,), "WINDOW_CHUNKS", (1, 2, SHIPPED)),
-    ((snapshots,), "PIECE_BYTES", (50, 500, SHIPPED)),
-    ((snapshots,), "SYNC_BYTES", (1, 1000, SHIPPED)),
+    ((snapshots, attachments), "PIECE_BYTES", (50, 500, SHIPPED)),
+    ((snapshots, attachments), "SYNC_BYTES", (1, 1000, SHIPPED)),
     ((table_snapshot,), "STEP_ITEMS", (1, 5, SHIPPED)),
     ((batcher,), "OPERATIONS_PER_ENTRY_MAX", (1, 3, SHIPPED)),
     ((batcher,), "ENTRIES_IN_FLIGHT_MAX", (1, 2, SHIPPED)),
@@ -74,6 +76,14 @@ SIZES: Final[tuple[tuple[tuple[ModuleType, ...], str, tuple[int, ...]], ...]] = 
     ((swept_heap,), "SWEEP_BATCH_SIZE", (1, 5, SHIPPED)),
     ((done_records,), "EXPIRIES_PER_ENTRY", (0, SHIPPED)),
     ((done_records,), "EXPIRIES_PER_MS", (0, SHIPPED)),
+    ((stored_records,), "READ_AHEAD_RECORDS", (1, 3, SHIPPED)),
+    ((stored_records,), "ABSENT_KEYS_MAX", (16, SHIPPED)),
+    ((node,), "CHANGES_BEFORE_SNAPSHOT", (8, SHIPPED)),
+    ((attachments,), "SMALL_FILE_BYTES", (0, 600, SHIPPED)),
+    ((database,), "WRITE_BATCH_ITEMS", (1, 3, SHIPPED)),
+    ((history_writer,), "SEGMENT_BLOCKS_MAX", (1, 9, SHIPPED)),
+    ((history_writer,), "BLOCKS_PER_WRITE", (2, SHIPPED)),
+    ((history_search,), "PROBES_PER_STEP", (2, SHIPPED)),
 )
 """For each threshold: the modules that read it, its name, and the values to draw from (minimal, small and shipped)."""
 LIMIT_CHOICES: Final[dict[str, tuple[int, ...]]] = {

@@ -9,7 +9,8 @@ from __future__ import annotations
 import functools
 from typing import TYPE_CHECKING
 
-from holdfast_jepsen.nemesis.schedule import SUSPENSION_NS_MIN
+from holdfast_jepsen.nemesis.schedule import ROLLBACK, SUSPENSION_NS_MIN
+from holdfast_jepsen.sim.nemesis.rollback import Rollbacks
 from holdfast_jepsen.sim.node import disk_faults
 from holdfast_jepsen.sim.node.crash_points import CRASH_POINTS, Trap
 from holdfast_jepsen.sim.nodes import CLOCK_DRIFT_MAX
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
     from holdfast_jepsen.rng import Rng
     from holdfast_jepsen.sim.client import SimClient
     from holdfast_jepsen.sim.nemesis.context import FaultContext
+    from holdfast_jepsen.sim.node.interfaces import Engine
     from holdfast_jepsen.sim.node.server import Server
 
 STROBES = 12
@@ -32,6 +34,8 @@ TRAP_LIFETIME = 4 * SECOND
 LONG_PAUSE_SHARE = 0.25
 """The share of the pauses at a crash point that last as long as a machine suspension."""
 WALL_JUMP_MS = 7 * 24 * 3600 * 1000
+STORE_CRASH, STORE_READ_ERROR = "crash-in-store", "store-read-error"
+"""The kinds of fault that need a node with a store."""
 
 
 class MachineFaults:
@@ -42,6 +46,7 @@ class MachineFaults:
         self._cluster = context.cluster
         self._world = context.cluster.world
         self._damaged_node: str | None = None
+        self._rollbacks = Rollbacks(context, lambda: self._damaged_node is None)
 
     @property
     def actions(self) -> dict[str, Callable[[Fault, Rng], bool | None]]:
@@ -56,6 +61,9 @@ class MachineFaults:
             "wipe": self._wipe,
             "bit-flip": lambda f, r: self._corrupt_files(f, r, truncate=False),
             "truncate": lambda f, r: self._corrupt_files(f, r, truncate=True),
+            ROLLBACK: self._rollbacks.inject,
+            STORE_CRASH: self._crash_in_store,
+            STORE_READ_ERROR: self._fail_store_read,
             "skew": self._skew,
             "strobe": self._strobe,
             "skew-client": self._skew_client,
@@ -164,6 +172,40 @@ class MachineFaults:
         server.clear_disk_errors()
         server.start()
 
+    def _crash_in_store(self, fault: Fault, rng: Rng) -> bool | None:
+        """Crash a node, usually by a power cut, a few disk operations after it begins or commits its next store."""
+        server = self._context.any_server(rng)
+        if any(each.actor is None or each.has_step_fault for each in self._cluster.servers):
+            return False
+
+        def die() -> None:
+            server.clear_disk_errors()
+            self._context.count(fault.kind)
+            self._context.after(min(fault.duration, SECOND * self._world.pace), server.start)
+            server.crash(loses_power=rng.chance(0.8))
+
+        call, steps_max = rng.choice((("create", 60), ("rename", 5), ("rename", 15)))
+        server.set_disk_error(disk_faults.CrashInStore(call, rng.below(steps_max), die))
+        return None
+
+    def _fail_store_read(self, fault: Fault, rng: Rng) -> bool | None:
+        """Fail one read of a node's store. The node must stop, and is then restarted."""
+        server = self._context.any_server(rng)
+
+        def expect_stop() -> None:
+            self._context.count(fault.kind)
+            self._world.after(0, check_stopped, server.engine)
+            self._context.after_fault(fault, server.start)
+
+        def check_stopped(engine: Engine) -> None:
+            if server.engine is engine and engine.failure is None:
+                self._cluster.invariants.report_violation(
+                    f"{server.name} goes on after a failed read of its store"
+                )
+
+        server.fail_store_read(expect_stop)
+        return None
+
     def _slow_disk(self, fault: Fault, rng: Rng) -> bool:
         server = self._context.any_server(rng)
         put = functools.partial(setattr, server, "sync_slowdown")
@@ -186,7 +228,7 @@ class MachineFaults:
             b is None or b.founding or not b.knows_all_voter_directories for b in books
         ):
             return None
-        if self._damaged_node is not None:
+        if self._damaged_node is not None or self._rollbacks.has_begun:
             return None
         self._damaged_node = server.name
         return server

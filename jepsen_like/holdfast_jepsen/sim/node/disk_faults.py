@@ -10,7 +10,8 @@ import errno
 import os
 from typing import TYPE_CHECKING
 
-from holdfast_jepsen.doubles.memory_disk import MemoryDisk, Write
+from holdfast_coordinator.raft.snapshot.snapshots import ATTACHMENTS_PREFIX
+from holdfast_jepsen.doubles.memory_disk import SUBDIRECTORIES, MemoryDisk, Write
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -63,6 +64,23 @@ class DiskFault:
         raise OSError(self._error_number, os.strerror(self._error_number))
 
 
+class CrashInStore(DiskFault):
+    """A fault that calls `die` when `steps` disk operations have followed the first `call` on a store's directory."""
+
+    def __init__(self, call: str, steps: int, die: Callable[[], None]) -> None:
+        super().__init__(STEPS, errno.EIO, once=True, on_fire=die, successes_first=steps)
+        self._first_call = call
+        self._has_begun = False
+
+    def before(self, step: DiskOperation) -> None:
+        """Count the operation, once the awaited one has come."""
+        self._has_begun |= step.call == self._first_call and step.name.startswith(
+            ATTACHMENTS_PREFIX
+        )
+        if self._has_begun:
+            super().before(step)
+
+
 def full_disk(on_fire: Callable[[], None]) -> DiskFault:
     """Return a fault that fails every write with ENOSPC until it is removed."""
     return DiskFault(WRITES, errno.ENOSPC, once=False, on_fire=on_fire)
@@ -106,9 +124,10 @@ def corrupt_random_file(disk: MemoryDisk, rng: Rng, *, truncate: bool) -> str:
     """Flip one bit of a random file, or truncate it. Return the file and offset as text, or "" if all files are empty."""
     files = [
         (path, name)
-        for path, names in sorted(disk._seen.names.items())
-        for name in sorted(names)
-        if disk._seen.bytes[names[name]]
+        for root in sorted(disk._seen.names)
+        if root.parent != SUBDIRECTORIES
+        for path, name in disk.list_tree(root)
+        if disk.file_contents(path, name)
     ]
     if not files:
         return ""

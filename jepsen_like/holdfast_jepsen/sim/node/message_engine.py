@@ -19,12 +19,14 @@ from holdfast_coordinator.raft.membership.configuration import Member
 from holdfast_coordinator.raft.membership.peers import PeerRegistry
 from holdfast_coordinator.raft.ports import StorageStatus, TimingStatus
 from holdfast_coordinator.raft.snapshot import compactor
-from holdfast_coordinator.raft.snapshot.compaction import CompactionConfig, Compactor
+from holdfast_coordinator.raft.snapshot.compaction import Compactor
 from holdfast_coordinator.raft.snapshot.snapshots import SnapshotInfo, SnapshotStore
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
+from holdfast_coordinator.store.database import StoreDamaged
 from holdfast_jepsen.sim.net.addresses import url_of
 from holdfast_jepsen.sim.net.messages import Network
 from holdfast_jepsen.sim.node.observed_journal import ObservedJournal
+from holdfast_jepsen.sim.node.stores import read_whole_state
 from holdfast_jepsen.sim.world import Actor, cancel
 from holdfast_jepsen.units import SECOND
 
@@ -168,7 +170,7 @@ class MessageEngine:
             DATA_DIR,
             cluster="simulated",
             node=server.name,
-            disk=server.disk,
+            disk=server.file_system,
             new_id=server.new_id,
         )
         self._boot_count = directory.boot
@@ -206,12 +208,7 @@ class MessageEngine:
         )
         if settings.compact_after:
             self._compactor = InlineCompactor(
-                CompactionConfig(
-                    (),
-                    compaction.serialize_limits(settings.limits),
-                    after_entries=settings.compact_after,
-                    keep_entries=settings.compact_keep,
-                ),
+                settings.compaction,
                 directory=directory,
                 store=self.store,
                 kernel=self.kernel,
@@ -268,7 +265,9 @@ class MessageEngine:
         newest = store.newest
         if newest is None or newest.index < wanted:
             return None  # Applied entries are not durable yet. The product's driver refuses too.
-        return newest.index, store.load(newest.index)[1]
+        return newest.index, read_whole_state(
+            store.open_reader(newest), self.server.settings.limits
+        )
 
     # Network events.
 
@@ -299,7 +298,7 @@ class MessageEngine:
         try:
             for message in content:
                 needs_tick |= self.kernel.receive(peer, message)
-        except (EngineFailure, OSError) as error:
+        except (EngineFailure, OSError, StoreDamaged) as error:
             self.fail(error)
             return
         self.server.invariants.after_event(self.server)
@@ -322,7 +321,7 @@ class MessageEngine:
         try:
             kernel.tick()
             kernel.sync_and_send(self._deliver)
-        except (EngineFailure, OSError) as error:
+        except (EngineFailure, OSError, StoreDamaged) as error:
             self.fail(error)
             return
         self._end_round(kernel)

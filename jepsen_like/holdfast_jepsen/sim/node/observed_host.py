@@ -8,15 +8,17 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Any
 
-from holdfast.table import EventRecord, check_invariants
+from holdfast.table import EventRecord, check_invariants, record_store
 from holdfast.table.outcomes import Applied, Granted
 from holdfast_coordinator.raft.ports import UNFINISHED, PartlyAppliedMarker
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Generator, Sequence
+    from collections.abc import Collection, Generator, Iterator, Sequence
+    from pathlib import Path
 
     from holdfast.table.operations import Origin
     from holdfast.table.outcomes import Outcome
+    from holdfast.table.stored_records import StoredRecords
     from holdfast_coordinator.node import Node
     from holdfast_jepsen.sim.checker.raft_invariants import RaftInvariants
     from holdfast_jepsen.sim.node.interfaces import Machine
@@ -39,6 +41,8 @@ class ObservedHost:
         self._current_index = 0
         self._payload = b""
         self._revision = 0
+        self.is_applying = False
+        """Whether the lock table is applying an entry at this moment, as opposed to being read by a checker."""
         self._unfinished_index = 0
         """The index of the entry that the node has partly applied, or 0."""
         node.outcomes_observer = self._check_outcomes
@@ -56,7 +60,11 @@ class ObservedHost:
                 )
             self._current_index, self._payload = index, payload
             self._server.pass_crash_point("before apply")
-        waits = self._node.apply(index, term, payload)
+        self.is_applying = True
+        try:
+            waits = self._node.apply(index, term, payload)
+        finally:
+            self.is_applying = False
         self._unfinished_index = index if waits is UNFINISHED else 0
         if waits is not UNFINISHED:
             self._report_applied(index, payload)
@@ -75,6 +83,7 @@ class ObservedHost:
 
     def _check_outcomes(self, outcomes: Sequence[tuple[Origin, Outcome]]) -> None:
         """Check an entry's outcomes against the reference model. On the first node to apply it, report its grants and waits."""
+        self.is_applying = False
         if self._invariants.model_checker is not None:
             machine = self._node.machine
             for violation in self._invariants.model_checker.check_entry(
@@ -113,7 +122,56 @@ class ObservedHost:
         while events and events[0].token < below_token:
             self._invariants.on_redis_grant(events.pop(0))
 
-    def load_snapshot(self, index: int, term: int, payload: bytes) -> Generator[None, None, None]:
+    def load_snapshot(
+        self, index: int, term: int, payload: bytes, attachments: Path | None = None
+    ) -> Generator[None, None, None]:
         """Load a snapshot into the node step by step, and continue observing from its index."""
-        yield from self._node.load_snapshot(index, term, payload)
+        yield from self._node.load_snapshot(index, term, payload, attachments)
         self._current_index, self._revision = index, self._node.machine.event_log.last_revision
+
+
+class ObservedStoreHost(ObservedHost):
+    """An observed `raft.ports.AttachmentHost`, which checks the records after each switch to a new generation of the store."""
+
+    _has_switched = False
+
+    @property
+    def wants_snapshot(self) -> bool:
+        """Return whether the node has so many changed records that a snapshot is due."""
+        return self._node.wants_snapshot
+
+    def use_attachments(self, directory: Path) -> None:
+        """Switch the node to a new generation. It may be in the middle of an entry, so the check follows that entry."""
+        self._node.use_attachments(directory)
+        self._has_switched = True
+
+    def _report_applied(self, index: int, payload: bytes) -> None:
+        super()._report_applied(index, payload)
+        if self._has_switched:
+            self._has_switched = False
+            machine = self._node.machine
+            check_invariants(machine)
+            for wrong in check_stored_records(machine.state.records):
+                self._invariants.report_violation(f"{self._server.name}: {wrong}")
+
+
+def check_stored_records(records: StoredRecords) -> Iterator[str]:
+    """Yield a message if lookups or the store's index disagree with a scan, or if stored changes are still in memory."""
+    store = records.store
+    if store is None:
+        yield "the lock table has no store after a switch"
+        return
+    if records.change_count > records.writes - store.writes:
+        yield f"{records.change_count} changes are in memory, but the store lacks fewer"
+    for key, _ in records:
+        if records.find_done(key) is None and records.find_unclean_end(key) is None:
+            yield f"a lookup misses the record of {key}"
+    stored = store.scan("", store.writes + 1)
+    for kind in record_store.RECORD_KINDS:
+        expected = sorted(
+            record_store.summarize_record(key, data)
+            for key, data in stored
+            if record_store.read_record_kind(data) == kind
+        )
+        if (indexed := store.scan_index(kind, (0, ""), len(stored) + 1)) != expected:
+            yield f"the store's index has {indexed}, but its records are {expected}"

@@ -19,7 +19,7 @@ class ObservedJournal(Journal):
     def __init__(self, directory: Any, *, server: Server, **options: Any) -> None:
         self._invariants = server.invariants
         self._server = server
-        disk, path = server.disk, directory.files.path
+        disk, path = server.disk, directory.files.key
         self._directory_entries = disk._seen.names[path], disk._safe.names[path]
         """The directory's entries as the process sees them, and as they are durably stored."""
         self._is_trimming = False

@@ -7,7 +7,7 @@ new `Node`. This module applies faults, and the nemesis decides when. Times are 
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -15,15 +15,18 @@ from holdfast.protocol.problems import Problem
 from holdfast.table import FormatLevelRange, Limits
 from holdfast.table.levels import LOWEST_LEVEL, SUPPORTED_LEVELS
 from holdfast.table.operations import Acquire
-from holdfast_coordinator.node import Node
+from holdfast_coordinator.node import Node, compaction
 from holdfast_coordinator.raft.core.kernel import Kernel
 from holdfast_coordinator.raft.errors import EngineFailure
+from holdfast_coordinator.raft.snapshot.compaction import CompactionConfig
 from holdfast_coordinator.raft.snapshot.snapshots import PREFIX as SNAPSHOT_PREFIX
 from holdfast_jepsen.doubles.memory_disk import DiskOperation, MemoryDisk
+from holdfast_jepsen.doubles.memory_paths import TreeDisk
 from holdfast_jepsen.sim.net.addresses import url_of
 from holdfast_jepsen.sim.node import disk_faults, redis_adapter
 from holdfast_jepsen.sim.node.http_adapter import HttpAdapter, encode_problem
-from holdfast_jepsen.sim.node.observed_host import ObservedHost
+from holdfast_jepsen.sim.node.observed_host import ObservedHost, ObservedStoreHost
+from holdfast_jepsen.sim.node.witness import Witness
 from holdfast_jepsen.sim.world import Actor, Crashed, World
 from holdfast_jepsen.units import MILLISECOND, SECOND
 
@@ -37,6 +40,7 @@ if TYPE_CHECKING:
     from holdfast_jepsen.sim.node.crash_points import Trap
     from holdfast_jepsen.sim.node.disk_faults import DiskFault
     from holdfast_jepsen.sim.node.interfaces import Engine, ListeningPort
+    from holdfast_jepsen.sim.node.stores import StoreSettings
 
 
 HEARTBEAT_SECONDS = 0.1
@@ -44,6 +48,8 @@ ELECTION_SECONDS = (0.4, 0.8)
 SESSION_REF_KEY = b"simulated"
 WALL_CLOCK_START_MS = 1_800_000_000_000
 """The Unix time at which a run starts."""
+SUBPROCESS_MS = (10, 100, 400)
+"""The times, at pace 1, that a snapshot subprocess with a store takes before it reads its files, and again after writing."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,6 +64,8 @@ class NodeSettings:
     compact_after: int = 0
     """The number of log entries between snapshots, or 0 for no snapshots."""
     compact_keep: int = 20
+    store: StoreSettings | None = None
+    """The settings of the store, or None to keep all records in memory and in the snapshot's payload."""
     steps_per_turn: int = 512
     """The number of steps of one log entry that a node applies before it yields to its event loop."""
     limits: Limits = field(default_factory=lambda: Limits(ttl_ms_min=100))
@@ -80,6 +88,28 @@ class NodeSettings:
             limits=Limits(ttl_ms_min=100, wait_ms_max=30_000 * pace, **remembered),
             **other,
         )
+
+    @property
+    def compaction(self) -> CompactionConfig:
+        """Return the configuration of the node's snapshots."""
+        history = {} if self.store is None else {"history": asdict(self.store)}
+        return CompactionConfig(
+            (),
+            compaction.serialize_limits(self.limits) | history,
+            after_entries=self.compact_after,
+            keep_entries=self.compact_keep,
+        )
+
+
+@dataclass(slots=True)
+class OlderCopy:
+    """A copy of a running node's disk, with the id of its data directory and the number of its last run."""
+
+    disk: MemoryDisk
+    directory: str
+    run_number: int
+    is_excluded: bool = False
+    """Whether a node that runs on the copy has recorded that it is rolled back."""
 
 
 class Server:
@@ -115,6 +145,7 @@ class Server:
         self.http_port: ListeningPort | None = None
         """The product's HTTP server, in runs on simulated TCP."""
         self.engine: Engine | None = None
+        self.host: ObservedHost | None = None
         self.start_count = 0
         self.failure: EngineFailure | None = None
         self.crash_loses_power = False
@@ -135,6 +166,13 @@ class Server:
         """Whether the node's files were corrupted, so that it may refuse to start."""
         self.is_newcomer = False
         """Whether the node joins with an empty disk, and must be admitted by the cluster."""
+        self.older_copy: OlderCopy | None = None
+        """The copy to which the node is rolled back, if any."""
+        self._newest_disk = self.disk, Witness()
+        """The disk that the node had before its rollback, and the evidence on it."""
+        self.witness = Witness()
+        self.run_number = 0
+        """The boot counter of the data directory, on engines that record their runs."""
         self.wall_offset_ms = 0
         self.sync_slowdown = 1
         self.sync_delay = 0
@@ -152,6 +190,11 @@ class Server:
         """The end of the last blocking event loop turn, even of a dead process. No new process starts before it."""
         self._read_at, self._reading_ns, self._reading = -1, 0, 0.0
         self._clock_base = rng.between(10, 100_000) * SECOND
+
+    @property
+    def file_system(self) -> MemoryDisk | TreeDisk:
+        """Return the disk as the node opens it. Only on one with subdirectories does the product write a store."""
+        return self.disk if self.settings.store is None else TreeDisk(self.disk)
 
     @property
     def runs_old_version(self) -> bool:
@@ -266,15 +309,31 @@ class Server:
         new_process = self.settings.engine_class.process_class
         actor = new_process(world, self.name, clock=self.clock_ns, rate=self.rate)
         actor.on_crash = self._on_crash
+        if self.settings.store is not None:
+            actor.run_in_executor = self._run_subprocess  # type: ignore[method-assign]
         self.actor = actor
         self.disturbed_at = world.now
         world.at(world.now, self._start_node, actor=actor)
 
+    def _run_subprocess(self, executor: Any, func: Callable[..., Any], *args: Any) -> Any:
+        """Run a snapshot subprocess for a random time, during which the node goes on, and return a future for its result."""
+        del executor
+
+        async def run() -> Any:
+            await asyncio.sleep(self.rng.choice(SUBPROCESS_MS) * self.world.pace / 1000)
+            result = func(*args)
+            await asyncio.sleep(self.rng.choice(SUBPROCESS_MS) * self.world.pace / 1000)
+            return result
+
+        assert self.actor is not None
+        return self.actor.create_task(run())
+
     def _start_node(self) -> None:
         def engine_for(node: Node) -> Engine:
-            self.engine = self.settings.engine_class(
-                self, ObservedHost(self.invariants, self, node)
-            )
+            host_class = ObservedHost if self.settings.store is None else ObservedStoreHost
+            self.host = host_class(self.invariants, self, node)
+            self.engine = self.settings.engine_class(self, self.host)
+            node.on_store_damaged = self.engine.fail
             return self.engine
 
         self.invariants.on_process_start(self)
@@ -310,6 +369,7 @@ class Server:
     def lose_power(self, rng: Rng) -> None:
         """Cut the machine's power: kill the process, lose a random subset of the unsynced writes, and reset the clock."""
         if self._die("loses power"):
+            self.witness.on_power_loss()
             self.disk = self.disk.copy_after_power_cut(
                 disk_faults.survivors(self.disk.unsynced, rng)
             )
@@ -343,9 +403,21 @@ class Server:
         self._disk_errors.append(error)
         self._update_disk_hook()
 
+    def fail_store_read(self, on_fire: Callable[[], None]) -> None:
+        """Make the next read of the store fail that the running process makes to apply an entry."""
+
+        def fail(name: str) -> None:
+            if self.host is not None and self.host.is_applying:
+                self.disk.before_read, self.has_disk_error = None, True
+                on_fire()
+                raise OSError(f"IO error: while reading {name}")
+
+        self.disk.before_read = fail
+
     def clear_disk_errors(self) -> None:
         """Remove all injected disk faults, including a full disk."""
         self._disk_errors.clear()
+        self.disk.before_read = None
 
     def clear_trap(self) -> None:
         """Disarm the crash point trap, if one is set."""
@@ -422,12 +494,29 @@ class Server:
 
     def lose_disk(self) -> None:
         """Replace the disk with an empty one. The process must not be running."""
-        self.disk = MemoryDisk()
+        self.disk, self.witness = MemoryDisk(), Witness()
         self.is_newcomer = True
         self.is_damaged = False
         self.failure = None
         self.world.note(f"{self.name} has an empty disk")
+        if self.older_copy is None:
+            self.invariants.on_disk_lost(self.name)
+        self.older_copy = None
+
+    def roll_back(self, copy: OlderCopy) -> None:
+        """Kill the process, and replace the disk with an older copy of it. Until it is refused, the node counts as damaged."""
+        self.kill()
+        self._newest_disk = self.disk, self.witness
+        self.disk, self.witness = copy.disk, Witness()
+        self.older_copy, self.is_damaged = copy, True
+        self.world.note(f"{self.name} has an older copy of its disk")
         self.invariants.on_disk_lost(self.name)
+
+    def undo_rollback(self) -> None:
+        """Put back the disk that the node had before its rollback. The process must not be running."""
+        self.disk, self.witness = self._newest_disk
+        self.older_copy, self.is_damaged, self.failure = None, False, None
+        self.world.note(f"{self.name} has its newest disk again")
 
     def pause(self, duration: int) -> None:
         """Pause the process for `duration` nanoseconds, as SIGSTOP or a virtual machine migration does."""
@@ -475,13 +564,16 @@ class Server:
             return False
         self.world.note(f"{self.name} {how}")
         self.disk.before = None
+        if self.has_disk_error:
+            self.witness = Witness()  # a failed sync may have dropped any evidence
+        self.witness.on_process_end()
         self.trap = None
         self.has_disk_error = self._renamed_snapshot = False
         self.invariants.on_process_end(self)
         self.disturbed_at = self.world.now
         self.actor.kill()
         self.paused_until = 0
-        self.actor = self.node = self.http_adapter = self.engine = None
+        self.actor = self.node = self.http_adapter = self.engine = self.host = None
         calls, self.calls = self.calls, {}
         for _, hang_up, _ in calls.values():
             hang_up(None)

@@ -1,6 +1,6 @@
 """The product's Raft driver (`raft.engine`) and peer transport, running unchanged on simulated byte streams.
 
-Only the disk, the journal and the compactor are replaced, by those that every simulated node uses. Each outgoing message and
+Only the disk, the journal, the rollback guard and the compactor are replaced, by instrumented ones. Each outgoing message and
 each event is reported to the invariant checker.
 """
 
@@ -12,12 +12,10 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, Final, cast
 from unittest import mock
 
-from holdfast_coordinator.node import compaction
 from holdfast_coordinator.raft import Engine, resources
 from holdfast_coordinator.raft.core.messages import Append
 from holdfast_coordinator.raft.engine_config import EngineConfig
 from holdfast_coordinator.raft.errors import AdminRefused, EngineFailure
-from holdfast_coordinator.raft.snapshot.compaction import CompactionConfig
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.sim.net.addresses import url_of
@@ -28,7 +26,9 @@ from holdfast_jepsen.sim.node.message_engine import (
     SEGMENT_BYTES,
     InlineCompactor,
 )
+from holdfast_jepsen.sim.node.observed_guard import ObservedGuard
 from holdfast_jepsen.sim.node.observed_journal import ObservedJournal
+from holdfast_jepsen.sim.node.stores import read_whole_state
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator, Sequence
@@ -51,12 +51,6 @@ class StreamEngine(Engine):
 
     def __init__(self, server: Server, host: Host) -> None:
         settings, names = server.settings, (server.name, *server.peers)
-        compaction_config = CompactionConfig(
-            (),
-            compaction.serialize_limits(settings.limits),
-            after_entries=settings.compact_after,
-            keep_entries=settings.compact_keep,
-        )
         self._transport_rng = Rng(server.rng.bits(), "transport")
         super().__init__(
             EngineConfig(
@@ -73,7 +67,7 @@ class StreamEngine(Engine):
                 ),
                 bootstrap=not server.is_newcomer,
                 max_uncommitted_entries=settings.uncommitted_max,
-                compaction=compaction_config if settings.compact_after else None,
+                compaction=settings.compaction if settings.compact_after else None,
             ),
             host,
             clock=server.clock_seconds,
@@ -131,7 +125,7 @@ class StreamEngine(Engine):
         server = self.server
 
         class Directories:
-            open = partial(DataDirectory.open, disk=server.disk, new_id=server.new_id)
+            open = partial(DataDirectory.open, disk=server.file_system, new_id=server.new_id)
 
         journal = partial(
             ObservedJournal,
@@ -144,6 +138,7 @@ class StreamEngine(Engine):
             resources,
             DataDirectory=Directories,
             Journal=journal,
+            RollbackGuard=partial(ObservedGuard, server=server),
             Compactor=InlineCompactor,
             Kernel=server.settings.kernel_class,
         ):
@@ -243,9 +238,7 @@ class StreamEngine(Engine):
             _, reader = await self.open_backup()
         except AdminRefused:
             return None
-        with contextlib.closing(reader):
-            payload = reader.read(0, reader.info.length)
-        return reader.info.index, payload
+        return reader.info.index, read_whole_state(reader, self.server.settings.limits)
 
 
 class _CheckingReceiver:
@@ -269,5 +262,6 @@ class _CheckingReceiver:
                 self._server.invariants.report_violation(
                     f"{self._server.name} hears {messages} from {peer}, which has said something else"
                 )
+        self._server.witness.on_messages(peer, messages)
         self._inner.on_messages(peer, messages)
         self._server.invariants.after_event(self._server)

@@ -2,10 +2,167 @@
 
 from __future__ import annotations
 
-from typing import Final
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Final, cast
 
+from holdfast.table.stored_records import StoredRecords
+from holdfast_coordinator import backups
+from holdfast_coordinator.node.node_store import NodeStore
+from holdfast_coordinator.raft.membership.evidence import Evidence
+from holdfast_coordinator.raft.membership.rollback import RollbackGuard
+from holdfast_coordinator.raft.snapshot.attachments import AttachmentWriter
+from holdfast_coordinator.raft.snapshot.snapshots import SnapshotStore
+from holdfast_coordinator.store.database import Database
+from holdfast_coordinator.store.history import HistoryArchive
+from holdfast_coordinator.store.records import RocksRecordStore
+from holdfast_jepsen.nemesis import schedule
+from holdfast_jepsen.sim.checker.stores import StoreChecker
+from holdfast_jepsen.sim.nemesis.machines import STORE_CRASH, STORE_READ_ERROR
+from holdfast_jepsen.sim.node.message_engine import MessageEngine
+from holdfast_jepsen.sim.node.stores import StoreSettings
+from holdfast_jepsen.sim.node.stream_engine import StreamEngine
 from holdfast_jepsen.sim.options import RunOptions
+from holdfast_jepsen.sim.pace import STRETCH
 from holdfast_jepsen.sim.probes import Probe
+from holdfast_jepsen.sim.workload.records import RecordsWorkload
+from holdfast_jepsen.units import MILLISECOND
+from holdfast_jepsen.workload.once import ONCE
 
-PROBES: Final[tuple[Probe, ...]] = ()
-SCENARIOS: Final[dict[str, RunOptions]] = {}
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from holdfast_jepsen.rng import Rng
+    from holdfast_jepsen.sim.cluster import Cluster
+    from holdfast_jepsen.sim.node.interfaces import Engine
+    from holdfast_jepsen.sim.node.server import NodeSettings
+
+STORE_THRESHOLDS: Final = {
+    "SNAPSHOT_CHUNK_BYTES": 3_000,
+    "PIECE_BYTES": 5_000,
+    "STEP_ITEMS": 40,
+    "EVENT_BLOCK_RECORDS": 7,
+    "EVENT_BLOCK_KEYS": 20,
+    "OPERATIONS_PER_ENTRY_MAX": 8,
+    "ENTRY_BYTES_MAX": 700,
+    "READ_AHEAD_RECORDS": 2,
+    "CHANGES_BEFORE_SNAPSHOT": 8,
+    "SMALL_FILE_BYTES": 600,
+    "SEGMENT_BLOCKS_MAX": 9,
+    "BLOCKS_PER_WRITE": 2,
+    "WRITE_BATCH_ITEMS": 3,
+    "PROBES_PER_STEP": 2,
+}
+
+
+def _use_stores(
+    engine_class: type[Engine], store: StoreSettings
+) -> Callable[[NodeSettings], NodeSettings]:
+    return lambda drawn: replace(
+        drawn,
+        engine_class=engine_class,
+        store=store,
+        compact_after=40,
+        compact_keep=1,
+        uncommitted_max=1024,
+        limits=replace(drawn.limits, trail_blocks_max=3, trail_bytes_max=4_000, unclean_max=4),
+    )
+
+
+def _start_store_workloads(cluster: Cluster, rng: Rng) -> None:
+    RecordsWorkload(cluster, rng).start()
+    StoreChecker(cluster, rng).start()
+
+
+def _in_turn(gap_ms: int, *kinds: str) -> Callable[..., list[schedule.Fault]]:
+    """Return a generator of faults that takes `kinds` in turn, about `gap_ms` apart, so that every run has each of them."""
+
+    def draw(rng: Rng, begin: int, end: int, pace: int) -> list[schedule.Fault]:
+        gap = gap_ms * MILLISECOND * pace
+        return [
+            schedule.Fault(
+                at + rng.below(gap), kinds[turn % len(kinds)], rng.between(1, gap), rng.bits()
+            )
+            for turn, at in enumerate(range(begin, end - gap, gap))
+        ]
+
+    return draw
+
+
+def _build_store_scenario(
+    engine_class: type[Engine], store: StoreSettings, **more: Any
+) -> RunOptions:
+    return RunOptions(
+        settings=_use_stores(engine_class, store),
+        size=3,
+        pace=STRETCH,
+        model_checked_share=1.0,
+        parameters=lambda drawn, rng: replace(drawn, clients=2, think_ms=(100, 500)),
+        on_start=_start_store_workloads,
+        **more,
+    )
+
+
+SCENARIOS: Final[dict[str, RunOptions]] = {
+    "store-generations": _build_store_scenario(
+        MessageEngine,
+        StoreSettings(retention_ms=5_000 * STRETCH),
+        workload=ONCE,
+        kinds=("wall-jump",),
+        thresholds={**STORE_THRESHOLDS, "EXPIRIES_PER_ENTRY": 0, "EXPIRIES_PER_MS": 0},
+        more_faults=_in_turn(1_500, "lost-chunks", "hand-over", "kill", STORE_READ_ERROR),
+    ),
+    "store-crashes": _build_store_scenario(
+        StreamEngine,
+        StoreSettings(bytes_max=20_000),
+        workload="done",
+        kinds=(STORE_CRASH,),
+        thresholds=STORE_THRESHOLDS,
+        more_faults=_in_turn(2_000, "isolate", "power", "disk-full", "power", "write-error"),
+    ),
+    "rollbacks": RunOptions(
+        settings=lambda drawn: replace(drawn, engine_class=StreamEngine),
+        size=3,
+        pace=STRETCH,
+        kinds=(schedule.ROLLBACK,),
+        parameters=lambda drawn, rng: replace(drawn, clients=2, crowd=0),
+        more_faults=_in_turn(1_100, "kill", "reset", "power", "isolate-leader", "reset"),
+    ),
+}
+
+
+def _has_unstored(records: StoredRecords, store: Any, *, deletion: bool) -> bool:
+    """Return whether a key that `store` has was deleted, or else replaced, after the store's last entry."""
+    return isinstance(store, RocksRecordStore) and any(
+        write > store.writes
+        and (data is None) == deletion
+        and key.encode() in cast("Any", store)._records._rocks._items
+        for key, (write, data) in records._changes.items()
+    )
+
+
+PROBES: Final[tuple[Probe, ...]] = (
+    Probe("a record is deleted while its store is written", StoredRecords, "attach_store",
+          before=lambda records, store: _has_unstored(records, store, deletion=True)),
+    Probe("a record is replaced while its store is written", StoredRecords, "attach_store",
+          before=lambda records, store: _has_unstored(records, store, deletion=False)),
+    Probe("a record is dropped by the store's index", StoredRecords, "_remove",
+          before=lambda records, kind, summary: summary.key not in records._changes),
+    Probe("a read of the store fails", NodeStore, "_report_damage"),
+    Probe("a store is received from the leader", AttachmentWriter, "verify_and_close",
+          before=lambda writer: writer._directory is not None and writer._directory.parts[0].endswith(".tmp")),
+    Probe("a start finds an unfinished store", SnapshotStore, "remove_temporary_files",
+          before=lambda files: sum(name.startswith("store-") for name in files._files.list_files()) > 1),
+    Probe("a history search reads the archive", HistoryArchive, "_read_block"),
+    Probe("the history is pruned", Database, "delete_range"),
+    Probe("a backup with a store is restored", backups, "_copy_store"),
+    Probe("a handshake exposes a lost run", Evidence, "find_loss",
+          after=lambda loss, *_: loss and loss.startswith("a run")),
+    Probe("a handshake exposes a lost term or vote", Evidence, "find_loss",
+          after=lambda loss, *_: loss and loss.startswith(("term", "a vote"))),
+    Probe("a handshake exposes lost entries", Evidence, "find_loss",
+          after=lambda loss, *_: loss and loss.startswith("log entry")),
+    Probe("an excluded node meets another peer", RollbackGuard, "check_self",
+          before=lambda guard, *_: guard.is_rolled_back),
+    Probe("a refused node returns with its newest disk", RollbackGuard, "on_peer_accepted",
+          before=lambda guard, peer, directory, _: guard.is_refused(peer, directory)),
+)  # fmt: skip

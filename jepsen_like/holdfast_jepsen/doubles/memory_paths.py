@@ -1,0 +1,162 @@
+"""Subdirectories on the in-memory disk, behind the part of `pathlib`, `os` and `shutil` that a snapshot's attachments use.
+
+A subdirectory is an inode with its own names. Like a file, it is volatile until its parent is synced, and keeps its contents when
+it is renamed.
+"""
+
+from __future__ import annotations
+
+import errno
+import fnmatch
+import io
+import os
+from dataclasses import dataclass
+from pathlib import Path
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any
+
+from holdfast_jepsen.doubles.memory_disk import Link, MemoryDirectory, MemoryDisk
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+
+@dataclass(frozen=True, slots=True)
+class TreeDisk:
+    """A view of an in-memory disk whose directories can have subdirectories."""
+
+    disk: MemoryDisk
+
+    def open_directory(self, path: Path) -> TreeDirectory:
+        """Open the top-level directory at `path`, creating it if necessary."""
+        self.disk.open_directory(path)
+        return TreeDirectory(MemoryPath(self.disk, path))
+
+
+class TreeDirectory(MemoryDirectory):
+    """An existing directory whose `path` is a `MemoryPath`. It replaces `OsDirectory`."""
+
+    path: Any
+
+    def __init__(self, path: MemoryPath) -> None:
+        super().__init__(path.disk, path.resolve_directory())
+        self.path = path
+
+
+class PathText(str):
+    """The text of a `MemoryPath`. It keeps the path, and so the disk, for a library that takes only text."""
+
+    __slots__ = ("path",)
+    path: MemoryPath
+
+
+@dataclass(frozen=True, slots=True)
+class MemoryPath:
+    """A path at or below the top-level directory `root` of an in-memory disk, with methods named after those of `Path`."""
+
+    disk: MemoryDisk
+    root: Path
+    parts: tuple[str, ...] = ()
+
+    def __truediv__(self, name: str) -> MemoryPath:
+        return MemoryPath(self.disk, self.root, (*self.parts, *name.split("/")))
+
+    def __lt__(self, other: MemoryPath) -> bool:
+        return self.parts < other.parts
+
+    def __str__(self) -> str:
+        text = PathText("/".join((str(self.root), *self.parts)))
+        text.path = self
+        return text
+
+    @property
+    def name(self) -> str:
+        """Return the last component."""
+        return self.parts[-1]
+
+    @property
+    def parent(self) -> MemoryPath:
+        """Return the path without its last component."""
+        return MemoryPath(self.disk, self.root, self.parts[:-1])
+
+    def resolve_directory(self) -> Path:
+        """Return the key under which the disk keeps this directory's names, or raise `FileNotFoundError`."""
+        key = self.root
+        for part in self.parts:
+            found = self.disk.find_subdirectory(key, part)
+            if found is None:
+                raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(self))
+            key = found
+        return key
+
+    def is_dir(self) -> bool:
+        """Return whether this is an existing directory."""
+        try:
+            self.resolve_directory()
+        except FileNotFoundError:
+            return False
+        return True
+
+    def exists(self) -> bool:
+        """Return whether the parent directory exists and has this name."""
+        return self.parent.is_dir() and self.name in TreeDirectory(self.parent).list_files()
+
+    def mkdir(self, mode: int = 0, *, exist_ok: bool = False) -> None:
+        """Create this directory, without syncing its parent. `mode` is ignored."""
+        del mode
+        if not self.exists():
+            self.disk.create_subdirectory(self.parent.resolve_directory(), self.name)
+        elif not exist_ok:
+            raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(self))
+
+    def iterdir(self) -> Iterator[MemoryPath]:
+        """Iterate over the directory's entries, sorted by name."""
+        return (self / name for name in TreeDirectory(self).list_files())
+
+    def glob(self, pattern: str) -> list[MemoryPath]:
+        """Return the directory's entries whose names match `pattern`."""
+        return [self / name for name in fnmatch.filter(TreeDirectory(self).list_files(), pattern)]
+
+    def stat(self) -> SimpleNamespace:
+        """Return the file's status, which has only `st_size`."""
+        return SimpleNamespace(st_size=TreeDirectory(self.parent).open(self.name).size())
+
+    def read_bytes(self) -> bytes:
+        """Return the file's contents."""
+        file = TreeDirectory(self.parent).open(self.name)
+        return file.read(0, file.size())
+
+    def write_bytes(self, data: bytes) -> None:
+        """Create or replace the file, without syncing it."""
+        TreeDirectory(self.parent).create(self.name).write(0, data)
+
+    def open(self, mode: str, buffering: int = -1) -> _OpenFile:
+        """Open the file for reading. It stays readable after its removal."""
+        del mode, buffering
+        return _OpenFile(self.read_bytes())
+
+    def unlink(self) -> None:
+        """Remove this file, or this directory with its contents, without syncing the parent."""
+        TreeDirectory(self.parent).remove(self.name)
+
+
+class _OpenFile(io.BytesIO):
+    def fileno(self) -> Any:
+        return self
+
+
+def pread(file: io.BytesIO, length: int, offset: int) -> bytes:
+    """Read from the `fileno` of an opened `MemoryPath`, as `os.pread` does."""
+    return file.getvalue()[offset : offset + length]
+
+
+def copy(old: MemoryPath, new: MemoryPath) -> None:
+    """Copy a file, without syncing the copy."""
+    new.write_bytes(old.read_bytes())
+
+
+def link(old: MemoryPath, new: MemoryPath) -> None:
+    """Create a hard link, without syncing its directory."""
+    inode = TreeDirectory(old.parent).open(old.name).inode
+    new.disk.count_operation("create", new.name)
+    new.disk.apply_unsynced_change(Link(new.parent.resolve_directory(), new.name, inode))

@@ -1,0 +1,108 @@
+"""The product's rollback guard, instrumented to check its evidence and its verdicts.
+
+* A node presents all the evidence that it must have (`witness`).
+* A node whose disk is intact never excludes itself.
+* An older copy of a data directory completes no handshake. The product promises this only for peers with evidence, so the
+  copy's connections to other peers break until it has excluded itself.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, cast
+
+from holdfast_coordinator.raft.membership.rollback import RollbackGuard
+from holdfast_coordinator.raft.transport.frames import ConnectionRejected
+
+if TYPE_CHECKING:
+    from holdfast_coordinator.raft.membership.rollback import RunIntroduction
+    from holdfast_jepsen.sim.node.server import Server
+    from holdfast_jepsen.sim.node.witness import Promises
+
+
+class ObservedGuard(RollbackGuard):
+    """A rollback guard that reports to its server's witness and to the invariant checker."""
+
+    def __init__(self, *args: Any, server: Server, **options: Any) -> None:
+        self._server = server
+        self._report = server.invariants.report_violation
+        super().__init__(*args, **options)
+        server.run_number = self._runs.current.boot
+
+    @property
+    def _is_running(self) -> bool:
+        engine = self._server.engine
+        return engine is not None and engine.failure is None
+
+    def _find_older_copy(self, peer: str, directory: str) -> Server | None:
+        other = cast("Server | None", self._server.invariants.servers.get(peer))
+        copy = None if other is None else other.older_copy
+        return other if copy is not None and copy.directory == directory else None
+
+    def build_introduction(self, peer: str, directory: str) -> RunIntroduction:
+        """Check the evidence that the node presents, or raise `ConnectionRejected` if it need not expose an older copy."""
+        server = self._server
+        introduction, promises = super().build_introduction(peer, directory), None
+        if not server.is_damaged:
+            promises = server.witness.find(peer, directory)
+        evidence = introduction.evidence
+        if promises is not None and not (evidence and promises.are_covered_by(evidence)):
+            self._report(f"{server.name} presents {evidence} to {peer}, but has heard {promises}")
+        other = self._find_older_copy(peer, directory)
+        if other is not None and not must_refuse(other, promises):
+            raise ConnectionRejected("simulated partition")
+        return introduction
+
+    def check_self(self, peer: str, theirs: RunIntroduction) -> None:
+        """Check that the node excludes itself only if it has lost data."""
+        super().check_self(peer, theirs)
+        server = self._server
+        if not self.is_rolled_back:
+            return
+        if server.older_copy is not None:
+            server.older_copy.is_excluded |= self._is_running
+        elif not server.is_damaged:
+            self._report(f"{server.name} is intact, but excludes itself on {theirs} from {peer}")
+
+    def on_peer_accepted(self, peer: str, directory: str, theirs: RunIntroduction) -> bool:
+        """Check that an older copy accepts no peer and that an accepted peer is not listed as refused, and record its run."""
+        server = self._server
+        if server.older_copy is not None:
+            self._report(f"{server.name} runs on an older copy of its disk, but joins {peer}")
+        if not super().on_peer_accepted(peer, directory, theirs):
+            return False
+        if self.is_refused(peer, directory):
+            self._report(f"{server.name} accepts {peer}, but still lists it as rolled back")
+        server.witness.on_accepted(peer, directory, theirs.run, self._registry.members)
+        return True
+
+    @property
+    def stored_commit_index(self) -> int:
+        """Return the index that the node reports to its peers, and check that its disk has that entry."""
+        index = super().stored_commit_index
+        if index > self._journal.durable_index:
+            self._report(f"{self._server.name} reports entry {index}, which its disk lacks")
+        return index
+
+    def on_progress_report(self, peer: str, stored_commit_index: int) -> None:
+        """Pass a peer's report to the guard and to the witness."""
+        super().on_progress_report(peer, stored_commit_index)
+        if self._is_running:
+            self._server.witness.on_progress(peer, stored_commit_index)
+
+    def on_peer_disconnected(self) -> None:
+        """Pass a disconnection to the guard and to the witness."""
+        super().on_peer_disconnected()
+        if self._is_running:
+            self._server.witness.on_written()
+
+
+def must_refuse(server: Server, promises: Promises | None) -> bool:
+    """Return whether the older copy on which `server` runs must fail a handshake with a peer that has heard `promises`."""
+    copy, journal = server.older_copy, server.engine and server.engine.journal
+    assert copy is not None
+    if copy.is_excluded:
+        return True
+    if promises is None or not journal:
+        return False
+    has_voted = journal.getVotedForNodeId() is not None
+    return promises.exceed(copy.run_number, journal.getCurrentTerm(), has_voted, journal[-1][1])

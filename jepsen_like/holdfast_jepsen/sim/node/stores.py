@@ -1,0 +1,106 @@
+"""Runs the product's store generations and snapshot attachments on the in-memory disk.
+
+Only the libraries below them are replaced: RocksDB, and the file functions of `os` and `shutil`. So the files of a store suffer
+the same power cuts, disk errors and corruption as the journal.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from dataclasses import dataclass
+from pathlib import Path
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, Final, cast
+from unittest import mock
+
+from holdfast.table import Machine
+from holdfast_coordinator.raft.membership.configuration import split_snapshot_payload
+from holdfast_coordinator.raft.snapshot import attachments, compactor, snapshots
+from holdfast_coordinator.raft.storage import disk
+from holdfast_coordinator.store import database, history
+from holdfast_coordinator.store.generation import StoreGeneration
+from holdfast_jepsen.doubles import memory_paths, memory_rocksdb
+from holdfast_jepsen.doubles.memory_disk import MemoryDisk
+from holdfast_jepsen.doubles.memory_paths import MemoryPath, TreeDirectory, TreeDisk
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from holdfast.table import Limits
+
+CLUSTER: Final = "simulated"
+DISK_BYTES: Final = 1 << 30
+
+
+@dataclass(frozen=True, slots=True)
+class StoreSettings:
+    """The settings of a node that keeps its records and history in a store."""
+
+    retention_ms: int = history.DEFAULT_RETENTION_MS
+    bytes_max: int = history.DEFAULT_BYTES_MAX
+    """The size budget of the history."""
+
+
+def _create_inline_thread(
+    target: Callable[..., None], args: tuple[Any, ...] = (), *, daemon: bool
+) -> SimpleNamespace:
+    del daemon
+    return SimpleNamespace(start=lambda: target(*args))
+
+
+@contextlib.contextmanager
+def simulated_stores() -> Iterator[None]:
+    """Make the product keep stores on in-memory disks, for the duration of the context."""
+    files = SimpleNamespace(
+        copy=memory_paths.copy,
+        rmtree=MemoryPath.unlink,
+        disk_usage=lambda path: SimpleNamespace(total=DISK_BYTES),
+    )
+    directories = {"OsDirectory": TreeDirectory, "remove_tree_slowly": MemoryPath.unlink}
+    with (
+        mock.patch.multiple(
+            attachments,
+            disk=SimpleNamespace(**{**vars(disk), **directories}),
+            os=SimpleNamespace(link=memory_paths.link, pread=memory_paths.pread, SEEK_END=2),
+            shutil=files,
+            threading=SimpleNamespace(Thread=_create_inline_thread),
+        ),
+        mock.patch.object(compactor, "OsDirectory", TreeDirectory),
+        mock.patch.object(database, "rocksdict", memory_rocksdb.LIBRARY),
+        mock.patch.object(history, "shutil", files),
+    ):
+        yield
+
+
+def write_backup(info: snapshots.SnapshotInfo, stream: bytes) -> Path:
+    """Return a backup file, on a disk of its own, with a snapshot's payload and attachments."""
+    has_attachments = stream.startswith(attachments.MAGIC)
+    header = snapshots.SnapshotHeader(info, CLUSTER, False, has_attachments)
+    path = TreeDisk(MemoryDisk()).open_directory(Path("/backups")).path / "backup"
+    path.write_bytes(snapshots.encode_header(header) + stream)
+    return cast("Path", path)
+
+
+def download_backup(reader: snapshots.SnapshotReader) -> Path:
+    """Read a snapshot to its end, close it, and return it as a backup file."""
+    stream = b""
+    with contextlib.closing(reader):
+        while piece := reader.read(len(stream), reader.info.length - len(stream)):
+            stream += piece
+    return write_backup(reader.info, stream)
+
+
+def load_backup(path: Path, limits: Limits) -> Machine:
+    """Verify a backup file, and return its lock table with a copy of its store attached."""
+    manifest, payload = attachments.split_manifest(snapshots.read_verified_snapshot(path)[1])
+    machine = Machine.restore(split_snapshot_payload(payload)[1], limits)
+    if manifest:
+        directory = path.parent / f"store-{len(list(path.parent.iterdir()))}"
+        attachments.extract_attachments(path, manifest, directory)
+        StoreGeneration(directory).attach_to(machine)
+    return machine
+
+
+def read_whole_state(reader: snapshots.SnapshotReader, limits: Limits) -> bytes:
+    """Read a snapshot as a backup, and return its lock table as a payload that needs no store."""
+    return load_backup(download_backup(reader), limits).snapshot()
