@@ -224,13 +224,10 @@ def test_restored_state_must_not_reuse_tokens_or_revisions() -> None:
     """The backup as it is would grant tokens, and tell revisions, a second time."""
     machine = used_machine()
     before = restore._verify_event_log(machine.event_log)
-    seen = cluster(leader="n1")
-    restore._check_continuity(seen, machine, before, 2)
-    assert [each.split()[0] for each in seen.invariants.violations] == ["revision", "token"]
-    seen = cluster(leader="n1")
+    found = restore._check_continuity(machine, before, 2)
+    assert [each.split()[0] for each in found] == ["revision", "token"]
     begin_incarnation(machine, 1, keep_holds=True)
-    restore._check_continuity(seen, machine, before, 2)
-    assert seen.invariants.violations == []
+    assert list(restore._check_continuity(machine, before, 2)) == []
 
 
 def test_broken_history_hash_chain_after_restore_is_violation() -> None:
@@ -238,8 +235,5 @@ def test_broken_history_hash_chain_after_restore_is_violation() -> None:
     machine = used_machine()
     before, head = restore._verify_event_log(machine.event_log)
     begin_incarnation(machine, 1, keep_holds=True)
-    seen = cluster(leader="n1")
-    restore._check_continuity(seen, machine, (before, "0" * len(head)), 2)
-    assert seen.invariants.violations == [
-        "the history of the restored cluster is not linked to the one before"
-    ]
+    found = restore._check_continuity(machine, (before, "0" * len(head)), 2)
+    assert list(found) == ["the history is not linked to the one before"]

@@ -36,7 +36,9 @@ KIND_VARIANTS = {
 VARIANT_PROBABILITY = 0.25
 SUSPENSION_NS_MIN = 4 * SECOND
 """The minimum length of a machine suspension in nanoseconds, which exceeds the peers' connection timeout and most leases."""
-DISK_LOSS_KINDS = ("wipe", "bit-flip", "truncate")
+ROLLBACK = "rollback"
+"""The fault kind that restarts a node on an older copy of its disk, which `sim.nemesis.rollback` injects."""
+DISK_LOSS_KINDS = ("wipe", "bit-flip", "truncate", ROLLBACK)
 """The fault kinds after which a node's disk is replaced. They need three or more voters, so that the others form a majority."""
 MEMBERSHIP_KINDS = ("add-member", "remove-member")
 """The fault kinds that change the Raft membership, which `sim.nemesis.membership` injects."""
@@ -47,6 +49,7 @@ KINDS = (
     *(kind for kinds in KIND_VARIANTS.values() for kind in kinds),
     *MEMBERSHIP_KINDS,
     LIMIT_CHANGE,
+    ROLLBACK,
 )
 OUTAGES = (
     "slow-leader-disk", "slow-follower-disk", "slow-disks", "hung-leader-disk", "hung-follower-disk",

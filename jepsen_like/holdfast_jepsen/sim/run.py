@@ -44,6 +44,7 @@ from holdfast_jepsen.sim.net import codec, http_stack
 from holdfast_jepsen.sim.net.proxy import PROXIES
 from holdfast_jepsen.sim.node.message_engine import MessageEngine
 from holdfast_jepsen.sim.node.server import NodeSettings
+from holdfast_jepsen.sim.node.stores import simulated_stores
 from holdfast_jepsen.sim.node.stream_engine import StreamEngine
 from holdfast_jepsen.sim.options import RunOptions
 from holdfast_jepsen.sim.workload import random_operations
@@ -59,6 +60,7 @@ from holdfast_jepsen.workload import redis_transactions
 if TYPE_CHECKING:
     from collections import Counter
     from collections.abc import Callable, Iterable, Iterator
+    from pathlib import Path
 
     from holdfast_jepsen.history.history import Operation
 
@@ -214,6 +216,7 @@ def _run(seed: int, run_options: RunOptions, keep_trace: bool, faults: int) -> R
     pace = 1 if is_outage else run_options.pace or paces.draw(Rng(seed, "pace"))
     faults *= OUTAGE_STRETCH if is_outage else pace
     with contextlib.ExitStack() as stack:
+        stack.enter_context(simulated_stores())
         if not is_outage:
             stack.enter_context(paces.scale_periods(pace))
             drawn = sizes.draw(Rng(seed, "sizes"), run_options.thresholds)
@@ -254,7 +257,8 @@ def _build_cluster(
         uncommitted_max=Rng(seed, "uncommitted").choice((1, 3, 1024)),
         steps_per_turn=Rng(seed, "steps").choice((1, 8, 512)),
     )
-    if not planned & set(NEEDS_MESSAGES) and Rng(seed, "wired").chance(STREAM_ENGINE_SHARE):
+    stream_share = 1.0 if schedule.ROLLBACK in planned else STREAM_ENGINE_SHARE
+    if not planned & set(NEEDS_MESSAGES) and Rng(seed, "wired").chance(stream_share):
         settings = replace(settings, engine_class=StreamEngine)
     if planned & set(NEEDS_SNAPSHOTS):
         settings = replace(settings, compact_after=settings.compact_after or 300, compact_keep=1)
@@ -351,9 +355,7 @@ def _run_phases(seed: int, run_options: RunOptions, world: World, faults: int) -
     return _check_run(seed, cluster, nemesis, plan, phases, final_check)
 
 
-def _restore(
-    cluster: Cluster, backup: restore.Backup, seed: int, rng: Rng, settings: NodeSettings
-) -> None:
+def _restore(cluster: Cluster, backup: Path, seed: int, rng: Rng, settings: NodeSettings) -> None:
     """Restore a new cluster from `backup`, and check that a client acquires every key there with higher tokens than before."""
     new = restore.restore_cluster(cluster, backup, seed, rng, settings)
     _start_background_workloads(new, seed)
