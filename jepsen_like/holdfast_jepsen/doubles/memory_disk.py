@@ -147,6 +147,18 @@ class MemoryDisk:
             found += [(path, name)] if below is None else self.list_tree(below)
         return found
 
+    def is_durable(self, path: Path, name: str) -> bool:
+        """Return whether a file, or a subdirectory with all its contents, would survive a power cut unchanged."""
+        inode, below = self._seen.names[path][name], self.find_subdirectory(path, name)
+        return (
+            self._safe.names[path].get(name) == inode
+            and self._safe.bytes[inode] == self._seen.bytes[inode]
+            and (
+                below is None
+                or all(self.is_durable(below, each) for each in self._seen.names[below])
+            )
+        )
+
     # Crashes.
 
     def copy_after_process_kill(self) -> MemoryDisk:
@@ -197,6 +209,15 @@ class MemoryDisk:
     def file_contents(self, path: Path, name: str) -> bytes:
         """Return a file's contents, including unsynced writes."""
         return bytes(self._seen.bytes[self._seen.names[path][name]])
+
+    def read_worst_case(self, path: Path, name: str) -> bytes:
+        """Return a file's durable contents, with zeros wherever a power cut could tear an unsynced write."""
+        inode = self._seen.names[path][name]
+        data = bytearray(self._safe.bytes.get(inode, b""))
+        for effect in self.unsynced:
+            if isinstance(effect, Write) and effect.inode == inode:
+                data[effect.offset : effect.offset + len(effect.data)] = bytes(len(effect.data))
+        return bytes(data)
 
     def corrupt_file(self, path: Path, name: str, data: bytes) -> None:
         """Overwrite a file's cached and durable contents to simulate corruption."""

@@ -90,8 +90,10 @@ class Rdict:
     def __init__(self, path: PathText, options: Any, **more: Any) -> None:
         del options, more
         self._path = path.path
-        self._path.mkdir(exist_ok=True)
-        self._files = list(self._path.iterdir())
+        if not self._path.exists():
+            self._path.mkdir()
+            (self._path / "CURRENT").write_bytes(b"")
+        self._files = self._path.glob("*.sst")
         self._items: dict[bytes, bytes] = {}
         for file in self._files:
             self._apply(_read_table(file))
@@ -141,6 +143,7 @@ class Rdict:
         while is_merged and self._files:
             self._files.pop().unlink()
         self._files.append(file)
+        (self._path / "CURRENT").write_bytes(file.name.encode())  # changes, but keeps its size
         self._unflushed.clear()
 
     def compact_range(self, start: bytes, end: bytes) -> None:

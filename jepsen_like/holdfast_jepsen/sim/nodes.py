@@ -136,6 +136,8 @@ class Nodes:
 
     def _admit_refused_nodes(self) -> None:
         """Admit every node that the leader refuses, as `holdfast replace-node` does, and repeat periodically."""
+        for server in self.servers:
+            self._check_admitted_vote(server)
         leader = self.leader
         if leader is not None and leader.actor is not None and leader.engine is not None:
             engine = leader.engine
@@ -143,3 +145,13 @@ class Nodes:
             for name, directory in sorted(refused.items()):
                 engine.admit(name, directory)
         self.world.after(SECOND * self.world.pace, self._admit_refused_nodes)
+
+    def _check_admitted_vote(self, server: Server) -> None:
+        """Check that an admitted node would not vote in the term of its admission, in which its lost disk may have voted."""
+        registry = server.engine and server.engine.peer_registry
+        own = registry and registry.known.get(server.name)
+        term = own and self.invariants.committed.get(own.admission)
+        if registry and term and registry.may_vote(term):
+            self.invariants.report_violation(
+                f"{server.name} may vote in term {term}, in which it was admitted"
+            )

@@ -79,7 +79,7 @@ SIZES: Final[tuple[tuple[tuple[ModuleType, ...], str, tuple[int, ...]], ...]] = 
     ((stored_records,), "READ_AHEAD_RECORDS", (1, 3, SHIPPED)),
     ((stored_records,), "ABSENT_KEYS_MAX", (16, SHIPPED)),
     ((node,), "CHANGES_BEFORE_SNAPSHOT", (8, SHIPPED)),
-    ((attachments,), "SMALL_FILE_BYTES", (0, 600, SHIPPED)),
+    ((attachments,), "SMALL_FILE_BYTES", (600, SHIPPED)),
     ((database,), "WRITE_BATCH_ITEMS", (1, 3, SHIPPED)),
     ((history_writer,), "SEGMENT_BLOCKS_MAX", (1, 9, SHIPPED)),
     ((history_writer,), "BLOCKS_PER_WRITE", (2, SHIPPED)),

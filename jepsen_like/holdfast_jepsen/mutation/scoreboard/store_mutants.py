@@ -1,4 +1,4 @@
-"""Mutants of the stored records and of the replicated limits."""
+"""Mutants of the stored records, the store's files, the rollback evidence and the replicated limits."""
 
 from __future__ import annotations
 
@@ -9,12 +9,16 @@ from holdfast.table.history import HoldAndSessionEndHistory
 from holdfast.table.record_store import DONE
 from holdfast.table.state import State
 from holdfast.table.stored_records import StoredRecords
+from holdfast_coordinator.raft.snapshot.attachments import AttachmentWriter
+from holdfast_coordinator.raft.storage.run_history import RunHistory
+from holdfast_coordinator.store.history_writer import HistoryWriter
 from holdfast_jepsen.mutation.scoreboard.once_mutants import AttributeMutant
 from holdfast_jepsen.nemesis.schedule import LIMIT_CHANGE
 
 _replace_limits = limit_rules.replace_limits
 _attach_store = StoredRecords.attach_store
 _decode_state = snapshot.decode_state
+_drop_expired_segments = HistoryWriter._drop_expired_segments
 
 
 def _drop_excess_done_records(state: Any, limits: Any) -> Any:
@@ -51,6 +55,28 @@ def _attach_with_stale_absences(records: Any, store: Any) -> None:
     _attach_store(records, store)
     records._absent = absent
 
+
+def _prune_by_wall_clock(writer: Any, cluster_cutoff_ms: int, wall_cutoff_ms: int) -> None:
+    del cluster_cutoff_ms
+    _drop_expired_segments(writer, 1 << 62, wall_cutoff_ms)
+
+
+def _lacks_boot_number(history: Any, boot: int, run_id: bytes) -> bool:
+    del run_id
+    return all(run.boot != boot for run in history.runs)
+
+
+IN_SCENARIOS: Final = (
+    ("store-generations", AttributeMutant("switch-revives-record", "a switch of the store forgets the deletions made while it was written",
+           StoredRecords, "attach_store", _attach_without_deletions)),
+    ("store-generations", AttributeMutant("pruned-by-wall-clock", "a wall clock that jumps ahead prunes the history",
+           HistoryWriter, "_drop_expired_segments", _prune_by_wall_clock)),
+    ("store-crashes", AttributeMutant("received-store-unsynced", "the directories of a received store are not synced",
+           AttachmentWriter, "verify_and_close", AttachmentWriter.close)),
+    ("rollbacks", AttributeMutant("run-id-ignored", "a rolled-back directory regains a lost run by restarting",
+           RunHistory, "lacks", _lacks_boot_number)),
+)  # fmt: skip
+"""The mutants that one scenario of `sim.reach.storage` must expose, each after the name of that scenario."""
 
 KINDS: Final = (LIMIT_CHANGE, "kill", "crash-client")
 SIMULATED: Final = (

@@ -2,7 +2,7 @@
 
 * A history search finds exactly the model's events from the horizon on, and an export from there verifies.
 * The horizon passes no event within the retention, unless the size budget is used up, which the archive then says.
-* Old snapshots, stores and temporary files are removed.
+* A snapshot fails only after a disk error. Old snapshots, stores and temporary files are removed.
 * A restore keeps the records and the history.
 
 `sim.node.observed_host` checks the records after each switch to a new generation.
@@ -10,7 +10,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from holdfast import verifying
 from holdfast.protocol.export import export_event_log
@@ -68,6 +68,9 @@ class StoreChecker:
         assert settings.store is not None
         events = self._model.event_log[: log.last_revision]
         yield from check_files(server.disk.open_directory(DATA_DIR).list_files())
+        compactor = cast("Any", server.engine).compactor
+        if compactor is not None and compactor.stats.failed and not server.has_disk_error:
+            yield "a snapshot has failed, although the disk has not"
         yield from check_retention(machine, events, settings.store)
         if kept := events[log.find_horizon()[0] - 1 :]:
             for _ in range(SEARCHES_PER_CHECK):

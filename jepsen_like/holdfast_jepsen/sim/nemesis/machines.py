@@ -34,7 +34,7 @@ TRAP_LIFETIME = 4 * SECOND
 LONG_PAUSE_SHARE = 0.25
 """The share of the pauses at a crash point that last as long as a machine suspension."""
 WALL_JUMP_MS = 7 * 24 * 3600 * 1000
-STORE_CRASH, STORE_READ_ERROR = "crash-in-store", "store-read-error"
+STORE_CRASH, STORE_READ_ERROR, STORE_STALL = "crash-in-store", "store-read-error", "stalled-store"
 """The kinds of fault that need a node with a store."""
 
 
@@ -64,6 +64,7 @@ class MachineFaults:
             ROLLBACK: self._rollbacks.inject,
             STORE_CRASH: self._crash_in_store,
             STORE_READ_ERROR: self._fail_store_read,
+            STORE_STALL: self._stall_store,
             "skew": self._skew,
             "strobe": self._strobe,
             "skew-client": self._skew_client,
@@ -187,6 +188,32 @@ class MachineFaults:
         call, steps_max = rng.choice((("create", 60), ("rename", 5), ("rename", 15)))
         server.set_disk_error(disk_faults.CrashInStore(call, rng.below(steps_max), die))
         return None
+
+    def _stall_store(self, fault: Fault, rng: Rng) -> bool:
+        """Stall a follower's next snapshot, and cut the follower off until it needs the leader's, which then overtakes its own."""
+        del fault
+        cluster, second = self._cluster, SECOND * self._world.pace
+        server = rng.choice([each for each in cluster.servers if each is not cluster.leader])
+        server.subprocesses.stalled_until = self._world.now + 5 * second // 2
+
+        def cut_off(is_cut: bool, link: tuple[str, str]) -> None:
+            if not is_cut:
+                cluster.network.unblock(*link)
+            elif not cluster.network.is_blocked(*link):
+                cluster.network.block(*link)
+                cluster.network.reset(*link)
+
+        def fall_behind() -> None:
+            server.take_snapshot()
+            for other in cluster.servers:
+                if other is not server:
+                    for link in ((server.name, other.name), (other.name, server.name)):
+                        put = functools.partial(cut_off, link=link)
+                        self._context.override(second, ("block", link), put, True, False)
+                    self._context.after(second // 4, other.take_snapshot)
+
+        self._context.after(second // 2, fall_behind)
+        return server.actor is not None
 
     def _fail_store_read(self, fault: Fault, rng: Rng) -> bool | None:
         """Fail one read of a node's store. The node must stop, and is then restarted."""

@@ -9,7 +9,6 @@ The engine implements `raft.ports.EnginePort`, so the product's node runs on it 
 from __future__ import annotations
 
 from collections import Counter
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, cast
 
 from holdfast_coordinator.node import compaction
@@ -18,14 +17,15 @@ from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.membership.configuration import Member
 from holdfast_coordinator.raft.membership.peers import PeerRegistry
 from holdfast_coordinator.raft.ports import StorageStatus, TimingStatus
-from holdfast_coordinator.raft.snapshot import compactor
 from holdfast_coordinator.raft.snapshot.compaction import Compactor
+from holdfast_coordinator.raft.snapshot.compactor import build_snapshot
 from holdfast_coordinator.raft.snapshot.snapshots import SnapshotInfo, SnapshotStore
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_coordinator.store.database import StoreDamaged
 from holdfast_jepsen.sim.net.addresses import url_of
 from holdfast_jepsen.sim.net.messages import Network
 from holdfast_jepsen.sim.node.observed_journal import ObservedJournal
+from holdfast_jepsen.sim.node.server import DATA_DIR as DATA_DIR
 from holdfast_jepsen.sim.node.stores import read_whole_state
 from holdfast_jepsen.sim.world import Actor, cancel
 from holdfast_jepsen.units import SECOND
@@ -39,7 +39,6 @@ if TYPE_CHECKING:
     from holdfast_jepsen.sim.node.server import Server
     from holdfast_jepsen.sim.world import Entry
 
-DATA_DIR = Path("/simulated")
 SEGMENT_BYTES = 32 * 1024
 """The size of a journal segment, small enough that a run fills several."""
 RESERVE_BYTES = 4 * 1024
@@ -59,7 +58,7 @@ class InlineCompactor(Compactor):
     """A compactor that builds snapshots in the simulator's own process, instead of a subprocess."""
 
     def _run_subprocess(self, job: SnapshotJob) -> SnapshotInfo:
-        return compactor.build_snapshot(self._directory.files, job, compaction.LockTableReplayer)
+        return build_snapshot(self._directory.files, job, compaction.LockTableReplayer)
 
 
 class MessageEngine:
@@ -153,6 +152,11 @@ class MessageEngine:
     def storage_status(self) -> StorageStatus:
         """Return an empty storage status, because this engine collects no storage statistics."""
         return StorageStatus()
+
+    @property
+    def compactor(self) -> Compactor | None:
+        """Return the compactor, or None if the node takes no snapshots."""
+        return self._compactor
 
     @property
     def timing(self) -> TimingStatus:
@@ -255,7 +259,7 @@ class MessageEngine:
 
         Like the product's driver, this takes a new snapshot only if the newest one is too old.
         """
-        store, compactor = self.store, self._compactor
+        store, compactor = self.store, self.compactor
         if store is None or compactor is None:
             return None
         for _ in range(BACKUP_ATTEMPTS):

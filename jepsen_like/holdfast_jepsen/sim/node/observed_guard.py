@@ -1,6 +1,7 @@
 """The product's rollback guard, instrumented to check its evidence and its verdicts.
 
-* A node presents all the evidence that it must have (`witness`).
+* A node presents all the evidence that it must have (`witness`), and no acknowledgement that the peer did not send.
+* Presented evidence would expose the smallest loss of each kind, also after catching up.
 * A node whose disk is intact never excludes itself.
 * An older copy of a data directory completes no handshake. The product promises this only for peers with evidence, so the
   copy's connections to other peers break until it has excluded itself.
@@ -10,10 +11,17 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, cast
 
+from holdfast_coordinator.raft.membership.evidence import EVIDENCE_FILE, read_evidence
 from holdfast_coordinator.raft.membership.rollback import RollbackGuard
+from holdfast_coordinator.raft.storage.run_history import Position, Run, RunHistory
 from holdfast_coordinator.raft.transport.frames import ConnectionRejected
+from holdfast_jepsen.doubles.memory_disk import MemoryDisk
+from holdfast_jepsen.sim.node.server import DATA_DIR
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from holdfast_coordinator.raft.membership.evidence import Evidence
     from holdfast_coordinator.raft.membership.rollback import RunIntroduction
     from holdfast_jepsen.sim.node.server import Server
     from holdfast_jepsen.sim.node.witness import Promises
@@ -56,6 +64,11 @@ class ObservedGuard(RollbackGuard):
         """Check that the node excludes itself only if it has lost data."""
         super().check_self(peer, theirs)
         server = self._server
+        if (evidence := theirs.evidence) is not None:
+            for wrong in check_smallest_losses(evidence):
+                self._report(wrong)
+            if evidence.acknowledged > server.acknowledged_by_term.get(evidence.term, 0):
+                self._report(f"{peer} presents {evidence}, which {server.name} never acknowledged")
         if not self.is_rolled_back:
             return
         if server.older_copy is not None:
@@ -88,6 +101,16 @@ class ObservedGuard(RollbackGuard):
         super().on_progress_report(peer, stored_commit_index)
         if self._is_running:
             self._server.witness.on_progress(peer, stored_commit_index)
+            self._check_runs_are_durable()
+
+    def _check_runs_are_durable(self) -> None:
+        """Check that the peers' runs would survive a power cut that destroys whatever the unsynced writes overwrite."""
+        server, spare = self._server, MemoryDisk().open_directory(DATA_DIR)
+        spare.create(EVIDENCE_FILE).write(0, server.disk.read_worst_case(DATA_DIR, EVIDENCE_FILE))
+        stored = read_evidence(spare)
+        for peer, run in server.witness.runs.items():
+            if not server.is_damaged and (peer not in stored or stored[peer].run < run):
+                self._report(f"a power cut can make {server.name} forget run {run} of {peer}")
 
     def on_peer_disconnected(self) -> None:
         """Pass a disconnection to the guard and to the witness."""
@@ -106,3 +129,26 @@ def must_refuse(server: Server, promises: Promises | None) -> bool:
         return False
     has_voted = journal.getVotedForNodeId() is not None
     return promises.exceed(copy.run_number, journal.getCurrentTerm(), has_voted, journal[-1][1])
+
+
+def check_smallest_losses(evidence: Evidence) -> Iterator[str]:
+    """Yield a message for each position, at or one step behind `evidence`, that the product would judge wrongly.
+
+    Real rollbacks lose several things at once, so one comparison hides a mistake in another.
+    """
+    term, has_voted, committed = evidence.term, evidence.has_voted, evidence.committed
+    stored = max(committed, evidence.acknowledged)
+    seen = Run(evidence.run, evidence.run_id, Position(0, False, 0))
+    caught_up = Position(term + 1, True, stored + 1)
+    for position, is_loss in (
+        (Position(term, has_voted, stored), False),
+        (Position(term + 1, False, committed), False),
+        (Position(term, False, stored), has_voted),
+        (Position(term - 1, True, stored), True),
+        (Position(term, has_voted, stored - 1), True),
+        (Position(term + 1, False, committed - 1), True),
+    ):
+        restarts = [Run(seen.boot + 1, b"", position), Run(seen.boot + 2, b"", caught_up)]
+        for runs, now in (([seen], position), ([seen, *restarts], caught_up)):
+            if bool(evidence.find_loss(RunHistory(1, runs), now)) != is_loss:
+                yield f"{evidence} would {'accept' if is_loss else 'refuse'} a node at {position}"

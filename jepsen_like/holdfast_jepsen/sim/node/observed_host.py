@@ -9,11 +9,12 @@ import math
 from typing import TYPE_CHECKING, Any
 
 from holdfast.table import EventRecord, check_invariants, record_store
+from holdfast.table.event_log import compute_block_hash
 from holdfast.table.outcomes import Applied, Granted
 from holdfast_coordinator.raft.ports import UNFINISHED, PartlyAppliedMarker
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Generator, Iterator, Sequence
+    from collections.abc import Callable, Collection, Generator, Iterator, Sequence
     from pathlib import Path
 
     from holdfast.table.operations import Origin
@@ -41,6 +42,8 @@ class ObservedHost:
         self._current_index = 0
         self._payload = b""
         self._revision = 0
+        self.on_entry_paused: Callable[[], None] = lambda: None
+        """Called when the node yields to its event loop in the middle of an entry."""
         self.is_applying = False
         """Whether the lock table is applying an entry at this moment, as opposed to being read by a checker."""
         self._unfinished_index = 0
@@ -66,7 +69,9 @@ class ObservedHost:
         finally:
             self.is_applying = False
         self._unfinished_index = index if waits is UNFINISHED else 0
-        if waits is not UNFINISHED:
+        if waits is UNFINISHED:
+            self.on_entry_paused()
+        else:
             self._report_applied(index, payload)
             self._server.pass_crash_point("after apply")
         return waits
@@ -151,6 +156,9 @@ class ObservedStoreHost(ObservedHost):
             self._has_switched = False
             machine = self._node.machine
             check_invariants(machine)
+            before, blocks = machine.event_log.copy_blocks_in_memory()
+            if any(compute_block_hash(before, b.first, b.packed) != b.hash for b in blocks[:1]):
+                self._invariants.report_violation(f"{self._server.name} has a broken hash chain")
             for wrong in check_stored_records(machine.state.records):
                 self._invariants.report_violation(f"{self._server.name}: {wrong}")
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from dataclasses import asdict, dataclass, field
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from holdfast.protocol.problems import Problem
@@ -20,12 +21,14 @@ from holdfast_coordinator.raft.core.kernel import Kernel
 from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.snapshot.compaction import CompactionConfig
 from holdfast_coordinator.raft.snapshot.snapshots import PREFIX as SNAPSHOT_PREFIX
+from holdfast_coordinator.raft.snapshot.snapshots import attachments_name
 from holdfast_jepsen.doubles.memory_disk import DiskOperation, MemoryDisk
 from holdfast_jepsen.doubles.memory_paths import TreeDisk
 from holdfast_jepsen.sim.net.addresses import url_of
 from holdfast_jepsen.sim.node import disk_faults, redis_adapter
 from holdfast_jepsen.sim.node.http_adapter import HttpAdapter, encode_problem
 from holdfast_jepsen.sim.node.observed_host import ObservedHost, ObservedStoreHost
+from holdfast_jepsen.sim.node.subprocesses import SnapshotSubprocesses
 from holdfast_jepsen.sim.node.witness import Witness
 from holdfast_jepsen.sim.world import Actor, Crashed, World
 from holdfast_jepsen.units import MILLISECOND, SECOND
@@ -43,13 +46,12 @@ if TYPE_CHECKING:
     from holdfast_jepsen.sim.node.stores import StoreSettings
 
 
+DATA_DIR = Path("/simulated")
 HEARTBEAT_SECONDS = 0.1
 ELECTION_SECONDS = (0.4, 0.8)
 SESSION_REF_KEY = b"simulated"
 WALL_CLOCK_START_MS = 1_800_000_000_000
 """The Unix time at which a run starts."""
-SUBPROCESS_MS = (10, 100, 400)
-"""The times, at pace 1, that a snapshot subprocess with a store takes before it reads its files, and again after writing."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,6 +173,8 @@ class Server:
         self._newest_disk = self.disk, Witness()
         """The disk that the node had before its rollback, and the evidence on it."""
         self.witness = Witness()
+        self.acknowledged_by_term: dict[int, int] = {}
+        """The highest index that the node has acknowledged in each term, on engines that exchange evidence."""
         self.run_number = 0
         """The boot counter of the data directory, on engines that record their runs."""
         self.wall_offset_ms = 0
@@ -178,6 +182,7 @@ class Server:
         self.sync_delay = 0
         """The nanoseconds for which each sync of a slow disk blocks the process."""
         self.disk_hung_until = 0
+        self.subprocesses = SnapshotSubprocesses(world, rng)
         self.paused_until = 0
         self.disturbed_at = 0
         """The time of the last start, exit or end of a long stall. During a stall it lies in the future."""
@@ -309,29 +314,17 @@ class Server:
         new_process = self.settings.engine_class.process_class
         actor = new_process(world, self.name, clock=self.clock_ns, rate=self.rate)
         actor.on_crash = self._on_crash
-        if self.settings.store is not None:
-            actor.run_in_executor = self._run_subprocess  # type: ignore[method-assign]
         self.actor = actor
         self.disturbed_at = world.now
         world.at(world.now, self._start_node, actor=actor)
 
-    def _run_subprocess(self, executor: Any, func: Callable[..., Any], *args: Any) -> Any:
-        """Run a snapshot subprocess for a random time, during which the node goes on, and return a future for its result."""
-        del executor
-
-        async def run() -> Any:
-            await asyncio.sleep(self.rng.choice(SUBPROCESS_MS) * self.world.pace / 1000)
-            result = func(*args)
-            await asyncio.sleep(self.rng.choice(SUBPROCESS_MS) * self.world.pace / 1000)
-            return result
-
-        assert self.actor is not None
-        return self.actor.create_task(run())
-
     def _start_node(self) -> None:
         def engine_for(node: Node) -> Engine:
-            host_class = ObservedHost if self.settings.store is None else ObservedStoreHost
-            self.host = host_class(self.invariants, self, node)
+            if self.settings.store is None:
+                self.host = ObservedHost(self.invariants, self, node)
+            else:
+                self.host = ObservedStoreHost(self.invariants, self, node)
+                self.subprocesses.install(self.actor, self.host)
             self.engine = self.settings.engine_class(self, self.host)
             node.on_store_damaged = self.engine.fail
             return self.engine
@@ -460,15 +453,19 @@ class Server:
         raise Crashed
 
     def _update_disk_hook(self) -> None:
-        """Install the disk hook only while a fault needs it, because a run has thousands of disk operations."""
+        """Install the disk hook only while a fault or a store needs it, because a run has thousands of disk operations."""
         is_slow = self.sync_delay or self.disk_hung_until > self.world.now
         self.disk.before = (
-            self._before_disk_operation if self.trap or self._disk_errors or is_slow else None
+            self._before_disk_operation
+            if self.trap or self._disk_errors or is_slow or self.settings.store
+            else None
         )
 
     def _before_disk_operation(self, step: DiskOperation) -> None:
         if step.call in disk_faults.SYNCS:
             self._block_in_sync()
+        if step.call == "rename" and step.name.startswith(SNAPSHOT_PREFIX):
+            self._check_store_is_durable(attachments_name(step.name))
         if self.trap is not None:
             if self._renamed_snapshot:
                 self._renamed_snapshot = False
@@ -483,6 +480,11 @@ class Server:
                 self.has_disk_error = True
                 self.world.note(f"{self.name} disk error in {step.call} {step.name}")
                 raise
+
+    def _check_store_is_durable(self, name: str) -> None:
+        """Check, just before the rename that commits a snapshot, that its store would survive a power cut."""
+        if self.disk.find_subdirectory(DATA_DIR, name) and not self.disk.is_durable(DATA_DIR, name):
+            self.invariants.report_unsynced_file(self.name, name)
 
     def _block_in_sync(self) -> None:
         duration = max(self.sync_delay, self.disk_hung_until - self.world.now - self.blocked_ns)
@@ -565,7 +567,7 @@ class Server:
         self.world.note(f"{self.name} {how}")
         self.disk.before = None
         if self.has_disk_error:
-            self.witness = Witness()  # a failed sync may have dropped any evidence
+            self.witness.is_reliable = False  # a failed sync may have dropped any evidence
         self.witness.on_process_end()
         self.trap = None
         self.has_disk_error = self._renamed_snapshot = False

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, cast
 from unittest import mock
 
 from holdfast_coordinator.raft import Engine, resources
-from holdfast_coordinator.raft.core.messages import Append
+from holdfast_coordinator.raft.core.messages import Ack, Append
 from holdfast_coordinator.raft.engine_config import EngineConfig
 from holdfast_coordinator.raft.errors import AdminRefused, EngineFailure
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
@@ -103,6 +103,11 @@ class StreamEngine(Engine):
         return self._resources.snapshots
 
     @property
+    def compactor(self) -> Any:
+        """Return the compactor, or None if the node takes no snapshots."""
+        return self._resources.compactor
+
+    @property
     def peer_registry(self) -> Any:
         """Return the registry of the peers' data directories, or None before the start."""
         return self._resources.book
@@ -168,6 +173,10 @@ class StreamEngine(Engine):
             server.pass_crash_point("before send")
             server.invariants.on_send(server, peer, messages)
             self._check_no_resend(peer, messages)
+            highest = server.acknowledged_by_term
+            for each in messages:
+                if type(each) is Ack and each.success:
+                    highest[each.term] = max(highest.get(each.term, 0), each.next_index - 1)
             if (half := self.stream_to(peer)) is not None:
                 half.messages_in_flight.extend(messages)
             self._send_messages(peer, messages)

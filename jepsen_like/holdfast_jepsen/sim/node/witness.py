@@ -53,13 +53,20 @@ class Witness:
     """The promises of its peers that one node must still know, by peer."""
 
     def __init__(self) -> None:
+        self.is_reliable = True
+        """Whether the node's disk has never failed. After a failed sync, nothing is required of it."""
         self._heard: dict[str, Promises] = {}
         self._written: dict[str, Promises] = {}
 
     def find(self, peer: str, directory: str) -> Promises | None:
         """Return the promises of this data directory of a peer, or None."""
-        heard = self._heard.get(peer)
+        heard = self._heard.get(peer) if self.is_reliable else None
         return heard if heard is not None and heard.directory == directory else None
+
+    @property
+    def runs(self) -> dict[str, int]:
+        """Return the run of each peer that must survive a power cut."""
+        return {peer: each.run for peer, each in self._heard.items() if self.is_reliable}
 
     def on_accepted(self, peer: str, directory: str, run: int, members: Collection[str]) -> None:
         """Record the run of a peer that has passed the handshake, and forget the nodes that are no longer members."""

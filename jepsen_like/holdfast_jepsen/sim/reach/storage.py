@@ -7,17 +7,18 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from holdfast.table.stored_records import StoredRecords
 from holdfast_coordinator import backups
+from holdfast_coordinator.node import Node
 from holdfast_coordinator.node.node_store import NodeStore
-from holdfast_coordinator.raft.membership.evidence import Evidence
 from holdfast_coordinator.raft.membership.rollback import RollbackGuard
 from holdfast_coordinator.raft.snapshot.attachments import AttachmentWriter
+from holdfast_coordinator.raft.snapshot.compaction import Compactor
 from holdfast_coordinator.raft.snapshot.snapshots import SnapshotStore
 from holdfast_coordinator.store.database import Database
 from holdfast_coordinator.store.history import HistoryArchive
 from holdfast_coordinator.store.records import RocksRecordStore
 from holdfast_jepsen.nemesis import schedule
 from holdfast_jepsen.sim.checker.stores import StoreChecker
-from holdfast_jepsen.sim.nemesis.machines import STORE_CRASH, STORE_READ_ERROR
+from holdfast_jepsen.sim.nemesis.machines import STORE_CRASH, STORE_READ_ERROR, STORE_STALL
 from holdfast_jepsen.sim.node.message_engine import MessageEngine
 from holdfast_jepsen.sim.node.stores import StoreSettings
 from holdfast_jepsen.sim.node.stream_engine import StreamEngine
@@ -51,6 +52,7 @@ STORE_THRESHOLDS: Final = {
     "BLOCKS_PER_WRITE": 2,
     "WRITE_BATCH_ITEMS": 3,
     "PROBES_PER_STEP": 2,
+    "STEPS_BEFORE_PAUSE": 1,
 }
 
 
@@ -64,7 +66,8 @@ def _use_stores(
         compact_after=40,
         compact_keep=1,
         uncommitted_max=1024,
-        limits=replace(drawn.limits, trail_blocks_max=3, trail_bytes_max=4_000, unclean_max=4),
+        steps_per_turn=1,
+        limits=replace(drawn.limits, trail_blocks_max=1, trail_bytes_max=4_000, unclean_max=4),
     )
 
 
@@ -109,7 +112,9 @@ SCENARIOS: Final[dict[str, RunOptions]] = {
         workload=ONCE,
         kinds=("wall-jump",),
         thresholds={**STORE_THRESHOLDS, "EXPIRIES_PER_ENTRY": 0, "EXPIRIES_PER_MS": 0},
-        more_faults=_in_turn(1_500, "lost-chunks", "hand-over", "kill", STORE_READ_ERROR),
+        more_faults=_in_turn(
+            1_800, STORE_STALL, "hand-over", "lost-chunks", STORE_READ_ERROR, STORE_STALL, "kill"
+        ),
     ),
     "store-crashes": _build_store_scenario(
         StreamEngine,
@@ -117,7 +122,7 @@ SCENARIOS: Final[dict[str, RunOptions]] = {
         workload="done",
         kinds=(STORE_CRASH,),
         thresholds=STORE_THRESHOLDS,
-        more_faults=_in_turn(2_000, "isolate", "power", "disk-full", "power", "write-error"),
+        more_faults=_in_turn(2_000, STORE_STALL, "power", "disk-full", "power", "write-error"),
     ),
     "rollbacks": RunOptions(
         settings=lambda drawn: replace(drawn, engine_class=StreamEngine),
@@ -145,22 +150,25 @@ PROBES: Final[tuple[Probe, ...]] = (
           before=lambda records, store: _has_unstored(records, store, deletion=True)),
     Probe("a record is replaced while its store is written", StoredRecords, "attach_store",
           before=lambda records, store: _has_unstored(records, store, deletion=False)),
-    Probe("a record is dropped by the store's index", StoredRecords, "_remove",
-          before=lambda records, kind, summary: summary.key not in records._changes),
+    Probe("the store is switched in the middle of an entry", Node, "use_attachments",
+          before=lambda node, directory: not node.is_table_readable),
     Probe("a read of the store fails", NodeStore, "_report_damage"),
     Probe("a store is received from the leader", AttachmentWriter, "verify_and_close",
           before=lambda writer: writer._directory is not None and writer._directory.parts[0].endswith(".tmp")),
+    Probe("the leader's snapshot overtakes a node's own", Compactor, "_on_task_done",
+          before=lambda compactor, task: compactor._store.newest is not None and not task.cancelled()
+          and task.exception() is None and task.result() is None and compactor.stats.superseded),
     Probe("a start finds an unfinished store", SnapshotStore, "remove_temporary_files",
           before=lambda files: sum(name.startswith("store-") for name in files._files.list_files()) > 1),
     Probe("a history search reads the archive", HistoryArchive, "_read_block"),
     Probe("the history is pruned", Database, "delete_range"),
     Probe("a backup with a store is restored", backups, "_copy_store"),
-    Probe("a handshake exposes a lost run", Evidence, "find_loss",
-          after=lambda loss, *_: loss and loss.startswith("a run")),
-    Probe("a handshake exposes a lost term or vote", Evidence, "find_loss",
-          after=lambda loss, *_: loss and loss.startswith(("term", "a vote"))),
-    Probe("a handshake exposes lost entries", Evidence, "find_loss",
-          after=lambda loss, *_: loss and loss.startswith("log entry")),
+    Probe("a handshake exposes a lost run", RollbackGuard, "_exclude_self",
+          before=lambda guard, cause: "a run" in cause),
+    Probe("a handshake exposes a lost term or vote", RollbackGuard, "_exclude_self",
+          before=lambda guard, cause: "term" in cause),
+    Probe("a handshake exposes lost entries", RollbackGuard, "_exclude_self",
+          before=lambda guard, cause: "log entry" in cause),
     Probe("an excluded node meets another peer", RollbackGuard, "check_self",
           before=lambda guard, *_: guard.is_rolled_back),
     Probe("a refused node returns with its newest disk", RollbackGuard, "on_peer_accepted",

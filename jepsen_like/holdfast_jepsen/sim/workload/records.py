@@ -18,10 +18,12 @@ if TYPE_CHECKING:
     from holdfast_jepsen.sim.nodes import Nodes
 
 KEYS: Final = tuple(f"{PREFIX}r{number}" for number in range(24))
-PAUSE_MS: Final = (40, 240)
+PAUSE_MS: Final = (50, 300)
 BURST_MAX: Final = 4
 """The most keys in one burst. Their records often get the same deadline."""
 RETENTIONS_MS: Final = (100, 400, 400, 1_200, 4_000)
+DEADLINE_GRID_MS: Final = 800
+"""Half of the records aim at a multiple of this, so that records of different generations get equal deadlines."""
 TTL_MS: Final = 200
 
 
@@ -56,6 +58,10 @@ class RecordsWorkload:
         if not isinstance(grant, Granted):
             return
         token = grant.token
+        if rng.chance(0.5):
+            retain_ms += -(node._table.cluster_time_ms + retain_ms) % (
+                DEADLINE_GRID_MS * self._pace
+            )
         match rng.choice(("done", "done", "done", "done", "expire", "unclean", "resolve", "clean")):
             case "done":
                 await node.submit(Complete(session, token, "r" * rng.below(9), retain_ms))
