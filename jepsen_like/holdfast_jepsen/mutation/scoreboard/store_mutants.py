@@ -67,7 +67,7 @@ def _lacks_boot_number(history: Any, boot: int, run_id: bytes) -> bool:
 
 
 IN_SCENARIOS: Final = (
-    ("store-generations", AttributeMutant("switch-revives-record", "a switch of the store forgets the deletions made while it was written",
+    ("store-generations", AttributeMutant("switch-revives-record", "a switch forgets the deletions since the store's last entry",
            StoredRecords, "attach_store", _attach_without_deletions)),
     ("store-generations", AttributeMutant("pruned-by-wall-clock", "a wall clock that jumps ahead prunes the history",
            HistoryWriter, "_drop_expired_segments", _prune_by_wall_clock)),

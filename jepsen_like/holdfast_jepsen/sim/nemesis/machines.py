@@ -194,7 +194,7 @@ class MachineFaults:
         del fault
         cluster, second = self._cluster, SECOND * self._world.pace
         server = rng.choice([each for each in cluster.servers if each is not cluster.leader])
-        server.subprocesses.stalled_until = self._world.now + 5 * second // 2
+        server.subprocesses.stalled_until = self._world.now + 7 * second // 2
 
         def cut_off(is_cut: bool, link: tuple[str, str]) -> None:
             if not is_cut:

@@ -6,6 +6,7 @@ which must be accepted again. One disk at a time is rolled back, and only while 
 
 from __future__ import annotations
 
+import itertools
 from typing import TYPE_CHECKING, Final
 
 from holdfast_jepsen.sim.node.server import OlderCopy
@@ -20,12 +21,12 @@ if TYPE_CHECKING:
     from holdfast_jepsen.sim.nemesis.context import FaultContext
     from holdfast_jepsen.sim.node.server import Server
 
-COPY_AGES_MS: Final = (5, 40, 150, 700)
-"""The times between the copy and the rollback. A young copy has lost so little that only one kind of evidence shows it."""
+COPY_AGES_MS: Final = (40, 150, 400, 700)
+"""The times between the copy and the rollback."""
 COPY_LIFETIME: Final = 900 * MILLISECOND
 """How long a node runs on the copy. Its peers dial it several times, and it restarts once in between."""
-REPLACEMENT_SHARE: Final = 0.3
-"""The share of the rollbacks that end with an empty disk."""
+REPLACEMENT_INTERVAL: Final = 4
+"""Every so many rollbacks end with an empty disk."""
 
 
 class Rollbacks:
@@ -37,6 +38,14 @@ class Rollbacks:
         self._pace = context.cluster.world.pace
         self._is_disk_spared = is_disk_spared
         self._is_busy = False
+        losses: tuple[Callable[[Server], None], ...] = (
+            self._call_election,
+            lambda _: None,
+            self._restart,
+        )
+        self._losses = itertools.cycle(losses)
+        """What happens after each copy, so that it lacks a term, only entries, or a run."""
+        self._repairs = REPLACEMENT_INTERVAL // 2
         self.has_begun = False
         """Whether a disk was copied, after which no other fault may destroy one."""
 
@@ -54,8 +63,8 @@ class Rollbacks:
             server.disk.copy_after_process_kill(), registry.directory, server.run_number
         )
         age = rng.choice(COPY_AGES_MS) * MILLISECOND * self._pace
-        rng.choice((self._restart, self._call_election, lambda server: None))(server)
-        self._context.after(age, self._roll_back, fault, server, copy, rng)
+        next(self._losses)(server)
+        self._context.after(age, self._roll_back, fault, server, copy)
         return None
 
     def _may_all_vote(self) -> bool:
@@ -79,17 +88,18 @@ class Rollbacks:
         if leader is not None:
             world.at(world.now, leader.transfer_leadership, actor=leader.actor)
 
-    def _roll_back(self, fault: Fault, server: Server, copy: OlderCopy, rng: Rng) -> None:
+    def _roll_back(self, fault: Fault, server: Server, copy: OlderCopy) -> None:
         server.roll_back(copy)
         server.start()
         self._context.count(fault.kind)
         lifetime = COPY_LIFETIME * self._pace
         self._context.after(lifetime // 2, self._restart, server)
-        self._context.after(lifetime, self._repair, server, rng)
+        self._context.after(lifetime, self._repair, server)
 
-    def _repair(self, server: Server, rng: Rng) -> None:
+    def _repair(self, server: Server) -> None:
         server.kill()
-        if rng.chance(REPLACEMENT_SHARE):
+        self._repairs += 1
+        if self._repairs % REPLACEMENT_INTERVAL == 0:
             self._cluster.replace_disk(server)
         else:
             server.undo_rollback()

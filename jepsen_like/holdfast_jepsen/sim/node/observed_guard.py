@@ -108,9 +108,11 @@ class ObservedGuard(RollbackGuard):
         server, spare = self._server, MemoryDisk().open_directory(DATA_DIR)
         spare.create(EVIDENCE_FILE).write(0, server.disk.read_worst_case(DATA_DIR, EVIDENCE_FILE))
         stored = read_evidence(spare)
-        for peer, run in server.witness.runs.items():
-            if not server.is_damaged and (peer not in stored or stored[peer].run < run):
-                self._report(f"a power cut can make {server.name} forget run {run} of {peer}")
+        for peer, heard in server.witness.by_peer.items():
+            kept = stored.get(peer)
+            is_lost = kept is None or (kept.directory == heard.directory and kept.run < heard.run)
+            if is_lost and not server.is_damaged:
+                self._report(f"a power cut can make {server.name} forget run {heard.run} of {peer}")
 
     def on_peer_disconnected(self) -> None:
         """Pass a disconnection to the guard and to the witness."""

@@ -60,13 +60,13 @@ class Witness:
 
     def find(self, peer: str, directory: str) -> Promises | None:
         """Return the promises of this data directory of a peer, or None."""
-        heard = self._heard.get(peer) if self.is_reliable else None
+        heard = self.by_peer.get(peer)
         return heard if heard is not None and heard.directory == directory else None
 
     @property
-    def runs(self) -> dict[str, int]:
-        """Return the run of each peer that must survive a power cut."""
-        return {peer: each.run for peer, each in self._heard.items() if self.is_reliable}
+    def by_peer(self) -> dict[str, Promises]:
+        """Return the promises of each peer."""
+        return self._heard if self.is_reliable else {}
 
     def on_accepted(self, peer: str, directory: str, run: int, members: Collection[str]) -> None:
         """Record the run of a peer that has passed the handshake, and forget the nodes that are no longer members."""

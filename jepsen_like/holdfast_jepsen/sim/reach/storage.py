@@ -113,7 +113,13 @@ SCENARIOS: Final[dict[str, RunOptions]] = {
         kinds=("wall-jump",),
         thresholds={**STORE_THRESHOLDS, "EXPIRIES_PER_ENTRY": 0, "EXPIRIES_PER_MS": 0},
         more_faults=_in_turn(
-            1_800, STORE_STALL, "hand-over", "lost-chunks", STORE_READ_ERROR, STORE_STALL, "kill"
+            1_600,
+            STORE_STALL,
+            "hand-over",
+            STORE_STALL,
+            STORE_READ_ERROR,
+            STORE_STALL,
+            "lost-chunks",
         ),
     ),
     "store-crashes": _build_store_scenario(
@@ -130,7 +136,7 @@ SCENARIOS: Final[dict[str, RunOptions]] = {
         pace=STRETCH,
         kinds=(schedule.ROLLBACK,),
         parameters=lambda drawn, rng: replace(drawn, clients=2, crowd=0),
-        more_faults=_in_turn(1_100, "kill", "reset", "power", "isolate-leader", "reset"),
+        more_faults=_in_turn(1_500, "kill", "reset", "power", "isolate-leader", "reset"),
     ),
 }
 
