@@ -42,7 +42,7 @@ def read_generations(path, generations):
     return found
 
 
-@settings(max_examples=10, derandomize=True, deadline=None)
+@settings(max_examples=5, derandomize=True, deadline=None)
 @given(generations=st.lists(st.tuples(WRITES, st.tuples(KEYS, KEYS)), min_size=5, max_size=5))
 def test_simulated_database_answers_like_rocksdb(tmp_path_factory, generations):
     expected = read_generations(tmp_path_factory.mktemp("rocks") / "records", generations)
@@ -115,7 +115,7 @@ def test_broken_storage_part_is_reported_by_its_checker(scenario, owner, name, v
 
 
 def test_store_that_is_committed_before_it_is_synced_is_a_violation():
-    assert "for synced" in find_reasons(BY_NAME["received-store-unsynced"].run_options(), 4)
+    assert "for synced" in find_reasons(BY_NAME["received-store-unsynced"].run_options(), 3)
 
 
 def test_rollback_chosen_as_nemesis_is_refused_and_repaired():

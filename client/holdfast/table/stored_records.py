@@ -1,6 +1,6 @@
 """The done records and unclean ends of the lock table, from format level 7 on: a `RecordStore` plus the changes since.
 
-Without a store, as in `memory://` and the simulator, the changes are all the records.
+Without a store, as in `memory://`, the changes are all the records.
 
 Invariant: no answer depends on which changes the store already includes. Replicas replace their stores at different times.
 """

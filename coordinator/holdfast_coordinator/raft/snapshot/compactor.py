@@ -163,7 +163,7 @@ def build_snapshot(
                 members = decode_members_entry(index, command)
             elif command != ENTRY_NO_OP and command[:1] != ENTRY_ADMIT:
                 raise EntriesUnavailable(f"log entry {index} is of an unknown type")
-        # A simulated disk has no subdirectories; there, the payload holds everything.
+        # A simulated disk may lack subdirectories; there, the payload holds everything.
         can_attach = isinstance(files, OsDirectory) and isinstance(state, AttachingReplayer)
         if can_attach and (attaching := cast("AttachingReplayer", state)).needs_attachments:
             directory = store.attachments_path(job.output)

@@ -111,7 +111,7 @@ class ObservedGuard(RollbackGuard):
         for peer, heard in server.witness.by_peer.items():
             kept = stored.get(peer)
             is_lost = kept is None or (kept.directory == heard.directory and kept.run < heard.run)
-            if is_lost and not server.is_damaged:
+            if is_lost and not server.is_damaged and peer in self._registry.members:
                 self._report(f"a power cut can make {server.name} forget run {heard.run} of {peer}")
 
     def on_peer_disconnected(self) -> None:
@@ -142,6 +142,9 @@ def check_smallest_losses(evidence: Evidence) -> Iterator[str]:
     stored = max(committed, evidence.acknowledged)
     seen = Run(evidence.run, evidence.run_id, Position(0, False, 0))
     caught_up = Position(term + 1, True, stored + 1)
+    other_run = Run(seen.boot, b"another id", seen.start)
+    if seen.boot and not evidence.find_loss(RunHistory(1, [other_run]), caught_up):
+        yield f"{evidence} would accept a node that has had another run in its place"
     for position, is_loss in (
         (Position(term, has_voted, stored), False),
         (Position(term + 1, False, committed), False),
