@@ -382,6 +382,8 @@ MUTANTS: tuple[Mutant, ...] = (
              _patch(each.owner, each.attribute, each.value, workload=ONCE, model_checked_share=0.0)) for each in ONCE_MUTANTS],
     *[Mutant(each.name, "limits", each.description, _patch(each.owner, each.attribute, each.value, kinds=store_mutants.KINDS))
       for each in store_mutants.SIMULATED],
+    *[Mutant(each.name, "store", each.description, _patch(each.owner, each.attribute, each.value, scenario=scenario))
+      for scenario, each in store_mutants.IN_SCENARIOS],
     *[Mutant(each.name, "outages", each.description, each.run_options) for each in OUTAGE_MUTANTS],
 )  # fmt: skip
 
