@@ -161,7 +161,7 @@ class ChangingCluster(Cluster):
         if asked.actor is None or engine is None or engine.failure is not None:
             return
         if engine.kernel is not None:
-            call = engine.change(member_of(server.name), adds=adds)
+            call = engine.change_membership(member_of(server.name), adds=adds)
             self._latest_request = asked.actor, call
 
     def _request_at_leader(self, leader: Server) -> None:
