@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from holdfast_coordinator.node import batcher
 from holdfast_coordinator.raft.core import messages
 from holdfast_coordinator.raft.snapshot import snapshot_transfer
-from holdfast_jepsen.nemesis.schedule import KINDS
+from holdfast_jepsen.nemesis.schedule import KINDS, MEMBERSHIP_KINDS
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.sim import sizes
+from holdfast_jepsen.sim.node.stream_engine import StreamEngine
 from holdfast_jepsen.sim.options import RunOptions
 from holdfast_jepsen.sim.run import RunResult, run
 from holdfast_jepsen.workload.catalog import BASIC_WORKLOADS, RARE_WORKLOADS
@@ -69,3 +72,15 @@ def test_size_constants_are_randomized_per_seed_and_restored() -> None:
     drawn = {sizes.draw(Rng(seed, "sizes"), {}) for seed in range(300)}
     for place, (_, _, choices) in enumerate(sizes.SIZES):
         assert {each[place] for each in drawn} == set(choices)
+
+
+@pytest.mark.slow
+def test_membership_changes_fire_on_stream_engine() -> None:
+    options = RunOptions(
+        kinds=MEMBERSHIP_KINDS,
+        pace=20,
+        workload="hot-key",
+        settings=lambda drawn: replace(drawn, engine_class=StreamEngine),
+    )
+    outcome = run(1, run_options=options, fault_seconds=4.0)
+    assert (outcome.reasons, set(outcome.fired)) == ([], set(MEMBERSHIP_KINDS))

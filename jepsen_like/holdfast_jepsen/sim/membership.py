@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import contextlib
 from itertools import combinations
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from holdfast.table.levels import HIGHEST_LEVEL
 from holdfast_coordinator.raft.errors import AdminRefused
@@ -153,7 +153,7 @@ class ChangingCluster(Cluster):
         """Send the change to a random node, unless a request is in flight. A leader transfers leadership before its own removal."""
         server.transfer_requested_at = self.world.now
         asked = self._rng.choice(self.servers)
-        engine: Any = asked.engine
+        engine = cast("StreamEngine | None", asked.engine)
         if self._latest_request is not None and not (
             self._latest_request[0].is_dead or self._latest_request[1].done()
         ):

@@ -123,13 +123,20 @@ class InspectionWorkload:
         while len(self._committed) > 1 and self._committed[1][0] <= before:
             self._committed.popleft()
         since, committed = self._committed[0]
+        is_transferring = any(
+            each.transfer_requested_at > now - STABLE_PERIOD * self._cluster.world.pace
+            or each.sync_slowdown > 1
+            for each in servers
+        )
         for each in servers:
             if since > before or each.node is None or each.engine is None:
                 break
-            if each.engine.applied_index < committed or not each.node.is_ready:
+            if each.engine.applied_index < committed:
                 watch.report_violation(
                     f"{each.name} has applied entry {each.engine.applied_index}, and {committed} was committed long ago"
                 )
+            if not (each.node.is_ready or is_transferring):  # nobody leads during a transfer
+                watch.report_violation(f"{each.name} is not ready, although all nodes are healthy")
         statuses = [each.node.status() for each in servers if each.node is not None]
         if len({(each.leader, each.term) for each in statuses}) > 1 or statuses[0].leader is None:
             return  # a leadership transfer is in progress
