@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from holdfast_jepsen.nemesis.schedule import (
@@ -12,6 +13,7 @@ from holdfast_jepsen.nemesis.schedule import (
     PROXY_KINDS,
     STEERED_KINDS,
     Fault,
+    draw,
 )
 from holdfast_jepsen.units import MILLISECOND, SECOND
 
@@ -39,6 +41,17 @@ OVERLAP_SHARE: Final = 0.15
 PROXY_SHARE: Final = 0.4
 MOVE_SHARE: Final = 0.2
 MOVE_DURATION_NS: Final = 9 * SECOND
+SCRIPT_ROUNDS: Final = 3
+"""How often each script is scheduled. The rounds last longer than the fault phase."""
+LEADER_FAULTS: Final = ("isolate-leader", "kill-leader", "hand-over", "one-way")
+SHORT_OUTAGES_MS: Final = {
+    "hung-follower-disk": 6_500,
+    "hung-leader-disk": 6_500,
+    "power-leader": 3_000,
+    "isolate-leader": 3_000,
+}
+"""The duration of each outage that leaves a healthy quorum, just long enough for the availability rules to apply."""
+SHORT_OUTAGE_GAP_MS: Final = (2_100, 2_500)
 
 
 def draw_membership_changes(rng: Rng, *, begin: int, end: int, pace: int) -> list[Fault]:
@@ -72,6 +85,38 @@ def draw_steered(rng: Rng, *, begin: int, end: int, pace: int) -> list[Fault]:
         Fault(at, kinds[number % len(kinds)], 1, rng.bits())
         for number, at in enumerate(range(begin + 1, end, SCRIPT_INTERVAL_NS * pace))
     ]
+
+
+def draw_scripts(
+    rng: Rng, *, begin: int, end: int, pace: int, kinds: tuple[str, ...]
+) -> list[Fault]:
+    """Draw rounds of scripts that run back to back from `begin`. Each round has every one of `kinds`, in a random order."""
+    del end, pace
+    order = [kind for _ in range(SCRIPT_ROUNDS) for kind in rng.sample(kinds, len(kinds))]
+    return [Fault(begin + number, kind, 1, rng.bits()) for number, kind in enumerate(order)]
+
+
+def draw_steered_with_membership_changes(
+    rng: Rng, *, begin: int, end: int, pace: int
+) -> list[Fault]:
+    """Draw one round of the steered scripts, followed by frequent membership changes while leaders fail."""
+    scripts = draw_scripts(rng, begin=begin, end=end, pace=pace, kinds=STEERED_KINDS)
+    middle = (begin + end) // 2
+    changes = draw(rng, begin=middle, end=end, kinds=MEMBERSHIP_KINDS, pace=pace)
+    failures = draw(rng, begin=middle, end=end, kinds=LEADER_FAULTS, pace=3 * pace)
+    shortened = [replace(each, duration=each.duration // 6 + 1) for each in failures]
+    return scripts[: len(STEERED_KINDS)] + changes + shortened
+
+
+def draw_short_outages(rng: Rng, *, begin: int, end: int, pace: int) -> list[Fault]:
+    """Draw each of `SHORT_OUTAGES_MS` once, in a random order, and then slow down all disks until `end`."""
+    faults, at = [], begin + SECOND * pace
+    for kind in rng.sample(list(SHORT_OUTAGES_MS), len(SHORT_OUTAGES_MS)):
+        duration = SHORT_OUTAGES_MS[kind] * MILLISECOND * pace
+        faults.append(Fault(at, kind, duration, rng.bits()))
+        at += duration + rng.between(*SHORT_OUTAGE_GAP_MS) * MILLISECOND * pace
+    faults.append(Fault(at, "slow-disks", end - at, rng.bits()))
+    return [each for each in faults if each.at < end]
 
 
 def draw_outages(rng: Rng, *, begin: int, end: int, kinds: tuple[str, ...] = ()) -> list[Fault]:

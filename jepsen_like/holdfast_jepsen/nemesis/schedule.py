@@ -61,6 +61,13 @@ OUTAGE_KINDS = (*OUTAGES, MOVE, *PROXY_KINDS)
 """The fault kinds that `sim.nemesis.outages` injects. Selecting any of them gives the run a schedule of long outages."""
 STEERED_KINDS = ("divergent-logs", "figure-8", "truncated-members")
 """The fault kinds for the scripted Raft scenarios in `sim.nemesis.steering`."""
+LEADERSHIP_SCRIPTS = (
+    "late-acks", "late-acks-after-election", "late-acks-in-newer-term", "lost-followers", "transfer-under-load",
+)  # fmt: skip
+SLOW_DISK_SCRIPTS = (
+    "slow-leader", "slow-leader-and-follower", "slow-leader-again", "equally-slow-disks", "sync-hiccup", "hung-leader",
+)  # fmt: skip
+"""The fault kinds of `sim.nemesis.leadership`. They tolerate no other fault, so only scenarios select them."""
 
 GROUPS = {
     "partition": ("isolate", "isolate-leader", "halves", "bridge", "one-way", "ring", "swizzle"),

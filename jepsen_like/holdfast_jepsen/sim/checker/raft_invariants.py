@@ -12,6 +12,7 @@ The checker only observes: it has hooks in the journal, the host and the outgoin
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
@@ -21,6 +22,7 @@ from holdfast.table.redis_keys import SESSION_PREFIX
 from holdfast_coordinator.raft.core import message_filter as shield
 from holdfast_coordinator.raft.core.messages import (
     ENTRY_ADMIT,
+    ENTRY_APPLICATION,
     ENTRY_MEMBERS,
     Ack,
     Append,
@@ -129,6 +131,14 @@ class RaftInvariants:
         """Called with a node that has lost the leadership, and the time at which it became leader."""
         self.on_elected: Callable[[Any], None] = lambda server: None
         """Called with a node that has just become leader."""
+        self.on_message: Callable[[Any, Any, str, Any], None] | None = None
+        """Called with a node, its kernel, a peer and each message that the node sends to that peer."""
+        self.on_proposed: Callable[[Any, int, int], None] = lambda server, index, term: None
+        """Called when a leader appends an entry for the lock table."""
+        self.on_first_applied: Callable[[Any, int], None] = lambda server, index: None
+        """Called when the first node has applied an entry to its lock table."""
+        self.resumptions: Counter[int] = Counter()
+        """How often the leader of each term has resumed it after stepping down."""
         self._nodes = {name: _NodeRecord() for name in names}
         self.configurations = MembershipChecker(names, self.report_violation)
         self._note = note
@@ -208,6 +218,8 @@ class RaftInvariants:
         """Check log matching for an appended entry: an index and term identify one command and one `previous` term."""
         if previous is None:
             return  # the first entry of a log, or the placeholder for a snapshot
+        if (index, term) not in self.commands and command[:1] == ENTRY_APPLICATION:
+            self.on_proposed(self.servers.get(node), index, term)
         known = self.commands.setdefault((index, term), (command, previous))
         if command[:1] == ENTRY_ADMIT:
             admitted, _ = decode_directory_admission_entry(command)
@@ -278,6 +290,8 @@ class RaftInvariants:
             return
         known = self._nodes[server.name]
         for message in messages:
+            if self.on_message is not None:
+                self.on_message(server, engine.kernel, peer, message)
             kind = type(message)
             if kind not in TERM_BINDING_MESSAGES:
                 continue
@@ -348,6 +362,8 @@ class RaftInvariants:
             # A leader that resumes after a failed quorum check keeps its match indexes.
             if known.counts_in != term:
                 known.counts_in, known.matches, known.counted, known.replaced = term, {}, {}, set()
+            else:
+                self.resumptions[term] += 1
             self._check_election_quorum(server, term)
             self._check_leader_completeness(server)
             self.on_elected(server)
@@ -465,6 +481,8 @@ class RaftInvariants:
 
     def on_applied(self, server: Machine, index: int, state: tuple[Any, ...]) -> None:
         """Check that all nodes have the same state after applying the entry at `index`."""
+        if index not in self.states:
+            self.on_first_applied(server, index)
         if self.states.setdefault(index, state) != state:
             self.report_violation(
                 f"{server.name} is in another state after entry {index} than others"

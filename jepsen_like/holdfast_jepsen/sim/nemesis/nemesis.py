@@ -12,10 +12,12 @@ from typing import TYPE_CHECKING
 from holdfast_jepsen.nemesis.schedule import SUSPENSION_NS_MIN
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.sim.nemesis.context import FaultContext
+from holdfast_jepsen.sim.nemesis.leadership import LeadershipScripts
 from holdfast_jepsen.sim.nemesis.limits import LimitChanges
 from holdfast_jepsen.sim.nemesis.machines import MachineFaults
 from holdfast_jepsen.sim.nemesis.membership import MembershipFaults
 from holdfast_jepsen.sim.nemesis.outages import Outages
+from holdfast_jepsen.sim.nemesis.scripts import ScriptRunner
 from holdfast_jepsen.sim.nemesis.steering import Steering
 from holdfast_jepsen.sim.net.messages import links
 from holdfast_jepsen.sim.node import disk_faults
@@ -85,13 +87,16 @@ class Nemesis(FaultContext):
             | LimitChanges(self).actions
         )
         self._actions |= Outages(self).actions
-        self._actions |= Steering(self).actions
+        self._scripts = ScriptRunner(self)
+        self._actions |= Steering(self, self._scripts).actions
+        self._actions |= LeadershipScripts(self, self._scripts).actions
         for fault in plan:
             cluster.world.at(fault.at, self._inject, fault)
 
     def heal(self, away: Sequence[Server] = ()) -> None:
         """End the fault phase, undo all reversible faults, and start every node except those in `away`."""
         self.is_over = True
+        self._scripts.stop()
         self.cluster.heal(away)
 
     def _inject(self, fault: Fault) -> None:

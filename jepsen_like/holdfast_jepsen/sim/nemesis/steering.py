@@ -5,7 +5,7 @@
 * `truncated-members`: a membership entry that was in effect on a node is truncated.
 
 A script uses only what a network can do: it delays appends, splits them, and cuts links. It counts as fired only if the situation
-is then seen in the nodes' logs. One script runs at a time, and gives up if the cluster does not take the next step.
+is then seen in the nodes' logs.
 """
 
 from __future__ import annotations
@@ -18,7 +18,6 @@ from holdfast_coordinator.raft.core.messages import Append
 from holdfast_jepsen.nemesis.schedule import Fault
 from holdfast_jepsen.sim.membership import ChangingCluster
 from holdfast_jepsen.sim.net.messages import links
-from holdfast_jepsen.units import MILLISECOND, SECOND
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterable, Sequence
@@ -26,14 +25,9 @@ if TYPE_CHECKING:
     from holdfast_coordinator.raft.core.kernel import Kernel
     from holdfast_jepsen.rng import Rng
     from holdfast_jepsen.sim.nemesis.context import FaultContext
+    from holdfast_jepsen.sim.nemesis.scripts import Script, ScriptRunner
     from holdfast_jepsen.sim.node.server import Server
 
-    Script = Generator[Callable[[], Any], Any, None]
-    """Yields a condition to wait for, and is resumed with its first true value."""
-
-POLL_INTERVAL: Final = 5 * MILLISECOND
-STEP_TIMEOUT: Final = 4 * SECOND
-"""The timeout of one step of a script. It allows for a reconnect and several elections."""
 RESTART_SHARE: Final = 0.3
 """The share of scripts in which the deposed leader restarts, and so reloads its stale entries from disk."""
 
@@ -41,11 +35,11 @@ RESTART_SHARE: Final = 0.3
 class Steering:
     """Runs scripted fault sequences that steer Raft into rare states. It needs a network of messages, not of byte streams."""
 
-    def __init__(self, context: FaultContext) -> None:
+    def __init__(self, context: FaultContext, runner: ScriptRunner) -> None:
+        self._runner = runner
         self._context = context
         self._cluster = context.cluster
         self._network = context.cluster.network
-        self._is_running = False
         self._cut: set[tuple[str, str]] = set()
         self._last_deliverable: Callable[[Server], int] = lambda _: 0
 
@@ -53,9 +47,9 @@ class Steering:
     def actions(self) -> dict[str, Callable[[Fault, Rng], bool | None]]:
         """Return the function that starts each script, by kind of fault."""
         return {
-            "divergent-logs": lambda _, rng: self._start(self._divergent_logs(rng)),
-            "figure-8": lambda _, rng: self._start(self._figure_8(rng)),
-            "truncated-members": lambda _, rng: self._start(self._truncated_members(rng)),
+            "divergent-logs": lambda _, rng: self._submit(self._divergent_logs(rng)),
+            "figure-8": lambda _, rng: self._submit(self._figure_8(rng)),
+            "truncated-members": lambda _, rng: self._submit(self._truncated_members(rng)),
         }
 
     # Scripts.
@@ -202,37 +196,15 @@ class Steering:
 
     # Running a script.
 
-    def _start(self, script: Script) -> bool | None:
-        if self._is_running:
-            return False
-        self._is_running = True
-        self._network.votes_late_by = 0  # late votes would stretch each election over seconds
-        self._resume(script, None)
-        return None
+    def _submit(self, script: Script) -> None:
+        self._runner.submit(self._run_and_heal(script))
 
-    def _resume(self, script: Script, value: object) -> None:
+    def _run_and_heal(self, script: Script) -> Script:
         try:
-            condition = script.send(value)
-        except StopIteration:
-            self._finish(script)
-            return
-        world = self._cluster.world
-        self._poll(script, condition, world.now + STEP_TIMEOUT * world.pace)
-
-    def _poll(self, script: Script, condition: Callable[[], Any], deadline: int) -> None:
-        world = self._cluster.world
-        if self._context.is_over or world.now >= deadline:
-            self._finish(script)
-        elif value := condition():
-            self._resume(script, value)
-        else:
-            world.after(POLL_INTERVAL * world.pace, self._poll, script, condition, deadline)
-
-    def _finish(self, script: Script) -> None:
-        script.close()
-        self._limit_appends(None)
-        self._connect_only(self._cluster.servers)
-        self._is_running = False
+            yield from script
+        finally:
+            self._limit_appends(None)
+            self._connect_only(self._cluster.servers)
 
 
 def _leads(server: Server) -> bool:

@@ -1,11 +1,161 @@
-"""Probes and scenarios for elections, leadership transfers and replication."""
+"""Probes and scenarios for elections, leadership transfers and replication, and for what a node does across them."""
 
 from __future__ import annotations
 
-from typing import Final
+import functools
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
 
+from holdfast.table import Limits
+from holdfast_coordinator.node.batcher import LogEntryBatcher
+from holdfast_coordinator.node.orphans import OrphanCleaner
+from holdfast_coordinator.node.submissions import SubmissionTracker
+from holdfast_coordinator.raft.core.election import Election
+from holdfast_coordinator.raft.core.pysyncobj_adapter import Raft
+from holdfast_coordinator.raft.core.replica import Replica
+from holdfast_coordinator.raft.core.slow_leader import SlowLeaderTransfer
+from holdfast_coordinator.raft.membership.reconfiguration import Membership
+from holdfast_coordinator.stalls.detector import StallDetector
+from holdfast_jepsen.nemesis import generators, schedule
+from holdfast_jepsen.sim.checker.cluster_time import ClusterTimeChecker
+from holdfast_jepsen.sim.checker.elections import ElectionChecker
+from holdfast_jepsen.sim.nemesis.context import FaultContext
+from holdfast_jepsen.sim.node.stream_engine import StreamEngine
 from holdfast_jepsen.sim.options import RunOptions
+from holdfast_jepsen.sim.pace import STRETCH
 from holdfast_jepsen.sim.probes import Probe
+from holdfast_jepsen.sim.workload.callers import CallerWorkload
 
-PROBES: Final[tuple[Probe, ...]] = ()
-SCENARIOS: Final[dict[str, RunOptions]] = {}
+if TYPE_CHECKING:
+    from holdfast_jepsen.rng import Rng
+    from holdfast_jepsen.sim.cluster import Cluster
+    from holdfast_jepsen.sim.node.server import NodeSettings
+
+CLOCK_FAULTS: Final = ("skew", "wall-jump")
+"""The faults that accompany the scripts, because they change no reaction that a script requires."""
+FAST_SYNC_NS: Final = 500_000 * STRETCH
+
+PROBES: Final[tuple[Probe, ...]] = (
+    Probe("a leader resumes its term", Raft, "resume_leading"),
+    Probe(
+        "a former leader gets a late acknowledgement of an older term",
+        Election,
+        "resume_leading_if_quorum_responds",
+        before=lambda election, peer, ack: ack.term < election._replica.raft.term,
+    ),
+    Probe(
+        "a leader adopts a newer term from a response",
+        Replica,
+        "adopt_term",
+        before=lambda replica, peer, term: replica.raft.is_leader and term > replica.raft.term,
+    ),
+    Probe(
+        "a node defends its leader against a candidate",
+        Election,
+        "is_other_leader_active",
+        after=lambda is_active, *_: is_active,
+    ),
+    Probe("a slow leader starts a transfer", SlowLeaderTransfer, "_on_transfer_started"),
+    Probe(
+        "only some voters acknowledge an entry that the leader has not synced",
+        SlowLeaderTransfer,
+        "on_synced",
+        before=lambda transfer, _: (
+            (probe := transfer._probe) and probe.awaited and probe.response_seconds
+        ),
+    ),
+    Probe(
+        "a former leader defers storing the new term",
+        SlowLeaderTransfer,
+        "should_defer_sync",
+        after=lambda defers, transfer: defers and transfer.handover_deadline is not None,
+    ),
+    Probe(
+        "a leader with queued operations begins a new term",
+        LogEntryBatcher,
+        "begin_term",
+        before=lambda batcher, term: batcher.queued_count,
+    ),
+    Probe(
+        "a node that is cut off gives up a waiter",
+        SubmissionTracker,
+        "give_up_all",
+        after=lambda orphans, _: orphans,
+    ),
+    Probe(
+        "a leader withdraws the waiters of a lost node",
+        OrphanCleaner,
+        "withdraw_waiters_of_lost_peers",
+        after=lambda _, cleaner, *__: not all(each.done() for each in cleaner._withdrawals),
+    ),
+    Probe(
+        "a membership entry in effect is truncated",
+        Membership,
+        "on_log_truncated",
+        before=lambda membership, last_index: membership._history[-1].index > last_index,
+    ),
+    Probe(
+        "an entry on a quorum is overwritten",
+        FaultContext,
+        "count",
+        before=lambda _, kind: kind == "figure-8",
+    ),
+    Probe(
+        "a node with a hung disk disconnects its clients",
+        StallDetector,
+        "record_sample",
+        before=lambda detector, *_: not detector.is_hung,
+        after=lambda _, detector, *__: detector.is_hung,
+    ),
+)
+
+
+def _start_checkers(cluster: Cluster, _: Rng) -> None:
+    ClusterTimeChecker(cluster).start()
+    ElectionChecker(cluster).start()
+
+
+def _start_checkers_and_callers(cluster: Cluster, rng: Rng) -> None:
+    _start_checkers(cluster, rng)
+    CallerWorkload(cluster, rng).start()
+
+
+def _make_room_for_callers(drawn: NodeSettings) -> NodeSettings:
+    limits = replace(drawn.limits, waiters_per_key_max=Limits().waiters_per_key_max)
+    return replace(drawn, limits=limits, sync_ns=min(drawn.sync_ns, FAST_SYNC_NS))
+
+
+_SCRIPTED: Final = RunOptions(
+    pace=STRETCH,
+    workload="queue",
+    kinds=CLOCK_FAULTS,
+    settings=lambda drawn: replace(_make_room_for_callers(drawn), engine_class=StreamEngine),
+    parameters=lambda drawn, _: replace(drawn, clients=2),
+    model_checked_share=0.0,
+    on_start=_start_checkers_and_callers,
+)
+
+SCENARIOS: Final[dict[str, RunOptions]] = {
+    "resumed-leaders": replace(
+        _SCRIPTED,
+        more_faults=functools.partial(generators.draw_scripts, kinds=schedule.LEADERSHIP_SCRIPTS),
+    ),
+    "slow-leaders": replace(
+        _SCRIPTED,
+        size=3,
+        more_faults=functools.partial(generators.draw_scripts, kinds=schedule.SLOW_DISK_SCRIPTS),
+    ),
+    "rewritten-logs": replace(
+        _SCRIPTED,
+        size=3,
+        settings=_make_room_for_callers,
+        more_faults=generators.draw_steered_with_membership_changes,
+    ),
+    "short-outages": RunOptions(
+        size=3,
+        workload="hot-key",
+        kinds=schedule.PROXY_KINDS,
+        more_faults=generators.draw_short_outages,
+        on_start=_start_checkers,
+    ),
+}

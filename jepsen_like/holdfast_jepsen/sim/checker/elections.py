@@ -1,0 +1,108 @@
+"""Checks the rules of elections and leadership transfers in the messages that nodes send.
+
+* A candidate is a voter, and has the pre-votes of a quorum or was asked to stand by the leader of the previous term.
+* A node votes only for a log that is at least as new as its own, and grants no pre-vote while it hears another leader.
+* A leader asks a node to stand only if that node is a voter and has its whole log.
+
+A broken rule rarely loses an entry or deposes a leader, so these rules find a mistake long before its consequence does.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from holdfast_coordinator.raft.core.messages import Ack, PreVote, TimeoutNow, Vote, VoteRequest
+from holdfast_jepsen.units import MILLISECOND, SECOND
+
+if TYPE_CHECKING:
+    from holdfast_coordinator.raft.core.kernel import Kernel
+    from holdfast_coordinator.raft.core.messages import Message
+    from holdfast_jepsen.sim.node.server import Server
+    from holdfast_jepsen.sim.nodes import Nodes
+
+LEASE_MIN: Final = 90 * MILLISECOND
+"""The time after an acknowledgement in which a follower certainly defends its leader, even if a short stall came before it."""
+
+
+class ElectionChecker:
+    """Reports a vote request, vote, pre-vote or transfer that the election rules forbid."""
+
+    def __init__(self, cluster: Nodes) -> None:
+        self._cluster = cluster
+        self._report = cluster.invariants.report_violation
+        self._pre_voters: dict[tuple[str, int], set[str]] = {}
+        """The nodes that granted a pre-vote, by candidate and term."""
+        self._transfers: set[tuple[str, int]] = set()
+        """Each node that a leader asked to stand, with the term for which it may stand."""
+        self._requests: dict[tuple[str, int], VoteRequest] = {}
+        self._last_acks: dict[str, tuple[str, int]] = {}
+        """The receiver and the time of each node's last acknowledgement."""
+
+    def start(self) -> None:
+        """Start observing the messages that nodes send."""
+        self._cluster.invariants.on_message = self._check_message
+
+    def _check_message(self, server: Server, kernel: Kernel, peer: str, message: Message) -> None:
+        match message:
+            case Ack():
+                self._last_acks[server.name] = peer, server.world.now
+            case PreVote():
+                self._pre_voters.setdefault((peer, message.term), set()).add(server.name)
+                self._check_leader_lease(server, kernel, peer)
+            case TimeoutNow():
+                self._transfers.add((peer, message.term + 1))
+                if kernel.is_leader and kernel.term == message.term:
+                    self._check_transfer(server, kernel, peer)
+            case VoteRequest():
+                self._requests[server.name, message.term] = message
+                if _is_undecided(kernel, message.term):
+                    self._check_candidate(server, message)
+            case Vote() if _is_undecided(kernel, message.term):
+                self._check_vote(server, peer, message.term)
+
+    def _check_leader_lease(self, server: Server, kernel: Kernel, candidate: str) -> None:
+        now, pace = server.world.now, server.world.pace
+        leader, acked_at = self._last_acks.get(server.name, (candidate, 0))
+        if leader == candidate or leader != kernel.leader:
+            return
+        since = now - SECOND * pace
+        if (
+            0 < now - acked_at < LEASE_MIN * pace
+            and server.is_healthy_since(since)
+            and self._cluster.network.is_healthy_since(server.name, leader, since)
+        ):
+            self._report(f"{server.name} granted {candidate} a pre-vote while it heard {leader}")
+
+    def _check_transfer(self, leader: Server, kernel: Kernel, target: str) -> None:
+        if target not in self._find_voters(leader):
+            self._report(f"{leader.name} transfers leadership to {target}, which is no voter")
+        elif kernel.match_index[target] < kernel.last_index:
+            self._report(f"{leader.name} transfers leadership to {target}, which lacks entries")
+
+    def _check_candidate(self, server: Server, request: VoteRequest) -> None:
+        name, term, voters = server.name, request.term, self._find_voters(server)
+        supporters = {name, *self._pre_voters.get((name, term), ())}
+        if name not in voters:
+            self._report(f"{name} stands in term {term}, although it is no voter")
+        elif request.is_transfer:
+            if (name, term) not in self._transfers:
+                self._report(f"{name} claims a transfer for term {term} that no leader requested")
+        elif 2 * len(supporters & voters) <= len(voters):
+            self._report(f"{name} stands in term {term} without the pre-votes of a quorum")
+
+    def _check_vote(self, server: Server, candidate: str, term: int) -> None:
+        assert server.engine is not None
+        assert server.engine.journal is not None
+        _, last_index, last_term = server.engine.journal[-1]
+        request = self._requests[candidate, term]
+        if (request.last_term, request.last_index) < (last_term, last_index):
+            self._report(f"{server.name} voted for the older log of {candidate} in term {term}")
+
+    def _find_voters(self, server: Server) -> frozenset[str]:
+        assert server.engine is not None
+        return self._cluster.invariants.configurations.voters_in_log(server.engine.journal)
+
+
+def _is_undecided(kernel: Kernel, term: int) -> bool:
+    """Return whether a node is in `term` and knows no leader, so that its log is as it was when it queued a message."""
+    return kernel.term == term and kernel.leader is None

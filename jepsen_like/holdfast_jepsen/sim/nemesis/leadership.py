@@ -1,0 +1,351 @@
+"""Fault scripts around one leader: late acknowledgements, lost followers, transfers and slow disks.
+
+Each script starts from a healthy cluster, and no other fault affects nodes or links meanwhile. So unlike the online checkers, a
+script can require one specific reaction within a tight limit, as docs/internals/engine.md describes it. A script
+ends by restarting each process whose timeouts it has lengthened. Durations are nanoseconds at pace 1.
+"""
+
+from __future__ import annotations
+
+import functools
+from typing import TYPE_CHECKING, Any, Final
+
+from holdfast_jepsen.sim.nemesis.scripts import Step
+from holdfast_jepsen.sim.net.messages import links
+from holdfast_jepsen.units import MILLISECOND, SECOND
+
+if TYPE_CHECKING:
+    import asyncio
+    from collections.abc import Callable, Generator, Iterable
+
+    from holdfast_coordinator.raft.core.kernel import Kernel
+    from holdfast_jepsen.nemesis.schedule import Fault
+    from holdfast_jepsen.rng import Rng
+    from holdfast_jepsen.sim.nemesis.context import FaultContext
+    from holdfast_jepsen.sim.nemesis.scripts import Script, ScriptRunner
+    from holdfast_jepsen.sim.node.server import Server
+
+    LeaderScript = Callable[[Server, list[Server], Rng], Script]
+    """A script, given the leader and its followers in random order."""
+
+CALM_PERIOD: Final = 150 * MILLISECOND
+"""The time for which all nodes and links must be healthy before a script starts."""
+PROMPTLY: Final = 250 * MILLISECOND
+"""The limit for a reaction that takes one heartbeat and a few messages."""
+QUORUM_CHECK: Final = (650 * MILLISECOND, 1_000 * MILLISECOND)
+"""The earliest and the latest time at which a leader steps down after its followers fall silent."""
+CUT_OFF_WITHIN: Final = 1_400 * MILLISECOND
+"""The time in which an isolated follower misses its leader, waits for an election, and gives up."""
+GRACE_PERIOD_OVER: Final = 4_200 * MILLISECOND
+"""The time after which `sim.checker.requests` has judged the waiters that a reconnected node kept."""
+SLOW_SYNCS_MS: Final = (60, 120, 300, 350)
+SLOW_LEADER_TRANSFER_WITHIN: Final = 5 * SECOND
+HOLD_DOWN: Final = 10 * SECOND
+"""The least time between two transfers that one process starts because of its disk."""
+
+
+class LeadershipScripts:
+    """The scripts that disturb one leader, and check how the cluster reacts."""
+
+    def __init__(self, context: FaultContext, runner: ScriptRunner) -> None:
+        self._context = context
+        self._runner = runner
+        self._cluster = context.cluster
+        self._world = context.cluster.world
+        self._network = context.cluster.network
+        self._slow_processes: set[tuple[str, int]] = set()
+        """The name and start count of each process that has had a slow disk, and so may have longer timeouts."""
+
+    @property
+    def actions(self) -> dict[str, Callable[[Fault, Rng], bool | None]]:
+        """Return the function that submits each script, by kind of fault."""
+        scripts: dict[str, LeaderScript] = {
+            "late-acks": self._deliver_acks_late,
+            "late-acks-after-election": self._deliver_acks_after_election,
+            "late-acks-in-newer-term": self._deliver_acks_in_newer_term,
+            "lost-followers": self._lose_followers,
+            "transfer-under-load": self._transfer_under_load,
+            "slow-leader": self._slow_down_leader,
+            "slow-leader-and-follower": functools.partial(self._slow_down_leader, slow_count=1),
+            "slow-leader-again": self._slow_down_leader_twice,
+            "equally-slow-disks": self._slow_down_all,
+            "sync-hiccup": self._slow_down_briefly,
+            "hung-leader": self._hang_leader,
+        }
+        return {kind: functools.partial(self._submit, script) for kind, script in scripts.items()}
+
+    def _submit(self, script: LeaderScript, fault: Fault, rng: Rng) -> None:
+        self._runner.submit(self._run(script, fault.kind, rng))
+
+    def _run(self, script: LeaderScript, kind: str, rng: Rng) -> Script:
+        leader = yield self._find_calm_leader
+        followers = [each for each in self._cluster.servers if each is not leader]
+        self._world.note(f"script {kind} on {leader.name}")
+        self._context.count(kind)
+        try:
+            yield from script(leader, rng.sample(followers, len(followers)), rng)
+        finally:
+            for link in links(self._cluster.names):
+                self._network.unblock(*link)
+            for server in self._cluster.servers:
+                server.delay_syncs(0)
+                server.start()
+
+    # Late acknowledgements.
+
+    def _deliver_acks_late(self, leader: Server, followers: list[Server], rng: Rng) -> Script:
+        """Delay the followers' messages until just after the leader has stepped down, which must then resume its term."""
+        term = _kernel(leader).term
+        yield from self._silence_followers(leader, followers)
+        yield rng.below(150 * MILLISECOND)
+        for follower in followers:
+            self._network.unblock(follower.name, leader.name)
+        yield Step(
+            lambda: _kernel(leader).is_leader and _kernel(leader).term == term,
+            PROMPTLY,
+            f"{leader.name} did not resume term {term} after a quorum's late acknowledgements",
+        )
+        yield rng.choice((100, 2_200)) * MILLISECOND  # the longer time shows a missing resend
+        yield from self._kill_leader(leader)
+
+    def _deliver_acks_after_election(
+        self, leader: Server, followers: list[Server], rng: Rng
+    ) -> Script:
+        """Let a deposed leader resume its old term, and learn of the new term only from the responses of another follower."""
+        new = yield from self._replace_silenced_leader(leader, followers)
+        others = [each for each in followers if each is not new]
+        for other in others:
+            self._network.unblock(other.name, leader.name)
+        yield rng.between(20, 200) * MILLISECOND
+        self._network.unblock(leader.name, others[0].name)
+        yield self._expect_term(leader, _kernel(new).term)
+        leader.kill()
+
+    def _deliver_acks_in_newer_term(
+        self, leader: Server, followers: list[Server], rng: Rng
+    ) -> Script:
+        """Deliver a quorum's acknowledgements of the old term to a deposed leader that already follows its successor."""
+        new = yield from self._replace_silenced_leader(leader, followers)
+        self._network.unblock(new.name, leader.name)
+        yield self._expect_term(leader, _kernel(new).term)
+        yield rng.below(50 * MILLISECOND)
+        for follower in followers:
+            self._network.unblock(follower.name, leader.name)
+        yield 50 * MILLISECOND
+        leader.kill()
+
+    def _silence_followers(self, leader: Server, followers: list[Server]) -> Script:
+        earliest, latest = QUORUM_CHECK
+        self._block((each, leader) for each in followers)
+        yield earliest
+        if not _kernel(leader).is_leader:
+            self._report(f"{leader.name} stepped down before its quorum check had timed out")
+        yield Step(
+            lambda: not _kernel(leader).is_leader,
+            latest - earliest,
+            f"{leader.name} did not step down after its quorum check",
+        )
+
+    def _replace_silenced_leader(
+        self, leader: Server, followers: list[Server]
+    ) -> Generator[Any, Any, Server]:
+        outgoing = [(leader, each) for each in followers]
+        self._context.after(QUORUM_CHECK[0] // 2 * self._world.pace, self._block, outgoing)
+        yield from self._silence_followers(leader, followers)
+        # Any later, the silent connections would time out and drop the acknowledgements.
+        new: Server = yield Step(lambda: self._find_successor(leader), 1_400 * MILLISECOND)
+        return new
+
+    def _expect_term(self, server: Server, term: int) -> Step:
+        failure = f"{server.name} did not adopt term {term} from a peer"
+        return Step(lambda: _kernel(server).term >= term, PROMPTLY, failure)
+
+    # Followers and transfers.
+
+    def _lose_followers(self, leader: Server, followers: list[Server], rng: Rng) -> Script:
+        """Take one follower at a time away from a leader, which must keep its term."""
+        term, (isolated, other, *_) = _kernel(leader).term, followers
+        self._block([(leader, isolated)])
+        yield from self._expect_barriers([isolated], CUT_OFF_WITHIN, succeed=False)
+        yield from self._expect_barriers([isolated], PROMPTLY, succeed=False)
+        self._network.unblock(leader.name, isolated.name)
+        reconnected_at = self._world.now
+        yield PROMPTLY
+        for _ in range(2):  # each reset drops the operations that were being forwarded
+            self._block([(other, leader)])
+            yield rng.between(100, 200) * MILLISECOND
+            self._network.reset(other.name, leader.name)
+            self._network.unblock(other.name, leader.name)
+            yield SECOND
+        other.kill()
+        yield max(GRACE_PERIOD_OVER - (self._world.now - reconnected_at) // self._world.pace, 0)
+        if (_kernel(leader).term, _kernel(leader).is_leader) != (term, True):
+            self._report(f"{leader.name} was deposed, although it lost only one follower at a time")
+
+    def _transfer_under_load(self, leader: Server, followers: list[Server], rng: Rng) -> Script:
+        """Transfer leadership while no follower has the whole log. Requests at every node must wait for the new leader."""
+        self._block((leader, each) for each in followers)
+        yield rng.between(50, 150) * MILLISECOND
+        self._world.at(self._world.now, leader.transfer_leadership, actor=leader.actor)
+        yield rng.between(1, 50) * MILLISECOND
+        for follower in followers:
+            self._network.unblock(leader.name, follower.name)
+        yield from self._expect_barriers(self._cluster.servers, PROMPTLY, succeed=True)
+        failure = f"{leader.name} did not transfer its leadership"
+        yield Step(lambda: self._find_successor(leader), PROMPTLY, failure)
+        yield 700 * MILLISECOND
+
+    def _kill_leader(self, leader: Server) -> Script:
+        """Kill a leader, whose followers must notice the closed connections long before an election timeout."""
+        followers = [each for each in self._cluster.servers if each is not leader]
+        leader.kill()
+        yield Step(
+            lambda: all(_kernel(each).leader != leader.name for each in followers),
+            PROMPTLY,
+            f"the followers of {leader.name} started no election after its connections had closed",
+        )
+
+    def _expect_barriers(self, servers: list[Server], timeout: int, *, succeed: bool) -> Script:
+        calls: list[asyncio.Task[Any]] = []
+
+        def call(server: Server) -> None:
+            assert server.actor is not None
+            assert server.node is not None
+            calls.append(server.actor.create_task(server.node.barrier()))
+
+        for server in servers:
+            self._world.at(self._world.now, call, server, actor=server.actor)
+        names = ", ".join(each.name for each in servers)
+        yield Step(
+            lambda: sum(each.done() for each in calls) == len(servers),
+            timeout,
+            f"a read barrier at {names} got no response",
+        )
+        if wrong := [each.result() for each in calls if (each.result() is None) != succeed]:
+            self._report(f"a read barrier at {names} had the outcome {wrong[0] or 'passed'}")
+
+    # Slow disks.
+
+    def _slow_down_leader(
+        self, leader: Server, followers: list[Server], rng: Rng, slow_count: int = 0
+    ) -> Script:
+        """Slow down the leader's disk until it transfers leadership, and then cut its power at about the time of the handover."""
+        new = yield from self._await_transfer(leader, followers[:slow_count], rng)
+        if new.sync_delay:
+            self._report(f"{leader.name} transferred leadership to {new.name}, whose disk is slow")
+        yield rng.below(200 * MILLISECOND)
+        leader.lose_power(rng)
+        for follower in followers[:slow_count]:
+            follower.kill()
+
+    def _slow_down_leader_twice(self, leader: Server, followers: list[Server], rng: Rng) -> Script:
+        """Return the leadership to a slow node that has just transferred it, and that must now keep it."""
+        began = self._world.now
+        new = yield from self._await_transfer(leader, [], rng)
+        leader.delay_syncs(0)
+        yield self._find_calm_leader_with_any_timeouts
+        self._block((each, new) for each in followers if each is not new)
+        yield lambda: max(map(_last_index, self._cluster.servers)) > _slowest_match(new)
+        self._world.at(self._world.now, new.transfer_leadership, actor=new.actor)
+        yield Step(lambda: _kernel(leader).has_own_term_commit, PROMPTLY)
+        for link in links(self._cluster.names):
+            self._network.unblock(*link)
+        transfers = _kernel(leader).stats.slow_disk_transfers
+        leader.delay_syncs(SLOW_SYNCS_MS[2] * MILLISECOND * self._world.pace)
+        yield 1_500 * MILLISECOND
+        is_held_down = self._world.now - began < HOLD_DOWN * self._world.pace
+        if is_held_down and transfers and _kernel(leader).stats.slow_disk_transfers > transfers:
+            self._report(f"{leader.name} started two transfers within its hold-down time")
+        leader.kill()
+
+    def _await_transfer(
+        self, leader: Server, slow_followers: list[Server], rng: Rng
+    ) -> Generator[Any, Any, Server]:
+        self._delay_syncs([leader, *slow_followers], rng.choice(SLOW_SYNCS_MS))
+        yield Step(
+            lambda: _kernel(leader).stats.slow_disk_transfers or not _kernel(leader).is_leader,
+            SLOW_LEADER_TRANSFER_WITHIN,
+            f"{leader.name} has a slow disk, and did not start a transfer",
+        )
+        if not _kernel(leader).stats.slow_disk_transfers:
+            yield Step(lambda: False, 0)  # an election came first, so give up
+        new: Server = yield lambda: self._find_successor(leader)
+        return new
+
+    def _slow_down_all(self, leader: Server, followers: list[Server], rng: Rng) -> Script:
+        """Slow down all disks equally, so that a transfer would gain nothing."""
+        self._delay_syncs([leader, *followers], rng.choice(SLOW_SYNCS_MS))
+        yield 2_500 * MILLISECOND
+        if _kernel(leader).stats.slow_disk_transfers:
+            self._report(f"{leader.name} started a transfer, although all disks are equally slow")
+        for server in self._cluster.servers:
+            server.lose_power(rng)
+
+    def _slow_down_briefly(self, leader: Server, _: list[Server], rng: Rng) -> Script:
+        """Slow down the leader's disk for less time than it takes to count as slow."""
+        self._delay_syncs([leader], rng.choice(SLOW_SYNCS_MS[:2]))
+        yield 700 * MILLISECOND
+        leader.delay_syncs(0)
+        yield 400 * MILLISECOND
+        if _kernel(leader).stats.slow_disk_transfers:
+            self._report(f"{leader.name} started a transfer after 700 ms of slow syncs")
+        leader.kill()
+
+    def _hang_leader(self, leader: Server, _: list[Server], rng: Rng) -> Script:
+        """Block the leader in one sync for longer than one log entry may advance cluster time."""
+        duration = rng.between(550, 1_200) * MILLISECOND
+        self._slow_processes.add((leader.name, leader.start_count))
+        leader.hang_disk(self._world.now + duration * self._world.pace)
+        yield duration + PROMPTLY
+        leader.kill()
+
+    def _delay_syncs(self, servers: list[Server], delay_ms: int) -> None:
+        for server in servers:
+            self._slow_processes.add((server.name, server.start_count))
+            server.delay_syncs(delay_ms * MILLISECOND * self._world.pace)
+
+    # The cluster.
+
+    def _find_calm_leader(self) -> Server | None:
+        """Return the leader of a healthy cluster in which every process has the configured timeouts."""
+        leader = self._find_calm_leader_with_any_timeouts()
+        if leader is None or any(
+            (each.name, each.start_count) in self._slow_processes or _kernel(each).timing.backoff_ms
+            for each in self._cluster.servers
+        ):
+            return None
+        return leader
+
+    def _find_calm_leader_with_any_timeouts(self) -> Server | None:
+        cluster, leader = self._cluster, self._cluster.leader
+        if leader is None or not _kernel(leader).has_own_term_commit:
+            return None
+        if len(cluster.liveness.find_healthy_majority(CALM_PERIOD)) < len(cluster.servers):
+            return None
+        is_followed = all(_kernel(each).leader == leader.name for each in cluster.servers)
+        return leader if is_followed and _slowest_match(leader) == _last_index(leader) else None
+
+    def _find_successor(self, old: Server) -> Server | None:
+        leader = self._cluster.leader
+        return None if leader is old else leader
+
+    def _block(self, directions: Iterable[tuple[Server, Server]]) -> None:
+        for sender, receiver in directions:
+            self._network.block(sender.name, receiver.name)
+
+    def _report(self, violation: str) -> None:
+        self._cluster.invariants.report_violation(violation)
+
+
+def _kernel(server: Server) -> Kernel:
+    assert server.engine is not None, f"{server.name} has stopped during a script"
+    assert server.engine.kernel is not None
+    return server.engine.kernel
+
+
+def _last_index(server: Server) -> int:
+    return _kernel(server).last_index
+
+
+def _slowest_match(leader: Server) -> int:
+    return min(_kernel(leader).match_index.values(), default=0)
