@@ -10,6 +10,7 @@ from holdfast_jepsen.nemesis.schedule import (
     MEMBERSHIP_KINDS,
     MOVE,
     OUTAGES,
+    PREMATURE_CHANGE,
     PROXY_KINDS,
     STEERED_KINDS,
     Fault,
@@ -101,11 +102,12 @@ def draw_steered_with_membership_changes(
 ) -> list[Fault]:
     """Draw one round of the steered scripts, followed by frequent membership changes while leaders fail."""
     scripts = draw_scripts(rng, begin=begin, end=end, pace=pace, kinds=STEERED_KINDS)
-    middle = (begin + end) // 2
+    middle = begin + (end - begin) * 3 // 5
     changes = draw(rng, begin=middle, end=end, kinds=MEMBERSHIP_KINDS, pace=pace)
     failures = draw(rng, begin=middle, end=end, kinds=LEADER_FAULTS, pace=3 * pace)
     shortened = [replace(each, duration=each.duration // 6 + 1) for each in failures]
-    return scripts[: len(STEERED_KINDS)] + changes + shortened
+    last = Fault(begin + len(STEERED_KINDS), PREMATURE_CHANGE, 1, rng.bits())
+    return [*scripts[: len(STEERED_KINDS)], last, *changes, *shortened]
 
 
 def draw_short_outages(rng: Rng, *, begin: int, end: int, pace: int) -> list[Fault]:

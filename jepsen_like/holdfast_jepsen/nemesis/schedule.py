@@ -61,8 +61,11 @@ OUTAGE_KINDS = (*OUTAGES, MOVE, *PROXY_KINDS)
 """The fault kinds that `sim.nemesis.outages` injects. Selecting any of them gives the run a schedule of long outages."""
 STEERED_KINDS = ("divergent-logs", "figure-8", "truncated-members")
 """The fault kinds for the scripted Raft scenarios in `sim.nemesis.steering`."""
+PREMATURE_CHANGE = "premature-change"
+"""A further script of `sim.nemesis.steering`, which only a scenario selects."""
 LEADERSHIP_SCRIPTS = (
     "late-acks", "late-acks-after-election", "late-acks-in-newer-term", "lost-followers", "transfer-under-load",
+    "transfer-and-return", "re-election",
 )  # fmt: skip
 SLOW_DISK_SCRIPTS = (
     "slow-leader", "slow-leader-and-follower", "slow-leader-again", "equally-slow-disks", "sync-hiccup", "hung-leader",

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final
 from holdfast.table.levels import HIGHEST_LEVEL
 from holdfast.table.operations import Acquire
 from holdfast.table.outcomes import Refused, Withdrawn
-from holdfast_coordinator.node.types import Unknown
+from holdfast_coordinator.node.types import Unknown, removed_node_refusal
 from holdfast_jepsen.units import MILLISECOND, SECOND
 
 if TYPE_CHECKING:
@@ -97,6 +97,8 @@ class RequestChecker:
                 self._report(f"{server.name} withdrew {operation.session}, whose caller waits")
             elif isinstance(outcome, Unknown):
                 call.kept_from = now
+        if outcome == removed_node_refusal(server.name):
+            return  # a node that was added again notices that only at its next housekeeping
         if call.was_refused or isinstance(outcome, Unknown | Withdrawn):
             since = self._served_since.get(server.name, now)
             if since < call.began_at and server in self._find_served_nodes():

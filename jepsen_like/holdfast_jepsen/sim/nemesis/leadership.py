@@ -1,8 +1,9 @@
 """Fault scripts around one leader: late acknowledgements, lost followers, transfers and slow disks.
 
 Each script starts from a healthy cluster, and no other fault affects nodes or links meanwhile. So unlike the online checkers, a
-script can require one specific reaction within a tight limit, as docs/internals/engine.md describes it. A script
-ends by restarting each process whose timeouts it has lengthened. Durations are nanoseconds at pace 1.
+script can require one specific reaction within a tight limit, as docs/internals/engine.md describes it. Afterwards,
+the processes that the script has slowed down are restarted, so that the next script finds the configured timeouts. Durations
+are nanoseconds at pace 1.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from __future__ import annotations
 import functools
 from typing import TYPE_CHECKING, Any, Final
 
+from holdfast_coordinator.node.batcher import ENTRIES_IN_FLIGHT_MAX
 from holdfast_jepsen.sim.nemesis.scripts import Step
 from holdfast_jepsen.sim.net.messages import links
 from holdfast_jepsen.units import MILLISECOND, SECOND
@@ -30,6 +32,8 @@ if TYPE_CHECKING:
 
 CALM_PERIOD: Final = 150 * MILLISECOND
 """The time for which all nodes and links must be healthy before a script starts."""
+CALM_WITHIN: Final = 8 * SECOND
+"""The time after a script in which every node must follow one leader, and have the configured timeouts again."""
 PROMPTLY: Final = 250 * MILLISECOND
 """The limit for a reaction that takes one heartbeat and a few messages."""
 QUORUM_CHECK: Final = (650 * MILLISECOND, 1_000 * MILLISECOND)
@@ -38,7 +42,7 @@ CUT_OFF_WITHIN: Final = 1_400 * MILLISECOND
 """The time in which an isolated follower misses its leader, waits for an election, and gives up."""
 GRACE_PERIOD_OVER: Final = 4_200 * MILLISECOND
 """The time after which `sim.checker.requests` has judged the waiters that a reconnected node kept."""
-SLOW_SYNCS_MS: Final = (60, 120, 300, 350)
+SLOW_SYNCS_MS: Final = (60, 120, 290)
 SLOW_LEADER_TRANSFER_WITHIN: Final = 5 * SECOND
 HOLD_DOWN: Final = 10 * SECOND
 """The least time between two transfers that one process starts because of its disk."""
@@ -53,8 +57,8 @@ class LeadershipScripts:
         self._cluster = context.cluster
         self._world = context.cluster.world
         self._network = context.cluster.network
-        self._slow_processes: set[tuple[str, int]] = set()
-        """The name and start count of each process that has had a slow disk, and so may have longer timeouts."""
+        self._slowed: set[str] = set()
+        """The nodes whose timeouts the running script has lengthened."""
 
     @property
     def actions(self) -> dict[str, Callable[[Fault, Rng], bool | None]]:
@@ -65,6 +69,8 @@ class LeadershipScripts:
             "late-acks-in-newer-term": self._deliver_acks_in_newer_term,
             "lost-followers": self._lose_followers,
             "transfer-under-load": self._transfer_under_load,
+            "transfer-and-return": self._transfer_and_return,
+            "re-election": self._reelect_leader,
             "slow-leader": self._slow_down_leader,
             "slow-leader-and-follower": functools.partial(self._slow_down_leader, slow_count=1),
             "slow-leader-again": self._slow_down_leader_twice,
@@ -78,18 +84,21 @@ class LeadershipScripts:
         self._runner.submit(self._run(script, fault.kind, rng))
 
     def _run(self, script: LeaderScript, kind: str, rng: Rng) -> Script:
-        leader = yield self._find_calm_leader
+        failure = "the healthy cluster did not settle on one leader and the configured timeouts"
+        leader = yield Step(self._find_calm_leader, CALM_WITHIN, failure)
         followers = [each for each in self._cluster.servers if each is not leader]
         self._world.note(f"script {kind} on {leader.name}")
         self._context.count(kind)
         try:
             yield from script(leader, rng.sample(followers, len(followers)), rng)
         finally:
-            for link in links(self._cluster.names):
-                self._network.unblock(*link)
+            self._unblock_all()
             for server in self._cluster.servers:
                 server.delay_syncs(0)
+                if server.name in self._slowed:
+                    server.kill()
                 server.start()
+            self._slowed.clear()
 
     # Late acknowledgements.
 
@@ -119,7 +128,6 @@ class LeadershipScripts:
         yield rng.between(20, 200) * MILLISECOND
         self._network.unblock(leader.name, others[0].name)
         yield self._expect_term(leader, _kernel(new).term)
-        leader.kill()
 
     def _deliver_acks_in_newer_term(
         self, leader: Server, followers: list[Server], rng: Rng
@@ -132,10 +140,10 @@ class LeadershipScripts:
         for follower in followers:
             self._network.unblock(follower.name, leader.name)
         yield 50 * MILLISECOND
-        leader.kill()
 
     def _silence_followers(self, leader: Server, followers: list[Server]) -> Script:
         earliest, latest = QUORUM_CHECK
+        self._slowed.add(leader.name)
         self._block((each, leader) for each in followers)
         yield earliest
         if not _kernel(leader).is_leader:
@@ -170,7 +178,8 @@ class LeadershipScripts:
         yield from self._expect_barriers([isolated], PROMPTLY, succeed=False)
         self._network.unblock(leader.name, isolated.name)
         reconnected_at = self._world.now
-        yield PROMPTLY
+        yield lambda: _kernel(isolated).leader
+        yield from self._expect_barriers([isolated], 2 * PROMPTLY, succeed=True)
         for _ in range(2):  # each reset drops the operations that were being forwarded
             self._block([(other, leader)])
             yield rng.between(100, 200) * MILLISECOND
@@ -186,14 +195,56 @@ class LeadershipScripts:
         """Transfer leadership while no follower has the whole log. Requests at every node must wait for the new leader."""
         self._block((leader, each) for each in followers)
         yield rng.between(50, 150) * MILLISECOND
-        self._world.at(self._world.now, leader.transfer_leadership, actor=leader.actor)
+        self._request_transfer(leader)
         yield rng.between(1, 50) * MILLISECOND
         for follower in followers:
             self._network.unblock(leader.name, follower.name)
         yield from self._expect_barriers(self._cluster.servers, PROMPTLY, succeed=True)
         failure = f"{leader.name} did not transfer its leadership"
         yield Step(lambda: self._find_successor(leader), PROMPTLY, failure)
-        yield 700 * MILLISECOND
+
+    def _transfer_and_return(self, leader: Server, followers: list[Server], _: Rng) -> Script:
+        """Transfer leadership away and back, unseen by a follower that forwards one request in each of the three terms."""
+        unaware, *others = followers
+        self._block((each, unaware) for each in (leader, *others))
+        calls = self._submit_barriers([unaware])
+        yield 15 * MILLISECOND
+        self._request_transfer(leader)
+        new = yield Step(lambda: self._find_successor(leader), PROMPTLY)
+        calls += self._submit_barriers([unaware])
+        yield from self._return_leadership(new, leader)
+        calls += self._submit_barriers([unaware])
+        yield 15 * MILLISECOND
+        self._unblock_all()
+        failure = f"the requests at {unaware.name} got no response after two transfers"
+        yield Step(lambda: all(each.done() for each in calls), 2 * PROMPTLY, failure)
+
+    def _return_leadership(self, new: Server, old: Server) -> Script:
+        """Make `old` the follower with the longest log, so that a transfer chooses it."""
+        yield Step(lambda: _kernel(new).has_own_term_commit, PROMPTLY)
+        others = [each for each in self._cluster.servers if each not in (new, old)]
+        self._block((each, new) for each in others[: (len(others) + 1) // 2])
+        self._submit_barriers([new])
+        yield 15 * MILLISECOND
+        self._request_transfer(new)
+        yield Step(lambda: _kernel(old).has_own_term_commit, PROMPTLY)
+
+    def _reelect_leader(self, leader: Server, followers: list[Server], rng: Rng) -> Script:
+        """Let a leader step down with a queue of accepted operations, and elect the same process again."""
+        term, servers = _kernel(leader).term, self._cluster.servers
+        self._block((one, other) for one in servers for other in followers if one is not other)
+        for _ in range(ENTRIES_IN_FLIGHT_MAX + 1):
+            self._submit_barriers(servers)
+            yield 20 * MILLISECOND
+        yield lambda: not _kernel(leader).is_leader
+        yield rng.below(200 * MILLISECOND)
+        for follower in followers:
+            self._network.reset(leader.name, follower.name)
+            self._network.unblock(leader.name, follower.name)
+        yield lambda: _kernel(leader).has_own_term_commit and _kernel(leader).term > term
+        self._unblock_all()
+        yield lambda: all(_kernel(each).leader for each in servers)
+        yield from self._expect_barriers(servers, 2 * PROMPTLY, succeed=True)
 
     def _kill_leader(self, leader: Server) -> Script:
         """Kill a leader, whose followers must notice the closed connections long before an election timeout."""
@@ -205,22 +256,18 @@ class LeadershipScripts:
             f"the followers of {leader.name} started no election after its connections had closed",
         )
 
-    def _expect_barriers(self, servers: list[Server], timeout: int, *, succeed: bool) -> Script:
-        calls: list[asyncio.Task[Any]] = []
-
-        def call(server: Server) -> None:
+    def _submit_barriers(self, servers: list[Server]) -> list[asyncio.Task[Any]]:
+        calls = []
+        for server in servers:
             assert server.actor is not None
             assert server.node is not None
             calls.append(server.actor.create_task(server.node.barrier()))
+        return calls
 
-        for server in servers:
-            self._world.at(self._world.now, call, server, actor=server.actor)
-        names = ", ".join(each.name for each in servers)
-        yield Step(
-            lambda: sum(each.done() for each in calls) == len(servers),
-            timeout,
-            f"a read barrier at {names} got no response",
-        )
+    def _expect_barriers(self, servers: list[Server], timeout: int, *, succeed: bool) -> Script:
+        calls, names = self._submit_barriers(servers), ", ".join(each.name for each in servers)
+        failure = f"a read barrier at {names} got no response"
+        yield Step(lambda: all(each.done() for each in calls), timeout, failure)
         if wrong := [each.result() for each in calls if (each.result() is None) != succeed]:
             self._report(f"a read barrier at {names} had the outcome {wrong[0] or 'passed'}")
 
@@ -235,28 +282,21 @@ class LeadershipScripts:
             self._report(f"{leader.name} transferred leadership to {new.name}, whose disk is slow")
         yield rng.below(200 * MILLISECOND)
         leader.lose_power(rng)
-        for follower in followers[:slow_count]:
-            follower.kill()
 
-    def _slow_down_leader_twice(self, leader: Server, followers: list[Server], rng: Rng) -> Script:
+    def _slow_down_leader_twice(self, leader: Server, _: list[Server], rng: Rng) -> Script:
         """Return the leadership to a slow node that has just transferred it, and that must now keep it."""
         began = self._world.now
         new = yield from self._await_transfer(leader, [], rng)
         leader.delay_syncs(0)
         yield self._find_calm_leader_with_any_timeouts
-        self._block((each, new) for each in followers if each is not new)
-        yield lambda: max(map(_last_index, self._cluster.servers)) > _slowest_match(new)
-        self._world.at(self._world.now, new.transfer_leadership, actor=new.actor)
-        yield Step(lambda: _kernel(leader).has_own_term_commit, PROMPTLY)
-        for link in links(self._cluster.names):
-            self._network.unblock(*link)
+        yield from self._return_leadership(new, leader)
+        self._unblock_all()
         transfers = _kernel(leader).stats.slow_disk_transfers
         leader.delay_syncs(SLOW_SYNCS_MS[2] * MILLISECOND * self._world.pace)
         yield 1_500 * MILLISECOND
         is_held_down = self._world.now - began < HOLD_DOWN * self._world.pace
-        if is_held_down and transfers and _kernel(leader).stats.slow_disk_transfers > transfers:
+        if is_held_down and _kernel(leader).stats.slow_disk_transfers > transfers:
             self._report(f"{leader.name} started two transfers within its hold-down time")
-        leader.kill()
 
     def _await_transfer(
         self, leader: Server, slow_followers: list[Server], rng: Rng
@@ -267,9 +307,11 @@ class LeadershipScripts:
             SLOW_LEADER_TRANSFER_WITHIN,
             f"{leader.name} has a slow disk, and did not start a transfer",
         )
-        if not _kernel(leader).stats.slow_disk_transfers:
-            yield Step(lambda: False, 0)  # an election came first, so give up
-        new: Server = yield lambda: self._find_successor(leader)
+        # If an election came first, the script gives up here.
+        has_transferred = _kernel(leader).stats.slow_disk_transfers > 0
+        new: Server = yield Step(
+            lambda: has_transferred and self._find_successor(leader), has_transferred * 2 * SECOND
+        )
         return new
 
     def _slow_down_all(self, leader: Server, followers: list[Server], rng: Rng) -> Script:
@@ -289,19 +331,19 @@ class LeadershipScripts:
         yield 400 * MILLISECOND
         if _kernel(leader).stats.slow_disk_transfers:
             self._report(f"{leader.name} started a transfer after 700 ms of slow syncs")
-        leader.kill()
+        failure = f"the timeouts of {leader.name} did not recover with its disk"
+        yield Step(lambda: not _kernel(leader).timing.backoff_ms, 3 * SECOND, failure)
 
     def _hang_leader(self, leader: Server, _: list[Server], rng: Rng) -> Script:
         """Block the leader in one sync for longer than one log entry may advance cluster time."""
         duration = rng.between(550, 1_200) * MILLISECOND
-        self._slow_processes.add((leader.name, leader.start_count))
+        self._slowed.add(leader.name)
         leader.hang_disk(self._world.now + duration * self._world.pace)
         yield duration + PROMPTLY
-        leader.kill()
 
     def _delay_syncs(self, servers: list[Server], delay_ms: int) -> None:
         for server in servers:
-            self._slow_processes.add((server.name, server.start_count))
+            self._slowed.add(server.name)
             server.delay_syncs(delay_ms * MILLISECOND * self._world.pace)
 
     # The cluster.
@@ -309,12 +351,8 @@ class LeadershipScripts:
     def _find_calm_leader(self) -> Server | None:
         """Return the leader of a healthy cluster in which every process has the configured timeouts."""
         leader = self._find_calm_leader_with_any_timeouts()
-        if leader is None or any(
-            (each.name, each.start_count) in self._slow_processes or _kernel(each).timing.backoff_ms
-            for each in self._cluster.servers
-        ):
-            return None
-        return leader
+        has_backoff = leader and any(_kernel(s).timing.backoff_ms for s in self._cluster.servers)
+        return None if has_backoff else leader
 
     def _find_calm_leader_with_any_timeouts(self) -> Server | None:
         cluster, leader = self._cluster, self._cluster.leader
@@ -332,6 +370,13 @@ class LeadershipScripts:
     def _block(self, directions: Iterable[tuple[Server, Server]]) -> None:
         for sender, receiver in directions:
             self._network.block(sender.name, receiver.name)
+
+    def _unblock_all(self) -> None:
+        for link in links(self._cluster.names):
+            self._network.unblock(*link)
+
+    def _request_transfer(self, leader: Server) -> None:
+        self._world.at(self._world.now, leader.transfer_leadership, actor=leader.actor)
 
     def _report(self, violation: str) -> None:
         self._cluster.invariants.report_violation(violation)

@@ -3,6 +3,7 @@
 * `divergent-logs`: a leader is elected while two voters that reach each other have different entries at one index.
 * `figure-8`: an entry that a later leader has copied to a quorum is overwritten (Figure 8 of the Raft paper).
 * `truncated-members`: a membership entry that was in effect on a node is truncated.
+* `premature-change`: a leader is asked to add a member before it has committed an entry of its term.
 
 A script uses only what a network can do: it delays appends, splits them, and cuts links. It counts as fired only if the situation
 is then seen in the nodes' logs.
@@ -15,9 +16,10 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from holdfast_coordinator.raft.core.messages import Append
-from holdfast_jepsen.nemesis.schedule import Fault
+from holdfast_jepsen.nemesis.schedule import PREMATURE_CHANGE, Fault
 from holdfast_jepsen.sim.membership import ChangingCluster
 from holdfast_jepsen.sim.net.messages import links
+from holdfast_jepsen.units import MILLISECOND
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterable, Sequence
@@ -50,6 +52,7 @@ class Steering:
             "divergent-logs": lambda _, rng: self._submit(self._divergent_logs(rng)),
             "figure-8": lambda _, rng: self._submit(self._figure_8(rng)),
             "truncated-members": lambda _, rng: self._submit(self._truncated_members(rng)),
+            PREMATURE_CHANGE: lambda _, rng: self._submit(self._premature_change(rng)),
         }
 
     # Scripts.
@@ -94,9 +97,7 @@ class Steering:
         cluster = self._cluster
         if not isinstance(cluster, ChangingCluster):
             return
-        yield lambda: cluster.may_change(adds=False) and self._settled_leader()
-        old = self._settled_leader()
-        assert old is not None
+        old = yield lambda: cluster.may_change(adds=False) and self._replicated_leader()
         last = _last_index(old)
         self._limit_appends(lambda _: last)
         cluster.begin_change(
@@ -119,9 +120,22 @@ class Steering:
         self._connect_only(voters)
         yield lambda: any(_term(each) > new_term and _leads(each) for each in voters)
 
+    def _premature_change(self, rng: Rng) -> Script:
+        """Keep a new leader from committing, while the operator asks it to add a member."""
+        cluster = self._cluster
+        if not isinstance(cluster, ChangingCluster):
+            return
+        old = yield self._settled_leader
+        self._limit_appends(lambda leader: _first_index_of_term(leader) - 1)
+        self._isolate(old, rng)
+        yield lambda: self._leader_after(old) and cluster.may_change(adds=True)
+        cluster.on_changed = lambda: self._context.count(PREMATURE_CHANGE)
+        cluster.begin_change(rng.choice(cluster.spares), adds=True)
+        yield 100 * MILLISECOND
+
     def _strand_entry(self) -> Generator[Callable[[], Any], Any, Server]:
         """Wait until the leader has an entry that no follower gets, and return the leader."""
-        leader: Server = yield self._settled_leader
+        leader: Server = yield self._replicated_leader
         last = _last_index(leader)
         self._limit_appends(lambda _: last)
         yield lambda: _last_index(leader) > last
@@ -144,6 +158,15 @@ class Steering:
         leader = self._cluster.leader
         is_settled = leader is not None and _commit_index(leader) >= _first_index_of_term(leader)
         return leader if is_settled else None
+
+    def _replicated_leader(self) -> Server | None:
+        """Return the leader if it has committed its whole log, and every voter has that log."""
+        leader, voters = self._settled_leader(), self._cluster.invariants.configurations.voters
+        if leader is None:
+            return None
+        followers = [s for s in self._cluster.servers if s.name in voters and s is not leader]
+        indexes = {_commit_index(leader), *(_match_index(leader, each) for each in followers)}
+        return leader if indexes == {_last_index(leader)} else None
 
     def _leader_after(self, old: Server) -> Server | None:
         leader = self._cluster.leader

@@ -24,6 +24,7 @@ from holdfast_jepsen.sim.node.stream_engine import StreamEngine
 from holdfast_jepsen.sim.options import RunOptions
 from holdfast_jepsen.sim.pace import STRETCH
 from holdfast_jepsen.sim.probes import Probe
+from holdfast_jepsen.sim.sizes import SHIPPED
 from holdfast_jepsen.sim.workload.callers import CallerWorkload
 
 if TYPE_CHECKING:
@@ -132,6 +133,7 @@ _SCRIPTED: Final = RunOptions(
     settings=lambda drawn: replace(_make_room_for_callers(drawn), engine_class=StreamEngine),
     parameters=lambda drawn, _: replace(drawn, clients=2),
     model_checked_share=0.0,
+    thresholds={"WITHDRAWALS_PER_ROUND_MAX": SHIPPED},  # the request checker allows one round
     on_start=_start_checkers_and_callers,
 )
 
