@@ -65,7 +65,7 @@ PREMATURE_CHANGE = "premature-change"
 """A further script of `sim.nemesis.steering`, which only a scenario selects."""
 LEADERSHIP_SCRIPTS = (
     "late-acks", "late-acks-after-election", "late-acks-in-newer-term", "lost-followers", "transfer-under-load",
-    "transfer-and-return", "re-election",
+    "transfer-and-return", "early-election", "re-election",
 )  # fmt: skip
 SLOW_DISK_SCRIPTS = (
     "slow-leader", "slow-leader-and-follower", "slow-leader-again", "equally-slow-disks", "sync-hiccup", "hung-leader",

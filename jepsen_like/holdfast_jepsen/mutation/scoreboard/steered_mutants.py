@@ -1,10 +1,15 @@
-"""Mutants of the Raft rules that matter only in the situations of `sim.nemesis.steering`."""
+"""Mutants of the Raft rules that matter only in the situations of `sim.nemesis.steering` and `sim.nemesis.leadership`."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
+import msgspec
+
+from holdfast_coordinator.node import batcher as batcher_module
+from holdfast_coordinator.node.batcher import LogEntryBatcher
+from holdfast_coordinator.raft.core.election import Election
 from holdfast_coordinator.raft.core.kernel import Kernel
 from holdfast_coordinator.raft.core.messages import Ack, Message, PreVoteRequest, VoteRequest
 from holdfast_coordinator.raft.core.replication import Replication
@@ -23,6 +28,22 @@ class SteeredMutant:
     value: Any
 
 
+@dataclass(frozen=True, slots=True)
+class ScenarioMutant:
+    """A mutant that sets `owner.attribute` to `value`, and the `scenario` of `sim.reach.raft` that exposes it."""
+
+    name: str
+    description: str
+    scenario: str
+    owner: Any
+    attribute: str
+    value: Any
+
+
+_resume_leading = Election.resume_leading_if_quorum_responds
+_tick = Kernel.tick
+_begin_term = LogEntryBatcher.begin_term
+_build_next_entry = LogEntryBatcher.build_next_entry_if_due
 _receive = Kernel.receive
 _on_ack = Replication.on_ack
 
@@ -45,6 +66,48 @@ def _commit_by_counting(replication: Replication, peer: str, ack: Ack) -> None:
         raft.commit_index = index
         journal.setRaftCommitIndex(index)
 
+
+def _resume_in_any_term(election: Election, peer: str, ack: Ack) -> None:
+    led_term, term = election._led_term, election._replica.raft.term
+    if ack.term == led_term:
+        election._led_term = term
+        _resume_leading(election, peer, msgspec.structs.replace(ack, term=term))
+        election._led_term = led_term
+
+
+def _tick_during_probe(kernel: Kernel) -> None:
+    transfer = kernel._slow_leader
+    deadline, transfer.probe_deadline = transfer.probe_deadline, None
+    _tick(kernel)
+    if transfer._probe is not None:
+        transfer.probe_deadline = deadline
+
+
+def _begin_term_with_old_ranges(batcher: LogEntryBatcher, term: int) -> None:
+    ranges = dict(batcher._accepted_ranges)
+    _begin_term(batcher, term)
+    batcher._accepted_ranges = ranges
+
+
+def _count_stall_again(batcher: LogEntryBatcher, term: int, **options: Any) -> bytes | None:
+    accounted_ns, is_same_term = batcher._accounted_ns, batcher.term == term
+    entry = _build_next_entry(batcher, term, **options)
+    limit_ns = batcher_module.ELAPSED_MS_MAX * 1_000_000
+    if is_same_term and batcher._accounted_ns - accounted_ns > limit_ns:
+        batcher._accounted_ns = accounted_ns
+    return entry
+
+
+SCENARIO_MUTANTS: Final = (
+    ScenarioMutant("resumes-newer-term", "a former leader resumes leading in a term that another node has won",
+                   "resumed-leaders", Election, "resume_leading_if_quorum_responds", _resume_in_any_term),
+    ScenarioMutant("keeps-accepted-ranges", "a re-elected leader skips operations that it dropped with its old queue",
+                   "resumed-leaders", LogEntryBatcher, "begin_term", _begin_term_with_old_ranges),
+    ScenarioMutant("ticks-during-probe", "a slow leader counts its unsynced entry towards a quorum",
+                   "slow-leaders", Kernel, "tick", _tick_during_probe),
+    ScenarioMutant("stall-counted-again", "a leader's stall advances cluster time in every later entry",
+                   "slow-leaders", LogEntryBatcher, "build_next_entry_if_due", _count_stall_again),
+)  # fmt: skip
 
 STEERED_MUTANTS: Final = (
     SteeredMutant("longest-log-wins", "a voter compares the lengths of logs and ignores their last terms",

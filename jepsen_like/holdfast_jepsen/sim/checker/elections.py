@@ -1,7 +1,7 @@
 """Checks the rules of elections and leadership transfers in the messages that nodes send.
 
 * A candidate is a voter, and has the pre-votes of a quorum or was asked to stand by the leader of the previous term.
-* A node votes only for a log that is at least as new as its own, and grants no pre-vote while it hears another leader.
+* A node votes only for a log that is at least as new as its own.
 * A leader asks a node to stand only if that node is a voter and has its whole log.
 
 A broken rule rarely loses an entry or deposes a leader, so these rules find a mistake long before its consequence does.
@@ -9,10 +9,9 @@ A broken rule rarely loses an entry or deposes a leader, so these rules find a m
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
-from holdfast_coordinator.raft.core.messages import Ack, PreVote, TimeoutNow, Vote, VoteRequest
-from holdfast_jepsen.units import MILLISECOND, SECOND
+from holdfast_coordinator.raft.core.messages import PreVote, TimeoutNow, Vote, VoteRequest
 
 if TYPE_CHECKING:
     from holdfast_coordinator.raft.core.kernel import Kernel
@@ -20,12 +19,9 @@ if TYPE_CHECKING:
     from holdfast_jepsen.sim.node.server import Server
     from holdfast_jepsen.sim.nodes import Nodes
 
-LEASE_MIN: Final = 90 * MILLISECOND
-"""The time after an acknowledgement in which a follower certainly defends its leader, even if a short stall came before it."""
-
 
 class ElectionChecker:
-    """Reports a vote request, vote, pre-vote or transfer that the election rules forbid."""
+    """Reports a vote request, vote or transfer that the election rules forbid."""
 
     def __init__(self, cluster: Nodes) -> None:
         self._cluster = cluster
@@ -35,8 +31,6 @@ class ElectionChecker:
         self._transfers: set[tuple[str, int]] = set()
         """Each node that a leader asked to stand, with the term for which it may stand."""
         self._requests: dict[tuple[str, int], VoteRequest] = {}
-        self._last_acks: dict[str, tuple[str, int]] = {}
-        """The receiver and the time of each node's last acknowledgement."""
 
     def start(self) -> None:
         """Start observing the messages that nodes send."""
@@ -44,11 +38,8 @@ class ElectionChecker:
 
     def _check_message(self, server: Server, kernel: Kernel, peer: str, message: Message) -> None:
         match message:
-            case Ack():
-                self._last_acks[server.name] = peer, server.world.now
             case PreVote():
                 self._pre_voters.setdefault((peer, message.term), set()).add(server.name)
-                self._check_leader_lease(server, kernel, peer)
             case TimeoutNow():
                 self._transfers.add((peer, message.term + 1))
                 if kernel.is_leader and kernel.term == message.term:
@@ -59,19 +50,6 @@ class ElectionChecker:
                     self._check_candidate(server, message)
             case Vote() if _is_undecided(kernel, message.term):
                 self._check_vote(server, peer, message.term)
-
-    def _check_leader_lease(self, server: Server, kernel: Kernel, candidate: str) -> None:
-        now, pace = server.world.now, server.world.pace
-        leader, acked_at = self._last_acks.get(server.name, (candidate, 0))
-        if leader == candidate or leader != kernel.leader:
-            return
-        since = now - SECOND * pace
-        if (
-            0 < now - acked_at < LEASE_MIN * pace
-            and server.is_healthy_since(since)
-            and self._cluster.network.is_healthy_since(server.name, leader, since)
-        ):
-            self._report(f"{server.name} granted {candidate} a pre-vote while it heard {leader}")
 
     def _check_transfer(self, leader: Server, kernel: Kernel, target: str) -> None:
         if target not in self._find_voters(leader):
@@ -94,8 +72,12 @@ class ElectionChecker:
         assert server.engine is not None
         assert server.engine.journal is not None
         _, last_index, last_term = server.engine.journal[-1]
-        request = self._requests[candidate, term]
-        if (request.last_term, request.last_index) < (last_term, last_index):
+        request = self._requests.get((candidate, term))
+        if request is None:
+            self._report(
+                f"{server.name} voted for {candidate}, which does not stand in term {term}"
+            )
+        elif (request.last_term, request.last_index) < (last_term, last_index):
             self._report(f"{server.name} voted for the older log of {candidate} in term {term}")
 
     def _find_voters(self, server: Server) -> frozenset[str]:

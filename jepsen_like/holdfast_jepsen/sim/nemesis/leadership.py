@@ -11,13 +11,14 @@ from __future__ import annotations
 import functools
 from typing import TYPE_CHECKING, Any, Final
 
-from holdfast_coordinator.node.batcher import ENTRIES_IN_FLIGHT_MAX
-from holdfast_jepsen.sim.nemesis.scripts import Step
+from holdfast.table.operations import Acquire
+from holdfast.wire import TTL_MS_MAX
+from holdfast_jepsen.sim.nemesis.scripts import Step, fill_log, submit_barriers
 from holdfast_jepsen.sim.net.messages import links
+from holdfast_jepsen.sim.workload.random_operations import PREFIX
 from holdfast_jepsen.units import MILLISECOND, SECOND
 
 if TYPE_CHECKING:
-    import asyncio
     from collections.abc import Callable, Generator, Iterable
 
     from holdfast_coordinator.raft.core.kernel import Kernel
@@ -70,6 +71,7 @@ class LeadershipScripts:
             "lost-followers": self._lose_followers,
             "transfer-under-load": self._transfer_under_load,
             "transfer-and-return": self._transfer_and_return,
+            "early-election": self._disconnect_follower,
             "re-election": self._reelect_leader,
             "slow-leader": self._slow_down_leader,
             "slow-leader-and-follower": functools.partial(self._slow_down_leader, slow_count=1),
@@ -207,13 +209,13 @@ class LeadershipScripts:
         """Transfer leadership away and back, unseen by a follower that forwards one request in each of the three terms."""
         unaware, *others = followers
         self._block((each, unaware) for each in (leader, *others))
-        calls = self._submit_barriers([unaware])
+        calls = submit_barriers([unaware])
         yield 15 * MILLISECOND
         self._request_transfer(leader)
         new = yield Step(lambda: self._find_successor(leader), PROMPTLY)
-        calls += self._submit_barriers([unaware])
+        calls += submit_barriers([unaware])
         yield from self._return_leadership(new, leader)
-        calls += self._submit_barriers([unaware])
+        calls += submit_barriers([unaware])
         yield 15 * MILLISECOND
         self._unblock_all()
         failure = f"the requests at {unaware.name} got no response after two transfers"
@@ -224,7 +226,7 @@ class LeadershipScripts:
         yield Step(lambda: _kernel(new).has_own_term_commit, PROMPTLY)
         others = [each for each in self._cluster.servers if each not in (new, old)]
         self._block((each, new) for each in others[: (len(others) + 1) // 2])
-        self._submit_barriers([new])
+        submit_barriers([new])
         yield 15 * MILLISECOND
         self._request_transfer(new)
         yield Step(lambda: _kernel(old).has_own_term_commit, PROMPTLY)
@@ -233,11 +235,15 @@ class LeadershipScripts:
         """Let a leader step down with a queue of accepted operations, and elect the same process again."""
         term, servers = _kernel(leader).term, self._cluster.servers
         self._block((one, other) for one in servers for other in followers if one is not other)
-        for _ in range(ENTRIES_IN_FLIGHT_MAX + 1):
-            self._submit_barriers(servers)
-            yield 20 * MILLISECOND
-        yield lambda: not _kernel(leader).is_leader
-        yield rng.below(200 * MILLISECOND)
+        yield from fill_log(self._cluster.servers)
+        key, last_index = f"{PREFIX}abandoned-{term}", _last_index(leader)
+        assert leader.actor is not None
+        assert leader.node is not None
+        acquire = Acquire((key,), f"abandoned-{term}", TTL_MS_MAX, request_id="only")
+        call = leader.actor.create_task(leader.node.submit(acquire))
+        yield call.done  # the leader has stepped down, and given up its callers
+        was_only_queued = _last_index(leader) == last_index
+        yield rng.below(100 * MILLISECOND)
         for follower in followers:
             self._network.reset(leader.name, follower.name)
             self._network.unblock(leader.name, follower.name)
@@ -245,6 +251,22 @@ class LeadershipScripts:
         self._unblock_all()
         yield lambda: all(_kernel(each).leader for each in servers)
         yield from self._expect_barriers(servers, 2 * PROMPTLY, succeed=True)
+        grants = self._cluster.invariants.tokens.values()
+        if was_only_queued and (acquire.session, acquire.keys) in grants:
+            self._report(f"{leader.name} resent an acquire whose caller may have repeated it")
+
+    def _disconnect_follower(self, leader: Server, followers: list[Server], _: Rng) -> Script:
+        """Disconnect a follower that has the whole log. The others must refuse its early election."""
+        term = _kernel(leader).term
+        self._block((each, leader) for each in followers)
+        yield from fill_log(self._cluster.servers)
+        self._network.reset(leader.name, followers[0].name)
+        yield 150 * MILLISECOND
+        self._unblock_all()
+        yield 50 * MILLISECOND
+        if any(_kernel(each).term > term for each in followers):
+            self._report(f"{leader.name} was deposed by one follower that had lost its connection")
+        self._slowed.add(leader.name)
 
     def _kill_leader(self, leader: Server) -> Script:
         """Kill a leader, whose followers must notice the closed connections long before an election timeout."""
@@ -256,16 +278,8 @@ class LeadershipScripts:
             f"the followers of {leader.name} started no election after its connections had closed",
         )
 
-    def _submit_barriers(self, servers: list[Server]) -> list[asyncio.Task[Any]]:
-        calls = []
-        for server in servers:
-            assert server.actor is not None
-            assert server.node is not None
-            calls.append(server.actor.create_task(server.node.barrier()))
-        return calls
-
     def _expect_barriers(self, servers: list[Server], timeout: int, *, succeed: bool) -> Script:
-        calls, names = self._submit_barriers(servers), ", ".join(each.name for each in servers)
+        calls, names = submit_barriers(servers), ", ".join(each.name for each in servers)
         failure = f"a read barrier at {names} got no response"
         yield Step(lambda: all(each.done() for each in calls), timeout, failure)
         if wrong := [each.result() for each in calls if (each.result() is None) != succeed]:
@@ -293,7 +307,7 @@ class LeadershipScripts:
         self._unblock_all()
         transfers = _kernel(leader).stats.slow_disk_transfers
         leader.delay_syncs(SLOW_SYNCS_MS[2] * MILLISECOND * self._world.pace)
-        yield 1_500 * MILLISECOND
+        yield 2_200 * MILLISECOND
         is_held_down = self._world.now - began < HOLD_DOWN * self._world.pace
         if is_held_down and _kernel(leader).stats.slow_disk_transfers > transfers:
             self._report(f"{leader.name} started two transfers within its hold-down time")
@@ -334,12 +348,13 @@ class LeadershipScripts:
         failure = f"the timeouts of {leader.name} did not recover with its disk"
         yield Step(lambda: not _kernel(leader).timing.backoff_ms, 3 * SECOND, failure)
 
-    def _hang_leader(self, leader: Server, _: list[Server], rng: Rng) -> Script:
-        """Block the leader in one sync for longer than one log entry may advance cluster time."""
+    def _hang_leader(self, leader: Server, followers: list[Server], rng: Rng) -> Script:
+        """Block the leader in one sync for longer than one entry may advance cluster time, while nobody can replace it."""
+        self._block((one, other) for one in followers for other in followers if one is not other)
         duration = rng.between(550, 1_200) * MILLISECOND
         self._slowed.add(leader.name)
         leader.hang_disk(self._world.now + duration * self._world.pace)
-        yield duration + PROMPTLY
+        yield duration + 2 * PROMPTLY
 
     def _delay_syncs(self, servers: list[Server], delay_ms: int) -> None:
         for server in servers:

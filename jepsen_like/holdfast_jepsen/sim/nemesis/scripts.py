@@ -11,10 +11,14 @@ from collections.abc import Callable, Generator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
+from holdfast_coordinator.node.batcher import ENTRIES_IN_FLIGHT_MAX
 from holdfast_jepsen.units import MILLISECOND, SECOND
 
 if TYPE_CHECKING:
+    import asyncio
+
     from holdfast_jepsen.sim.nemesis.context import FaultContext
+    from holdfast_jepsen.sim.node.server import Server
 
 POLL_INTERVAL: Final = 5 * MILLISECOND
 STEP_TIMEOUT: Final = 4 * SECOND
@@ -83,3 +87,15 @@ class ScriptRunner:
         """End the running script, and drop the others."""
         while self._scripts:
             self._scripts.popleft().close()
+
+
+def submit_barriers(servers: list[Server]) -> list[asyncio.Task[Any]]:
+    """Submit a read barrier at each of these nodes that is running, and return the calls."""
+    return [s.actor.create_task(s.node.barrier()) for s in servers if s.actor and s.node]
+
+
+def fill_log(servers: list[Server]) -> Script:
+    """Submit requests at these nodes until a leader that cannot commit stops appending, and queues them."""
+    for _ in range(ENTRIES_IN_FLIGHT_MAX + 1):
+        submit_barriers(servers)
+        yield 20 * MILLISECOND

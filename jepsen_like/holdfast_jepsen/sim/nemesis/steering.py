@@ -18,6 +18,7 @@ import msgspec
 from holdfast_coordinator.raft.core.messages import Append
 from holdfast_jepsen.nemesis.schedule import PREMATURE_CHANGE, Fault
 from holdfast_jepsen.sim.membership import ChangingCluster
+from holdfast_jepsen.sim.nemesis.scripts import fill_log
 from holdfast_jepsen.sim.net.messages import links
 from holdfast_jepsen.units import MILLISECOND
 
@@ -60,6 +61,7 @@ class Steering:
     def _divergent_logs(self, rng: Rng) -> Script:
         """Hold an election between a long log of an old term and a short one of a newer term, which must win."""
         old = yield from self._strand_entry()
+        yield from fill_log([old])
         self._isolate(old, rng)
         self._limit_appends(_first_index_of_term)
         new = yield lambda: self._leader_after(old)

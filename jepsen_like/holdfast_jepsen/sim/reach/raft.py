@@ -35,6 +35,8 @@ if TYPE_CHECKING:
 CLOCK_FAULTS: Final = ("skew", "wall-jump")
 """The faults that accompany the scripts, because they change no reaction that a script requires."""
 FAST_SYNC_NS: Final = 500_000 * STRETCH
+UNCOMMITTED_MAX: Final = 1024
+"""The shipped limit, under which a leader that cannot commit still queues its own operations."""
 
 PROBES: Final[tuple[Probe, ...]] = (
     Probe("a leader resumes its term", Raft, "resume_leading"),
@@ -130,7 +132,9 @@ _SCRIPTED: Final = RunOptions(
     pace=STRETCH,
     workload="queue",
     kinds=CLOCK_FAULTS,
-    settings=lambda drawn: replace(_make_room_for_callers(drawn), engine_class=StreamEngine),
+    settings=lambda drawn: replace(
+        _make_room_for_callers(drawn), engine_class=StreamEngine, uncommitted_max=UNCOMMITTED_MAX
+    ),
     parameters=lambda drawn, _: replace(drawn, clients=2),
     model_checked_share=0.0,
     thresholds={"WITHDRAWALS_PER_ROUND_MAX": SHIPPED},  # the request checker allows one round
@@ -145,6 +149,11 @@ SCENARIOS: Final[dict[str, RunOptions]] = {
     "slow-leaders": replace(
         _SCRIPTED,
         size=3,
+        # A simulated snapshot blocks the node for all its syncs, and a throttled leader withholds the entry that it probes with.
+        settings=lambda drawn: replace(_SCRIPTED.settings(drawn), compact_after=0),
+        thresholds=dict.fromkeys(
+            (*_SCRIPTED.thresholds, "REPLICATION_BYTES_PER_TICK", "SEND_BUFFER_HIGH_BYTES"), SHIPPED
+        ),
         more_faults=functools.partial(generators.draw_scripts, kinds=schedule.SLOW_DISK_SCRIPTS),
     ),
     "rewritten-logs": replace(

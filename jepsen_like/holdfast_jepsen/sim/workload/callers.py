@@ -23,6 +23,8 @@ if TYPE_CHECKING:
     from holdfast_jepsen.sim.node.server import Server
 
 PAUSE_MS: Final = (5, 90)
+QUIET_MS: Final = 1_000
+"""The time for which every second process gets no calls, so that it must withdraw its predecessor's waiters unprompted."""
 HELD_KEY: Final = f"{PREFIX}held"
 HOLD_KEY: Final = Acquire((HELD_KEY,), "holder", wire.TTL_MS_MAX, request_id="hold")
 TTL_MS: Final = 3_000
@@ -52,7 +54,9 @@ class CallerWorkload:
         pause = self._rng.between(*PAUSE_MS) * MILLISECOND * self._world.pace
         self._world.after(pause, self._schedule_call)
         server = self._rng.choice(self._cluster.servers)
-        if server.actor is not None:
+        quiet_until = server.disturbed_at + QUIET_MS * MILLISECOND * self._world.pace
+        is_quiet = server.start_count % 2 == 0 and self._world.now < quiet_until
+        if server.actor is not None and not is_quiet:
             self._world.at(self._world.now, self._begin_call, server, actor=server.actor)
 
     def _begin_call(self, server: Server) -> None:

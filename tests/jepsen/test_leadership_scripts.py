@@ -1,0 +1,64 @@
+"""The leadership scripts pass on the product, and each of their checkers reports a planted mistake."""
+
+from __future__ import annotations
+
+import functools
+from dataclasses import replace
+from unittest import mock
+
+import pytest
+
+from holdfast_coordinator.node import Node
+from holdfast_coordinator.node.orphans import OrphanCleaner
+from holdfast_coordinator.raft.core.election import Election
+from holdfast_coordinator.raft.core.pysyncobj_adapter import Raft
+from holdfast_jepsen.mutation.scoreboard.steered_mutants import SCENARIO_MUTANTS
+from holdfast_jepsen.nemesis import generators, schedule
+from holdfast_jepsen.sim.reach import raft
+from holdfast_jepsen.sim.run import run
+
+pytestmark = pytest.mark.slow
+
+MUTANT_SCRIPTS = {
+    "resumes-newer-term": ("late-acks-in-newer-term", "lead term"),
+    "keeps-accepted-ranges": ("re-election", "got no response"),
+    "ticks-during-probe": ("slow-leader-and-follower", "copies on disk"),
+    "stall-counted-again": ("hung-leader", "cluster time has gained"),
+}
+
+
+def run_scripts(kinds, fault_seconds):
+    faults = functools.partial(generators.draw_scripts, kinds=kinds)
+    options = replace(raft.SCENARIOS["resumed-leaders"], size=3, more_faults=faults)
+    return run(1, run_options=options, fault_seconds=fault_seconds)
+
+
+def test_every_leadership_script_runs_and_passes_on_product():
+    kinds = (*schedule.LEADERSHIP_SCRIPTS, *schedule.SLOW_DISK_SCRIPTS)
+    result = run_scripts(kinds, 30.0)
+    assert (result.verdict, result.reasons) == ("valid", [])
+    assert result.fired.keys() >= set(kinds)
+
+
+@pytest.mark.parametrize("mutant", SCENARIO_MUTANTS, ids=lambda each: each.name)
+def test_script_detects_matching_scoreboard_mutant(mutant):
+    kind, symptom = MUTANT_SCRIPTS[mutant.name]
+    with mock.patch.object(mutant.owner, mutant.attribute, mutant.value):
+        result = run_scripts((kind,), 4.0)
+    assert any(symptom in reason for reason in result.reasons), result.reasons
+
+
+@pytest.mark.parametrize(
+    ("owner", "method", "result", "kind", "symptom"),
+    [
+        (Raft, "resume_leading", None, "late-acks", "did not resume term"),
+        (Election, "_has_pre_vote_quorum", True, "lost-followers", "without the pre-votes"),
+        (Election, "is_other_leader_active", False, "early-election", "deposed by one follower"),
+        (Node, "abandon", None, "transfer-under-load", "still waits, although its caller"),
+        (OrphanCleaner, "withdraw_waiters_of_lost_peers", None, "lost-followers", "still waits"),
+    ],
+)
+def test_checkers_report_method_replaced_by_constant(owner, method, result, kind, symptom):
+    with mock.patch.object(owner, method, return_value=result):
+        reasons = run_scripts((kind,), 6.0).reasons
+    assert any(symptom in reason for reason in reasons), reasons
