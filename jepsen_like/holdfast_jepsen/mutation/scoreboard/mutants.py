@@ -33,7 +33,7 @@ from holdfast_jepsen.mutation.scoreboard import store_mutants
 from holdfast_jepsen.mutation.scoreboard.member_mutants import MEMBERSHIP_MUTANTS
 from holdfast_jepsen.mutation.scoreboard.once_mutants import ONCE_MUTANTS
 from holdfast_jepsen.mutation.scoreboard.outage_mutants import OUTAGE_MUTANTS
-from holdfast_jepsen.mutation.scoreboard.steered_mutants import STEERED_MUTANTS
+from holdfast_jepsen.mutation.scoreboard.steered_mutants import SCENARIO_MUTANTS, STEERED_MUTANTS
 from holdfast_jepsen.sim.client import SimClient, SimTransport
 from holdfast_jepsen.sim.options import RunOptions
 from holdfast_jepsen.workload.once import ONCE
@@ -378,6 +378,8 @@ MUTANTS: tuple[Mutant, ...] = (
       for each in MEMBERSHIP_MUTANTS],
     *[Mutant(each.name, "Raft", each.description, _patch(each.owner, each.attribute, each.value, kinds=(each.kind,)))
       for each in STEERED_MUTANTS],
+    *[Mutant(each.name, "Raft", each.description, _patch(each.owner, each.attribute, each.value, scenario=each.scenario))
+      for each in SCENARIO_MUTANTS],
     *[Mutant(each.name, "once", each.description,
              _patch(each.owner, each.attribute, each.value, workload=ONCE, model_checked_share=0.0)) for each in ONCE_MUTANTS],
     *[Mutant(each.name, "limits", each.description, _patch(each.owner, each.attribute, each.value, kinds=store_mutants.KINDS))
