@@ -137,7 +137,7 @@ class Steering:
 
     def _strand_entry(self) -> Generator[Callable[[], Any], Any, Server]:
         """Wait until the leader has an entry that no follower gets, and return the leader."""
-        leader: Server = yield self._replicated_leader
+        leader: Server = yield self._settled_leader
         last = _last_index(leader)
         self._limit_appends(lambda _: last)
         yield lambda: _last_index(leader) > last
