@@ -5,11 +5,13 @@ from __future__ import annotations
 from contextlib import AbstractContextManager
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 
 from holdfast_coordinator.raft.core.kernel import Kernel
 from holdfast_coordinator.raft.core.messages import ENTRY_ADMIT, ENTRY_APPLICATION, ENTRY_NO_OP
+from holdfast_coordinator.raft.core.pysyncobj_adapter import LEADER
 from holdfast_coordinator.raft.storage.journal import Journal
 from holdfast_jepsen.doubles.memory_disk import MemoryFile
 from holdfast_jepsen.nemesis.schedule import Fault
@@ -142,3 +144,25 @@ def test_harness_does_not_fsync_on_behalf_of_product(monkeypatch: pytest.MonkeyP
     plan = (Fault(3 * SECOND, "lost-chunks", SECOND, 1),)
     run(1, run_options=RunOptions(plan=plan, pace=1), fault_seconds=4.0)
     assert any(is_dirty)
+
+
+@pytest.mark.parametrize(
+    ("first_voters", "violations"),
+    [({"n1", "n2", "n3"}, []), ({"n1", "n3"}, ["n1 leads term 2 with 1 votes of 2"])],
+)
+def test_election_quorum_is_checked_at_election_but_not_at_resumption(
+    first_voters: set[str], violations: list[str]
+) -> None:
+    """n2 votes for n1 and is removed. Then n1 steps down, and resumes its term."""
+    seen = watch()
+    seen.votes = {("n1", 2): "n1", ("n2", 2): "n1"}
+    raft = SimpleNamespace(term=2, commit_index=0, last_applied=0, match_index={})
+    kernel = SimpleNamespace(_raft=raft, _replica=SimpleNamespace(configuration=None))
+    engine = SimpleNamespace(kernel=kernel, failure=None, journal=[(ENTRY_NO_OP, 1, 0)])
+    server: Any = SimpleNamespace(name="n1", engine=engine, world=SimpleNamespace(now=0))
+    later_voters = {"n1", "n3"}
+    for state, voters in ((LEADER, first_voters), (None, later_voters), (LEADER, later_voters)):
+        raft.state = state
+        with mock.patch.object(seen.configurations, "voters_in_log", return_value=voters):
+            seen.after_event(server)
+    assert (seen.violations, seen.resumptions[2]) == (violations, 1)

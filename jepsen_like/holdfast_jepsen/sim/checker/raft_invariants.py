@@ -359,12 +359,12 @@ class RaftInvariants:
             known.was_leader_in = term
             known.led_since = server.world.now
             self._on_leader(server.name, term)
-            # A leader that resumes after a failed quorum check keeps its match indexes.
+            # A leader that resumes its term keeps its match indexes, and its voters may have changed since the election.
             if known.counts_in != term:
                 known.counts_in, known.matches, known.counted, known.replaced = term, {}, {}, set()
+                self._check_election_quorum(server, term)
             else:
                 self.resumptions[term] += 1
-            self._check_election_quorum(server, term)
             self._check_leader_completeness(server)
             self.on_elected(server)
         if leads:

@@ -77,6 +77,7 @@ class Steering:
 
     def _figure_8(self, rng: Rng) -> Script:
         """Let two leaders write different entries at one index, copy the older to a quorum, and elect the newer."""
+        yield self._replicated_leader
         first = yield from self._strand_entry()
         self._isolate(first, rng)
         self._limit_appends(lambda leader: _first_index_of_term(leader) - 1)
