@@ -345,7 +345,9 @@ class Session:
         self._finish(hold)
 
     def _finish(self, hold: Hold) -> None:
-        self.ids.mark_settled(hold.request_id)
+        # An ended session may still be sending the cancel. A late acquire must not make the cluster forget that request first.
+        if not self.ended.done():
+            self.ids.mark_settled(hold.request_id)
         self._holds.pop(hold, None)
         if not self.is_open:
             self.end_if_retired_and_idle()

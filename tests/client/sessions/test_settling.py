@@ -1,0 +1,46 @@
+"""A request id is settled only when the cluster no longer needs it to find the grant."""
+
+import asyncio
+
+import pytest
+
+from holdfast.client import AsyncClient, Ports, Settings
+from holdfast.protocol.bodies import AcquireBody, CancelBody
+from holdfast.runtime.clock import BootClock
+from holdfast.stores.memory.node import MemoryNode
+from holdfast.stores.memory.transport import MemoryTransport
+
+
+class StallingTransport(MemoryTransport):
+    """Grants acquires without responding, and holds cancels back until `may_cancel` is set."""
+
+    def __init__(self, clock):
+        super().__init__(MemoryNode(clock, wall_ms=lambda: 0), clock)
+        self.granted, self.may_cancel = asyncio.Event(), asyncio.Event()
+
+    async def send_once(self, endpoint, request, *, seconds):
+        if isinstance(request, CancelBody):
+            await self.may_cancel.wait()
+        response = await super().send_once(endpoint, request, seconds=seconds)
+        if isinstance(request, AcquireBody):
+            self.granted.set()
+            await asyncio.Event().wait()
+        return response
+
+
+async def test_ended_session_does_not_settle_an_acquire_before_its_cancel_is_acknowledged():
+    """Otherwise a late acquire reports the id as settled, the cancel finds no grant, and the key stays held for a TTL."""
+    clock = BootClock()
+    transport = StallingTransport(clock)
+    settings = Settings(("http://127.0.0.1:1",))
+    async with AsyncClient(settings, Ports(clock, transport=transport)) as client:
+        acquiring = asyncio.create_task(client.acquire_lock("k"))
+        await transport.granted.wait()
+        (session,) = client._core.sessions._open
+        session.end("the lease ran out")
+        acquiring.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await acquiring
+        settled = session.ids.settled_before(2)
+        transport.may_cancel.set()
+    assert settled == 0
