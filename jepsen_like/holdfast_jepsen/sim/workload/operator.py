@@ -42,7 +42,6 @@ class Operator:
         self._cluster = cluster
         self._rng = rng
         self._forces = forces
-        self._forced: set[int] = set()
         self._reviewed: set[int] = set()
 
     def start(self) -> None:
@@ -70,11 +69,13 @@ class Operator:
                     server, Resolve(closure.key, closure.token, "looked into", NAME), None
                 )
         elif self._rng.chance(self._forces):
+            operations = self._cluster.history.operations
+            forced = {each.token for each in operations if each.kind == "force"}
             # Skip shared holds without a limit: they end together, and the response does not list them.
             holds = [
                 each
                 for each in all_holds(state)
-                if each.token not in self._forced
+                if each.token not in forced
                 and not each.keys[0].startswith((PREFIX, redis_transactions.PREFIX))
                 and (each.terms.mode == "exclusive" or each.terms.limit is not None)
             ]
@@ -101,7 +102,6 @@ class Operator:
             self._schedule_request(server, Resolve(*about), None)
 
     def _force(self, server: Server, hold: Hold) -> None:
-        self._forced.add(hold.token)
         now = self._cluster.world.now
         is_redis = hold.session.startswith(SESSION_PREFIX)
         session = session_ref(f"{SESSION_PREFIX}{hold.context}" if is_redis else hold.session)
