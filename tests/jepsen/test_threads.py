@@ -12,6 +12,7 @@ from holdfast.blocking.driver import BlockingDriver
 from holdfast.blocking.loop_thread import LoopThread
 from holdfast.sessions.hold import Hold
 from holdfast.sessions.session import Session
+from holdfast_jepsen.threads.network import LOOP_FAULTS, STREAM_FAULTS
 from holdfast_jepsen.threads.workload import FAULTS, SIGNALS, run_seed
 
 SEEDS = range(int(os.environ.get("HOLDFAST_TEST_THREAD_SEEDS", "300")))
@@ -31,7 +32,10 @@ def test_no_interleaving_breaks_an_invariant():
         report = run_seed(seed)
         assert report.violations == [], f"seed {seed}"
         reached += report.reached
-    assert [each for each in (*FAULTS, *filter(None, SIGNALS), *ERRORS) if not reached[each]] == []
+    expected = [*FAULTS, *filter(None, SIGNALS), *ERRORS, "recover", "Declined", "hedge limited"]
+    expected += [f"{each} on the direct stream" for each in STREAM_FAULTS]
+    expected += [f"{each} on the loop" for each in LOOP_FAULTS]
+    assert [each for each in expected if not reached[each]] == []
 
 
 def test_thread_interleaving_is_deterministic_per_seed():

@@ -3,6 +3,10 @@
 * No request of the client frees a key while a critical section (a body) runs under it.
 * No body starts under a lost grant, and no body of `once` runs twice.
 * No lock is stranded: at the end only holds that were reported lost remain, to expire.
+* A release says truthfully whether a body has run.
+* A grant never promises more time than the lock table gives it.
+* A result of `once` is stored and is that of its only run. An error of `no_effect` frees the key.
+* An uncontended key is never refused as held, as it would be if the event loop did not continue a direct stream's request.
 """
 
 from __future__ import annotations
@@ -13,6 +17,7 @@ import logging
 import random
 import sys
 import threading
+import warnings
 from collections import Counter
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
@@ -26,8 +31,9 @@ from holdfast.blocking import direct_stream, loop_thread, thread_streams
 from holdfast.blocking.lock import BlockingLock
 from holdfast.client import Ports, Settings
 from holdfast.options import build_hooks
-from holdfast.table.operations import ForceRelease
-from holdfast_jepsen.threads.node import DelayingTransport, ObservedNode, StreamSocket
+from holdfast.table.operations import ForceRelease, Release
+from holdfast_jepsen.threads.network import ENDPOINTS, LoopTransport, Network
+from holdfast_jepsen.threads.node import ObservedNode
 from holdfast_jepsen.threads.scheduler import (
     ScheduledLock,
     ScheduledLoop,
@@ -36,31 +42,48 @@ from holdfast_jepsen.threads.scheduler import (
 )
 
 if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
     from types import FrameType
 
     from holdfast.table.operations import Operation
 
-ENDPOINT: Final = "http://127.0.0.1:1"
-"""The client's only endpoint. Nothing connects to it, because both transports are replaced."""
 TTL_SECONDS: Final = 30.0
 WAIT_SECONDS: Final = 0.2
-SETTLE_SECONDS: Final = 2.0
+TIMEOUT_SECONDS: Final = 1.5
+SETTLE_SECONDS: Final = 6.0
 """The time for background releases after the last call. It is far below the TTL, so that no expiry hides a stranded lock."""
 HANG_SECONDS: Final = 600.0
-DIRECT_STREAMS_CHANCE: Final = 0.6
+DIRECT_STREAMS_CHANCE: Final = 0.7
+NETWORK_FAULT_CHANCES: Final = (0.0, 0.05, 0.3, 0.3)
+"""The chances that a request has a fault, of which each seed takes one."""
+DRIFT_MARGIN: Final = 0.008
+"""The fraction of a lease that a client must not rely on, because two clocks may drift apart."""
+BODY_ERRORS: Final = (None, None, None, None, "declined", "before charging", "after charging")
+FAULT_IN_BODY_CHANCE: Final = 0.25
+"""The chance that the fault of a seed comes inside a body, and not at a line of the client."""
 CALLS_PER_THREAD: Final = 3
 LINES_PER_THREAD: Final = 700
 """The approximate number of traced lines that one thread executes, over which the faults are spread."""
 EVENTS_PER_THREAD: Final = 300
 """The approximate number of points in one thread's calls at which a signal handler can run."""
+SIGNAL_AT_WAIT_CHANCE: Final = 0.25
+"""The chance that a signal comes just before or after a wait for the event loop, where a result changes hands."""
 BLIND_LINES_MAX: Final = 15
 """The lines between the client's last check and a body. A loss within them is the same as one in the body's first line."""
 
-FAULTS: Final = (*["close"] * 4, *["outage"] * 3, "expiry", "session end", "force")
+FAULTS: Final = (*["close"] * 4, *["outage"] * 3, "expiry", "session end", "force", "pause")
 SIGNALS: Final = ("interrupt", "handler locks", "")
 CALLS: Final = ("block", "reentered block", "own session", "acquire_lock", "locked", *["once"] * 3)
 
 _PACKAGE: Final = Path(holdfast.__file__).parent
+
+
+class Declined(Exception):
+    """The error of a `once` body that had no effect."""
+
+
+class BodyError(Exception):
+    """The error of a `once` body that may have had an effect."""
 
 
 @dataclass
@@ -85,6 +108,22 @@ def run_seed(seed: int) -> Report:
             gc.enable()
 
 
+def check_seeds(seeds: Iterable[int]) -> list[str]:
+    """Run seeds until one is invalid, and return its violations, each with the command that repeats it."""
+    with warnings.catch_warnings():
+        # An interrupt may come after a coroutine or a socket was created, and before it was stored.
+        warnings.filterwarnings("ignore", "coroutine .* was never awaited", RuntimeWarning)
+        warnings.filterwarnings("ignore", "unclosed <", ResourceWarning)
+        try:
+            for seed in seeds:
+                if violations := run_seed(seed).violations:
+                    command = f"python -m holdfast_jepsen.threads {seed}"
+                    return [f"{each} (repeat it with `{command}`)" for each in violations]
+        finally:
+            gc.collect()
+    return []
+
+
 @functools.cache
 def _is_traced(filename: str) -> bool:
     """Return whether a file has state that the client's threads share."""
@@ -99,8 +138,16 @@ class _Run:
         self.scheduler = Scheduler(rng, _is_traced)
         self.node = ObservedNode(self.scheduler, self.check_freed)
         self.report = Report()
+        self.network = Network(self.node, self.scheduler, rng, self.report.reached)
+        self.callers: Counter[str] = Counter()
+        """The number of calls that have begun for each key."""
+        self.results: dict[str, int] = {}
+        """The result of each charged key, which is unique."""
         self.running: Counter[int] = Counter()
-        self.charges: Counter[str] = Counter()
+        self.used: set[int] = set()
+        """The tokens under which a body has begun."""
+        self.body_faults: dict[int, Callable[[], None]] = {}
+        """The faults to inject inside a body, by the number of tokens used so far."""
         self.lost: set[int] = set()
         self.busy_threads = rng.choice((2, 3))
         # Few kinds of calls in each seed: a rare race needs several threads at the same step.
@@ -108,30 +155,36 @@ class _Run:
         self.body_seconds: tuple[float, ...] = (0.0, 0.0, 0.0, 0.005)
         self.must_close = self.has_ended = False
         hooks = build_hooks(None, lambda grant: self.lost.add(grant.token))
-        settings = Settings((ENDPOINT,), ttl=TTL_SECONDS, hooks=hooks)
+        settings = Settings(ENDPOINTS, ttl=TTL_SECONDS, timeout=TIMEOUT_SECONDS, hooks=hooks)
         sessions = (f"{number:032}" for number in range(1000))
-        transport = DelayingTransport(self.node, self.scheduler, rng)
-        ports = Ports(self.scheduler, rng.random, sessions.__next__, transport)
+        ports = Ports(self.scheduler, rng.random, sessions.__next__, LoopTransport(self.network))
         self.client = holdfast.Client(settings, lambda: ports)
-        self.charge = self.client.once("{key}", wait=WAIT_SECONDS)(self.charge_body)
+        recover = self.recover if rng.random() < 0.5 else None
+        once = self.client.once("{key}", wait=WAIT_SECONDS, recover=recover, no_effect=Declined)
+        self.charge = once(self.charge_body)
         self.locked = self.client.locked("{key}", wait=WAIT_SECONDS)(self.locked_body)
 
     def run(self) -> Report:
         scheduler, rng = self.scheduler, self.rng
         with self.replace_blocking_calls():
-            self.charge("warm-up")
+            self.work_once("once", "warm-up")
             if rng.random() < DIRECT_STREAMS_CHANCE:
-                parent: Any = SimpleNamespace(endpoint=ENDPOINT, peer_address=None)
-                self.client._ensure_loop_thread().driver._streams._parents = {ENDPOINT: parent}
+                parents: Any = self.network.parents
+                self.client._ensure_loop_thread().driver._streams._parents = parents
+            self.network.fault_chance = rng.choice(NETWORK_FAULT_CHANCES)
             first, count = scheduler.lines + 1, self.busy_threads
             fault = functools.partial(self.inject, rng.choice(FAULTS))
-            scheduler.actions[first + rng.randrange(count * LINES_PER_THREAD)] = fault
+            if rng.random() < FAULT_IN_BODY_CHANCE:
+                self.body_faults[len(self.used) + 1 + rng.randrange(count)] = fault
+            else:
+                scheduler.actions[first + rng.randrange(count * LINES_PER_THREAD)] = fault
             threads = [scheduler.new_thread(each) for each in (*[self.work] * count, self.close)]
             for thread in threads:
                 thread.start()
             if not scheduler.wait(lambda: not self.busy_threads, HANG_SECONDS):
                 self.report.violations.append("a call never returned")
             scheduler.actions.clear()
+            self.network.heal()
             scheduler.wait(seconds=SETTLE_SECONDS)
             self.check_end()
             self.must_close = True
@@ -140,6 +193,8 @@ class _Run:
             for thread in threads:
                 thread.join(HANG_SECONDS)
                 threading.Thread.join(thread, 1.0)
+        self.network.close()
+        self.report.violations += self.network.violations
         self.report.lines = scheduler.lines
         return self.report
 
@@ -153,7 +208,7 @@ class _Run:
             (loop_thread, "threading", threads),
             (loop_thread, "SimpleQueue", lambda: ScheduledQueue(scheduler)),
             (loop_thread, "_new_loop", lambda: ScheduledLoop(scheduler)),
-            (direct_stream, "_connect", lambda *_: StreamSocket(self.node, scheduler, self.rng)),
+            (direct_stream, "_connect", self.network.connect),
             (thread_streams, "CALLS_BEFORE_OPENING", 0),
             (self.client, "_starting", ScheduledLock(scheduler)),
         ):
@@ -166,11 +221,15 @@ class _Run:
         self.report.reached[fault] += 1
         self.body_seconds = (0.0, 0.1, 0.1, 0.1)  # long enough to outlast what the fault sets off
         node = self.node
+        if fault in ("close", "outage", "pause"):
+            self.network.spare_last_requests()
         if fault == "close":
             self.must_close = True
         elif fault in ("outage", "expiry"):
             self.scheduler.time += TTL_SECONDS
             node.outage_seconds += TTL_SECONDS if fault == "outage" else 0.0
+        elif fault == "pause":
+            self.scheduler.time += TTL_SECONDS * self.rng.uniform(0.3, 0.75)
         elif fault == "session end":
             for session in node.query_table(lambda machine: list(machine.state.sessions)):
                 node.expire_session(session)
@@ -185,7 +244,8 @@ class _Run:
 
     def arm_signal(self, signal: str) -> None:
         """Run a signal handler at a random one of the places at which CPython does: a function's start, or a return from C."""
-        left = self.rng.randrange(EVENTS_PER_THREAD)
+        is_at_wait = self.rng.random() < SIGNAL_AT_WAIT_CHANCE
+        left = self.rng.randrange(CALLS_PER_THREAD * 2 if is_at_wait else EVENTS_PER_THREAD)
 
         def on_event(frame: FrameType, event: str, _: object) -> None:
             nonlocal left
@@ -194,7 +254,8 @@ class _Run:
             is_unguarded = frame.f_code is BlockingLock.__exit__.__code__ and event == "call"
             is_place = event in ("call", "c_return") and _is_traced(frame.f_code.co_filename)
             is_wait = frame.f_code is ScheduledQueue.get.__code__ and event in ("call", "return")
-            if (is_place and not (is_unguarded and caller == __file__)) or is_wait:
+            is_skipped = is_at_wait or (is_unguarded and caller == __file__)
+            if (is_place and not is_skipped) or is_wait:
                 left -= 1
                 if left < 0:
                     sys.setprofile(None)
@@ -218,22 +279,29 @@ class _Run:
         rng = self.rng
         self.arm_signal(rng.choice(SIGNALS))
         for _ in range(CALLS_PER_THREAD):
-            try:
-                self.call(rng.choice(self.calls), str(rng.randrange(self.keys)))
-            except (holdfast.HoldfastError, KeyboardInterrupt) as error:
-                self.report.reached[type(error).__name__] += 1
-            except Exception as error:  # noqa: BLE001 - reported as a violation
-                self.report.violations.append(f"a call raised {error!r}")
+            self.work_once(rng.choice(self.calls), str(rng.randrange(self.keys)))
         sys.setprofile(None)
         self.busy_threads -= 1
         self.scheduler.wait(
             lambda: self.has_ended
         )  # the finalizers of a thread run outside its turns
 
+    def work_once(self, kind: str, name: str) -> None:
+        key = "payments/" + name if kind == "once" else name
+        self.callers[key] += 1
+        self.network.begin_call()
+        try:
+            self.call(kind, key)
+        except (holdfast.HoldfastError, KeyboardInterrupt, Declined, BodyError) as error:
+            self.report.reached[type(error).__name__] += 1
+            self.check_error(key, error)
+        except Exception as error:  # noqa: BLE001 - reported as a violation
+            self.report.violations.append(f"a call raised {error!r}")
+
     def call(self, kind: str, key: str) -> None:
         client, wait = self.client, self.rng.choice((0.0, WAIT_SECONDS))
         if kind == "once":
-            self.charge("payments/" + key)
+            self.check_result(key, self.charge(key))
         elif kind == "locked":
             self.locked(key)
         elif kind == "acquire_lock":
@@ -262,14 +330,29 @@ class _Run:
                 self.client.release_lock(key)
                 raise
 
-    def charge_body(self, key: str) -> None:
-        self.charges[key] += 1
-        if self.charges[key] > 1:
+    def charge_body(self, key: str) -> int:
+        error = self.rng.choice(BODY_ERRORS)
+        if error in ("declined", "before charging"):
+            self.used.add(holdfast.current_grant().token)
+        if error == "declined":
+            raise Declined
+        if error == "before charging":
+            raise BodyError
+        if key in self.results:
             self.report.violations.append(f"the body of once ran twice for {key}")
+        result = self.results[key] = len(self.results) + 1
         self.run_body(None)
         if "reentered block" in self.calls:
             with self.client.lock(key, reentrant=True) as grant:
                 self.run_body(grant)
+        if error == "after charging":
+            raise BodyError
+        return result
+
+    def recover(self, key: str) -> int | holdfast.NotDone:
+        self.report.reached["recover"] += 1
+        self.run_body(None)
+        return self.results.get(key, holdfast.NOT_DONE)
 
     def locked_body(self, key: str) -> None:
         self.run_body(None)
@@ -282,7 +365,11 @@ class _Run:
             could_know = scheduler.lines - scheduler.undisturbed_since > BLIND_LINES_MAX
             if is_checked and could_know and grant.is_lost:
                 self.report.violations.append(f"a body started under the lost token {grant.token}")
+            self.check_lease(grant)
         self.running[grant.token] += 1
+        self.used.add(grant.token)
+        if (fault := self.body_faults.pop(len(self.used), None)) is not None:
+            fault()
         scheduler.wait(seconds=self.rng.choice(self.body_seconds))
         self.running[grant.token] -= 1
         self.report.reached["body"] += 1
@@ -297,6 +384,41 @@ class _Run:
                 for token in sorted(tokens)
                 if self.running[token]
             ]
+        if isinstance(operation, Release) and operation.token in tokens:
+            self.check_outcome(operation.token, getattr(operation, "outcome", "clean"))
+
+    def check_outcome(self, token: int, outcome: str) -> None:
+        if outcome == "unused" and token in self.used:
+            self.report.violations.append(f"token {token} was released as unused after its body")
+        # An interrupted caller may have had the grant, and release it before its body begins.
+        if outcome == "clean" and token not in self.used and not self.report.reached["interrupt"]:
+            self.report.violations.append(
+                f"token {token} had no body, and was released as finished"
+            )
+
+    def check_lease(self, grant: holdfast.Grant) -> None:
+        left = self.node.remaining_lease(grant.token)
+        if left is not None and (promised := grant.remaining()) > left * (1 - DRIFT_MARGIN):
+            self.report.violations.append(
+                f"token {grant.token} is trusted for {promised:.3f} s, and expires in {left:.3f} s"
+            )
+
+    def check_result(self, key: str, result: int) -> None:
+        if result != self.results.get(key):
+            self.report.violations.append(f"{key} returned {result}, which no body has returned")
+        if not self.node.query_table(functools.partial(_is_done, key)):
+            self.report.violations.append(f"{key} returned a result that is not stored")
+
+    def check_error(self, key: str, error: BaseException) -> None:
+        reached = self.report.reached
+        may_meet_old_session = reached["outage"] or reached["pause"]
+        is_alone = self.callers[key] == 1 and not may_meet_old_session
+        if type(error) is holdfast.NotAcquired and is_alone:
+            self.report.violations.append(f"{key} was refused to its only caller: {error}")
+        has_fault = self.network.fault_chance or any(map(reached.get, (*FAULTS, "interrupt")))
+        is_declined = isinstance(error, Declined) and is_alone and not has_fault
+        if is_declined and not self.node.query_table(functools.partial(_is_free, key)):
+            self.report.violations.append(f"{key} was declined, and is not free")
 
     def check_end(self) -> None:
         violations = self.report.violations
@@ -304,10 +426,15 @@ class _Run:
             violations.append(f"the tokens {sorted(stranded)} are stranded")
         if self.node.query_table(lambda machine: len(machine.state.waiters)):
             violations.append("a waiter is stranded")
-        for key in self.charges:
+        for key in self.results:
             if self.node.query_table(functools.partial(_is_free, key)):
                 violations.append(f"{key} was charged, and a duplicate would run its body twice")
 
 
 def _is_free(key: str, machine: Any) -> bool:
     return machine.state.find_occupant(key) is None
+
+
+def _is_done(key: str, machine: Any) -> bool:
+    closed = machine.lock(key).closed
+    return closed is not None and closed.by == "done"
