@@ -58,6 +58,7 @@ def test_orders_that_are_done_declined_or_in_doubt_pass() -> None:
         (DONE, {"outcomes": ["psp-2"]}, "the provider does not have"),
         (DONE, {"outcomes": [MISMATCH]}, "original arguments were refused"),
         (DONE, {"altered_outcomes": ["psp-1"]}, "another amount was not refused"),
+        (DONE, {"unchecked_repeats": [2]}, "while an earlier attempt was in doubt"),
         (DOUBT, {"closed": None}, "neither in the ledger nor listed as in doubt"),
         (DOUBT, {"order": replace(ORDER, recoverable=True)}, "although its handler has recover"),
         (REFUSED, {"outcomes": []}, "neither done, declined nor listed"),
@@ -69,6 +70,21 @@ def test_disagreeing_records_are_reported(
 ) -> None:
     """Each rule of the checker can fail."""
     assert violation in "\n".join(payments.check([replace(order, **changes)]).violations)
+
+
+@pytest.mark.parametrize(
+    ("decline", "searches", "repeats"), [(0.0, False, [2]), (0.0, True, []), (1.0, False, [])]
+)
+def test_provider_records_repeat_unless_earlier_attempt_was_declined_or_searched_for(
+    decline: float, searches: bool, repeats: list[int]
+) -> None:
+    behaviour = Behaviour(decline=decline, timeout_before=1.0 - decline, timeout_after=0.0)
+    provider = Provider(behaviour, Rng(0))
+    provider.execute(ORDER, "key", 1, 0)
+    if searches:
+        provider.search(ORDER, 2)
+    provider.execute(ORDER, "key", 2, 0)
+    assert provider.unchecked_repeats.get(ORDER.key, []) == repeats
 
 
 @pytest.mark.parametrize(

@@ -49,6 +49,8 @@ class Evidence:
     """The outcome of each acknowledged delivery: a provider reference, `DECLINED`, `IN_DOUBT` or `MISMATCH`."""
     altered_outcomes: Sequence[str] = ()
     """The outcomes of the deliveries whose amount was deliberately changed."""
+    unchecked_repeats: Sequence[int] = ()
+    """The tokens under which the body ran although nobody had searched for an earlier attempt in doubt."""
 
 
 @dataclass(slots=True)
@@ -96,6 +98,8 @@ def _check_books(each: Evidence) -> Iterator[str]:
         yield f"the order is for {each.order.amount}, but ledger and provider have {amounts}"
     if len(each.idempotency_keys) > 1:
         yield f"its requests carried {len(each.idempotency_keys)} different idempotency keys"
+    if each.unchecked_repeats:
+        yield f"the body ran under tokens {list(each.unchecked_repeats)} while an earlier attempt was in doubt"
 
 
 def _check_final_state(each: Evidence) -> Iterator[str]:

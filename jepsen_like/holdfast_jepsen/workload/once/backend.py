@@ -111,6 +111,7 @@ class Backend:
                 closed=closed.get(key),
                 outcomes=self._outcomes.get(key, ()),
                 altered_outcomes=self._altered_outcomes.get(key, ()),
+                unchecked_repeats=self.provider.unchecked_repeats.get(key, ()),
             )
             for key, order in self.queue.orders.items()
         )

@@ -36,6 +36,8 @@ class Provider:
         self.movements: dict[str, list[Movement]] = {}
         self.idempotency_keys: dict[str, set[str]] = {}
         """The keys that the requests of each order carried."""
+        self.unchecked_repeats: dict[str, list[int]] = {}
+        """By order: the tokens that repeated a request which was not declined, although nobody had searched for it since."""
         self.counts: Counter[str] = Counter()
         self._behaviour = behaviour
         self._rng = rng
@@ -43,11 +45,22 @@ class Provider:
         """By idempotency key: the first response, and when it is forgotten."""
         self._searched_by: dict[str, int] = {}
         """By order: the highest token whose search found nothing."""
+        self._undeclined: dict[str, set[int]] = {}
+        """By order: the tokens of the requests that were not declined."""
 
     def execute(self, order: Order, idempotency_key: str, token: int, now: int) -> str:
         """Charge or refund, and return the reference, `DECLINED` or `TIMEOUT`."""
-        behaviour, rng = self._behaviour, self._rng
         self.idempotency_keys.setdefault(order.key, set()).add(idempotency_key)
+        undeclined = self._undeclined.setdefault(order.key, set())
+        if any(self._searched_by.get(order.key, 0) <= each < token for each in undeclined):
+            self.unchecked_repeats.setdefault(order.key, []).append(token)
+        response = self._process(order, idempotency_key, token, now)
+        if response != DECLINED:
+            undeclined.add(token)
+        return response
+
+    def _process(self, order: Order, idempotency_key: str, token: int, now: int) -> str:
+        behaviour, rng = self._behaviour, self._rng
         if rng.chance(behaviour.timeout_before):
             self.counts["timeouts before processing"] += 1
             return TIMEOUT
