@@ -9,7 +9,7 @@ from __future__ import annotations
 import ast
 from typing import TYPE_CHECKING, Any, Final
 
-from holdfast_jepsen.mutation import child_process, targets
+from holdfast_jepsen.mutation import child_process, detectors, targets
 from holdfast_jepsen.mutation.switches import SWITCHES_GLOBAL, Switches, reach_marker
 
 if TYPE_CHECKING:
@@ -78,10 +78,8 @@ class _BranchInstrumenter(ast.NodeTransformer):
 def _simulate(
     say: Callable[[set[int]], None], switches: Switches, places: set[int], seeds: Iterable[int]
 ) -> None:
-    from holdfast_jepsen.sim.run import run
-
     switches.unreached = set(places)
     for seed in seeds:
         before = set(switches.unreached)
-        run(seed)
+        detectors.run_without_threads(seed)
         say(before - switches.unreached)

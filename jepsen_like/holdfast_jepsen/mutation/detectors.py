@@ -91,7 +91,6 @@ def simulate(
         RuntimeError: A seed is not valid on unmutated code.
     """
     from holdfast_jepsen.sim.checker.raft_invariants import RaftInvariants
-    from holdfast_jepsen.sim.run import run
 
     forks = ForkPool(at_once)
     _hide_forks()
@@ -116,7 +115,7 @@ def simulate(
     for seed, left in plan:
         switches.unreached = set(left) - found
         seconds_max = STORM_SECONDS_MAX if _is_storm(seed) else SEED_SECONDS_MAX
-        outcome = run(seed)
+        outcome = run_without_threads(seed)
         if switches.active:
             forks.report_and_exit(_first_violation(outcome))
         results = forks.finish()
@@ -124,6 +123,16 @@ def simulate(
             raise RuntimeError(f"seed {seed} without a mutant is {_first_violation(outcome)}")
         found |= {number for number, what in results.items() if what}
         say((seed, results))
+
+
+def run_without_threads(seed: int) -> RunResult:
+    """Simulate a seed, but not in the scenario that starts threads, which would not survive a fork."""
+    from holdfast_jepsen.sim import reach
+    from holdfast_jepsen.sim.options import RunOptions
+    from holdfast_jepsen.sim.run import run
+
+    has_threads = reach.choose_scenario(seed) == reach.clients.THREADS
+    return run(seed, run_options=RunOptions(scenario="" if has_threads else None))
 
 
 def _hide_forks() -> None:
@@ -134,10 +143,8 @@ def _hide_forks() -> None:
 
 def simulate_imported_mutant(say: Callable[[tuple[int, str]], None], seeds: Sequence[int]) -> None:
     """Simulate seeds under a mutant applied at import time, reporting (seed, violation) for each until one kills it."""
-    from holdfast_jepsen.sim.run import run
-
     for seed in seeds:
-        violation = _first_violation(run(seed))
+        violation = _first_violation(run_without_threads(seed))
         say((seed, violation))
         if violation:
             return

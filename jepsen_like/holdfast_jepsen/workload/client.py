@@ -126,6 +126,11 @@ class Client:
         """Return the true time in nanoseconds. It is for the history only, and must not affect what the client does."""
         return self._now()
 
+    @property
+    def timeout(self) -> float:
+        """Return the timeout of the process's library clients, in seconds on their clock."""
+        return self.mix.attempts * self.mix.timeout_ns / SECOND / self.mix.pace
+
     async def call_external_service(self, decide: Callable[[], Any]) -> Any:
         """Call a service outside the cluster: run `decide` when the request arrives there, and return its result."""
         raise NotImplementedError
@@ -142,13 +147,12 @@ class Client:
 
     def connect(self, ttl_ms: int) -> AsyncClient:
         """Return a new library client whose sessions have a TTL of `ttl_ms`."""
-        mix = self.mix
-        return AsyncClient(
+        library = AsyncClient(
             Settings(
                 endpoints=self.endpoints,
                 ttl=self._seconds(ttl_ms),
                 owner=self.name,
-                timeout=mix.attempts * mix.timeout_ns / SECOND / mix.pace,
+                timeout=self.timeout,
             ),
             Ports(
                 clock=self._clock,
@@ -157,6 +161,9 @@ class Client:
                 transport=self._transport_for_library(),
             ),
         )
+        if self._recorder.checker is not None:
+            self._recorder.checker.add_library(library)
+        return library
 
     def _transport_for_library(self) -> Transport:
         """Return the transport of a new library client. By default all share that of the process."""
@@ -204,15 +211,16 @@ class Client:
         )
         is_begun, token = False, 0
         try:
-            async with lock as grant:
-                is_begun, token = True, grant.token
-                guarantees.record_grant()
-                self._begin_grant_belief(grant, note)
-                self._check_previous_checkpoint(grant)
-                try:
-                    await body(self._build_hold(library, grant, guarantees))
-                finally:
-                    self.end_belief(grant.token)
+            with self._checking_outcome(note):
+                async with lock as grant:
+                    is_begun, token = True, grant.token
+                    guarantees.record_grant()
+                    self._begin_grant_belief(grant, note)
+                    self._check_previous_checkpoint(grant)
+                    try:
+                        await body(self._build_hold(library, grant, guarantees))
+                    finally:
+                        self.end_belief(grant.token)
         except Unreachable:
             if not is_begun:
                 self._mark_refused(note)
@@ -240,6 +248,14 @@ class Client:
                 await self._clock.sleep_until(self._clock.now() + FINAL_CHECK_PAUSE_SECONDS)
         await library.aclose()
 
+    def find_waiting_endpoints(self, key: str) -> set[str]:
+        """Return the endpoints at which a waiting acquire of `key` is open."""
+        return {
+            endpoint
+            for endpoint, request in self._recorder.open_attempts.values()
+            if isinstance(request, recorder.ACQUIRE) and request.key == key and request.wait_ms
+        }
+
     def observe_requests(self, observer: Callable[[type, str], None]) -> None:
         """Call `observer(request_type, phase)` at each request and response of the library."""
         self._recorder.observer = observer
@@ -249,10 +265,23 @@ class Client:
         """Yield a `context` for one lock. A hold with that context that outlives the block counts as leaked."""
         note = self._new_context()
         try:
-            yield note
+            with self._checking_outcome(note):
+                yield note
         finally:
             self._finished_contexts.add(note)
             self._recorder.operations_by_context.pop(note, None)
+
+    @contextlib.contextmanager
+    def _checking_outcome(self, context: str) -> Iterator[None]:
+        error = None
+        try:
+            yield
+        except BaseException as raised:
+            error = raised
+            raise
+        finally:
+            if self._recorder.checker is not None and not self._recorder.is_dead:
+                self._recorder.checker.end_lock_call(context, error)
 
     def is_context_finished(self, context: str | None) -> bool:
         """Return whether the lock call with this context has finished or was abandoned."""

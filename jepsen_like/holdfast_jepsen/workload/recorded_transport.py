@@ -101,7 +101,7 @@ class _RecordedStream:
         if call is None:
             return None
         request = _decode_request(entry)
-        finish = self._recorder.begin_attempt(request)
+        finish = self._recorder.begin_attempt(call.endpoint, request)
 
         def record(future: asyncio.Future[Any]) -> None:
             result: Any = None if future.cancelled() else future.result()

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import hashlib
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
 from holdfast import wire
 from holdfast.connection.error_responses import http_status_of_error
@@ -28,6 +28,7 @@ from holdfast_jepsen.history import Lease, ObservedHolder, Operation
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
+    from holdfast.client import AsyncClient
     from holdfast.connection.transport import Transport
     from holdfast_jepsen.history import History
 
@@ -44,6 +45,22 @@ After any other rejection, an earlier attempt may have been granted a hold that 
 
 ONE_SHOT_KINDS = ("acquire", "release", "complete", "cancel")
 REDUNDANT_RETRIES_MAX = 5
+
+AttemptOutcome: TypeAlias = Response | BaseException | None
+"""The end of an attempt: its response, its error, or None if it was abandoned."""
+
+
+class AttemptChecker(Protocol):
+    """An online checker of the attempts of one client process, and of what its library reports about them."""
+
+    def add_library(self, library: AsyncClient) -> None:
+        """Observe a new library client."""
+
+    def begin_attempt(self, endpoint: str, request: Request) -> Callable[[AttemptOutcome], None]:
+        """Observe a new attempt, and return the function that gets its outcome."""
+
+    def end_lock_call(self, context: str, error: BaseException | None) -> None:
+        """Observe the end of the lock call with this context."""
 
 
 @dataclass(slots=True)
@@ -96,6 +113,9 @@ class Recorder:
         """The acquire operations that the library sent for each lock call, keyed by the first word of its `context`."""
         self.observer: Callable[[type, str], None] = lambda call, phase: None
         """Called with the request type and `request` before each attempt, and with `response` after its response."""
+        self.open_attempts: dict[object, tuple[str, Request]] = {}
+        """The endpoint and the request of each attempt in flight."""
+        self.checker: AttemptChecker | None = None
         self._inner = inner
         self._history = history
         self._process = process
@@ -119,7 +139,7 @@ class Recorder:
         """Send one attempt through a transport, and record it."""
         if self.is_dead:
             raise NotSent("the process is gone")
-        finish = self.begin_attempt(request)
+        finish = self.begin_attempt(endpoint, request)
         try:
             answer = await transport.send_once(endpoint, request, seconds=seconds)
         except BaseException as error:
@@ -128,16 +148,20 @@ class Recorder:
         finish(answer)
         return answer
 
-    def begin_attempt(self, request: Request) -> Callable[[Response | BaseException | None], None]:
-        """Record the start of an attempt, and return the function that records its outcome (None if abandoned)."""
+    def begin_attempt(self, endpoint: str, request: Request) -> Callable[[AttemptOutcome], None]:
+        """Record the start of an attempt, and return the function that records its outcome."""
         record, sent = self._record_of(request), self._now()
         was_answered = record.operation.returned is not None
         self._before_sending()
         self.observer(type(request), "request")
         record.in_flight += 1
+        check = None if self.checker is None else self.checker.begin_attempt(endpoint, request)
 
-        def finish(outcome: Response | BaseException | None) -> None:
+        def finish(outcome: AttemptOutcome) -> None:
+            if check is not None:
+                check(outcome)
             record.in_flight -= 1
+            del self.open_attempts[finish]
             if not isinstance(outcome, Response):
                 record.may_have_applied |= not isinstance(outcome, NotSent)
                 return
@@ -146,6 +170,7 @@ class Recorder:
             self._record_response(record, request, outcome, sent)
             self.observer(type(request), "response")
 
+        self.open_attempts[finish] = endpoint, request
         return finish
 
     # Requests.

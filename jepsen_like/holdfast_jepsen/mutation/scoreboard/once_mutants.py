@@ -19,6 +19,8 @@ class AttributeMutant(NamedTuple):
     owner: Any
     attribute: str
     value: Any
+    scenario: str = ""
+    """The scenario of `sim.reach` that exposes the mutant, if it needs one."""
 
 
 _close_after = rules.close_keys_after_hold
@@ -43,7 +45,7 @@ ONCE_MUTANTS: Final = (
     AttributeMutant("expiry-drops-doubt", "an attempt whose lease expires leaves its key free",
            rules, "close_keys_after_hold", _forget_doubt_after("expired")),
     AttributeMutant("cancel-drops-doubt", "a cancelled recovery deletes the doubt that it took over",
-           rules, "close_keys_after_hold", _forget_doubt_after("unused")),
+           rules, "close_keys_after_hold", _forget_doubt_after("unused"), "hedged-payments"),
     AttributeMutant("recover-skipped", "the body runs again without a call of recover",
            OnceFunction, "build_recover_call", lambda *_: Call(lambda: NOT_DONE, (), {})),
     AttributeMutant("digest-ignored", "all arguments have the same digest",

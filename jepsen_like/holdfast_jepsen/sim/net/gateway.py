@@ -34,6 +34,8 @@ class Gateway:
         """The time at which each client's traffic was last dropped or delayed."""
         self.ledger_services: LedgerServices | None = None
         """The ledger and message queue shared by the workers, in a ledger workload."""
+        self.on_new_client: Callable[[Any], None] = lambda client: None
+        """Called with each new `SimClient`, before it starts."""
         self._network = network
         self._rng = rng
         self._calls = 0

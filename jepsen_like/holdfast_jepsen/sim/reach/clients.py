@@ -2,10 +2,149 @@
 
 from __future__ import annotations
 
-from typing import Final
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Final
 
+from holdfast.blocking import driver
+from holdfast.connection.failures import RetryState
+from holdfast.connection.hedger import Hedger
+from holdfast.connection.open_attempts import OpenAttempts
+from holdfast.connection.requester import Requester
+from holdfast.connection.stream_transport import StreamTransport
+from holdfast.connection.transport import UnansweredAttempt
+from holdfast.once import OnceFunction
+from holdfast.protocol import bodies
+from holdfast.sessions import cleanup
+from holdfast.sessions.lease_keeper import LeaseKeeper
+from holdfast.sessions.session import Session
+from holdfast.table import rules
+from holdfast.wire import Code
+from holdfast_jepsen.nemesis.schedule import Fault
+from holdfast_jepsen.sim.nemesis.requests import RequestNemesis
 from holdfast_jepsen.sim.options import RunOptions
 from holdfast_jepsen.sim.probes import Probe
+from holdfast_jepsen.sim.workload.operator import Operator
+from holdfast_jepsen.threads.workload import check_seeds
+from holdfast_jepsen.units import MILLISECOND, SECOND
+from holdfast_jepsen.workload.once import ONCE
 
-PROBES: Final[tuple[Probe, ...]] = ()
-SCENARIOS: Final[dict[str, RunOptions]] = {}
+if TYPE_CHECKING:
+    from holdfast_jepsen.rng import Rng
+    from holdfast_jepsen.sim.cluster import Cluster
+    from holdfast_jepsen.workload.parameters import WorkloadParameters
+
+THREADS: Final = "blocking-threads"
+THREAD_SEEDS: Final = 200
+"""The number of seeds of `holdfast_jepsen.threads` that one seed of its scenario runs."""
+CLUSTER_FAULTS: Final = (
+    Fault(2_200 * MILLISECOND, "pause", 600 * MILLISECOND, 0),
+    Fault(7 * SECOND, "hand-over", 0, 0),
+    Fault(11 * SECOND, "pause-client", 2 * SECOND, 0),
+    Fault(16 * SECOND, "kill-leader", SECOND, 0),
+)
+"""The faults beside those of `RequestNemesis`. They are few, because a hedge needs a cluster that commits."""
+
+
+def _start_request_faults(cluster: Cluster, rng: Rng) -> None:
+    RequestNemesis(cluster, rng)
+
+
+def _start_request_faults_and_forces(cluster: Cluster, rng: Rng) -> None:
+    RequestNemesis(cluster, rng)
+    Operator(cluster, rng, forces=1.0).start()
+
+
+def _payment_parameters(drawn: WorkloadParameters, rng: Rng) -> WorkloadParameters:
+    """Return leases that outlast most faults, and a timeout that does not, so that acquires in doubt are cancelled."""
+    return replace(
+        drawn,
+        clients=6,
+        keys=tuple(f"k{number}" for number in range(12)),
+        ttl_ms=(1_500, 5_000),
+        waits_ms=(0, 0, 500),
+        pairs=0.7,
+        attempts=1,
+        timeout_ns=rng.between(800, 1_200) * MILLISECOND,
+    )
+
+
+def _lock_parameters(drawn: WorkloadParameters, rng: Rng) -> WorkloadParameters:
+    """Return leases that some faults outlast, and a timeout that outlasts the wait for an attempt whose hedge was refused."""
+    return replace(
+        drawn,
+        clients=12,
+        ttl_ms=(700, 9_000),
+        waits_ms=(0, 0, 500, 2_000),
+        implicit=0.0,
+        pairs=0.7,
+        attempts=1,
+        timeout_ns=rng.between(3_800, 5_000) * MILLISECOND,
+    )
+
+
+def _check_thread_seeds(seed: int) -> list[str]:
+    return check_seeds(range(seed * THREAD_SEEDS, (seed + 1) * THREAD_SEEDS))
+
+
+def _is_unused_recovery(
+    _state: Any, hold: Any, ended: Any, _changed: Any, _out: Any, outcome: Any = None
+) -> bool:
+    return "unused" in (ended, outcome) and hold.doubt is not None
+
+
+# fmt: off
+PROBES: Final[tuple[Probe, ...]] = (
+    Probe("a request is hedged a second time", Hedger, "try_hedge",
+          after=lambda is_hedged, _, attempts, since: is_hedged and attempts.state.hedges == 2),
+    Probe("an earlier attempt responds after its hedge was sent", Requester, "_conclude",
+          before=lambda _, attempts, response: attempts.state.hedges and response.endpoint != attempts.endpoint),
+    Probe("a node refuses a hedge while an earlier attempt is open", Requester, "_conclude",
+          before=lambda _, attempts, response: response.code == Code.LIMIT_REACHED and len(attempts)),
+    Probe("a node refuses a retry after an attempt with an unknown outcome", Requester, "_conclude",
+          before=lambda _, attempts, response: response.code == Code.LIMIT_REACHED and attempts.state.may_have_acted),
+    Probe("a superseded attempt fails with an unknown outcome", OpenAttempts, "_take_outcome",
+          before=lambda attempts: not attempts.state.may_have_acted,
+          after=lambda outcome, attempts: outcome is None and attempts.state.may_have_acted),
+    Probe("a request times out with an unknown outcome", RetryState, "build_error",
+          before=lambda state: state.may_have_acted),
+    Probe("a distrusted stream responds again", StreamTransport, "_reinstate"),
+    Probe("a renewal attempt fails", LeaseKeeper, "_record_renewal_failure"),
+    Probe("a lease runs out at the client", Session, "expire_locally"),
+    Probe("an acquire in doubt is cancelled", cleanup, "build_cleanup_request",
+          after=lambda request, hold: type(request) is bodies.CancelBody),
+    Probe("a grant is given back before its delivery", cleanup, "build_cleanup_request",
+          after=lambda request, hold: type(request) is bodies.ReleaseBody and request.outcome == "unused"),
+    Probe("once calls recover", OnceFunction, "build_recover_call"),
+    Probe("a recovery of once ends unused", rules, "close_keys_after_hold", before=_is_unused_recovery),
+    Probe("the event loop continues an acquire of a direct stream", driver, "_decode_acquire",
+          after=lambda first, *_: isinstance(first, UnansweredAttempt)),
+    Probe("the event loop continues a release or completion of a direct stream", driver, "_decode",
+          before=lambda sent: sent is not None),
+)
+# fmt: on
+
+_HEDGED: Final = RunOptions(
+    pace=1,
+    size=3,
+    plan=CLUSTER_FAULTS,
+    model_checked_share=0.0,
+    on_start=_start_request_faults,
+)
+SCENARIOS: Final[dict[str, RunOptions]] = {
+    "hedged-payments": replace(_HEDGED, workload=ONCE, parameters=_payment_parameters),
+    "hedged-locks": replace(
+        _HEDGED,
+        workload="many-keys",
+        parameters=_lock_parameters,
+        on_start=_start_request_faults_and_forces,
+    ),
+    THREADS: RunOptions(
+        pace=20,
+        size=3,
+        plan=CLUSTER_FAULTS[:1],
+        model_checked_share=0.0,
+        workload="hot-key",
+        parameters=lambda drawn, rng: replace(drawn, clients=2),
+        also_check=_check_thread_seeds,
+    ),
+}

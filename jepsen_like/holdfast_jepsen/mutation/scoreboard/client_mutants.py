@@ -1,0 +1,46 @@
+"""Mutants of hedging and of the direct stream. The scenarios of `sim/reach/clients.py` must find each."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from holdfast.blocking import driver
+from holdfast.connection.requester import FinalResponse, Requester
+from holdfast.sessions.request_ids import RequestIdAllocator
+from holdfast_jepsen.mutation.scoreboard.once_mutants import AttributeMutant
+
+if TYPE_CHECKING:
+    from holdfast.connection.open_attempts import OpenAttempts
+    from holdfast.connection.stream_frames import Entry
+    from holdfast.connection.transport import Response
+
+_decode_acquire = driver._decode_acquire
+_exchange = driver.BlockingDriver._exchange
+
+
+async def _conclude_without_open_attempts(
+    _: Requester, attempts: OpenAttempts, response: Response
+) -> FinalResponse:
+    attempts.cancel_all()
+    return FinalResponse(response, attempts.state.may_have_acted)
+
+
+def _forget_unanswered_acquire(sent: Any, keys: tuple[str, ...], session: str) -> object:
+    return None if sent[0] is None else _decode_acquire(sent, keys, session)
+
+
+def _exchange_and_restart_lease(self: driver.BlockingDriver, entry: Entry, now: float) -> object:
+    sent = _exchange(self, entry, now)
+    return sent and (sent[0], self._now(), sent[2])
+
+
+CLIENT_MUTANTS: Final = (
+    AttributeMutant("hedge-refusal-is-final", "a refused hedge counts as definite while the first attempt is open",
+           Requester, "_conclude", _conclude_without_open_attempts, "hedged-locks"),
+    AttributeMutant("settles-open-requests", "a client settles request ids whose outcome it does not know",
+           RequestIdAllocator, "settled_before", lambda _, request_id: request_id - 1, "hedged-locks"),
+    AttributeMutant("direct-attempt-forgotten", "the event loop forgets the unanswered attempt of a direct stream",
+           driver, "_decode_acquire", _forget_unanswered_acquire, "blocking-threads"),
+    AttributeMutant("direct-lease-from-receipt", "a lease counts from the response on a direct stream",
+           driver.BlockingDriver, "_exchange", _exchange_and_restart_lease, "blocking-threads"),
+)  # fmt: skip

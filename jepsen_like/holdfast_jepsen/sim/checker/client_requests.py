@@ -1,0 +1,267 @@
+"""Checks what a client library sends and reports against the attempts that it made, whether or not a mistake did harm.
+
+* Outcomes: an error that promises no effect needs a definite failure of every attempt. An unknown outcome is reported only after
+  the open attempts had their time. An acquire in doubt is cancelled, and its request id is not settled before that.
+  An attempt that has reached a node is never reported as not sent. A completion counts only after its acknowledgement.
+* Forced releases: none is acknowledged while the grant is still on its way, because the holder would then never learn of it.
+* Hedges: a hedge goes to another node, and not before the hedge delay. While responses are fast, it is not late either.
+* Leases: a deadline never exceeds what an acknowledged request justifies, counted from its arrival at the node, with a margin for
+  clock drift. Renewals begin on time.
+
+The limits are those of docs/guide/client.md, and deliberately not the library's constants. Times are seconds on the client's clock.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import Counter
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final
+
+from holdfast.connection.transport import NotSent, Response
+from holdfast.errors import LimitReached, UnknownOutcome, Unreachable
+from holdfast.table import operations
+from holdfast.wire import MS_PER_SECOND, Code
+from holdfast_jepsen.sim.net.addresses import host_of
+from holdfast_jepsen.workload.recorder import ACQUIRE, CANCEL, COMPLETE, OPEN, RELEASE, RENEW
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from holdfast.client import AsyncClient
+    from holdfast.protocol.requests import Request
+    from holdfast.sessions.lease import Lease
+    from holdfast_jepsen.workload.recorder import AttemptOutcome
+
+HEDGE_DELAY: Final = 0.35
+SLOW_RESPONSE: Final = 0.17
+SLOW_RESPONSE_MEMORY: Final = 5.0
+"""How long a response slower than `SLOW_RESPONSE` may lengthen the hedge delay."""
+PATIENCE: Final = 3.0
+"""How long an open attempt is awaited after a node has refused its hedge, unless the timeout is shorter or a second one refuses."""
+RENEWAL_TTL_FRACTION: Final = 1 / 3
+DRIFT_MARGIN: Final = 0.008
+"""The fraction of a lease that is lost if the client's clock is 0.4 % slow, and the cluster's as much too fast."""
+TOLERANCE: Final = 0.03
+NO_EFFECT_CODES: Final = frozenset({Code.NO_LEADER, Code.OVERLOADED, Code.LIMIT_REACHED})
+"""The refusals that say nothing about the other attempts of a request."""
+LEASE_REQUESTS: Final[dict[type, type]] = {
+    operations.OpenSession: OPEN,
+    operations.RenewSession: RENEW,
+    operations.Acquire: ACQUIRE,
+}
+
+
+@dataclass(slots=True)
+class _Attempt:
+    endpoint: str
+    sent_at: float
+    is_open: bool = True
+    may_have_applied: bool = True
+    may_have_arrived: bool = True
+
+
+@dataclass(slots=True)
+class _Call:
+    """An acquire or a completion, with all its attempts."""
+
+    request: Any
+    attempts: list[_Attempt] = field(default_factory=list)
+    is_decided: bool = False
+    """Whether the lock table has responded to it or to its cancellation."""
+    has_succeeded: bool = False
+    limit_refusals: int = 0
+    arrivals: Counter[str] = field(default_factory=Counter)
+    """The number of its attempts that each node has admitted."""
+
+    @property
+    def is_in_doubt(self) -> bool:
+        return not self.is_decided and any(each.may_have_applied for each in self.attempts)
+
+    def __str__(self) -> str:
+        if type(self.request) is ACQUIRE:
+            return f"acquire {self.request.request_id} of session {self.request.session}"
+        return f"the completion of token {self.request.token}"
+
+
+class RequestChecker:
+    """Observes the requests of one client process, and calls `report` with each violation.
+
+    `ran_since` returns whether the process has run without a stall since a time, and `timeout` is that of its library clients.
+    """
+
+    def __init__(
+        self,
+        now: Callable[[], float],
+        ran_since: Callable[[float], bool],
+        timeout: float,
+        report: Callable[[str], None],
+    ) -> None:
+        self._now = now
+        self._ran_since = ran_since
+        self._timeout = timeout
+        self._report = report
+        self._libraries: list[AsyncClient] = []
+        self._acquires: dict[str, dict[int, _Call]] = {}
+        """The acquires that are not settled yet, by session and request id."""
+        self._latest_calls: dict[str, _Call] = {}
+        """The latest acquire or completion of each running lock call, by its context."""
+        self._contexts: dict[int, str] = {}
+        """The context of each granted token."""
+        self._released_tokens: set[int] = set()
+        """The tokens that were released before their grant had arrived."""
+        self._abandoned_at: dict[tuple[str, int], float] = {}
+        """When the caller left each acquire in doubt whose cancellation was not sent yet."""
+        self._admitted_at: dict[tuple[str, str, type], float] = {}
+        self._justified_deadlines: dict[str, float] = {}
+        self._renewals: dict[str, tuple[float, float]] = {}
+        """By session: when its last renewal was admitted and acknowledged, until the next one is sent."""
+        self._slow_response_at = -math.inf
+
+    def add_library(self, library: AsyncClient) -> None:
+        """Check the leases of a new library client from now on."""
+        self._libraries = [each for each in self._libraries if not each._core.sessions.is_closed]
+        self._libraries.append(library)
+
+    def record_admission(self, node: str, operation: Any) -> None:
+        """Record that a node has received an operation of this process."""
+        if (kind := LEASE_REQUESTS.get(type(operation))) is not None:
+            self._admitted_at[node, operation.session, kind] = self._now()
+        if kind is ACQUIRE and (
+            call := self._acquires.get(operation.session, {}).get(operation.request_id)
+        ):
+            call.arrivals[node] += 1
+            self._check_arrivals(call, node)
+
+    def begin_attempt(self, endpoint: str, request: Request) -> Callable[[AttemptOutcome], None]:
+        """Check a new attempt and the leases, and return the function that records the attempt's outcome."""
+        attempt = _Attempt(endpoint, self._now())
+        leases = {
+            session.id: session.lease
+            for library in self._libraries
+            for session in library._core.sessions._open
+            if not session.ended.done()
+        }
+        self._check_deadlines(leases)
+        self._check_cancellations(request, leases)
+        if type(request) is RELEASE and request.token not in self._contexts:
+            self._released_tokens.add(request.token)
+        if type(request) is RENEW and request.session in leases:
+            self._check_renewal(request.session, leases[request.session].ttl)
+        if (call := self._find_call(request)) is not None:
+            if type(request) is ACQUIRE and call.attempts and call.attempts[-1].is_open:
+                self._check_hedge(call, attempt)
+            call.attempts.append(attempt)
+        return lambda outcome: self._finish_attempt(request, call, attempt, outcome)
+
+    def end_lock_call(self, context: str, error: BaseException | None) -> None:
+        """Check the error with which a lock call has ended."""
+        call = self._latest_calls.pop(context, None)
+        if call and error is None and type(call.request) is COMPLETE and not call.has_succeeded:
+            self._report(f"{call} was not acknowledged, but its call returned")
+        if call is None or not call.is_in_doubt:
+            return
+        if isinstance(error, Unreachable | LimitReached):
+            self._report(f"{call} may have taken effect, but raised {type(error).__name__}")
+        waited = self._now() - call.attempts[0].sent_at
+        is_early = waited < min(self._timeout, PATIENCE) - TOLERANCE and call.limit_refusals <= 1
+        if isinstance(error, UnknownOutcome) and is_early and any(a.is_open for a in call.attempts):
+            self._report(f"{call} was given up after {waited:.2f} s, with an attempt still open")
+        is_abandoned = isinstance(error, UnknownOutcome | asyncio.CancelledError)
+        if is_abandoned and type(call.request) is ACQUIRE:
+            self._abandoned_at[call.request.session, call.request.request_id] = self._now()
+
+    def _find_call(self, request: Any) -> _Call | None:
+        if type(request) is ACQUIRE and request.request_id is not None:
+            acquires = self._acquires.setdefault(request.session, {})
+            for number in [each for each in acquires if each <= (request.settled or 0)]:
+                if (settled := acquires.pop(number)).is_in_doubt:
+                    self._report(f"{settled} was settled while its outcome was unknown")
+            if request.request_id not in acquires:
+                context = request.context.partition(" ")[0] if request.context else ""
+                acquires[request.request_id] = self._latest_calls[context] = _Call(request)
+            return acquires[request.request_id]
+        if type(request) is COMPLETE and (context := self._contexts.get(request.token, "")):
+            call = self._latest_calls.get(context)
+            if call is None or type(call.request) is not COMPLETE:
+                call = self._latest_calls[context] = _Call(request)
+            return call
+        return None
+
+    def _finish_attempt(
+        self, request: Any, call: _Call | None, attempt: _Attempt, outcome: AttemptOutcome
+    ) -> None:
+        attempt.is_open = False
+        if not isinstance(outcome, Response):
+            attempt.may_have_applied = attempt.may_have_arrived = not isinstance(outcome, NotSent)
+            if call is not None:
+                self._check_arrivals(call, host_of(attempt.endpoint))
+            return
+        if self._now() - attempt.sent_at > SLOW_RESPONSE and not getattr(request, "wait_ms", 0):
+            self._slow_response_at = self._now()
+        attempt.may_have_applied = outcome.code not in NO_EFFECT_CODES
+        if call is not None:
+            call.limit_refusals += outcome.code == Code.LIMIT_REACHED
+            call.has_succeeded |= outcome.code is None
+            if not call.is_decided and outcome.body.get("token") in self._released_tokens:
+                self._report(f"the forced release of {call} was acknowledged before its grant came")
+        if type(request) is CANCEL:
+            call = self._acquires.get(request.session, {}).get(request.request_id)
+        if call is not None and attempt.may_have_applied and outcome.code != Code.UNKNOWN_OUTCOME:
+            call.is_decided = True
+        if outcome.code is None and type(request) in LEASE_REQUESTS.values():
+            self._record_lease(request, outcome)
+
+    def _record_lease(self, request: Any, response: Response) -> None:
+        session = request.session
+        admitted_at = self._admitted_at[host_of(response.endpoint), session, type(request)]
+        remaining = response.body["remaining_ms"] / MS_PER_SECOND * (1 - DRIFT_MARGIN)
+        known = self._justified_deadlines.get(session, -math.inf)
+        self._justified_deadlines[session] = max(known, admitted_at + remaining)
+        if type(request) is ACQUIRE:
+            self._contexts[response.body["token"]] = (request.context or "").partition(" ")[0]
+        else:
+            latest = max(admitted_at, self._renewals.get(session, (admitted_at,))[0])
+            self._renewals[session] = latest, self._now()
+
+    def _check_arrivals(self, call: _Call, node: str) -> None:
+        sent = sum(a.may_have_arrived and host_of(a.endpoint) == node for a in call.attempts)
+        if call.arrivals[node] > sent:
+            self._report(f"an attempt of {call} has reached {node}, but was reported as not sent")
+
+    def _check_deadlines(self, leases: dict[str, Lease]) -> None:
+        for session, lease in leases.items():
+            if (excess := lease.deadline - self._justified_deadlines[session]) > 0:
+                self._report(
+                    f"session {session} is trusted {excess:.3f} s longer than its acknowledged requests justify"
+                )
+
+    def _check_renewal(self, session: str, ttl: float) -> None:
+        if (renewal := self._renewals.pop(session, None)) is not None:
+            admitted_at, acknowledged_at = renewal
+            late = self._now() - max(admitted_at + ttl * RENEWAL_TTL_FRACTION, acknowledged_at)
+            if late > TOLERANCE and self._ran_since(admitted_at):
+                self._report(f"the renewal of session {session} began {late:.2f} s late")
+
+    def _check_cancellations(self, request: Any, leases: dict[str, Lease]) -> None:
+        if type(request) is CANCEL:
+            self._abandoned_at.pop((request.session, request.request_id), None)
+        for (session, number), since in list(self._abandoned_at.items()):
+            if self._now() > since + TOLERANCE:
+                del self._abandoned_at[session, number]
+                call = self._acquires[session].get(number)
+                if call and call.is_in_doubt and session in leases and self._ran_since(since):
+                    self._report(f"{call} was abandoned with an unknown outcome, and not cancelled")
+
+    def _check_hedge(self, call: _Call, hedge: _Attempt) -> None:
+        previous = call.attempts[-1]
+        delay = hedge.sent_at - previous.sent_at
+        if hedge.endpoint == previous.endpoint:
+            self._report(f"{call} was hedged to the silent node {hedge.endpoint}")
+        if delay < HEDGE_DELAY - TOLERANCE:
+            self._report(f"{call} was hedged after only {delay:.3f} s")
+        is_fast = self._slow_response_at < previous.sent_at - SLOW_RESPONSE_MEMORY
+        is_due = len(call.attempts) == 1 and not call.request.wait_ms and is_fast
+        if is_due and delay > HEDGE_DELAY + TOLERANCE and self._ran_since(previous.sent_at):
+            self._report(f"{call} was not hedged for {delay:.2f} s")

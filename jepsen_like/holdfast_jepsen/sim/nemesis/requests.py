@@ -1,0 +1,144 @@
+"""Faults that are aimed at single client requests on simulated TCP, so that most requests of a run are hedged or retried.
+
+A fault begins when a node admits a request, which then takes effect although its response is late or lost. The hedges of that
+request may all be refused, as they are by nodes that are overloaded or enforce a rate limit.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Final
+
+from holdfast.table.operations import Acquire, RenewSession
+from holdfast.table.outcomes import Refused
+from holdfast.wire import Code
+from holdfast_jepsen.units import MILLISECOND, SECOND
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from holdfast.table.operations import Operation
+    from holdfast_jepsen.rng import Rng
+    from holdfast_jepsen.sim.checker.client_requests import RequestChecker
+    from holdfast_jepsen.sim.client import SimClient
+    from holdfast_jepsen.sim.cluster import Cluster
+    from holdfast_jepsen.sim.node.server import Server
+
+QUIET_NS: Final = 2 * SECOND
+"""The time before the first fault, which is the warm-up of a run."""
+ACQUIRE_FAULT_CHANCE: Final = 0.4
+OTHER_FAULT_CHANCE: Final = 0.15
+FAULTS: Final = (
+    *["late response"] * 4, "late request", "reset", "reset", "refusal", "blackout", "stuck",
+)  # fmt: skip
+CUT_MS: Final = (150, 550, 550, 1_300, 2_900)
+"""The durations of a cut link. With TCP's backoff, its packets arrive after 0.2, 0.6, 1.4 or 3 s."""
+STUCK_NS: Final = 4 * SECOND
+"""The duration of a cut that outlasts the client's wait for an attempt whose hedge was refused."""
+COMMIT_NS: Final = 30 * MILLISECOND
+"""The time after which a healthy cluster has responded."""
+HEDGE_REFUSALS: Final = (None, None, Code.LIMIT_REACHED, Code.LIMIT_REACHED, Code.OVERLOADED)
+"""The responses to all later attempts of an acquire that was hit. With None they are served."""
+
+
+class RequestNemesis:
+    """Delays, loses and refuses the requests and responses of a cluster's clients, and gives each client a `RequestChecker`.
+
+    Create it before the cluster starts. It acts during the fault phase.
+    """
+
+    def __init__(self, cluster: Cluster, rng: Rng) -> None:
+        self._cluster = cluster
+        self._rng = rng
+        self._checkers: dict[str, RequestChecker] = {}
+        self._hedge_refusals: dict[tuple[str, object], Code | None] = {}
+        self._cuts: Counter[tuple[str, str]] = Counter()
+        for server in cluster.servers:
+            self._intercept_admission(server)
+        cluster.gateway.on_new_client = self._add_checker
+        self._is_over = False
+        self._heal_cluster = cluster.heal
+        cluster.heal = self._heal  # type: ignore[method-assign]  # no hook reports the end of the faults
+
+    def _heal(self, away: Sequence[Server] = ()) -> None:
+        self._is_over = True
+        self._heal_cluster(away)
+
+    def _add_checker(self, client: SimClient) -> None:
+        self._checkers[client.name] = client.check_requests(
+            self._cluster.invariants.report_violation
+        )
+
+    def _intercept_admission(self, server: Server) -> None:
+        nemesis, base = self, server.settings.node_class
+
+        def admit_or_refuse(node: Any, operation: Operation, tenant: str) -> Refused | None:
+            refusal = nemesis._admit_or_refuse(server.name, operation)
+            return refusal or base._admit_or_refuse(node, operation, tenant)
+
+        node_class = type(base.__name__, (base,), {"_admit_or_refuse": admit_or_refuse})
+        server.settings = replace(server.settings, node_class=node_class)
+
+    def _admit_or_refuse(self, node: str, operation: Operation) -> Refused | None:
+        session = getattr(operation, "session", None) or ""
+        client = session.partition("-")[0]
+        if client not in self._checkers:
+            return None
+        is_active = self._cluster.world.now >= QUIET_NS and not self._is_over
+        code = self._inject(client, node, operation) if is_active else None
+        if code is None:
+            self._checkers[client].record_admission(node, operation)
+            return None
+        self._cluster.gateway.disturbed_at[client] = self._cluster.world.now
+        return Refused(code.value, "refused by the nemesis")
+
+    def _inject(self, client: str, node: str, operation: Operation) -> Code | None:
+        """Draw and start the fault of one attempt, and return the code with which the node refuses it, if any."""
+        rng, world = self._rng, self._cluster.world
+        request = None
+        if isinstance(operation, Acquire) and operation.request_id is not None:
+            request = operation.session, operation.request_id
+            if (code := self._hedge_refusals.get(request)) is not None:
+                return code
+        if not rng.chance(OTHER_FAULT_CHANCE if request is None else ACQUIRE_FAULT_CHANCE):
+            return None
+        fault, duration = rng.choice(FAULTS), rng.choice(CUT_MS) * MILLISECOND
+        world.note(f"{client} {node} request fault: {fault}")
+        if request is not None:
+            refusal = Code.LIMIT_REACHED if fault == "stuck" else rng.choice(HEDGE_REFUSALS)
+            self._hedge_refusals[request] = refusal
+        match fault:
+            case "late response":
+                self._cut(client, [node], duration)
+            case "late request":
+                world.after(COMMIT_NS, self._cut, client, [node], duration)
+            case "stuck":
+                self._cut(client, [node], duration if request is None else STUCK_NS)
+            case "blackout":
+                self._cut(client, self._cluster.names, duration)
+            case "reset":
+                self._reset_connections(client, node)
+            case _:
+                is_limited = isinstance(operation, Acquire | RenewSession) and rng.chance(0.5)
+                return Code.LIMIT_REACHED if is_limited else Code.NO_LEADER
+        return None
+
+    def _cut(self, client: str, nodes: Iterable[str], duration: int) -> None:
+        for node in () if self._is_over else nodes:
+            self._cuts[client, node] += 1
+            self._cluster.gateway.cut.add((client, node))
+            self._cluster.world.after(duration, self._restore, (client, node))
+
+    def _restore(self, link: tuple[str, str]) -> None:
+        self._cuts[link] -= 1
+        if not self._cuts[link]:
+            self._cluster.gateway.cut.discard(link)
+
+    def _reset_connections(self, client: str, node: str) -> None:
+        cluster = self._cluster
+        assert cluster.tcp is not None
+        cluster.gateway.disturbed_at[client] = cluster.world.now
+        for socket in list(cluster.tcp.sockets.get(node, ())):
+            if socket.peer == client:
+                socket.shut_down()

@@ -1,0 +1,160 @@
+"""Each rule of the request checker can fail, and the client scenarios find their mutants for the intended reason."""
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+
+from holdfast.connection.transport import NoResponse, NotSent, Response
+from holdfast.errors import LimitReached, UnknownOutcome, Unreachable
+from holdfast.table.operations import Acquire, OpenSession
+from holdfast_jepsen.mutation.scoreboard.mutants import BY_NAME
+from holdfast_jepsen.sim.checker.client_requests import RequestChecker
+from holdfast_jepsen.sim.net.addresses import url_of
+from holdfast_jepsen.sim.options import RunOptions
+from holdfast_jepsen.sim.run import run
+from holdfast_jepsen.workload.recorder import ACQUIRE, CANCEL, COMPLETE, OPEN, RELEASE, RENEW
+
+N1, N2 = url_of("n1"), url_of("n2")
+LIMITED = LimitReached("limited", code="limit_reached", detail="", status=429)
+
+
+class Script:
+    """A client with one session, whose lease of 9 s began at time 0."""
+
+    def __init__(self):
+        self.now, self.violations = 0.0, []
+        self.checker = RequestChecker(lambda: self.now, lambda _: True, 5.0, self.violations.append)
+        finish = self.checker.begin_attempt(N1, OPEN(9_000, "s"))
+        self.checker.record_admission("n1", OpenSession("s", 9_000))
+        finish(Response({"remaining_ms": 9_000}, 0.0, N1))
+        self.lease = SimpleNamespace(ttl=9.0, deadline=8.9)
+        ended = SimpleNamespace(done=lambda: False)
+        sessions = SimpleNamespace(_open=[SimpleNamespace(id="s", lease=self.lease, ended=ended)])
+        self.checker.add_library(SimpleNamespace(_core=SimpleNamespace(sessions=sessions)))
+
+    def send(self, at, request, endpoint=N1):
+        self.now = at
+        return self.checker.begin_attempt(endpoint, request)
+
+    def acquire(self, at, endpoint=N1, number=1, settled=None):
+        request = ACQUIRE(key="k", session="s", request_id=number, settled=settled, context="1")
+        return self.send(at, request, endpoint)
+
+    def grant(self, finish):
+        self.checker.record_admission("n1", Acquire(keys=("k",), session="s", request_id=1))
+        finish(Response({"token": 7, "remaining_ms": 8_000}, 0.0, N1))
+
+    def assert_reports(self, violation):
+        assert [violation in each for each in self.violations] == ([True] if violation else [])
+
+
+@pytest.mark.parametrize("error", [Unreachable("unreachable"), LIMITED])
+@pytest.mark.parametrize(
+    ("failure", "violation"),
+    [(NotSent("down"), ""), (NoResponse("reset"), "may have taken effect")],
+)
+def test_definite_error_is_reported_only_after_an_attempt_in_doubt(error, failure, violation):
+    script = Script()
+    script.acquire(0.0)(failure)
+    script.checker.end_lock_call("1", error)
+    script.assert_reports(violation)
+
+
+def test_attempt_that_arrived_is_reported_if_the_transport_says_not_sent():
+    script = Script()
+    finish = script.acquire(0.0)
+    script.checker.record_admission("n1", Acquire(keys=("k",), session="s", request_id=1))
+    finish(NotSent("closed"))
+    script.assert_reports("reported as not sent")
+
+
+@pytest.mark.parametrize(("code", "violation"), [(None, ""), ("no_leader", "not acknowledged")])
+def test_returned_call_is_reported_if_its_completion_was_refused(code, violation):
+    script = Script()
+    script.grant(script.acquire(0.0))
+    script.send(0.1, COMPLETE("s", 7, "result", 1_000))(Response({}, 0.1, N1, code))
+    script.checker.end_lock_call("1", None)
+    script.assert_reports(violation)
+
+
+def test_grant_is_reported_if_its_token_was_released_before_it_arrived():
+    script = Script()
+    finish = script.acquire(0.0)
+    script.send(0.1, RELEASE(7, "s"))
+    script.grant(finish)
+    script.assert_reports("before its grant came")
+
+
+@pytest.mark.parametrize(("waited", "violation"), [(3.0, ""), (0.4, "attempt still open")])
+def test_unknown_outcome_is_reported_if_an_open_attempt_was_not_awaited(waited, violation):
+    script = Script()
+    script.acquire(0.0)
+    script.now = waited
+    script.checker.end_lock_call("1", UnknownOutcome("unknown"))
+    script.assert_reports(violation)
+
+
+@pytest.mark.parametrize(
+    ("delay", "endpoint", "violation"),
+    [(0.35, N2, ""), (0.35, N1, "silent node"), (0.1, N2, "only 0.100"), (1.0, N2, "not hedged")],
+)
+def test_hedge_is_reported_if_early_late_or_to_the_same_node(delay, endpoint, violation):
+    script = Script()
+    script.acquire(0.0)
+    script.acquire(delay, endpoint)
+    script.assert_reports(violation)
+
+
+@pytest.mark.parametrize(("cancels", "violation"), [(True, ""), (False, "not cancelled")])
+def test_abandoned_acquire_is_reported_unless_cancelled(cancels, violation):
+    script = Script()
+    script.acquire(0.0)(NoResponse("reset"))
+    script.checker.end_lock_call("1", asyncio.CancelledError())
+    if cancels:
+        script.send(0.0, CANCEL("s", 1))
+    script.acquire(1.0, number=2)
+    script.assert_reports(violation)
+
+
+@pytest.mark.parametrize(("code", "violation"), [("held", ""), ("unknown_outcome", "was settled")])
+def test_settled_request_is_reported_if_its_outcome_is_unknown(code, violation):
+    script = Script()
+    script.acquire(0.0)(Response({}, 0.0, N1, code))
+    script.acquire(1.0, number=2, settled=1)
+    script.assert_reports(violation)
+
+
+@pytest.mark.parametrize(
+    ("deadline", "renewed_at", "violation"),
+    [(8.9, 3.0, ""), (8.99, 3.0, "longer than"), (8.9, 4.0, "1.00 s late")],
+)
+def test_lease_is_reported_without_drift_margin_or_if_renewed_late(deadline, renewed_at, violation):
+    script = Script()
+    script.lease.deadline = deadline
+    script.send(renewed_at, RENEW("s"))
+    script.assert_reports(violation)
+
+
+def test_hedged_run_is_valid_and_deterministic():
+    options = RunOptions(scenario="hedged-locks")
+    first, second = (run(0, run_options=options, fault_seconds=1.5) for _ in range(2))
+    assert first.verdict == "valid", first.reasons
+    assert first.situations["an earlier attempt responds after its hedge was sent"]
+    assert first.trace_hash == second.trace_hash
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("mutant", "fault_seconds", "violation"),
+    [
+        ("hopeful-renewals", 2, "longer than its acknowledged requests justify"),
+        ("unknown-is-refused", 4, "but raised Unreachable"),
+        ("direct-attempt-forgotten", 1, "stranded (repeat it with `python -m"),
+        ("direct-lease-from-receipt", 1, "is trusted for"),
+    ],
+)
+def test_first_seed_of_a_client_scenario_finds_mutant(mutant, fault_seconds, violation):
+    result = run(0, run_options=BY_NAME[mutant].run_options(), fault_seconds=fault_seconds)
+    assert result.verdict == "invalid"
+    assert violation in result.reasons[0]
