@@ -14,9 +14,11 @@ from holdfast_jepsen.nemesis.generators import ORDINARY_OUTAGE_KINDS, draw_outag
 from holdfast_jepsen.nemesis.schedule import Fault
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.sim.nemesis import outages
+from holdfast_jepsen.sim.net.proxy import Proxy
 from holdfast_jepsen.sim.options import RunOptions
 from holdfast_jepsen.sim.run import OUTAGE_STRETCH, WARM_UP, RunResult, run
 from holdfast_jepsen.units import SECOND
+from holdfast_jepsen.workload.client import Client
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -50,6 +52,16 @@ SCENARIOS = {
     ),
     "fixed-timeouts": Scenario(
         (slow("slow-disks", outages.ALL_SLOW_DISKS_MS, 500, 14),), "with a working quorum"
+    ),
+}
+
+
+LATE_GRANT_FAULTS = {
+    7178: (Fault(2_195_321_149, "slow-leader-disk", 12 * SECOND, 4458813651532081819),),
+    7059: (
+        fault("haproxy", 2, 40),
+        Fault(2_040_239_116, "isolate", 17_250_000_000, 1652611884836853124),
+        Fault(22_168_239_116, "power", 9 * SECOND, 11273679701996233443),
     ),
 }
 
@@ -93,6 +105,25 @@ def test_run_without_quorum_grants_nothing_and_is_deterministic() -> None:
     granted = [each.returned or 0 for each in first.history.operations if each.result == "ok"]
     assert not [at for at in granted if 2.4 * SECOND < at < 5.2 * SECOND]
     assert first.trace_hash == second.trace_hash
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("seed", "fault_seconds", "observation"),
+    [
+        pytest.param(7178, 1.5, (Client, "find_waiting_endpoints"), id="wait at a slow node"),
+        pytest.param(7059, 11.5, (Proxy, "record_tunnel_use"), id="tunnel to a dead node"),
+    ],
+)
+def test_late_grant_is_excused_only_by_what_the_checker_observes(
+    monkeypatch: pytest.MonkeyPatch, seed: int, fault_seconds: float, observation: tuple[type, str]
+) -> None:
+    run_options = RunOptions(scenario="", plan=LATE_GRANT_FAULTS[seed])
+    result = run(seed, run_options=run_options, fault_seconds=fault_seconds)
+    assert result.verdict == "valid", result.reasons
+    monkeypatch.setattr(*observation, lambda *_: set())
+    result = run(seed, run_options=run_options, fault_seconds=fault_seconds)
+    assert "got no grant for 1.6 s" in result.reasons[0]
 
 
 def test_plans_cover_every_outage_but_never_combine_proxy_and_move() -> None:

@@ -62,6 +62,8 @@ class Proxy:
         """The number of responses passed on to clients."""
         self.routes: deque[tuple[int, str, str]] = deque(maxlen=ROUTES_KEPT)
         """The time, the client and the node of the latest requests."""
+        self.tunnel_uses: dict[tuple[str, str], int] = {}
+        """By client and node: when a WebSocket last carried data of the client."""
         self._tcp = tcp
         self._upstreams = upstreams
         self._turn = 0
@@ -77,6 +79,10 @@ class Proxy:
     def is_in_rotation(self, node: str) -> bool:
         """Return whether the proxy sends requests to this node."""
         return node not in self._down and self._banned_until.get(node, 0.0) <= self.process.time()
+
+    def record_tunnel_use(self, client: str, node: str) -> None:
+        """Record that a client has sent data to a node through a WebSocket."""
+        self.tunnel_uses[client, node] = self._tcp.world.now
 
     def record_failure(self, node: str) -> None:
         """Ban a node that failed a request, if this proxy does so."""
@@ -134,6 +140,7 @@ class _ClientConnection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         if self.is_tunnel and self.upstream is not None:
+            self.proxy.record_tunnel_use(self.socket.peer, self.upstream.peer)
             self.upstream.write(data)
             return
         self._buffer += data
