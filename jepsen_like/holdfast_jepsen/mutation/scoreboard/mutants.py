@@ -30,6 +30,7 @@ from holdfast_coordinator.raft.storage.journal import Journal
 from holdfast_coordinator.raft.transport import frames
 from holdfast_jepsen.doubles.memory_disk import MemoryFile
 from holdfast_jepsen.mutation.scoreboard import store_mutants
+from holdfast_jepsen.mutation.scoreboard.client_mutants import CLIENT_MUTANTS
 from holdfast_jepsen.mutation.scoreboard.member_mutants import MEMBERSHIP_MUTANTS
 from holdfast_jepsen.mutation.scoreboard.once_mutants import ONCE_MUTANTS
 from holdfast_jepsen.mutation.scoreboard.outage_mutants import OUTAGE_MUTANTS
@@ -360,8 +361,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant("nobody-stands", "G8", "no node starts an election after term 3",
            _patch(Election, "random_timeout", _no_elections_after_term_3, kinds=("kill-leader", "isolate-leader"))),
     Mutant("unknown-is-refused", "G9", "a client reports a missing response as a refusal",
-           _patch(RetryState, "build_error", _report_unknown_as_failed,
-                  kinds=("isolate-leader", "cut-client", "slow-client", "kill-leader"))),
+           _patch(RetryState, "build_error", _report_unknown_as_failed, scenario="hedged-payments")),
     Mutant("fast-time", "G4", "the cluster's time runs a quarter too fast", _patch(Machine, "_advance_time", _fast_time)),
     Mutant("forgets-requests", "G6", "a retry of a granted acquire counts as a new request",
            _patch(rules, "replay_outcome", _treat_retry_as_new)),
@@ -373,7 +373,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant("deadline-from-receipt", "G3", "a client's lease counts from the response",
            _client(DeadlineFromReceipt, kinds=STALLS)),
     Mutant("hopeful-renewals", "G3", "a client trusts a renewal without a response",
-           _patch(LeaseKeeper, "_record_renewal_failure", _extend_lease_on_failure, kinds=STALLS)),
+           _patch(LeaseKeeper, "_record_renewal_failure", _extend_lease_on_failure, scenario="hedged-locks")),
     *[Mutant(each.name, "members", each.description, _patch(each.owner, each.attribute, each.value, kinds=each.kinds))
       for each in MEMBERSHIP_MUTANTS],
     *[Mutant(each.name, "Raft", each.description, _patch(each.owner, each.attribute, each.value, kinds=(each.kind,)))
@@ -381,7 +381,10 @@ MUTANTS: tuple[Mutant, ...] = (
     *[Mutant(each.name, "Raft", each.description, _patch(each.owner, each.attribute, each.value, scenario=each.scenario))
       for each in SCENARIO_MUTANTS],
     *[Mutant(each.name, "once", each.description,
-             _patch(each.owner, each.attribute, each.value, workload=ONCE, model_checked_share=0.0)) for each in ONCE_MUTANTS],
+             _patch(each.owner, each.attribute, each.value, workload=ONCE, model_checked_share=0.0, scenario=each.scenario))
+      for each in ONCE_MUTANTS],
+    *[Mutant(each.name, "client", each.description, _patch(each.owner, each.attribute, each.value, scenario=each.scenario))
+      for each in CLIENT_MUTANTS],
     *[Mutant(each.name, "limits", each.description, _patch(each.owner, each.attribute, each.value, kinds=store_mutants.KINDS))
       for each in store_mutants.SIMULATED],
     *[Mutant(each.name, "store", each.description, _patch(each.owner, each.attribute, each.value, scenario=scenario))
