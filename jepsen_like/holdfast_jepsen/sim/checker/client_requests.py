@@ -103,7 +103,7 @@ class RequestChecker:
         self._timeout = timeout
         self._report = report
         self._libraries: list[AsyncClient] = []
-        self._acquires: dict[str, dict[int, _Call]] = {}
+        self._acquires: dict[Any, dict[Any, _Call]] = {}
         """The acquires that are not settled yet, by session and request id."""
         self._latest_calls: dict[str, _Call] = {}
         """The latest acquire or completion of each running lock call, by its context."""
@@ -111,7 +111,7 @@ class RequestChecker:
         """The context of each granted token."""
         self._released_tokens: set[int] = set()
         """The tokens that were released before their grant had arrived."""
-        self._abandoned_at: dict[tuple[str, int], float] = {}
+        self._abandoned_at: dict[tuple[Any, Any], float] = {}
         """When the caller left each acquire in doubt whose cancellation was not sent yet."""
         self._admitted_at: dict[tuple[str, str, type], float] = {}
         self._justified_deadlines: dict[str, float] = {}
