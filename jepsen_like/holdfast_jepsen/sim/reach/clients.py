@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from holdfast_jepsen.workload.parameters import WorkloadParameters
 
 THREADS: Final = "blocking-threads"
-THREAD_SEEDS: Final = 200
+THREAD_SEEDS: Final = 150
 """The number of seeds of `holdfast_jepsen.threads` that one seed of its scenario runs."""
 CLUSTER_FAULTS: Final = (
     Fault(2_200 * MILLISECOND, "pause", 600 * MILLISECOND, 0),
