@@ -17,17 +17,21 @@ import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
-from reference.attempt_walks import (
-    FEW_BYTES,
-    FEW_RECORDS,
-    attempt_walk_operation,
-    store_walk_operation,
-)
-from reference.drawing import TIGHT, WIDE, Aimed, sends, walk_operation
-from reference.pair import Pair, Sends
+from reference.strategies import sends
 
 from holdfast.table import Limits, Operation, done_records, scanning, stored_records
 from holdfast.table.levels import ATTEMPTS_LEVEL, HIGHEST_LEVEL, STORED_RECORDS_LEVEL
+from holdfast_jepsen.sim.table.operations import (
+    FEW_BYTES,
+    FEW_RECORDS,
+    TIGHT,
+    WIDE,
+    Aimed,
+    attempt_walk_operation,
+    store_walk_operation,
+    walk_operation,
+)
+from holdfast_jepsen.sim.table.pair import Pair, Sends
 
 STORE_ACTIONS: Final = (Pair.build_store, Pair.attach_store, Pair.restore_beside_store)
 

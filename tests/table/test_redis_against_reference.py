@@ -7,8 +7,6 @@ import random
 from collections import Counter
 
 import pytest
-from reference.drawing import KEYS, TIGHT, WIDE, Aimed, walk_operation
-from reference.pair import Pair
 
 from holdfast.table import Acquire, ForceRelease
 from holdfast.table.operations import (
@@ -19,6 +17,8 @@ from holdfast.table.operations import (
     RedisWrite,
 )
 from holdfast_jepsen.model.reference.redis_keys import version_of
+from holdfast_jepsen.sim.table.operations import KEYS, TIGHT, WIDE, Aimed, walk_operation
+from holdfast_jepsen.sim.table.pair import Pair
 
 
 def draw_transaction(rng, model):

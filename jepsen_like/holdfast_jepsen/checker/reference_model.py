@@ -16,7 +16,7 @@ from holdfast_jepsen.model.reference.wait_graph import is_valid_cycle
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
-    from holdfast.table import Limits, LockTableStatistics, Machine, Origin, Outcome
+    from holdfast.table import Entry, Limits, LockTableStatistics, Machine, Origin, Outcome
 
 SWEEP_INTERVAL_ENTRIES: Final = 16
 """The number of log entries between removals of finished requests from the reference model."""
@@ -24,6 +24,22 @@ COMPARE_INTERVAL_ENTRIES: Final = 8
 """The number of log entries between comparisons of the counters, the event log and one key's view with the reference model."""
 EXPLAIN_INTERVAL_ENTRIES: Final = 32
 """The number of log entries between comparisons of a key's `explain` output, which is expensive to compute."""
+
+
+def find_unverifiable_listings(
+    entry: Entry, outcomes: Sequence[tuple[Origin, Outcome]], table: Machine
+) -> frozenset[Origin]:
+    """Return the refused Redis transactions of a just-applied entry whose key listing is older than the table's event log."""
+    conflicts = {
+        each for each, outcome in outcomes if getattr(outcome, "code", "") == Code.CONFLICT
+    }
+    return frozenset(
+        origin
+        for origin, operation in entry.operations
+        if origin in conflicts
+        and (listing := getattr(operation, "listing", None))
+        and listing.revision + 1 < table.event_log.first_revision
+    )
 
 
 class ReferenceModelChecker:
@@ -64,16 +80,7 @@ class ReferenceModelChecker:
                 each for each, outcome in found if getattr(outcome, "code", "") != Code.DEADLOCK
             )
         entry = decode_entry(payload)
-        conflicts = {
-            each for each, outcome in found if getattr(outcome, "code", "") == Code.CONFLICT
-        }
-        model.unverifiable = frozenset(
-            origin
-            for origin, operation in entry.operations
-            if origin in conflicts
-            and (listing := getattr(operation, "listing", None))
-            and listing.revision + 1 < table.event_log.first_revision
-        )
+        model.unverifiable = find_unverifiable_listings(entry, found, table)
         expected, shown = views.group_outcomes(model.apply(entry)), views.group_outcomes(found)
         if expected != shown:
             origins = dict.fromkeys([*expected, *shown])

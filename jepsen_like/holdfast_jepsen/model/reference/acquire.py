@@ -38,6 +38,8 @@ def acquire(table: Table, origin: Origin, op: Acquire) -> None:
         apply_retry(table, origin, op, known, body)
     elif session and (session.implicit or is_request_acknowledged(session, op.request_id)):
         table.emit(origin, refused("conflict"))
+    elif session and op.request_id is not None and is_request_cache_full(table, session):
+        table.emit(origin, refused("limit_reached", limit="request_ids_per_session_max"))
     else:
         apply_new_request(table, origin, op, session, body)
 
@@ -49,6 +51,12 @@ def find_request(table: Table, session: str, name: int | str | None) -> ModelReq
         if name is not None and same and not request.forgotten:
             return request
     return None
+
+
+def is_request_cache_full(table: Table, session: ModelSession) -> bool:
+    """Return whether a session remembers as many request ids as it may."""
+    ours = (r for r in table.requests if r.session == session.name and not r.forgotten)
+    return sum(r.name is not None for r in ours) >= table.limits.request_ids_per_session_max
 
 
 def is_request_acknowledged(session: ModelSession, name: int | str | None) -> bool:

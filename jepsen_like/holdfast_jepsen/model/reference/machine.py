@@ -48,6 +48,8 @@ from holdfast_jepsen.model.reference.acquire import (
     acquire,
     find_exceeded_session_quota,
     find_request,
+    is_request_acknowledged,
+    is_request_cache_full,
 )
 from holdfast_jepsen.model.reference.records import (
     ModelClosure,
@@ -485,11 +487,14 @@ class ReferenceModel(Table):
             self.emit(origin, Cancelled(request.token))
             self.remove_if_implicit(request, "released")
             return
+        if request is None and not is_request_acknowledged(session, request_id):
+            if is_request_cache_full(self, session):
+                self.emit(origin, refused("limit_reached", limit="request_ids_per_session_max"))
+                return
+            never = refused("wait_timeout")
+            self.requests.append(ModelRequest(name, request_id, None, (), "refused", refused=never))
         self.emit(origin, Cancelled(None))
         if request is not None and request.status == "waiting":
             request.status, request.refused = "refused", refused("wait_timeout")
             self.emit(request.origin, request.refused)
             self.remove_if_implicit(request, "released")
-        if request is None and not (isinstance(request_id, int) and request_id <= session.settled):
-            never = refused("wait_timeout")
-            self.requests.append(ModelRequest(name, request_id, None, (), "refused", refused=never))

@@ -1,6 +1,6 @@
 """The model of the Redis port's operations. A Redis key is a granted request without a session.
 
-Values are plain text here. Owner quotas and separate databases have tests of their own.
+Values are plain text here. `model.redis_commands` has the commands and the separate databases.
 """
 
 from __future__ import annotations
@@ -52,29 +52,51 @@ def apply_transaction(table: Table, op: RedisTransaction) -> Outcome:
     writable = (_find(table, w.key) or version_of(table, w.key) == (0, 0) for w in op.writes)
     if not is_current or not all(writable):
         return refused("conflict")
-    before = {each.keys[0] for each in table.held() if each.redis is not None}
-    after = before | {each.key for each in op.writes}
-    after -= {each.key for each in op.writes if each.value is None}
-    if len(after) > max(len(before), table.limits.redis_keys_max):
-        return refused("limit_reached", limit="redis_keys_max")
-    for quota in table.limits.quotas:
-        if quota.holds is not None and quota.prefix is not None:
-            others = [key for each in table.held() if each.redis is None for key in each.keys]
-            used, wanted = (
-                sum(key.startswith(quota.prefix) for key in (*others, *keys))
-                for keys in (before, after)
-            )
-            if wanted > max(used, quota.holds):
-                return refused("limit_reached", limit=f"quota.holds:{quota.name}")
+    if (limit := _find_exceeded_limit(table, op)) is not None:
+        return refused("limit_reached", limit=limit)
     for write in op.writes:
         _write(table, write, op.owner)
     return Applied()
 
 
+def measure_sizes(table: Table) -> dict[str, int]:
+    """Return the bytes of the name and value of each Redis key."""
+    keys = [each for each in table.held() if each.redis is not None]
+    return {each.keys[0]: len(f"{each.keys[0]}{each.context}".encode()) for each in keys}
+
+
+def _find_exceeded_limit(table: Table, op: RedisTransaction) -> str | None:
+    """Return the name of the limit or quota that the writes exceed, or None. Usage that does not grow is always allowed."""
+    before = measure_sizes(table)
+    deleted = {each.key for each in op.writes if each.value is None}
+    written = {each.key: len(each.key.encode() + (each.value or b"")) for each in op.writes}
+    after = {key: size for key, size in (before | written).items() if key not in deleted}
+    if len(after) > max(len(before), table.limits.redis_keys_max):
+        return "redis_keys_max"
+    if sum(after.values()) > max(sum(before.values()), table.limits.redis_bytes_max):
+        return "redis_bytes_max"
+    held = [(key, each.owner) for each in table.held() for key in each.keys]
+    wanted = [each for each in held if each[0] not in deleted]
+    wanted += [(key, op.owner) for key in after if key not in before]
+    for quota in table.limits.quotas:
+        used, needed = (
+            sum(
+                owner == quota.owner if quota.prefix is None else key.startswith(quota.prefix)
+                for key, owner in keys
+            )
+            for keys in (held, wanted)
+        )
+        if quota.holds is not None and needed > max(used, quota.holds):
+            return f"quota.holds:{quota.name}"
+    return None
+
+
 def _write(table: Table, write: RedisWrite, owner: str) -> None:
     request, text = _find(table, write.key), (write.value or b"").decode()
     deadline = request.redis.deadline if request and request.redis else None
-    is_takeover = request is not None and (write.is_new or request.context != text)
+    is_takeover = request is not None and (
+        write.is_new or (request.context != text and write.kind != "hash")
+    )
     if request is not None and write.value is not None and is_takeover:
         table.end(request, "released")
         request = None
@@ -89,6 +111,7 @@ def _write(table: Table, write: RedisWrite, owner: str) -> None:
     if write.value is None:
         table.end(request, "released")
         return
+    request.context = text
     request.redis.changes += 1
     if write.ttl_ms != 0:
         request.redis.deadline = None if write.ttl_ms is None else table.now + write.ttl_ms

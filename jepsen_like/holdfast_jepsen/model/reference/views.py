@@ -17,6 +17,7 @@ from holdfast.table import (
     Refused,
     WaiterView,
 )
+from holdfast_jepsen.model.reference.redis_keys import measure_sizes
 
 if TYPE_CHECKING:
     from holdfast_jepsen.model.reference.machine import ReferenceModel
@@ -84,6 +85,7 @@ def usage(model: ReferenceModel) -> dict[str, int]:
         "checkpoints_max": len(model.notes),
         "checkpoint_bytes_max": sum(len(note.value.encode()) for note in model.notes.values()),
         "redis_keys_max": sum(r.redis is not None for r in model.held()),
+        "redis_bytes_max": sum(measure_sizes(model).values()),
     }
 
 

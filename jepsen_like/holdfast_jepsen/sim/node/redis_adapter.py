@@ -21,6 +21,8 @@ from holdfast_coordinator.redis.stream import RedisConnectionProtocol
 from holdfast_jepsen.workload.redis_port import RedisErrorReply
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from holdfast_coordinator.node import Node
 
 REQUEST_PREFIX: bytes = b"*"
@@ -72,30 +74,41 @@ _SCRIPTS = ScriptRunner()
 """Shared by all simulated nodes, since starting Lua takes longer than a request. Clients send only EVAL."""
 
 
+def create_services(
+    node: Node, new_session: Callable[[], str], unix_ms: int = 0
+) -> SharedRequestServices:
+    """Create the services that the Redis connections of a node share, without metrics or rate limits."""
+    metrics, no_rates = cast("Any", _NoMetrics()), cast("Any", None)
+    services = SharedRequestServices(
+        node, metrics, no_rates, DatabaseMode(node, None), new_session, lambda: unix_ms
+    )
+    services.scripts = _SCRIPTS
+    return services
+
+
+def open_connection(services: SharedRequestServices, socket: Any) -> RedisConnectionProtocol:
+    """Open a connection to the Redis port, which writes its replies to `socket`."""
+
+    def begin(stream: RedisConnectionProtocol) -> CommandDispatcher:
+        handshake = ClientConnectionState(None, None, "client", 1, 1)
+        no_notifier = cast("Any", None)
+        return CommandDispatcher(
+            services, no_notifier, handshake, stream.disconnected, stream.respond, stream.send
+        )
+
+    stream = RedisConnectionProtocol(begin)
+    stream.connection_made(socket)
+    return stream
+
+
 async def serve_requests(node: Node, requests: bytes) -> bytes:
     """Send encoded commands to a node's Redis port on a new connection, and return its encoded replies."""
     reader = RequestReader()
     reader.feed(requests)
-    words, unused = reader.next() or [], cast("Any", None)
-    databases = DatabaseMode(node, None)
-    services = SharedRequestServices(
-        node,
-        cast("Any", _NoMetrics()),
-        unused,
-        databases,
-        lambda: str(words[SET_VALUE_INDEX], "ascii"),
-        int,
-    )
-    services.scripts = _SCRIPTS
-
-    def begin(stream: RedisConnectionProtocol) -> CommandDispatcher:
-        handshake = ClientConnectionState(None, None, "client", 1, 1)
-        return CommandDispatcher(
-            services, unused, handshake, stream.disconnected, stream.respond, stream.send
-        )
-
-    stream, socket = RedisConnectionProtocol(begin), _CollectingSocket()
-    stream.connection_made(cast("Any", socket))
+    words = reader.next() or []
+    services = create_services(node, lambda: str(words[SET_VALUE_INDEX], "ascii"))
+    socket = _CollectingSocket()
+    stream = open_connection(services, socket)
     stream.data_received(requests)
     stream.eof_received()
     try:
@@ -104,7 +117,7 @@ async def serve_requests(node: Node, requests: bytes) -> bytes:
         stream.abort()
         raise
     finally:
-        databases.stop()
+        services.databases.stop()
 
 
 def decode_replies(data: bytes) -> list[Any]:

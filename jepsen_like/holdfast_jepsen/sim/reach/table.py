@@ -1,11 +1,98 @@
-"""Probes and scenarios for the lock table: attempts, limits and the Redis port."""
+"""Probes and scenarios for the lock table: attempts, limits and the Redis port.
+
+A cluster applies few operations per second of CPU time. So each scenario has a small cluster, and then a simulation of `sim.table`.
+"""
 
 from __future__ import annotations
 
-from typing import Final
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
 
+from holdfast.table import attempts, done_records, limit_rules, redis_rules, rules
+from holdfast.table.outcomes import Refused
+from holdfast.table.redis_reads import read_version
+from holdfast_coordinator.node import limits_keeper
+from holdfast_coordinator.redis.requests import PendingCommands
+from holdfast_coordinator.redis.view import KeyspaceView
+from holdfast_jepsen.nemesis.schedule import LIMIT_CHANGE
 from holdfast_jepsen.sim.options import RunOptions
 from holdfast_jepsen.sim.probes import Probe
+from holdfast_jepsen.sim.table import limit_lift, redis_port, walk
+from holdfast_jepsen.workload.redis_port import REDIS_PORT
 
-PROBES: Final[tuple[Probe, ...]] = ()
-SCENARIOS: Final[dict[str, RunOptions]] = {}
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from holdfast.table import Limits
+    from holdfast.table.state import State
+
+CLIENTS: Final = 2
+
+
+def _is_below_usage(state: State, limits: Limits) -> bool:
+    return any(
+        getattr(limits, name) < used for name, used in limit_rules.measure_usage(state).items()
+    )
+
+
+def _is_stale_read_of_same_lock(is_current: bool, state: State, read: Any) -> bool:
+    return not is_current and 0 < read.version[0] == read_version(state, read.key)[0]
+
+
+PROBES: Final[tuple[Probe, ...]] = (
+    Probe("a recovery ends without a result", rules, "close_keys_after_hold",
+          before=lambda state, hold, *_: hold.doubt is not None),
+    Probe("an attempt has other arguments than the running one", attempts, "check_holder_digest_matches",
+          after=lambda refusal, *_: refusal is not None),
+    Probe("an attempt takes the last done record", attempts, "check_room_for_attempt_result",
+          after=lambda refusal, state, _: not refusal and state.done_records_in_use + 1 == state.limits.done_max),
+    Probe("a request meets an expired done record", done_records, "forget_if_expired",
+          before=lambda state, key: state.records.find_done(key) and not state.find_closure(key)),
+    Probe("something expires exactly at its deadline", rules, "expire_due_record",
+          before=lambda state, record, _: record.deadline_ms == state.cluster_time_ms),
+    Probe("a limit is lowered below its usage", limit_rules, "replace_limits", before=_is_below_usage),
+    Probe("quotas change while requests wait", limit_rules, "replace_limits",
+          before=lambda state, limits: state.waiters and limits.quotas != state.limits.quotas),
+    Probe("a retry is outside the changed bounds", rules, "relax_for_retry"),
+    Probe("a leader lifts the former default limits", limits_keeper, "build_set_limits"),
+    Probe("a Redis lock has changed under the same token", redis_rules, "is_read_current", after=_is_stale_read_of_same_lock),
+    Probe("a watched free key was held in between", redis_rules, "is_read_current",
+          after=lambda is_current, state, read: not is_current and read.version == read_version(state, read.key)),
+    Probe("a Redis listing is outdated", redis_rules, "is_listing_current", after=lambda is_current, *_: not is_current),
+    Probe("a group of Redis commands is refused", PendingCommands, "respond",
+          before=lambda pending, outcome: isinstance(outcome, Refused) and len(pending._replies) > 1),
+    Probe("a Redis write depends on a remaining TTL", KeyspaceView, "build_transaction",
+          after=lambda transaction, view: transaction and view.needs_fresh_table),
+    Probe("a Redis lock outlives the separation of the databases", redis_rules, "end_key",
+          before=lambda state, record, *_: state.redis.has_separate_databases and record.epoch < state.redis.epoch),
+)  # fmt: skip
+
+
+def _build_scenario(
+    workload: str, kinds: tuple[str, ...], also_check: Callable[[int], list[str]]
+) -> RunOptions:
+    return RunOptions(
+        size=3,
+        workload=workload,
+        kinds=kinds,
+        model_checked_share=1.0,
+        parameters=lambda drawn, _: replace(drawn, clients=CLIENTS),
+        also_check=also_check,
+    )
+
+
+SCENARIOS: Final[dict[str, RunOptions]] = {
+    "attempts": _build_scenario(
+        "done", ("pause", "crash-client"), partial(walk.check_walks, "attempts")
+    ),
+    "live-limits": _build_scenario(
+        "queue",
+        (LIMIT_CHANGE, "kill"),
+        lambda seed: walk.check_walks("limits", seed) + limit_lift.check_runs(seed),
+    ),
+    "redis-keys": _build_scenario(
+        REDIS_PORT, ("upgrade", "pause"), partial(walk.check_walks, "redis")
+    ),
+    "redis-commands": _build_scenario(REDIS_PORT, ("slow-links", "isolate"), redis_port.check_runs),
+}

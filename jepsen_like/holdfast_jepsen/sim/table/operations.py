@@ -1,14 +1,15 @@
-"""What is asked: by Hypothesis, and denser by seeded walks. Few keys, sessions and tasks, so that they collide all the time."""
+"""Generators of lock table operations for random walks. Keys, sessions and tasks are few, so that they often collide."""
 
 from __future__ import annotations
 
+import dataclasses
 import random
 from dataclasses import dataclass
 from typing import Final
 
-from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from holdfast import wire
 from holdfast.table import (
     DEFAULT_TERMS,
     Acquire,
@@ -21,7 +22,6 @@ from holdfast.table import (
     CompleteKeys,
     ForceRelease,
     Limits,
-    Malformed,
     OpenSession,
     Operation,
     Quota,
@@ -45,7 +45,7 @@ IMPLICIT: Final = ("i1", "i2", "i3", "i4")
 CONTEXTS: Final = (None, "t1", "t1", "t2")
 
 WIDE: Final = Limits(ttl_ms_min=1, ended_sessions_max=2)
-"""No bound but one: few ended ids are remembered, so that a session that died can be opened again soon."""
+"""Limits that a walk never reaches. Few ended session ids are retained, so that an id can soon be used again."""
 TIGHT: Final = Limits(
     ttl_ms_min=1,
     keys_held_max=8,
@@ -64,7 +64,14 @@ TIGHT: Final = Limits(
         Quota(owner="o1", sessions=1, holds=2, waiters=2),
     ),
 )
-"""Every bound so low that a walk runs into it."""
+"""Limits that are all low enough for a walk to reach them."""
+FEW_RECORDS: Final = dataclasses.replace(
+    WIDE, done_max=2, checkpoints_max=2, checkpoint_bytes_max=9
+)
+FEW_BYTES: Final = dataclasses.replace(
+    TIGHT, done_max=3, done_bytes_max=wire.RESULT_BYTES_MAX + 4, quotas=()
+)
+"""Limits with room for one held attempt and a short result."""
 
 LIMIT_VALUES: Final = {
     "ttl_ms_min": (400,),
@@ -120,7 +127,7 @@ NONSENSE: Final = (
 
 @dataclass(frozen=True)
 class Aimed:
-    """An operation that is aimed at something that exists when it is sent; `pick` chooses which."""
+    """An operation on a hold, waiter or closed key that is chosen when the operation is sent; `pick` selects it."""
 
     act: str
     pick: int
@@ -146,7 +153,7 @@ ACTS: Final = (
     *("want more",) * 6,
     "resolve ended",
 )
-"""More of what frees a key than of what closes it: otherwise the walk ends before locked doors."""
+"""The kinds of aimed operations. More of them free a key than close one, or all keys would soon be closed."""
 
 LEVEL_5_ACTS: Final = (
     *("release with outcome",) * 6,
@@ -160,6 +167,13 @@ LEVEL_5_ACTS: Final = (
     "mark closed done",
     "mark ended done",
     "resolve recovered",
+)
+ATTEMPT_ACTS: Final = (
+    *LEVEL_5_ACTS,
+    *("checkpoint",) * 6,
+    *("resolve",) * 4,
+    "force one",
+    "complete",
 )
 OUTCOMES: Final = ("failed", "failed", "unclean", "no_effect", "unused")
 DIGESTS: Final = (*("d1",) * 13, *("d2",) * 3, "")
@@ -187,7 +201,7 @@ def _mark_done(key: str, token: int, pick: int) -> ResolveDone:
 
 def _set_limits(model: ReferenceModel, pick: int) -> SetLimits:
     """Change some limits and the quotas. A few picks give an outdated, invalid or empty change."""
-    rng = random.Random(pick)  # noqa: S311 -- a reproducible choice
+    rng = random.Random(pick)
     names = rng.sample(sorted(LIMIT_VALUES), rng.choice((0, 2, 5, 8)))
     values = [
         (name, rng.choice(LIMIT_VALUES[name]) if rng.random() < 0.4 else getattr(WIDE, name))
@@ -198,13 +212,14 @@ def _set_limits(model: ReferenceModel, pick: int) -> SetLimits:
         case 0:
             values.append(rng.choice((("no_such_max", 1), ("done_max", -1), ("quotas", 0))))
         case 1:
-            quotas.append(QuotaValues(*rng.choice(((None, None), ("a", "o1"))), 1, 1, 1))
+            prefix, owner = rng.choice(((None, None), ("a", "o1")))
+            quotas.append(QuotaValues(prefix, owner, 1, 1, 1))
     revision = max(0, model.limits_revision + rng.choice((*(0,) * 8, -1, 1)))
     return SetLimits(revision, tuple(values), tuple(quotas))
 
 
 def aim(model: ReferenceModel, aimed: Aimed) -> Operation:
-    """Make an operation of it; a barrier when there is nothing to aim at."""
+    """Return the operation for the model's current state, or a barrier if it has no target."""
     act, pick = aimed.act, aimed.pick
     if act == "set limits":
         return _set_limits(model, pick)
@@ -313,95 +328,8 @@ def _aimed_at(request: ModelRequest, act: str, pick: int) -> Operation:
     return Release(session, token)
 
 
-# --- for Hypothesis ---------------------------------------------------------------------------------------------------
-
-_names = st.sampled_from(SESSIONS)
-_anybody = st.sampled_from(SESSIONS + IMPLICIT)
-_request_ids = st.one_of(st.none(), st.integers(0, 5), st.sampled_from(("x", "y")))
-_keys = st.lists(st.sampled_from(KEYS), min_size=1, max_size=3).map(tuple)
-_waits = st.sampled_from((0, 0, 60, 250, 900))
-_settled = st.one_of(st.none(), st.none(), st.none(), st.integers(0, 3))
-_owners = st.sampled_from((None, None, "o1"))
-_contexts = st.sampled_from(CONTEXTS)
-_terms = st.sampled_from(TERMS * 4 + NONSENSE)
-_tokens = st.integers(0, 12)
-_values = st.sampled_from(VALUES)
-
-_invented: st.SearchStrategy[Operation | Aimed] = st.one_of(
-    st.builds(OpenSession, _names, st.sampled_from((100, 700, 700, 700)), _owners),
-    st.builds(RenewSession, _anybody),
-    st.builds(
-        Acquire,
-        _keys,
-        _names,
-        st.none(),
-        _waits,
-        _request_ids,
-        _settled,
-        _owners,
-        _contexts,
-        _terms,
-    ),
-    st.builds(
-        Acquire,
-        _keys,
-        st.sampled_from(IMPLICIT),
-        st.just(300),
-        _waits,
-        st.sampled_from((None, None, "x")),
-        st.none(),
-        _owners,
-        _contexts,
-        _terms,
-    ),
-    st.builds(Release, _anybody, _tokens),
-    st.builds(Complete, _anybody, _tokens, _values, st.sampled_from(RETAINED)),
-    st.builds(Checkpoint, _anybody, _tokens, _values, st.none() | st.integers(1, 3)),
-    st.builds(
-        ForceRelease,
-        st.sampled_from(KEYS),
-        st.one_of(st.none(), _tokens),
-        st.just("hung"),
-        st.just("olga"),
-    ),
-    st.builds(Resolve, st.sampled_from(KEYS), _tokens, st.just("seen"), st.just("olga")),
-    st.builds(Cancel, _anybody, st.sampled_from((0, 1, 4, "x"))),
-    st.builds(CloseSession, _anybody),
-    st.just(Barrier()),
-    st.just(Malformed("noise")),
-)
-_acquires = st.builds(
-    Acquire,
-    _keys,
-    _names,
-    st.none(),
-    _waits,
-    _request_ids,
-    st.none(),
-    st.none(),
-    _contexts,
-    st.sampled_from(TERMS),
-)
-_attempts = st.builds(as_attempt, _acquires, st.integers(0, 50))
-_aimed = st.builds(
-    Aimed, st.sampled_from(ACTS + LEVEL_5_ACTS + ("set limits",) * 8), st.integers(0, 50)
-)
-_steps = st.sampled_from(("next",) * 20 + ("seen", "gap", "boot"))
-sends = st.lists(
-    st.tuples(
-        st.sampled_from(("n1", "n2")),
-        _steps,
-        st.one_of(_invented, _acquires, _attempts, _aimed, _aimed),
-    ),
-    max_size=6,
-)
-
-
-# --- for walks --------------------------------------------------------------------------------------------------------
-
-
 def walk_operation(rng: random.Random) -> Operation | Aimed:
-    """Denser than what Hypothesis invents: most of these find something to act on."""
+    """Draw an operation of format level 1. Most of them act on something that exists."""
     keys = tuple(rng.sample(KEYS, rng.choice((1, 1, 1, 2, 3))))
     wait = rng.choice((0, 60, 250, 250, 900, 900))
     name = rng.choice((None, None, rng.choice("xyz"), rng.randrange(40)))
@@ -430,3 +358,21 @@ def walk_operation(rng: random.Random) -> Operation | Aimed:
             return OpenSession(rng.choice(SESSIONS), rng.choice((900, 300)), "o1")
         case _:
             return Aimed(rng.choice(ACTS), rng.randrange(1000))
+
+
+def attempt_walk_operation(rng: random.Random) -> Operation | Aimed:
+    """Draw a level-5 operation, or one of the general walk."""
+    if rng.random() < 0.45:
+        return Aimed(rng.choice(ATTEMPT_ACTS), rng.randrange(1000))
+    operation = walk_operation(rng)
+    if isinstance(operation, Acquire) and rng.random() < 0.4:
+        return as_attempt(operation, rng.randrange(1000))
+    return operation
+
+
+def store_walk_operation(rng: random.Random) -> Operation | Aimed:
+    """Draw a change of the limits, a completion, or an operation of the level-5 walk."""
+    if rng.random() < 0.2:
+        act = rng.choice(("set limits", "set limits", "complete", "complete", "complete again"))
+        return Aimed(act, rng.randrange(10_000))
+    return attempt_walk_operation(rng)

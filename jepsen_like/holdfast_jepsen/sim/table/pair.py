@@ -1,4 +1,4 @@
-"""The machine and the model, told the same things, and everything about them that must agree."""
+"""The lock table and its reference model side by side: both apply the same entries, and every difference raises `Mismatch`."""
 
 from __future__ import annotations
 
@@ -23,6 +23,8 @@ from holdfast.table import (
     done_records,
     encode_entry,
 )
+from holdfast_jepsen.checker.reference_model import find_unverifiable_listings
+from holdfast_jepsen.doubles.memory_record_store import MemoryRecordStore
 from holdfast_jepsen.model.reference.machine import ReferenceModel
 from holdfast_jepsen.model.reference.views import (
     compute_statistics,
@@ -32,15 +34,23 @@ from holdfast_jepsen.model.reference.views import (
     usage,
 )
 from holdfast_jepsen.model.reference.wait_graph import is_valid_cycle
-
-from .drawing import KEYS, OWNERS, SESSIONS, Aimed, aim
-from .memory_store import MemoryRecordStore
+from holdfast_jepsen.sim.table.operations import KEYS, OWNERS, SESSIONS, Aimed, aim
 
 Sends = list[tuple[str, str, Operation | Aimed]]
 
 
+class Mismatch(AssertionError):
+    """The product's result differs from the model's."""
+
+
+def expect(what: str, shown: object, expected: object) -> None:
+    """Raise `Mismatch` unless the two values are equal."""
+    if shown != expected:
+        raise Mismatch(f"{what}: {shown} instead of {expected}")
+
+
 def kinds_of(outcome: Outcome) -> list[str]:
-    """What a walk has met with: the outcome, and what was worth telling about it."""
+    """Return the labels under which an outcome is counted: its type or error code, and its notable fields."""
     kinds = [type(outcome).__name__]
     if isinstance(outcome, Refused):
         kinds = [f"refused {outcome.code}"]
@@ -69,6 +79,8 @@ def kinds_of(outcome: Outcome) -> list[str]:
 
 
 class Pair:
+    """A lock table and the reference model. The table may be replaced by its snapshot, and may move its records to a store."""
+
     def __init__(self, limits: Limits, level: int = 1) -> None:
         self.level = level
         """The format level of the next entries."""
@@ -86,6 +98,8 @@ class Pair:
         self.sent = {"n1": (1, 0), "n2": (1, 0)}
         self.met: Counter[str] = Counter()
         self.read_up_to = 0
+        self.may_drop_new_events = False
+        """Whether the event log is so small that it may drop events before they are compared."""
         # Sessions from the start: most invented entries would otherwise only be refused.
         opening: Sends = [
             ("n1", "next", OpenSession(name, 700, OWNERS.get(name))) for name in SESSIONS
@@ -93,6 +107,7 @@ class Pair:
         self.step(opening, 0, 1)
 
     def origin(self, node: str, step: str) -> Origin:
+        """Return a node's `next` origin, one that was `seen`, one after a `gap`, or the first of a new `boot`."""
         boot, last = self.sent[node]
         if step == "seen":
             return Origin(node, boot, max(1, last))
@@ -103,15 +118,21 @@ class Pair:
         return Origin(node, boot, last)
 
     def step(self, sends: Sends, elapsed_ms: int, term: int) -> None:
+        """Apply one entry to both sides, and compare the outcomes."""
         addressed = tuple(
             (self.origin(node, step), aim(self.model, op) if isinstance(op, Aimed) else op)
             for node, step, op in sends
         )
         entry = Entry(term, elapsed_ms, addressed, 1_700_000_000_000 - self.model.now, self.level)
-        assert decode_entry(encode_entry(entry)) == entry
+        expect("the decoded entry", decode_entry(encode_entry(entry)), entry)
         outcomes = self.machine.apply(entry)
-        assert outcomes == self.twin.apply(entry)
-        assert group_outcomes(outcomes) == group_outcomes(self.model.apply(entry))
+        expect("the outcomes after a snapshot", outcomes, self.twin.apply(entry))
+        self.model.unverifiable = find_unverifiable_listings(entry, outcomes, self.machine)
+        shown, expected = group_outcomes(outcomes), group_outcomes(self.model.apply(entry))
+        for origin in shown | expected:
+            if shown.get(origin) != expected.get(origin):
+                request = dict(addressed).get(origin, "an earlier request")
+                expect(f"the outcome of {request}", shown.get(origin), expected.get(origin))
         now = {origin for origin, _ in addressed}
         for origin, outcome in outcomes:
             kinds = kinds_of(outcome)
@@ -119,15 +140,15 @@ class Pair:
             self.met.update([f"later {kinds[0]}"] * (origin not in now))
             if isinstance(outcome, Refused) and origin in self.model.deadlocks:
                 relation, asked = self.model.deadlocks[origin]
-                assert is_valid_cycle(relation, asked, outcome.cycle)
+                expect("the cycle is real", is_valid_cycle(relation, asked, outcome.cycle), True)
                 self.met[f"circle of {min(len(outcome.cycle), 3)}"] += 1
                 places = any(step.token is None for step in outcome.cycle)
                 self.met["circle through a queue"] += places
 
     def restore(self) -> None:
-        """From here on it is another machine, made of the snapshot of the first."""
+        """Continue with a machine that is loaded from a snapshot."""
         restored = Machine.restore(self.machine.snapshot(), self.limits)
-        assert restored.state_hash() == self.machine.state_hash()
+        expect("the state hash after a snapshot", restored.state_hash(), self.machine.state_hash())
         self.machine, self.built = restored, None
 
     def build_store(self) -> None:
@@ -153,57 +174,57 @@ class Pair:
             self.machine = Machine.restore(self.machine.snapshot_beside_store(), self.limits)
             self.machine.attach_store(records.store)
 
-    # --- what must agree ----------------------------------------------------------------------------------------------
-
     def agree(self) -> None:
+        """Compare the limits, their usage, every key and the new events, and check the table's invariants."""
         machine, model = self.machine, self.model
         check_invariants(machine)
-        assert machine.state_hash() == self.twin.state_hash()
-        assert machine.next_deadline_ms is not None or not model.lapsed
-        assert (machine.limits, machine.limits_revision) == (model.limits, model.limits_revision)
-        used = usage(model)
-        assert {name: machine.usage()[name] for name in used} == used
+        expect("the state hash", machine.state_hash(), self.twin.state_hash())
+        if model.lapsed:
+            expect("a deadline is due", machine.next_deadline_ms is not None, True)
+        expect("the limits", machine.limits, model.limits)
+        expect("the revision of the limits", machine.limits_revision, model.limits_revision)
+        used, measured = usage(model), machine.usage()
+        expect("the usage", measured, measured | used)
         self.met.update(
             f"above {name}" for name in used if used[name] > getattr(model.limits, name)
         )
-        assert machine.last_token == model.token
-        assert machine.cluster_time_ms == model.now
-        assert list(machine.state.evictable) == model.evictable
-        assert machine.has_deadlines == model.has_deadlines()
+        expect("the last token", machine.last_token, model.token)
+        expect("the time", machine.cluster_time_ms, model.now)
+        expect("the evictable checkpoints", list(machine.state.evictable), model.evictable)
+        expect("the table has deadlines", machine.has_deadlines, model.has_deadlines())
         for key in KEYS:
-            assert machine.lock(key) == lock(model, key)
+            expect("a lock", machine.lock(key), lock(model, key))
         closed = [
             model.build_closed_key_view(each)
             for each in sorted(model.closures, key=lambda c: c.key)
         ]
-        assert machine.closures("", None, None, 10) == (closed, None)
-        assert machine.event_log.last_revision == len(model.event_log)
-        fresh = machine.event_log.read(self.read_up_to, len(model.event_log))
-        assert fresh == model.event_log[self.read_up_to :]
-        self.read_up_to = len(model.event_log)
+        expect("the closed keys", machine.closures("", None, None, 10), (closed, None))
+        log, events = machine.event_log, model.event_log
+        expect("the last revision", log.last_revision, len(events))
+        after = self.read_up_to
+        if self.may_drop_new_events:
+            after = max(after, log.first_revision - 1)
+        expect("the new events", log.read(after, len(events)), events[after:])
+        self.read_up_to = len(events)
 
     def agree_on_reads(self) -> None:
-        """What is too dear to compare after every entry."""
+        """Compare the listings, explanations and statistics, which is too slow to do after every entry."""
         machine, model = self.machine, self.model
-        assert machine.snapshot() == self.twin.snapshot()
+        expect("the snapshots are equal", machine.snapshot() == self.twin.snapshot(), True)
         done = sorted(each.key for each in model.closures if each.by == "done")
         for after in ("", *KEYS):
             rest = [key for key in done if key > after]
             page, following = machine.closures("", "done", after, 1)
-            assert [each.key for each in page] == rest[:1]
-            assert following == (rest[0] if rest[1:] else None)
-        first = machine.event_log.first_revision
-        assert (
-            machine.event_log.read(first - 1, len(model.event_log)) == model.event_log[first - 1 :]
-        )
+            expect("a page of done keys", [each.key for each in page], rest[:1])
+            expect("the cursor of that page", following, rest[0] if rest[1:] else None)
+        log, dropped = machine.event_log, machine.event_log.first_revision - 1
+        events = model.event_log[dropped:]
+        expect("the events", log.read(dropped, len(model.event_log)), events)
         for key in KEYS:
-            assert machine.explain(key) == explanation(model, key)
-            named = [each for each in model.event_log[first - 1 :] if key in each.keys]
-            assert list(machine.event_log.events_of_key(key, first - 1)) == named
-        used = {key for r in [*model.held(), *model.waiting()] for key in r.keys}
-        assert machine.locks("", None, 10) == ([lock(model, key) for key in sorted(used)], None)
-        assert compute_statistics(model) == {
-            name: value
-            for name, value in dataclasses.asdict(machine.counts()).items()
-            if name in compute_statistics(model)
-        }
+            expect("an explanation", machine.explain(key), explanation(model, key))
+            named = [each for each in events if key in each.keys]
+            expect("the events of a key", list(log.events_of_key(key, dropped)), named)
+        used = sorted({key for r in [*model.held(), *model.waiting()] for key in r.keys})
+        expect("the locks", machine.locks("", None, 10), ([lock(model, key) for key in used], None))
+        counts = dataclasses.asdict(machine.counts())
+        expect("the statistics", counts, counts | compute_statistics(model))

@@ -1,0 +1,148 @@
+"""Short random walks of one lock table beside its reference model, through upgrades, snapshots and changes of the limits.
+
+Each walk draws its own mix of operations (swarm testing), so that some are dense in what an even mix would rarely combine.
+"""
+
+from __future__ import annotations
+
+import random
+import traceback
+from collections import deque
+from typing import TYPE_CHECKING, Final, Literal
+
+from holdfast.table.levels import ATTEMPTS_LEVEL, HIGHEST_LEVEL, REDIS_KEYS_LEVEL
+from holdfast.table.limits import ELAPSED_MS_MAX
+from holdfast_jepsen.rng import Rng
+from holdfast_jepsen.sim import sizes
+from holdfast_jepsen.sim.table import boundaries, life_cycle, operations
+from holdfast_jepsen.sim.table.operations import Aimed
+from holdfast_jepsen.sim.table.pair import Pair
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from holdfast.table import Operation
+    from holdfast.table.operations import RedisRead
+
+Focus = Literal["attempts", "limits", "redis"]
+
+WALKS: Final = 50
+ENTRIES_PER_WALK: Final = 100
+COMPARE_SHARE: Final = 0.2
+"""The share of the entries after which the whole state is compared. Outcomes are compared after every entry."""
+UPGRADE_SHARE: Final = 0.4
+"""The share of the walks that begin below the highest format level."""
+WEIGHTS: Final[dict[Focus, dict[str, int]]] = {
+    "attempts": {"life": 20, "general": 2, "favourite": 1, "edge": 1, "limits": 2, "redis": 1},
+    "limits": {"life": 6, "general": 8, "favourite": 2, "edge": 3, "limits": 3, "redis": 1},
+    "redis": {"life": 4, "general": 4, "favourite": 1, "edge": 1, "limits": 1, "redis": 8},
+}
+"""For each focus, how often each generator is used on average."""
+LIMIT_PREFIXES: Final[dict[Focus, tuple[str, ...]]] = {
+    "attempts": ("done", "done", "checkpoint", "in_doubt", "unclean"),
+    "limits": ("", "", "", "done", "ttl", "wait", "request"),
+    "redis": ("redis", "redis", "previous", "trail"),
+}
+"""For each focus, the groups of limits from which a walk draws the one that it changes."""
+INITIAL_LIMITS: Final = (
+    *(operations.WIDE,) * 4,
+    operations.TIGHT,
+    operations.FEW_RECORDS,
+    operations.FEW_BYTES,
+)
+ORIGIN_STEPS: Final = (*("next",) * 40, "seen", "gap", "boot")
+
+
+def check_walks(focus: Focus, seed: int, walks: int = WALKS) -> list[str]:
+    """Run the walks of a seed, and return the first violation, if there is one."""
+    for number in range(walks):
+        rng = Rng(seed, f"{focus} walk {number}")
+        thresholds = {
+            "DEADLOCK_STEPS_MAX": sizes.SHIPPED,
+            "EXPIRIES_PER_MS": rng.choice((0, 0, sizes.SHIPPED)),
+            # A negative allowance leaves expired records in place, as a large backlog would.
+            "EXPIRIES_PER_ENTRY": rng.choice((sizes.SHIPPED, 0, -3, -6)),
+        }
+        with sizes.patch_thresholds(sizes.draw(rng, thresholds)):
+            if violation := catch_violation(_Walk(focus, random.Random(rng.bits())).run):
+                return [f"{focus} walk {number}: {violation}"]
+    return []
+
+
+def catch_violation(simulate: Callable[[], None]) -> str | None:
+    """Run a simulation, and describe the mismatch or the exception of the product that ended it."""
+    try:
+        simulate()
+    except Exception as error:  # noqa: BLE001 - any exception from the product is a violation
+        where = traceback.extract_tb(error.__traceback__)[-1]
+        return f"{error!r} at {where.filename.rsplit('/', 1)[-1]}:{where.lineno}"
+    return None
+
+
+class _Walk:
+    """The random choices of one walk."""
+
+    def __init__(self, focus: Focus, rng: random.Random) -> None:
+        self._rng = rng
+        self._weights = {name: n * rng.choice((1, 2, 4)) for name, n in WEIGHTS[focus].items()}
+        self._hot_keys = operations.KEYS[: rng.choice((1, 2, 2, 3))]
+        self._tempo = rng.choice((0.1, 0.3, 1.0))
+        """The share of the entries that may advance the time."""
+        self._limit_prefix = rng.choice(LIMIT_PREFIXES[focus])
+        self._favourites = rng.sample(sorted({*operations.ACTS, *operations.ATTEMPT_ACTS}), 5)
+        self._reads: deque[tuple[RedisRead, ...]] = deque(maxlen=4)
+        """Recent reads of Redis keys, which a transaction sends late, as a replica that is behind would."""
+
+    def run(self) -> None:
+        rng, term = self._rng, 1
+        is_upgrade = rng.random() < UPGRADE_SHARE
+        level = rng.choice((1, *(ATTEMPTS_LEVEL,) * 3)) if is_upgrade else HIGHEST_LEVEL
+        pair = Pair(rng.choice(INITIAL_LIMITS), level)
+        pair.may_drop_new_events = True
+        for _ in range(ENTRIES_PER_WALK):
+            has_result = any(each.by == "done" for each in pair.model.closures)
+            if pair.level < HIGHEST_LEVEL and rng.random() < (0.3 if has_result else 0.04):
+                pair.level = rng.randint(pair.level + 1, HIGHEST_LEVEL)
+            sends = [
+                (rng.choice(("n1", "n2")), rng.choice(ORIGIN_STEPS), self._draw_operation(pair))
+                for _ in range(rng.choice((0, 1, 1, 1, 2, 2, 4, 6)))
+            ]
+            term += rng.random() < 0.03
+            pair.step(sends, self._draw_elapsed_ms(pair, has_result=has_result), term)
+            if rng.random() < COMPARE_SHARE:
+                pair.agree()
+                pair.model.drop_finished_requests()
+            if rng.random() < 0.15:
+                stores = (pair.build_store, pair.attach_store) * 2
+                rng.choice((*stores, pair.restore_beside_store, pair.restore))()
+        pair.agree()
+        pair.agree_on_reads()
+
+    def _draw_elapsed_ms(self, pair: Pair, *, has_result: bool) -> int:
+        rng = self._rng
+        if has_result and rng.random() < self._tempo / 2:
+            return ELAPSED_MS_MAX  # results are retained for longer than anything else lasts
+        return boundaries.draw_elapsed_ms(rng, pair.model) if rng.random() < self._tempo else 0
+
+    def _draw_operation(self, pair: Pair) -> Operation | Aimed:
+        rng, model = self._rng, pair.model
+        match rng.choices(list(self._weights), list(self._weights.values()))[0]:
+            case "life":
+                return life_cycle.draw_next_step(rng, model, rng.choice(self._hot_keys))
+            case "favourite":
+                return Aimed(rng.choice(self._favourites), rng.randrange(1000))
+            case "edge":
+                return boundaries.draw_edge_operation(rng, model)
+            case "limits" if rng.random() < 0.2:
+                return Aimed("set limits", rng.randrange(10_000))
+            case "limits":
+                return boundaries.draw_limits_at_usage(rng, model, self._limit_prefix)
+            case "redis" if rng.random() < (0.7 if model.level < REDIS_KEYS_LEVEL else 0.03):
+                return boundaries.draw_legacy_redis_lock(rng, model)
+            case "redis":
+                self._reads.append(boundaries.draw_redis_reads(rng, model))
+                reads = rng.choice((self._reads[-1], rng.choice(self._reads)))
+                return boundaries.draw_redis_transaction(rng, model, reads)
+        if len(model.sessions) < 2 and rng.random() < 0.5:
+            return Aimed("keep", rng.randrange(1000))
+        return rng.choice((operations.walk_operation, operations.attempt_walk_operation))(rng)
