@@ -30,10 +30,11 @@ def acquire(table: Table, origin: Origin, op: Acquire) -> None:
     if op.ttl_ms is not None and session is not None and not implicit_repeat:
         table.emit(origin, refused("conflict"))
         return
+    known = find_request(table, op.session, op.request_id) if session else None
     if session is not None and op.settled is not None:
         acknowledge_requests(table, session, op.settled)
+        known = None if is_request_acknowledged(session, op.request_id) else known
     body = (op.keys, op.ttl_ms, op.owner, op.context, op.terms)
-    known = find_request(table, op.session, op.request_id) if session else None
     if known is not None:
         apply_retry(table, origin, op, known, body)
     elif session and (session.implicit or is_request_acknowledged(session, op.request_id)):
@@ -72,8 +73,7 @@ def acknowledge_requests(table: Table, session: ModelSession, settled: int) -> N
         if ours and is_request_acknowledged(session, request.name):
             request.forgotten = True
             if request.status == "waiting":
-                request.status = "refused"
-                table.emit(request.origin, refused("wait_timeout"))
+                table.refuse(request, refused("wait_timeout"))
     table.grant_waiters()
 
 

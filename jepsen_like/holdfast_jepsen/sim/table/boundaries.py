@@ -104,7 +104,7 @@ def draw_edge_operation(rng: random.Random, model: ReferenceModel) -> Operation 
     numbered = [
         (each.session, each.name)
         for each in model.requests
-        if isinstance(each.name, int) and each.session in SESSIONS
+        if isinstance(each.name, int) and not each.forgotten
     ]
     match rng.randrange(10):
         case 0 | 1 if numbered:

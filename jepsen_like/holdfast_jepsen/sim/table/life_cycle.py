@@ -58,7 +58,7 @@ def _draw_acquire(rng: random.Random, model: ReferenceModel, key: str) -> Operat
     name, wait_ms = f"{rng.getrandbits(32):x}", rng.choice((0, 250, 900))
     sessions = [each.name for each in model.sessions if not each.implicit]
     if rng.random() < 0.5:
-        return Acquire(keys, name, rng.choice((300, 900)), wait_ms, "x", terms=terms)
+        return Acquire(keys, name, rng.choice((300, 900)), wait_ms, 1, terms=terms)
     if not sessions:
         return OpenSession(name, 900, "o1")
     return Acquire(keys, rng.choice(sessions), None, wait_ms, name, terms=terms)
