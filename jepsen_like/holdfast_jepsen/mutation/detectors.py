@@ -4,7 +4,7 @@ Each detector works in a process that contains all mutants behind `switches`, st
 the tests or seeds that reach a mutant. Tests are collected once, and each mutant is a fork of that process. A seed runs once for
 all mutants: each forks from the run where it is first reached, and stops at the first violation.
 
-The quick tests are those in `TEST_FOLDERS` that are marked neither `slow` nor `cluster`. The harness's own tests are excluded.
+The quick tests are those in `TEST_FOLDERS` that are in the fast tier. The harness's own tests are excluded.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ TEST_FOLDERS: Final = (
 )
 PYTEST_OPTIONS: Final = (
     "-q", "-p", "no:cacheprovider", "-p", "no:xdist", "--capture=sys", "--timeout=0", "--tb=no",
-    f"--rootdir={targets.ROOT}", "-m", "not slow and not cluster", "-W", "ignore",
+    f"--rootdir={targets.ROOT}", "--tier=fast", "-W", "ignore",
 )  # fmt: skip
 """The pytest options. Wall-clock timeouts are off, as a busy machine would trip them; `child_process` and `forks` detect hangs."""
 TEST_SECONDS_MAX: Final = 2.0
