@@ -32,7 +32,7 @@ OPTIMIZED_VENV ?= .venv-optimized
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help install setup demo test test-all quick lowest newest check docs format bench bench-publish bench-harness mutants kill torture live day conformance audit clean
+.PHONY: help install setup demo test test-all quick lowest newest check docs format bench bench-publish bench-harness mutants kill sim torture live day conformance audit clean
 
 help: ## this list
 	@awk -F':.*## ' '/^[a-z-]+:.*## / {printf "  make %-13s %s\n", $$1, $$2}' $(firstword $(MAKEFILE_LIST))
@@ -99,6 +99,10 @@ conformance: $(VENV)/.ready-with-servers ## one suite on memory, SQLite, Postgre
 
 kill: $(VENV)/.ready-to-develop ## kill -9 of nodes under load, 200 times (ARGS="--all --compaction --minutes 10")
 	$(BIN)/python tools/kill_loop.py $(ARGS)
+
+sim: $(VENV)/.ready-to-develop ## the harness's default run: 30 seeds, which must meet every probe, and the Raft kernels' state machine
+	$(BIN)/python -m holdfast_jepsen sim --seeds 30 --jobs 2
+	$(BIN)/pytest --quiet tests/jepsen/test_kernels.py -k "not planted and not shrinking"
 
 torture: $(VENV)/.ready-to-develop ## simulate new seeds on two cores for TORTURE_MINUTES; reports of what is invalid go to torture/
 	$(BIN)/python -m holdfast_jepsen sim --seeds 100000000 --minutes $(TORTURE_MINUTES) --jobs 2 \

@@ -7,7 +7,7 @@ import pytest
 from holdfast_coordinator.node import limits_keeper
 from holdfast_jepsen.checker import redis_requests
 from holdfast_jepsen.history.redis_requests import Key, Observation, Proposal, Request
-from holdfast_jepsen.mutation.scoreboard.table_mutants import BY_SCENARIO
+from holdfast_jepsen.mutation.scoreboard.table_mutants import TABLE_MUTANTS
 from holdfast_jepsen.sim.reach.table import SCENARIOS
 from holdfast_jepsen.sim.table import limit_lift, redis_port, walk
 
@@ -28,11 +28,10 @@ def test_limit_lift_runs_accept_the_product():
     assert limit_lift.check_runs(1) == []
 
 
-@pytest.mark.parametrize("scenario", BY_SCENARIO)
-def test_simulation_of_scenario_exposes_its_mutant(scenario, monkeypatch):
-    mutant = BY_SCENARIO[scenario]
+@pytest.mark.parametrize("mutant", TABLE_MUTANTS, ids=lambda each: each.scenario)
+def test_simulation_of_scenario_exposes_its_mutant(mutant, monkeypatch):
     monkeypatch.setattr(mutant.owner, mutant.attribute, mutant.value)
-    (violation,) = SCENARIOS[scenario].also_check(0)
+    (violation,) = SCENARIOS[mutant.scenario].also_check(0)
     assert "Mismatch" in violation
 
 

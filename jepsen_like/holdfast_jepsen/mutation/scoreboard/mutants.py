@@ -378,19 +378,14 @@ MUTANTS: tuple[Mutant, ...] = (
       for each in MEMBERSHIP_MUTANTS],
     *[Mutant(each.name, "Raft", each.description, _patch(each.owner, each.attribute, each.value, kinds=(each.kind,)))
       for each in STEERED_MUTANTS],
-    *[Mutant(each.name, "Raft", each.description, _patch(each.owner, each.attribute, each.value, scenario=each.scenario))
-      for each in SCENARIO_MUTANTS],
     *[Mutant(each.name, "once", each.description,
              _patch(each.owner, each.attribute, each.value, workload=ONCE, model_checked_share=0.0, scenario=each.scenario))
       for each in ONCE_MUTANTS],
-    *[Mutant(each.name, "client", each.description, _patch(each.owner, each.attribute, each.value, scenario=each.scenario))
-      for each in CLIENT_MUTANTS],
     *[Mutant(each.name, "limits", each.description, _patch(each.owner, each.attribute, each.value, kinds=store_mutants.KINDS))
       for each in store_mutants.SIMULATED],
-    *[Mutant(each.name, "store", each.description, _patch(each.owner, each.attribute, each.value, scenario=scenario))
-      for scenario, each in store_mutants.IN_SCENARIOS],
-    *[Mutant(each.name, "table", each.description, _patch(each.owner, each.attribute, each.value, scenario=scenario))
-      for scenario, each in table_mutants.BY_SCENARIO.items()],
+    *[Mutant(each.name, area, each.description, _patch(each.owner, each.attribute, each.value, scenario=each.scenario))
+      for area, group in (("Raft", SCENARIO_MUTANTS), ("client", CLIENT_MUTANTS), ("store", store_mutants.IN_SCENARIOS),
+                          ("table", table_mutants.TABLE_MUTANTS)) for each in group],
     *[Mutant(each.name, "outages", each.description, each.run_options) for each in OUTAGE_MUTANTS],
 )  # fmt: skip
 

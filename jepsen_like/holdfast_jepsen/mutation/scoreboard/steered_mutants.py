@@ -14,6 +14,7 @@ from holdfast_coordinator.raft.core.kernel import Kernel
 from holdfast_coordinator.raft.core.messages import Ack, Message, PreVoteRequest, VoteRequest
 from holdfast_coordinator.raft.core.replication import Replication
 from holdfast_coordinator.raft.membership.reconfiguration import Membership
+from holdfast_jepsen.mutation.scoreboard.once_mutants import AttributeMutant
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,18 +24,6 @@ class SteeredMutant:
     name: str
     description: str
     kind: str
-    owner: Any
-    attribute: str
-    value: Any
-
-
-@dataclass(frozen=True, slots=True)
-class ScenarioMutant:
-    """A mutant that sets `owner.attribute` to `value`, and the `scenario` of `sim.reach.raft` that exposes it."""
-
-    name: str
-    description: str
-    scenario: str
     owner: Any
     attribute: str
     value: Any
@@ -99,14 +88,14 @@ def _count_stall_again(batcher: LogEntryBatcher, term: int, **options: Any) -> b
 
 
 SCENARIO_MUTANTS: Final = (
-    ScenarioMutant("resumes-newer-term", "a former leader resumes leading in a term that another node has won",
-                   "resumed-leaders", Election, "resume_leading_if_quorum_responds", _resume_in_any_term),
-    ScenarioMutant("keeps-accepted-ranges", "a re-elected leader skips operations that it dropped with its old queue",
-                   "resumed-leaders", LogEntryBatcher, "begin_term", _begin_term_with_old_ranges),
-    ScenarioMutant("ticks-during-probe", "a slow leader counts its unsynced entry towards a quorum",
-                   "slow-leaders", Kernel, "tick", _tick_during_probe),
-    ScenarioMutant("stall-counted-again", "a leader's stall advances cluster time in every later entry",
-                   "slow-leaders", LogEntryBatcher, "build_next_entry_if_due", _count_stall_again),
+    AttributeMutant("resumes-newer-term", "a former leader resumes leading in a term that another node has won",
+                    Election, "resume_leading_if_quorum_responds", _resume_in_any_term, "resumed-leaders"),
+    AttributeMutant("keeps-accepted-ranges", "a re-elected leader skips operations that it dropped with its old queue",
+                    LogEntryBatcher, "begin_term", _begin_term_with_old_ranges, "resumed-leaders"),
+    AttributeMutant("ticks-during-probe", "a slow leader counts its unsynced entry towards a quorum",
+                    Kernel, "tick", _tick_during_probe, "slow-leaders"),
+    AttributeMutant("stall-counted-again", "a leader's stall advances cluster time in every later entry",
+                    LogEntryBatcher, "build_next_entry_if_due", _count_stall_again, "slow-leaders"),
 )  # fmt: skip
 
 STEERED_MUTANTS: Final = (

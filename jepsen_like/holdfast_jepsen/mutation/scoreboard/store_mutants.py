@@ -67,16 +67,16 @@ def _lacks_boot_number(history: Any, boot: int, run_id: bytes) -> bool:
 
 
 IN_SCENARIOS: Final = (
-    ("store-generations", AttributeMutant("switch-revives-record", "a switch forgets the deletions since the store's last entry",
-           StoredRecords, "attach_store", _attach_without_deletions)),
-    ("store-generations", AttributeMutant("pruned-by-wall-clock", "a wall clock that jumps ahead prunes the history",
-           HistoryWriter, "_drop_expired_segments", _prune_by_wall_clock)),
-    ("store-crashes", AttributeMutant("received-store-unsynced", "the directories of a received store are not synced",
-           AttachmentWriter, "verify_and_close", AttachmentWriter.close)),
-    ("rollbacks", AttributeMutant("run-id-ignored", "a rolled-back directory regains a lost run by restarting",
-           RunHistory, "lacks", _lacks_boot_number)),
+    AttributeMutant("switch-revives-record", "a switch forgets the deletions since the store's last entry",
+           StoredRecords, "attach_store", _attach_without_deletions, "store-generations"),
+    AttributeMutant("pruned-by-wall-clock", "a wall clock that jumps ahead prunes the history",
+           HistoryWriter, "_drop_expired_segments", _prune_by_wall_clock, "store-generations"),
+    AttributeMutant("received-store-unsynced", "the directories of a received store are not synced",
+           AttachmentWriter, "verify_and_close", AttachmentWriter.close, "store-crashes"),
+    AttributeMutant("run-id-ignored", "a rolled-back directory regains a lost run by restarting",
+           RunHistory, "lacks", _lacks_boot_number, "rollbacks"),
 )  # fmt: skip
-"""The mutants that one scenario of `sim.reach.storage` must expose, each after the name of that scenario."""
+"""The mutants that one scenario of `sim.reach.storage` must expose."""
 
 KINDS: Final = (LIMIT_CHANGE, "kill", "crash-client")
 SIMULATED: Final = (

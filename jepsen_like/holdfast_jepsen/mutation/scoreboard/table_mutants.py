@@ -29,13 +29,13 @@ def _read_ttl_from_any_replica(view: KeyspaceView, lock: Any) -> int | None:
     return remaining_ms
 
 
-BY_SCENARIO: Final = {
-    "attempts": AttributeMutant("recovery-needs-room", "a recovery is refused at done_max, although its key has a record",
-           attempts, "check_room_for_attempt_result", _ask_for_new_record),
-    "live-limits": AttributeMutant("retry-under-new-bounds", "a retry is refused because the bounds on its fields have changed",
-           rules, "relax_for_retry", lambda limits: limits),
-    "redis-keys": AttributeMutant("version-kept", "a write that continues a Redis lock keeps its version",
-           redis_rules, "_apply_write", _write_under_same_version),
-    "redis-commands": AttributeMutant("stale-ttl", "commands that write read a TTL from a replica that is behind",
-           KeyspaceView, "remaining_ms", _read_ttl_from_any_replica),
-}  # fmt: skip
+TABLE_MUTANTS: Final = (
+    AttributeMutant("recovery-needs-room", "a recovery is refused at done_max, although its key has a record",
+           attempts, "check_room_for_attempt_result", _ask_for_new_record, "attempts"),
+    AttributeMutant("retry-under-new-bounds", "a retry is refused because the bounds on its fields have changed",
+           rules, "relax_for_retry", lambda limits: limits, "live-limits"),
+    AttributeMutant("version-kept", "a write that continues a Redis lock keeps its version",
+           redis_rules, "_apply_write", _write_under_same_version, "redis-keys"),
+    AttributeMutant("stale-ttl", "commands that write read a TTL from a replica that is behind",
+           KeyspaceView, "remaining_ms", _read_ttl_from_any_replica, "redis-commands"),
+)  # fmt: skip

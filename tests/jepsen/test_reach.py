@@ -1,0 +1,84 @@
+"""Probes count rare situations, scenarios steer seeds into them, and a round of seeds that misses one is not valid."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import replace
+
+import pytest
+
+from holdfast_jepsen.command import main
+from holdfast_jepsen.history import History
+from holdfast_jepsen.sim import reach
+from holdfast_jepsen.sim.options import RunOptions
+from holdfast_jepsen.sim.probes import Probe, count_situations
+from holdfast_jepsen.sim.run import RunResult
+from holdfast_jepsen.sim.summary import RunSummary
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_default_seeds_are_valid_and_meet_every_probe(capsys):
+    code = main(["sim", "--seeds", str(reach.SEEDS_PER_ROUND), "--keep-going"])
+    assert code == 0, capsys.readouterr().out
+
+
+@pytest.mark.parametrize("start", [0, 17, 7001])
+def test_any_round_of_consecutive_seeds_runs_every_scenario(start):
+    chosen = {reach.choose_scenario(seed) for seed in range(start, start + reach.SEEDS_PER_ROUND)}
+    assert chosen == {"", *reach.SCENARIOS}
+
+
+def test_probe_counts_calls_that_meet_both_conditions_and_is_removed_afterwards():
+    class Divider:
+        def halve(self, number):
+            return number // 2
+
+    original = Divider.halve
+    probes = [
+        Probe("odd", Divider, "halve", before=lambda _, number: number % 2),
+        Probe("odd to zero", Divider, "halve", lambda _, n: n % 2, lambda half, *_: half == 0),
+    ]
+    with count_situations(probes) as counts:
+        assert [Divider().halve(number) for number in range(5)] == [0, 0, 1, 1, 2]
+    assert counts == {"odd": 2, "odd to zero": 1}
+    assert Divider.halve is original
+
+
+@pytest.mark.parametrize(
+    ("seeds", "missing", "verdict"), [(30, 0, "valid"), (30, 1, "unknown"), (29, 1, "valid")]
+)
+def test_full_round_that_misses_a_situation_is_unknown(seeds, missing, verdict):
+    situations = Counter(probe.situation for probe in reach.PROBES[missing:])
+    valid = RunResult(0, "valid", [], "queue", 3, 1.0, 1, 1, Counter(), [], "", History())
+    summary = RunSummary()
+    for seed in range(seeds):
+        summary.add(replace(valid, scenario=reach.choose_scenario(seed), situations=situations))
+    assert summary.verdict == verdict
+    complaint = f"never met, so nothing is known of it: {reach.PROBES[0].situation}"
+    assert (complaint in summary.format_lines(1.0)) == (verdict == "unknown")
+
+
+def test_mutant_joins_the_seeds_scenario_unless_it_selects_its_own_run():
+    mutant = RunOptions(settings=lambda settings: f"{settings}, mutated", only=(1,))
+    assert mutant.is_left_to_seed
+    assert not replace(mutant, kinds=("kill",)).is_left_to_seed
+    joined = mutant.with_scenario(RunOptions(settings=lambda drawn: f"{drawn}, steered", size=5))
+    assert (joined.settings("drawn"), joined.only, joined.size) == (
+        "drawn, steered, mutated",
+        (1,),
+        5,
+    )
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        (["earthquake"], "choose from attempts"),
+        (["attempts", "--nemesis", "kill"], "give it alone"),
+    ],
+)
+def test_unknown_or_combined_scenario_is_a_usage_error(capsys, options, message):
+    with pytest.raises(SystemExit, match="2"):
+        main(["sim", "--scenario", *options])
+    assert message in capsys.readouterr().err
