@@ -10,6 +10,7 @@ from holdfast_jepsen.model.reference.records import ModelRequest, ModelSession, 
 from holdfast_jepsen.model.reference.wait_graph import build_wait_edges, would_deadlock
 
 if TYPE_CHECKING:
+    from holdfast.table import Holder
     from holdfast_jepsen.model.reference.table import Table
 
 
@@ -155,7 +156,10 @@ def check_may_wait(table: Table, op: Acquire) -> Refused | None:
             return refused("conflict")
     if op.wait_ms > 0:
         return None
-    holders = {r.token: table.holder(r) for key in op.keys for r in table.holding(key)}
+    # The Redis keys of a migrated multi-key hold share a token, and the first of them stands for it.
+    holders: dict[int, Holder] = {}
+    for request in (r for key in op.keys for r in table.holding(key)):
+        holders.setdefault(request.token, table.holder(request))
     delays = [c for key in op.keys if (c := table.closure(key)) and c.by == "delay"]
     if delays and not holders:
         return table.build_closed_key_refusal(delays[0])

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from holdfast_coordinator.raft.snapshot.snapshots import parse_snapshot_index
 from holdfast_coordinator.raft.storage.journal import Journal
 
 if TYPE_CHECKING:
@@ -53,7 +54,16 @@ class ObservedJournal(Journal):
         super().deleteEntriesTo(entryTo)
         self._is_trimming = True
 
+    def sync(self) -> None:
+        """Sync the journal, and report a violation if it has left the term or the vote unwritten."""
+        super().sync()
+        if (self._term, self._vote) != self._vote_on_disk:
+            self._invariants.report_violation(
+                f"{self._server.name} has synced without writing its vote in term {self._term}"
+            )
+
     def _write_pending_changes(self) -> None:
+        self._check_snapshot_precedes_log()
         self._server.pass_crash_point("before sync")
         before, begin = self._file, self._offset
         super()._write_pending_changes()
@@ -63,6 +73,15 @@ class ObservedJournal(Journal):
         if self._is_trimming:
             self._is_trimming = False
             self._server.pass_crash_point("after journal trim")
+
+    def _check_snapshot_precedes_log(self) -> None:
+        """Report a violation if the log that is about to be written begins after the newest durable snapshot."""
+        first = self._first_index if len(self) else 0
+        _, safe_names = self._directory_entries
+        if first > 1 and first > max(map(parse_snapshot_index, safe_names)):
+            self._invariants.report_violation(
+                f"{self._server.name} writes a log from entry {first}, and no durable snapshot reaches that far"
+            )
 
     def _check_durable(self, begin: int) -> None:
         """Report a violation unless the segment from offset `begin`, the vote file and both directory entries are durable."""

@@ -26,6 +26,10 @@ class Receipt:
 
     reference: str
 
+    def __bool__(self) -> bool:
+        # Results such as None and 0 are false too, and `once` must not take them for a missing result.
+        return False
+
 
 @dataclass(slots=True, eq=False)
 class _Message:
