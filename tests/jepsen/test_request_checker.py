@@ -9,7 +9,7 @@ from holdfast.connection.transport import NoResponse, NotSent, Response
 from holdfast.errors import LimitReached, UnknownOutcome, Unreachable
 from holdfast.table.operations import Acquire, OpenSession
 from holdfast_jepsen.mutation.scoreboard.mutants import BY_NAME
-from holdfast_jepsen.sim.checker.client_requests import RequestChecker
+from holdfast_jepsen.sim.checker.client_requests import ClientRequestChecker
 from holdfast_jepsen.sim.net.addresses import url_of
 from holdfast_jepsen.sim.options import RunOptions
 from holdfast_jepsen.sim.run import run
@@ -24,7 +24,9 @@ class Script:
 
     def __init__(self):
         self.now, self.violations = 0.0, []
-        self.checker = RequestChecker(lambda: self.now, lambda _: True, 5.0, self.violations.append)
+        self.checker = ClientRequestChecker(
+            lambda: self.now, lambda _: True, 5.0, self.violations.append
+        )
         finish = self.checker.begin_attempt(N1, OPEN(9_000, "s"))
         self.checker.record_admission("n1", OpenSession("s", 9_000))
         finish(Response({"remaining_ms": 9_000}, 0.0, N1))

@@ -22,7 +22,7 @@ from holdfast.connection.transport import NoResponse, NotSent, Response
 from holdfast.core import create_transport
 from holdfast.protocol.requests import request_fields
 from holdfast.runtime.clock import SLEEP_SLICE_SECONDS
-from holdfast_jepsen.sim.checker.client_requests import RequestChecker
+from holdfast_jepsen.sim.checker.client_requests import ClientRequestChecker
 from holdfast_jepsen.sim.net.addresses import PROXY, host_of, url_of
 from holdfast_jepsen.sim.net.gateway import CONNECTION_REFUSED
 from holdfast_jepsen.sim.net.http_stack import ClientProcess
@@ -231,9 +231,9 @@ class SimClient(Client):
         self.uses_stream = self.options_rng.chance(STREAM_CLIENT_SHARE)
         gateway.on_new_client(self)
 
-    def check_requests(self, report: Callable[[str], None]) -> RequestChecker:
+    def check_requests(self, report: Callable[[str], None]) -> ClientRequestChecker:
         """Start a checker of this process's requests, which calls `report` with each violation, and return it."""
-        checker = RequestChecker(self._clock.now, self._ran_since, self.timeout, report)
+        checker = ClientRequestChecker(self._clock.now, self._ran_since, self.timeout, report)
         self._recorder.checker = checker
         return checker
 

@@ -85,7 +85,7 @@ class _Call:
         return f"the completion of token {self.request.token}"
 
 
-class RequestChecker:
+class ClientRequestChecker:
     """Observes the requests of one client process, and calls `report` with each violation.
 
     `ran_since` returns whether the process has run without a stall since a time, and `timeout` is that of its library clients.

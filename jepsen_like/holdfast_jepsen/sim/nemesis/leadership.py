@@ -42,7 +42,7 @@ QUORUM_CHECK: Final = (650 * MILLISECOND, 1_000 * MILLISECOND)
 CUT_OFF_WITHIN: Final = 1_400 * MILLISECOND
 """The time in which an isolated follower misses its leader, waits for an election, and gives up."""
 GRACE_PERIOD_OVER: Final = 4_200 * MILLISECOND
-"""The time after which `sim.checker.requests` has judged the waiters that a reconnected node kept."""
+"""The time after which `sim.checker.node_requests` has judged the waiters that a reconnected node kept."""
 SLOW_SYNCS_MS: Final = (60, 120, 290)
 SLOW_LEADER_TRANSFER_WITHIN: Final = 5 * SECOND
 HOLD_DOWN: Final = 10 * SECOND

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
     from holdfast.table.operations import Operation
     from holdfast_jepsen.rng import Rng
-    from holdfast_jepsen.sim.checker.client_requests import RequestChecker
+    from holdfast_jepsen.sim.checker.client_requests import ClientRequestChecker
     from holdfast_jepsen.sim.client import SimClient
     from holdfast_jepsen.sim.cluster import Cluster
     from holdfast_jepsen.sim.node.server import Server
@@ -43,7 +43,7 @@ HEDGE_REFUSALS: Final = (None, None, Code.LIMIT_REACHED, Code.LIMIT_REACHED, Cod
 
 
 class RequestNemesis:
-    """Delays, loses and refuses the requests and responses of a cluster's clients, and gives each client a `RequestChecker`.
+    """Delays, loses and refuses the requests and responses of a cluster's clients, and gives each client a `ClientRequestChecker`.
 
     Create it before the cluster starts. It acts during the fault phase.
     """
@@ -51,7 +51,7 @@ class RequestNemesis:
     def __init__(self, cluster: Cluster, rng: Rng) -> None:
         self._cluster = cluster
         self._rng = rng
-        self._checkers: dict[str, RequestChecker] = {}
+        self._checkers: dict[str, ClientRequestChecker] = {}
         self._hedge_refusals: dict[tuple[str, object], Code | None] = {}
         self._cuts: Counter[tuple[str, str]] = Counter()
         for server in cluster.servers:

@@ -1,7 +1,7 @@
 """A workload that keeps requests in flight at every node, so that each change of leader or connection catches some.
 
 Its callers submit directly to a node: read barriers, acquires of free keys, and acquires that wait for a key that is never
-released. They disconnect at any stage. `sim.checker.requests` checks the responses, and what the callers leave behind.
+released. They disconnect at any stage. `sim.checker.node_requests` checks the responses, and what the callers leave behind.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 from holdfast import wire
 from holdfast.table.operations import Acquire, Barrier, Release
 from holdfast.table.outcomes import Granted, Passed
-from holdfast_jepsen.sim.checker.requests import CALL_LIFETIME, RequestChecker
+from holdfast_jepsen.sim.checker.node_requests import CALL_LIFETIME, NodeRequestChecker
 from holdfast_jepsen.sim.workload.random_operations import PREFIX
 from holdfast_jepsen.units import MILLISECOND
 
@@ -41,7 +41,7 @@ class CallerWorkload:
         self._cluster = cluster
         self._world = cluster.world
         self._rng = rng
-        self._checker = RequestChecker(cluster)
+        self._checker = NodeRequestChecker(cluster)
         self._is_key_held = False
         self._count = 0
 

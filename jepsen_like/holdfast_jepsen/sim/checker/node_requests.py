@@ -61,7 +61,7 @@ class Call:
         return self.server.actor is not None and self.server.start_count == self.process
 
 
-class RequestChecker:
+class NodeRequestChecker:
     """Reports late or wrong responses of served nodes, and waiters that are withdrawn too early or too late."""
 
     def __init__(self, cluster: Cluster) -> None:
