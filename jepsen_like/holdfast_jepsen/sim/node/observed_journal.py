@@ -76,7 +76,7 @@ class ObservedJournal(Journal):
 
     def _check_snapshot_precedes_log(self) -> None:
         """Report a violation if the log that is about to be written begins after the newest durable snapshot."""
-        first = self._first_index if len(self) else 0
+        first = self[0][1] if len(self) else 0
         _, safe_names = self._directory_entries
         if first > 1 and first > max(map(parse_snapshot_index, safe_names)):
             self._invariants.report_violation(

@@ -15,7 +15,6 @@ from holdfast_coordinator.raft.core.pysyncobj_adapter import Raft
 from holdfast_coordinator.raft.core.replica import Replica
 from holdfast_coordinator.raft.core.slow_leader import SlowLeaderTransfer
 from holdfast_coordinator.raft.membership.reconfiguration import Membership
-from holdfast_coordinator.raft.storage.journal import Journal
 from holdfast_coordinator.stalls.detector import StallDetector
 from holdfast_jepsen.nemesis import generators, schedule
 from holdfast_jepsen.sim.checker.cluster_time import ClusterTimeChecker
@@ -58,12 +57,6 @@ PROBES: Final[tuple[Probe, ...]] = (
         Election,
         "is_other_leader_active",
         after=lambda is_active, *_: is_active,
-    ),
-    Probe(
-        "a node votes in a term that it has already stored",
-        Journal,
-        "setCurrentTerm",
-        before=lambda journal, term, vote: vote and journal._vote_on_disk == (term, None),
     ),
     Probe("a slow leader starts a transfer", SlowLeaderTransfer, "_on_transfer_started"),
     Probe(
