@@ -32,7 +32,7 @@ def test_round_trip_is_measured_against_separate_process() -> None:
 @pytest.mark.parametrize(
     ("grants", "gap"), [([9, 13, 14], 3), ([11, 14], 3), ([11, 12, 16], 3), ([9, 16], 5)]
 )
-def test_failover_gap_includes_time_before_first_and_after_last_grant(
+def test_longest_failover_gap_counts_time_before_the_first_and_after_the_last_grant(
     grants: list[float], gap: float
 ) -> None:
     """The fault lasts from 10 to 15: the times before its first grant and after its last count too."""
@@ -45,7 +45,7 @@ def test_failover_gap_includes_time_before_first_and_after_last_grant(
     ("stolen", "kept"),
     [([0, 0, 0], [0, 1]), ([0, 0.9, 0.1, 0], [0, 2]), ([0.9, 0.3, 0.8, 0.2, 0], [1, 3])],
 )
-async def test_hypervisor_disturbance_repeats_round_for_all_contenders(
+async def test_round_is_repeated_for_all_contenders_when_the_hypervisor_steals_cpu(
     stolen: list[float], kept: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     import rounds
@@ -62,7 +62,7 @@ async def test_hypervisor_disturbance_repeats_round_for_all_contenders(
 
 
 @pytest.mark.slow
-def test_simulator_run_without_invariants_has_same_events_and_verdict() -> None:
+def test_disabling_invariant_checks_changes_neither_simulator_events_nor_verdict() -> None:
     """The same events, and the same verdict, as with them."""
     import simulator
 

@@ -51,7 +51,7 @@ def test_the_readme_shows_the_rows_in_which_holdfast_is_slower(report: Any) -> N
     assert "redis-py on the Redis port | 500 | 200 | 1,000 |" in text
 
 
-def test_the_terminal_names_missed_targets_and_disturbed_runs(report: Any) -> None:
+def test_terminal_report_shows_missed_targets_and_cpu_used_by_other_programs(report: Any) -> None:
     text = report.render_terminal({"shapes": shapes(etcd=summary(200, 200, other_cores=0.4))})
     assert "| 32 processes: holdfast to redis | 0.90 | at least 1.0 | NO |" in text
     assert "| 32 processes: holdfast to etcd | 4.50 | at least 3.3 | yes |" in text
@@ -87,7 +87,9 @@ def test_partial_rerun_keeps_other_results_even_if_one_part_fails(
     assert "at commit `new`" in page
 
 
-def test_stall_adds_latency_to_every_queued_arrival(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_measured_latency_includes_time_spent_queued_behind_a_stalled_request(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.syspath_prepend(str(BENCH))
     import worker
 

@@ -208,7 +208,9 @@ async def test_forbidden_membership_change_is_not_retried(node: Node) -> None:
             await world.remove_member("n4")
 
 
-def test_a_conflict_is_not_hidden_by_a_later_node_without_a_leader(node: Node) -> None:
+def test_cli_reports_a_conflict_even_if_the_next_endpoint_responds_with_no_leader(
+    node: Node,
+) -> None:
     """The node to be replaced knows no leader, and may be the last endpoint."""
     node.on_call = lambda: node.refuses(
         *((409, "conflict") if len(node.paths) % 2 else (503, "no_leader"))
@@ -253,7 +255,7 @@ def test_request_with_unknown_outcome_is_retried_only_if_idempotent(
 
 
 @pytest.mark.parametrize(("words", "exit_code"), list(zip(NOT_IDEMPOTENT, [1, 1, 69], strict=True)))
-def test_a_timeout_at_a_node_is_not_hidden_by_an_earlier_conflict(
+def test_cli_reports_unknown_outcome_if_one_node_returns_conflict_and_the_next_times_out(
     node: Node, second: Node, words: list[str], exit_code: int
 ) -> None:
     node.refuses(409, "conflict")
@@ -273,7 +275,7 @@ def test_an_idempotent_request_goes_to_the_next_node_after_a_lost_response(
 
 
 @pytest.mark.parametrize(("status", "code"), [(409, "conflict"), (403, "forbidden")])
-def test_a_refusal_after_a_lost_response_is_reported_as_unknown(
+def test_cli_reports_unknown_outcome_if_a_response_is_lost_and_the_retry_is_refused(
     node: Node, second: Node, status: int, code: str
 ) -> None:
     node.status = 0
@@ -318,7 +320,7 @@ def test_a_silent_node_is_skipped_and_never_gets_the_request(
             silent.accept()
 
 
-def test_members_shows_the_view_of_the_leader_or_else_of_the_highest_term(
+def test_members_command_prefers_the_leaders_response_and_falls_back_to_the_highest_term(
     node: Node, second: Node
 ) -> None:
     def shown() -> str:
@@ -345,7 +347,9 @@ def test_an_interrupted_backup_starts_again_at_the_next_node(
     assert (tmp_path / "file").read_text() == '"whole"'
 
 
-async def test_unknown_admission_outcome_stays_unknown_in_later_polls(node: Node) -> None:
+async def test_admit_request_with_a_lost_response_stays_unknown_even_if_a_retry_is_refused(
+    node: Node,
+) -> None:
     addresses = {"n1": replacement.NodeAddresses(f"http://{node.address}", "127.0.0.1:1")}
     async with aiohttp.ClientSession() as http:
         api = replacement.HttpReplacementApi(http, addresses, 9)

@@ -100,7 +100,9 @@ async def test_first_acquire_opens_one_session_for_all_locks(kit: Any) -> None:
     assert kit.cluster.calls("sessions")[0].body["owner"] == "worker-3"
 
 
-async def test_request_ids_count_up_and_are_settled(kit: Any) -> None:
+async def test_acquires_carry_increasing_request_ids_and_acknowledge_earlier_responses(
+    kit: Any,
+) -> None:
     """1, 2, 3, ...; each acquire tells which outcomes the cluster may forget."""
     client = kit.client()
     for key in ("a", "b", "c"):
@@ -269,7 +271,9 @@ async def test_long_wait_is_resent_with_same_id_and_keeps_queue_position(kit: An
     assert await asking is True
 
 
-async def test_early_wait_timeout_is_retried_with_new_request_id(kit: Any) -> None:
+async def test_acquire_is_retried_with_new_request_id_if_node_times_out_the_wait_early(
+    kit: Any,
+) -> None:
     """`wait_timeout` with time left is no answer yet; with none left it is the answer."""
     kit.cluster.take("k")
     client = kit.client()
@@ -324,7 +328,7 @@ async def test_a_cancelled_waiter_leaves_the_queue(kit: Any) -> None:
     await until(lambda: not client._core.sessions._shared.ids.unsettled)
 
 
-async def test_a_cancelled_acquire_strands_no_lock(kit: Any, step: Any) -> None:
+async def test_cancelled_acquire_leaks_no_lock(kit: Any, step: Any) -> None:
     """Granted by the cluster while the caller went away: given back."""
     client = kit.client()
     await client.acquire_lock("warm")
@@ -377,7 +381,9 @@ async def test_withdrawal_is_retried_after_transient_refusal(
     await kit.drive(lambda: not session.ids.unsettled)
 
 
-async def test_a_wait_that_overtakes_its_own_release_is_no_deadlock(kit: Any, step: Any) -> None:
+async def test_reacquire_succeeds_when_it_arrives_before_the_clients_own_delayed_release(
+    kit: Any, step: Any
+) -> None:
     client = kit.client()
     kit.cluster.script("locks/release", step(refuse="limit_reached"), step(refuse="limit_reached"))
 
@@ -459,7 +465,7 @@ async def test_a_session_that_ended_while_idle_is_replaced(kit: Any) -> None:
     assert kit.cluster.calls(ACQUIRE)[-1].body["request_id"] == 1
 
 
-async def test_a_session_that_ends_under_a_waiter_is_replaced(kit: Any) -> None:
+async def test_waiter_requeues_with_a_new_session_when_its_session_expires(kit: Any) -> None:
     """It queues again, through a new session, for the time that is left."""
     kit.cluster.take("k")
     asking = asyncio.create_task(kit.client().acquire_lock("k", wait=8))
@@ -532,7 +538,7 @@ async def test_a_lock_with_a_ttl_has_a_session_of_its_own(kit: Any) -> None:
     await until(lambda: not kit.cluster.sessions)
 
 
-async def test_session_is_rotated_when_long_wait_blocks_settling_outcomes(
+async def test_client_opens_new_session_when_a_long_wait_pins_too_many_cached_responses(
     kit: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Too many outcomes behind one old wait: new acquires get a fresh session, the old one lives as long as it is needed."""

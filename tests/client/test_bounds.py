@@ -83,7 +83,9 @@ async def test_hold_ends_only_when_progress_reports_stop(kit: Any) -> None:
         grant.progress()
 
 
-async def test_hold_bound_does_not_affect_other_holds(kit: Any) -> None:
+async def test_exceeding_max_hold_on_one_lock_does_not_affect_the_clients_other_locks(
+    kit: Any,
+) -> None:
     """A hung worker loses its lock; whatever else the client holds goes on."""
     client = kit.client(ttl=9.0)
     async with client.lock("fine") as fine:
@@ -132,7 +134,9 @@ async def test_zero_nan_and_infinite_bounds_raise_value_error(kit: Any) -> None:
                 kit.client().lock("k", **{name: wrong})
 
 
-async def test_hold_granted_while_lease_is_at_risk_gets_warning(kit: Any, step: Any) -> None:
+async def test_on_at_risk_is_called_for_lock_granted_while_renewals_are_failing(
+    kit: Any, step: Any
+) -> None:
     """Renewal was already failing when the lock was granted; nobody would warn it otherwise."""
     told: list[float] = []
     client = kit.client(ttl=9.0)
@@ -251,7 +255,9 @@ class TestGuard:
                 grant.guard(2.0)
 
     @pytest.mark.parametrize("ttl", [1.0, 10.0, 60.0, 3600.0])
-    def test_guaranteed_lease_time_remains_just_before_renewal(self, ttl: float) -> None:
+    def test_lease_time_remaining_when_renewal_is_due_equals_the_guaranteed_minimum(
+        self, ttl: float
+    ) -> None:
         """Just before a renewal is due, at the worst moment, that much is left; and 60 % of the TTL is less (as documented)."""
         lease = Lease.for_new_session(ttl, sent_at=0.0, remaining=ttl)
         assert lease.remaining(lease.renewal_due_at()) == pytest.approx(
@@ -270,7 +276,7 @@ class TestGuard:
 class TestBound:
     """The pure part."""
 
-    def test_progress_extends_bound_up_to_max_hold(self) -> None:
+    def test_reporting_progress_extends_the_hold_deadline_up_to_max_hold(self) -> None:
         """And never past `max_hold`."""
         bound = HoldTimeLimit(100.0, max_hold=10.0, progress_within=4.0)
         assert bound.ends_at() == 104.0

@@ -89,7 +89,7 @@ class TestTemplates:
         assert keys((1.5,), {}) == ["1.5"]
         assert keys(("zäh/ß",), {}) == ["zäh/ß"]
 
-    def test_wrong_call_arguments_raise_functions_own_type_error(self) -> None:
+    def test_call_with_missing_argument_raises_type_error_naming_the_argument(self) -> None:
         """As without the decorator."""
         with pytest.raises(TypeError, match="customer_id"):
             KeyTemplates(collect, "{customer_id}")((), {})
@@ -114,7 +114,7 @@ class TestAsync:
         with pytest.raises(LookupError):
             holdfast.current_grant()
 
-    async def test_async_call_on_held_lock_raises_skips_or_waits_as_configured(
+    async def test_on_held_option_selects_whether_async_call_raises_skips_or_waits(
         self, kit: Any
     ) -> None:
         """Raise, skip, wait, wait for a while."""
@@ -140,7 +140,7 @@ class TestAsync:
         assert await waiting == "done"
         assert ran == ["k"]
 
-    async def test_skipping_in_doubt_key_is_logged(
+    async def test_call_skipped_because_its_key_is_in_doubt_is_logged(
         self, holdfast_cluster: Any, caplog: pytest.LogCaptureFixture
     ) -> None:
         """Nobody works on it, and nobody will: the log says so where the caller only sees None or False."""
@@ -156,7 +156,9 @@ class TestAsync:
             assert not await attempt
             assert "'k' is in doubt" in caplog.text
 
-    async def test_skip_does_not_swallow_not_acquired_from_body(self, kit: Any) -> None:
+    async def test_not_acquired_raised_by_the_body_propagates_despite_on_held_skip(
+        self, kit: Any
+    ) -> None:
         """A body that fails to get a lock of its own did not "skip": it failed halfway."""
         hf = kit.client()
         kit.cluster.take("inner")
@@ -236,7 +238,7 @@ class TestBlocking:
         assert Worker().collect(7, Order(3, "c")) == (1, ["customer:7", "order:3"])
         assert threaded_cluster.holds == {}
 
-    def test_blocking_call_on_held_lock_raises_or_skips_as_configured(
+    def test_blocking_call_on_held_lock_raises_by_default_and_returns_none_with_skip(
         self, hf: Any, threaded_cluster: Any
     ) -> None:
         """Raise or skip."""
@@ -300,7 +302,7 @@ class TestReentry:
             with pytest.raises(holdfast.NotAcquired):
                 await asyncio.create_task(other())
 
-    async def test_the_lock_lasts_until_the_last_block_is_left(self, kit: Any) -> None:
+    async def test_reentered_lock_is_held_until_the_last_with_block_exits(self, kit: Any) -> None:
         """Whichever that is: an exit stack may leave the outer one first."""
         hf = kit.client()
         outer, inner = hf.lock("a"), hf.lock("a", reentrant=True)

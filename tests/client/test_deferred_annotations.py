@@ -92,7 +92,7 @@ def test_callable_with_undefined_names_is_decorated(load, decorator, target):
     ],
     ids=["dataclass", "attrs", "msgspec", "NamedTuple", "TypedDict"],
 )
-def test_class_with_undefined_names_is_argument_and_result(load, head):
+def test_class_with_unresolvable_annotations_works_as_argument_and_as_result(load, head):
     program = load(f"""
 @hf.once("{{p}}")
 def collect(p: str, receipt: Receipt) -> Receipt:

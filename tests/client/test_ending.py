@@ -220,7 +220,7 @@ print(json.dumps(told))
 
 @pytest.mark.slow
 @pytest.mark.parametrize("child", ["uses", "idle"])
-def test_a_child_that_ends_normally_does_not_disturb_its_parent(
+def test_normal_exit_of_forked_child_does_not_break_the_parents_connections(
     threaded_cluster: Any, child: str
 ) -> None:
     """Its destructors would take the shared connections out of the parent's selector, and the parent would wait in vain."""
@@ -426,7 +426,9 @@ sys.stdin.readline()
 """
 
 
-def test_process_exit_with_dead_cluster_takes_one_close_timeout(threaded_cluster: Any) -> None:
+def test_process_exit_closes_all_clients_within_one_timeout_when_cluster_is_down(
+    threaded_cluster: Any,
+) -> None:
     """Five clients whose cluster has gone end together within the bound of one, not after the sum."""
     process = subprocess.Popen(  # noqa: S603 - our own script
         [sys.executable, "-c", DEAD_CLUSTER, threaded_cluster.urls[0]],

@@ -93,7 +93,7 @@ def test_a_failure_frees_the_lock_and_keeps_the_checkpoint(holdfast_cluster, hf,
     assert hf.read_lock("k").checkpoint is None
 
 
-def test_a_successful_exit_and_a_handled_inner_error_are_clean(hf):
+def test_system_exit_0_and_handled_inner_error_do_not_mark_the_hold_as_failed(hf):
     with pytest.raises(SystemExit), hf.lock("k"):
         raise SystemExit(0)
     with hf.lock("k"):
@@ -101,7 +101,7 @@ def test_a_successful_exit_and_a_handled_inner_error_are_clean(hf):
     assert [each.failed for each in hf.history("k")] == [False] * 4
 
 
-def test_on_unclean_applies_to_a_failure_only_on_request(hf):
+def test_exception_in_body_puts_key_in_doubt_only_with_unclean_on_error(hf):
     by_block(hf, on_unclean="refuse")
     by_block(hf, on_unclean="refuse", unclean_on_error=True)
     with pytest.raises(holdfast.InDoubt, match="failed"):
@@ -109,14 +109,14 @@ def test_on_unclean_applies_to_a_failure_only_on_request(hf):
 
 
 @pytest.mark.parametrize("result", ["x" * 5000, b"bytes"], ids=["too long", "not text"])
-def test_a_refused_complete_is_unclean(hf, result):
+def test_rejected_complete_call_makes_next_require_clean_acquire_raise_in_doubt(hf, result):
     with pytest.raises((holdfast.BadRequest, TypeError)), hf.lock("k") as grant:
         grant.complete(result, retain=60)
     with pytest.raises(holdfast.InDoubt):
         hf.lock("k", require_clean=True).acquire()
 
 
-def test_complete_warns_unless_it_names_its_key(hf, caplog):
+def test_complete_on_multi_key_lock_logs_a_warning_unless_a_key_is_given(hf, caplog):
     with hf.lock(["customer", "first"]) as grant:
         grant.complete("receipt", retain=60, key="first")
     assert "ambiguous" not in caplog.text
@@ -126,7 +126,9 @@ def test_complete_warns_unless_it_names_its_key(hf, caplog):
 
 
 @pytest.mark.parametrize("lost", ["release", "acquire"])
-async def test_closing_the_client_does_not_erase_a_crash(holdfast_cluster, lost):
+async def test_closing_the_client_preserves_checkpoint_and_doubt_of_a_crashed_holder(
+    holdfast_cluster, lost
+):
     """The close must not overtake a failed release, or the withdrawal of a grant that never arrived."""
     async with holdfast_cluster as cluster:
         crashed = await (first := cluster.connect()).lock("k").acquire()

@@ -67,7 +67,7 @@ def test_exception_of_body_reaches_caller_unchanged(holdfast_cluster, decorator,
     assert holdfast_cluster.held() == {}
 
 
-def test_a_close_inside_the_body_of_once_does_not_free_its_key(holdfast_cluster):
+def test_closing_the_client_inside_a_once_function_keeps_its_key_locked(holdfast_cluster):
     """A signal handler may close the client, and then return to the payment."""
     hf, held = holdfast_cluster.connect_sync(), []
 
@@ -81,7 +81,9 @@ def test_a_close_inside_the_body_of_once_does_not_free_its_key(holdfast_cluster)
     assert held == ["k"]
 
 
-def test_releasing_a_grant_inside_its_reentered_block_keeps_the_outer_one(holdfast_cluster):
+def test_release_inside_a_reentrant_block_keeps_the_lock_until_the_outer_block_exits(
+    holdfast_cluster,
+):
     hf = holdfast_cluster.connect_sync()
     with hf.lock("k") as grant:
         with hf.lock("k", reentrant=True):
@@ -90,7 +92,7 @@ def test_releasing_a_grant_inside_its_reentered_block_keeps_the_outer_one(holdfa
     assert holdfast_cluster.held() == {}
 
 
-def test_undoing_an_interrupted_reentry_keeps_the_doubt_of_the_outer_attempt(
+def test_failed_once_call_stays_in_doubt_after_interrupted_reentry_is_rolled_back(
     holdfast_cluster, monkeypatch
 ):
     """The event loop undoes the inner acquire only after the thread has left the body."""

@@ -46,7 +46,7 @@ async def test_forked_cluster_clients_work_and_parent_keeps_lock_and_connections
         await asyncio.to_thread(run_program, PROGRAM, "clients", cluster.endpoints)
 
 
-def test_thread_or_signal_during_fork_reset_sees_only_reset_objects() -> None:
+def test_threads_and_signal_handlers_never_see_half_reset_state_after_fork() -> None:
     """The fork is counted once, and `count_forks` returns to nobody before all resets have run."""
     run_program(PROGRAM, "noticed_twice")
 
@@ -71,7 +71,7 @@ print("counted")
 
 
 @pytest.mark.parametrize("evidence", ["marker", "pid"])
-def test_fork_in_c_is_counted_with_and_without_the_kernels_marker(evidence: str) -> None:
+def test_fork_from_c_code_is_detected_with_and_without_kernel_support(evidence: str) -> None:
     """Only Linux clears the marker; other systems compare the process id."""
     command = [sys.executable, "-c", FORK_IN_C, evidence]
     assert subprocess.check_output(command, text=True, timeout=60) == "counted\n"  # noqa: S603 - a constant

@@ -32,7 +32,7 @@ def test_client_works_with_any_gevent_patch_order(when: str, cluster_endpoints: 
 
 
 @pytest.mark.slow
-def test_a_store_with_worker_threads_works(tmp_path: Path) -> None:
+def test_sqlite_store_works_under_gevent(tmp_path: Path) -> None:
     address = f"sqlite:///{tmp_path}/locks.db"
     assert run_python(PROGRAM, "first", address, "several_clients") == "done\n"
 

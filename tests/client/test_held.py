@@ -172,7 +172,9 @@ async def test_lock_reacquired_after_loss_is_releasable_by_key(
     assert not kit.cluster.holds
 
 
-async def test_unknown_forced_token_is_acknowledged_with_release(kit: Any, step: Any) -> None:
+async def test_client_sends_release_when_renewal_reports_an_unknown_force_released_token(
+    kit: Any, step: Any
+) -> None:
     """Else the cluster would tell it for ever."""
     client = kit.client(ttl=9.0)
     async with client.lock("k"):
@@ -224,7 +226,9 @@ def test_blocking_client_supports_checkpoint_and_complete(threaded_cluster: Any,
     assert cluster.calls("locks/acquire")[0].body["context"] == "thread 1"
 
 
-async def test_force_release_looks_up_token_so_retry_targets_same_hold(kit: Any, step: Any) -> None:
+async def test_retried_force_release_sends_the_same_token_as_the_first_attempt(
+    kit: Any, step: Any
+) -> None:
     """Without a token the holder is looked up first: a repeat after a lost answer must never strike the next one."""
     token = kit.cluster.take("k")
     kit.cluster.script(
@@ -281,7 +285,7 @@ async def test_partial_force_release_of_semaphore_raises_unknown_outcome(
         await kit.client().force_release("k", reason="hung", operator="olga")
 
 
-async def test_all_holders_of_a_large_semaphore_are_forced(holdfast_cluster: Any) -> None:
+async def test_force_release_ends_all_holds_of_a_large_semaphore(holdfast_cluster: Any) -> None:
     """A read names a hundred of them; the others are found by reading again."""
     hf, admin = holdfast_cluster.connect(), holdfast_cluster.connect()
     grants = [await hf.semaphore("s", 130).acquire() for _ in range(130)]

@@ -106,7 +106,7 @@ def render(value: object, to_text: Any = str) -> str:
 @pytest.mark.parametrize(
     ("value", "reason"), UNSTABLE, ids=[type(it).__name__ for it, _ in UNSTABLE]
 )
-def test_unstable_value_is_refused_wherever_the_text_shows_it(value, reason):
+def test_value_without_stable_text_is_refused_in_a_key_even_when_nested(value, reason):
     for hold in HOLDERS:
         for to_text in (str, canonical_key_text):
             with pytest.raises(ValueError, match=f"^value .*{reason}") as refused:
@@ -115,7 +115,7 @@ def test_unstable_value_is_refused_wherever_the_text_shows_it(value, reason):
     assert render(Customer(value)) == "financial-7"
 
 
-def test_enum_is_judged_by_the_text_that_the_key_uses():
+def test_enum_with_unstable_value_is_refused_only_if_the_key_uses_its_value():
     member = enum.Enum("Kind", {"CARD": object()}).CARD
     assert render(member) == "Kind.CARD"
     with pytest.raises(ValueError, match="address"):

@@ -69,7 +69,7 @@ class TestLooksLikeAnother:
             with pytest.raises(Problem, match=told):
                 requests.parse_acquire_request(body, str, Limits())
 
-    def test_stored_confusable_key_can_still_be_read_forced_and_resolved(
+    def test_existing_confusable_key_is_accepted_by_read_force_release_and_resolve(
         self, key: str, told: str
     ) -> None:
         """An older version has granted it: an operator reads, forces and resolves it under the key that it has."""

@@ -150,7 +150,7 @@ async def test_session_ended_by_cluster_loses_lock_immediately(kit: Any) -> None
     assert await client.acquire_lock("k") is True
 
 
-async def test_a_body_that_ends_by_itself_after_the_loss_still_raises(kit: Any) -> None:
+async def test_body_that_finishes_normally_after_lock_loss_still_raises_lock_lost(kit: Any) -> None:
     """The loop was blocked past the deadline: nobody could cancel, but the caller has to know."""
     client = kit.client(ttl=9.0)
     with pytest.raises(holdfast.LockLost):  # noqa: PT012
@@ -227,7 +227,9 @@ async def test_asyncio_timeout_around_block_raises_timeout_error(kit: Any) -> No
             await asyncio.Event().wait()
 
 
-async def test_lost_session_with_holds_is_left_to_expire(kit: Any, step: Any) -> None:
+async def test_client_does_not_close_a_lost_session_that_still_holds_locks(
+    kit: Any, step: Any
+) -> None:
     """Closing it would record the hold as released, and the next holder would think that the work is done."""
     client = kit.client(ttl=9.0)
     assert await client.acquire_lock("k")
@@ -281,7 +283,7 @@ async def test_closing_client_during_body_raises_lock_lost(kit: Any) -> None:
         await working
 
 
-async def test_release_in_flight_at_close_completes_while_session_is_left_to_expire(
+async def test_close_finishes_pending_release_and_keeps_the_lock_of_a_running_thread(
     kit: Any, step: Any
 ) -> None:
     """A release is on its way when the client is closed under a thread that goes on, whose lock keeps the session."""

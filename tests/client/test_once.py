@@ -47,7 +47,7 @@ def test_invalid_once_options_are_refused_at_decoration(hf, function, options, m
         hf.once("{payment}", **options)(function)
 
 
-def test_unusable_arguments_and_annotations_are_refused_before_the_attempt(hf):
+def test_unserializable_argument_or_return_type_raises_type_error_before_locking(hf):
     def connect(payment) -> socket.socket: ...
 
     with pytest.raises(TypeError, match="socket cannot be stored"):
@@ -57,7 +57,7 @@ def test_unusable_arguments_and_annotations_are_refused_before_the_attempt(hf):
     assert list(hf.history("p")) == []
 
 
-def test_a_local_dataclass_is_restored_and_can_be_supplied_by_an_operator(hf):
+def test_result_supplied_by_operator_is_decoded_into_a_local_dataclass(hf):
     @dataclass
     class Receipt:
         id: str
@@ -80,7 +80,7 @@ def test_a_local_dataclass_is_restored_and_can_be_supplied_by_an_operator(hf):
 
 
 @pytest.mark.parametrize("nothing", [None, False, []])
-def test_empty_recover_result_leaves_key_in_doubt(hf, nothing):
+def test_key_stays_in_doubt_when_recover_callback_returns_an_empty_result(hf, nothing):
     seen = []
 
     @hf.once("{payment}", recover=lambda amount, payment: seen.append((payment, amount)) or nothing)
@@ -131,7 +131,7 @@ def test_an_ordinary_lock_has_no_idempotency_key(hf):
         assert not hasattr(grant, "idempotency_key")
 
 
-def test_equal_arguments_give_one_key(hf):
+def test_equivalent_enum_and_decimal_arguments_produce_the_same_key(hf):
     """A message may reach one worker with an enum, and another with its value after a trip through JSON."""
     action, runs = enum.Enum("Action", {"COLLECT": "collect"}, type=str), []
     collect = hf.once("{action}/{number}")(

@@ -51,7 +51,7 @@ def test_redis_py_option_error_names_equivalent_option(option: str, instead: str
         client.lock("k", **{option: 3})  # type: ignore[arg-type]
 
 
-def test_none_address_and_sync_with_on_async_client_raise_explanatory_errors() -> None:
+def test_none_as_address_and_plain_with_on_async_client_each_raise_type_error() -> None:
     """A variable that is not set, and `with` where `async with` belongs."""
     for connect in (holdfast.connect, holdfast.connect_sync):
         with pytest.raises(TypeError, match="None: is the variable set"):

@@ -332,7 +332,7 @@ def model_with(hint, default=..., **config):
         (Annotated[AnnotatedMoney, Field(frozen=True)], 5),
     ],
 )
-def test_pydantic_field_type_round_trips_in_both_forms(hint, given, extra):
+def test_pydantic_model_round_trips_for_each_field_type(hint, given, extra):
     kind = model_with(hint)
     values = [kind(value=given, extra=extra)]
     (copy,) = round_trip(list[kind], values)
@@ -450,7 +450,9 @@ def test_unusual_value_round_trips(annotation, value):
         (datetime, type("Moment", (datetime,), {})(2026, 1, 1), datetime(2026, 1, 1)),  # noqa: DTZ001
     ],
 )
-def test_unnamed_subclass_of_standard_type_returns_as_that_type(annotation, value, expected):
+def test_subclass_of_standard_type_decodes_as_base_type_unless_annotation_names_it(
+    annotation, value, expected
+):
     assert repr(round_trip(annotation, value)) == repr(expected)
 
 
@@ -461,7 +463,7 @@ def test_subclass_defined_after_first_call_round_trips():
     assert reader.decode(writer.encode(value)) == value
 
 
-def test_generic_model_holds_any_model_and_ignores_unrelated_ones():
+def test_generic_model_round_trips_even_when_an_unrelated_model_is_defined():
     class Unrelated(BaseModel):
         file: pydantic.FilePath
 
@@ -470,13 +472,13 @@ def test_generic_model_holds_any_model_and_ignores_unrelated_ones():
     assert round_trip(ModelBox, value) == value
 
 
-def test_classes_with_one_qualified_name_stay_apart():
+def test_classes_sharing_a_qualified_name_each_decode_to_their_own_class():
     kinds = [dataclasses.make_dataclass("Twin", ["id"]) for _ in range(4)]
     values = tuple(kind(TEN) for kind in kinds)
     assert round_trip(tuple[*kinds], values) == values
 
 
-def test_result_stays_readable_when_its_validation_would_fail_later(tmp_path):
+def test_stored_result_decodes_even_if_it_no_longer_passes_validation(tmp_path):
     kind, file = model_with(pydantic.FilePath), tmp_path / "receipt"
     file.touch()
     value = kind(value=file)

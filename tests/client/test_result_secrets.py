@@ -163,7 +163,9 @@ CASES = [
 
 
 @pytest.mark.parametrize(("annotation", "value", "expected"), CASES)
-def test_secret_or_excluded_value_reaches_first_caller_only(hf, annotation, value, expected):
+def test_secret_or_excluded_field_is_returned_to_first_caller_but_never_stored(
+    hf, annotation, value, expected
+):
     collect = hf.once("{payment}")(returning(annotation, value))
     assert collect("p") is value
     (record,) = hf.closures("p").closed
@@ -188,7 +190,7 @@ def test_mandatory_secret_is_refused_before_the_body(hf, annotation):
 
 
 @pytest.mark.parametrize("value", [Charge(token=HIDDEN), [Revealing(token=HIDDEN)]])
-def test_unannotated_model_is_neither_stored_nor_quoted(hf, value):
+def test_unannotated_model_result_is_refused_without_leaking_its_secret(hf, value):
     with pytest.raises(holdfast.ResultNotStorable) as refused:
         hf.once("{payment}")(returning(Any, value))("p")
     assert HIDDEN not in "".join(traceback.format_exception(refused.value))
@@ -204,7 +206,7 @@ class Quoting:
 
 
 @pytest.mark.parametrize("annotation", [pydantic.create_model("Card", token=(int, ...)), Quoting])
-def test_unreadable_result_is_not_quoted(annotation):
+def test_decode_error_does_not_include_the_stored_result(annotation):
     text = f'{{"token":"{HIDDEN}"}}'
     with pytest.raises(CONVERSION_ERRORS) as refused:
         ResultCodec(annotation, {}).decode(text)
@@ -217,7 +219,7 @@ def test_excluded_field_that_an_earlier_release_stored_is_still_returned():
 
 
 @pytest.mark.parametrize("card", [SecretStr(HIDDEN), [Secret(HIDDEN)], Revealing(token=HIDDEN)])
-def test_secret_argument_is_refused_unless_payload_leaves_it_out(hf, card):
+def test_secret_argument_is_refused_unless_the_payload_option_excludes_it(hf, card):
     with pytest.raises(TypeError, match=r"is a secret.*payload=") as refused:
         hf.once("{payment}")(lambda payment, card: 1)("p", card)
     assert HIDDEN not in str(refused.value)

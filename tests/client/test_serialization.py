@@ -253,7 +253,7 @@ def test_different_arguments_have_different_digests():
     assert len({digest(lambda a: None, each) for each in values}) == len(values)
 
 
-def test_digest_covers_only_selected_non_default_arguments():
+def test_digest_ignores_unselected_arguments_and_those_equal_to_their_default():
     def later(self, a, *args, limit=TEN, **kwargs): ...
 
     first = digest(lambda a: None, 1)

@@ -70,7 +70,7 @@ def test_invalid_token_is_not_quoted_in_error() -> None:
         assert "two" not in str(refused.value)
 
 
-def test_empty_variable_beside_file_variable_counts_as_unset(tmp_path: Path) -> None:
+def test_empty_credential_environment_variable_is_treated_as_unset(tmp_path: Path) -> None:
     """`HOLDFAST_BEARER=` is what an env file and Compose leave of an unset variable."""
     file = tmp_path / "token"
     file.write_bytes(f"{VALUE}\r\n".encode("utf-16"))

@@ -22,7 +22,7 @@ async def asked(kit: Any, lock: Any) -> dict[str, Any]:
     return body
 
 
-async def test_plain_lock_request_has_no_terms_fields(kit: Any) -> None:
+async def test_lock_with_default_options_sends_no_optional_request_fields(kit: Any) -> None:
     """So that it is the same request as ever, also for a store that knows no terms."""
     assert await asked(kit, kit.client().lock("k")) == {}
 
@@ -185,7 +185,7 @@ async def test_retry_sends_same_context(kit: Any, step: Any) -> None:
         assert first.body == second.body
 
 
-async def test_re_entry_needs_the_same_mode(kit: Any, step: Any) -> None:
+async def test_shared_lock_cannot_be_reentered_in_exclusive_mode(kit: Any, step: Any) -> None:
     """A reader that wants to write is not let in because it reads."""
     client = kit.client()
     kit.cluster.script(ACQUIRE, step(extra={"mode": "shared"}))

@@ -55,7 +55,9 @@ def test_blocking_spans_belong_to_the_trace_of_the_caller(holdfast_cluster, prov
     assert hold.attributes["holdfast.token"] == grant.token
 
 
-async def test_wait_span_lasts_until_preceding_lost_hold_span_ends(holdfast_cluster, spans):
+async def test_waiters_span_ends_no_earlier_than_the_span_of_the_holder_that_lost_the_lock(
+    holdfast_cluster, spans
+):
     async with holdfast_cluster as cluster:
         first, second = cluster.connect(), cluster.connect()
         assert await first.acquire_lock("k")
@@ -70,7 +72,7 @@ async def test_wait_span_lasts_until_preceding_lost_hold_span_ends(holdfast_clus
 
 
 @pytest.mark.parametrize("record_keys", [False, True])
-def test_once_reports_its_outcome_and_keys_only_on_request(
+def test_once_span_records_outcome_and_includes_keys_only_with_record_keys(
     holdfast_cluster, provider, spans, record_keys
 ):
     tracing.instrument(provider, record_keys=record_keys)

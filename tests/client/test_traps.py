@@ -270,7 +270,9 @@ class TestEntering:
         with pytest.raises(holdfast.UnknownOutcome):
             await cluster.run(enter(0.0))
 
-    async def test_a_grant_for_a_dead_session_is_not_entered(self, cluster: Cluster) -> None:
+    async def test_body_does_not_run_under_a_grant_whose_session_has_expired(
+        self, cluster: Cluster
+    ) -> None:
         """Granted after the requester's own lease was dead [etcd#11456, #9921, curator#1121]: the process stands still between
         its acquire and the answer, for longer than its lease."""
         hf, other = cluster.connect(ttl=5.0), cluster.connect()
@@ -391,7 +393,9 @@ class TestLongWork:
                 await cluster.advance(60.0)
                 assert await other.acquire_lock("k") is False
 
-    async def test_a_call_that_cannot_end_in_time_is_not_started(self, cluster: Cluster) -> None:
+    async def test_guard_raises_not_enough_time_when_lease_would_expire_during_the_call(
+        self, cluster: Cluster
+    ) -> None:
         """The lock expires in the middle of a transfer [gumroad#7109]."""
         hf = cluster.connect(ttl=10.0)
         with pytest.raises(holdfast.LockLost):  # noqa: PT012
@@ -560,7 +564,9 @@ class TestReaching:
             await cluster.advance(60.0)
             assert grant.remaining() > 6.0
 
-    def test_threads_share_a_client(self, cluster: Cluster) -> None:
+    def test_threads_sharing_a_client_use_one_session_and_still_exclude_each_other(
+        self, cluster: Cluster
+    ) -> None:
         """Many threads, one client, one session; a lock belongs to its thread [python-etcd3#150, #1107]."""
         hf = cluster.connect_sync()
         together, got = threading.Barrier(8), []

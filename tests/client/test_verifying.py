@@ -121,7 +121,7 @@ CHANGES: list[tuple[str, Any]] = [
 
 
 @pytest.mark.parametrize(("name", "value"), CHANGES)
-def test_a_changed_record_is_found_and_its_block_named(
+def test_tampered_record_fails_verification_and_error_names_its_block(
     lines: list[bytes], name: str, value: Any
 ) -> None:
     """Whatever member of it was changed, taken away or put in."""

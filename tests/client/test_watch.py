@@ -105,7 +105,7 @@ async def test_heartbeat_advances_watch_revision(kit: Any, step: Any) -> None:
         assert watch.revision == 90
 
 
-async def test_watch_leaves_node_that_stops_sending_heartbeats(kit: Any, step: Any) -> None:
+async def test_watch_fails_over_when_its_node_stops_sending_heartbeats(kit: Any, step: Any) -> None:
     """A node that is silent for longer than its signs of life are apart is left."""
     never = kit.cluster.gate()
 
@@ -138,7 +138,9 @@ async def test_event_gap_raises_no_longer_kept(kit: Any, step: Any, how: str) ->
     watch.close()
 
 
-async def test_restartable_watch_yields_restarted_marker_at_gap(kit: Any, step: Any) -> None:
+async def test_watch_with_restart_yields_restarted_marker_when_events_were_compacted(
+    kit: Any, step: Any
+) -> None:
     """The marker comes when the new stream has begun: a state that is read then misses nothing of what follows."""
     kit.cluster.script(
         EVENTS,
@@ -353,7 +355,7 @@ async def test_observe_yields_current_leader_and_each_change(kit: Any, step: Any
     assert seen == [holdfast.Leader("node 4", 4), None, holdfast.Leader("node 5", 5)]
 
 
-async def test_a_leader_that_resigns_leaves_cleanly(kit: Any) -> None:
+async def test_resign_releases_leadership_once_and_block_exits_without_error(kit: Any) -> None:
     """Its epoch is its token; after `resign` it leads no more, and leaving the block raises nothing."""
     client = kit.client()
     async with client.election("boss").campaign() as leadership:

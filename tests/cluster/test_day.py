@@ -18,7 +18,9 @@ STEPS = 12
 
 @pytest.mark.timeout(400)
 @pytest.mark.usefixtures("node_processes", "root_privileges")
-def test_operations_scenario_loses_no_lock_and_doubles_no_payment(tmp_path: Path) -> None:
+def test_simulated_day_of_cluster_maintenance_loses_no_lock_and_duplicates_no_payment(
+    tmp_path: Path,
+) -> None:
     """With HTTPS, mutual TLS between the nodes, identities and rights, each node in a namespace of its own."""
     if (reason := unavailable_reason()) is not None:
         cannot_run("namespaces", reason)

@@ -28,7 +28,7 @@ os.fdatasync = fdatasync
 """A `sitecustomize` module with which every sync waits while the test locks the file `gate`."""
 
 
-async def test_a_node_with_a_hung_disk_fails_fast_and_resumes(
+async def test_node_returns_503_while_its_disk_hangs_and_grants_again_when_it_recovers(
     tmp_path: Path, monkeypatch, new_cluster
 ):
     gate = tmp_path / "gate"

@@ -110,7 +110,7 @@ def run(*options: str) -> str:
 
 
 @marked
-def test_kills_across_compactions_lose_nothing() -> None:
+def test_killing_nodes_during_log_compaction_loses_no_acknowledged_write() -> None:
     """kill -9 of random nodes under load, while they write snapshots all the time; after each start every acknowledged grant,
     release, done record and unclean end is there, tokens have risen, and the three states have one hash."""
     verdict = run("--kills", "8", "--compaction")
@@ -122,7 +122,7 @@ def test_kills_across_compactions_lose_nothing() -> None:
 
 
 @marked
-def test_power_cuts_of_all_nodes_at_once_lose_nothing() -> None:
+def test_simultaneous_power_loss_on_all_nodes_loses_no_acknowledged_write() -> None:
     """What was acknowledged rests on the synced part of the disks alone: journals, snapshots and stores."""
     verdict = run("--kills", "3", "--all", "--power", "--compaction")
     assert verdict.startswith("nothing was lost. 3 kills")

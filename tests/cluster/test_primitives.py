@@ -153,7 +153,7 @@ def test_a_watch_survives_the_death_of_its_node(
     assert seen == tokens
 
 
-def test_a_forced_out_holder_of_a_shared_session_keeps_its_other_locks(
+def test_force_releasing_one_lock_does_not_affect_other_locks_of_the_same_session(
     cluster: LocalCluster, runner: asyncio.Runner
 ) -> None:
     """One hold is lost, its body cancelled; the session and what else it holds go on, and the next holder has a greater token."""

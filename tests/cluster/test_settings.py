@@ -85,7 +85,7 @@ async def rotate_the_secret(cluster: LocalCluster) -> None:
         await send_sighup(cluster)
 
 
-async def test_settings_change_without_a_lost_lock_or_an_election(
+async def test_changing_settings_of_a_running_cluster_loses_no_lock_and_causes_no_election(
     new_cluster: ClusterFactory,
 ) -> None:
     """In the end a node joins with only the new secret, and with limits under which the log would replay differently."""

@@ -31,7 +31,7 @@ async def acquire(http: aiohttp.ClientSession, url: str, key: str) -> int:
     return int((await acquire_with_retries(http, url, body))["token"])
 
 
-async def test_a_cluster_over_tls_grants_fails_over_and_refuses_an_expired_certificate(
+async def test_tls_cluster_survives_a_leader_kill_and_node_with_expired_certificate_cannot_start(
     tmp_path: Path, new_cluster: ClusterFactory
 ) -> None:
     """Every node grants; the leader is killed, and the others go on; it comes back with an expired certificate and does not start,

@@ -173,7 +173,7 @@ def test_quotas_are_split_into_replicated_counts_and_per_node_rates(write):
     assert loaded.rates == (TenantRateLimit("pay/", None, 7), TenantRateLimit(None, "web", 3))
 
 
-def test_limits_round_trip_to_snapshot_subprocess(write):
+def test_limits_are_unchanged_after_serialization_for_the_snapshot_subprocess(write):
     """They go to it as text, quotas and all."""
     quotas = [{"prefix": "pay/", "holds": 5}, {"owner": "batch", "sessions": 2}]
     limits = load(write(good() | {"quotas": quotas, "limits": {"done_max": 3}}), {}).machine_limits

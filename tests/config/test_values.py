@@ -82,7 +82,9 @@ def test_tilde_is_expanded_in_every_path_setting(
     assert load(loaded.file, {"HOLDFAST_SECRET_FILE": "~/secret"}).has_secret
 
 
-def test_legacy_data_in_literal_tilde_directory_is_used_with_warning(tmp_path: Path) -> None:
+def test_existing_data_directory_literally_named_tilde_is_still_used_with_a_warning(
+    tmp_path: Path,
+) -> None:
     """Earlier versions made one. A node that looked elsewhere would begin with nothing."""
     data = tmp_path / "~" / "holdfast"
     data.mkdir(parents=True)
@@ -151,13 +153,13 @@ def test_unsupported_encoding_is_reported_with_line(tmp_path: Path) -> None:
     ("written", "value", "taken"),
     [("0", 0, 0), ("07", 7, 7), ("1_000", 1000, 1000), ("0x10", 16, 16), ("-5", -5, -5), ("010", 8, AmbiguousInteger("010", 8))],
 )  # fmt: skip
-def test_only_numbers_with_two_readings_are_ambiguous(
+def test_integer_is_marked_ambiguous_if_yaml_reads_it_differently_from_its_decimal_value(
     written: str, value: int, taken: object
 ) -> None:
     assert mark_ambiguous_integer(written, value) == taken
 
 
-def test_integer_spelling_hint_never_suggests_wrong_value() -> None:
+def test_hint_for_an_invalid_integer_suggests_no_number_when_none_is_equivalent() -> None:
     """Half a millisecond and an unknown unit have none."""
     assert suggest_integer_spelling("$.timing.heartbeat_ms", "0.5ms") == "; write a whole number"
     assert (
@@ -211,7 +213,9 @@ def test_non_utf8_secret_variable_is_read_as_raw_bytes(tmp_path: Path) -> None:
 # -- what metrics call a quota ---------------------------------------------------------------------------------------------
 
 
-def test_quota_metric_label_is_name_or_position(tmp_path: Path) -> None:
+def test_quota_metric_label_is_the_quota_name_and_defaults_to_its_position_in_the_list(
+    tmp_path: Path,
+) -> None:
     quotas = "quotas: [{prefix: pay/, holds: 1}, {owner: batch, holds: 1, name: night}]\n"
     labels = load(write(tmp_path, TEXT + quotas), {}).quota_labels
     assert labels == {"pay/": "1", "owner batch": "night"}

@@ -95,7 +95,7 @@ def test_certificate_report_gives_expiry_or_read_error(
     assert (ca.use, ca.not_after_ms, ca.error) == ("raft_tls.ca", None, "No such file or directory")
 
 
-def test_recent_fsync_times_are_bounded_and_reported(tmp_path: Path) -> None:
+def test_health_report_summarizes_only_the_most_recent_fsync_durations(tmp_path: Path) -> None:
     """A bounded number of them."""
     passed_on: list[float] = []
     signs = HealthCollector(written(tmp_path), "n1", stalls=lambda: 7)
@@ -135,7 +135,7 @@ def test_settings_summary_reveals_differences_but_not_secret(
     assert {name for name in usual if usual[name] != changed[name]} == differ
 
 
-def test_summaries_equal_those_of_the_previous_release(tmp_path: Path) -> None:
+def test_settings_digests_are_identical_to_those_of_the_previous_release(tmp_path: Path) -> None:
     """Otherwise `doctor` would report different settings during a rolling upgrade."""
     may = [{"rights": ["read", "acquire"], "prefixes": ["a/"]}]
     access = {"identities": [{"name": "a", "bearer_sha256": ["0" * 64], "may": may}]}

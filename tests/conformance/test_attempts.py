@@ -70,7 +70,7 @@ async def test_stale_holder_cannot_resolve_in_doubt_key(raw: Raw, key: str) -> N
     assert (await raw.call("/locks/read", key=key)).body["closed"] == waited["closed"]
 
 
-async def test_a_waiter_gets_the_result_while_its_other_key_is_held(
+async def test_multi_key_waiter_gets_the_stored_result_without_waiting_for_its_other_key(
     raw: Raw, key: str, queue_is: QueueIs
 ) -> None:
     """It also leaves the queue of that other key."""
@@ -154,7 +154,7 @@ async def random_history(raw: Raw, key: str, seed: int, steps: int) -> list[Any]
 
 
 @pytest.mark.slow
-async def test_random_requests_get_the_responses_of_the_lock_table(
+async def test_store_answers_random_requests_exactly_like_the_in_memory_lock_table(
     raw: Raw, clients: Clients, key: str
 ) -> None:
     """The SQL stores implement the rules a second time, so the table in memory is their reference."""

@@ -16,7 +16,7 @@ def second(request: pytest.FixtureRequest) -> str:
 
 
 @pytest.mark.slow
-def test_id_printed_by_a_full_run_selects_the_test(request, store, second):
+def test_pytest_id_printed_by_a_full_run_can_select_that_test_alone(request, store, second):
     """A full run loads this folder's conftest.py during collection; a run by id loads it at startup."""
     command = [sys.executable, "-m", "pytest", "--collect-only", "--quiet", request.node.nodeid]
     result = subprocess.run(  # noqa: S603 - our own interpreter

@@ -76,7 +76,7 @@ async def test_release_retried_after_lost_response_succeeds(
     assert proxy.lost == 1
 
 
-async def test_unconfirmed_acquire_raises_unknown_outcome_and_ends_with_session(
+async def test_acquire_with_lost_response_raises_unknown_outcome_and_its_lock_expires_with_session(
     proxied: tuple[Proxy, str], clients: Clients, store: str, key: str
 ) -> None:
     """The answer is lost and nobody can be asked any more: `UnknownOutcome`, never a refusal; whatever was got is not stranded."""
@@ -93,7 +93,7 @@ async def test_unconfirmed_acquire_raises_unknown_outcome_and_ends_with_session(
     proxy.revive()  # so that closing the client takes no time
 
 
-async def test_after_an_outage_the_unknown_acquire_is_withdrawn(
+async def test_client_cancels_an_acquire_with_unknown_outcome_once_the_store_is_reachable_again(
     proxied: tuple[Proxy, str], clients: Clients, store: str, key: str, is_free: IsFree
 ) -> None:
     """The store can be asked again before the session has ended: the client takes back what it may have got."""

@@ -254,7 +254,9 @@ async def test_different_arguments_raise_payload_mismatch(site: Site, style: str
     assert await any_amount(f"{key}/2", 7) == await any_amount(f"{key}/2", 8) == Receipt(2, 7)
 
 
-async def test_no_effect_lets_the_next_call_run_the_body(site: Site, style: str, key: str) -> None:
+async def test_exception_declared_as_no_effect_lets_the_next_call_run_the_function_again(
+    site: Site, style: str, key: str
+) -> None:
     """Neither doubt nor digest remains."""
     provider = Provider([Declined()])
     collect = site.once(style, provider.charge, no_effect=(Declined,))
@@ -287,7 +289,7 @@ async def test_failed_call_leaves_key_in_doubt_until_resolved(
     assert len(provider.charges) == 2
 
 
-async def test_failed_recover_keeps_key_in_doubt_and_not_done_reruns_body(
+async def test_key_stays_in_doubt_if_recover_raises_and_function_reruns_if_it_returns_not_done(
     site: Site, style: str, key: str
 ) -> None:
     """If `recover` raises, even one of `no_effect`, the doubt stays. `NOT_DONE` runs the body under the same grant."""
@@ -311,7 +313,9 @@ async def test_failed_recover_keeps_key_in_doubt_and_not_done_reruns_body(
     assert len({idempotency_key for _, idempotency_key in grants}) == 1
 
 
-async def test_an_unstorable_result_is_recovered(site: Site, style: str, key: str) -> None:
+async def test_next_call_uses_the_recover_callback_after_a_result_could_not_be_stored(
+    site: Site, style: str, key: str
+) -> None:
     """Neither an arbitrary object nor a result above the size limit lets the body run again."""
     results = {f"{key}/object": object(), f"{key}/large": "x" * 5000}
 
@@ -325,7 +329,9 @@ async def test_an_unstorable_result_is_recovered(site: Site, style: str, key: st
         assert await collect(payment) == "found"
 
 
-async def test_a_cancelled_call_is_recovered(site: Site, key: str) -> None:
+async def test_next_call_recovers_the_result_of_a_cancelled_call_without_charging_again(
+    site: Site, key: str
+) -> None:
     """The task is cancelled after the charge."""
     provider, stall = Provider(), Stall()
     call = await stall.start(site.once("async", provider.charge, stall)(key, 5))

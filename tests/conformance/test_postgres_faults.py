@@ -101,7 +101,7 @@ async def test_lock_missing_on_promoted_standby_is_lost_within_one_renewal(
                 await lost.wait()
 
 
-async def test_client_recovers_immediately_after_address_leaves_read_only_server(
+async def test_client_succeeds_at_once_when_its_address_switches_from_standby_back_to_primary(
     primary: PostgresServer, connect: Connect
 ) -> None:
     """No connection to the server that only reads is made or kept, so the first attempt after that moment succeeds."""
@@ -158,7 +158,7 @@ async def test_mutual_exclusion_holds_behind_pgbouncer(pooled: str, connect: Con
     assert tokens == sorted(set(tokens))
 
 
-async def test_pgbouncer_sessions_keep_no_settings_or_listens(
+async def test_client_leaves_no_settings_or_listen_subscriptions_on_pooled_pgbouncer_connections(
     pooled: str, postgres_url: str, connect: Connect
 ) -> None:
     """Neither settings nor a LISTEN stay in the sessions that others get next."""

@@ -70,7 +70,9 @@ async def test_another_body_under_the_same_request_id_is_a_conflict(raw: Raw, ke
     assert (await raw.acquire(session, f"{key}/b", request_id=1)).body["code"] == "conflict"
 
 
-async def test_a_settled_request_is_never_executed_again(raw: Raw, key: str) -> None:
+async def test_late_duplicate_of_a_request_the_client_has_acknowledged_is_not_executed(
+    raw: Raw, key: str
+) -> None:
     """The client has said that it will not ask again; whatever still comes under that id is an old packet."""
     session = await raw.session()
     token = (await raw.acquire(session, key, request_id=1)).body["token"]
@@ -221,7 +223,7 @@ async def test_invalid_acquire_is_rejected_with_field_name(
     assert answer.body["field"] == field
 
 
-async def test_a_failed_hold_is_reported_until_the_key_is_used(
+async def test_grants_report_the_previous_holders_failure_until_a_later_hold_ends_cleanly(
     raw: Raw, clients: Clients, key: str
 ) -> None:
     """Grants that were cancelled or unused do not hide the failure; a clean hold does."""

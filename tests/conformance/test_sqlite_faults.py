@@ -96,7 +96,9 @@ async def test_deleted_wal_file_leaves_at_most_one_holder(file: Path, connect: C
     assert lost.is_set() == was_taken
 
 
-async def test_an_older_copy_never_repeats_a_fence(file: Path, connect: Connect) -> None:
+async def test_fences_keep_rising_after_the_database_file_is_replaced_by_an_older_copy(
+    file: Path, connect: Connect
+) -> None:
     """A backup is put back while nobody uses the file: the fences go on above those that it does not know."""
     async with connect() as client:
         await token_of(client, "k")
@@ -171,7 +173,9 @@ async def test_a_file_on_a_network_drive_is_refused(
         await connect().acquire_lock("k")
 
 
-async def test_a_full_disk_refuses_at_once_and_definitely(file: Path, connect: Connect) -> None:
+async def test_acquire_on_a_full_disk_fails_immediately_and_has_no_effect(
+    file: Path, connect: Connect
+) -> None:
     """Nothing took effect, and nobody waits for as long as a call may take. With room again it goes on."""
     client = connect(ttl=60.0, timeout=3600.0)
     assert await client.acquire_lock("k")

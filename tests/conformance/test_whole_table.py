@@ -153,7 +153,9 @@ async def test_in_doubt_key_stays_closed_until_resolved(
         assert grant.previous == holdfast.Previous(token, "expired", resolved=True)
 
 
-async def test_on_unclean_delay_postpones_next_grant(clients: Clients, raw: Raw, key: str) -> None:
+async def test_delay_policy_postpones_the_next_grant_after_the_holders_lease_expires(
+    clients: Clients, raw: Raw, key: str
+) -> None:
     """`on_unclean="delay"`: who does not wait is told for how long; who waits gets it then."""
     await dies_with(raw, key, on_unclean="delay", delay_ms=2_500)
     client = clients()
@@ -270,7 +272,9 @@ async def test_watch_streams_events_in_order_and_resumes_from_revision(
             pass
 
 
-async def test_key_history_is_paginated_and_export_verifies(clients: Clients, key: str) -> None:
+async def test_key_history_is_paginated_and_the_exported_history_passes_verification(
+    clients: Clients, key: str
+) -> None:
     """Who had it, for how long, and how that ended; and a copy of everything that can be checked."""
     client = clients(owner="me")
     for number in range(3):

@@ -115,7 +115,7 @@ async def store_result(page: Page, button: str, result: str, outcome: str) -> No
     await dialog.get_by_role("button", name="Close").click()
 
 
-async def test_a_failed_attempt_is_marked_done_and_its_result_corrected(cluster, page):
+async def test_operator_can_mark_a_failed_attempt_done_and_then_correct_its_result(cluster, page):
     """The worker gets the operator's result, and markup in it stays text."""
     async with holdfast.connect(cluster.url("n1")) as hf:
 
@@ -138,7 +138,7 @@ async def test_a_failed_attempt_is_marked_done_and_its_result_corrected(cluster,
         assert holdfast.DAY < (await hf.read_lock("attempt")).closed.remaining <= 2 * holdfast.DAY
 
 
-async def test_a_free_key_whose_hold_failed_is_marked_done(cluster, page):
+async def test_operator_can_mark_a_free_key_done_after_its_last_hold_failed(cluster, page):
     """Such a key has no closure, so the token is that of its last hold."""
     async with holdfast.connect(cluster.url("n1")) as hf, hf.lock("failing") as grant:
         grant.mark_failed()

@@ -15,7 +15,9 @@ pytestmark = [
 ]
 
 
-async def test_the_first_screen_leads_to_the_holder_of_the_stuck_lock(cluster, scene, page):
+async def test_overview_links_to_a_page_showing_holder_and_waiters_of_a_contended_lock(
+    cluster, scene, page
+):
     """From the address of a node: two steps to who holds it, that it lives, and who waits."""
     await scene.slow_holder("payments/1", waiters=3)
     await page.goto(cluster.url("n2"))
@@ -55,7 +57,9 @@ async def test_markup_in_lock_name_is_rendered_as_text(cluster, scene, page):
     assert await page.evaluate(wider) == [0, 0]
 
 
-async def test_console_lists_top_and_searches_among_ten_thousand_locks(cluster, scene, page):
+async def test_console_lists_most_contended_lock_first_and_searches_ten_thousand_locks(
+    cluster, scene, page
+):
     """The page lists the top, and the others are found by the beginning of their names."""
     holder = await scene.program("bulk import", 120_000)
     await holder.lock_many([f"bulk/{number:05}" for number in range(10_000)])
@@ -86,7 +90,7 @@ async def test_late_write_is_shown_on_overview_and_lock_page(cluster, scene, pag
     await expect(row).to_contain_text("late write refused")
 
 
-async def test_old_holds_and_done_keys_are_paged(cluster, scene, page):
+async def test_lock_history_and_list_of_completed_keys_are_paginated(cluster, scene, page):
     """And a key's history says how far it reaches, and goes back to a time."""
     holder = await scene.program("archivist")
     for number in range(16):

@@ -236,7 +236,7 @@ def test_direct_task_call_takes_lock_and_raises_if_held(app: Celery, locks: Lock
 
 
 @pytest.mark.parametrize("acks_late", [True, False])
-def test_failed_requeue_returns_message_to_broker_or_fails_task(
+def test_failed_requeue_returns_message_to_broker_if_acks_late_and_otherwise_fails_the_task(
     app: Celery, locks: Locks, acks_late: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With late acknowledgement the broker still has it, and gets it back; otherwise the task fails, which is seen."""

@@ -111,7 +111,9 @@ def test_requeued_tasks_are_not_lost(worker: Worker) -> None:
     assert worker.charges(payments) == [1] * 20
 
 
-def test_a_failure_after_the_charge_is_recovered(worker: Worker) -> None:
+def test_task_interrupted_after_the_charge_is_recovered_without_charging_twice(
+    worker: Worker,
+) -> None:
     """A kill, a timeout and a soft time limit recover by themselves. A hard time limit fails visibly, and a resend recovers."""
     hard = worker.send("once", "hard", "hang", time_limit=4)
     tasks = [

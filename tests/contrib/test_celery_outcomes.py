@@ -109,7 +109,7 @@ def test_duplicate_task_for_done_key_returns_stored_result(
 
 
 @both_classes
-def test_the_result_of_a_shared_key_is_not_returned(
+def test_task_fails_instead_of_returning_another_payments_result_from_a_shared_key(
     payments: Payments, locks: Locks, kind: type
 ) -> None:
     """A payment never gets the receipt that another payment left on the customer's key."""
@@ -131,7 +131,7 @@ def test_a_key_in_doubt_fails_the_task(
     assert (payments.body.call_count, payments.published) == (0, [])
 
 
-def test_task_on_delayed_key_is_requeued_even_in_ignore_mode(
+def test_task_is_requeued_even_in_ignore_mode_while_its_key_is_delayed_after_a_failure(
     payments: Payments, locks: Locks
 ) -> None:
     """No other worker does the work, so the task is kept."""
@@ -142,7 +142,7 @@ def test_task_on_delayed_key_is_requeued_even_in_ignore_mode(
 
 @both_classes
 @both_orders
-def test_a_held_key_requeues_without_broker_headers(
+def test_task_requeued_for_a_held_key_keeps_user_headers_and_drops_broker_headers(
     payments: Payments, locks: Locks, kind: type, order: int
 ) -> None:
     """The user's headers and retry count are kept, also with a second base class and autoretry."""
@@ -164,7 +164,7 @@ def test_a_held_key_requeues_without_broker_headers(
 @both_classes
 @both_orders
 @pytest.mark.parametrize("uses_super", [True, False])
-def test_second_base_class_finishes_while_lock_is_held(
+def test_lock_is_held_until_the_tasks_other_base_class_has_finished(
     payments: Payments, locks: Locks, kind: type, order: int, uses_super: bool
 ) -> None:
     """The body and a commit after it both run while the key is held."""
@@ -187,7 +187,9 @@ def test_lock_key_uses_arguments_modified_by_base_class(payments: Payments) -> N
     assert payments.deliver() == "payments/001"
 
 
-def test_a_body_in_another_thread_is_locked(payments: Payments) -> None:
+def test_task_body_holds_the_lock_even_when_a_base_class_runs_it_in_another_thread(
+    payments: Payments,
+) -> None:
     """A base class cannot escape the lock through an executor."""
     with ThreadPoolExecutor(1) as pool:
         payments.define(layer(lambda call: pool.submit(call).result()), LockedTask)
@@ -197,7 +199,7 @@ def test_a_body_in_another_thread_is_locked(payments: Payments) -> None:
 
 @both_orders
 @pytest.mark.parametrize("around", [swallow, lambda call: call()])
-def test_a_failed_body_keeps_its_checkpoint(
+def test_exception_in_task_body_marks_the_hold_as_failed_and_preserves_its_checkpoint(
     payments: Payments, locks: Locks, order: int, around: Any
 ) -> None:
     """The hold is recorded as failed, even if a base class catches the exception."""
@@ -213,7 +215,7 @@ def test_a_failed_body_keeps_its_checkpoint(
 
 
 @both_classes
-def test_an_eager_task_keeps_its_request(payments: Payments, kind: type) -> None:
+def test_eagerly_executed_task_can_read_its_own_request_id(payments: Payments, kind: type) -> None:
     """The body sees its id, as the body of a plain task does."""
     payments.define(kind)
     payments.body.side_effect = lambda task: task.request.id
@@ -243,7 +245,9 @@ def test_duplicates_get_the_stored_result(payments: Payments, result: object) ->
     assert (payments.body.call_count, payments.published) == (1, [])
 
 
-def test_payload_and_retain_options_reach_done_record(payments: Payments, locks: Locks) -> None:
+def test_once_payload_selects_the_compared_arguments_and_once_retain_limits_result_lifetime(
+    payments: Payments, locks: Locks
+) -> None:
     """Only the chosen arguments count, and the record has the chosen lifetime."""
     payments.define(OnceTask, once_payload="payment", once_retain=600)
     assert payments.deliver() == payments.deliver(amount=501) == "charged"
@@ -267,7 +271,7 @@ def test_payload_and_retain_options_reach_done_record(payments: Payments, locks:
         (lambda _: object(), holdfast.ResultNotStorable, "found"),
     ],
 )
-def test_only_no_effect_lets_the_body_run_again(
+def test_task_body_reruns_only_after_an_exception_declared_as_no_effect(
     payments: Payments, effect: Any, first: type, second: str
 ) -> None:
     """Every other end leads to recovery. Errors of the body are never requeued."""
@@ -279,7 +283,9 @@ def test_only_no_effect_lets_the_body_run_again(
     assert payments.deliver() == second
 
 
-def test_autoretry_covers_body_and_recovery(payments: Payments) -> None:
+def test_autoretry_retries_exceptions_from_both_the_task_body_and_the_recover_callback(
+    payments: Payments,
+) -> None:
     """A decline leaves no doubt, a failed recovery keeps the doubt, and `NOT_DONE` runs the body."""
     payments.define(OnceTask, autoretry_for=(Exception,))
     payments.body.side_effect = [CardDeclined, TimeoutError, "charged"]
@@ -300,7 +306,9 @@ def test_in_doubt_task_without_recover_fails_until_resolved(
     assert payments.deliver() == "receipt"
 
 
-def test_a_lost_lock_requeues_for_recovery(payments: Payments, locks: Locks) -> None:
+def test_task_that_loses_its_lock_is_requeued_and_then_recovers_its_result(
+    payments: Payments, locks: Locks
+) -> None:
     """The body has run but its result was refused, so the task comes back and finds it."""
     payments.define(OnceTask)
     payments.body.side_effect = lambda _: locks.expire_all()
@@ -308,7 +316,7 @@ def test_a_lost_lock_requeues_for_recovery(payments: Payments, locks: Locks) -> 
 
 
 @both_classes
-def test_a_lock_lost_in_a_base_class_requeues_without_running_the_body(
+def test_task_that_loses_its_lock_in_a_base_class_is_requeued_without_running_its_body(
     payments: Payments, kind: type
 ) -> None:
     """The layer stands for a transaction that takes longer to begin than the lease lasts."""
@@ -334,7 +342,7 @@ def test_a_lock_lost_in_a_base_class_requeues_without_running_the_body(
         pytest.param(lambda call: None, None, RuntimeError, "found", id="skips"),
     ],
 )
-def test_a_second_base_cannot_fake_or_repeat_an_attempt(
+def test_another_base_class_can_neither_hide_a_failure_nor_run_the_task_body_twice(
     payments: Payments, order: int, around: Any, effect: Any, first: type, second: str
 ) -> None:
     """The key is done only if body and base class both succeed. Recovery runs inside the base class too."""

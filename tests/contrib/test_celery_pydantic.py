@@ -91,7 +91,7 @@ def test_dotted_template_reads_the_model_that_the_body_gets(app, option, options
     assert deliver(task, order=dict(ORDER)) == first
 
 
-def test_duplicate_is_compared_by_message_or_by_dotted_payload(app):
+def test_payload_mismatch_check_compares_the_whole_message_unless_once_payload_names_a_field(app):
     whole = define(app, collect, name="whole", once="a/{order.id}")
     part = define(app, collect, name="part", once="b/{order.id}", once_payload="order.amount")
     assert deliver(part, dict(ORDER)) == deliver(part, ORDER | {"amount": 10, "items": "pen"})
@@ -101,7 +101,7 @@ def test_duplicate_is_compared_by_message_or_by_dotted_payload(app):
             deliver(task, ORDER | {"amount": "11"})
 
 
-def test_whole_argument_key_and_digest_match_non_pydantic_task(app):
+def test_pydantic_task_returns_the_result_stored_by_a_plain_task_with_the_same_argument(app):
     def plain(order: dict) -> dict:
         return {"by": Decimal(1)}
 
@@ -119,7 +119,9 @@ def test_whole_argument_key_and_digest_match_non_pydantic_task(app):
         ("{order.card}", {}, "is a secret"),
     ],
 )
-def test_unusable_message_fails_before_any_lock(app, option, template, options, message):
+def test_message_that_cannot_fill_the_key_template_fails_before_any_lock_is_acquired(
+    app, option, template, options, message
+):
     task = define(app, collect, **{option: template}, **options)
     with pytest.raises(ValueError, match=message):
         deliver(task, ORDER | {"card": "4242"})
@@ -145,7 +147,9 @@ def find_in_dict(order: dict) -> Receipt:
         ("fixed", lambda order: Receipt(amount=order["amount"])),
     ],
 )
-def test_recover_receives_expected_argument_form_and_result_is_serialized(app, template, recover):
+def test_recover_callback_gets_the_argument_as_model_or_dict_and_its_result_is_serialized(
+    app, template, recover
+):
     task = define(
         app, time_out, once=template, once_recover=recover, pydantic_dump_kwargs={"by_alias": True}
     )
@@ -155,7 +159,7 @@ def test_recover_receives_expected_argument_form_and_result_is_serialized(app, t
     assert [deliver(task, dict(ORDER)) for _ in range(2)] == [expected, expected]
 
 
-def test_bound_recover_that_finds_nothing_lets_the_body_run(app):
+def test_bound_task_runs_its_body_again_when_the_recover_callback_returns_not_done(app):
     seen = []
 
     def flaky(self: Any, order: Order) -> Receipt:
@@ -180,7 +184,7 @@ def test_operator_supplied_result_is_serialized_through_model(app):
     assert deliver(task, dict(ORDER)) == {"amount": "3", "key": "", "token": "**********"}
 
 
-def test_result_model_with_mandatory_secret_is_stored_as_its_dump(app):
+def test_result_model_with_a_required_secret_field_is_stored_with_the_secret_masked(app):
     def log_in(user: str) -> Login | None:
         return Login(password=pydantic.SecretStr("made-up-secret"))
 

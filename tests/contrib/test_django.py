@@ -221,7 +221,9 @@ def test_manage_py_exits_with_conflict_code_when_lock_is_held(
 
 
 @pytest.mark.parametrize("when_held", ["fail", "skip"])
-def test_done_key_skips_command_and_in_doubt_key_fails_it(locks: Locks, when_held: str) -> None:
+def test_command_is_skipped_if_its_key_is_done_and_fails_if_its_key_is_in_doubt(
+    locks: Locks, when_held: str
+) -> None:
     """A done key is always skipped, and a key in doubt always fails the command."""
     locks.complete("done", "report")
     stderr = io.StringIO()
@@ -235,7 +237,7 @@ def test_done_key_skips_command_and_in_doubt_key_fails_it(locks: Locks, when_hel
 @pytest.mark.parametrize("order", [1, -1])
 @pytest.mark.parametrize("uses_super", [True, False])
 @pytest.mark.parametrize("fails", [True, False])
-def test_second_base_class_commits_while_lock_is_held(
+def test_transaction_of_another_base_class_commits_before_the_lock_is_released(
     locks: Locks, caplog: pytest.LogCaptureFixture, order: int, uses_super: bool, fails: bool
 ) -> None:
     """This holds in either order. An exception that the base class catches still makes a failed hold."""
@@ -261,14 +263,18 @@ def test_second_base_class_commits_while_lock_is_held(
 
 
 @pytest.mark.parametrize("status", [0, 3])
-def test_the_exit_status_decides_whether_the_hold_failed(locks: Locks, status: int) -> None:
+def test_hold_is_recorded_as_failed_only_if_the_command_exits_with_nonzero_status(
+    locks: Locks, status: int
+) -> None:
     """`sys.exit(0)` is a clean end."""
     with pytest.raises(SystemExit):
         call_command(command(lambda *_, **__: sys.exit(status)))
     assert locks.decode_last_hold(KEY) == (status != 0, None)
 
 
-def test_a_commit_after_the_release_is_reported(caplog: pytest.LogCaptureFixture) -> None:
+def test_warning_is_logged_when_the_callers_transaction_outlives_the_commands_lock(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     """The caller's transaction outlives the lock."""
     with transaction.atomic():
         call_command(command(lambda *_, **__: None))

@@ -69,7 +69,7 @@ def test_unsaved_model_is_refused(kind, wrap):
 @pytest.mark.parametrize(
     "content", [None, b"1", SecretStr("s"), {"a", "b"}, float("nan"), object()]
 )
-def test_lazy_object_is_refused_like_its_content(content):
+def test_lazy_object_wrapping_an_invalid_key_value_raises_value_error(content):
     with pytest.raises(ValueError, match="value is"):
         render(SimpleLazyObject(lambda: content))
 

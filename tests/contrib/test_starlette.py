@@ -83,7 +83,9 @@ def test_default_owner_names_worker_when_application_was_created_before_fork(
         assert [each.owner for each in client.read_lock(KEY).holders] == ["host:worker"]
 
 
-def test_lost_leadership_cancels_work_and_campaigns_again(locks: Locks, signals: Signals) -> None:
+def test_app_that_loses_leadership_cancels_its_work_and_campaigns_again(
+    locks: Locks, signals: Signals
+) -> None:
     """time 0: the work runs; time 1: the lease is over; time 2: the work is cancelled; time 3: it runs again under a new grant."""
     with TestClient(application("one", locks, signals)) as one:
         signals.wait_for("one leads")
@@ -273,7 +275,9 @@ async def test_next_leader_sees_failure_and_checkpoint_of_predecessor(
     assert await asyncio.to_thread(locks.decode_last_hold, KEY) == (False, None)
 
 
-async def test_a_done_key_ends_the_campaign(locks: Locks) -> None:
+async def test_leader_election_stops_without_running_the_work_if_the_key_is_already_completed(
+    locks: Locks,
+) -> None:
     """A retry would repeat the work when the record expires."""
     await asyncio.to_thread(locks.complete, KEY, "migrated")
     work, pause = AsyncMock(), AsyncMock(side_effect=AssertionError("it campaigns again"))

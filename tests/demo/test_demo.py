@@ -128,7 +128,9 @@ async def test_provider_and_ledger_agree_under_every_fault(tmp_path: Path) -> No
 
 
 @pytest.mark.usefixtures("node_processes")
-async def test_control_runs_without_once_or_fence_duplicate_payments(tmp_path: Path) -> None:
+async def test_demo_reports_duplicate_payments_when_once_or_fencing_is_disabled(
+    tmp_path: Path,
+) -> None:
     """Without `once` the provider charges twice, and the ledger looks right. Without the fence the ledger books twice."""
     write_messages(tmp_path / "m.jsonl", 4)
     demos = [

@@ -21,7 +21,9 @@ def queue() -> MessageQueue:
     return MessageQueue([message(1), message(2)], visibility_seconds=5.0)
 
 
-def test_messages_come_in_order_and_an_ack_settles_them(queue: MessageQueue) -> None:
+def test_messages_are_delivered_in_order_and_not_redelivered_after_an_ack(
+    queue: MessageQueue,
+) -> None:
     """The plain way: take, ack, done."""
     for number in (1, 2):
         delivery = queue.take_next_delivery("w", 0.0)
@@ -82,7 +84,9 @@ def test_messages_of_dead_worker_are_redelivered_immediately(queue: MessageQueue
     assert queue.ack(kept.number, 1.0)
 
 
-def test_a_rejected_message_is_settled_with_its_reason(queue: MessageQueue) -> None:
+def test_dead_lettered_message_counts_as_finished_and_keeps_its_rejection_reason(
+    queue: MessageQueue,
+) -> None:
     """A refund of nothing does not go round for ever."""
     delivery = queue.take_next_delivery("w", 0.0)
     assert delivery is not None
@@ -92,7 +96,7 @@ def test_a_rejected_message_is_settled_with_its_reason(queue: MessageQueue) -> N
     assert queue.settled == 1
 
 
-def test_queue_tracks_unsettled_orders_and_lock_keys() -> None:
+def test_queue_reports_which_orders_and_lock_keys_still_have_unacked_messages() -> None:
     """Duplicates count until each is settled; and whether there is work besides one key."""
     queue = MessageQueue([message(1), message(1), message(2, "other")], visibility_seconds=5.0)
     assert queue.count_unsettled(message(1).order) == 2
@@ -107,7 +111,9 @@ def test_queue_tracks_unsettled_orders_and_lock_keys() -> None:
 
 
 @given(st.integers(0, 2**32), st.integers(1, 12))
-def test_every_message_is_settled_once_under_random_worker_faults(seed: int, size: int) -> None:
+def test_every_message_is_acked_exactly_once_under_random_worker_faults(
+    seed: int, size: int
+) -> None:
     """Workers that ack, give back, die and dawdle at random: in the end every message is settled exactly once."""
     rng = random.Random(seed)  # noqa: S311 - a schedule
     queue = MessageQueue([message(number) for number in range(size)], visibility_seconds=2.0)

@@ -246,7 +246,9 @@ def test_numeric_looking_payment_ids_are_preserved(tmp_path: Path) -> None:
     assert [message.payment for message in read_messages(path).messages] == ids
 
 
-def test_conflict_error_lists_first_three_and_counts_rest(tmp_path: Path) -> None:
+def test_error_for_conflicting_rows_lists_the_first_three_and_counts_the_rest(
+    tmp_path: Path,
+) -> None:
     path = tmp_path / "m.csv"
     path.write_bytes(rows(*(f"p{n % 10},a,collect,{n + 1},EUR" for n in range(30))))
     with pytest.raises(MessageFileError) as refused:
@@ -354,7 +356,9 @@ def test_arbitrary_bytes_never_crash_message_reader(
 
 @pytest.mark.parametrize("column", ["refund_id", "Refund ID"])
 @pytest.mark.parametrize("form", ["jsonl", "json", "csv"])
-def test_refund_ids_distinguish_refunds(tmp_path: Path, form: str, column: str) -> None:
+def test_refund_id_column_is_optional_and_is_ignored_for_collect_messages(
+    tmp_path: Path, form: str, column: str
+) -> None:
     """The column is optional in each row, and a collect ignores it."""
     rows = [GOOD | {column: "x"}]
     rows += [GOOD | {"action": "refund", column: each} for each in ("r1", " r1 ", 2, "")]
@@ -381,7 +385,7 @@ def test_committed_sample_matches_generator_output() -> None:
     assert SAMPLE_FILE.read_text() == sample_as_json_lines()
 
 
-def test_sample_contains_collects_refunds_and_duplicates() -> None:
+def test_sample_file_contains_charges_refunds_and_duplicate_messages() -> None:
     """Hundreds of messages of many customers, collects and refunds, with many duplicates, none of them malformed."""
     intake = read_messages(SAMPLE_FILE)
     orders = [message.order for message in intake.messages]

@@ -82,7 +82,7 @@ def test_recoverable_order_left_in_doubt_fails_demo():
         ({"frozen": replace(FROZEN, late_write="died")}, "its late write was refused as stale"),
     ],
 )
-def test_correct_books_fail_demo_if_scenario_is_incomplete(change, broken):
+def test_demo_fails_despite_correct_books_if_a_scenario_step_did_not_happen(change, broken):
     summary = judge([ONE], [ONE], [ONE], **change)
     assert [text for text, kept in summary.checks.items() if not kept] == [broken]
 

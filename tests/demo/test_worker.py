@@ -55,7 +55,7 @@ async def shop(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("fault", [Fault.EXCEPTION, Fault.CANCELLATION])
 @pytest.mark.parametrize("step", BODY_STEPS + RECOVERY_STEPS, ids=lambda step: step.name)
-async def test_each_order_happens_once_after_a_fault_at_any_step(shop, step, fault):
+async def test_each_order_moves_money_exactly_once_after_a_fault_at_any_step(shop, step, fault):
     """The provider remembers no idempotency key. SIGTERM needs a process, so `test_demo` covers it."""
     for message in ORDERS:
         if step in RECOVERY_STEPS:
@@ -101,7 +101,7 @@ async def test_refused_orders_move_no_money_and_leave_no_key_in_doubt(shop):
     assert shop.statement.movements == shop.books.charges_and_refunds() == [COLLECT, REFUND]
 
 
-async def test_the_write_of_an_overtaken_worker_is_reported_as_stale(shop):
+async def test_ledger_write_is_rejected_as_stale_after_another_worker_takes_over_the_lock(shop):
     loop = asyncio.get_running_loop()
 
     async def overtake():

@@ -158,7 +158,7 @@ def test_documented_helm_install_command_renders_chart(tmp_path: Path) -> None:
     assert [identity.name for identity in access.identities] == ["workers", "chart"]
 
 
-def test_a_secondary_secret_is_mounted_and_named() -> None:
+def test_secondary_secret_is_mounted_and_its_path_is_set_in_the_environment() -> None:
     secret = {**GIVEN["secret"], "secondaryKey": "next"}
     pod = rendered({**GIVEN, "secret": secret})["StatefulSet/locks-holdfast"]["spec"]["template"][
         "spec"
@@ -281,7 +281,9 @@ def test_anti_affinity_can_be_relaxed_for_test_clusters() -> None:
 
 
 @pytest.mark.parametrize(("more", "bootstraps"), [({}, True), ({"incarnation": 1}, False)])
-def test_a_restored_cluster_is_not_bootstrapped(more: dict[str, int], bootstraps: bool) -> None:
+def test_chart_omits_the_bootstrap_flag_for_a_cluster_restored_from_backup(
+    more: dict[str, int], bootstraps: bool
+) -> None:
     (node,) = node_pod({**GIVEN, "settings": SETTINGS | more})["spec"]["containers"]
     assert node["args"] == ["serve", "--node", "$(NODE)", *["--bootstrap"] * bootstraps]
 

@@ -137,7 +137,9 @@ def test_an_upgrade_keeps_the_immutable_fields(size: str, mode: str) -> None:
     assert spec["volumeClaimTemplates"] == claim_templates(size, mode)
 
 
-def test_upgrade_works_with_values_reused_from_first_chart(tmp_path: Path) -> None:
+def test_upgrade_with_values_of_the_first_chart_version_keeps_the_volume_claims(
+    tmp_path: Path,
+) -> None:
     folder = shutil.copytree(CHART, tmp_path / "holdfast")
     (folder / "values.yaml").write_text(FIRST_DEFAULTS)
     settings = {"access": {"identities": []}, "http_tls": {"key": "k"}}

@@ -66,7 +66,7 @@ def test_unit_sandbox_exposure_score_is_within_limit(here: Path) -> None:
     assert float(found[1]) <= EXPOSURE_MAX
 
 
-def test_unit_notify_restart_and_secret_settings_match_node() -> None:
+def test_systemd_unit_settings_match_the_nodes_readiness_exit_code_and_secret_handling() -> None:
     """It says READY=1 by itself, an exit of 2 is not tried again, and it is given the time to hand over."""
     service = Unit()["Service"]
     assert service["Type"] == "notify"

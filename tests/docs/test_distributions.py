@@ -66,7 +66,7 @@ def test_install_hints_use_distribution_name(wheel: zipfile.ZipFile) -> None:
     assert metadata(wheel)["Name"] == DISTRIBUTION
 
 
-def test_harness_pins_same_product_version() -> None:
+def test_jepsen_package_depends_on_exactly_the_current_holdfast_version() -> None:
     """It tests the internals of one."""
     project = tomllib.loads((ROOT / "jepsen_like" / "pyproject.toml").read_text())["project"]
     assert project["version"] == holdfast.__version__

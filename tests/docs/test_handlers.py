@@ -231,7 +231,7 @@ def test_checker_detects_bug_planted_in_documented_handler(
         "class Command:\n    def handle(self): self.provider.charge('p', 1)",
     ],
 )
-def test_unrunnable_provider_call_in_docs_fails_check(code: str) -> None:
+def test_docs_check_fails_on_a_payment_example_that_it_cannot_run(code: str) -> None:
     """A page cannot gain a handler that is silently left out."""
     with pytest.raises(AssertionError, match=r"new\.md:2 calls a provider"):
         find_handlers("new.md", f"```python\n{code}\n```\n")

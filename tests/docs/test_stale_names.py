@@ -74,7 +74,7 @@ from_example = 1
 """
 
 
-def test_search_reports_each_kind_of_stale_name_and_no_existing_one(tmp_path):
+def test_stale_name_scanner_flags_references_to_missing_names_but_not_to_existing_ones(tmp_path):
     for file, text in {"client/module.py": MODULE, "docs/page.md": PAGE}.items():
         (tmp_path / file).parent.mkdir()
         (tmp_path / file).write_text(text)

@@ -62,7 +62,9 @@ def read_source_docstring(function: Any) -> str:
 
 
 @each_twin
-def test_blocking_docstring_matches_async_sections_plus_timeout(twin: Any, original: Any) -> None:
+def test_blocking_and_async_docstrings_have_the_same_sections_except_for_timeout_entries(
+    twin: Any, original: Any
+) -> None:
     shared = {
         title: kept
         for title, entries in parse_sections(inspect.getdoc(twin)).items()
@@ -80,7 +82,7 @@ def test_blocking_docstring_documents_every_argument(twin: Any, original: Any) -
 
 
 @each_twin
-def test_blocking_method_shares_async_docstring_and_keeps_summary_line(
+def test_blocking_method_reuses_the_async_docstring_but_keeps_its_own_summary_line(
     twin: Any, original: Any
 ) -> None:
     assert re.search(rf"@share_docstring\({original.__qualname__}\)", inspect.getsource(twin))
@@ -103,7 +105,7 @@ def test_blocking_help_never_describes_asyncio() -> None:
     assert [each.__qualname__ for each in documented if words.search(each.__doc__)] == []
 
 
-def test_clients_import_without_docstrings() -> None:
+def test_client_classes_can_be_imported_when_python_strips_docstrings() -> None:
     program = (
         "import holdfast; print(holdfast.Client.lock.__doc__, holdfast.AsyncClient.lock.__doc__)"
     )

@@ -68,7 +68,9 @@ def test_multi_key_raise_floor_is_all_or_nothing(guard: Guard) -> None:
     assert (guard.highest("a"), guard.highest("z")) == (10, 10)
 
 
-def test_commit_after_stale_keeps_no_partial_floors(guarded: OnDatabase) -> None:
+def test_stale_error_on_one_key_advances_no_fence_floor_even_if_the_transaction_commits(
+    guarded: OnDatabase,
+) -> None:
     """Catching `Stale` inside the transaction and committing it must not keep half of the floors, and the transaction goes on."""
     guarded.raise_floor("z", 9)
     with guarded.transaction() as connection:
@@ -165,7 +167,9 @@ def test_guard_waits_for_result_in_psycopg_pipeline(postgres_url: str) -> None:
             guard.raise_floor(connection, "k", 5)
 
 
-def test_concurrent_floor_raises_serialize_and_higher_fence_wins(guarded: OnDatabase) -> None:
+def test_writer_with_a_higher_fence_waits_for_the_open_transaction_and_then_fences_it_out(
+    guarded: OnDatabase,
+) -> None:
     """time 0: fence 7 raises the floor and writes, uncommitted; time 1: fence 9 comes, and waits; time 2: 7 commits, 9 goes on;
     time 3: 7 comes back, and is stale. So 9 has seen what 7 wrote."""
     seen: list[int] = []
@@ -250,7 +254,7 @@ def test_no_floor_ever_goes_down(guard: Guard, calls: list[tuple[list[str], int]
     assert len(guard.refused) == refused, "each refusal is counted once"
 
 
-def test_the_memory_guard_is_correct_between_threads() -> None:
+def test_memory_guard_keeps_the_highest_fence_under_concurrent_threads() -> None:
     """Of many threads with different fences, the highest stays, whatever the order of their arrival."""
     guard = MemoryGuard()
     start = threading.Barrier(8)
@@ -288,7 +292,7 @@ def test_unsupported_database_dialect_is_rejected() -> None:
         guard.raise_floor(FakeConnection(), "k", 1)  # type: ignore[arg-type]
 
 
-def test_the_base_install_can_import_fencing() -> None:
+def test_importing_the_fencing_package_loads_no_optional_dependency() -> None:
     """`holdfast.fencing` loads no SQL library: the base install has none."""
     code = (
         "import sys, holdfast.fencing.dbapi, holdfast.fencing.postgres, holdfast.fencing.idempotency\n"

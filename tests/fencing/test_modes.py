@@ -68,7 +68,9 @@ def test_sqlite_implicit_transaction_is_accepted(tmp_path: Path) -> None:
     connection.close()
 
 
-def test_hidden_autocommit_is_detected_after_floor_write(tmp_path: Path) -> None:
+def test_guard_raises_runtime_error_on_a_connection_that_hides_its_autocommit_mode(
+    tmp_path: Path,
+) -> None:
     """The floor is committed by then, but the write that it would not protect is not made."""
     connection = sqlite3.connect(tmp_path / "db", isolation_level=None, factory=Unseen)
     guard = DbapiGuard(sqlite3)

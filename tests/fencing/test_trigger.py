@@ -124,7 +124,9 @@ def test_one_stale_row_rejects_whole_statement(connection: Connection) -> None:
     assert floor(connection) == 40, "a refusal moves no floor"
 
 
-def test_moving_a_row_to_another_key_needs_the_fence_for_both(connection: Connection) -> None:
+def test_changing_the_key_of_a_row_is_rejected_if_the_fence_is_stale_for_either_key(
+    connection: Connection,
+) -> None:
     """Neither out of the hands of a later holder, nor into them."""
     write(connection, 50, "UPDATE captures SET amount = 9 WHERE customer = '77'")
     for statement in (
@@ -283,7 +285,7 @@ def test_trigger_ddl_rejects_unsafe_table_or_key_template(
         postgres.trigger_ddl(table, key=key)
 
 
-def test_stale_of_returns_none_for_unrelated_errors(connection: Connection) -> None:
+def test_unrelated_errors_are_not_classified_as_stale_fence_errors(connection: Connection) -> None:
     """Only the trigger's own code is a refusal."""
     with pytest.raises(psycopg.DatabaseError) as caught:
         connection.execute("SELECT 1 / 0")

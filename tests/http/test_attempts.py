@@ -101,7 +101,7 @@ async def worker(request, serve, node, monkeypatch):
         yield worker
 
 
-async def test_a_failed_attempt_is_recovered_and_completes_only_its_key(worker):
+async def test_recovering_a_failed_attempt_marks_only_its_own_key_as_done(worker):
     """Another digest is refused while the key is held, in doubt and done."""
     other = {"digest": "other", "recover": True}
     assert "recovering" not in await worker.acquire("pay", "customer", attempt=FIRST)
@@ -120,7 +120,9 @@ async def test_a_failed_attempt_is_recovered_and_completes_only_its_key(worker):
 @pytest.mark.parametrize(
     ("outcome", "doubt"), [("failed", 2), ("unclean", 2), ("unused", 1), ("no_effect", None)]
 )
-async def test_release_outcome_of_recovery_decides_in_doubt_state(worker, outcome, doubt):
+async def test_outcome_given_when_releasing_a_recovery_decides_if_key_stays_in_doubt(
+    worker, outcome, doubt
+):
     await worker.acquire("pay", attempt=FIRST)
     await worker.call("release", token=1, outcome="failed")
     await worker.acquire("pay", attempt=RECOVER)
@@ -130,7 +132,7 @@ async def test_release_outcome_of_recovery_decides_in_doubt_state(worker, outcom
     assert (granted["token"], granted.get("recovering")) == (3, doubt)
 
 
-async def test_a_failed_hold_keeps_its_checkpoint_and_only_an_unclean_one_closes_the_key(worker):
+async def test_failed_release_keeps_checkpoint_and_only_unclean_release_puts_key_in_doubt(worker):
     await worker.acquire("pay", on_unclean="refuse")
     await worker.post("locks/checkpoint", {"session": SESSION, "token": 1, "value": "charged"})
     await worker.call("release", token=1, outcome="failed")
@@ -141,7 +143,7 @@ async def test_a_failed_hold_keeps_its_checkpoint_and_only_an_unclean_one_closes
     assert (lock["closed"]["by"], lock["checkpoint"]["value"]) == ("in_doubt", "charged")
 
 
-async def test_complete_closes_the_named_keys_of_its_own_hold(worker):
+async def test_complete_marks_only_the_named_keys_done_and_refuses_keys_it_does_not_hold(worker):
     await worker.acquire("customer", "pay")
     assert (await worker.call("complete", token=1, keys=["other"], **RESULT))["code"] == "conflict"
     await worker.call("complete", token=1, keys=["pay"], **RESULT)
@@ -149,7 +151,7 @@ async def test_complete_closes_the_named_keys_of_its_own_hold(worker):
     assert (await worker.acquire("customer"))["token"] == 2
 
 
-async def test_attempt_needs_done_record_capacity_and_right_to_every_key(worker):
+async def test_attempt_is_refused_without_rights_to_all_keys_or_room_for_its_result(worker):
     assert (await worker.acquire("pay", "other", attempt=FIRST))["code"] == "forbidden"
     await worker.acquire("pay/1", attempt=FIRST)
     await worker.acquire("pay/2", attempt=FIRST)
@@ -214,12 +216,12 @@ async def test_marking_done_needs_the_right_and_is_audited_without_the_result(wo
         ({"result": "é" * 2_049}, "result"),
     ],
 )
-async def test_a_bad_result_does_not_reopen_the_key(caller, node, fields, field):
+async def test_resolve_with_invalid_result_is_refused_as_bad_request(caller, node, fields, field):
     reply = await caller.post("/v1/locks/resolve", RESOLVE | fields)
     assert (reply.code, reply.body["field"], node.submitted) == ("bad_request", field, [])
 
 
-async def test_attempts_count_in_the_report_and_the_findings(caller):
+async def test_running_attempts_appear_in_node_report_and_trigger_the_capacity_warning(caller):
     for count, warns in ((1, False), (2, True)):
         await caller.acquire(f"pay/{count}", attempt=FIRST)
         locks = (await caller.get("/v1/cluster/node")).body["locks"]

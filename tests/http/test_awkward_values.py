@@ -99,7 +99,7 @@ async def test_acquire_with_extreme_values_is_refused_and_connection_survives(
 
 @pytest.mark.parametrize("kind", AWKWARD)
 @pytest.mark.parametrize("path", CALLS)
-def test_no_field_of_a_body_raises_anything_but_a_problem(path, kind):
+def test_extreme_value_in_any_body_field_never_raises_an_unexpected_exception(path, kind):
     body = CALLS[path].body
     decode, refused = bodies.Decoder(body).decode, 0
     for value in AWKWARD[kind].values():
@@ -116,7 +116,7 @@ def test_no_field_of_a_body_raises_anything_but_a_problem(path, kind):
 
 
 @pytest.mark.parametrize("name", AWKWARD["msgpack"])
-def test_no_field_of_a_stream_entry_raises_anything_but_a_malformed_frame(name):
+def test_extreme_value_in_any_stream_entry_field_never_raises_an_unexpected_exception(name):
     value, refused = msgspec.Raw(AWKWARD["msgpack"][name]), 0
     for tag, fields in frames.ENTRY_FIELD_NAMES.items():
         for filler in (None, SESSION, 1):

@@ -234,7 +234,7 @@ async def test_an_integer_that_is_too_long_to_print_is_out_of_range(caller, digi
     assert refused.body["field"] in {"ttl_ms", "body"}
 
 
-async def test_a_call_that_takes_no_query_refuses_one(caller):
+async def test_query_parameter_on_a_route_that_takes_none_is_a_bad_request(caller):
     """A key that somebody puts there would be ignored, and they would believe it was not."""
     refused = await caller.post(ACQUIRE, GOOD, "?wait_ms=5000")
     assert (refused.code, refused.body["field"]) == ("bad_request", "wait_ms")
@@ -342,7 +342,7 @@ async def test_a_body_over_the_limit_is_413_and_the_connection_goes_on(serve, no
     assert (await caller.get("/healthz")).status == 200
 
 
-async def test_a_page_is_no_longer_than_the_configuration_allows(serve, node):
+async def test_listing_page_size_is_capped_by_list_limit_max(serve, node):
     caller = await serve(node, http_limits=HttpLimits(list_limit_max=2))
     assert (await caller.get("/v1/locks", limit=3)).body["field"] == "limit"
     for key in "abc":

@@ -53,7 +53,7 @@ async def test_retries_on_a_stream_succeed_after_the_limits_were_lowered(caller,
     assert (before[1][0], refused[2], refused[3]["field"]) == (numbers.ACQUIRE, 400, "keys")
 
 
-async def test_a_quota_that_is_not_in_the_file_gets_an_unused_metric_label(caller, node):
+async def test_quota_added_at_runtime_gets_a_metric_label_that_no_other_quota_uses(caller, node):
     caller.server.reconfigure(None, (), {"gold/": "gold", "slow/": "1"})
     await change(node, quotas=(Quota(prefix="gold/", holds=1), Quota(prefix="new/", holds=1)))
     assert caller.server.metrics.quota_labels == {"gold/": "gold", "slow/": "1", "new/": "@2"}

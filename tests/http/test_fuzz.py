@@ -122,7 +122,7 @@ def machine_takes(operation: Any) -> None:
 @fuzz
 @given(name=st.sampled_from(sorted(TO_REQUESTS)), value=structured)
 @example("attempt", {"digest": "d", "recover": True})
-def test_random_structure_as_body_is_accepted_or_refused_without_crash(
+def test_random_structured_body_never_crashes_decoder_or_state_machine(
     name: str, value: Any
 ) -> None:
     for msgpack in (False, True):
@@ -184,7 +184,7 @@ def test_mutated_valid_body_never_crashes_decoder(msgpack: bool, seed: int, edit
 
 @fuzz
 @given(raw=st.one_of(text, st.text("key=&%+;0123456789abcdefABCDEF\ud800", max_size=60)))
-def test_random_query_is_parsed_or_refused_with_400(raw: str) -> None:
+def test_random_query_string_never_causes_an_error_other_than_400(raw: str) -> None:
     for read in (
         queries.parse_locks_query,
         queries.parse_token_check_query,

@@ -160,7 +160,7 @@ async def test_apply_makes_the_cluster_match_its_file(
         ([Refused("conflict", "changed")], 1, "refused"),
     ],
 )
-async def test_a_refusal_after_an_unknown_outcome_is_still_unknown(
+async def test_limits_set_reports_unknown_outcome_even_if_its_retry_is_refused(
     serve: Any, node: Any, answers: list[Any], exit_code: int, outcome: str
 ) -> None:
     node.answers += answers
@@ -170,7 +170,9 @@ async def test_a_refusal_after_an_unknown_outcome_is_still_unknown(
     assert ("the outcome is unknown" in result.stderr) == (outcome == "unknown")
 
 
-async def test_outdated_node_is_skipped_or_reported_as_too_old(caller: Any, old_node: str) -> None:
+async def test_limits_command_skips_outdated_node_and_fails_if_there_is_no_other(
+    caller: Any, old_node: str
+) -> None:
     for words in (["limits"], ["limits", "set", "done_max=7", "--yes"]):
         result = await run(old_node, *words)
         assert result.exit_code == 1

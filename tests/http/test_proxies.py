@@ -60,7 +60,9 @@ async def acquire(http, key: str, **fields) -> tuple[int, bytes]:
         return response.status, await response.read()
 
 
-async def test_streams_waits_and_refusals_pass_unchanged(start_proxy, caller, node):
+async def test_proxy_forwards_streams_waiting_acquires_and_error_responses_unchanged(
+    start_proxy, caller, node
+):
     async with start_proxy(*[caller.port] * 3) as http:
         async with http.ws_connect(stream_wire.STREAM_PATH) as socket:
             greeting = msgspec.msgpack.decode(await socket.receive_bytes())

@@ -15,7 +15,7 @@ acquires = pytest.mark.parametrize("waits", [False, True], ids=["immediate", "wa
 @transports
 @acquires
 @pytest.mark.parametrize("call", [sweeps.lock, sweeps.acquire_lock, sweeps.once])
-def test_a_cancellation_at_any_step_strands_no_lock(
+def test_cancellation_at_any_step_leaks_no_lock(
     call: sweeps.Call, waits: bool, stream: bool
 ) -> None:
     assert not run_stepped(sweeps.sweep_client(call, "cancel", stream=stream, waits=waits))
@@ -25,7 +25,7 @@ def test_a_cancellation_at_any_step_strands_no_lock(
 @transports
 @acquires
 @pytest.mark.parametrize("fault", ["disconnect", "both"])
-def test_a_disconnect_at_any_step_strands_no_lock(
+def test_disconnect_at_any_step_leaks_no_lock(
     fault: sweeps.Fault, waits: bool, stream: bool
 ) -> None:
     """A caller that stays gets its grant; the request of one that is cancelled too is withdrawn over a new connection."""
@@ -35,7 +35,7 @@ def test_a_disconnect_at_any_step_strands_no_lock(
 
 @pytest.mark.slow
 @transports
-def test_a_cancellation_while_the_client_connects_strands_no_lock(stream: bool) -> None:
+def test_cancellation_while_the_client_connects_leaks_no_lock(stream: bool) -> None:
     sweep = sweeps.sweep_client(
         sweeps.lock, "cancel", stream=stream, waits=False, setting="new client"
     )
@@ -44,7 +44,7 @@ def test_a_cancellation_while_the_client_connects_strands_no_lock(stream: bool) 
 
 @pytest.mark.slow
 @acquires
-def test_a_cancellation_while_two_nodes_have_the_request_strands_no_lock(waits: bool) -> None:
+def test_cancellation_while_two_nodes_have_the_request_leaks_no_lock(waits: bool) -> None:
     sweep = sweeps.sweep_client(
         sweeps.lock, "cancel", stream=True, waits=waits, setting="mute node"
     )
@@ -59,7 +59,7 @@ def test_the_node_withdraws_the_waiter_of_a_client_that_vanished_at_any_step(str
 
 @pytest.mark.parametrize("node", [LEADER, FOLLOWER])
 @pytest.mark.parametrize(("version", "waits"), [("1.1", False), ("1.0", False), ("1.1", True)])
-def test_the_node_releases_the_grant_of_a_plain_caller_that_left_at_any_step(
+def test_node_releases_the_grant_of_an_http_caller_that_disconnects_at_any_step(
     version: str, node: str, waits: bool
 ) -> None:
     assert not run_stepped(sweeps.sweep_plain_caller(node=node, waits=waits, version=version))

@@ -22,15 +22,15 @@ pytestmark = sweeps.IGNORE_ABANDONED_OBJECTS
         pytest.param(sweeps.once_task, False, id="OnceTask"),
     ],
 )
-def test_an_interrupt_at_any_step_strands_no_lock(call: sweeps.Call, waits: bool) -> None:
+def test_interrupt_at_any_step_leaks_no_lock(call: sweeps.Call, waits: bool) -> None:
     assert sweeps.sweep_blocking(call, waits=waits) == []
 
 
 @pytest.mark.slow
-def test_an_interrupt_over_plain_http_strands_no_lock() -> None:
+def test_interrupt_over_plain_http_leaks_no_lock() -> None:
     assert sweeps.sweep_blocking(sweeps.lock, waits=False, stream=False) == []
 
 
 @pytest.mark.slow
-def test_an_interrupt_in_the_first_call_of_a_thread_strands_no_lock() -> None:
+def test_interrupt_in_the_first_call_of_a_thread_leaks_no_lock() -> None:
     assert sweeps.sweep_blocking(sweeps.lock, waits=False, new_threads=True) == []

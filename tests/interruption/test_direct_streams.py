@@ -132,7 +132,7 @@ def on_loop(hf, function):
     assert done.wait(PATIENCE_SECONDS)
 
 
-def test_a_healthy_cycle_never_crosses_to_the_event_loop(hf, loop_calls):
+def test_uncontended_acquire_and_release_bypass_the_event_loop(hf, loop_calls):
     @hf.once("once/{number}", lock="customer")
     def pay(number: int) -> int:
         return number
@@ -173,7 +173,7 @@ def test_direct_stream_and_event_loop_give_same_results(cluster, hf, other):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("call", [cycle, manual_cycle, completing_cycle])
-def test_an_interrupt_at_any_step_strands_nothing(hf, other, call):
+def test_keyboard_interrupt_at_any_step_leaks_no_lock_or_client_state(hf, other, call):
     def interrupt(_):
         raise KeyboardInterrupt
 
@@ -231,7 +231,9 @@ def test_a_signal_handler_can_lock_at_any_step(cluster, hf):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("change", ["end", "retire"])
-def test_a_session_that_changes_at_any_step_leaves_no_false_hold(cluster, hf, change):
+def test_session_ending_at_any_step_never_leaves_a_valid_grant_without_its_lock(
+    cluster, hf, change
+):
     sessions = hf._thread.core.sessions
 
     def disturb(_):
@@ -256,7 +258,7 @@ def test_a_session_that_changes_at_any_step_leaves_no_false_hold(cluster, hf, ch
 
 
 @pytest.mark.slow
-def test_once_runs_one_body_if_the_session_ends_at_any_step(hf, other):
+def test_once_runs_its_body_at_most_once_if_the_session_ends_at_any_step(hf, other):
     bodies = []
 
     def charging(client):
@@ -314,7 +316,9 @@ def test_lost_response_is_retried_without_duplicate_grant(
     assert [each.kind for each in other.history("k")].count("granted") == 1 + (call is cycle)
 
 
-def test_a_silent_stream_is_given_up_and_its_waiter_is_served(cluster, monkeypatch, loop_calls):
+def test_waiter_falls_back_to_event_loop_and_gets_lock_when_direct_stream_is_silent(
+    cluster, monkeypatch, loop_calls
+):
     monkeypatch.setattr(thread_streams, "HEDGE_DELAY_SECONDS", 0.05)
     with connect(cluster) as hf, ThreadPoolExecutor(1) as pool:
         cycle(hf, "warm")

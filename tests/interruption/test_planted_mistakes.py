@@ -21,7 +21,9 @@ def do_nothing(*_: object) -> None:
     pass
 
 
-def test_sweep_detects_suspension_between_grant_and_caller(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cancellation_sweep_detects_extra_await_before_grant_is_returned(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     acquire = Acquirer.acquire
 
     async def acquire_and_yield(*args: Any, **options: Any) -> object:
@@ -34,7 +36,9 @@ def test_sweep_detects_suspension_between_grant_and_caller(monkeypatch: pytest.M
     assert len(run_stepped(sweep)) == 1
 
 
-def test_sweep_detects_request_that_is_not_withdrawn(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cancellation_sweep_detects_request_that_is_not_withdrawn(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(Session, "clean_up", do_nothing)
     assert run_stepped(
         async_sweeps.sweep_client(async_sweeps.once, "both", stream=True, waits=True)
@@ -42,7 +46,7 @@ def test_sweep_detects_request_that_is_not_withdrawn(monkeypatch: pytest.MonkeyP
 
 
 @blocking_sweeps.IGNORE_ABANDONED_OBJECTS
-def test_sweep_detects_call_between_grant_and_blocking_caller(
+def test_interrupt_sweep_detects_extra_function_call_before_grant_is_returned(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     enter = BlockingLock.__enter__
@@ -66,7 +70,9 @@ def test_sweep_detects_grant_kept_for_disconnected_caller(monkeypatch: pytest.Mo
     assert run_stepped(async_sweeps.sweep_plain_caller(node=FOLLOWER, waits=False, version="1.1"))
 
 
-def test_sweep_detects_grant_never_read_by_its_handler(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_disconnect_sweep_detects_grant_that_the_http_handler_never_read(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(FutureSubmission, "delivered_outcome", None)
     assert run_stepped(async_sweeps.sweep_plain_caller(node=FOLLOWER, waits=False, version="1.0"))
 

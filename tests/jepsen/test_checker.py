@@ -239,7 +239,7 @@ def test_checker_rejects_grant_before_result_retention_ends() -> None:
         assert answer(history) == expected
 
 
-def test_unacknowledged_completion_may_explain_later_refusal() -> None:
+def test_checker_accepts_already_done_response_caused_by_an_unacknowledged_completion() -> None:
     """It explains a refusal that names it, from its call on and not before; and a grant, if it never happened."""
     history = [acquire("a", 0, 1, 1), completed("a", 2, 3, 1, 9), already_done(5, 6, 1)]
     history[1].result, history[1].returned = "unknown", None
@@ -250,7 +250,7 @@ def test_unacknowledged_completion_may_explain_later_refusal() -> None:
     assert answer(History(history, list(LONG))) == "illegal"
 
 
-def test_an_unacknowledged_grant_may_be_seen_by_others() -> None:
+def test_checker_accepts_other_clients_observing_an_unacknowledged_grant() -> None:
     """An acquire whose answer was lost explains a refusal, from its call on and not before."""
     assert answer(History([acquire("a", 0, None), held(5, 6, 9, "a")])) == "ok"
     assert answer(History([acquire("a", 7, None), held(5, 6, 9, "a")])) == "illegal"

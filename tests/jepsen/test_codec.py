@@ -21,7 +21,7 @@ def test_corrupted_frame_is_rejected_and_intact_frame_is_accepted(
     assert codec.round_trip_corrupted(kind, content, Rng(1)) == content
 
 
-def test_frame_corruption_shortens_extends_and_reorders_bytes() -> None:
+def test_frame_corruptor_produces_shorter_longer_and_reordered_frames() -> None:
     """Frames come out shorter, longer, and of the same length with other bytes; none comes out whole."""
     frame = bytes(range(100))
     found = [codec.corrupt_frame(frame, Rng(seed)) for seed in range(200)]

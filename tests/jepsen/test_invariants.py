@@ -92,7 +92,7 @@ def disk_with(*terms: int) -> Any:
     return SimpleNamespace(engine=SimpleNamespace(journal=journal, store=None))
 
 
-def test_conflicting_longer_log_does_not_count_toward_durable_quorum() -> None:
+def test_durability_check_does_not_count_a_longer_log_with_a_conflicting_entry_as_a_copy() -> None:
     """Two disks that go on behind the entry count only if that entry is the committed one."""
     seen = watch()
     seen.servers = {"n1": disk_with(1, 2), "n2": disk_with(1, 1, 3), "n3": disk_with(1)}
@@ -104,7 +104,7 @@ def test_conflicting_longer_log_does_not_count_toward_durable_quorum() -> None:
     assert seen.violations == []
 
 
-def test_lost_disk_counts_toward_quorum_until_replacement_is_admitted() -> None:
+def test_durability_check_counts_a_lost_disk_until_its_replacement_is_admitted() -> None:
     """Its acknowledgement was true, and may be on its way to the leader still; once the leader knows better, it is not counted."""
     seen = watch()
     seen.servers = {"n1": disk_with(1, 2), "n2": disk_with(), "n3": disk_with(1)}
@@ -150,7 +150,7 @@ def test_harness_does_not_fsync_on_behalf_of_product(monkeypatch: pytest.MonkeyP
     ("first_voters", "violations"),
     [({"n1", "n2", "n3"}, []), ({"n1", "n3"}, ["n1 leads term 2 with 1 votes of 2"])],
 )
-def test_election_quorum_is_checked_at_election_but_not_at_resumption(
+def test_vote_quorum_is_checked_when_a_leader_is_elected_but_not_when_it_resumes_its_term(
     first_voters: set[str], violations: list[str]
 ) -> None:
     """n2 votes for n1 and is removed. Then n1 steps down, and resumes its term."""

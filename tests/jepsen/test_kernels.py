@@ -32,20 +32,22 @@ def _silence_engine_log(caplog):
 
 @pytest.mark.slow
 @pytest.mark.timeout(max(300, 2 * EXAMPLES))
-def test_random_faults_break_no_invariant_and_meet_every_rare_situation():
+def test_random_faults_violate_no_invariant_and_reach_every_coverage_target():
     situations = explore(EXAMPLES)
     assert [each.name for each in Situation if not situations[each]] == []
 
 
 @pytest.mark.parametrize("nodes", [3, 5])
 @pytest.mark.parametrize("experiment", liveness.EXPERIMENTS, ids=lambda each: each.__name__)
-def test_calm_cluster_handles_one_fault_in_time_and_regains_its_timeouts(experiment, nodes):
+def test_healthy_cluster_recovers_from_a_single_fault_in_time_and_resets_its_timeouts(
+    experiment, nodes
+):
     cluster = KernelCluster(Settings(nodes=nodes))
     experiment(cluster, liveness.converge(cluster))
     liveness.calm_down(cluster)
 
 
-def test_leader_refuses_rolled_back_follower_that_brings_no_evidence():
+def test_leader_rejects_a_follower_restored_from_an_outdated_copy_of_its_storage():
     cluster = KernelCluster(Settings())
     leader = liveness.converge(cluster)
     follower = next(each for each in cluster.members if each is not leader)
@@ -111,7 +113,9 @@ def find_failing_steps(rule, **options):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("rule", "mistake"), MISTAKES.values(), ids=MISTAKES)
-def test_planted_mistake_is_shrunk_to_a_program_that_fails_only_with_it(monkeypatch, rule, mistake):
+def test_injected_bug_is_shrunk_to_a_short_reproducer_that_passes_without_the_bug(
+    monkeypatch, rule, mistake
+):
     with monkeypatch.context() as planted:
         plant(planted, *mistake)
         program = "\n".join(find_failing_steps(rule, steps_max=4))

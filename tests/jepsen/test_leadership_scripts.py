@@ -33,7 +33,7 @@ def run_scripts(kinds, fault_seconds):
     return run(1, run_options=options, fault_seconds=fault_seconds)
 
 
-def test_every_leadership_script_runs_and_passes_on_product():
+def test_unmodified_cluster_passes_every_scripted_leadership_fault():
     kinds = (*schedule.LEADERSHIP_SCRIPTS, *schedule.SLOW_DISK_SCRIPTS)
     result = run_scripts(kinds, 30.0)
     assert (result.verdict, result.reasons) == ("valid", [])
@@ -41,7 +41,7 @@ def test_every_leadership_script_runs_and_passes_on_product():
 
 
 @pytest.mark.parametrize("mutant", SCENARIO_MUTANTS, ids=lambda each: each.name)
-def test_script_detects_matching_scoreboard_mutant(mutant):
+def test_each_scripted_leadership_fault_detects_the_mutant_it_targets(mutant):
     kind, symptom = MUTANT_SCRIPTS[mutant.name]
     with mock.patch.object(mutant.owner, mutant.attribute, mutant.value):
         result = run_scripts((kind,), 4.0)
@@ -58,7 +58,9 @@ def test_script_detects_matching_scoreboard_mutant(mutant):
         (OrphanCleaner, "withdraw_waiters_of_lost_peers", None, "lost-followers", "still waits"),
     ],
 )
-def test_checkers_report_method_replaced_by_constant(owner, method, result, kind, symptom):
+def test_checkers_report_a_violation_when_a_raft_method_is_stubbed_to_return_a_constant(
+    owner, method, result, kind, symptom
+):
     with mock.patch.object(owner, method, return_value=result):
         reasons = run_scripts((kind,), 6.0).reasons
     assert any(symptom in reason for reason in reasons), reasons

@@ -84,12 +84,12 @@ def test_ledger_checker_ignores_refused_writes() -> None:
     assert checker.check(history, writes, {"p1"}) == []
 
 
-def test_a_settled_payment_must_have_been_captured() -> None:
+def test_checker_reports_a_payment_that_was_acked_but_never_captured() -> None:
     """A message that was taken off the queue for nothing is money that nobody collects."""
     assert checker.check(History(), [], {"p1"}) == ["payment p1 was settled and never captured"]
 
 
-def test_unsettled_message_is_redelivered() -> None:
+def test_unacknowledged_message_is_redelivered() -> None:
     """The queue delivers at least once: after its time the same message is delivered to the next who asks."""
     messages = MessageQueue(("k",), Rng(1, "messages"), redelivery_ns=10)
     first = messages.take(0)

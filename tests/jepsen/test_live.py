@@ -298,7 +298,7 @@ async def test_stopped_client_sends_no_unrecorded_requests(tmp_path, new_cluster
     assert (tmp_path / "clients.log").read_text() == ""
 
 
-def test_live_mutant_requires_fault_that_can_expose_it() -> None:
+def test_mutant_is_allowed_in_a_live_run_only_with_a_fault_that_can_expose_it() -> None:
     """A node would not be changed by it, or nobody would see, and the run would be valid for that reason."""
     assert mutant.is_available("fast-time", ["kill"])
     assert not mutant.is_available("sync-does-nothing", ["power"])

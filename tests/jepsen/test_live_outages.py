@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 BOUND_SECONDS = 60.0
 
 
-def test_each_outage_is_planned_once_and_outlasts_the_default_lease() -> None:
+def test_plan_includes_each_outage_once_and_each_lasts_longer_than_the_default_lease() -> None:
     faults = live_schedule.draw_outages(
         Rng(1), seconds=60.0, kinds=live_schedule.parse_kinds(["outages", "kill"])
     )
@@ -37,7 +37,7 @@ def test_each_outage_is_planned_once_and_outlasts_the_default_lease() -> None:
     assert all(fault.duration > holdfast.client.TTL_SECONDS * SECOND for fault in faults)
 
 
-async def test_a_hung_disk_holds_a_sync_until_it_recovers(tmp_path: Path) -> None:
+async def test_hung_disk_fault_blocks_fdatasync_until_the_fault_is_lifted(tmp_path: Path) -> None:
     """Where the kernel cannot do it, the outages that need it are left out with the reason."""
     if (reason := slow_disk.unavailable_reason()) is not None:
         assert outages.unsupported_faults() == dict.fromkeys(live_schedule.DISK_OUTAGES, reason)

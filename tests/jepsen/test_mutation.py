@@ -75,7 +75,7 @@ class C:
     assert swaps("two", "a") == 1
 
 
-def test_negative_sentinel_mutates_only_to_zero_unlike_index() -> None:
+def test_mutator_changes_a_returned_minus_one_only_to_zero_but_shifts_an_index_both_ways() -> None:
     """Another one says the same; a position is something else."""
     assert texts("def f():\n    return -1\n") == {"return (0)"}
     assert texts("def f(a):\n    return a[-1]\n") == {"return a[-(2)]", "return a[-(0)]"}
@@ -87,7 +87,7 @@ def test_mutator_skips_large_named_constants() -> None:
     assert texts("FIRST = 1\n") == {"FIRST = (2)", "FIRST = (0)"}
 
 
-def test_mutations_all_alter_source_and_mostly_compile() -> None:
+def test_every_mutation_changes_the_source_and_over_90_percent_compile() -> None:
     """Of one file, all of them: the rest of it stays as it is, and nearly all can be compiled."""
     path = "client/holdfast/table/repeats.py"
     source = targets.read_sources()[path]
@@ -120,7 +120,7 @@ def f_with(switches: Switches, *wanted: str) -> tuple[Any, dict[str, int]]:
     return known["f"], {after: number for number, after in enumerate(wanted, 1)}
 
 
-def test_mutant_is_marked_reached_when_behavior_first_differs() -> None:
+def test_mutant_is_marked_as_reached_only_when_it_could_first_change_behavior() -> None:
     """A comparison not before both forms differ; a statement when it is reached; a name where it is used."""
     switches, met = Switches(), []
     switches.on_reached = lambda number: met.append(number) is not None
@@ -191,10 +191,10 @@ def test_mutant_is_isolated_in_child_process() -> None:
 
 @pytest.mark.slow
 @FORKS
-def test_the_quick_tests_run_under_the_mutant() -> None:
+def test_unit_tests_in_the_child_process_import_the_mutated_module_and_fail() -> None:
     """Pytest would import Holdfast from its files by itself: it has a plugin, whose whole package pytest rewrites."""
     path, test = "client/holdfast/table/swept_heap.py", "tests/table/test_swept_heap.py"
-    name = f"{test}::test_each_operation_sweeps_bounded_number_of_stale_items"
+    name = f"{test}::test_each_sweep_examines_a_bounded_number_of_items"
     source = targets.read_sources()[path]
     text = source.replace("heappush(self.items, item)", "raise OSError", 1)
     assert text != source
@@ -217,7 +217,9 @@ def test_crashing_mutant_reports_its_exception() -> None:
 
 @pytest.mark.slow
 @FORKS
-def test_seeds_kill_harmful_mutant_and_pass_equivalent_mutant(tmp_path: Path) -> None:
+def test_simulation_detects_a_harmful_mutant_and_passes_an_equivalent_mutant(
+    tmp_path: Path,
+) -> None:
     """One grants a lock that others hold. The other makes no difference, and its run is a valid one to the end."""
     wanted = {
         "if occupant is not None and (can_share_or_recover_key(occupant, terms)):": "client/holdfast/table/table.py",
@@ -242,7 +244,9 @@ def result(path: str, **found: str) -> MutantResult:
     return MutantResult(path, path, 1, "1", "2", targets.SEVERITY.get(path, 0), judged)
 
 
-def test_mutation_score_ranks_by_risk_and_excludes_equivalent_mutants() -> None:
+def test_mutation_report_sorts_survivors_by_risk_and_omits_equivalent_mutants_from_the_score() -> (
+    None
+):
     """What made no difference is in no percentage."""
     views, table, same = (f"client/holdfast/table/{name}.py" for name in ("views", "table", "same"))
     results = [result(views), result(table), result(same), result("found", tests="a test")]

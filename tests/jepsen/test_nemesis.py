@@ -128,7 +128,7 @@ def test_multi_node_pause_stops_expected_number_of_nodes(kind: str, hit: int) ->
     assert sum(each.actor.is_paused for each in cluster.servers) == hit
 
 
-def test_most_back_to_back_majority_outages_are_skipped() -> None:
+def test_nemesis_skips_most_cluster_wide_pauses_that_are_scheduled_back_to_back() -> None:
     """Of many outages within which nothing is answered most are left out."""
     nemesis, cluster = nemesis_of(*(fault("pause-all", 2 + n, 0.5, draw=n) for n in range(50)))
     cluster.world.run(60 * SECOND)
@@ -165,7 +165,7 @@ def test_pause_of_paused_node_is_not_counted() -> None:
     assert nemesis.fired["pause"] == 1
 
 
-def test_untriggered_failpoint_is_kept_then_expires() -> None:
+def test_untriggered_failpoint_is_not_replaced_by_a_later_one_and_eventually_expires() -> None:
     """Another one is not laid over it; and where nobody ever passes it is taken away."""
     _, cluster = nemesis_of(fault("kill-at-point", 2, 1), fault("kill-at-point", 3, 1))
     cluster.world.run(2 * SECOND)

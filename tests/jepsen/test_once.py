@@ -35,7 +35,7 @@ DOUBT = Evidence(ORDER, [FIRST], {"key"}, None, "in_doubt", [IN_DOUBT])
 REFUSED = Evidence(ORDER, [], {"key"}, None, None, [DECLINED])
 
 
-def test_orders_that_are_done_declined_or_in_doubt_pass() -> None:
+def test_payment_checker_accepts_consistent_done_declined_and_in_doubt_orders() -> None:
     """An order in doubt may have stopped before the provider, before the ledger, or after both."""
     orders = [DONE, REFUSED, DOUBT, replace(DOUBT, movements=[]), replace(DOUBT, booked=900)]
     audit = payments.check(orders)
@@ -65,7 +65,7 @@ def test_orders_that_are_done_declined_or_in_doubt_pass() -> None:
         (REFUSED, {"movements": [FIRST], "booked": 900}, "neither done, declined nor listed"),
     ],
 )
-def test_disagreeing_records_are_reported(
+def test_payment_checker_reports_orders_whose_records_are_inconsistent(
     order: Evidence, changes: dict[str, Any], violation: str
 ) -> None:
     """Each rule of the checker can fail."""
@@ -75,7 +75,7 @@ def test_disagreeing_records_are_reported(
 @pytest.mark.parametrize(
     ("decline", "searches", "repeats"), [(0.0, False, [2]), (0.0, True, []), (1.0, False, [])]
 )
-def test_provider_records_repeat_unless_earlier_attempt_was_declined_or_searched_for(
+def test_fake_provider_flags_a_repeated_charge_unless_the_first_was_declined_or_looked_up(
     decline: float, searches: bool, repeats: list[int]
 ) -> None:
     behaviour = Behaviour(decline=decline, timeout_before=1.0 - decline, timeout_after=0.0)
@@ -91,7 +91,7 @@ def test_provider_records_repeat_unless_earlier_attempt_was_declined_or_searched
     ("key_lifetime", "searches", "uncovered", "violations"),
     [(0, True, 1, 0), (math.inf, True, 0, 0), (0, False, 0, 1)],
 )
-def test_only_charge_arriving_after_empty_recovery_search_is_outside_guarantee(
+def test_checker_excuses_a_double_charge_only_if_it_arrived_after_recovery_found_no_charge(
     key_lifetime: float, searches: bool, uncovered: int, violations: int
 ) -> None:
     """Token 1 reaches the provider after token 2. A remembered key prevents the second charge; a missing search is a violation."""
@@ -105,7 +105,7 @@ def test_only_charge_arriving_after_empty_recovery_search_is_outside_guarantee(
 
 
 @pytest.mark.slow
-def test_the_books_agree_under_worker_provider_and_node_faults() -> None:
+def test_provider_and_ledger_agree_under_worker_provider_and_node_faults() -> None:
     """Seeds run until every kind of fault and every final state has occurred."""
     run_options = RunOptions(workload=ONCE, kinds=("kill-leader", "halves", "slow-client"))
     expected = {
@@ -134,7 +134,7 @@ def test_a_seed_replays_with_the_same_worker_faults() -> None:
 
 
 @pytest.mark.slow
-def test_the_handler_made_of_lock_and_complete_charges_twice(
+def test_checker_reports_a_double_charge_by_a_handler_that_uses_a_plain_lock_instead_of_once(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     """The control fails despite its fence and idempotency key, on a cluster without faults."""

@@ -43,7 +43,9 @@ def grant(
     return Granted(token, token, ("k",), mode, "s", 1000, (before,), horizon)
 
 
-def test_grant_must_report_previous_hold_unless_beyond_horizon() -> None:
+def test_checker_reports_a_grant_that_omits_the_previous_holder_within_the_retained_history() -> (
+    None
+):
     """Also after a restore, whose backup does not know the last holds."""
     pasts = PreviousHoldChecker()
     assert pasts.check_grant(grant(1)) is None
@@ -52,7 +54,7 @@ def test_grant_must_report_previous_hold_unless_beyond_horizon() -> None:
     assert pasts.check_grant(grant(9, 2)) == "token 9 of k does not say that token 5 was before it"
 
 
-def test_any_shared_hold_may_be_reported_as_previous() -> None:
+def test_checker_accepts_any_of_several_shared_holders_as_the_previous_holder() -> None:
     """So the one that ended last may be any of them."""
     pasts = PreviousHoldChecker()
     for token in (1, 2, 3):
@@ -60,7 +62,7 @@ def test_any_shared_hold_may_be_reported_as_previous() -> None:
     assert pasts.check_grant(grant(4, 1)) is None
 
 
-def test_repeated_grant_must_report_same_previous_hold() -> None:
+def test_checker_reports_a_repeated_grant_that_changes_its_previous_holder() -> None:
     """A worker that repeats its request must not be told that nobody was before it."""
     pasts = PreviousHoldChecker()
     assert pasts.check_grant(grant(2, 1)) is None

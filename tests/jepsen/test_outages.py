@@ -81,7 +81,9 @@ def run_faults(faults: tuple[Fault, ...], run_options: RunOptions | None = None)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mutant", SCENARIOS)
-def test_availability_holds_under_outage_and_fails_with_defence_reverted(mutant: str) -> None:
+def test_cluster_stays_available_in_each_outage_but_not_with_the_matching_safeguard_removed(
+    mutant: str,
+) -> None:
     faults, violation = SCENARIOS[mutant]
     shipped = run_faults(faults)
     assert shipped.verdict == "valid", shipped.reasons
@@ -115,7 +117,7 @@ def test_run_without_quorum_grants_nothing_and_is_deterministic() -> None:
         pytest.param(7059, 11.5, (Proxy, "record_tunnel_use"), id="tunnel to a dead node"),
     ],
 )
-def test_late_grant_is_excused_only_by_what_the_checker_observes(
+def test_checker_tolerates_a_late_grant_only_if_it_saw_the_client_use_a_slow_or_dead_node(
     monkeypatch: pytest.MonkeyPatch, seed: int, fault_seconds: float, observation: tuple[type, str]
 ) -> None:
     run_options = RunOptions(scenario="", plan=LATE_GRANT_FAULTS[seed])
@@ -126,7 +128,7 @@ def test_late_grant_is_excused_only_by_what_the_checker_observes(
     assert "got no grant for 1.6 s" in result.reasons[0]
 
 
-def test_plans_cover_every_outage_but_never_combine_proxy_and_move() -> None:
+def test_fault_plans_cover_every_outage_kind_but_never_mix_proxy_faults_with_a_node_move() -> None:
     plans = [draw_outages(Rng(seed), begin=0, end=40 * SECOND) for seed in range(100)]
     drawn = [{each.kind for each in faults} for faults in plans]
     assert set().union(*drawn) == {*schedule.OUTAGE_KINDS, *ORDINARY_OUTAGE_KINDS}

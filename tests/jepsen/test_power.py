@@ -102,7 +102,7 @@ def test_unsynced_write_count_is_visible_outside_process_and_resets_on_restart(
     assert count_unsynced_writes(tmp_path / "n1") == 0
 
 
-def test_a_store_keeps_only_what_was_synced(
+def test_simulated_power_loss_discards_store_files_and_contents_that_were_not_fsynced(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in store_power.SYNC_CALLS:

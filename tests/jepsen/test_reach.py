@@ -18,18 +18,18 @@ from holdfast_jepsen.sim.summary import RunSummary
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_default_seeds_are_valid_and_meet_every_probe(capsys):
+def test_default_seeds_pass_and_hit_every_coverage_probe(capsys):
     code = main(["sim", "--seeds", str(reach.SEEDS_PER_ROUND), "--keep-going"])
     assert code == 0, capsys.readouterr().out
 
 
 @pytest.mark.parametrize("start", [0, 17, 7001])
-def test_any_round_of_consecutive_seeds_runs_every_scenario(start):
+def test_every_scenario_is_selected_within_a_full_cycle_of_seeds_from_any_start(start):
     chosen = {reach.choose_scenario(seed) for seed in range(start, start + reach.SEEDS_PER_ROUND)}
     assert chosen == {"", *reach.SCENARIOS}
 
 
-def test_probe_counts_calls_that_meet_both_conditions_and_is_removed_afterwards():
+def test_coverage_probe_counts_only_matching_calls_and_restores_the_method_afterwards():
     class Divider:
         def halve(self, number):
             return number // 2
@@ -48,7 +48,9 @@ def test_probe_counts_calls_that_meet_both_conditions_and_is_removed_afterwards(
 @pytest.mark.parametrize(
     ("seeds", "missing", "verdict"), [(30, 0, "valid"), (30, 1, "unknown"), (29, 1, "valid")]
 )
-def test_full_round_that_misses_a_situation_is_unknown(seeds, missing, verdict):
+def test_verdict_is_unknown_if_a_full_cycle_of_seeds_misses_a_coverage_probe(
+    seeds, missing, verdict
+):
     situations = Counter(probe.situation for probe in reach.PROBES[missing:])
     valid = RunResult(0, "valid", [], "queue", 3, 1.0, 1, 1, Counter(), [], "", History())
     summary = RunSummary()
@@ -59,7 +61,7 @@ def test_full_round_that_misses_a_situation_is_unknown(seeds, missing, verdict):
     assert (complaint in summary.format_lines(1.0)) == (verdict == "unknown")
 
 
-def test_mutant_joins_the_seeds_scenario_unless_it_selects_its_own_run():
+def test_mutant_runs_in_the_scenario_chosen_by_the_seed_unless_it_specifies_its_own_faults():
     mutant = RunOptions(settings=lambda settings: f"{settings}, mutated", only=(1,))
     assert mutant.is_left_to_seed
     assert not replace(mutant, kinds=("kill",)).is_left_to_seed

@@ -74,7 +74,9 @@ NOT_HELD = (409, {"code": "not_held", "detail": ""})
 
 
 @pytest.mark.parametrize(("later", "reports"), [(HELD, 1), (NOT_SENT, 0), (SILENCE, 0)])
-async def test_only_answered_retries_count_as_redundant(later: Any, reports: int) -> None:
+async def test_excessive_retries_are_reported_only_if_the_retries_received_responses(
+    later: Any, reports: int
+) -> None:
     """A stalled client can miss its answer, and then try many dead nodes."""
     history = History()
     recorder = made(history, Script(HELD, *[later] * 6))
@@ -102,7 +104,9 @@ async def test_indefinite_response_leaves_operation_unknown(told: tuple[Any, ...
     assert (operation.result, operation.returned) == ("pending", None)
 
 
-async def test_refusal_after_timeout_is_definite_only_if_stored_for_request_id() -> None:
+async def test_refusal_after_a_timeout_is_recorded_as_unknown_unless_it_is_the_stored_outcome() -> (
+    None
+):
     """`held` is the outcome of the request itself. A limit may have been reached after the first attempt was granted and ended."""
     held = await recorded(ACQUIRE, ACQUIRING, SILENCE, HELD)
     assert (held.result, held.holders) == ("held", (ObservedHolder(5, "s"),))
@@ -111,7 +115,9 @@ async def test_refusal_after_timeout_is_definite_only_if_stored_for_request_id()
     assert (await recorded(ACQUIRE, ACQUIRING, BUSY, LIMIT)).result == "refused"
 
 
-async def test_not_held_after_timed_out_release_is_recorded_as_unknown() -> None:
+async def test_release_is_recorded_as_unknown_if_it_times_out_and_its_retry_returns_not_held() -> (
+    None
+):
     """Only without such an attempt does `not_held` say that the hold had ended."""
     assert (await recorded(RELEASE, RELEASING, NOT_HELD)).result == "not_held"
     assert (await recorded(RELEASE, RELEASING, SILENCE, NOT_HELD)).result == "unknown"
@@ -222,6 +228,6 @@ async def test_premature_session_expiry_is_detected() -> None:
     assert ordering.check_session_lifetimes(history) == []
 
 
-def test_a_workload_that_does_not_exist_is_refused_by_name() -> None:
+def test_unknown_workload_name_raises_value_error_listing_the_valid_names() -> None:
     with pytest.raises(ValueError, match="no workload 'hot-kex'; there are hot-key, many-keys"):
         make("hot-kex", Rng(1))

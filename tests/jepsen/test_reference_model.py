@@ -43,21 +43,23 @@ def log() -> Log:
     return Log()
 
 
-def test_referee_accepts_correct_lock_table(log: Log) -> None:
+def test_model_comparison_accepts_a_correct_lock_table(log: Log) -> None:
     for number in range(1, 20):
         held = log.apply(Acquire(("k",), f"session-{number}", 1_000))
         assert log.judge(*held) == []
         assert log.judge(*log.apply(Release(f"session-{number}", number))) == []
 
 
-def test_referee_reports_response_differing_from_model(log: Log) -> None:
+def test_model_comparison_reports_a_response_that_differs_from_the_model(log: Log) -> None:
     payload, outcomes = log.apply(Acquire(("k",), "session", 1_000))
     lied: Answers = [(origin, Refused("held", "")) for origin, _ in outcomes]  # type: ignore[arg-type]
     (wrong,) = log.judge(payload, lied)
     assert "is answered with" in wrong
 
 
-def test_referee_reports_response_differing_between_replicas(log: Log) -> None:
+def test_model_comparison_reports_replicas_that_respond_differently_to_the_same_entry(
+    log: Log,
+) -> None:
     payload, outcomes = log.apply(Acquire(("k",), "session", 1_000))
     assert log.judge(payload, outcomes) == []
     assert log.judge(payload, list(outcomes)) == []
@@ -65,7 +67,7 @@ def test_referee_reports_response_differing_between_replicas(log: Log) -> None:
     assert "other outcomes here" in wrong
 
 
-def test_referee_reports_table_state_differing_from_model(log: Log) -> None:
+def test_model_comparison_reports_lock_table_state_that_differs_from_the_model(log: Log) -> None:
     for number in range(1, 8):
         assert log.judge(*log.apply(Acquire((f"k{number}",), f"session-{number}", 1_000))) == []
     answered = log.apply(Acquire(("k",), "session", 1_000))

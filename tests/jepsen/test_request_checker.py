@@ -56,14 +56,16 @@ class Script:
     ("failure", "violation"),
     [(NotSent("down"), ""), (NoResponse("reset"), "may have taken effect")],
 )
-def test_definite_error_is_reported_only_after_an_attempt_in_doubt(error, failure, violation):
+def test_checker_flags_a_definite_error_only_if_an_attempt_may_have_taken_effect(
+    error, failure, violation
+):
     script = Script()
     script.acquire(0.0)(failure)
     script.checker.end_lock_call("1", error)
     script.assert_reports(violation)
 
 
-def test_attempt_that_arrived_is_reported_if_the_transport_says_not_sent():
+def test_checker_flags_a_request_that_reached_a_node_but_was_reported_as_not_sent():
     script = Script()
     finish = script.acquire(0.0)
     script.checker.record_admission("n1", Acquire(keys=("k",), session="s", request_id=1))
@@ -72,7 +74,9 @@ def test_attempt_that_arrived_is_reported_if_the_transport_says_not_sent():
 
 
 @pytest.mark.parametrize(("code", "violation"), [(None, ""), ("no_leader", "not acknowledged")])
-def test_returned_call_is_reported_if_its_completion_was_refused(code, violation):
+def test_checker_flags_a_call_that_returns_success_although_its_complete_request_failed(
+    code, violation
+):
     script = Script()
     script.grant(script.acquire(0.0))
     script.send(0.1, COMPLETE("s", 7, "result", 1_000))(Response({}, 0.1, N1, code))
@@ -80,7 +84,7 @@ def test_returned_call_is_reported_if_its_completion_was_refused(code, violation
     script.assert_reports(violation)
 
 
-def test_grant_is_reported_if_its_token_was_released_before_it_arrived():
+def test_checker_flags_a_client_that_releases_a_token_before_receiving_its_grant():
     script = Script()
     finish = script.acquire(0.0)
     script.send(0.1, RELEASE(7, "s"))
@@ -89,7 +93,9 @@ def test_grant_is_reported_if_its_token_was_released_before_it_arrived():
 
 
 @pytest.mark.parametrize(("waited", "violation"), [(3.0, ""), (0.4, "attempt still open")])
-def test_unknown_outcome_is_reported_if_an_open_attempt_was_not_awaited(waited, violation):
+def test_checker_flags_a_client_that_raises_unknown_outcome_without_awaiting_a_pending_request(
+    waited, violation
+):
     script = Script()
     script.acquire(0.0)
     script.now = waited
@@ -101,7 +107,9 @@ def test_unknown_outcome_is_reported_if_an_open_attempt_was_not_awaited(waited, 
     ("delay", "endpoint", "violation"),
     [(0.35, N2, ""), (0.35, N1, "silent node"), (0.1, N2, "only 0.100"), (1.0, N2, "not hedged")],
 )
-def test_hedge_is_reported_if_early_late_or_to_the_same_node(delay, endpoint, violation):
+def test_checker_flags_a_hedged_request_sent_too_early_too_late_or_to_the_same_node(
+    delay, endpoint, violation
+):
     script = Script()
     script.acquire(0.0)
     script.acquire(delay, endpoint)
@@ -109,7 +117,9 @@ def test_hedge_is_reported_if_early_late_or_to_the_same_node(delay, endpoint, vi
 
 
 @pytest.mark.parametrize(("cancels", "violation"), [(True, ""), (False, "not cancelled")])
-def test_abandoned_acquire_is_reported_unless_cancelled(cancels, violation):
+def test_checker_flags_an_acquire_that_the_client_abandons_without_cancelling_it(
+    cancels, violation
+):
     script = Script()
     script.acquire(0.0)(NoResponse("reset"))
     script.checker.end_lock_call("1", asyncio.CancelledError())
@@ -120,7 +130,9 @@ def test_abandoned_acquire_is_reported_unless_cancelled(cancels, violation):
 
 
 @pytest.mark.parametrize(("code", "violation"), [("held", ""), ("unknown_outcome", "was settled")])
-def test_settled_request_is_reported_if_its_outcome_is_unknown(code, violation):
+def test_checker_flags_a_client_that_acknowledges_a_request_whose_outcome_is_unknown(
+    code, violation
+):
     script = Script()
     script.acquire(0.0)(Response({}, 0.0, N1, code))
     script.acquire(1.0, number=2, settled=1)
@@ -131,7 +143,9 @@ def test_settled_request_is_reported_if_its_outcome_is_unknown(code, violation):
     ("deadline", "renewed_at", "violation"),
     [(8.9, 3.0, ""), (8.99, 3.0, "longer than"), (8.9, 4.0, "1.00 s late")],
 )
-def test_lease_is_reported_without_drift_margin_or_if_renewed_late(deadline, renewed_at, violation):
+def test_checker_flags_a_lease_that_lacks_a_clock_drift_margin_or_is_renewed_late(
+    deadline, renewed_at, violation
+):
     script = Script()
     script.lease.deadline = deadline
     script.send(renewed_at, RENEW("s"))
@@ -156,7 +170,9 @@ def test_hedged_run_is_valid_and_deterministic():
         ("direct-lease-from-receipt", 1, "is trusted for"),
     ],
 )
-def test_first_seed_of_a_client_scenario_finds_mutant(mutant, fault_seconds, violation):
+def test_simulation_detects_each_client_mutant_with_the_first_seed(
+    mutant, fault_seconds, violation
+):
     result = run(0, run_options=BY_NAME[mutant].run_options(), fault_seconds=fault_seconds)
     assert result.verdict == "invalid"
     assert violation in result.reasons[0]

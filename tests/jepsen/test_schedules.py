@@ -34,7 +34,7 @@ SCHEDULES = st.lists(FAULTS, max_size=12).map(lambda faults: sorted(faults, key=
 
 @pytest.mark.slow
 @pytest.mark.parametrize("path", sorted(CORPUS.glob("*.json")), ids=lambda path: path.stem)
-def test_regression_corpus_runs_are_not_invalid(path: Path) -> None:
+def test_saved_regression_schedules_cause_no_violation(path: Path) -> None:
     """What was found once, and mended, stays mended."""
     outcome = corpus.read(path).run()
     assert outcome.verdict != "invalid", outcome.reasons

@@ -59,7 +59,7 @@ def test_every_audit_deviation_and_guarantee_has_mutant() -> None:
 @pytest.mark.parametrize(
     "test", sorted({each.test for each in UNIT_TESTED_MUTANTS} | set(STOCK_FAILURE_TESTS.values()))
 )
-def test_the_tests_that_the_scoreboard_runs_exist(test: str) -> None:
+def test_every_test_referenced_by_the_mutant_scoreboard_exists(test: str) -> None:
     """A test that was renamed must not be taken for one that fails."""
     path, *names = test.split("::")
     text = (ROOT / path).read_text(encoding="utf-8")
@@ -104,7 +104,7 @@ def test_unknown_mutant_name_exits_2(capsys: pytest.CaptureFixture[str]) -> None
 
 
 @pytest.mark.slow
-def test_targeted_test_fails_only_with_its_mutant() -> None:
+def test_unit_test_assigned_to_a_mutant_fails_with_the_mutant_and_passes_without_it() -> None:
     """One of the quick ones: it passes without the mutant, and fails with it."""
     mutant = unit_tested_mutants.by_name()["one-by-one"]
     assert unit_tested_mutants.is_killed(mutant)

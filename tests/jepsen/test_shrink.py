@@ -36,7 +36,7 @@ def test_shrinker_removes_faults_irrelevant_to_violation(monkeypatch: pytest.Mon
 
 
 @pytest.mark.slow
-def test_only_option_replays_subset_of_faults() -> None:
+def test_replay_restricted_to_selected_faults_keeps_them_unchanged_and_drops_the_rest() -> None:
     """`only` keeps the faults as the seed drew them, each with its time and its own draw, and makes no others."""
     paused = RunOptions(kinds=("pause",))
     whole = run(11, run_options=paused, fault_seconds=3.0).plan

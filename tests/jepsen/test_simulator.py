@@ -88,7 +88,7 @@ def test_fault_plan_is_deterministic_sorted_and_within_bounds() -> None:
     assert all(10 <= f.at < SECOND * 20 and f.kind in schedule.KINDS for f in faults)
 
 
-def test_paused_actor_runs_callbacks_late_and_killed_actor_never() -> None:
+def test_callbacks_are_delayed_while_an_actor_is_paused_and_dropped_after_it_is_killed() -> None:
     """What is due during a pause happens afterwards, in order; what is due after a kill does not happen."""
     world = World()
     actor = Actor(world, "a", clock=lambda: world.now, rate=1.0)
@@ -164,7 +164,7 @@ def test_replay_prints_plan_hash_and_verdict_and_writes_trace(
     assert '"type": "operation"' in (tmp_path / "history.jsonl").read_text()
 
 
-def test_an_unfinished_operation_is_unknown() -> None:
+def test_operation_still_pending_at_the_end_of_a_run_is_recorded_as_unknown() -> None:
     """What is on its way when the run ends may have taken effect."""
     from holdfast_jepsen.history import Operation
 

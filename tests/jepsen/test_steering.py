@@ -19,7 +19,7 @@ SYMPTOMS = {
 }
 
 
-def test_steered_seeds_reach_every_rare_raft_scenario() -> None:
+def test_runs_with_scripted_faults_reach_every_rare_raft_scenario_within_three_seeds() -> None:
     """A script counts only when the nodes' logs show its situation. One seed is usually enough."""
     run_options = RunOptions(
         steered_share=1.0, size=3, pace=20, workload="hot-key", model_checked_share=0.0
@@ -35,7 +35,9 @@ def test_steered_seeds_reach_every_rare_raft_scenario() -> None:
 
 
 @pytest.mark.parametrize("mutant", STEERED_MUTANTS, ids=lambda each: each.name)
-def test_steered_seeds_detect_matching_mutant(mutant: SteeredMutant) -> None:
+def test_runs_with_scripted_faults_detect_the_mutant_that_each_script_targets(
+    mutant: SteeredMutant,
+) -> None:
     seed, why = find_killing_seed(BY_NAME[mutant.name], 5, fault_seconds=5.0)
     assert seed is not None, f"{mutant.name} survived"
     assert any(symptom in why for symptom in SYMPTOMS[mutant.kind]), why

@@ -62,7 +62,9 @@ def test_simulated_database_with_a_changed_byte_is_reported_as_damaged():
 
 
 @pytest.mark.parametrize("unsynced", ["file", "folder", "parent", None])
-def test_file_in_a_subdirectory_survives_a_power_cut_only_after_all_three_syncs(unsynced):
+def test_new_file_survives_power_loss_only_if_it_and_both_directories_above_it_were_synced(
+    unsynced,
+):
     disk = MemoryDisk()
     parent = TreeDisk(disk).open_directory(ROOT)
     (parent.path / "folder").mkdir()
@@ -109,7 +111,9 @@ _save_evidence = EvidenceFile.save
     ],
     ids=lambda each: each if isinstance(each, str) else "",
 )
-def test_broken_storage_part_is_reported_by_its_checker(scenario, owner, name, value, message):
+def test_checkers_report_a_bug_injected_into_each_storage_component(
+    scenario, owner, name, value, message
+):
     options = RunOptions(scenario=scenario, around=lambda: mock.patch.object(owner, name, value))
     assert message in find_reasons(options, 6 if scenario == "rollbacks" else 2)
 
@@ -118,7 +122,7 @@ def test_store_that_is_committed_before_it_is_synced_is_a_violation():
     assert "for synced" in find_reasons(BY_NAME["received-store-unsynced"].run_options(), 3)
 
 
-def test_rollback_chosen_as_nemesis_is_refused_and_repaired():
+def test_run_with_disk_rollback_faults_excludes_the_rolled_back_node_and_stays_valid():
     options = replace(RunOptions().with_nemesis("rollback"), workload="done")
     result = run(1, run_options=options, fault_seconds=4)
     assert (result.verdict, result.reasons) == ("valid", [])

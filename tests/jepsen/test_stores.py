@@ -36,7 +36,7 @@ ARRIVES_SECONDS = 30.0
 @pytest.mark.slow
 @pytest.mark.timeout(740)
 @pytest.mark.usefixtures("redis_server")
-def test_a_redis_that_loses_its_primary_has_two_holders_of_one_lock(tmp_path: Path) -> None:
+def test_checker_finds_a_lock_granted_twice_after_a_redis_failover(tmp_path: Path) -> None:
     """Its replica has not heard of the last grant. Whoever runs it sees who held the lock when, and what Redis promises. The first
     holder learns of it at its next renewal, so the two may not be seen to overlap; no order of the answers explains them."""
     done = live(
@@ -51,7 +51,7 @@ def test_a_redis_that_loses_its_primary_has_two_holders_of_one_lock(tmp_path: Pa
 @pytest.mark.slow
 @pytest.mark.timeout(740)
 @pytest.mark.usefixtures("postgres_server")
-def test_a_postgresql_that_crashes_keeps_its_locks(tmp_path: Path) -> None:
+def test_checker_finds_no_lost_lock_after_a_postgresql_crash(tmp_path: Path) -> None:
     """One server, which comes back with everything that it acknowledged: the run is valid."""
     done = live(
         "--store", "postgresql", "--nemesis", "kill", "--time", "3", "--seed", "1", out=tmp_path
@@ -73,7 +73,7 @@ def test_user_supplied_server_gets_no_server_faults(tmp_path: Path, redis_url: s
 
 
 @pytest.mark.usefixtures("redis_server")
-async def test_failover_fault_does_not_fire_without_unreplicated_grant(
+async def test_failover_fault_is_skipped_if_the_replica_is_not_missing_any_grant(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """Without a grant that the replica lacks a failover would show nothing, and must not count."""

@@ -16,26 +16,28 @@ WRITTEN = Observation(0, 0, 1, 9, {"k": Key("x", "string", None, 1)}, is_transac
 
 
 @pytest.mark.parametrize("focus", walk.WEIGHTS)
-def test_walks_accept_the_product(focus):
+def test_random_operation_sequences_find_no_violation_in_the_unmodified_lock_table(focus):
     assert walk.check_walks(focus, 1, walks=4) == []
 
 
-def test_redis_port_runs_accept_the_product():
+def test_redis_port_simulation_finds_no_violation_in_unmodified_code():
     assert redis_port.check_runs(1, runs=4) == []
 
 
-def test_limit_lift_runs_accept_the_product():
+def test_simulation_of_raising_old_default_limits_finds_no_violation_in_unmodified_code():
     assert limit_lift.check_runs(1) == []
 
 
 @pytest.mark.parametrize("mutant", TABLE_MUTANTS, ids=lambda each: each.scenario)
-def test_simulation_of_scenario_exposes_its_mutant(mutant, monkeypatch):
+def test_each_lock_table_simulation_reports_a_mismatch_for_the_mutant_it_targets(
+    mutant, monkeypatch
+):
     monkeypatch.setattr(mutant.owner, mutant.attribute, mutant.value)
     (violation,) = SCENARIOS[mutant.scenario].also_check(0)
     assert "Mismatch" in violation
 
 
-def test_limit_lift_runs_expose_a_keeper_that_lifts_nothing(monkeypatch):
+def test_simulation_detects_a_mutant_that_never_raises_the_old_default_limits(monkeypatch):
     monkeypatch.setattr(limits_keeper, "lift_former_defaults", lambda limits, configured: limits)
     (violation,) = limit_lift.check_runs(0)
     assert "the limits in the end" in violation
@@ -46,7 +48,7 @@ def build_write(reply="OK", value="x"):
 
 
 @pytest.mark.parametrize("reply", ["OK", redis_requests.UNKNOWN], ids=["ok", "unknown"])
-def test_redis_checker_accepts_a_write_that_explains_its_entry(reply):
+def test_redis_checker_accepts_a_write_that_matches_the_committed_state_change(reply):
     assert redis_requests.check([build_write(reply)], [EMPTY, WRITTEN]) is None
 
 
@@ -55,7 +57,7 @@ def test_redis_checker_accepts_a_write_that_explains_its_entry(reply):
     [build_write(value="y"), build_write(reply=None), build_write(redis_requests.NO_EFFECT)],
     ids=["other-value", "other-reply", "said-to-have-no-effect"],
 )
-def test_redis_checker_rejects_a_write_that_contradicts_its_entry(write):
+def test_redis_checker_rejects_a_write_that_contradicts_the_committed_state_change(write):
     assert "entry 1 turns" in (redis_requests.check([write], [EMPTY, WRITTEN]) or "")
 
 

@@ -75,7 +75,7 @@ def test_view_checker_detects_blocker_missing_from_explain(machine: Machine) -> 
         (LossCode.FORCED, 1.0, False),
     ],
 )
-def test_premature_or_unwarned_lock_loss_is_violation(
+def test_checker_reports_a_lock_that_is_lost_too_early_or_without_a_prior_warning(
     code: LossCode, had: float, is_wrong: bool
 ) -> None:
     clock: Any = SimpleNamespace(now=lambda: 0.0)

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.timeout(300)
 SECONDS = 4.0
 
 
-def test_seeds_select_every_workload_except_controls() -> None:
+def test_seeds_select_every_workload_except_the_deliberately_incorrect_ones() -> None:
     """All but the controls, which are invalid by design; those of a stream of their own more seldom."""
     drawn = Counter(catalog.draw(Rng(n, "run"), Rng(n, "ledgers")).name for n in range(3000))
     seldom = (*catalog.RARE_WORKLOADS, REDIS_PORT)
@@ -44,7 +44,7 @@ def test_renewal_storm_workload_renews_many_sessions_at_once() -> None:
 
 
 @pytest.mark.slow
-def test_careless_workload_cancels_closes_sessions_and_releases_late() -> None:
+def test_history_stays_valid_when_clients_cancel_close_sessions_and_release_late() -> None:
     """Each of it is in the history, and harms nobody."""
     run_options = RunOptions(workload=CARELESS, kinds=("kill-leader", "pause"))
     outcome = run(3, run_options=run_options, fault_seconds=SECONDS)

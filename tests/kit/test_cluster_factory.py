@@ -34,5 +34,5 @@ def test_no_module_outside_the_kit_constructs_a_cluster():
 @pytest.mark.parametrize(
     "source", ["LocalCluster(path)", "module.LocalCluster(path)", "class Own(LocalCluster): ..."]
 )
-def test_search_finds_calls_and_subclasses_of_the_launcher(source):
+def test_source_scan_finds_instantiations_and_subclasses_of_local_cluster(source):
     assert find_constructions(source) == [1]

@@ -36,6 +36,6 @@ def test_wait_retries_only_after_ignored_errors(wait):
         wait(fail, ignoring=(ConnectionError,))
 
 
-async def test_until_interrupts_a_probe_that_hangs():
+async def test_until_helper_raises_timeout_error_when_the_condition_check_hangs():
     with pytest.raises(TimeoutError, match="in vain"):
         await until(asyncio.Event().wait, seconds_max=0.01)

@@ -14,7 +14,7 @@ from holdfast_ledger import REFUND, Duplicate, Ledger
 ORDER: dict[str, Any] = {"payment": "p", "customer": "c", "amount": 100, "currency": "EUR"}
 
 
-def test_a_later_grant_repeats_a_booking_with_exist_ok(
+def test_repeated_capture_with_exist_ok_returns_the_original_booking_to_a_later_holder(
     ledger: Ledger, holdfast_cluster: Cluster
 ) -> None:
     """The repeat raises the floors of all keys. It hides neither a different amount nor a stale writer."""
@@ -31,7 +31,9 @@ def test_a_later_grant_repeats_a_booking_with_exist_ok(
     assert ledger.check_balanced().entries == 2
 
 
-async def test_a_write_needs_exactly_one_fence(holdfast_cluster: Cluster) -> None:
+async def test_write_raises_type_error_unless_exactly_one_fence_is_given(
+    holdfast_cluster: Cluster,
+) -> None:
     """A key alone and a semaphore have none; a grant with `fence` has two."""
     hf = holdfast_cluster.connect()
     with Ledger("sqlite://") as ledger:

@@ -63,7 +63,9 @@ def test_a_capture_posts_balanced_entries(ledger: Ledger) -> None:
     assert ledger.floor(KEY) == 7
 
 
-def test_frozen_holder_is_refused_as_stale_not_duplicate(ledger: Ledger) -> None:
+def test_write_by_a_superseded_lock_holder_raises_stale_rather_than_duplicate(
+    ledger: Ledger,
+) -> None:
     """time 0: fence 7 raises the floor and stalls; time 1: fence 9 captures; time 2: fence 7 wakes up and writes: stale."""
     ledger.raise_floor(KEY, 7)
     ledger.raise_floor(KEY, 9)

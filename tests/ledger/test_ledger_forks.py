@@ -22,7 +22,7 @@ def run_on_sqlite(folder: Path, *scenarios: str) -> None:
     run_program(PROGRAM, *(argument for pair in pairs for argument in pair))
 
 
-def test_postgresql_children_book_on_own_connections_and_parent_keeps_its_own(
+def test_forked_children_open_own_postgresql_connections_and_the_parents_stays_usable(
     postgres_url: str,
 ) -> None:
     run_program(PROGRAM, "own_connections", postgres_url)
@@ -33,6 +33,8 @@ def test_sqlite_loses_no_booking_whichever_process_closes_first(tmp_path: Path) 
     run_on_sqlite(tmp_path, "own_connections", "parent_closes_first", "late_child", "in_memory")
 
 
-def test_sqlite_child_is_refused_only_if_file_is_unsafe(tmp_path: Path) -> None:
+def test_forked_child_gets_unsafe_file_error_only_after_mid_transaction_fork_or_file_removal(
+    tmp_path: Path,
+) -> None:
     """`os.fork` waits for a transaction. After a fork in C during one, or the removal of the file, the child gets `UnsafeFile`."""
     run_on_sqlite(tmp_path, "during_transaction", "removed_file")

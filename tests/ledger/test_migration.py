@@ -121,7 +121,9 @@ def test_failed_migration_leaves_old_ledger_intact(old: Engine, target: str) -> 
     assert contents(old) == with_refund_ids(before)
 
 
-def test_workers_open_together_after_a_killed_migration(old: Engine, target: str) -> None:
+def test_concurrent_workers_can_open_and_use_the_ledger_after_a_migration_was_killed(
+    old: Engine, target: str
+) -> None:
     """A process is killed after its first DROP. Then four workers start at once, and each books a refund."""
     before = contents(old)
     killed = subprocess.run([sys.executable, __file__, target], check=False, timeout=120)  # noqa: S603 - this file

@@ -23,7 +23,9 @@ from holdfast_ledger import (
 ORDER: dict[str, Any] = {"payment": "p", "customer": "c", "currency": "EUR", "fence": 1}
 
 
-def test_equal_amounts_are_separate_refunds_up_to_the_capture(ledger: Ledger) -> None:
+def test_equal_refunds_with_different_ids_are_all_booked_up_to_the_captured_amount(
+    ledger: Ledger,
+) -> None:
     """A refund without an id counts towards the cap. At the cap a repeat is still a duplicate, and not a refusal."""
     with pytest.raises(NotCaptured):
         ledger.refundable("p")
@@ -63,7 +65,7 @@ def test_concurrent_refunds_under_different_keys_respect_the_cap(ledger: Ledger)
     assert ledger.check_balanced().refunds == 20
 
 
-async def test_concurrent_tasks_book_each_id_once(target: str) -> None:
+async def test_concurrent_async_tasks_book_each_refund_id_at_most_once(target: str) -> None:
     """Both deliveries of a refund get the same answer from the asynchronous ledger."""
     async with AsyncLedger(target) as ledger:
         for _ in range(2):

@@ -70,7 +70,9 @@ def test_low_queue_latency_raises_in_flight_limit_gradually(watched: Watched) ->
     assert watched.admission.in_flight_max == IN_FLIGHT_MAX
 
 
-def test_unused_in_flight_limit_decays(watched: Watched) -> None:
+def test_raised_in_flight_limit_returns_to_its_initial_value_under_light_load(
+    watched: Watched,
+) -> None:
     """The next crowd would come in all at once, and be late all together."""
     for _ in range(20):
         watched.try_admit(watched.admission.in_flight_max - 1)
@@ -89,7 +91,7 @@ def test_election_does_not_lower_in_flight_limit(watched: Watched) -> None:
     assert watched.admission.in_flight_max == IN_FLIGHT_INITIAL
 
 
-def test_renewal_has_higher_but_bounded_admission_limit_than_acquire(
+def test_renewals_are_admitted_beyond_the_acquire_limit_up_to_a_hard_cap(
     watched: Watched,
 ) -> None:
     admits = watched.admission.try_admit
@@ -122,7 +124,9 @@ def test_retry_after_is_spread_evenly_for_any_number_of_callers(watched: Watched
     assert max(Counter(told).values()) <= 20
 
 
-def test_sustained_overload_schedules_retries_slower_than_burst(watched: Watched) -> None:
+def test_retries_are_spaced_further_apart_under_sustained_overload_than_after_a_burst(
+    watched: Watched,
+) -> None:
     """At 2,000 operations a second: 500 a second after a burst, 100 while callers are refused at each look, and 500 again once
     nobody has been for a second."""
 
@@ -142,7 +146,7 @@ def test_sustained_overload_schedules_retries_slower_than_burst(watched: Watched
     assert between_ms() == 2
 
 
-def test_has_capacity_predicts_acquire_admission(watched: Watched) -> None:
+def test_has_capacity_is_true_exactly_when_an_acquire_would_be_admitted(watched: Watched) -> None:
     """`has_capacity` foretells what `try_admit` says of an acquire."""
     admission = watched.admission
     for in_flight in (0, IN_FLIGHT_INITIAL - 1, IN_FLIGHT_INITIAL, 3 * IN_FLIGHT_MAX):
@@ -151,7 +155,7 @@ def test_has_capacity_predicts_acquire_admission(watched: Watched) -> None:
         assert admission.try_admit(ACQUIRE, in_flight=in_flight, waiting=0) == foretold
 
 
-def test_expired_retry_schedule_gives_minimum_retry_after(watched: Watched) -> None:
+def test_retry_after_returns_to_its_minimum_once_overload_has_passed(watched: Watched) -> None:
     watched.retry_times(1_000)
     for _ in range(100):
         watched.record_sample()

@@ -81,7 +81,7 @@ async def test_readers_never_see_partially_applied_entry(pair: Pair) -> None:
     assert slow.machine.state_hash() == pair.quick.machine.state_hash()
 
 
-async def test_readers_get_a_turn_between_two_long_entries(pair: Pair) -> None:
+async def test_reads_are_served_between_two_slow_to_apply_entries(pair: Pair) -> None:
     """However many long entries follow each other: whoever waited looks before the next one begins."""
     other = asyncio.ensure_future(
         pair.ask(pair.quick, *(Acquire((f"j/{n}",), OTHER) for n in range(HELD)))
@@ -164,7 +164,9 @@ async def test_applying_many_short_entries_yields_to_event_loop(pair: Pair) -> N
     assert pauses > 5
 
 
-async def test_node_can_become_leader_while_answering_long_entry(pair: Pair) -> None:
+async def test_requests_complete_when_a_node_becomes_leader_midway_through_applying_an_entry(
+    pair: Pair,
+) -> None:
     """Time 0: one entry closes a session with many locks, for which callers of this node wait, and renews another session. Time 1:
     the renewal is answered, which is the first that is done, and some of the waits. Time 2: this node leads, and offers what is
     still open."""

@@ -44,7 +44,9 @@ async def leader(monkeypatch: pytest.MonkeyPatch) -> Leader:
     return Leader()
 
 
-async def test_batch_is_delayed_until_expected_callers_arrive(leader: Leader) -> None:
+async def test_leader_delays_a_batch_until_recently_answered_clients_send_again(
+    leader: Leader,
+) -> None:
     batch_delay = leader.batch_delay
     batch_delay.expect_follow_up_requests(outcomes(MANY))
     assert batch_delay.should_delay(1, AN_HOUR_NS)
@@ -70,7 +72,9 @@ async def test_batch_delay_ends_when_timer_expires(leader: Leader) -> None:
     assert not batch_delay.should_delay(1, AN_HOUR_NS), "the others do something else"
 
 
-async def test_late_callers_are_still_expected_if_most_arrived(leader: Leader) -> None:
+async def test_next_batch_waits_for_stragglers_if_most_clients_made_the_last_batch(
+    leader: Leader,
+) -> None:
     batch_delay = leader.batch_delay
     batch_delay.expect_follow_up_requests(outcomes(MANY))
     batch_delay.on_entry_appended(MANY - EXPECTED_CALLERS_MIN)
@@ -78,7 +82,7 @@ async def test_late_callers_are_still_expected_if_most_arrived(leader: Leader) -
     assert not batch_delay.should_delay(EXPECTED_CALLERS_MIN, AN_HOUR_NS)
 
 
-async def test_caller_late_twice_is_no_longer_expected(leader: Leader) -> None:
+async def test_leader_stops_delaying_batches_for_a_client_that_missed_two(leader: Leader) -> None:
     """One of many has ended; the others do not pay for it each time."""
     batch_delay = leader.batch_delay
     waited = []
@@ -94,7 +98,7 @@ async def test_caller_late_twice_is_no_longer_expected(leader: Leader) -> None:
     assert waited == [True, True, False, False, False, False]
 
 
-async def test_batch_is_never_delayed_for_few_callers(leader: Leader) -> None:
+async def test_batch_is_not_delayed_when_only_a_few_clients_are_active(leader: Leader) -> None:
     """However many entries answer one or two of them."""
     for _ in range(MANY):
         leader.batch_delay.expect_follow_up_requests(outcomes(EXPECTED_CALLERS_MIN - 1))
@@ -102,7 +106,7 @@ async def test_batch_is_never_delayed_for_few_callers(leader: Leader) -> None:
 
 
 @pytest.mark.parametrize("outcome", [Renewed(1_000), Queued(1)])
-async def test_renewals_and_waiters_are_not_counted_as_expected_callers(
+async def test_renewals_and_queued_acquires_do_not_cause_a_batch_delay(
     leader: Leader, outcome: Outcome
 ) -> None:
     """Renewals come when they are due, and a waiter does not ask again."""
@@ -110,7 +114,7 @@ async def test_renewals_and_waiters_are_not_counted_as_expected_callers(
     assert not leader.batch_delay.should_delay(1, AN_HOUR_NS)
 
 
-async def test_expected_callers_reset_after_idle_window() -> None:
+async def test_batch_is_not_delayed_after_an_idle_period() -> None:
     batch_delay = Leader().batch_delay
     batch_delay.expect_follow_up_requests(outcomes(MANY))
     assert not batch_delay.should_delay(1, NEXT_REQUEST_WINDOW_NS + 1)
@@ -144,7 +148,7 @@ async def test_new_term_resets_batch_delay(leader: Leader) -> None:
     assert not batcher.batch_delay.should_delay(1, AN_HOUR_NS)
 
 
-async def test_only_request_completing_batch_triggers_round(leader: Leader) -> None:
+async def test_delayed_batch_is_released_only_by_the_last_expected_request(leader: Leader) -> None:
     batch_delay = leader.batch_delay
     batch_delay.expect_follow_up_requests(outcomes(MANY))
     assert not batch_delay.is_waiting_for_more(1)  # no timer would wake the leader yet

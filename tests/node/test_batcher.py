@@ -54,7 +54,7 @@ def sequences(entry: Entry | None) -> list[int]:
     return [origin.sequence for origin, _ in entry.operations]
 
 
-def test_entry_carries_elapsed_whole_milliseconds_and_keeps_remainder() -> None:
+def test_elapsed_time_in_entries_accumulates_without_rounding_loss() -> None:
     """2,000 entries a second, half a millisecond apart, count one second: the remainder is carried on."""
     clock = Clock()
     batcher = leader(clock)
@@ -111,7 +111,7 @@ def test_leader_stall_adds_at_most_max_elapsed_time() -> None:
     assert entry.elapsed_ms == 3
 
 
-def test_time_only_entry_needs_deadline_and_previous_one_committed() -> None:
+def test_clock_tick_entry_is_proposed_only_with_pending_deadlines_and_a_committed_log() -> None:
     clock = Clock()
     batcher = leader(clock)
     clock.advance_ms(TICK_INTERVAL_MS)
@@ -122,7 +122,7 @@ def test_time_only_entry_needs_deadline_and_previous_one_committed() -> None:
     assert cut(batcher, last=6, commit=6, deadlines=True) is not None
 
 
-def test_operations_are_appended_once_in_sequence_and_wait_at_gap() -> None:
+def test_forwarded_operations_are_deduplicated_and_appended_in_sequence_order() -> None:
     clock = Clock()
     batcher = leader(clock)
     batcher.enqueue("n2", 7, 1, [BARRIER] * 2)
@@ -133,7 +133,7 @@ def test_operations_are_appended_once_in_sequence_and_wait_at_gap() -> None:
     assert sequences(cut(batcher)) == [4, 5]
 
 
-def test_operations_of_older_boot_are_skipped_and_newer_boot_resets_sequence() -> None:
+def test_operations_from_before_a_nodes_restart_are_dropped_once_newer_ones_arrive() -> None:
     batcher = leader(Clock())
     batcher.enqueue("n2", 7, 1, [BARRIER])
     batcher.enqueue("n2", 8, 1, [BARRIER])
@@ -153,7 +153,7 @@ def test_new_term_discards_queued_operations() -> None:
     assert sequences(cut(batcher)) == [1]
 
 
-def test_sequence_gap_at_term_start_is_filled_by_origin_resend() -> None:
+def test_new_leader_accepts_resent_operations_older_than_the_first_it_received() -> None:
     """It sent 5 before it heard of the term, and then all that is open; 5 acts behind the others."""
     batcher = leader(Clock())
     batcher.enqueue("n2", 7, 5, [BARRIER])
@@ -172,7 +172,7 @@ def test_late_operation_forwarded_to_earlier_term_does_not_block_later_ones() ->
     assert sequences(cut(batcher)) == [3, 7, 8]
 
 
-def test_operations_are_batched_into_bounded_entry_at_in_flight_limit() -> None:
+def test_batcher_pauses_at_the_in_flight_limit_and_caps_operations_per_entry() -> None:
     batcher = leader(Clock())
     count = OPERATIONS_PER_ENTRY_MAX + 10
     batcher.enqueue("n1", 1, 1, [BARRIER] * count)

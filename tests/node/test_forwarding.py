@@ -114,7 +114,7 @@ async def test_leader_batches_own_operations_without_forwarding() -> None:
     assert node.line.sent == []
 
 
-async def test_new_leader_appends_its_unapplied_forwarded_operations_first() -> None:
+async def test_new_leader_appends_operations_it_forwarded_earlier_before_new_ones() -> None:
     """Time 0: n1 forwards an operation to n2. Time 1: n2 dies, and n1 leads; a caller asks for something else."""
     node = Node("n2")
     node.admit(Barrier())
@@ -210,7 +210,7 @@ async def test_operation_is_resent_after_timeout_without_progress() -> None:
     assert await look(0) == 5
 
 
-async def test_internal_operation_keeps_sequence_number_and_waits_for_leader() -> None:
+async def test_internal_operation_waits_for_a_leader_and_is_resent_with_the_same_sequence() -> None:
     """So it is not refused, however long that takes."""
     node = Node(None)
     future = node.forwarding.submit_internal_operation(Withdraw("n1", BOOT, 5))

@@ -24,7 +24,9 @@ def collector() -> Iterator[GcTuner]:
     made.uninstall()
 
 
-def test_survivors_of_full_collection_are_frozen(collector: GcTuner) -> None:
+def test_objects_that_survive_a_full_gc_are_moved_to_the_permanent_generation(
+    collector: GcTuner,
+) -> None:
     gc.collect()
     assert gc.get_freeze_count() > 1_000
     table = [[number] for number in range(1_000)]
@@ -34,7 +36,7 @@ def test_survivors_of_full_collection_are_frozen(collector: GcTuner) -> None:
 
 
 @pytest.mark.slow
-def test_young_cycle_is_collected_normally_and_frozen_cycle_at_next_sweep(
+def test_frozen_reference_cycle_is_still_freed_within_a_few_collections(
     collector: GcTuner,
 ) -> None:
     gc.collect()

@@ -96,7 +96,9 @@ async def test_callers_wait_through_an_election_with_a_split_vote(cluster: Clust
     await assert_first_in_queue(cluster, waiter)
 
 
-async def test_requests_get_more_time_while_the_timeouts_are_backed_off(cluster: Cluster) -> None:
+async def test_request_timeout_is_extended_by_the_election_timeout_backoff(
+    cluster: Cluster,
+) -> None:
     cluster.log.engines["n2"].timing = TimingStatus(backoff_ms=3_000)
     cluster.log.frozen.add("n2")
     slow = await enqueue(cluster, "n2", anonymous("other", session=RIVAL))
@@ -122,7 +124,9 @@ async def test_waiter_keeps_queue_position_through_long_leaderless_period(
     await assert_first_in_queue(cluster, await enqueue(cluster, "n1", WAIT))
 
 
-async def test_waiter_is_withdrawn_unless_request_is_retried(cluster: Cluster) -> None:
+async def test_waiter_is_removed_after_a_grace_period_if_its_client_does_not_retry(
+    cluster: Cluster,
+) -> None:
     await enqueue(cluster, "n2", WAIT)
     cut_off(cluster, "n2")
     await pass_time(cluster, 400)
@@ -133,13 +137,15 @@ async def test_waiter_is_withdrawn_unless_request_is_retried(cluster: Cluster) -
     assert count_waiters(cluster) == 0
 
 
-async def test_a_disconnect_withdraws_a_sole_attempt_at_once(cluster: Cluster) -> None:
+async def test_waiter_is_removed_at_once_when_its_client_disconnects_without_a_retry(
+    cluster: Cluster,
+) -> None:
     (await enqueue(cluster, "n2", WAIT)).cancel()
     await cluster.settle()
     assert count_waiters(cluster) == 0
 
 
-async def test_late_first_attempt_does_not_cost_retried_waiter_its_position(
+async def test_retried_acquire_keeps_its_queue_position_when_the_original_arrives_late(
     cluster: Cluster,
 ) -> None:
     """A frozen node reads the first attempt long after the second was queued, and only then the disconnect."""
@@ -151,7 +157,7 @@ async def test_late_first_attempt_does_not_cost_retried_waiter_its_position(
     await assert_first_in_queue(cluster, await enqueue(cluster, "n3", WAIT))
 
 
-async def test_an_abandoned_attempt_is_not_sent_again(cluster: Cluster) -> None:
+async def test_abandoned_request_is_not_resent(cluster: Cluster) -> None:
     first = ask(cluster, "n2", WAIT)
     for _ in range(3):
         await asyncio.sleep(0)
@@ -165,7 +171,9 @@ async def test_an_abandoned_attempt_is_not_sent_again(cluster: Cluster) -> None:
     await assert_first_in_queue(cluster, second)
 
 
-async def test_abandoned_attempt_never_returns_no_op_outcome_to_caller(cluster: Cluster) -> None:
+async def test_abandoned_stream_request_gets_no_response_after_a_leader_change(
+    cluster: Cluster,
+) -> None:
     """A stream request is abandoned without being marked as answered, and cannot encode a barrier's outcome."""
     responses: list[object] = []
 
@@ -186,7 +194,9 @@ async def test_abandoned_attempt_never_returns_no_op_outcome_to_caller(cluster: 
     assert responses == []
 
 
-async def test_a_late_cleanup_leaves_the_grant_of_another_attempt(cluster: Cluster) -> None:
+async def test_late_cleanup_of_a_cancelled_acquire_does_not_release_the_lock_of_its_retry(
+    cluster: Cluster,
+) -> None:
     first = await enqueue(cluster, "n2", WAIT)
     cluster.log.frozen.add("n2")
     await assert_first_in_queue(cluster, await enqueue(cluster, "n3", WAIT))

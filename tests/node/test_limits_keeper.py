@@ -18,7 +18,7 @@ FORMER = with_former_defaults(Limits())
     ("initial", "in_file", "lifted"),
     [(100_000, 50_000_000, 50_000_000), (100_000, 7, 100_000), (500, 50_000_000, 500)],
 )
-def test_only_former_default_limits_are_raised_and_none_lowered(initial, in_file, lifted):
+def test_limits_still_at_an_old_default_are_raised_but_never_lowered(initial, in_file, lifted):
     limits = with_former_defaults(Limits(done_max=initial), ["done_bytes_max"])
     found = lift_former_defaults(limits, Limits(done_max=in_file, sessions_max=9))
     assert found == Limits(done_max=lifted)
@@ -34,7 +34,9 @@ def test_only_former_default_limits_are_raised_and_none_lowered(initial, in_file
         (Limits(quotas=(Quota(prefix="a", holds=1),)), 1, ["quotas"]),
     ],
 )
-def test_former_default_limits_are_outdated_only_after_being_raised(in_force, revision, names):
+def test_config_with_old_default_limits_is_outdated_only_once_the_cluster_raised_them(
+    in_force, revision, names
+):
     config = SimpleNamespace(machine_limits=Limits(), initial_limits=FORMER)
     machine = SimpleNamespace(limits=in_force, limits_revision=revision)
     assert find_outdated_limits(cast("Any", config), cast("Any", machine)) == names

@@ -211,7 +211,9 @@ async def test_readiness_change_is_logged_once_with_reason() -> None:
     assert mine[2]["reason"] == "behind the leader's commit index for 3000 ms"
 
 
-async def test_a_node_with_a_refused_directory_names_the_remedy(monkeypatch) -> None:
+async def test_readiness_message_suggests_replace_node_when_the_data_directory_is_refused(
+    monkeypatch,
+) -> None:
     scene = Scene()
     storage = StorageStatus(refused_directories={"n1": "rolled back"})
     monkeypatch.setattr(type(scene.log.engines["n1"]), "storage_status", storage)

@@ -158,7 +158,7 @@ async def test_lost_forwarded_operation_is_resent_and_applied_once(cluster: Clus
     assert cluster.nodes["n1"].machine.last_token == 1
 
 
-async def test_reelected_leader_serves_follower_unaware_of_new_term(
+async def test_follower_requests_complete_in_order_when_the_same_leader_is_reelected(
     cluster: Cluster,
 ) -> None:
     """time 0: n1 does not lead for a moment, and what n3 forwards is lost; time 1: it leads again, and gets the next operation;
@@ -213,7 +213,7 @@ async def test_operation_refused_without_leader_is_never_executed(cluster: Clust
     assert cluster.nodes["n1"].machine.last_token == 0
 
 
-async def test_undecided_acquire_returns_unknown_and_late_grant_is_released(
+async def test_acquire_granted_after_its_client_got_unknown_outcome_is_released(
     cluster: Cluster,
 ) -> None:
     """The caller is told that the outcome is unknown; when the nameless grant is decided after all, the node releases it."""
@@ -307,7 +307,7 @@ async def test_retry_with_same_request_id_returns_same_grant(cluster: Cluster) -
     assert again.token == 1
 
 
-async def test_a_waiting_acquire_is_answered_by_its_own_node_at_the_release(
+async def test_waiter_on_one_node_is_granted_the_lock_when_it_is_released_on_another(
     cluster: Cluster,
 ) -> None:
     holder = await done(cluster, "n1", anonymous())
@@ -398,7 +398,9 @@ async def test_an_entry_of_a_newer_version_stops_the_node(cluster: Cluster) -> N
         cluster.nodes["n1"].apply(7, 1, newer)
 
 
-async def test_barrier_completes_only_with_leader(cluster: Cluster) -> None:
+async def test_read_barrier_on_a_follower_completes_when_there_is_a_leader(
+    cluster: Cluster,
+) -> None:
     passing = asyncio.ensure_future(cluster.nodes["n2"].barrier())
     await cluster.settle()
     assert passing.result() is None
@@ -506,7 +508,7 @@ async def test_restarted_node_withdraws_waiters_of_previous_boot(
     waiting.cancel()
 
 
-async def test_anonymous_grant_skipped_by_snapshot_install_is_released(
+async def test_lock_is_released_when_a_snapshot_install_hides_the_grant_from_its_client(
     cluster: Cluster,
 ) -> None:
     """time 0: n2's nameless acquire is granted in the log, n2 has not applied it; time 1: n2 takes over a later state, and
@@ -550,7 +552,9 @@ async def test_leader_withdraws_anonymous_waiters_of_dead_node(cluster: Cluster)
     named.cancel()
 
 
-async def test_waiter_at_node_presumed_dead_is_answered_withdrawn(cluster: Cluster) -> None:
+async def test_waiting_acquire_returns_withdrawn_after_the_leader_presumes_its_node_dead(
+    cluster: Cluster,
+) -> None:
     """The leader took its node for dead: the wait ends at once and definitely when the node hears of it."""
     await done(cluster, "n1", anonymous())
     waiting = ask(cluster, "n2", anonymous(session="b" * 32, wait_ms=30_000))

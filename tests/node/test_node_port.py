@@ -130,7 +130,7 @@ async def test_only_renewals_are_delayed_for_batching(
     assert [type(call.said[0]) for call in last] == [Renewed, Passed]
 
 
-async def test_apply_reports_other_nodes_with_waiting_callers(pair: Pair) -> None:
+async def test_apply_returns_the_peers_whose_clients_wait_for_the_entry(pair: Pair) -> None:
     """Then the leader tells that node at once how far the log is committed."""
     applied: list[object] = []
     apply = pair.one.apply
@@ -165,7 +165,7 @@ async def test_bulk_submit_refuses_operations_over_capacity_individually(pair: P
     assert not any(call.said for call in crowd)
 
 
-async def test_abandoned_bulk_submit_operation_is_cleaned_up(pair: Pair) -> None:
+async def test_acquire_abandoned_right_after_bulk_submit_takes_no_lock(pair: Pair) -> None:
     """As if it had been alone."""
     call = Call(NAMELESS)
     pair.two.submit_all([call])
@@ -224,7 +224,7 @@ async def test_stopping_node_answers_pending_callers_with_unknown_outcome(pair: 
     ] * 3
 
 
-async def test_dead_housekeeping_timer_is_detected(
+async def test_housekeeping_is_reported_dead_when_its_timer_is_overdue(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its timer may be late after a pause, and no more than that."""

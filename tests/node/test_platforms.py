@@ -53,7 +53,7 @@ def test_engine_and_node_read_one_clock() -> None:
 
 
 @pytest.mark.parametrize("most", [OPEN_MAX, 300_000])
-def test_open_file_limit_is_raised_when_infinite_limit_is_rejected(
+def test_open_file_limit_is_raised_to_a_finite_value_if_the_os_rejects_unlimited(
     monkeypatch: pytest.MonkeyPatch, most: int
 ) -> None:
     """256 descriptors, a hard limit of "infinite", and an error for whoever asks for that."""

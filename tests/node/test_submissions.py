@@ -73,7 +73,7 @@ async def test_unapplied_operations_are_sent_to_leader_in_batches() -> None:
     assert books.next_unsent_batch(9) == (0, [])
 
 
-async def test_operations_before_answered_one_are_not_resent() -> None:
+async def test_operations_older_than_an_answered_operation_are_not_resent() -> None:
     """Renewals are answered first, however many an entry has."""
     books = Books()
     books.admit(*[Barrier()] * 5_000)
@@ -115,7 +115,7 @@ class TestACallerThatHasGone:
             (Release("s" * 32, 1), Released(1), False),
         ],
     )
-    async def test_caller_leaving_before_outcome_releases_later_anonymous_grant(
+    async def test_grant_without_request_id_is_released_if_its_client_already_disconnected(
         self, operation: Operation, outcome: Outcome, is_given_back: bool
     ) -> None:
         """Nothing can be said yet; the node learns of the grant later."""
@@ -127,7 +127,7 @@ class TestACallerThatHasGone:
         orphan = books.record_outcome(1, outcome)
         assert orphan == (OrphanedAcquire(gone, granted()) if is_given_back else None)
 
-    async def test_caller_leaving_while_queued_withdraws_waiter(self) -> None:
+    async def test_waiter_is_withdrawn_when_its_client_disconnects(self) -> None:
         """The waiter is withdrawn at once; and if it begins to wait afterwards, then."""
         books = Books()
         waiting, late = books.admit(NAMELESS, NAMELESS)
@@ -137,7 +137,9 @@ class TestACallerThatHasGone:
         assert books.mark_caller_disconnected(late) is None
         assert books.record_outcome(2, Queued(0)) == OrphanedAcquire(late, may_be_repeated=True)
 
-    async def test_caller_leaving_with_unread_outcome_releases_anonymous_grant(self) -> None:
+    async def test_grant_without_request_id_is_released_if_its_client_disconnects_before_reading(
+        self,
+    ) -> None:
         """The grant came in the same turn of the loop."""
         books = Books()
         nameless, named, refused = books.admit(NAMELESS, NAMED, NAMELESS)
@@ -193,7 +195,7 @@ class TestTime:
         assert books.record_outcome(1, granted()) == OrphanedAcquire(waiting, granted())
 
 
-async def test_snapshot_install_ends_covered_operations_except_live_waiters() -> None:
+async def test_snapshot_install_ends_the_requests_it_covers_unless_they_are_still_queued() -> None:
     """What it contains ends without one, but for those who still wait there; of these, the ones without a caller are withdrawn."""
     books = Books()
     decided, patient, left, left_before, queued, dequeued, later = books.admit(*[NAMELESS] * 7)

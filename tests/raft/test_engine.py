@@ -264,7 +264,7 @@ async def test_disk_error_stops_engine(three: Nodes) -> None:
     assert await nodes.leader() != leader
 
 
-async def test_disk_error_during_admin_request_stops_engine_with_unknown_outcome(
+async def test_disk_error_during_add_member_stops_the_engine_and_reports_unknown_outcome(
     three: Nodes,
 ) -> None:
     """The entry may be on the disk or not: the operator is told that it is unknown, and the node leads no more."""
@@ -362,7 +362,9 @@ def driven(node: Node, tmp_path: Path) -> RoundScheduler:
     return scheduler
 
 
-def test_d25_stall_between_heartbeat_and_round_starts_no_election(tmp_path: Path) -> None:
+def test_d25_event_loop_stall_right_after_a_heartbeat_does_not_start_an_election(
+    tmp_path: Path,
+) -> None:
     """Time 0: a heartbeat puts the election off, for less long than the last one. Time 1: the loop stands still for longer."""
     node = follower()
     scheduler = driven(node, tmp_path)
@@ -374,7 +376,7 @@ def test_d25_stall_between_heartbeat_and_round_starts_no_election(tmp_path: Path
     assert node.kernel.leader == "n2"
 
 
-def test_engine_schedules_round_at_earliest_deadline(tmp_path: Path) -> None:
+def test_scheduler_wakes_up_at_the_earliest_raft_deadline(tmp_path: Path) -> None:
     """Time 0: a node alone has none. Time 1: it connects, and would stand for election after the longest time."""
     node = Node("n2", "n3")
     scheduler = driven(node, tmp_path)

@@ -49,12 +49,12 @@ def names_in(path: Path) -> dict[str, set[str]]:
     return found
 
 
-def test_every_deviation_has_one_row() -> None:
+def test_engine_doc_has_one_row_for_each_pysyncobj_deviation() -> None:
     assert re.findall(r"^\| D(\d+) \|", PAGE, re.MULTILINE) == [str(n) for n in range(1, 38)]
 
 
 @pytest.mark.parametrize("number", range(1, 38))
-def test_a_row_gives_the_deviation_its_risk_the_correction_and_a_test(number: int) -> None:
+def test_each_documented_deviation_states_its_risk_its_fix_and_a_test(number: int) -> None:
     deviation, can_lose_data, correction, tests = ROWS[number].split(" | ")
     assert deviation.endswith(".")
     assert can_lose_data in {"yes", "no"}
@@ -63,7 +63,7 @@ def test_a_row_gives_the_deviation_its_risk_the_correction_and_a_test(number: in
 
 
 @pytest.mark.parametrize("number", range(1, 38))
-def test_a_row_names_a_test_that_shows_the_stock_library_failing(number: int) -> None:
+def test_each_documented_deviation_cites_a_test_of_unpatched_pysyncobj(number: int) -> None:
     """Each of the 37 is shown, none is only told: by a test with "stock" in its name, or in a class that has one."""
     cited = [each.split("::") for each in re.findall(r"`(tests/[^`]+)`", ROWS[number])]
     names = set[str]()
@@ -98,13 +98,13 @@ def test_the_page_lists_every_private_member_that_the_adapter_uses() -> None:
     assert {name for name in used if f"`{name}`" not in PAGE} == set()
 
 
-def test_engine_page_yields_enough_references_to_check() -> None:
+def test_engine_doc_parser_finds_a_minimum_number_of_test_and_code_references() -> None:
     """A change of the page's form must not switch them off."""
     assert len(TESTS) > 80
     assert len(NAMES) > 40
 
 
-def test_d26_stock_fails_queued_command_and_holdfast_has_no_queue(
+def test_d26_stock_raises_after_queuing_a_command_and_holdfast_never_uses_the_queue(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Stock opens a pipe that can be full, and queues what it then reports as failed."""

@@ -71,7 +71,7 @@ async def test_moved_peer_is_dialed_at_new_address() -> None:
     await moved.stop()
 
 
-async def test_listener_at_new_address_without_secret_is_refused() -> None:
+async def test_peer_at_a_new_address_is_refused_if_it_has_the_wrong_secret() -> None:
     """Who listens there and does not know the secret is refused, as anywhere."""
     here, old, new = find_free_ports(3)
     one, ears = network("n1", (here, old))

@@ -39,7 +39,9 @@ async def test_a_script_does_not_act_on_an_outdated_read(say, node, condition, c
     assert await say("EXISTS", "mine") == 0
 
 
-async def test_a_ttl_is_read_at_the_present_cluster_time(say, node, monkeypatch):
+async def test_script_reads_ttl_at_current_cluster_time_when_node_clock_lags(
+    say, node, monkeypatch
+):
     """An idle node's clock stands still between entries, and that of a node that is behind for longer."""
     await say("SET", "held", "me", "PX", 900)
     apply = node.apply
@@ -118,7 +120,9 @@ async def test_a_refused_command_aborts_the_transaction(say, refused):
     assert await say("EXISTS", "k") == 0
 
 
-async def test_endless_conflicts_end_in_a_definite_refusal(say, node, monkeypatch):
+async def test_script_that_conflicts_on_every_retry_fails_with_tryagain_and_writes_nothing(
+    say, node, monkeypatch
+):
     submit_all = node.submit_all
 
     def submit_after_a_rival(submissions, tenant):

@@ -107,7 +107,7 @@ def test_redis_and_native_clients_exclude_each_other(cluster: Cluster) -> None:
         client.delete("both")
 
 
-def test_capabilities_command_distinguishes_port_from_real_redis(cluster: Cluster) -> None:
+def test_capabilities_command_identifies_the_redis_port_as_holdfast(cluster: Cluster) -> None:
     address = f"redis://127.0.0.1:{cluster.ports[1]}"
     shown = CliRunner().invoke(command, ["capabilities", address, "--require", "failover=keeps"])
     assert shown.exit_code == 0

@@ -93,7 +93,9 @@ async def find_redis_findings(local):
     ]
 
 
-async def test_shared_databases_are_reported_and_a_node_without_a_quorum_is_unhealthy(new_cluster):
+async def test_shared_databases_raise_a_warning_and_node_without_quorum_replies_loading(
+    new_cluster,
+):
     async with new_cluster(redis=True, settings="redis_databases: shared") as local:
         ports = [int(address.rpartition(":")[2]) for address in local.redis.values()]
         for database, expected in ((1, True), (2, None)):

@@ -80,7 +80,7 @@ async def test_a_ttl_is_honoured_to_the_millisecond(
     assert await say("EXISTS", "k") == 0
 
 
-async def test_a_redisson_owner_keeps_one_fence(say: Speaker) -> None:
+async def test_redisson_owner_keeps_the_same_fencing_token_across_reentries(say: Speaker) -> None:
     fences = []
     for by in (1, 1, -1):
         await say(

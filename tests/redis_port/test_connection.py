@@ -227,7 +227,9 @@ async def test_requests_of_all_connections_are_batched_together(gathering: Port)
     assert len(gathering.locks) == len(requests)
 
 
-async def test_partial_request_waits_for_its_rest_but_not_for_batch(gathering: Port) -> None:
+async def test_request_split_across_reads_is_submitted_without_waiting_for_a_batch(
+    gathering: Port,
+) -> None:
     stream, socket = gathering.connect()
     cut = len(SET) - 5
     stream.data_received(SET[:cut])

@@ -51,7 +51,7 @@ async def test_cluster_with_shared_databases_keeps_sharing_and_warns(node):
     assert port.databases.list_shared_in_use() == (1,)
 
 
-async def test_lock_taken_before_database_separation_excludes_all_until_it_ends(node):
+async def test_lock_taken_before_databases_are_separated_blocks_its_key_in_every_database(node):
     zero, one, two = await clients(Port(node), 0, 1, 2)
     await one("SET", "k", "me", "NX", "PX", 5_000)
     native = node.apply(Acquire(("native",), "native", 5_000))
@@ -77,7 +77,9 @@ async def test_request_overlapping_database_separation_is_rerun(node):
 
 
 @pytest.mark.parametrize("is_native", [False, True])
-async def test_databases_are_joined_only_when_the_others_are_empty(node, monkeypatch, is_native):
+async def test_switch_to_shared_databases_waits_until_nonzero_databases_are_empty(
+    node, monkeypatch, is_native
+):
     monkeypatch.setattr(databases, "RETRY_SECONDS", 0)
     (one,) = await clients(Port(node, "separate"), 1)
     if is_native:
@@ -103,7 +105,7 @@ async def test_a_new_cluster_never_shares_its_databases():
     assert list(node.machine.state.occupants) == ["redis-db/1/k"]
 
 
-async def test_a_quota_counts_a_name_in_every_database():
+async def test_key_prefix_quota_counts_locks_across_all_databases():
     one, two = await clients(Port(OneNode(Limits(quotas=(Quota("k", holds=1),))), "separate"), 1, 2)
     assert await one("SET", "k", "me") == OK
     assert "holds of this tenant" in said(await two("SET", "k", "me"))

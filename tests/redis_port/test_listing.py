@@ -43,7 +43,7 @@ async def test_scan_filters_by_type_and_rejects_bad_options(say):
         assert said(await say("SCAN", *words)).startswith("ERR")
 
 
-async def test_keys_is_refused_where_scan_still_works(say, monkeypatch):
+async def test_keys_command_is_refused_on_a_large_keyspace_while_scan_works(say, monkeypatch):
     await fill(say, 1_000)
     monkeypatch.setattr(view, "WORK_MAX", 3_000)
     assert "use SCAN instead of KEYS" in said(await say("KEYS", "*"))

@@ -65,7 +65,7 @@ async def test_a_lock_without_a_ttl_is_renewed(say, node):
     assert (await say("TTL", "k"), await say("EXISTS", "timed")) == (-1, 0)
 
 
-async def test_held_locks_keep_their_values_deadlines_and_fences(say, node):
+async def test_format_level_upgrade_preserves_values_ttls_and_fences_of_held_locks(say, node):
     await say("SET", "binary", b"\xff\x00", "PX", 5_000)
     await say("SET", "endless", "v" * 200)
     await say("EVAL", TAKE_ALL, 2, "a", "b", "me", 9_000)

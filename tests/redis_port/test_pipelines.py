@@ -16,7 +16,9 @@ def take(count, value="me"):
     return [["SET", f"k{number}", value, "NX"] for number in range(count)]
 
 
-async def test_a_pipeline_is_one_operation_with_independent_locks(say, node):
+async def test_pipelined_sets_are_submitted_as_one_operation_and_create_independent_locks(
+    say, node
+):
     assert await say.pipeline(*take(100)) == [OK] * 100
     assert len(node.submitted) == 1
     replies = await say.pipeline(
@@ -27,7 +29,7 @@ async def test_a_pipeline_is_one_operation_with_independent_locks(say, node):
     assert await say("EXISTS", "k0", "k1", "k2") == 1
 
 
-async def test_transactions_in_a_pipeline_share_a_commit_too(say, node):
+async def test_pipelined_transactions_are_submitted_as_one_operation(say, node):
     replies = await say.pipeline(*[each for one in take(3) for each in (["MULTI"], one, ["EXEC"])])
     assert (replies[2::3], len(node.submitted)) == ([[OK]] * 3, 1)
 
@@ -56,7 +58,7 @@ async def test_a_lock_that_is_released_and_taken_again_gets_a_new_fence(say):
     assert await say("FENCE", "k") == 3
 
 
-async def test_a_conflict_changes_only_the_reply_of_its_command(say, node):
+async def test_write_conflict_on_one_pipelined_command_does_not_affect_the_others(say, node):
     node.before_write = [set_elsewhere("k2", "you")]
     assert await say.pipeline(*take(4)) == [OK, OK, None, OK]
 
@@ -101,7 +103,7 @@ async def test_the_rest_of_a_pipeline_waits_for_a_client_that_does_not_read(say,
     assert [await say._answers.get() for _ in requests] == [OK, 1, OK]
 
 
-async def test_rest_of_split_command_group_runs_in_later_loop_iteration(say, node):
+async def test_pipeline_yields_to_the_event_loop_before_running_a_slow_script(say, node):
     """Otherwise a pipeline of slow scripts could block the node for several times their limit."""
     requests = [["SET", "a", 1], ["EVAL", "while true do end", 0]]
     say._client.handle_requests([encode_words(each) for each in requests])

@@ -76,7 +76,7 @@ async def test_batch_wait_times_out_and_next_request_is_not_delayed(
     assert node.got == [1, 1]
 
 
-async def test_late_clients_are_still_expected_if_most_returned(
+async def test_batcher_waits_for_late_clients_if_most_clients_joined_the_previous_batch(
     node: Node, batcher: RequestBatcher
 ) -> None:
     batcher.returning.count, batcher.latency_seconds = 30, 0.0

@@ -216,7 +216,9 @@ async def test_the_release_script_deletes_no_lock_of_another_holder(
     assert await say("EXISTS", "mine", "native") == 2
 
 
-async def test_a_script_is_one_operation(say: Speaker, node: OneNode) -> None:
+async def test_script_that_writes_is_submitted_as_a_single_operation(
+    say: Speaker, node: OneNode
+) -> None:
     await say("SET", "k", "me", "PX", 5_000)
     assert await say("EVAL", EXTEND, 1, "k", "me", 4_000) == 1
     assert await say("PTTL", "k") == 9_000
@@ -225,7 +227,7 @@ async def test_a_script_is_one_operation(say: Speaker, node: OneNode) -> None:
     assert len(node.submitted) == 3
 
 
-async def test_two_extensions_at_once_both_count(say: Speaker, node: OneNode) -> None:
+async def test_two_concurrent_ttl_extensions_are_both_applied(say: Speaker, node: OneNode) -> None:
     await say("SET", "k", "me", "PX", 5_000)
     node.before_write = [set_elsewhere("k", "me", 9_000)]
     assert await say("EVAL", EXTEND, 1, "k", "me", 4_000) == 1
@@ -253,7 +255,7 @@ async def test_a_loaded_script_is_known_on_every_node(say: Speaker, node: OneNod
     assert said(await other("EVALSHA", digest, 0)).startswith("NOSCRIPT")
 
 
-async def test_a_node_that_is_behind_catches_up_before_it_denies_a_script(
+async def test_lagging_node_catches_up_and_finds_the_script_for_evalsha(
     say: Speaker, node: OneNode
 ) -> None:
     node.before = [LoadRedisScript(b"return 7")]

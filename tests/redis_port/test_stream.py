@@ -152,7 +152,9 @@ async def test_long_pipeline_yields_to_event_loop(connected: Connected) -> None:
     assert len(connected.client.asked) == 5 * PIPELINED_REQUESTS_MAX
 
 
-async def test_only_consecutive_key_commands_start_together(connected: Connected) -> None:
+async def test_only_consecutive_key_commands_are_dispatched_as_one_group(
+    connected: Connected,
+) -> None:
     connected.stream.data_received(b"SET\r\nSET\r\nWAIT\r\nSET\r\nSET\r\nSET\r\n*1\r\nbroken\r\n")
     await turns()
     assert connected.client.groups == [2, 1]
@@ -182,7 +184,7 @@ async def test_reading_pauses_while_request_backlog_is_large(connected: Connecte
     assert connected.told == [b"+1\r\n", "resume"]
 
 
-async def test_client_that_reads_no_replies_is_stalled_then_aborted(
+async def test_client_that_reads_no_replies_is_paused_and_then_disconnected(
     connected: Connected, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     stream = connected.stream

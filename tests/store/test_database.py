@@ -32,7 +32,7 @@ def test_a_reader_sees_writes_and_deletions_in_order(path):
     reader.close()
 
 
-def test_a_flipped_bit_in_a_table_file_is_reported_or_harmless(path, tmp_path):
+def test_bit_flip_in_an_sst_file_never_makes_a_read_return_wrong_data(path, tmp_path):
     (table,) = path.glob("*.sst")
     data, rng, reports = table.read_bytes(), random.Random(1), 0  # noqa: S311 - seeded test data
     # The filter, the index and the footer are in the last few kilobytes.

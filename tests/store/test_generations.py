@@ -73,7 +73,7 @@ def receive(tmp_path, info, stream, chunk_bytes):
     return store
 
 
-def test_next_generation_hard_links_large_files_and_modifies_none(node):
+def test_new_snapshot_hard_links_existing_sst_files_without_modifying_them(node):
     before = {path: path.read_bytes() for path in node.store_path.glob("*/*")}
     old = table_file(node)
     node.complete("more")
@@ -119,7 +119,7 @@ def test_a_backup_is_verified_to_its_last_byte(node, tmp_path):
 
 
 @pytest.mark.parametrize("renames", [0, 1, 2])
-def test_a_crash_while_committing_leaves_the_old_or_the_new_state(node, monkeypatch, renames):
+def test_snapshot_and_store_are_committed_atomically_under_a_crash(node, monkeypatch, renames):
     states = [node.twin.snapshot()]
     node.complete("more")
     name, info = node.build_snapshot()

@@ -99,7 +99,7 @@ def whole(key: str, **more: Any) -> EventQuery:
 
 
 @pytest.mark.parametrize("collide", [False, True])
-def test_a_search_finds_what_a_scan_of_all_events_finds(node, monkeypatch, collide):
+def test_history_search_returns_the_same_events_as_a_full_scan(node, monkeypatch, collide):
     """In both orders, with wall times that go backwards, across a restore, and if all keys have one hash."""
     monkeypatch.setattr(history_search, "BLOCKS_PER_STEP", 1)
     monkeypatch.setattr(history_search, "PROBES_PER_STEP", 1)
@@ -140,7 +140,9 @@ def test_a_search_finds_what_a_scan_of_all_events_finds(node, monkeypatch, colli
 
 
 @pytest.mark.parametrize("newest_first", [False, True])
-def test_a_search_continues_on_the_next_archive(node, monkeypatch, newest_first):
+def test_search_returns_all_events_when_snapshots_are_taken_during_it(
+    node, monkeypatch, newest_first
+):
     """Blocks move from memory to disk between its steps, and the old database is closed."""
     monkeypatch.setattr(history_search, "BLOCKS_PER_STEP", 3)
     node.write(30, "k")
@@ -166,7 +168,7 @@ def test_snapshot_moves_event_blocks_from_memory_to_archive(node):
         node.log.read(0, 1)  # watches keep their window
 
 
-def test_a_search_seeks_by_key_and_by_time(node, monkeypatch):
+def test_search_by_key_or_time_reads_only_a_few_blocks(node, monkeypatch):
     """Frequent snapshots extend one segment, so an absent key costs one read per five blocks here."""
     for number in range(40):
         node.pass_time(1_000, 1_000)
@@ -182,7 +184,9 @@ def test_a_search_seeks_by_key_and_by_time(node, monkeypatch):
 
 
 @pytest.mark.parametrize(("cluster_days", "wall_days"), [(31, 1), (1, 3_000)])
-def test_events_expire_only_when_both_clocks_agree(node, cluster_days, wall_days):
+def test_events_expire_only_when_both_cluster_time_and_wall_time_pass_the_retention(
+    node, cluster_days, wall_days
+):
     node.write(5 * BLOCK, "old")
     node.pass_time(cluster_days * DAY_MS, wall_days * DAY_MS)
     node.write(5 * BLOCK)
@@ -194,7 +198,7 @@ def test_events_expire_only_when_both_clocks_agree(node, cluster_days, wall_days
     assert verify(node.export()).records == 5 * BLOCK
 
 
-def test_an_archive_that_expired_completely_continues_its_chain(node):
+def test_hash_chain_continues_after_all_archived_events_expire(node):
     node.write(5 * BLOCK)
     node.pass_time(31 * DAY_MS, 31 * DAY_MS)
     archive = node.snapshot()
@@ -207,7 +211,7 @@ def test_an_archive_that_expired_completely_continues_its_chain(node):
     assert (found.first_revision, found.before) == (5 * BLOCK + 1, head)
 
 
-def test_the_size_budget_bounds_the_files_and_is_reported(node):
+def test_archive_is_pruned_to_its_size_budget_and_reports_the_pruning(node):
     draw, budget = random.Random(1), 400_000  # noqa: S311 - test data
     for turn in range(10):
         for _ in range(100):
@@ -232,7 +236,7 @@ def test_the_budget_is_at_most_half_of_the_disk_if_its_size_is_known(node, monke
     assert archive.is_cut_short == (total > 0)
 
 
-def test_an_export_spans_archive_and_memory_and_a_restore(node):
+def test_export_includes_archived_and_in_memory_events_across_a_restore(node):
     node.write(7 * BLOCK + 1)
     node.log.reset_to_revision(AFTER_RESTORE)
     node.snapshot()
@@ -256,7 +260,7 @@ def test_an_export_spans_archive_and_memory_and_a_restore(node):
         verify(lines)
 
 
-def test_an_export_begins_after_a_missing_block_but_a_search_does_not(node):
+def test_events_before_a_gap_are_searchable_but_left_out_of_exports(node):
     node.write(5 * BLOCK + 1, "k")
     node.snapshot()
     node.log.keeps_unarchived = False
@@ -270,7 +274,7 @@ def test_an_export_begins_after_a_missing_block_but_a_search_does_not(node):
     assert node.search(whole("k")).found == node.events[: 5 * BLOCK]
 
 
-def test_an_export_survives_a_snapshot_and_stops_if_pruning_overtakes_it(node):
+def test_running_export_survives_a_snapshot_but_fails_if_its_events_are_pruned(node):
     node.write(20 * BLOCK)
     node.snapshot()
     lines = node.export()

@@ -67,7 +67,7 @@ def test_outcomes_are_independent_of_when_records_move_to_store(tmp_path, monkey
     node.close()
 
 
-def test_snapshot_without_store_raises_instead_of_reporting_not_done(node):
+def test_lock_lookup_raises_if_a_snapshot_is_restored_without_its_store(node):
     node.complete("pay/1")
     node.take_snapshot()
     machine = Machine.restore(node.machine.snapshot_beside_store())

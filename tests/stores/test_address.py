@@ -118,7 +118,7 @@ def test_store_address_is_normalized_to_absolute_driver_url(
     assert found.url == url
 
 
-def test_fence_floor_and_direct_are_parsed_anywhere_in_query() -> None:
+def test_fence_floor_and_direct_options_are_extracted_from_any_position_in_the_url_query() -> None:
     """Whatever else is behind the address."""
     found = parse_store_address(
         "postgresql://h/n?direct=%5B::1%5D:5433/m&sslmode=require&fence_floor=41"

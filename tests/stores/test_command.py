@@ -10,7 +10,7 @@ from click.testing import CliRunner
 from holdfast.cli.app import command
 
 
-def test_lock_ls_and_show_work_on_any_store(tmp_path: Path) -> None:
+def test_cli_commands_lock_ls_and_show_work_on_a_sqlite_store(tmp_path: Path) -> None:
     """`holdfast lock` holds it around a command; what looks at it from another process sees it."""
     address = f"sqlite:///{tmp_path / 'locks.db'}"
     seen = tmp_path / "seen"

@@ -72,7 +72,9 @@ async def test_history_explain_and_force_release_raise_unsuitable(address: str) 
                 await hf.force_release("k", reason="stuck", operator="me")
 
 
-async def test_redis_refuses_attempts_and_results(redis_url: str) -> None:
+async def test_redis_store_raises_unsuitable_for_once_and_other_calls_that_need_stored_results(
+    redis_url: str,
+) -> None:
     """Each error names the stores that keep results, and nothing changes."""
     remedy = "redis keeps no results: .* Use SQLite, PostgreSQL"
 

@@ -131,7 +131,7 @@ limit quota.holds:owner o1 | limit quota.waiters:a | limit quota.waiters:owner o
 
 @pytest.mark.slow
 @pytest.mark.parametrize("chunk", range(3))
-def test_random_walks_match_reference_model(chunk: int) -> None:
+def test_random_operation_sequences_match_the_reference_model(chunk: int) -> None:
     """Seeded walks, with and without bounds in their way: the same outcomes, locks, event log, tokens and time throughout. They
     meet with every outcome that there is: a walk that has become trivial would agree as well."""
     met: Counter[str] = Counter()
@@ -152,7 +152,7 @@ limit done_max | limit done_bytes_max | limit checkpoints_max | limit checkpoint
 
 
 @pytest.mark.slow
-def test_attempts_and_failed_holds_match_reference_model() -> None:
+def test_random_operations_at_format_level_5_match_the_reference_model() -> None:
     """The walks cross an upgrade and snapshots, and reach every rule of level 5, also at small limits."""
     met: Counter[str] = Counter()
     for seed in range(90):
@@ -172,7 +172,7 @@ STORE_WALKS: Final = 60
 
 
 @pytest.mark.slow
-def test_stores_and_limit_changes_match_reference_model(
+def test_random_operations_with_disk_store_and_limit_changes_match_the_reference_model(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The walks rise to level 7 with records in place, switch stores, lower limits below the usage, and leave expired records."""

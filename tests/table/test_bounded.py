@@ -50,7 +50,7 @@ def refused(outcome: Outcome) -> Refused:
 
 
 @pytest.mark.parametrize("level", [BOUNDED_REFUSALS_LEVEL - 1, BOUNDED_REFUSALS_LEVEL])
-def test_refusal_lists_bounded_holders_and_total_count(level: int) -> None:
+def test_refused_acquire_lists_a_limited_number_of_holders_and_counts_the_rest(level: int) -> None:
     """Below the level that brings it everything is as the older version does it: replicas would part otherwise."""
     table = Table(level)
     table.ask(*(Acquire(("k",), ALICE, terms=SHARED) for _ in range(MANY)))

@@ -57,7 +57,7 @@ class Table:
         return self.apply(build_set_limits(limits, self.machine.limits_revision))
 
 
-def test_done_and_doubtful_keys_leave_room_for_plain_locks():
+def test_plain_lock_is_granted_when_the_done_and_in_doubt_limits_are_reached():
     table = Table(keys_held_max=1, done_max=3, in_doubt_max=2)
     for number in range(2):
         table.acquire(f"doubt/{number}", on_unclean="refuse")
@@ -71,7 +71,7 @@ def test_done_and_doubtful_keys_leave_room_for_plain_locks():
     table.cycle("plain")
 
 
-def test_an_attempt_in_doubt_is_recovered_when_every_budget_is_full():
+def test_in_doubt_key_can_be_recovered_when_every_limit_is_reached():
     table = Table()
     table.acquire("pay", attempt=Attempt("pay", "digest"))
     table.wait(1_000)
@@ -81,7 +81,7 @@ def test_an_attempt_in_doubt_is_recovered_when_every_budget_is_full():
 
 
 @pytest.mark.parametrize("crashed_at_level", [6, 7])
-def test_busy_keys_do_not_evict_in_doubt_record(crashed_at_level):
+def test_traffic_on_other_keys_does_not_evict_an_in_doubt_record(crashed_at_level):
     table = Table(crashed_at_level, previous_max=2, unclean_max=1)
     table.acquire("pay")
     table.wait(1_000)
@@ -93,7 +93,7 @@ def test_busy_keys_do_not_evict_in_doubt_record(crashed_at_level):
     assert table.acquire("pay", require_clean=True).code == "in_doubt"
 
 
-def test_oldest_unclean_end_is_evicted_and_raises_horizon():
+def test_oldest_record_of_an_expired_lock_is_evicted_at_the_limit():
     table = Table(unclean_max=2)
     first = table.acquire("a")
     for key in "bc":
@@ -104,7 +104,7 @@ def test_oldest_unclean_end_is_evicted_and_raises_horizon():
     assert table.acquire("a").previous_horizon == first.token
 
 
-def test_mass_expiry_is_incremental_and_no_expired_record_counts_as_done():
+def test_expired_done_records_are_purged_gradually_but_stop_blocking_acquires_at_once():
     table = Table()
     for number in range(100):
         table.complete(f"pay/{number:03}", retain_ms=1_000)
@@ -120,7 +120,7 @@ def test_mass_expiry_is_incremental_and_no_expired_record_counts_as_done():
     assert table.machine.counts().done == 0
 
 
-def test_complete_applied_at_level_6_is_idempotent_at_level_7():
+def test_retried_complete_is_idempotent_across_a_format_upgrade():
     table = Table(6)
     grant = table.acquire("pay")
     operation = Complete(grant.session, grant.token, "paid", 5_000)
@@ -136,7 +136,7 @@ def replace_result(operation):
     return Complete(operation.session, operation.token, "other", operation.retain_ms)
 
 
-def test_lowering_limits_drops_nothing():
+def test_lowering_limits_below_current_usage_keeps_existing_state():
     table = Table()
     for number in range(3):
         table.complete(f"pay/{number}")
@@ -158,7 +158,7 @@ def test_lowering_limits_drops_nothing():
     assert table.machine.counts().previous == before.previous
 
 
-def test_limits_change_once_per_revision_and_survive_a_snapshot():
+def test_set_limits_rejects_a_stale_revision_and_its_values_survive_a_snapshot():
     table = Table()
     table.acquire("tenant/1")
     raised = replace(table.machine.limits, done_max=7, quotas=(Quota("tenant/", holds=1),))

@@ -152,7 +152,7 @@ def test_malformed_operation_bytes_do_not_corrupt_enclosing_entry(data: bytes) -
 
 
 @pytest.mark.parametrize("data", [b"\x91" * 100_000, b"\x93\x05\xa1\xff\x01", b"", b"\x91\x08\x08"])
-def test_bytes_that_abort_decoder_decode_as_malformed(data: bytes) -> None:
+def test_bytes_that_make_the_decoder_fail_yield_a_malformed_operation(data: bytes) -> None:
     assert isinstance(decode_operation(data), Malformed)
     _readable_by_all(data)
 
@@ -168,7 +168,9 @@ def test_one_step_and_incremental_entry_decoding_agree(entry: Entry, data: st.Da
 
 
 @given(entries, st.data())
-def test_a_damaged_entry_still_decodes(entry: Entry, data: st.DataObject) -> None:
+def test_truncated_or_corrupt_entry_is_decoded_and_applied_without_raising(
+    entry: Entry, data: st.DataObject
+) -> None:
     """Cut or changed at any byte, it decodes to something that the machine survives."""
     encoded = bytearray(encode_entry(entry))
     at = data.draw(st.integers(0, len(encoded) - 1))
@@ -210,7 +212,9 @@ def test_a_damaged_entry_still_decodes(entry: Entry, data: st.DataObject) -> Non
         None,
     ],
 )
-def test_an_unreadable_operation_is_refused_at_its_origin(raw: object) -> None:
+def test_malformed_operation_is_refused_without_affecting_the_rest_of_its_entry(
+    raw: object,
+) -> None:
     """One bad operation does not take the others of its entry with it."""
     good = [8]
     entry = decode_entry(msgpack.packb([1, 1, 0, [["n", 1, 1, raw], ["n", 1, 2, good]]]))

@@ -76,7 +76,7 @@ def test_empty_event_log_is_readable_from_revision_1() -> None:
 
 
 @pytest.mark.parametrize("bounds", [(2, 1_000_000), (100, 12_000), (1, 1)])
-def test_no_longer_kept_is_raised_only_for_dropped_records(bounds: tuple[int, int]) -> None:
+def test_read_raises_no_longer_kept_only_for_evicted_revisions(bounds: tuple[int, int]) -> None:
     """`NoLongerKept` exactly when a record that follows has been dropped; the bounds hold after every single record."""
     event_log = EventLog(*bounds)
     for _ in range(5 * EVENT_BLOCK_RECORDS):
@@ -95,7 +95,7 @@ def test_no_longer_kept_is_raised_only_for_dropped_records(bounds: tuple[int, in
             ]
 
 
-def test_block_is_sealed_at_key_count_limit() -> None:
+def test_event_block_is_closed_when_it_reaches_the_key_limit() -> None:
     """Records of many keys fill a block before there are many of them."""
     event_log = EventLog(10, 10_000_000)
     written(event_log, EVENT_BLOCK_KEYS // 64 - 1, keys=64)
@@ -171,7 +171,7 @@ def test_tampered_event_log_fails_verification(data: st.DataObject) -> None:
     assert not verify(event_log.before, blocks)
 
 
-def test_events_of_key_matches_full_scan() -> None:
+def test_lookup_by_key_returns_the_same_events_as_a_full_scan() -> None:
     """`events_of_key` passes over blocks by their bytes; it must find what reading everything finds, and no key by a part of it."""
     event_log = EventLog(3, 1_000_000)
     written(event_log, 5 * EVENT_BLOCK_RECORDS + 100, keys=2)
@@ -254,7 +254,7 @@ def test_wall_time_is_recorded_but_does_not_affect_outcomes() -> None:
 
 
 @pytest.mark.parametrize("field", ["first", "length", "packed", "hash"])
-def test_the_invariants_notice_a_broken_chain(field: str) -> None:
+def test_invariant_check_detects_a_modified_event_block(field: str) -> None:
     """Whatever is changed in a block of a living machine is found."""
     machine = Machine()
     busy(3, machine)

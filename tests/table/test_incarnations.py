@@ -93,7 +93,7 @@ def cluster() -> Cluster:
 
 
 @pytest.mark.parametrize("keep_holds", [True, False])
-def test_resource_rejects_old_cluster_fences_and_accepts_new_after_restore(
+def test_fencing_tokens_issued_after_a_restore_exceed_all_tokens_of_the_old_cluster(
     cluster: Cluster, keep_holds: bool
 ) -> None:
     """time 0: the backup; time 1: the old cluster goes on granting, and its holders write; time 2: the backup is restored; time 3:
@@ -145,7 +145,7 @@ def test_tokens_of_last_incarnation_stay_below_2_pow_53(cluster: Cluster) -> Non
     assert new.grant("k", "a").token < 1 << 53
 
 
-def test_restore_keeping_holds_gives_sessions_full_lease(cluster: Cluster) -> None:
+def test_restore_that_keeps_locks_gives_each_session_a_full_lease(cluster: Cluster) -> None:
     """Although little was left of it in the backup; and after that lease the end is an unclean one."""
     token = cluster.grant("k", "a").token
     cluster.pass_time(9_500)
@@ -161,7 +161,7 @@ def test_restore_keeping_holds_gives_sessions_full_lease(cluster: Cluster) -> No
     assert (granted.previous[0].token, granted.previous[0].ended) == (token, "expired")
 
 
-def test_dropped_holds_end_as_if_their_session_had_expired(cluster: Cluster) -> None:
+def test_locks_dropped_by_a_restore_are_reported_as_expired(cluster: Cluster) -> None:
     """So their clients learn at the next renewal, the next holder is told of an unclean end, and keys close that were to close."""
     token = cluster.grant("k", "a").token
     doubtful = cluster.grant("d", "a", terms=Terms(on_unclean="refuse")).token
@@ -186,7 +186,9 @@ def test_dropped_holds_end_as_if_their_session_had_expired(cluster: Cluster) -> 
     ]
 
 
-def test_restore_forgets_clean_ends_and_keeps_unclean_ends(cluster: Cluster) -> None:
+def test_restore_remembers_expired_previous_holders_but_forgets_released_ones(
+    cluster: Cluster,
+) -> None:
     """After the backup the key may have been held again, and have ended otherwise: the horizon says that nothing is known."""
     cluster.do(Release("a", cluster.grant("clean", "a").token))
     cluster.grant("unclean", "i" * 32, ttl_ms=1_000)
@@ -307,7 +309,7 @@ def test_restore_of_random_state_keeps_invariants(seed: int) -> None:
 
 
 @pytest.mark.parametrize("sessions", [100, 1000])
-def test_restore_dropping_many_sessions_keeps_invariants(sessions: int) -> None:
+def test_invariants_hold_after_a_restore_that_drops_many_sessions(sessions: int) -> None:
     """Their deadlines go with them: what is left of these must not make the state unfit to begin with."""
     machine = Machine()
     opened = tuple(

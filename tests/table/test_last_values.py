@@ -110,7 +110,7 @@ def test_other_operation_fields_at_limits_are_accepted() -> None:
     assert check_key(LOCK * (wire.KEY_BYTES_MAX // 4) + "k") is not None
 
 
-def test_swept_heap_returns_minimum_across_old_and_new_parts() -> None:
+def test_heap_pops_in_order_while_a_sweep_is_in_progress() -> None:
     """Of the one that was set aside, and of what was pushed since."""
     heap: LazyDeletionHeap[tuple[int]] = LazyDeletionHeap()
     for number in range(0, 4 * SWEEP_BATCH_SIZE, 2):
@@ -142,7 +142,7 @@ def test_records_of_a_key_are_found_in_all_blocks() -> None:
     assert [each.revision for each in event_log.events_of_key("k", 4 * size + 1)] == []
 
 
-def test_last_record_of_block_is_found_from_preceding_revision() -> None:
+def test_event_log_reads_do_not_skip_the_last_record_of_a_block() -> None:
     """By whoever reads on, and by whoever looks for a key."""
     event_log = EventLog(100, 2**20)
     for number in range(1, 2 * EVENT_BLOCK_RECORDS + 1):

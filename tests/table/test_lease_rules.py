@@ -76,7 +76,7 @@ def test_set_lease_with_stale_deadline_is_refused(table: Table) -> None:
     assert refused.field == "deadline_ms"
 
 
-def test_replace_hold_takes_precedence_over_waiters(table: Table) -> None:
+def test_replace_hold_hands_the_lock_to_the_new_session_ahead_of_waiters(table: Table) -> None:
     waiting = Acquire(("k",), "s2", 10_000, wait_ms=5_000, context="waits")
     assert isinstance(table.ask(waiting), Queued)
     granted = table.ask(ReplaceHold("s1", 1, "s3", 5_000, "owner", "second"))
@@ -110,7 +110,7 @@ def test_set_lease_and_replace_hold_refuse_session_with_several_holds(table: Tab
     assert isinstance(table.ask(ReplaceHold("shared", granted.token, "s3", 5_000)), Refused)
 
 
-def test_only_owning_session_learns_how_hold_ended(table: Table) -> None:
+def test_only_the_former_holder_is_told_why_its_lock_ended(table: Table) -> None:
     """Others learn that they do not have it."""
     table.ask(Release("s1", 1))
     for session, ended in (("s1", "released"), ("s2", None)):

@@ -156,7 +156,7 @@ def test_sessions_are_limited() -> None:
     assert isinstance(desk.ask(Acquire(("k",), "d", ttl_ms=1_000)), Granted)
 
 
-def test_held_keys_are_limited_and_waiters_count() -> None:
+def test_keys_requested_by_waiters_count_toward_the_held_keys_limit() -> None:
     """A waiter's keys are reserved, so that its grant can never exceed the limit."""
     desk = Desk()
     desk.open("a", "b")
@@ -191,7 +191,7 @@ def test_waiters_are_limited_per_key_and_in_total() -> None:
     assert desk.refusal(Acquire(("k",), "b", wait_ms=100)).limit == "waiters_max"
 
 
-def test_remembered_requests_are_limited_until_settled() -> None:
+def test_new_request_ids_are_refused_at_the_limit_until_old_ones_are_acknowledged() -> None:
     """Names are kept, not dropped, so a full book refuses new ones; settling makes room."""
     desk = Desk()
     desk.open("a")
@@ -202,7 +202,7 @@ def test_remembered_requests_are_limited_until_settled() -> None:
     assert isinstance(desk.ask(Acquire(("m",), "a", request_id=3, settled=2)), Granted)
 
 
-def test_oldest_previous_hold_is_evicted_and_horizon_advances() -> None:
+def test_oldest_previous_holder_record_is_evicted_at_the_limit() -> None:
     """`previous` is forgotten in the order of tokens, and everything forgotten lies at or below the horizon."""
     desk = Desk(Limits(previous_max=2))
     desk.open("a")
@@ -218,7 +218,7 @@ def test_oldest_previous_hold_is_evicted_and_horizon_advances() -> None:
     assert second.previous == (Previous(2, "released"),)
 
 
-def test_release_is_idempotent_while_its_ending_is_remembered() -> None:
+def test_repeated_release_succeeds_until_the_record_of_the_release_is_evicted() -> None:
     """After `endings_max` further endings the repeat can only say `not_held`."""
     desk = Desk()
     desk.open("a")
@@ -292,7 +292,7 @@ def test_locks_are_listed_in_byte_order_with_pagination() -> None:
 # --- the bounds of what is closed, noted and told ---------------------------------------------------------------------
 
 
-def test_results_are_limited_in_number_and_never_forgotten_early() -> None:
+def test_complete_is_refused_at_the_result_limit_until_older_results_expire() -> None:
     """At `done_max` a completion is refused and the hold goes on; when the time of a result has come there is room again."""
     desk = Desk(Limits(done_max=3))
     desk.ask(OpenSession("a", 60_000))
@@ -309,7 +309,7 @@ def test_results_are_limited_in_number_and_never_forgotten_early() -> None:
     assert isinstance(desk.ask(Acquire(("k",), "a")), Granted)
 
 
-def test_result_byte_limit_counts_each_key() -> None:
+def test_result_counts_toward_the_byte_limit_once_per_locked_key() -> None:
     """The result of two keys counts twice, in UTF-8; exactly as much as fits is kept."""
     desk = Desk(Limits(done_bytes_max=10))
     desk.open("a")
@@ -338,7 +338,7 @@ def test_checkpoints_are_limited_in_number() -> None:
     assert isinstance(desk.ask(Checkpoint("a", 2, "two")), Checkpointed)
 
 
-def test_checkpoint_byte_limit_counts_each_key() -> None:
+def test_checkpoint_counts_toward_the_byte_limit_once_per_locked_key() -> None:
     """What is replaced counts no more, each key counts, and a refused note leaves the one before."""
     desk = Desk(Limits(checkpoint_bytes_max=10))
     desk.open("a")
@@ -350,7 +350,7 @@ def test_checkpoint_byte_limit_counts_each_key() -> None:
     assert desk.machine.lock("k").checkpoint == StoredCheckpoint(1, "éé1")
 
 
-def test_closed_keys_count_as_held() -> None:
+def test_in_doubt_keys_count_toward_the_held_keys_limit() -> None:
     """A closed key is kept in memory like a held one, so that closures cannot exceed `keys_held_max` either."""
     desk = Desk(Limits(keys_held_max=3, ttl_ms_min=10))
     desk.open("a")
@@ -366,7 +366,7 @@ def test_closed_keys_count_as_held() -> None:
     assert isinstance(desk.ask(Acquire(("n",), "b")), Granted)
 
 
-def test_forced_ends_reported_to_session_are_bounded() -> None:
+def test_renewal_reports_a_bounded_number_of_force_released_tokens() -> None:
     """A client that never lets go is told of the last thousand, not of ever more."""
     desk = Desk(Limits())
     desk.open("a")

@@ -92,7 +92,7 @@ def test_a_waiter_gets_the_key_and_learns_how_the_lock_ended(end, ended):
     table.check_invariants(log.machine)
 
 
-def test_a_retried_force_release_spares_the_next_holder():
+def test_retried_force_release_does_not_release_the_next_holder():
     log, force = Log(), ForceRelease("k", 1, "stuck", "operator")
     log.write(("k", b"me"))
     first = log.apply(force)
@@ -101,7 +101,7 @@ def test_a_retried_force_release_spares_the_next_holder():
     assert log.machine.lock("k").holders[0].context == "you"
 
 
-def test_the_oldest_locks_include_redis_keys():
+def test_listing_of_the_oldest_locks_includes_redis_keys():
     log = Log()
     log.write(("first", b"1"))
     log.apply(Acquire(("second",), "s", 5_000))
@@ -114,7 +114,7 @@ def test_the_oldest_locks_include_redis_keys():
 
 
 @pytest.mark.parametrize("keep_holds", [True, False])
-def test_restore_with_other_limits_keeps_key_without_ttl_unexpiring(keep_holds):
+def test_key_without_ttl_stays_persistent_after_a_restore_with_different_limits(keep_holds):
     log = Log()
     log.write(("endless", b"1"), ("timed", b"1", 900))
     log.apply(LoadRedisScript(b"return 1"), 500)

@@ -43,7 +43,7 @@ def ask(machine: Machine, *operations: Operation) -> Outcome:
     return last
 
 
-def test_force_release_retry_is_idempotent_after_next_hold_ends() -> None:
+def test_retried_force_release_returns_the_same_result_after_the_next_holder_released() -> None:
     """The answer to a force was lost, the next holder came and went: the repeat gets the same floor, not a refusal of what was
     done; and only for a key of that very hold."""
     machine = Machine()
@@ -63,7 +63,7 @@ def test_force_release_retry_is_idempotent_after_next_hold_ends() -> None:
         assert other.code == "not_held"
 
 
-def test_result_is_retained_while_any_key_of_its_hold_is_closed() -> None:
+def test_result_of_a_multi_key_lock_is_kept_until_all_its_keys_are_resolved() -> None:
     """Work on two keys is completed, the first one is resolved: the repeat of the completion says how long the rest is remembered,
     on a restored replica as on one that was there."""
     machine = Machine()
@@ -81,7 +81,7 @@ def test_result_is_retained_while_any_key_of_its_hold_is_closed() -> None:
     assert machine.state_hash() == restored.state_hash()
 
 
-def test_forced_hold_can_be_released_after_its_ending_is_evicted() -> None:
+def test_release_clears_the_force_release_notice_even_after_its_record_is_evicted() -> None:
     """The end is one of too many to remember, but its session still tells of it: a release puts an end to that too."""
     machine = Machine(Limits(endings_max=1))
     ask(

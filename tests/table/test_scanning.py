@@ -67,7 +67,7 @@ changes = st.one_of(
     limit=st.integers(1, 6),
     after=st.none() | names,
 )
-def test_page_reflects_state_at_last_step_despite_concurrent_changes(
+def test_page_lists_the_keys_present_when_its_scan_ends_despite_concurrent_changes(
     before: list[Operation], meanwhile: list[Operation], limit: int, after: str | None
 ) -> None:
     """Nothing is missing that is in use at the end, up to where the page ends; nothing is there that is not."""
@@ -127,7 +127,7 @@ def test_scan_restarts_after_snapshot_install() -> None:
     assert scan.keys == ["b/1"]
 
 
-def test_page_skips_no_keys_when_found_keys_are_released() -> None:
+def test_pagination_skips_no_key_when_locks_are_released_during_the_scan() -> None:
     """Time 0: a page of one key is looked for, and b/1 and b/2 are found. Time 1: both are released, and d is taken. Time 2: the
     page is made. What stands between b/2 and d has not been looked at: the page ends at b/2, and the next one has b/3."""
     table = Table()

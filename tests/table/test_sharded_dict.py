@@ -8,7 +8,7 @@ from holdfast.table.operations import RedisTransaction, RedisWrite
 from holdfast.table.sharded_dict import ShardedDict
 
 
-def test_sharded_dict_with_ascending_tokens_keeps_dict_order():
+def test_sharded_dict_iterates_in_insertion_order_for_ascending_tokens():
     rng = random.Random(1)  # noqa: S311 - seeded test data
     plain, token = {1: "first"}, 1
     sharded = ShardedDict(sharded_dict.shard_of_token, plain)

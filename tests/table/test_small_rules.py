@@ -71,7 +71,7 @@ def test_session_keeps_ttl_it_was_opened_with(table: Table) -> None:
     assert table.sessions == 2
 
 
-def test_renewal_saves_session_expiring_in_same_entry(table: Table) -> None:
+def test_session_survives_if_renewed_in_the_entry_in_which_it_would_expire(table: Table) -> None:
     """Its client sent it in time. Anything else comes too late."""
     table.ask(Acquire(("k",), ALICE))
     for _ in range(19):
@@ -87,7 +87,7 @@ def test_renewal_saves_session_expiring_in_same_entry(table: Table) -> None:
     assert not table.machine.is_key_held_by_token("k", 1)
 
 
-def test_implicit_session_requires_unused_id(table: Table) -> None:
+def test_implicit_session_with_an_id_already_in_use_is_refused(table: Table) -> None:
     """Neither that of an open session, nor one that another lock has."""
     for request_id in (None, 1):
         acquire = Acquire(("k",), ALICE, ttl_ms=10_000, request_id=request_id)
@@ -124,7 +124,7 @@ def test_acquire_is_granted_up_to_held_keys_limit_and_refused_beyond(context: st
     assert isinstance(table.ask(Acquire(("k4",), ALICE, context=context)), Granted)
 
 
-def test_refusal_reports_holder_before_lock_delay() -> None:
+def test_multi_key_refusal_reports_the_held_key_rather_than_the_key_in_lock_delay() -> None:
     """One key is closed for a while, and another one is held: the holder is what a person can do something about."""
     table = Table()
     table.ask(Acquire(("a",), ALICE, terms=Terms(on_unclean="delay", delay_ms=60_000)))
@@ -137,7 +137,7 @@ def test_refusal_reports_holder_before_lock_delay() -> None:
     assert (refused.code, [each.token for each in refused.holders]) == ("held", [held.token])
 
 
-def test_resolve_reports_whether_anything_was_resolved(table: Table) -> None:
+def test_resolve_returns_true_the_first_time_and_false_when_repeated(table: Table) -> None:
     """A closed key, or an end that nobody has checked yet; once."""
     table.ask(Acquire(("open",), ALICE))
     table.ask(Acquire(("closed",), ALICE, terms=Terms(on_unclean="refuse")))
@@ -147,7 +147,7 @@ def test_resolve_reports_whether_anything_was_resolved(table: Table) -> None:
         assert table.ask(Resolve(key, token, "looked at it", "olga")) == Resolved(False)
 
 
-def test_replacing_hold_records_no_wait_time(table: Table) -> None:
+def test_grant_from_replace_hold_is_logged_with_zero_wait_time(table: Table) -> None:
     """Nor does the history say so."""
     table.ask(Acquire(("k",), OWN, ttl_ms=10_000))
     replaced = table.ask(ReplaceHold(OWN, 1, "d" * 32, 10_000), elapsed_ms=300)

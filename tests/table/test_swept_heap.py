@@ -33,7 +33,7 @@ def test_live_items_pop_in_order_across_sweeps(changes: list[tuple[str, int]]) -
     assert living <= set(heap)
 
 
-def test_each_operation_sweeps_bounded_number_of_stale_items() -> None:
+def test_each_sweep_examines_a_bounded_number_of_items() -> None:
     """A hundred thousand items end at once: what follows clears them away in small pieces, and they are gone in time."""
     heap: LazyDeletionHeap[tuple[int]] = LazyDeletionHeap()
     for number in range(100_000):

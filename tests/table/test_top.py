@@ -46,7 +46,7 @@ def keys(table: Table, search: TopKeysSearch) -> list[str]:
     return search.keys
 
 
-def test_the_longest_queue_comes_first_and_then_the_oldest_hold(table: Table) -> None:
+def test_top_locks_are_sorted_by_queue_length_and_then_by_age(table: Table) -> None:
     """Of two queues that are as long, the one whose first request is older."""
     table.do(*(Acquire((key,), ALICE) for key in ("old", "one", "also one", "two", "x/young")))
     table.do(Acquire(("one",), BOB, wait_ms=WAIT), Acquire(("also one",), BOB, wait_ms=WAIT))
@@ -80,7 +80,7 @@ def test_search_restarts_after_snapshot_install(table: Table) -> None:
     assert keys(other, search) == ["b"]
 
 
-def test_sessions_are_ordered_holders_then_waiters_then_idle(table: Table) -> None:
+def test_top_sessions_lists_holders_first_then_waiters_then_idle_sessions(table: Table) -> None:
     """Each once."""
     table.do(Acquire(("k",), CAROL), Acquire(("j",), CAROL), Acquire(("k",), BOB, wait_ms=WAIT))
     search = TopSessionsSearch(lambda session: True, 10, 2)

@@ -7,7 +7,7 @@ import sys
 from holdfast.table.validation import FORBIDDEN_CHARACTERS
 
 
-def test_printable_text_has_no_forbidden_character() -> None:
+def test_validation_accepts_every_printable_character() -> None:
     """Each character that there is: printable ones are neither control characters nor lone surrogates."""
     printable = "".join(filter(str.isprintable, map(chr, range(sys.maxunicode + 1))))
     assert FORBIDDEN_CHARACTERS.search(printable) is None

@@ -117,7 +117,7 @@ def test_key_statistics_report_median_and_max_wait_and_hold_times(table: Table) 
     assert (statistics().count, statistics().waited_ms) == (6, DurationsView(0, 70))
 
 
-def test_closed_key_view_reports_cause_and_expiry(table: Table) -> None:
+def test_view_of_a_completed_key_shows_its_result_and_remaining_retention(table: Table) -> None:
     """Its holder has completed it."""
     table.do(Acquire(("k",), ALICE))
     table.do(Complete(ALICE, 1, "receipt 7", 5_000))
@@ -148,7 +148,7 @@ def test_refusal_reports_longest_queue_among_requested_keys(table: Table) -> Non
     assert (refused.queue_length, [each.token for each in refused.holders]) == (2, [1, 2])
 
 
-def test_totals_count_each_end_by_its_reason(table: Table) -> None:
+def test_counters_track_released_forced_and_expired_locks_separately(table: Table) -> None:
     """Since the cluster began; a session that expires may have had several holds, or none."""
     dying = "d" * 32
     table.do(OpenSession(dying, 1_000))

@@ -198,7 +198,7 @@ async def test_misuse_of_simulated_cluster_raises_explanatory_errors(cluster: Cl
     assert "Cluster at 1000s" in repr(cluster)
 
 
-async def test_a_cluster_is_closed_with_its_clients() -> None:
+async def test_closing_the_simulated_cluster_also_closes_its_clients() -> None:
     """`async with` for those who do not use the fixture."""
     async with Cluster() as cluster:
         hf = cluster.connect()
@@ -260,7 +260,9 @@ class TestBlocking:
             assert other.acquire_lock("k") is False
         assert other.acquire_lock("k") is True
 
-    def test_blocking_wait_ends_only_on_release_or_virtual_timeout(self, cluster: Cluster) -> None:
+    def test_blocking_acquire_times_out_when_virtual_time_passes_its_wait(
+        self, cluster: Cluster
+    ) -> None:
         """Until the lock is free, or the time is over."""
         hf, other = cluster.connect_sync(), cluster.connect_sync()
         assert hf.acquire_lock("k")

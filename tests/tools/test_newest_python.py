@@ -15,14 +15,16 @@ def test_newest_version_is_the_numerically_highest_classifier():
     assert tool["read_newest_version"](f"project.classifiers = {classifiers}") == "3.20"
 
 
-def test_search_accepts_only_the_exact_version(tmp_path, monkeypatch):
+def test_interpreter_search_finds_only_the_requested_python_version(tmp_path, monkeypatch):
     (tmp_path / "python3").symlink_to(Path(sys.executable).resolve())
     monkeypatch.setenv("PATH", str(tmp_path))
     assert tool["find_interpreter"](f"3.{sys.version_info.minor}") is not None
     assert tool["find_interpreter"]("3.99") is None
 
 
-def test_installation_without_conda_names_both_remedies(tmp_path, monkeypatch):
+def test_installing_python_without_conda_exits_and_suggests_path_or_micromamba(
+    tmp_path, monkeypatch
+):
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(SystemExit, match=r"Put python3\.99 on the PATH, or install micromamba"):
         tool["install_interpreter"]("3.99", tmp_path / "prefix")

@@ -153,7 +153,9 @@ def check_kept_state(machine: Machine, level: int, prefixes: tuple[str, ...]) ->
 
 @pytest.mark.slow
 @pytest.mark.parametrize("node", ["n1", "n2", "n3"])
-def test_a_data_directory_is_read_offline(level: int, node: str, tmp_path: Path) -> None:
+def test_data_directory_of_each_format_level_is_readable_offline(
+    level: int, node: str, tmp_path: Path
+) -> None:
     """Journal, snapshot and store together give what was there when the nodes were stopped, also at the newest level."""
     kept.unpack_directories(level, tmp_path)
     directory = tmp_path / "data" / node
@@ -170,7 +172,9 @@ def test_a_data_directory_is_read_offline(level: int, node: str, tmp_path: Path)
 
 
 @pytest.mark.slow
-def test_a_data_directory_is_restored_with_its_journal(level: int, tmp_path: Path) -> None:
+def test_restore_from_a_data_directory_includes_entries_after_its_snapshot(
+    level: int, tmp_path: Path
+) -> None:
     kept.unpack_directories(level, tmp_path)
     source, path = tmp_path / "data" / "n2", tmp_path / "cluster.yml"
     path.write_text(RESTORED_CLUSTER)
@@ -203,7 +207,9 @@ def test_backup_of_every_version_is_restored_completely(level: int, tmp_path: Pa
             check_kept_state(machine, level, ("stored",))
 
 
-def test_the_records_of_a_snapshot_move_into_a_store(level: int, tmp_path: Path) -> None:
+def test_first_snapshot_after_an_upgrade_moves_records_to_the_disk_store(
+    level: int, tmp_path: Path
+) -> None:
     """The first snapshot at the newest level stores every done record and unclean end, and each key looks as before."""
     before = replayed(level)
     keys = {*before.state.occupants, *before.state.history.previous, *dict(before.state.records)}

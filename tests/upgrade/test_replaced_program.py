@@ -35,7 +35,7 @@ def test_newer_compactor_writes_snapshot_readable_by_older_node(level: int) -> N
     assert replayer.snapshot() == (kept.folder(level) / "snapshot.bin").read_bytes()
 
 
-def test_compactor_never_skips_unknown_entry() -> None:
+def test_compactor_fails_on_an_entry_from_a_newer_version() -> None:
     """Not by this version; and with the field `version` the first one, which did, cannot even read the job."""
     replayer = compaction.LockTableReplayer(PARAMETERS, None)
     newer = encode_entry(Entry(1, 0, level=FormatLevelRange().highest + 1))
@@ -53,7 +53,7 @@ def test_compactor_refuses_job_of_newer_node_and_accepts_older() -> None:
     assert (done.version, done.index, done.output) == (1, 9, "o")
 
 
-def test_limits_missing_from_older_nodes_parameters_get_defaults() -> None:
+def test_compactor_uses_defaults_for_limits_that_an_older_node_omits() -> None:
     """A limit that it does not know has its default, which is what it does."""
     limits = {name: value for name, value in PARAMETERS["limits"].items() if name != "done_max"}
     replayer = compaction.LockTableReplayer({"limits": limits}, None)

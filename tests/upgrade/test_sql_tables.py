@@ -77,7 +77,9 @@ async def test_held_locks_survive_sql_schema_migration(
             assert grant.previous == holdfast.Previous(tokens["often"], "released")
 
 
-async def test_concurrent_clients_migrate_the_store(kept: Callable[[str], str]) -> None:
+async def test_sql_schema_migration_succeeds_when_clients_connect_concurrently(
+    kept: Callable[[str], str],
+) -> None:
     """They share one result. The version and the values of `ended` remain those that earlier releases accept."""
     url = kept("store")
 
@@ -92,7 +94,9 @@ async def test_concurrent_clients_migrate_the_store(kept: Callable[[str], str]) 
     assert set(execute(url, "SELECT ended FROM holdfast_locks")) == {(None,), ("released",)}
 
 
-async def test_earlier_releases_cannot_erase_a_record(kept: Callable[[str], str]) -> None:
+async def test_once_records_survive_when_an_older_client_overwrites_or_deletes_lock_rows(
+    kept: Callable[[str], str],
+) -> None:
     """They know nothing of records, so they may take these keys and sweep their rows."""
     url = kept("store")
 
@@ -117,7 +121,9 @@ async def test_earlier_releases_cannot_erase_a_record(kept: Callable[[str], str]
 @pytest.mark.parametrize(
     "kept", [pytest.param("postgresql", marks=pytest.mark.needs("postgres_server"))], indirect=True
 )
-async def test_a_role_without_ddl_rights_keeps_its_locks(kept: Callable[[str], str]) -> None:
+async def test_role_without_ddl_rights_can_still_lock_before_the_schema_is_migrated(
+    kept: Callable[[str], str],
+) -> None:
     """It gets `once` without a restart when the owner has connected, and never keeps records in a schema of its own."""
     url, role = kept("store"), f"Worker-{secrets.token_hex(4)}"
     execute(

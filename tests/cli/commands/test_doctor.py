@@ -162,7 +162,7 @@ def test_bootstrap_is_suggested_only_if_all_nodes_respond() -> None:
     assert not any("--bootstrap" in each.advice for each in partly)
 
 
-def test_quorum_risk_is_derived_from_responding_nodes() -> None:
+def test_doctor_warns_with_one_of_three_nodes_down_and_reports_lost_quorum_with_two() -> None:
     """One of three is down; then two. A node that does not answer us, but is connected with others, is up."""
     gone = [{"name": "n3", "connected": False, "version": None, "format_level_max": None}]
     partly = {"peers": [*raw("n1")["peers"][:1], *gone]}
@@ -212,7 +212,9 @@ NOT_READY = {"leader": None, "ready": False, "lag_ms": None}
 
 
 @pytest.mark.parametrize("reporter", ["n1", "n3"])
-def test_a_rolled_back_node_is_named_and_counts_in_no_quorum(reporter: str) -> None:
+def test_doctor_reports_node_with_rolled_back_data_and_excludes_it_from_the_quorum(
+    reporter: str,
+) -> None:
     reports = {name: cut_off(name, "n3") for name in NAMES}
     reports["n3"] |= NOT_READY
     reports[reporter]["refused_directories"] = {"n3": "rolled back"}
@@ -227,7 +229,9 @@ def test_a_rolled_back_node_is_named_and_counts_in_no_quorum(reporter: str) -> N
 
 
 @pytest.mark.parametrize("is_older_version", [False, True])
-def test_lone_surviving_node_gets_offline_backup_advice(is_older_version: bool) -> None:
+def test_doctor_advises_an_offline_backup_when_only_one_node_still_has_its_data(
+    is_older_version: bool,
+) -> None:
     reports = {name: cut_off(name, *NAMES) | NOT_READY | {"term": 0} for name in NAMES}
     reports["n1"]["term"] = 3
     if not is_older_version:
@@ -238,7 +242,7 @@ def test_lone_surviving_node_gets_offline_backup_advice(is_older_version: bool) 
 
 
 @pytest.mark.parametrize("is_connected", [False, True])
-def test_a_learner_counts_in_no_quorum_and_gets_one_finding(is_connected: bool) -> None:
+def test_doctor_reports_a_learner_once_and_excludes_it_from_the_quorum(is_connected: bool) -> None:
     learner = {"name": "n4", "connected": is_connected, "version": None, "format_level_max": None}
     members = [{"name": n, "raft": f"{n}:7701", "votes": n != "n4"} for n in (*NAMES, "n4")]
     voters = look(**{n: {"peers": [*raw(n)["peers"], learner], "members": members} for n in NAMES})
@@ -255,7 +259,7 @@ def test_a_learner_counts_in_no_quorum_and_gets_one_finding(is_connected: bool) 
 @pytest.mark.parametrize(
     ("nodes", "expected"), [("n1 raft a; n4 raft d", []), ("n1 raft b", ["settings"])]
 )
-def test_config_may_list_extra_nodes_but_differing_addresses_are_reported(
+def test_doctor_accepts_extra_nodes_in_a_config_but_reports_conflicting_addresses(
     nodes: str, expected: list[str]
 ) -> None:
     poll = look(n1={"settings__nodes": "n1 raft a"}, n2={"settings__nodes": nodes})
@@ -274,13 +278,13 @@ def test_restart_during_upgrade_is_not_blamed_on_network_or_config() -> None:
     assert "finish the upgrade" in found["settings"].advice
 
 
-def test_unpolled_node_blocking_format_level_gets_upgrade_advice() -> None:
+def test_doctor_advises_upgrading_an_unpolled_node_that_holds_back_the_format_level() -> None:
     newer = {"format_levels": {"current": 2, "min": 1, "max": 3}}
     (found,) = wrong(ClusterPoll(look(n1=newer, n2=newer).reports[:2]))
     assert (found.nodes, "upgrade these nodes" in found.advice) == (("n3",), True)
 
 
-def test_removed_node_still_running_is_reported_without_other_findings() -> None:
+def test_doctor_gives_only_a_membership_warning_for_a_removed_node_that_still_runs() -> None:
     """n3 was removed, and still runs: it knows no leader, and nobody is connected with it."""
 
     def known(*names: str, connected: bool = True) -> dict[str, Any]:
@@ -338,7 +342,7 @@ def test_clock_drift_is_detected_despite_response_latency(rate: float) -> None:
         assert found == []
 
 
-def test_incomparable_clocks_are_not_reported_as_ok() -> None:
+def test_doctor_warns_that_the_clock_check_is_inconclusive_when_responses_are_slow() -> None:
     """Answers that took as long as the time between: that nothing was found says nothing. Nor does a clock that was restarted."""
     slow_way = [
         ClusterPoll(
@@ -533,7 +537,7 @@ def test_missing_node_report_is_explained_by_its_cause(
     assert status_watch.format_status_line({}, shown).endswith(f"http://n3 {word}")
 
 
-def test_older_nodes_are_checked_against_limits_by_usage_counts() -> None:
+def test_doctor_computes_limit_usage_of_older_nodes_from_the_most_up_to_date_node() -> None:
     """The most advanced node counts: n1 lags, and n3 is too old to report its limits."""
     limits = {"done_max": 100, "done_bytes_max": 1_000}
     empty = {"done": 0, "attempts": 0, "done_bytes": 0}
@@ -585,7 +589,7 @@ def test_a_limit_warns_from_80_percent_with_its_remedy(
 @pytest.mark.parametrize(
     ("used", "needed", "warns"), [(79, 300, False), (99, 100, False), (80, 300, True)]
 )
-def test_history_warning_appears_only_if_size_limit_precedes_retention(
+def test_doctor_warns_only_if_history_will_hit_its_size_limit_before_its_retention_time(
     used: int, needed: int, warns: bool
 ) -> None:
     sizes = {"bytes": used << 20, "bytes_max": 100 << 20, "needed_bytes": needed << 20}
@@ -605,7 +609,7 @@ def test_outdated_or_rejected_config_file_is_warning() -> None:
     assert (refused.check, refused.severity, refused.nodes) == ("cluster.yml", "warning", ("n2",))
 
 
-def test_secret_rotation_upgrade_and_lag_are_not_settings_mismatches() -> None:
+def test_doctor_reports_no_settings_mismatch_during_secret_rotation_or_rolling_upgrade() -> None:
     rotating = upgraded(secondary_secret=True)
     rotating["settings"] = {"limits": "bb", "format_level_max": "7", "added_later": "1"}
     poll = look(n1=rotating, n2={"settings__format_level_max": "6"})
@@ -632,7 +636,9 @@ def redis_report(keys=0, mode="shared", in_use=(), configured="-"):
         ({"configured": "separate"}, {}, None),  # no node has a Redis port
     ],
 )
-def test_the_redis_port_is_checked_across_nodes(one, other, expected) -> None:
+def test_doctor_reports_redis_port_problems_from_the_combined_reports_of_all_nodes(
+    one, other, expected
+) -> None:
     findings = wrong(look(n1=redis_report(**one), n2=redis_report(**other)))
     found = [each.seen for each in findings if each.check.startswith("redis")]
     assert [expected in each for each in found] == ([] if expected is None else [True])

@@ -31,7 +31,9 @@ def test_healthy_nodes_add_no_finding() -> None:
 
 
 @pytest.mark.parametrize("leader", [timing(slow_sync_ms=60), {"syncs__median_us": 60_000}])
-def test_a_slow_leader_is_named_in_any_version(leader: dict[str, Any]) -> None:
+def test_doctor_warns_of_a_slow_leader_disk_from_both_old_and_new_report_formats(
+    leader: dict[str, Any],
+) -> None:
     (finding,) = find_problems(n1=leader | {"syncs__p99_us": 70_000})
     assert (finding.nodes, finding.severity) == (("n1",), "warning")
     assert "leader's disk is slow: fsync takes 60 ms" in finding.seen
@@ -44,7 +46,7 @@ def test_former_leader_with_slow_disk_gets_disk_advice_not_cpu_advice() -> None:
     assert "faster, dedicated disk" in finding.advice
 
 
-def test_all_disks_slow_is_one_finding_that_explains_the_backoff() -> None:
+def test_doctor_reports_slow_disks_on_all_nodes_once_and_blames_them_for_longer_timeouts() -> None:
     disks, timeouts = find_problems(**dict.fromkeys(NAMES, timing(slow_sync_ms=500, **BACKED_OFF)))
     assert (disks.nodes, timeouts.nodes) == (NAMES, NAMES)
     assert (disks.severity, disks.seen.startswith("all disks are slow")) == ("bad", True)
@@ -60,7 +62,7 @@ def test_all_disks_slow_is_one_finding_that_explains_the_backoff() -> None:
         (timing(**BACKED_OFF), "a recent fsync", "I/O quota"),
     ],
 )
-def test_a_backoff_without_slow_disks_names_its_cause(
+def test_doctor_explains_why_timeouts_were_raised_when_no_disk_is_slow(
     node: dict[str, Any], cause: str, remedy: str
 ) -> None:
     (finding,) = [each for each in find_problems(n1=node) if each.check == "timeouts"]

@@ -60,7 +60,7 @@ def test_each_stall_cause_is_reported_with_remedy(cause):
     assert [(each.check, "start" in each.advice) for each in others] == [("majority", False)]
 
 
-def test_stall_unnoticed_by_peers_suppresses_ok_findings():
+def test_doctor_reports_a_stalled_node_as_bad_even_if_its_peers_have_not_noticed():
     poll = ClusterPoll((report("n1", 0.0), report("n2", 0.0)), {"http://n3": stalled("n3")})
     findings = explain_stalls(diagnose(poll, poll, now_ms=NOW_MS), poll)
     named = [each for each in findings if each.check in ("disk", "lag", "majority")]
@@ -72,13 +72,13 @@ def test_hung_disks_on_all_nodes_are_reported_as_disk_problems():
     assert [each.check for each in find_problems(ClusterPoll((), errors))] == ["disk"] * 3
 
 
-async def test_all_nodes_are_found_behind_a_proxy():
+async def test_doctor_polls_a_proxy_repeatedly_until_every_node_has_responded():
     client = ProxiedClient(*(report(name, 0.0) for name in ("n2", "n2", "n1", "n3")))
     poll = await poll_all_members(client)
     assert (sorted(poll.by_node), client.polls, find_problems(poll)) == (["n1", "n2", "n3"], 4, [])
 
 
-async def test_a_stalled_node_is_found_behind_a_proxy():
+async def test_doctor_reports_the_stalled_disk_of_a_node_behind_a_proxy():
     client = ProxiedClient(report_without_n3("n1"), stalled("n3"), report_without_n3("n2"))
     first, *_ = find_problems(await poll_all_members(client))
     assert (first.check, first.nodes) == ("disk", ("n3",))
@@ -98,7 +98,7 @@ async def test_stalled_node_hidden_by_proxy_is_polled_directly():
     assert (first.check, first.nodes) == ("disk", ("n3",))
 
 
-async def test_polling_stops_early_for_direct_or_failed_endpoint():
+async def test_doctor_stops_polling_early_if_the_endpoint_is_a_single_node_or_unreachable():
     direct, failed = ProxiedClient(report("n1", 0.0)), ProxiedClient(holdfast.Unreachable("down"))
     await poll_all_members(direct)
     await poll_all_members(failed)

@@ -69,7 +69,7 @@ def test_next_command_receives_outcome_of_previous_hold(key, tmp_path, monkeypat
 
 
 @cluster_only
-def test_unclean_on_error_closes_key_until_suggested_resolve_runs(key):
+def test_failed_command_with_unclean_on_error_blocks_the_key_until_it_is_resolved(key):
     strict = ("lock", "-n", "--unclean-on-error", "--on-unclean=refuse", key)
     run("lock", "--on-unclean=refuse", key, "false")
     assert run(*strict, "true").exit_code == 0
@@ -87,7 +87,9 @@ def test_unclean_on_error_closes_key_until_suggested_resolve_runs(key):
         assert run(*strict, "true").exit_code == exit_code
 
 
-def test_once_returns_the_operators_result_and_runs_again_only_if_reopened(endpoints, key):
+def test_once_returns_the_result_set_by_resolve_and_reruns_only_after_the_key_is_reopened(
+    endpoints, key
+):
     with holdfast.connect_sync(endpoints) as hf:
 
         @hf.once(key)

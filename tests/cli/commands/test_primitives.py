@@ -287,7 +287,9 @@ def test_verify_needs_no_cluster_and_names_the_first_bad_block(tmp_path: Path) -
     assert (told["ok"], told["block"]) == (False, EVENT_BLOCK_RECORDS + 1)
 
 
-def test_force_raises_ledger_fence_floor(client: FakeClient, tmp_path: Path) -> None:
+def test_force_command_advances_the_ledger_fence_so_the_evicted_holder_is_rejected(
+    client: FakeClient, tmp_path: Path
+) -> None:
     """After which the holder that was forced out is refused there."""
     url = f"sqlite:///{tmp_path / 'ledger.db'}"
     with Ledger(url) as ledger:
@@ -414,7 +416,7 @@ def test_elect_waits_for_lock_without_timeout(monkeypatch: pytest.MonkeyPatch) -
     assert (seen[0].key, seen[0].command, seen[0].wait) == ("boss", ("run", "it"), None)
 
 
-def test_lock_refusal_shows_stored_result_or_resolve_command() -> None:
+def test_lock_error_shows_the_result_of_a_done_key_and_how_to_resolve_a_key_in_doubt() -> None:
     """The result of work that is done; what to do about a key in doubt."""
     closed = holdfast.Closure("k", "done", 7, "completed", 60.0, "psp-77")
     done = holdfast.AlreadyDone("'k' is done already", keys=("k",), closed=closed)

@@ -66,7 +66,9 @@ def test_ui_opens_lock_page_on_node_with_known_leader(opened: list[str]) -> None
         assert len(opened) == 1
 
 
-def test_ui_explains_disabled_console_unreachable_cluster_or_store_url(opened: list[str]) -> None:
+def test_ui_command_fails_with_a_specific_message_when_no_console_is_available(
+    opened: list[str],
+) -> None:
     """It is turned off, nobody answers, or the address is that of a store."""
     with node(page=404) as off:
         result = invoke("--endpoints", off)

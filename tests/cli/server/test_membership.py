@@ -86,7 +86,7 @@ async def test_apply_is_noop_when_members_match_config() -> None:
     assert (nodes.done, nodes.said) == ([], [])
 
 
-async def test_other_members_stay_unless_their_removal_is_asked_for() -> None:
+async def test_apply_removes_members_missing_from_the_config_only_when_asked_to() -> None:
     nodes = Nodes()
     assert await nodes.become("n1", "n2") == ["n3"]
     assert nodes.done == []

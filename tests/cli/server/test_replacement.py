@@ -109,7 +109,7 @@ def started(cluster: Cluster) -> Cluster:
 STEPS = ["reload n1", "reload n2", "admit by n1"]
 
 
-async def test_replacement_reloads_peers_in_turn_then_admits_node() -> None:
+async def test_replacement_reloads_the_config_of_each_peer_and_then_admits_the_new_node() -> None:
     cluster = started(Cluster())
     said = await cluster.replace()
     assert cluster.done == STEPS
@@ -160,7 +160,9 @@ async def test_admission_waits_until_peers_connect_to_new_node() -> None:
     assert cluster.done == STEPS
 
 
-async def test_node_moved_with_data_directory_skips_admission() -> None:
+async def test_node_that_moves_with_its_data_directory_rejoins_without_an_admission_request() -> (
+    None
+):
     """The others know the directory, and let it in as soon as they look in the right place."""
     cluster = started(Cluster(has_come=False))
 
@@ -181,7 +183,9 @@ async def test_replacement_is_refused_while_another_node_is_down() -> None:
     await cluster.refuses("1 of 3 nodes remain .* not a quorum", without=frozenset({"n2"}))
 
 
-async def test_five_node_cluster_allows_replacement_with_one_excluded_down_peer() -> None:
+async def test_replacement_in_a_five_node_cluster_succeeds_if_one_down_peer_is_explicitly_excluded() -> (
+    None
+):
     """Then three are asked, which are a majority of five."""
     cluster = started(Cluster(names=("n1", "n2", "n3", "n4", "n5")))
     cluster.down.add("n4")
@@ -244,7 +248,9 @@ async def test_replacement_is_refused_on_cluster_id_mismatch() -> None:
     )
 
 
-async def test_replacement_is_refused_with_second_address_or_member_change() -> None:
+async def test_replacement_is_refused_if_config_also_changes_another_address_or_the_membership() -> (
+    None
+):
     """Of an address, or of who there is."""
     cluster = started(Cluster())
     addresses = {name: place(name) for name in cluster.names} | {"n3": NEW}

@@ -193,7 +193,7 @@ async def test_restart_backoff_resets_after_stable_uptime() -> None:
         assert [event.after_seconds for event in running.told("restarting")] == [1, 1]
 
 
-async def test_no_restart_exits_after_last_node_dies() -> None:
+async def test_supervisor_with_restart_disabled_exits_1_after_the_last_node_dies() -> None:
     """The exit code is 1: a cluster without a node is not what was asked for."""
     async with supervising(restart=False) as running:
         await up(running)

@@ -70,7 +70,7 @@ class TestNobodyThere:
         with pytest.raises(holdfast.Unreachable, match="refused"):
             await anext(client.export_history())
 
-    async def test_https_to_plain_http_node_fails_immediately_with_correct_address(
+    async def test_https_to_http_node_fails_immediately_and_error_suggests_http_url(
         self, kit: Any
     ) -> None:
         """With the address that works."""

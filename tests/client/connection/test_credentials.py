@@ -96,7 +96,7 @@ async def ask(endpoint: str, shown: holdfast.Credentials) -> None:
         await transport.aclose()
 
 
-async def test_token_and_certificate_from_environment_are_presented(
+async def test_client_sends_token_and_certificate_configured_in_environment(
     node: Callable[..., Any], ca: trustme.CA, files: dict[str, str]
 ) -> None:
     """To a node that is verified by its host name."""

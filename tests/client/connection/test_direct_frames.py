@@ -89,7 +89,7 @@ def test_websockets_library_decodes_fast_path_frames(size):
         max_size=6,
     )
 )
-def test_each_call_gets_its_response_however_the_bytes_are_cut(calls):
+def test_each_call_gets_its_response_however_the_bytes_are_split_across_reads(calls):
     stream, socket = open_stream()
     push, rest = PUSH.serialize(mask=False), b""
     for number, (before, size, following, cuts) in enumerate(calls, 1):
@@ -104,7 +104,7 @@ def test_each_call_gets_its_response_however_the_bytes_are_cut(calls):
     assert len(pongs) == sum(call[0].count(PING) for call in calls)
 
 
-def test_a_usual_response_takes_the_fast_path(monkeypatch):
+def test_single_frame_response_bypasses_the_general_frame_parser(monkeypatch):
     stream, socket = open_stream()
     socket.reads = [response(number).serialize(mask=False) for number in (1, 2)]
     assert stream.exchange(release_entry("s", 1))
@@ -115,7 +115,7 @@ def test_a_usual_response_takes_the_fast_path(monkeypatch):
 @pytest.mark.parametrize(
     "data", [b"", b"\x88\x00", b"\x82\x01\xc1", b"\x82\x01\x07", b"\x82\x02\x91\x90", b"\xff\xff"]
 )
-def test_a_closed_or_malformed_stream_gives_no_response(data):
+def test_exchange_returns_none_when_stream_is_closed_or_malformed(data):
     stream, socket = open_stream()
     socket.reads = [response(1).serialize(mask=False), data]
     assert stream.exchange(release_entry("s", 1))

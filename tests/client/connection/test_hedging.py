@@ -98,7 +98,7 @@ async def test_fast_node_gets_no_hedged_requests():
 
 
 @pytest.mark.parametrize("silent", [1, 2, 3])
-async def test_silent_nodes_cost_under_400_ms_each(silent):
+async def test_each_unresponsive_node_delays_a_request_by_less_than_400_ms(silent):
     network = Network(**{name: SILENT if n < silent else 0.01 for n, name in enumerate("abcde")})
     (final,) = await network.run(network.renew())
     assert network.elapsed < 0.4 * silent
@@ -116,7 +116,7 @@ async def test_single_endpoint_is_hedged_because_it_may_be_a_proxy():
 
 
 @pytest.mark.parametrize("latency", [0.5, 1.0, 2.5, 4.0])
-async def test_a_slow_cluster_is_waited_for_and_then_gets_few_duplicates(latency):
+async def test_client_waits_for_uniformly_slow_cluster_and_then_sends_few_hedged_requests(latency):
     network = Network(a=latency, b=latency, c=latency)
     (final,) = await network.run(network.renew())
     assert network.elapsed == pytest.approx(latency)
@@ -139,7 +139,7 @@ async def test_the_hedge_delay_recovers_after_the_cluster_was_slow():
     assert network.elapsed < 0.4
 
 
-async def test_one_slow_node_is_left_unless_it_is_the_leader():
+async def test_client_switches_away_from_a_slow_node_unless_it_is_the_leader():
     for leader, endpoints in (("", "aabb"), ("a", "aaaa")):
         network = Network(a=0.3, b=0.01)
         network.endpoints.leader = leader
@@ -187,7 +187,7 @@ async def test_one_election_does_not_lengthen_the_hedge_delay():
     assert network.requester.hedger.policy.delay(network.clock.now()) < 0.4
 
 
-async def test_a_slow_listing_is_neither_hedged_nor_taken_for_a_slow_cluster():
+async def test_slow_status_read_is_not_hedged_and_does_not_raise_the_hedge_delay():
     network = Network(a=2.0, b=2.0)
     await network.run(network.requester.send_and_retry(StatusBody(), give_up_at=math.inf))
     assert network.sent == ["a"]
@@ -225,7 +225,7 @@ async def test_the_outcome_is_unknown_if_any_attempt_was_sent(unconnectable, err
     assert network.elapsed == pytest.approx(2.0)
 
 
-async def test_a_wait_at_silent_nodes_ends_one_timeout_after_the_wait():
+async def test_acquire_on_unresponsive_nodes_raises_unknown_outcome_after_wait_plus_timeout():
     network = Network(a=SILENT, b=SILENT, c=SILENT)
     with pytest.raises(holdfast.UnknownOutcome):
         await network.run(network.wait_for_lock())
@@ -242,7 +242,7 @@ async def test_waiting_acquires_share_one_probe_and_are_not_resent_to_a_live_nod
 
 
 @pytest.mark.parametrize("silent_at", [0.0, 0.5, 3.0, 3.3])
-async def test_waiting_acquires_leave_a_node_that_falls_silent(silent_at):
+async def test_waiting_acquires_fail_over_when_their_node_stops_responding(silent_at):
     network = Network(a=0.01, b=0.01, c=0.01)
     network.lock_is_free_at = silent_at + 0.1
     waits = [network.wait_for_lock() for _ in range(20)]

@@ -34,7 +34,7 @@ class Box:
         return [number for number, _ in msgpack.unpackb(frame)] if frame else []
 
 
-def test_requests_queued_behind_two_frames_are_batched_in_order() -> None:
+def test_requests_queue_while_two_frames_are_in_flight_and_are_then_sent_in_order() -> None:
     """As soon as anything of one of them is answered, or given up."""
     box = Box()
     for number in (1, 2):

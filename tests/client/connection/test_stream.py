@@ -347,7 +347,7 @@ async def test_unknown_stream_version_falls_back_to_http(serve, transport, hello
     assert node.plain == ["/v1/sessions/renew"]
 
 
-async def test_a_proxy_that_swallows_the_upgrade_delays_one_call(serve, transport, monkeypatch):
+async def test_call_falls_back_to_http_when_websocket_upgrade_hangs(serve, transport, monkeypatch):
     """Then plain calls go on at once."""
     monkeypatch.setattr(stream_transport, "CONNECT_SECONDS_MAX", 0.05)
     never = asyncio.Event()
@@ -749,7 +749,7 @@ def test_client_ignores_insecure_or_unusable_member_addresses(told_by, addresses
     assert chosen.all == known
 
 
-def test_client_leaves_learned_endpoint_of_removed_node():
+def test_failover_from_removed_node_goes_to_a_remaining_member():
     """It was learnt, and is no member any more."""
     chosen = Endpoints(("http://a",), lambda: 0.0)
     chosen.update_members("http://a", ["http://a", "http://d"])
@@ -781,7 +781,7 @@ async def test_client_keeps_its_node_while_leader_refuses_streams(
     assert len(node.sockets) == 1
 
 
-async def test_conflicting_leader_hints_cause_rate_limited_switches(clock):
+async def test_endpoint_switches_are_rate_limited_when_leader_hints_conflict(clock):
     """Whatever they say, a second move follows the first at once, and then one in ten seconds."""
     chosen = Endpoints(("a", "b"), lambda: 0.0)
     left: list[str] = []
@@ -849,7 +849,7 @@ async def test_switch_is_retried_after_leader_refused_stream(opening, clock):
     assert (one.asked, one.left) == (["b"] * 3, ["a"])
 
 
-async def test_client_returns_to_leader_after_leaving_it_for_overload(opening, clock):
+async def test_client_switches_back_to_leader_after_overload_made_it_fail_over(opening, clock):
     """Although nobody says anything, for the streams to all nodes are open. Not sooner than ten seconds after the last time."""
     one, made, chosen = opening
     for _ in range(3):
@@ -871,7 +871,7 @@ async def test_client_returns_to_leader_after_leaving_it_for_overload(opening, c
 
 
 @pytest.mark.parametrize(("code", "comes_back"), [("overloaded", True), ("no_leader", False)])
-async def test_client_may_return_to_overloaded_node_but_not_to_leaderless_one(
+async def test_failover_schedules_a_return_to_an_overloaded_node_but_not_to_a_leaderless_one(
     clock, code, comes_back
 ):
     """A node without a leader is not where the client should be."""
@@ -893,7 +893,7 @@ async def test_client_may_return_to_overloaded_node_but_not_to_leaderless_one(
     assert told == [True] * comes_back
 
 
-async def test_a_slow_call_of_the_fast_path_wakes_its_caller_and_stays_open(
+async def test_slow_fast_path_call_wakes_caller_at_hedge_delay_and_still_gets_its_response(
     serve, transport, monkeypatch
 ):
     monkeypatch.setattr(stream_connection, "HEDGE_DELAY_SECONDS", 0.001)
@@ -916,7 +916,7 @@ async def test_malformed_notification_closes_the_connection(serve, transport):
         await asked
 
 
-async def test_a_probe_needs_a_frame_on_the_stream_itself(serve, transport):
+async def test_probe_succeeds_only_if_the_node_responds_on_the_stream(serve, transport):
     node = await serve(Node())
     await transport.send_once(node.url, renewal(), seconds=50)
     assert await transport.probe(node.url, seconds=50)
@@ -926,7 +926,9 @@ async def test_a_probe_needs_a_frame_on_the_stream_itself(serve, transport):
 
 
 @pytest.mark.parametrize("recovers", [True, False])
-async def test_a_distrusted_stream_is_replaced_unless_it_responds_first(serve, transport, recovers):
+async def test_suspect_connection_is_replaced_unless_it_responds_before_the_next_request(
+    serve, transport, recovers
+):
     node = await serve(Node())
     await transport.send_once(node.url, renewal(), seconds=50)
     answer, node.answer = node.answer, lambda entry: None
@@ -946,7 +948,9 @@ async def test_a_distrusted_stream_is_replaced_unless_it_responds_first(serve, t
     await until(lambda: node.sockets[0].closed is not recovers)
 
 
-async def test_one_request_of_a_crowd_bypasses_a_slow_handshake(transport, monkeypatch):
+async def test_only_one_of_many_concurrent_requests_bypasses_a_slow_handshake(
+    transport, monkeypatch
+):
     handshake, bypasses = asyncio.Event(), []
 
     async def connect(endpoint):

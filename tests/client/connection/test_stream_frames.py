@@ -130,7 +130,7 @@ def test_fields_that_a_newer_node_appends_are_ignored():
         [14, 5],
     ],
 )
-def test_unreadable_response_leaves_only_its_own_outcome_unknown(entry):
+def test_malformed_response_entry_does_not_affect_other_entries_in_the_frame(entry):
     unreadable, released = receive(entry, [5, 6])
     outcome = stream_frames.decode_acquire_outcome(unreadable, ("k",), "s", 1.0, "a")
     assert unreadable.call == 5

@@ -117,7 +117,9 @@ class ScriptedNode:
         [[None, [3, "expired"]], [None, [3, "half done"]]],
     ],
 )
-async def test_both_paths_agree(clock: Any, options: LockOptions, grant: list[Any]) -> None:
+async def test_fast_and_general_path_send_the_same_requests_and_return_the_same_results(
+    clock: Any, options: LockOptions, grant: list[Any]
+) -> None:
     """For every shape of a grant, and every kind of first reply to each operation."""
     keys = ("k", "l")[: len(grant[0])]
     for kind, reply in itertools.product((ACQUIRE, RELEASE, COMPLETE), FIRST_REPLIES):
@@ -129,7 +131,7 @@ async def test_both_paths_agree(clock: Any, options: LockOptions, grant: list[An
 
 
 @pytest.mark.parametrize("attempt", [False, True])
-async def test_an_added_option_reaches_the_node(
+async def test_option_unknown_to_the_fast_path_is_sent_over_http(
     clock: Any, monkeypatch: pytest.MonkeyPatch, attempt: bool
 ) -> None:
     """Neither the fast path nor the stream encoder knows the new field, so the request is sent as plain HTTP."""

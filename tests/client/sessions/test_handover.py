@@ -22,7 +22,7 @@ TRANSITIONS = {
 EVENTS = sorted({event for _, event in TRANSITIONS})
 
 
-def test_every_sequence_of_events_follows_the_table():
+def test_handover_state_matches_transition_table_for_every_event_sequence():
     for events in itertools.product(EVENTS, repeat=4):
         handover, state = Handover(), "requested"
         for event in events:

@@ -82,7 +82,7 @@ def test_registry_counts_grants_per_holder_until_unregistered(plain: bool) -> No
     assert (len(books), books.counts()) == (0, {})
 
 
-def test_manual_grants_lists_only_valid_acquire_lock_grants() -> None:
+def test_manual_grants_excludes_expired_grants_and_those_of_with_blocks() -> None:
     """Those of blocks are given back by their blocks."""
     books = Books()
     plain, _ = books.grant("a"), books.grant("b", plain=False)
@@ -101,7 +101,7 @@ class TestWhatIsReleased:
         assert books.find_hold_to_release("k", ME) is mine
         assert books.find_manual_hold("other", ME) is None
 
-    def test_release_takes_another_holders_hold_only_if_unambiguous(self) -> None:
+    def test_release_by_key_picks_another_threads_hold_only_if_it_is_the_only_one(self) -> None:
         """A lock may be acquired in one thread and released in another. With two it would be a guess."""
         books = Books()
         theirs = books.grant("k", holder=OTHER, mode="shared")
@@ -112,7 +112,7 @@ class TestWhatIsReleased:
             books.find_hold_to_release("k", ME)
         )
 
-    def test_caller_with_own_acquire_never_releases_another_holders_lock(self) -> None:
+    def test_caller_whose_acquire_was_refused_cannot_release_another_holders_lock(self) -> None:
         """Its own request was refused; or it got a token, on whichever thread."""
         books = Books()
         theirs = books.grant("k", holder=OTHER)
@@ -126,7 +126,7 @@ class TestWhatIsReleased:
         )
         assert contextvars.copy_context().run(release, theirs.token) is theirs
 
-    def test_hold_of_with_block_is_not_released_by_key(self) -> None:
+    def test_lock_held_by_a_with_block_cannot_be_released_by_key(self) -> None:
         books = Books()
         books.grant("k", holder=OTHER, plain=False)
         assert "a block of thread 'other' holds the lock" in str(

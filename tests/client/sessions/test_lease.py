@@ -114,7 +114,7 @@ def test_acknowledged_renewal_sets_deadline_from_remaining_session_time() -> Non
         assert lease.phase(at - 0.001) is not phase
 
 
-def test_hold_bound_ends_at_earlier_of_max_hold_and_progress_timeout() -> None:
+def test_hold_time_limit_is_the_earlier_of_max_hold_and_progress_timeout() -> None:
     """The whole time, which nothing moves, or the time without progress."""
     bound = HoldTimeLimit(100.0, max_hold=60.0, progress_within=9.0)
     assert (bound.ends_at(), bound.warning_due_at(30.0)) == (109.0, 106.0)

@@ -18,7 +18,7 @@ def allocate(ids):
     return request.request_id
 
 
-def test_settled_mark_stays_below_oldest_unsettled_id():
+def test_settled_watermark_advances_only_when_the_oldest_pending_request_finishes():
     ids = RequestIdAllocator()
     assert [allocate(ids) for _ in range(5)] == [1, 2, 3, 4, 5]
     ids.mark_settled(2)
@@ -32,7 +32,7 @@ def test_settled_mark_stays_below_oldest_unsettled_id():
 
 
 @given(st.lists(st.integers(1, 9)))
-def test_settled_mark_is_one_below_lowest_unsettled_id(order):
+def test_settled_watermark_is_one_below_the_lowest_pending_request_id(order):
     ids = RequestIdAllocator()
     unsettled = {allocate(ids) for _ in range(10)}
     for request_id in order:
@@ -41,7 +41,7 @@ def test_settled_mark_is_one_below_lowest_unsettled_id(order):
         assert {ids.settled_before(each) for each in unsettled} == {min(unsettled) - 1}
 
 
-def test_threads_get_different_ids_and_never_settle_each_other():
+def test_concurrent_threads_get_unique_ids_and_watermark_stays_below_pending_ids():
     ids = RequestIdAllocator()
 
     def work(_):

@@ -28,7 +28,7 @@ class StallingTransport(MemoryTransport):
         return response
 
 
-async def test_ended_session_does_not_settle_an_acquire_before_its_cancel_is_acknowledged():
+async def test_acquire_stays_pending_after_session_ends_until_its_cancel_is_acknowledged():
     """Otherwise a late acquire reports the id as settled, the cancel finds no grant, and the key stays held for a TTL."""
     clock = BootClock()
     transport = StallingTransport(clock)

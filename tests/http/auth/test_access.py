@@ -161,7 +161,9 @@ def test_route_without_access_rule_fails_startup(
 
 
 @pytest.mark.parametrize("call", DESCRIBED)
-async def test_each_route_requires_credential_right_and_prefix(guarded: Caller, call: str) -> None:
+async def test_each_route_refuses_callers_lacking_a_credential_permission_or_key_prefix(
+    guarded: Caller, call: str
+) -> None:
     """401 for a stranger and for a wrong credential, 403 without the right or for another prefix, and success otherwise."""
     who, how = WHO[call]
     wrong = [

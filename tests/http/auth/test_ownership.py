@@ -202,7 +202,9 @@ async def test_closed_key_listing_shows_only_readable_keys(three: Three) -> None
             assert seen == expected
 
 
-async def test_related_keys_are_shown_only_if_readable(three: Three, node: Any) -> None:
+async def test_other_keys_of_a_multi_key_lock_are_shown_only_to_callers_who_may_read_them(
+    three: Three, node: Any
+) -> None:
     """Those of a waiter, of the hold it waits for, of a record of the history."""
     ada, bob, chief = three
     await chief.open("session-of-the-chief")

@@ -21,7 +21,9 @@ PAYMENTS = Identity("payments", {Right.ACQUIRE: ("customers/", "payments/"), Rig
         (Identity("reader", {Right.READ: ("",)}), set(ENTRY_ROUTES.values())),
     ],
 )
-def test_routes_that_rights_could_forbid_are_checked(identity: Identity, checked: set[str]) -> None:
+def test_authorization_is_skipped_only_for_routes_the_identity_may_always_use(
+    identity: Identity, checked: set[str]
+) -> None:
     routes = ENTRY_ROUTES.values()
     assert {route for route in routes if not is_always_authorized(identity, route)} == checked
 

@@ -74,7 +74,7 @@ async def test_add_member_refuses_unusable_address(make_node: Any, field: str, v
     assert field in problem["detail"]
 
 
-async def test_reload_returns_address_epoch(make_node: Any) -> None:
+async def test_reload_response_contains_the_epoch_of_the_member_addresses(make_node: Any) -> None:
     """Of the addresses that the node goes by now."""
     assert await post(make_node(), "/v1/cluster/reload") == (200, {"epoch": 7})
 

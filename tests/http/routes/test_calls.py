@@ -154,7 +154,7 @@ async def test_every_acquire_field_reaches_state_machine(caller, node):
     assert node.submitted[-1] == Acquire(("a", "b"), ALICE, None, 5, 4, 3, "o", "c")
 
 
-async def test_one_lock_is_shown_with_holder_and_queue_and_no_session_id(caller, node):
+async def test_lock_read_returns_holder_and_queue_without_session_ids(caller, node):
     """GET and POST read the same; the POST keeps the key out of the URL."""
     await caller.open(ALICE)
     await caller.open(BOB)
@@ -215,7 +215,7 @@ async def test_a_listing_is_paged_by_prefix(caller):
     assert [lock["key"] for lock in everything["locks"]] == ["other", "pay/1", "pay/2", "pay/3"]
 
 
-async def test_a_key_of_any_script_survives_the_query(caller):
+async def test_key_with_unicode_and_reserved_characters_round_trips_through_query_string(caller):
     """Percent-encoding, spaces, plus signs and four-byte characters."""
     key = "zahlung/ü 1+1=2&x/\U0001f4b6"
     await caller.acquire(key)

@@ -240,7 +240,9 @@ async def test_compacted_revision_returns_410_with_oldest_revision(serve, make_n
         assert at.data["first_revision"] == int(first.id or 0) == oldest
 
 
-async def test_watcher_overtaken_by_snapshot_ends_with_no_longer_kept(serve, make_node):
+async def test_event_stream_ends_with_compaction_error_when_a_snapshot_skips_its_events(
+    serve, make_node
+):
     """time 0: a watcher has seen revision 2. time 1: its node takes over a state whose event log begins later: there is a gap,
     and the stream says so rather than going on behind it."""
     limits = Limits(trail_blocks_max=1)
@@ -414,7 +416,7 @@ async def _fill(node: FakeNode, metrics: Observed) -> None:
     assert metrics.ended == ["slow_reader"]
 
 
-async def test_slow_reader_gets_buffered_events_then_slow_reader_reason(serve, node):
+async def test_slow_reader_receives_buffered_events_before_stream_ends_with_an_error(serve, node):
     """What it was sent before is whole and in order; then comes the reason, and the end."""
     metrics = Observed()
     timeouts = StreamTimeouts(slow_reader_seconds=1.5)

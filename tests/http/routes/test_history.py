@@ -89,7 +89,7 @@ async def test_history_lists_holders_times_and_end_reasons(worker, node):
         validator("Record").validate(record)
 
 
-async def test_a_history_is_paged_and_bounded_by_the_time_of_day(worker, node):
+async def test_history_supports_pagination_and_filtering_by_time_range(worker, node):
     """Both ends are inclusive; GET and POST read the same."""
     for token in range(1, 5):
         node.wall_ms = token * 1_000
@@ -203,7 +203,7 @@ async def test_explain_reports_start_revision_and_time_of_its_statistics(worker,
     assert explained["first_wall_ms"] == 1_000
 
 
-async def test_closed_key_listing_bounds_history_search_and_next_request_continues(
+async def test_closed_key_listing_limits_history_lookups_and_resumes_them_on_next_request(
     worker, monkeypatch
 ):
     monkeypatch.setattr("holdfast.protocol.history_details.CLOSED_PAGE_STEPS_MAX", 1)
@@ -214,7 +214,7 @@ async def test_closed_key_listing_bounds_history_search_and_next_request_continu
         assert [each.get("owner") for each in closed] == owners
 
 
-async def test_only_a_client_that_can_verify_it_gets_an_export_across_a_restore(
+async def test_export_includes_pre_restore_history_only_for_clients_that_can_verify_it(
     worker, node, archive
 ):
     await _cycle(worker, "k", 1)
@@ -227,7 +227,7 @@ async def test_only_a_client_that_can_verify_it_gets_an_export_across_a_restore(
     assert (found.records, found.restores) == (4, 1)
 
 
-async def test_a_redis_key_is_marked_so_that_the_console_links_to_no_session(worker, node):
+async def test_holder_of_a_lock_taken_over_the_redis_port_is_flagged_as_redis(worker, node):
     await node.submit(RedisTransaction((RedisWrite("r", b"me", 5_000),)))
     await worker.acquire("k", session=ALICE)
     top = (await worker.post("/v1/locks/top", {})).body

@@ -70,7 +70,7 @@ async def test_a_preview_changes_nothing_and_returns_the_exact_request(
     assert node.machine.limits == Limits(done_max=7, quotas=quotas)
 
 
-async def test_a_retry_acts_once_and_an_outdated_revision_is_refused(
+async def test_retried_limit_change_applies_once_and_stale_revision_is_refused(
     caller: Any, node: Any
 ) -> None:
     first = {"revision": 0, "limits": {"done_max": 7}}
@@ -130,7 +130,7 @@ async def test_limit_change_is_validated_like_cluster_yml(
     assert node.submitted == []
 
 
-async def test_limits_are_shown_but_not_changed_below_level_7(caller: Any, node: Any) -> None:
+async def test_limits_are_read_only_below_format_level_7(caller: Any, node: Any) -> None:
     async def barrier() -> None:
         """Pass without the entry that would raise the level."""
 
@@ -196,7 +196,9 @@ async def test_every_limit_that_can_fill_has_a_metric(serve: Any, node: Any) -> 
     assert (await scrape(caller, "holdfast_limit_used"))["quota.acquires_per_second:1", "node"] == 0
 
 
-async def test_command_advised_by_finding_resolves_the_finding(caller: Any) -> None:
+async def test_raising_a_quota_as_the_health_finding_advises_clears_the_finding(
+    caller: Any,
+) -> None:
     """Also for a quota that the node's file lacks. Metrics, the report and findings never show its prefix."""
 
     async def advice() -> list[str]:

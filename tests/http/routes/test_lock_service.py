@@ -54,7 +54,7 @@ async def test_every_acquire_option_reaches_state_machine(workers, node):
     )
 
 
-async def test_readers_of_one_phase_share_a_fence_and_a_writer_waits_for_them(workers):
+async def test_concurrent_shared_holders_get_the_same_fence_and_exclude_a_writer(workers):
     first = (await workers.acquire("k", session=ALICE, mode="shared")).body
     second = (await workers.acquire("k", session=BOB, mode="shared")).body
     assert (first["token"], second["token"]) == (1, 2)
@@ -112,7 +112,7 @@ async def test_expired_hold_closes_key_for_requested_delay(workers, node):
     assert granted["previous"] == {"token": 1, "ended": "expired"}
 
 
-async def test_in_doubt_key_stays_closed_until_resolved_by_token(workers, node):
+async def test_in_doubt_key_refuses_acquires_until_resolved_with_the_matching_token(workers, node):
     await workers.acquire("k", session=ALICE, on_unclean="refuse")
     await _expire(node, workers, BOB)
     refused = _refused(await workers.acquire("k", session=BOB, wait_ms=5_000), 409, "in_doubt")

@@ -36,7 +36,7 @@ async def test_a_caller_that_disconnects_while_waiting_is_withdrawn(caller, node
     assert (await caller.acquire("k")).body["token"] == 2
 
 
-async def test_a_half_closed_connection_counts_as_gone(caller, node):
+async def test_waiter_is_withdrawn_when_its_client_half_closes_the_connection(caller, node):
     """It sent its request and closed its side: nobody reads the answer of a minute later."""
     await caller.acquire("k")
     _, writer = await asyncio.open_connection("127.0.0.1", caller.port)

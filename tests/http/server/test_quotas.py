@@ -154,7 +154,7 @@ async def test_hold_quota_refusal_names_the_quota(serve, make_node):
     assert (await caller.acquire("pay/2")).status == 200
 
 
-async def test_a_quota_of_sessions_is_by_owner(serve, make_node):
+async def test_session_quota_limits_only_the_owner_it_names(serve, make_node):
     limits = Limits(quotas=(Quota(owner="batch", sessions=1),))
     caller = await serve(make_node(limits))
     first = await caller.post("/v1/sessions", {"ttl_ms": 10_000, "owner": "batch"})

@@ -40,7 +40,7 @@ def test_hung_fsync_causes_refusals_then_disconnects_until_it_returns():
 
 
 @pytest.mark.parametrize("seconds", [0.5, 1.0, 2.0, 2.5])
-def test_slow_disk_causes_refusals_at_most_during_first_fsync(seconds):
+def test_steadily_slow_disk_is_not_reported_as_stalled_after_its_first_fsync(seconds):
     timeline = Timeline()
     assert not timeline.run(seconds, SYNC)[1]
     for _ in range(100):
@@ -62,7 +62,7 @@ def test_consecutive_calls_are_timed_separately():
         assert timeline.run(0.5, SYNC._replace(stack=(("vote", number),))) == (False, False)
 
 
-def test_a_paused_process_is_not_stalled():
+def test_process_pause_is_not_reported_as_a_stall():
     timeline = Timeline()
     timeline.run(0.1, SYNC)
     timeline.now += 600

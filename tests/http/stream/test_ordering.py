@@ -11,7 +11,7 @@ from holdfast.protocol import stream_wire
 from kit.waiting import until
 
 
-async def test_no_operation_overtakes_another(caller: Any, node: Any) -> None:
+async def test_operations_are_submitted_in_the_order_they_were_sent(caller: Any, node: Any) -> None:
     """Frames of all sizes and pings, sent without waiting."""
     sessions = [f"{number:032}" for number in range(300)]
     async with (

@@ -525,7 +525,9 @@ async def test_waiter_that_does_not_reconnect_is_withdrawn(caller, peer, node, m
     ("outcome", "status", "code"),
     [(Unknown("too late"), 504, "unknown_outcome"), (Withdrawn(True), 503, "no_leader")],
 )
-async def test_an_unknown_outcome_is_never_a_refusal(peer, node, outcome, status, code):
+async def test_unknown_outcome_and_definite_refusal_keep_their_http_codes_on_the_stream(
+    peer, node, outcome, status, code
+):
     """The codes are those of the plain call."""
     node.answers.append(outcome)
     kind, _, told, problem = await peer.ask(numbers.RENEW, 1, SESSION)

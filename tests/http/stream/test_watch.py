@@ -145,7 +145,9 @@ async def test_abandoned_watch_is_ended_at_the_node(node, serve, how):
 
 
 @pytest.mark.parametrize("restart", [False, True])
-async def test_compacted_events_raise_or_yield_restarted_marker(caller, node, restart):
+async def test_watch_from_compacted_revision_raises_unless_restart_is_enabled(
+    caller, node, restart
+):
     """At the beginning; the marker comes when the new watch has begun."""
     await happen(node)
     node.machine.event_log.open_first = 100

@@ -25,7 +25,7 @@ def test_three_nodes_elect_leader_and_apply_same_entries_in_order() -> None:
     assert len({tuple(three.hosts[n].applied) for n in three.names}) == 1
 
 
-def test_the_same_seed_gives_the_same_run() -> None:
+def test_simulated_cluster_is_deterministic_for_a_given_seed() -> None:
     """Determinism itself, down to every index and term."""
 
     def run() -> list[Any]:
@@ -132,7 +132,7 @@ class TestD19Elections:
         assert three.kernel(follower).term == three.kernel(leader).term == term
 
 
-def test_closed_leader_connections_trigger_early_election() -> None:
+def test_followers_elect_a_new_leader_early_when_the_leaders_connections_close() -> None:
     """A dead process is replaced long before an election time has passed."""
     waits = []
     for seed in range(20):
@@ -163,7 +163,7 @@ def test_one_follower_losing_leader_connection_does_not_change_leader() -> None:
 class TestD20OldAnswersAreNoNews:
     """A leader is stopped; acknowledgements wait in its sockets; it goes on."""
 
-    def test_holdfast_resumed_leader_steps_down_despite_buffered_acks(self) -> None:
+    def test_holdfast_leader_steps_down_after_a_long_pause_despite_buffered_acks(self) -> None:
         """They belong to appends from before, so it steps down at once."""
         three = Shielded()
         leader = three.elect()

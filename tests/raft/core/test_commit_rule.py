@@ -15,7 +15,7 @@ from holdfast_coordinator.raft.core.pysyncobj_adapter import KernelTransport
 from holdfast_jepsen.doubles.memory_cluster import MemoryJournal, VirtualClock
 
 
-def test_pysyncobj_handles_every_append_ack_and_commit(
+def test_replication_and_commits_go_through_pysyncobj(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Each of 20 entries passes the library's transport to both followers and back, and commits in a tick of the library."""

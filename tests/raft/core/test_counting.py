@@ -16,7 +16,7 @@ from holdfast_coordinator.raft.membership.peers import (
 )
 
 
-def test_configuration_from_snapshot_determines_accepted_data_directories() -> None:
+def test_peer_with_a_replaced_disk_is_refused_based_on_the_snapshots_member_list() -> None:
     """A snapshot may bring them without the entries that admitted those disks: the old one of n3 must not serve beside the new one.
     What they say of the node itself is the log's matter."""
     cluster = Gated()

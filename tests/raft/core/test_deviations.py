@@ -117,7 +117,7 @@ class TestD2FollowerCutsWhatItHasAcknowledged:
         with pytest.raises(EngineFailure, match="contradicts entry 4"):
             follower.receive("n3", append(3, 4, term=2, prev_term=1))
 
-    def test_leader_resends_backlog_once_for_repeated_rejections_of_one_gap(
+    def test_leader_resends_entries_only_once_when_several_appends_are_rejected(
         self, clock: VirtualClock
     ) -> None:
         """Three appends behind one gap come back as three resets; the backlog is sent once."""
@@ -138,7 +138,9 @@ class TestD2FollowerCutsWhatItHasAcknowledged:
             sent += [m for p, m in say(leader) if p == "n2" and isinstance(m, Append) and m.entries]
         assert [(m.prev_index, len(m.entries)) for m in sent] == [(1, 4)]
 
-    def test_earlier_ack_does_not_resend_in_flight_entries(self, clock: VirtualClock) -> None:
+    def test_leader_does_not_resend_in_flight_entries_when_an_earlier_entry_is_acked(
+        self, clock: VirtualClock
+    ) -> None:
         """Entries on their way are not sent again when an earlier one is acknowledged."""
         host = RecordingHost()
         leader = kernel("n1", TWO, clock=clock, host=host)
@@ -191,7 +193,7 @@ class TestD3AcknowledgementsWithoutATerm:
         follower.receive("n3", append(1, 2, term=2))
         assert say(follower) == [("n3", ack(3, term=2))]
 
-    def test_leader_drops_ack_beyond_its_log_or_with_future_stamp(
+    def test_leader_ignores_acks_for_entries_or_appends_it_has_not_sent(
         self, clock: VirtualClock
     ) -> None:
         """An acknowledgement beyond the own log, or with a stamp of the future, is dropped."""
@@ -380,7 +382,9 @@ class TestD12CallbackThatRaises:
 class TestD13PoisonPill:
     """The replicated operation itself fails half-way."""
 
-    def test_stock_reapplies_half_failed_entry_forever(self, clock: VirtualClock) -> None:
+    def test_stock_keeps_reapplying_an_entry_whose_apply_raises_midway(
+        self, clock: VirtualClock
+    ) -> None:
         """Nothing behind the entry is ever applied, and the damage grows with each tick."""
         alone = stock("n1", (), clock=clock)
         lead_stock(alone, clock)
@@ -392,7 +396,9 @@ class TestD13PoisonPill:
                 alone.tick()
         assert alone.applied == ["half"] * 3
 
-    def test_holdfast_stops_at_half_failed_entry_without_retry(self, clock: VirtualClock) -> None:
+    def test_holdfast_stops_without_retrying_when_applying_an_entry_raises_midway(
+        self, clock: VirtualClock
+    ) -> None:
         """The entry counts as applied before the host sees it, so there is no second time."""
 
         class Fails(RecordingHost):
@@ -618,7 +624,7 @@ class TestD35StaleStamps:
         leader.tick()
         assert [message["type"] for _, message in leader.take()] == ["apply_command"]
 
-    def test_holdfast_deposed_leader_does_not_take_command_from_host(
+    def test_holdfast_deposed_leader_does_not_propose_a_queued_command(
         self, clock: VirtualClock
     ) -> None:
         """The host is asked only in the step that appends, in the term of the entry."""
@@ -741,7 +747,7 @@ class TestD30TheClockRunsInSuspend:
 class TestNeedlessRounds:
     """What costs a sync, a frame or a wake, and changes nothing, is left out."""
 
-    def test_follower_does_not_ack_commit_only_append_after_recent_ack(
+    def test_follower_that_just_acked_does_not_ack_a_commit_index_update(
         self, clock: VirtualClock
     ) -> None:
         """It only says how far the log is committed. A heartbeat, later, is answered."""
@@ -825,7 +831,7 @@ class TestNeedlessRounds:
         assert say(leader) == []
 
     @pytest.mark.parametrize("transferring", [False, True])
-    def test_commit_index_is_sent_immediately_only_to_peers_with_waiting_callers(
+    def test_leader_sends_commit_index_at_once_when_a_follower_has_waiting_clients(
         self, clock: VirtualClock, transferring: bool
     ) -> None:
         """Also by a leader that proposes nothing more. The other one hears it a moment later. One that has left hears nothing."""
@@ -862,7 +868,7 @@ class TestNeedlessRounds:
         leader.tick()
         assert [peer for peer, m in say(leader) if type(m) is Append] == ["n2"]
 
-    def test_commit_notice_for_apply_after_round_is_sent_next_round(
+    def test_scheduled_commit_index_update_is_sent_on_the_next_tick(
         self, clock: VirtualClock
     ) -> None:
         """Such as the end of a long entry."""
@@ -872,7 +878,7 @@ class TestNeedlessRounds:
         leader.tick()
         assert {peer for peer, m in say(leader) if type(m) is Append} == {"n2", "n3"}
 
-    def test_commit_index_is_sent_after_short_delay_to_peer_without_callers(
+    def test_followers_without_waiting_clients_get_the_commit_index_after_a_short_delay(
         self, clock: VirtualClock
     ) -> None:
         """The next round may come at once, and has nothing to say; two milliseconds later it is said, whether anything is
@@ -895,7 +901,9 @@ class TestNeedlessRounds:
         assert applied_when_said == [0]
         assert [index for index, _, _ in host.applied] == [2, 3]
 
-    def test_only_ack_of_already_committed_entry_skips_tick(self, clock: VirtualClock) -> None:
+    def test_ack_of_an_already_committed_entry_does_not_trigger_a_tick(
+        self, clock: VirtualClock
+    ) -> None:
         """The first follower's word commits an entry; the second's only moves its own index."""
         host = RecordingHost()
         leader = kernel("n1", TWO, clock=clock, host=host)
@@ -918,7 +926,7 @@ def test_two_leaders_in_one_term_stop_the_node() -> None:
         follower.receive("n3", append(1, 2))
 
 
-def test_follower_never_asks_host_for_proposals() -> None:
+def test_follower_never_polls_the_application_for_proposals() -> None:
     """Only a leader proposes."""
     three = Shielded()
     leader = three.elect()

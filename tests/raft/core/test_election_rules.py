@@ -137,7 +137,7 @@ class TestWhenItStarts:
             assert not any(isinstance(each, VoteRequest) for each in said)
             assert node.kernel.term == 1
 
-    def test_isolated_node_sends_no_pre_vote_and_has_no_deadline(self) -> None:
+    def test_isolated_node_sends_no_pre_vote_and_sets_no_election_timer(self) -> None:
         """Nothing but a message can change that, so there is no deadline either."""
         node = follower()
         node.kernel.on_peer_disconnected("n2")
@@ -221,7 +221,7 @@ class TestTheLeaderLease:
         node.clock.now += self.LEASE - JUST
         assert node.hears("n3", PreVoteRequest(2, 2, 1)) == []
 
-    def test_leader_lease_does_not_block_vote_for_same_leader(self) -> None:
+    def test_follower_grants_a_pre_vote_to_its_current_leader_despite_the_lease(self) -> None:
         """Which has lost its leadership, and wants it again."""
         node = follower()
         assert node.hears("n2", PreVoteRequest(2, 2, 1)) == [("n2", PreVote(2))]
@@ -310,7 +310,9 @@ class TestAsACandidate:
         return node
 
     @pytest.mark.parametrize("reads", range(1, 12))
-    def test_candidate_restarts_with_pre_vote_after_timeout(self, reads: int) -> None:
+    def test_timed_out_candidate_does_not_start_a_new_term_without_a_pre_vote(
+        self, reads: int
+    ) -> None:
         """However the clock jumps while it asks for them."""
         node = self.candidate()
         node.clock.now += SHORTEST + JUST
@@ -352,7 +354,7 @@ class TestACallToStartAnElection:
         assert [each for _, each in node.after(0)] == [VoteRequest(2, 2, 1, is_transfer=True)] * 2
         assert [each for _, each in node.after(SHORTEST + JUST)] == [PreVoteRequest(3, 2, 1)] * 2
 
-    def test_transfer_target_with_full_connections_delays_election(self) -> None:
+    def test_transfer_target_delays_its_election_while_its_send_buffers_are_full(self) -> None:
         """The connections are full: a node that were always about to stand would do nothing else."""
         node = follower()
         node.hears("n2", TimeoutNow(1))
@@ -385,7 +387,7 @@ class TestALeaderOfAnotherTerm:
         assert node.kernel.leader is None
         assert node.kernel.last_index == 2
 
-    def test_notice_of_known_term_is_ignored(self) -> None:
+    def test_follower_ignores_a_term_notice_for_its_current_term(self) -> None:
         """Nor does it take the leader away."""
         node = follower()
         node.hears("n3", TermNotice(1))

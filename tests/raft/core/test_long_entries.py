@@ -28,7 +28,7 @@ def slow(
 
 
 @pytest.mark.parametrize("where", ["leader", "follower"])
-def test_multi_round_entry_is_applied_once_and_in_order(where: str) -> None:
+def test_entry_applied_over_several_ticks_is_applied_once_and_in_order(where: str) -> None:
     """Whoever leads goes on to lead, and nothing behind the entry is applied before it."""
     three = Shielded()
     leader = three.elect()
@@ -46,7 +46,7 @@ def test_multi_round_entry_is_applied_once_and_in_order(where: str) -> None:
     assert (three.leader(), three.kernel(leader).term) == (leader, term)
 
 
-def test_restart_during_multi_round_entry_reapplies_it_from_start() -> None:
+def test_partially_applied_entry_is_applied_from_the_start_after_a_restart() -> None:
     three = Shielded()
     leader = three.elect()
     name = next(each for each in three.names if each != leader)

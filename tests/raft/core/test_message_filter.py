@@ -53,12 +53,14 @@ LOG = log(5, 1, 1, 3, 3, 3)
         (append(6, 2), LogMismatch(6)),
     ],
 )
-def test_append_is_trimmed_to_missing_or_conflicting_entries(message: Append, plan: object) -> None:
+def test_follower_takes_only_missing_and_conflicting_entries_from_an_append(
+    message: Append, plan: object
+) -> None:
     """Everything up to entry 5 is committed."""
     assert compare_append_with_log(message, LOG, 5) == plan
 
 
-def test_append_is_checked_against_first_log_entry() -> None:
+def test_append_whose_prev_term_differs_from_the_first_log_entry_is_a_mismatch() -> None:
     """There is none before it to go back to."""
     assert compare_append_with_log(append(5, 2), LOG, 4) == LogMismatch(6)
     assert compare_append_with_log(append(5, 1), LOG, 4) == NoNewEntries(5)
@@ -77,7 +79,7 @@ def test_append_conflicting_with_committed_entry_stops_node(message: Append) -> 
     ("wanted", "match", "following"),
     [(8, 3, 8), (3, 6, 7), (6, 6, 7), (1, 0, 2), (99, 3, 11), (11, 3, 11)],
 )
-def test_next_index_follows_peer_hint_between_match_index_and_log_end(
+def test_next_index_after_a_rejection_is_clamped_between_match_index_and_log_end(
     wanted: int, match: int, following: int
 ) -> None:
     """Never behind what it has acknowledged, nor beyond the own end, which is entry 10."""
@@ -94,7 +96,7 @@ def test_vote_tally_resets_in_new_term() -> None:
     assert (voters.voter_names(4), voters.voter_names(3)) == ({"a"}, frozenset())
 
 
-def test_append_after_fully_committed_log_is_no_conflict() -> None:
+def test_append_right_after_the_last_committed_entry_is_accepted() -> None:
     """What comes behind it contradicts nothing."""
     with pytest.raises(EngineFailure, match="contradicts entry 9"):
         compare_append_with_log(append(8, 3, 4), LOG, 9)

@@ -89,7 +89,7 @@ class TestWhatIsSent:
         assert node.kernel.last_index - node.kernel.commit_index == 3
         assert node.host.queue == type(node.host.queue)()
 
-    def test_oversized_entry_stops_leader(self) -> None:
+    def test_leader_stops_with_an_error_when_an_oversized_entry_is_proposed(self) -> None:
         """Its peers would refuse it, and it would never be committed. One at the limit is sent."""
         node = established(max_entry_bytes=10)
         assert appends(propose(node, bytes(10)))
@@ -292,7 +292,7 @@ def test_connected_lagging_peer_holds_back_log_compaction() -> None:
 
 
 class TestATransferOfTheLeadership:
-    def test_transfer_request_is_retried_to_caught_up_peer_until_timeout(self) -> None:
+    def test_leader_resends_timeout_now_until_the_transfer_times_out(self) -> None:
         """Every quarter of a second, until it is given up; nothing is proposed meanwhile."""
         node = established()
         propose(node, b"a")

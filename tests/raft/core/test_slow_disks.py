@@ -53,7 +53,7 @@ class TestSlowLeader:
         cluster.run_for(15)
         assert node.kernel.timing.slow_disk_transfers == transfers
 
-    def test_leader_reelected_after_hung_fsync_proposes_immediately(self) -> None:
+    def test_node_that_regains_leadership_after_a_hung_fsync_serves_without_delay(self) -> None:
         cluster = SlowCluster(interval=0.05)
         hung = cluster.roles()[0]
         durations = iter([20.0])
@@ -68,7 +68,7 @@ class TestSlowLeader:
         assert cluster.leader is hung
         assert cluster.longest_gap(2) < 0.2
 
-    def test_slow_old_leader_applies_new_leaders_entries_before_persisting_term(self) -> None:
+    def test_slow_former_leader_applies_new_entries_before_it_persists_the_new_term(self) -> None:
         cluster = SlowCluster()
         old, term = cluster.roles()[0], cluster.term
         cluster.set_disks(0.3, old)
@@ -83,7 +83,7 @@ class TestSlowLeader:
         cluster.run_for(0.1)
         assert old.journal.copy_after_crash().getCurrentTerm() == term + 1
 
-    def test_leader_transfers_when_rare_slow_fsyncs_block_most_of_the_time(self) -> None:
+    def test_leadership_moves_when_occasional_slow_fsyncs_take_most_of_the_time(self) -> None:
         cluster = SlowCluster(interval=0.02)
         slow = cluster.roles()[0]
         slow.sync_seconds = lambda: 0.2 if slow.journal.sync_count % 10 == 0 else FAST
@@ -104,7 +104,9 @@ class TestSlowLeader:
         assert (cluster.leader, cluster.term) == (nodes[3 - unfit], term + 1)
 
     @pytest.mark.parametrize("followers", [0.09, 0.045])
-    def test_slow_leader_stays_unless_another_voter_is_much_faster(self, followers: float) -> None:
+    def test_slow_leader_keeps_leadership_if_no_other_voter_is_much_faster(
+        self, followers: float
+    ) -> None:
         cluster = SlowCluster()
         term = cluster.term
         cluster.set_disks(followers)
@@ -112,14 +114,14 @@ class TestSlowLeader:
         cluster.run_for(15)
         assert cluster.term == term
 
-    def test_slow_leader_stays_if_election_needs_very_slow_voter(self) -> None:
+    def test_slow_leader_keeps_leadership_if_every_quorum_includes_a_slow_disk(self) -> None:
         cluster = SlowCluster()
         term = cluster.term
         cluster.set_disks(2.0, *cluster.roles()[:2])
         assert cluster.longest_gap(30) < 5
         assert cluster.term == term
 
-    def test_leader_stays_when_all_disks_are_randomly_slow(self) -> None:
+    def test_leader_keeps_leadership_when_all_disks_are_randomly_slow(self) -> None:
         cluster = SlowCluster()
         term = cluster.term
         for node in cluster.nodes.values():
@@ -127,7 +129,7 @@ class TestSlowLeader:
         cluster.run_for(60)
         assert cluster.term == term
 
-    def test_leader_stays_after_isolated_slow_fsyncs(
+    def test_leader_keeps_leadership_after_isolated_slow_fsyncs(
         self, caplog: pytest.LogCaptureFixture
     ) -> None:
         cluster = SlowCluster()
@@ -149,7 +151,7 @@ class TestSlowLeader:
 class TestBackoff:
     @pytest.mark.parametrize("seconds", [0.3, 0.5, 1.0, 2.0])
     @pytest.mark.parametrize("count", [3, 5])
-    def test_slow_disks_cause_no_election_and_a_request_takes_two_syncs(
+    def test_uniformly_slow_disks_keep_the_leader_and_add_about_two_fsyncs_of_latency(
         self, seconds: float, count: int
     ) -> None:
         cluster = SlowCluster(count)
@@ -173,7 +175,7 @@ class TestBackoff:
         cluster.run_for(8)
         assert cluster.term == term
 
-    def test_a_leader_deposed_by_an_older_log_stands_again_soon(self) -> None:
+    def test_leader_deposed_by_a_candidate_with_a_stale_log_is_soon_reelected(self) -> None:
         cluster = SlowCluster()
         cluster.set_disks(0.5)
         cluster.run_for(3)
@@ -206,7 +208,7 @@ class TestBackoff:
         cluster.roles()[0].is_running = False
         assert cluster.longest_gap(25 * latency) < 20 * latency
 
-    def test_backed_off_timeouts_recover_and_restore_fast_failover(
+    def test_election_timeouts_return_to_normal_when_slow_disks_recover(
         self, caplog: pytest.LogCaptureFixture
     ) -> None:
         caplog.set_level(logging.INFO)
@@ -242,7 +244,7 @@ class TestBackoff:
 
 
 class TestLateResponses:
-    def test_a_leader_that_stepped_down_resumes_only_in_its_own_term(self) -> None:
+    def test_late_ack_reinstates_a_stepped_down_leader_only_if_the_term_is_unchanged(self) -> None:
         for has_successor in (False, True):
             node = leader()
             stamp = node.stamps["n2"]

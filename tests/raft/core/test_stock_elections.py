@@ -83,7 +83,7 @@ def test_d25_stock_starts_election_with_unread_heartbeat() -> None:
     assert "request_vote" in said
 
 
-def test_d27_stock_sends_empty_probe_beyond_its_log_end() -> None:
+def test_d27_stock_omits_prev_log_index_when_next_index_is_beyond_its_log() -> None:
     """A follower with a longer log sends it there."""
     three = Three()
     leader = three.elect()

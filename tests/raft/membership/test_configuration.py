@@ -78,7 +78,7 @@ def test_invalid_configuration_is_rejected(members: list[object]) -> None:
 
 
 @given(st.binary(max_size=60))
-def test_arbitrary_bytes_are_rejected_or_decode_faithfully(data: bytes) -> None:
+def test_decoding_arbitrary_bytes_raises_only_configuration_decode_error(data: bytes) -> None:
     """Nothing else is raised."""
     try:
         found = decode_configuration(1, data)

@@ -64,7 +64,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Engines]:
         await engines.stop(name)
 
 
-async def test_node_with_lost_directory_is_refused_until_admitted_then_catches_up(
+async def test_node_with_a_wiped_disk_rejoins_only_after_replace_node(
     cluster: Engines,
 ) -> None:
     """Asked at a node that does not lead; the flag to found a cluster does not help the newcomer."""

@@ -123,7 +123,7 @@ async def three(make: Callable[..., Cluster]) -> Cluster:
     return cluster
 
 
-async def test_a_node_with_an_outdated_file_replays_with_the_stored_limits(three):
+async def test_restarted_node_uses_its_stored_limits_instead_of_an_outdated_config(three):
     host = await three.start("n3", TWO)
     await until(lambda: host.payloads and len(three.engines["n3"].connected_peers) == 2)
     assert host.limits == THREE
@@ -134,7 +134,7 @@ async def test_a_node_with_an_outdated_file_replays_with_the_stored_limits(three
 @pytest.mark.parametrize(
     "copy", [None, b"\xff{", encode_limits(TWO)], ids=["absent", "bad", "other"]
 )
-async def test_node_without_stored_limits_starts_only_with_original_values(make, copy):
+async def test_node_that_stored_only_a_digest_of_its_limits_refuses_changed_limits(make, copy):
     """A directory of an older version has only the digest. One start with the old values completes it."""
     cluster = make("n1")
     await cluster.start("n1", THREE)
@@ -162,7 +162,7 @@ async def test_founders_with_different_limits_refuse_each_other_until_corrected(
 
 
 @pytest.mark.parametrize("bootstrap", [False, True])
-async def test_a_new_disk_adopts_the_limits_before_its_first_entry_and_keeps_them(three, bootstrap):
+async def test_node_with_a_replaced_disk_adopts_and_persists_the_clusters_limits(three, bootstrap):
     host = await three.replace_disk_of_n3(TWO, bootstrap=bootstrap)
     await until(lambda: host.payloads)
     assert host.limits == THREE
@@ -171,7 +171,7 @@ async def test_a_new_disk_adopts_the_limits_before_its_first_entry_and_keeps_the
     assert (await three.start("n3", TWO)).limits == THREE
 
 
-async def test_restart_between_admission_and_limits_adoption_repeats_adoption(three):
+async def test_replaced_node_restarted_before_receiving_cluster_limits_still_adopts_them(three):
     """The leader is connected and sends entries, but none is accepted until the limits have arrived."""
     three.hosts["n1"].report = three.hosts["n2"].report = False
     host = await three.replace_disk_of_n3(TWO)

@@ -240,7 +240,7 @@ class TestWhatAnAdmittedNodeMayDo:
         assert node.term == 7
         assert node.stats.elections == 0
 
-    def test_admitted_node_votes_from_term_after_its_admission_commits(
+    def test_replacement_node_votes_only_in_terms_after_the_one_that_admitted_it(
         self, newcomer: tuple[Kernel, PeerRegistry]
     ) -> None:
         """Not in that term itself: an earlier life of it may have voted there."""
@@ -257,7 +257,7 @@ class TestWhatAnAdmittedNodeMayDo:
         node.receive("n3", VoteRequest(5, 3, 4))
         assert say(node) == [("n3", PreVote(5)), ("n3", Vote(5))]
 
-    def test_admitted_node_voting_term_survives_restart(
+    def test_replacement_node_remembers_the_first_term_it_may_vote_in_after_restart(
         self, newcomer: tuple[Kernel, PeerRegistry]
     ) -> None:
         """On disk before it votes."""
@@ -275,7 +275,7 @@ def through_verdict(admission: int) -> HandshakeVerdict:
     return HandshakeVerdict(ACCEPTED, admission)
 
 
-def test_leader_counts_admitted_nodes_acks_only_from_admission_index() -> None:
+def test_leader_does_not_count_a_replacement_nodes_acks_below_its_admission_entry() -> None:
     """Acknowledgements below it move the leader on, and commit nothing."""
     clock = VirtualClock()
     book = Place(1).open_book("n1", bootstrap=True)
@@ -318,7 +318,7 @@ class TestThePeerBook:
             for place, name in enumerate(NAMES, 1)
         }
 
-    def test_admitted_directory_boot_numbers_exceed_all_earlier_ones(self) -> None:
+    def test_replacement_node_gets_higher_boot_ids_than_its_predecessors(self) -> None:
         """Callers are told of outcomes by (node, boot, sequence): a new directory must not name one again."""
         place = Place(1)
         founder = place.open_book("n1", bootstrap=True)
@@ -343,7 +343,7 @@ class TestThePeerBook:
         assert handshake(books["n2"], books["n3"])
         assert books["n2"].may_vote(1)
 
-    def test_unadmitted_node_is_refused_by_founders_members_and_new_nodes(self) -> None:
+    def test_node_with_a_new_data_directory_is_refused_until_it_is_admitted(self) -> None:
         """It was not told to found anything, and nobody has admitted it."""
         books = self.founders()
         late = Place(7).open_book("n3", bootstrap=False)
@@ -369,7 +369,7 @@ class TestThePeerBook:
         with pytest.raises(EngineFailure, match="peers has a wrong checksum"):
             place.open_book("n1", bootstrap=True)
 
-    def test_replaced_node_stops_on_admission_of_its_successor(self) -> None:
+    def test_old_node_stops_when_the_log_says_it_was_replaced(self) -> None:
         """The log tells it, should its old directory come back."""
         book = self.founders()["n3"]
         with pytest.raises(EngineFailure, match="n3 was replaced"):
@@ -383,7 +383,9 @@ class TestThePeerBook:
         assert not book.record_new_directory("n3", 9, directory_id(33))
         assert book.admitted_directories() == [("n3", 12, directory_id(34))]
 
-    def test_cluster_membership_of_directory_is_detectable_offline(self, tmp_path: Path) -> None:
+    def test_data_directory_reports_bootstrapped_only_after_the_founders_handshake(
+        self, tmp_path: Path
+    ) -> None:
         """That is how `holdfast up` knows whether to found a cluster."""
         from holdfast_coordinator.raft.storage.disk import OsDisk
 

@@ -80,7 +80,7 @@ class TestALearner:
         beat(node)
         assert voters(node) == "n1 n2 n3 n4"
 
-    def test_learner_promotion_waits_while_quorum_would_depend_on_it(self) -> None:
+    def test_learner_is_not_promoted_while_too_few_voters_are_responsive(self) -> None:
         """Time 0: n4 has everything. Time 1: n3 has not answered for an election time: of four, three are needed."""
         node = joining()
         beat(node)
@@ -132,7 +132,7 @@ class TestWhatIsRefused:
         assert node.kernel.latest_membership.learner == Member("n5", ("else", 5), votes=False)
 
 
-def test_peer_reported_members_supply_addresses_but_not_voters() -> None:
+def test_member_list_from_a_peer_updates_allowed_peers_but_not_voters() -> None:
     """The latest that anybody has said. Who votes is a matter of the own log."""
     node = established()
 
@@ -154,7 +154,7 @@ def test_peer_reported_members_supply_addresses_but_not_voters() -> None:
     assert [each.configuration.index for each in told_on] == [18]
 
 
-def test_configuration_determines_accepted_data_directories() -> None:
+def test_node_learns_its_peers_data_directory_ids_from_a_membership_notice() -> None:
     """A node that was away while others were replaced accepts them, and refuses the ones before."""
     cluster = Gated()
     leader = cluster.elect()
@@ -224,7 +224,7 @@ class TestTheBookOnDisk:
         assert [book.may_vote(term) for term in (4, 5)] == [False, True]
         assert book.known["n3"] == RegisteredDirectory(directory_id(33), 9)
 
-    def test_admitted_node_counts_for_quorum_once_it_has_its_admission_entry(self) -> None:
+    def test_replacement_node_counts_toward_quorum_once_it_has_its_admission_entry(self) -> None:
         """Both it and the leader have to have that entry; a founder always counts."""
         book = Place(1).open_book("n1", bootstrap=True)
         theirs = HandshakeIdentity(

@@ -205,7 +205,7 @@ def test_membership_change_completes_under_continuous_load() -> None:
     assert "n4" in cluster.voters(leader)
 
 
-def test_truncation_after_membership_entry_keeps_the_change() -> None:
+def test_membership_change_survives_truncation_of_later_entries() -> None:
     """The entry that names the members is the last one that is left."""
     kernel = Changing().kernel("n1")
     membership = kernel._membership
@@ -297,7 +297,7 @@ def test_restarted_node_takes_members_from_log_not_cluster_yml() -> None:
     cluster.serves(b"E")
 
 
-def test_cluster_yml_sets_founders_but_not_later_voters() -> None:
+def test_editing_cluster_yml_changes_the_founding_members_only_before_bootstrap() -> None:
     """A wrong name can be corrected until the cluster is founded. After that, a shorter file makes no smaller majority."""
     place = Place(1)
     assert place.open_book("n1", bootstrap=True, members=("n1", "n2", "m3")).founding

@@ -105,7 +105,7 @@ async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
         await engines.stop(name)
 
 
-async def test_rolled_back_directory_is_refused_cannot_form_quorum_and_is_replaced(
+async def test_node_with_a_rolled_back_data_directory_is_refused_until_replaced(
     cluster: Copies, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Only n1 and n3 have the entry, and n2 has merely seen n3 start. No restart hides that."""
@@ -175,7 +175,7 @@ async def test_downgrade_then_upgrade_is_not_detected_as_rollback(cluster: Copie
     assert [cluster.refused(name) for name in NAMES] == [{}, {}, {}]
 
 
-def test_leader_refuses_older_version_peer_missing_acked_entries() -> None:
+def test_leader_refuses_a_follower_that_lost_entries_it_had_acknowledged() -> None:
     """No handshake shows this rollback. The refusal survives the leader's restart."""
     cluster = Gated()
     leader = cluster.elect()
@@ -208,7 +208,7 @@ FIRST_RUN = Run(1, b"first", Position(0, has_voted=False, last_index=1))
         ((6, True, 9), "log entry 10"),
     ],
 )
-def test_only_irrevocable_raft_state_counts_as_rollback_evidence(
+def test_rollback_is_reported_only_when_a_peer_lost_state_that_raft_must_keep(
     position: tuple[int, bool, int], loss: str | None
 ) -> None:
     """The same holds for a node that started at that position, and has since caught up elsewhere."""
@@ -220,7 +220,7 @@ def test_only_irrevocable_raft_state_counts_as_rollback_evidence(
         assert found is None if loss is None else str(found).startswith(loss)
 
 
-def test_corrupt_or_trimmed_run_history_is_not_detected_as_rollback(
+def test_corrupt_or_trimmed_boot_history_is_not_mistaken_for_a_disk_rollback(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(run_history, "RUNS_MAX", 2)
@@ -234,7 +234,7 @@ def test_corrupt_or_trimmed_run_history_is_not_detected_as_rollback(
     assert [history.lacks(boot, b"other") for boot in (3, 4)] == [False, True]
 
 
-def test_rollback_evidence_survives_kill_and_if_synced_power_cut() -> None:
+def test_recorded_peer_state_survives_a_kill_and_once_synced_a_power_cut() -> None:
     disk = MemoryDisk()
     file = EvidenceFile(disk.open_directory(DATA))
     for term, sync in enumerate((True, False, True, False, False), 1):

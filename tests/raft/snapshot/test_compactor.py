@@ -123,7 +123,7 @@ def test_compactor_snapshot_matches_lock_table_state_hash(tmp_path: Path) -> Non
     directory.close()
 
 
-def test_compactor_reads_committed_entries_during_journal_writes() -> None:
+def test_compactor_reads_committed_entries_correctly_while_the_journal_is_written() -> None:
     """At every step of an append, a cut and a roll, a reader finds exactly what it was told is committed."""
     life = Life(MemoryDisk(), peers=("n2", "n3"), segment_bytes=400)
     journal = life.journal

@@ -106,7 +106,7 @@ def test_files_with_non_snapshot_names_are_ignored(files: MemoryDirectory) -> No
     assert made.snapshot_indices() == [20]
 
 
-def test_temporary_file_not_matching_report_is_not_adopted(
+def test_temporary_snapshot_with_unexpected_term_or_length_is_not_committed(
     files: MemoryDirectory,
 ) -> None:
     made = write(files)

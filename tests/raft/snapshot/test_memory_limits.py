@@ -53,7 +53,7 @@ STATISTICS = {
         pytest.param(V1, "4:memory:/a", "/b", {".": 1024 * MIB}, [], id="another group's mount"),
     ],
 )
-def test_cgroup_memory_limits_are_found_and_headroom_measured(
+def test_free_memory_is_computed_from_each_cgroup_memory_limit(
     tmp_path: Path,
     kind: str,
     membership: str,

@@ -83,7 +83,7 @@ async def test_installed_snapshot_replaces_lock_table(cluster: Cluster) -> None:
     assert two.lock("k").holders
 
 
-async def test_operation_covered_by_snapshot_returns_unknown_outcome(
+async def test_pending_request_returns_unknown_outcome_when_a_snapshot_skips_its_entry(
     cluster: Cluster,
 ) -> None:
     """... and asks again under the same request id, on the same node: the same grant."""
@@ -96,7 +96,9 @@ async def test_operation_covered_by_snapshot_returns_unknown_outcome(
     assert again.token == cluster.nodes["n1"].machine.lock("k").holders[0].token
 
 
-async def test_operation_not_covered_by_snapshot_completes_normally(cluster: Cluster) -> None:
+async def test_pending_request_completes_normally_when_its_entry_follows_the_snapshot(
+    cluster: Cluster,
+) -> None:
     await cluster.asked("n1", OpenSession(SESSION, 10_000))
     cluster.log.frozen.add("n2")
     await cluster.asked("n1", acquire("other"))
@@ -106,7 +108,7 @@ async def test_operation_not_covered_by_snapshot_completes_normally(cluster: Clu
     assert isinstance(await task, Granted)
 
 
-async def test_snapshot_install_keeps_pending_waiter_and_ends_decided_one_as_unknown(
+async def test_waiter_granted_within_an_installed_snapshot_gets_unknown_outcome(
     cluster: Cluster,
 ) -> None:
     """Two callers wait at n2. One is granted while n2 is behind; the other after it has caught up."""
@@ -128,7 +130,9 @@ async def test_snapshot_install_keeps_pending_waiter_and_ends_decided_one_as_unk
     assert isinstance(await waiting[1], Granted)
 
 
-async def test_waiter_queued_inside_installed_snapshot_keeps_waiting(cluster: Cluster) -> None:
+async def test_waiter_still_queued_in_an_installed_snapshot_is_granted_later(
+    cluster: Cluster,
+) -> None:
     """The operation is in the snapshot and its end is not: the caller goes on waiting."""
     assert isinstance(await cluster.asked("n1", OpenSession(SESSION, 10_000)), SessionOpened)
     grant = await cluster.asked("n1", acquire("k"))

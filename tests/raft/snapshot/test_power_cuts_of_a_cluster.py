@@ -158,7 +158,7 @@ def test_applied_entries_survive_repeated_cluster_wide_power_cuts(seed: int) -> 
     assert len(nodes.promised) > 20
 
 
-def test_the_same_seed_gives_the_same_run() -> None:
+def test_power_cut_simulation_is_deterministic_for_a_given_seed() -> None:
     """So that a failure can be looked at again."""
     one, two = run(3), run(3)
     assert (one.promised, one.cuts, one.torn, one.clock.now) == (
@@ -169,7 +169,7 @@ def test_the_same_seed_gives_the_same_run() -> None:
     )
 
 
-def test_runs_cover_torn_writes_interrupted_starts_and_snapshot_recovery() -> None:
+def test_simulation_exercises_torn_writes_power_cuts_and_snapshot_recovery() -> None:
     """Between them they tear writes, interrupt starts, and go on from snapshots."""
     runs = [run(seed, rounds=60) for seed in range(100, 108)]
     assert sum(nodes.torn for nodes in runs) > 3
@@ -177,7 +177,7 @@ def test_runs_cover_torn_writes_interrupted_starts_and_snapshot_recovery() -> No
     assert any(life.host.restored for nodes in runs for life in nodes.lives.values())
 
 
-def test_checks_detect_disk_that_ignores_fsync(
+def test_simulation_fails_when_the_disk_ignores_fsync(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The checks can fail: without syncs, what was promised is lost."""

@@ -140,7 +140,7 @@ class Followed:
         return self.say()
 
 
-def test_crash_during_snapshot_install_leaves_old_or_new_state_intact() -> None:
+def test_snapshot_install_is_atomic_under_a_crash_at_any_step() -> None:
     """... and the new one for certain once the leader may have heard of it."""
     node = Followed(MemoryDisk())
     node.follow()
@@ -305,7 +305,7 @@ def test_a_snapshot_of_another_cluster_is_not_used() -> None:
         alone(life.disk.copy_after_power_cut())
 
 
-def test_truncated_journal_is_not_mistaken_for_interrupted_install() -> None:
+def test_startup_fails_when_the_journal_ends_before_the_snapshot_taken_from_it() -> None:
     """The snapshot was made of this journal, so its last entry was in it: a disk has gone back in time."""
     life = alone(MemoryDisk())
     life.propose(*WORDS[:4])

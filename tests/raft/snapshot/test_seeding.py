@@ -128,7 +128,7 @@ def test_restored_cluster_elects_no_leader_until_all_nodes_connect() -> None:
     cluster.elect()
 
 
-def test_nodes_that_were_restored_differently_do_not_found_a_cluster() -> None:
+def test_nodes_restored_from_different_backups_do_not_form_a_cluster() -> None:
     """From another backup, or with other options, at the same index and term: one log on two states would be two clusters."""
     disks = seeded()
     other = InitialState(SEED.cluster, SEED.index, SEED.term, b"[]")
@@ -141,7 +141,7 @@ def test_nodes_that_were_restored_differently_do_not_found_a_cluster() -> None:
     assert not cluster.books["n1"].knows_all_voter_directories
 
 
-def test_founder_that_crashed_mid_handshake_rejoins_bootstrapped_peer() -> None:
+def test_restored_node_that_crashed_during_bootstrap_rejoins_the_cluster() -> None:
     """time 0: n1 has accepted n2, and n2 dies before it has noted that; time 1: n2 comes back: n1 founds nothing any more."""
     disks = seeded()
     before = disks["n2"].copy_after_power_cut()
@@ -182,13 +182,13 @@ def admitted(cluster: Founding, name: str) -> None:
     cluster.run_for(1)
 
 
-def test_node_restored_again_is_admitted_like_empty_node() -> None:
+def test_node_restored_twice_from_the_same_backup_catches_up_after_admission() -> None:
     cluster = restored_again(SEED)
     admitted(cluster, "n3")
     assert [each[2] for each in cluster.hosts["n3"].state] == ["old", "new"]
 
 
-def test_empty_node_receives_state_seeded_at_index_1() -> None:
+def test_wiped_node_receives_the_restored_state_even_if_its_snapshot_index_is_1() -> None:
     """As after a restore without a backup. An empty journal has an entry 1 of its own."""
     cluster = Founding(THREE, seeded(seed=InitialState(NEW, 1, 1, b'[[1, 1, "old"]]')))
     cluster.elect()
@@ -206,7 +206,7 @@ def test_node_restored_again_with_different_state_cannot_be_admitted() -> None:
     assert cluster.books["n1"].refused == cluster.books["n2"].refused == {}
 
 
-def test_directory_of_pre_restore_cluster_is_refused() -> None:
+def test_restored_cluster_refuses_a_data_directory_of_the_original_cluster() -> None:
     """By the name of the cluster it does not even start, and with the new name it would be another directory."""
     disk = MemoryDisk()
     DataDirectory.open(place("n1"), cluster="c", node="n1", disk=disk).close()
@@ -216,7 +216,7 @@ def test_directory_of_pre_restore_cluster_is_refused() -> None:
         DataDirectory.open(place("n1"), cluster=NEW, node="n1", disk=disk)
 
 
-def test_restore_refuses_non_empty_directory_and_writes_no_other() -> None:
+def test_restore_writes_nothing_if_any_target_directory_is_not_empty() -> None:
     disk = MemoryDisk()
     DataDirectory.open(place("n2"), cluster="c", node="n2", disk=disk).close()
     with pytest.raises(EngineFailure, match=r"data directory /data/n2 is not empty \(boot\)"):

@@ -360,7 +360,7 @@ def test_follower_answers_leader_while_loading_snapshot() -> None:
     assert (life.kernel.last_index, life.host.restored) == (50, [50])
 
 
-def test_entries_appended_during_snapshot_load_supersede_snapshot() -> None:
+def test_follower_discards_a_loading_snapshot_once_appends_overtake_it() -> None:
     """time 0: the host reads the snapshot of entry 50; time 1: n3 is elected, whose log reaches back, and sends all entries up to
     60, which are acknowledged. The snapshot would take the log back to 50 (D10)."""
     life = reading()

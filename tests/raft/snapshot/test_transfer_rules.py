@@ -84,7 +84,7 @@ class TestTheLeader:
         assert again is not None
         assert again.stamp == 2
 
-    def test_leader_offers_newer_snapshot_once_log_is_compacted_past_older(self) -> None:
+    def test_leader_switches_to_a_newer_snapshot_when_compaction_outruns_the_transfer(self) -> None:
         """At once: behind the older one the peer would lack entries again. Until then the first one goes on."""
         leader = Leader()
         leader.offer()

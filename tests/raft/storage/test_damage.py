@@ -136,7 +136,7 @@ def test_misnumbered_segment_is_refused(store) -> None:
     assert "does not continue the segment before it" in refused(store)
 
 
-def test_damage_in_an_older_segment_is_never_a_torn_tail(store) -> None:
+def test_corruption_in_an_older_segment_is_refused_instead_of_truncated(store) -> None:
     for number in range(6):
         store.add(b"%d" % number * 100)
         store.journal.sync()
@@ -176,7 +176,7 @@ def test_corrupt_vote_file_stops_node(filled, damage) -> None:
     assert "replace the node" in message
 
 
-def test_impossible_vote_slot_order_is_refused(filled) -> None:
+def test_vote_file_whose_second_copy_is_newer_than_the_first_is_refused(filled) -> None:
     """An older file copied over half of it: slot 1 must never be ahead of slot 0."""
     good = filled.disk.file_contents(filled.path, "vote")
     again = filled.killed()
@@ -201,7 +201,7 @@ def test_a_vote_file_older_than_the_log_stops_the_node(big_store) -> None:
     assert "it has term 0, but the log ends in term 4" in refused(big_store)
 
 
-def test_payload_resembling_group_header_is_not_parsed_as_group(big_store) -> None:
+def test_recovery_does_not_mistake_an_entry_payload_for_a_record_header(big_store) -> None:
     """The search for a later group behind a torn tail must not find one inside somebody's payload."""
     group = segments.GroupHeader(9, 1, 9, 1)
     forged, _ = segments.encode_group(group, [], 0, bytes(16))
@@ -221,7 +221,7 @@ def test_payload_resembling_group_header_is_not_parsed_as_group(big_store) -> No
         assert big_store.again(left).commands in ([b"a"], [b"a", forged, forged])
 
 
-def test_group_from_diverged_directory_copy_is_refused(big_store) -> None:
+def test_records_from_a_diverged_copy_of_the_data_directory_are_refused(big_store) -> None:
     """A part of a copy of this very directory that went its own way: right owner, right number, and yet
     not what followed here.
     """
@@ -263,7 +263,7 @@ def unsealed(store, payload: bytes) -> tuple[int, bytes]:
     return begins, store.disk.file_contents(store.path, SEGMENT)
 
 
-def test_bit_flip_in_last_synced_group_is_refused(big_store) -> None:
+def test_bit_flip_in_the_last_synced_write_is_refused(big_store) -> None:
     """Its entries may be acknowledged. Nothing of it is missing, so it is no torn tail."""
     begins, data = unsealed(big_store, b"payload" * 20)
     ends = len(data.rstrip(b"\0"))
@@ -280,7 +280,7 @@ def test_bit_flip_in_last_synced_group_is_refused(big_store) -> None:
             big_store.again(big_store.disk.copy_after_process_kill())
 
 
-def test_torn_unsynced_group_is_dropped(big_store) -> None:
+def test_torn_unsynced_write_is_dropped_on_recovery(big_store) -> None:
     """Its sync never returned, so nobody was promised anything about it."""
     begins, data = unsealed(big_store, b"payload" * 400)
     ends = len(data.rstrip(b"\0"))

@@ -51,7 +51,7 @@ def test_removed_large_file_stays_intact_under_hard_link(tmp_path: Path) -> None
 @pytest.mark.skipif(
     sys.platform != "linux", reason="where there are no leases, it goes in one step"
 )
-def test_removed_large_file_without_readers_is_truncated_in_steps(
+def test_large_file_with_no_readers_is_truncated_gradually_on_removal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sizes = [SIZE]

@@ -86,14 +86,14 @@ def test_observer_receives_fsync_duration(store) -> None:
     assert seen == [0.5]
 
 
-def test_a_changed_vote_alone_is_synced_too(store) -> None:
+def test_vote_change_is_synced_even_without_new_entries(store) -> None:
     store.journal.setCurrentTerm(7, "n2")
     store.journal.sync()
     assert store.journal.sync_count == 1
     assert store.power_cut().journal.getVotedForNodeId() == "n2"
 
 
-def test_an_entry_of_a_later_term_raises_the_term_without_a_vote(store) -> None:
+def test_appending_an_entry_of_a_later_term_raises_the_term_and_clears_the_vote(store) -> None:
     """An entry on disk whose term is not would let the node vote again in that term."""
     store.journal.setCurrentTerm(3, "n2")
     store.add(b"a", term=5)
@@ -116,7 +116,7 @@ def test_an_oversized_command_is_refused_before_it_is_in_the_log(store) -> None:
     assert len(store.journal) == 0
 
 
-def test_negative_positions_cannot_be_deleted(store) -> None:
+def test_deleting_entries_at_a_negative_position_raises_value_error(store) -> None:
     with pytest.raises(ValueError, match="must not be negative"):
         store.journal.deleteEntriesFrom(-1)
     with pytest.raises(ValueError, match="must not be negative"):
@@ -147,7 +147,7 @@ def test_commit_index_is_persisted_with_next_entry_group(store) -> None:
     assert store.power_cut().journal.getRaftCommitIndex() == 2
 
 
-def test_idle_journal_is_sealed_once_after_one_second(store) -> None:
+def test_idle_journal_syncs_its_commit_index_once_and_then_stops_writing(store) -> None:
     """Idle for a second: the commit index and a seal are written; then nothing more, for ever."""
     store.add(b"a", b"b")
     journal = store.journal
@@ -162,7 +162,7 @@ def test_idle_journal_is_sealed_once_after_one_second(store) -> None:
     assert store.power_cut().journal.getRaftCommitIndex() == 1
 
 
-def test_busy_journal_writes_no_seal(store) -> None:
+def test_periodic_timer_adds_no_fsync_to_a_busy_journal(store) -> None:
     for command in (b"a", b"b", b"c"):
         store.add(command)
         store.journal.sync()
@@ -208,7 +208,7 @@ def test_journal_tracks_its_disk_usage(store) -> None:
     check(store.power_cut())
 
 
-def test_deleting_all_entries_keeps_next_index(store) -> None:
+def test_journal_continues_at_the_next_index_after_all_entries_are_deleted(store) -> None:
     store.add(b"a", b"b")
     store.journal.sync()
     store.journal.deleteEntriesTo(2)
@@ -220,7 +220,7 @@ def test_deleting_all_entries_keeps_next_index(store) -> None:
     assert again.power_cut().journal[:] == [(b"c", 3, 1)]
 
 
-def test_cleared_log_restarts_at_any_index_atomically(store) -> None:
+def test_clearing_the_journal_and_appending_at_a_new_index_is_atomic(store) -> None:
     """As after the installation of a snapshot: the old log or the new one, never an empty one."""
     store.add(b"a", b"b")
     store.journal.sync()
@@ -280,7 +280,7 @@ def test_journal_never_reports_durability_after_disk_error(store, call, code) ->
         assert store.again(disk).commands[:durable] == acknowledged
 
 
-def test_destroy_syncs_closes_and_may_be_called_twice(store) -> None:
+def test_closing_the_journal_syncs_pending_entries_and_is_idempotent(store) -> None:
     store.add(b"a")
     store.journal._destroy()
     store.journal._destroy()
@@ -289,7 +289,7 @@ def test_destroy_syncs_closes_and_may_be_called_twice(store) -> None:
     assert store.power_cut().commands == [b"a"]
 
 
-def test_roll_truncate_compact_vote_and_restart_work_on_real_disk(tmp_path) -> None:
+def test_journal_on_a_real_disk_keeps_its_entries_and_vote_across_a_restart(tmp_path) -> None:
     """Roll, cut, drop, vote and restart with real files."""
     path = tmp_path / "n1"
 
@@ -347,7 +347,7 @@ def test_compaction_deletes_segments_holding_only_truncated_entries(store, resta
     assert store.power_cut().journal[:] == [(b"instead", 2, 1)]
 
 
-def test_segment_is_deleted_only_with_its_last_entry(store) -> None:
+def test_segment_file_is_deleted_only_when_all_its_entries_are_compacted(store) -> None:
     """And not before."""
     while store.journal.segment_count < 2:
         store.add(b"entry" * 10)

@@ -215,7 +215,7 @@ def test_startup_fsyncs_vote_left_in_page_cache_by_killed_process(store) -> None
     assert state(second.power_cut().journal) == ((), (7, "n2"))
 
 
-def test_power_cut_during_restart_after_kill_never_loses_older_vote(store) -> None:
+def test_power_cut_during_crash_recovery_never_loses_a_synced_vote(store) -> None:
     """The new vote is in the cache in one slot; the other slot, the last good one on the platter, must
     not be touched before the new one is on the platter as well.
     """

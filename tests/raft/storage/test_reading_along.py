@@ -154,7 +154,9 @@ class TestReadingWhatIsCommitted:
         assert needed == sorted(needed, reverse=True)
         assert (needed[0], needed[-1]) == (len(names), 1)
 
-    def test_reader_reports_entries_beyond_end_or_of_wrong_term_as_missing(self, store) -> None:
+    def test_reader_raises_for_a_range_beyond_the_log_end_or_with_the_wrong_term(
+        self, store
+    ) -> None:
         """Beyond the end, or of another term than the writer has said."""
         store.add(b"a", b"b")
         store.journal.sync()

@@ -240,7 +240,7 @@ class _Sparse:
         self._file._destroy()
 
 
-def test_d33_stock_starts_from_commit_index_one_when_killed_within_a_second(stock) -> None:
+def test_d33_stock_loses_its_commit_index_when_killed_within_a_second(stock) -> None:
     """The first tick of a leader then walks the whole log."""
     journal = stock()
     for index in range(1, 1001):

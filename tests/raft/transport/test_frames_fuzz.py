@@ -326,7 +326,7 @@ def test_message_round_trips_through_wire_encoding(message: Message) -> None:
 
 @fuzz
 @given(_almost_messages() | _values)
-def test_mutated_message_is_rejected_or_reencodes_identically(raw: Any) -> None:
+def test_decoder_accepts_a_mutated_message_only_if_it_reencodes_identically(raw: Any) -> None:
     """The schema is closed: what is accepted has the types that the schema names, and would be written in the same way, to the
     byte."""
     try:
@@ -491,7 +491,7 @@ def test_arbitrary_peer_frames_are_delivered_in_order_until_first_bad_frame(
     at_a_door(scene)
 
 
-def test_split_frame_tail_is_not_mistaken_for_whole_frame() -> None:
+def test_frame_split_across_reads_is_reassembled_even_if_its_tail_looks_like_a_frame() -> None:
     """It arrives in two pieces, of which the second begins with the number of the bytes that follow."""
 
     def scene(door: Door) -> None:

@@ -225,7 +225,7 @@ class TestSilence:
         time.pass_by(PING_SECONDS)
         assert pair.one.rejected == {"silent peer": 1}
 
-    async def test_stalled_process_reads_socket_before_idle_timeout(
+    async def test_local_process_stall_does_not_trigger_the_idle_timeout_at_once(
         self, pair: Pair, time: Time
     ) -> None:
         """What the peer said meanwhile is still in the socket; a peer that is gone is noticed a little later."""
@@ -257,7 +257,7 @@ class TestTheHandshake:
         assert pair.one.wire.is_aborted
         assert (pair.one.ears.events, pair.two.ears.events) == ([], [])
 
-    async def test_connection_aborted_by_os_reports_first_reason(self, pair: Pair) -> None:
+    async def test_lost_connection_reports_why_it_was_closed(self, pair: Pair) -> None:
         """The first reason counts."""
         pair.one.connection.connection_lost(ConnectionResetError("reset by peer"))
         assert pair.one.connection.close_reason == "reset by peer"
@@ -320,7 +320,7 @@ async def test_connection_closed_on_connect_leaves_no_ping_timer(
     assert pair.one.rejected == {}
 
 
-async def test_send_without_connection_or_messages_writes_nothing(pair: Pair) -> None:
+async def test_empty_batches_and_messages_to_unconnected_peers_write_nothing(pair: Pair) -> None:
     """The network may lose anything; an empty list is no frame."""
     pair.one.network.send_application_messages("n2", [])
     pair.one.network.send_application_messages("n3", [b"x"])

@@ -35,7 +35,7 @@ async def test_the_connection_moves_to_the_new_secret_before_the_old_one_is_drop
     assert (dialer.stats.connections, dict(dialer.stats.rejected)) == (2, {})
 
 
-async def test_the_old_connection_serves_while_the_dialer_lacks_the_new_secret(pair):  # noqa: F811 - the fixture
+async def test_connection_stays_up_while_only_one_side_has_the_new_secret(pair):  # noqa: F811 - the fixture
     """It catches up as soon as it is given the secret."""
     dialer, dialer_ears, acceptor, _ = pair
     acceptor.set_secrets(NEW, OLD)
@@ -49,7 +49,7 @@ async def test_the_old_connection_serves_while_the_dialer_lacks_the_new_secret(p
 
 
 @pytest.mark.parametrize("side", ["dialer", "acceptor"])
-async def test_a_connection_under_a_dropped_secret_ends(pair, side):  # noqa: F811 - the fixture
+async def test_connection_is_closed_when_its_secret_is_removed(pair, side):  # noqa: F811 - the fixture
     dialer, dialer_ears, acceptor, _ = pair
     {"dialer": dialer, "acceptor": acceptor}[side].set_secrets(NEW, None)
     await dialer_ears.until(lambda: ("disconnected", "n2") in dialer_ears.events)

@@ -423,7 +423,7 @@ async def test_peer_that_stops_reading_is_disconnected(
 
 @settings(max_examples=50, deadline=None)
 @given(st.binary(max_size=200))
-def test_hello_parser_accepts_or_cleanly_rejects_arbitrary_bytes(data: bytes) -> None:
+def test_hello_parser_raises_only_connection_rejected_on_arbitrary_bytes(data: bytes) -> None:
     """The parser of what strangers send raises nothing else."""
     for candidate in (data, frames.MAGIC + data):
         try:
@@ -456,7 +456,7 @@ _values = st.recursive(
         lambda items: msgpack.packb([0, items])
     )
 )
-def test_frame_parser_accepts_or_cleanly_rejects_arbitrary_body(body: bytes) -> None:
+def test_frame_parser_raises_only_connection_rejected_on_arbitrary_bytes(body: bytes) -> None:
     """The parser of what peers send raises nothing else."""
     try:
         kind, items = frames.decode_body(body, 1000)

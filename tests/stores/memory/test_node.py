@@ -123,7 +123,7 @@ def test_long_idle_period_costs_no_work_and_shortens_no_lease(
     assert node.query_table(lambda machine: machine.cluster_time_ms) == 9_900
 
 
-def test_long_result_retention_adds_no_catch_up_entries(
+def test_node_idle_for_a_month_expires_a_result_without_applying_a_backlog_of_entries(
     node: MemoryNode, time: VirtualTime
 ) -> None:
     """An idle process is asked again after most of it: at once, and not after millions of entries."""
@@ -162,7 +162,7 @@ async def test_earlier_deadline_wakes_expiry_timer(node: MemoryNode, time: Virtu
     node.remove_event_listener(subscription)
 
 
-async def test_closed_session_deadline_schedules_no_wakeup(
+async def test_expiry_timer_is_not_rescheduled_after_the_only_session_is_closed(
     node: MemoryNode, time: VirtualTime
 ) -> None:
     """The deadline of a session that was closed is no instant that anybody waits for."""

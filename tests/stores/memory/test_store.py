@@ -64,7 +64,7 @@ def test_counter_file_keeps_tokens_rising_across_processes(tmp_path: Path) -> No
     assert [int(in_a_process("memory://").stdout) for _ in range(2)] == [1, 1]
 
 
-async def test_fence_floor_in_address_raises_fences(tmp_path: Path) -> None:
+async def test_fences_start_above_the_fence_floor_given_in_the_store_url(tmp_path: Path) -> None:
     """Another store was under the same ledger before: its highest fence is given, and may stay in the configuration."""
     for address in ("memory://floor", f"memory://{tmp_path / 'counter'}"):
         async with holdfast.connect(address) as early, early.lock("k") as first:
@@ -194,7 +194,9 @@ def test_a_waiter_on_another_loop_is_woken() -> None:
     assert tokens == [1, 2]
 
 
-async def test_previous_horizon_covers_tokens_of_earlier_processes(tmp_path: Path) -> None:
+async def test_grant_marks_tokens_of_earlier_processes_as_outside_its_known_history(
+    tmp_path: Path,
+) -> None:
     """With a file there may have been holds before: None as `previous` does not say that there was none."""
     address = f"memory://{tmp_path / 'counter'}"
     before = int(in_a_process(address).stdout)

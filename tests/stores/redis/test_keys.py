@@ -98,7 +98,7 @@ async def test_retry_gets_outcome_stored_by_earlier_version(
 
 
 @pytest.mark.parametrize("ended", ["expired", "closed", "released"])
-async def test_legacy_last_hold_is_reported_and_fences_continue(
+async def test_grant_reports_the_previous_hold_and_continues_the_fences_of_an_older_version(
     kept: dict[str, Any], client: holdfast.AsyncClient, ended: str
 ) -> None:
     """The next fence is the next number: what the earlier version gave may stand in columns for small ones."""

@@ -73,7 +73,9 @@ def read_scalar(engine: Engine, query: Select[Any] | TextClause) -> object:
         return connection.execute(query).scalar()
 
 
-async def test_once_commits_before_and_after_the_body(url: str, engine: Engine) -> None:
+async def test_once_commits_one_transaction_before_calling_the_function_and_one_after(
+    url: str, engine: Engine
+) -> None:
     """Another connection sees the attempt from the body. The record has a digest and not the arguments."""
     steps: list[str] = []
     async with holdfast.connect(url, ttl=3600.0) as hf:
@@ -165,7 +167,9 @@ async def test_old_lock_rows_are_swept_without_new_sessions(
 @pytest.mark.parametrize(
     "url", [pytest.param("postgres", marks=pytest.mark.needs("postgres_server"))], indirect=True
 )
-async def test_complete_blocked_on_row_lock_sees_session_expiry(engine: Engine) -> None:
+async def test_complete_is_refused_if_its_session_expires_while_it_waits_for_a_row_lock(
+    engine: Engine,
+) -> None:
     """Complete starts while its session looks alive, and gets the row after another transaction has ended the session."""
     with engine.begin() as connection:
         token = attempt(connection, 1)

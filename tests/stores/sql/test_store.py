@@ -66,7 +66,9 @@ def store_of(client: holdfast.AsyncClient) -> SqlStore:
     return found
 
 
-def test_uncommitted_renewal_wins_against_takeover(postgres: Engine) -> None:
+def test_competing_acquire_waits_for_an_uncommitted_lease_renewal_and_is_then_refused(
+    postgres: Engine,
+) -> None:
     """time 0: the holder renews in time, its transaction is not committed yet; time 1: the old deadline is past, and somebody else
     wants the lock; time 2: the renewal commits. The other is refused: there is one holder."""
     with postgres.begin() as connection:

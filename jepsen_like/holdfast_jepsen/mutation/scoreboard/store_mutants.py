@@ -104,5 +104,6 @@ TESTED: Final = (
 """The mutants that need a store or a backlog of expired records, which `TEST` has."""
 
 TEST: Final = (
-    "tests/table/test_against_reference.py::test_stores_and_limit_changes_match_reference_model"
+    "tests/table/test_against_reference.py"
+    "::test_random_operations_with_disk_store_and_limit_changes_match_the_reference_model"
 )

@@ -263,7 +263,7 @@ UNIT_TESTED_MUTANTS = (
            (EntryApplier, "apply_committed", _applies_again),
            errors=("RuntimeError",)),  # the entry raises a second time
     UnitTestedMutant("poison", "D13", "an entry whose apply raised is skipped",
-           f"{DEVIATIONS}::TestD13PoisonPill::test_holdfast_stops_at_half_failed_entry_without_retry",
+           f"{DEVIATIONS}::TestD13PoisonPill::test_holdfast_stops_without_retrying_when_applying_an_entry_raises_midway",
            (EntryApplier, "apply_committed", _ignore_apply_errors)),
     UnitTestedMutant("versions", "D14", "entries of the library's own types are taken",
            "tests/raft/core/test_stock_application.py::TestD14CodeVersionsAndNumbersOfMethods::"
@@ -292,7 +292,7 @@ UNIT_TESTED_MUTANTS = (
            (RoundScheduler, "_must_read_sockets_first", _decides_at_once),
            errors=("TimeoutError",)),  # the test's wait times out
     UnitTestedMutant("library-queue", "D26", "the library's queue takes commands",
-           "tests/raft/test_engine_page.py::test_d26_stock_fails_queued_command_and_holdfast_has_no_queue",
+           "tests/raft/test_engine_page.py::test_d26_stock_raises_after_queuing_a_command_and_holdfast_never_uses_the_queue",
            (library.Raft, "_applyCommand", _takes_into_its_queue)),
     UnitTestedMutant("beyond-the-end", "D27", "a follower's next index may exceed the leader's log",
            "tests/raft/test_engine_page.py::test_d27_leader_next_index_never_exceeds_log_end",

@@ -112,7 +112,7 @@ def test_a_damaged_backup_is_refused(file: Path, config: Callable[..., Path], wh
 
 
 @pytest.mark.parametrize("nodes", [1, 3, 5])
-def test_per_node_restore_gives_same_hash_as_restoring_all_nodes(
+def test_restoring_nodes_one_by_one_gives_the_same_state_hash_as_restoring_all_at_once(
     file: Path, config: Callable[..., Path], nodes: int, tmp_path: Path
 ) -> None:
     """For any number of nodes: the state that each begins with has the same hash."""
@@ -145,7 +145,7 @@ def test_restore_as_root_assigns_files_to_data_dir_owner(
     assert given == dict.fromkeys(data.rglob("*"), user)
 
 
-def test_restore_dropping_holds_clears_sessions_and_changes_hash(
+def test_restore_with_holds_drop_option_removes_all_locks_and_sessions(
     file: Path, config: Callable[..., Path]
 ) -> None:
     path = config()
@@ -158,7 +158,7 @@ def test_restore_dropping_holds_clears_sessions_and_changes_hash(
     assert dropped["sha256"] != kept["sha256"]
 
 
-def test_restore_without_backup_starts_above_all_earlier_tokens(
+def test_restore_without_backup_starts_tokens_above_those_of_earlier_incarnations(
     config: Callable[..., Path],
 ) -> None:
     """Without a backup: nobody holds anything. The incarnation must have been raised for it."""
@@ -169,7 +169,7 @@ def test_restore_without_backup_starts_above_all_earlier_tokens(
     assert (begun["sessions"], begun["holds"]) == (0, 0)
 
 
-def test_bootstrap_with_raised_incarnation_requires_restore(
+def test_bootstrap_is_refused_until_a_restore_when_the_config_has_a_nonzero_incarnation(
     config: Callable[..., Path], file: Path
 ) -> None:
     """`--bootstrap` on an empty directory would give out tokens of the incarnation before; on a restored one it does nothing."""
@@ -231,7 +231,7 @@ def test_restore_requires_holds_option(file: Path, config: Callable[..., Path]) 
 
 
 @pytest.mark.parametrize(("before", "configured"), [(0, 0), (3, 3), (3, 1)])
-def test_restore_requires_incarnation_above_backup(
+def test_restore_fails_unless_the_configured_incarnation_exceeds_that_of_the_backup(
     file: Path, config: Callable[..., Path], before: int, configured: int
 ) -> None:
     """With the line that has to stand in cluster.yml."""
@@ -306,7 +306,7 @@ def test_backup_of_unreachable_cluster_exits_69_and_leaves_no_file(tmp_path: Pat
     assert list(tmp_path.iterdir()) == []
 
 
-def test_backup_records_members_but_restore_uses_cluster_yml(
+def test_restore_takes_the_members_from_cluster_yml_and_not_from_the_backup(
     tmp_path: Path, config: Callable[..., Path]
 ) -> None:
     """The members of the cluster had changed before the backup was made."""

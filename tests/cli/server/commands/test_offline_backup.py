@@ -60,7 +60,7 @@ def fingerprint(directory: Path) -> dict[Path, tuple[int, int]]:
     return {path: (stat.st_mtime_ns, stat.st_ctime_ns) for path, stat in stats.items()}
 
 
-def test_an_uncommitted_completion_is_kept_and_the_source_is_unchanged(
+def test_offline_backup_includes_uncommitted_entries_and_does_not_modify_the_data_directory(
     source: Path,
     tmp_path: Path,
 ) -> None:
@@ -88,7 +88,9 @@ def test_an_uncommitted_completion_is_kept_and_the_source_is_unchanged(
     assert not list(tmp_path.rglob(".holdfast-*"))
 
 
-def test_an_unusable_directory_is_refused_and_nothing_is_left(source: Path, tmp_path: Path) -> None:
+def test_offline_backup_of_an_unusable_data_directory_fails_and_creates_no_files(
+    source: Path, tmp_path: Path
+) -> None:
     def refusal(directory: Path, file: Path = tmp_path / "file") -> str:
         result = run("backup", "--data-dir", directory, file)
         assert (result.exit_code, file.exists()) == (1, False)

@@ -81,7 +81,7 @@ def test_supervisor_events_are_printed_as_readable_messages() -> None:
     ]
 
 
-def test_unadmitted_node_gets_members_apply_hint() -> None:
+def test_up_suggests_members_apply_for_a_node_that_the_cluster_has_not_admitted() -> None:
     """`up` starts it, and it waits until the cluster admits it."""
     reporter = up.EventPrinter(NODES, NodeLogs(), lambda name: name == "n3")
     told = reporter.format_event(SupervisorEvent("waiting", nodes=("n2", "n3"))).splitlines()

@@ -128,7 +128,7 @@ async def test_header_timeout_spares_waiting_and_idle_connections(
     assert (await caller.get("/healthz")).status == 200
 
 
-async def test_header_timeout_spares_connection_whose_requests_were_all_refused(
+async def test_header_timeout_does_not_close_connection_whose_requests_were_all_refused(
     serve: Callable[..., Any], node: Any
 ) -> None:
     """Its heads came in time: all that an overloaded node owes it is to ask again."""
@@ -301,7 +301,7 @@ async def test_unread_response_times_out_connection(
 
 
 @pytest.mark.parametrize("ends", ["", "Connection: close\r\n"])
-async def test_unsent_response_tail_does_not_keep_closed_connection_alive(
+async def test_closing_connection_is_aborted_if_client_never_reads_the_rest_of_the_response(
     serve: Callable[..., Any],
     node: Any,
     monkeypatch: pytest.MonkeyPatch,

@@ -75,7 +75,7 @@ async def wire(caller) -> AsyncIterator[Wire]:
     wire.writer.close()
 
 
-async def test_early_overload_refusal_equals_general_path_refusal(wire, node):
+async def test_fast_path_and_general_path_send_the_same_overload_response(wire, node):
     node.answers = [overload_refusal(1_234)]
     status, headers, body = await wire.post(ACQUIRE, BODY)
     asked = len(node.submitted)
@@ -371,7 +371,9 @@ async def test_overload_is_still_refused_without_fast_path(serve, node, monkeypa
     wire.writer.close()
 
 
-async def test_overload_is_per_identity_and_bad_credential_gets_401(serve, node):
+async def test_overload_refuses_only_the_busy_identity_and_bad_credential_still_gets_401(
+    serve, node
+):
     """The crowd of one identity fills the node; another one is let in, and a wrong credential is not told about the load."""
     access = access_of(*(identity(name, grant("acquire")) for name in ("crowd", "other")))
     caller = await serve(node, access=access)

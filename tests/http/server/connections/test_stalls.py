@@ -105,7 +105,7 @@ async def test_stalled_node_refuses_with_503_and_resumes_afterwards(
     assert len(node.submitted) == 1
 
 
-async def test_established_connections_are_closed_and_their_requests_dropped(
+async def test_hung_node_closes_open_connections_and_drops_their_requests(
     caller, node, hang_disk, monkeypatch
 ):
     with socket.create_connection(("127.0.0.1", caller.port), PATIENCE_SECONDS) as client:
@@ -127,7 +127,9 @@ async def test_established_connections_are_closed_and_their_requests_dropped(
     assert len(node.submitted) == 1
 
 
-async def test_silent_clients_do_not_block_the_refusals(caller, hang_disk, monkeypatch):
+async def test_stalled_node_still_sends_503_while_other_connections_send_nothing(
+    caller, hang_disk, monkeypatch
+):
     monkeypatch.setattr(responder, "CONNECTIONS_MAX", 2)
 
     def crowd() -> int:
@@ -167,7 +169,7 @@ async def test_stalled_redis_port_answers_loading(caller, node, hang_disk):
         await redis.close()
 
 
-async def test_a_hung_log_does_not_hang_the_watchdog(caller, monkeypatch):
+async def test_watchdog_still_refuses_requests_while_a_log_write_hangs(caller, monkeypatch):
     responses = []
 
     class HungStream(io.StringIO):
