@@ -213,7 +213,7 @@ def _report_failure(outcome: RunResult, options: argparse.Namespace, tally: RunS
 
 
 def _write_report(seed: int, options: argparse.Namespace) -> None:
-    """Rerun a seed and write its HTML report. The rerun is needed because the results of a sweep carry no history."""
+    """Rerun a seed and write its HTML report. The rerun is needed because a run of many seeds does not keep their histories."""
     from holdfast_jepsen.report.page import render_page
     from holdfast_jepsen.report.run_summary import summarize_simulated_run
     from holdfast_jepsen.sim.run import run
@@ -356,5 +356,5 @@ def _format_replay_command(seed: int, options: argparse.Namespace) -> str:
 
 
 def _now() -> float:
-    """Return real elapsed time in seconds, for progress figures and `--minutes`. No simulated run depends on it."""
+    """Return real elapsed time in seconds, for progress output and the `--minutes` limit. No simulated run depends on it."""
     return time.perf_counter()

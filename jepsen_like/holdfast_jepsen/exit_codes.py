@@ -1,4 +1,4 @@
-"""The exit code of the command for each verdict."""
+"""The exit codes of `holdfast-jepsen`, one for each verdict on a run: valid, invalid or unknown."""
 
 from typing import Final
 

@@ -1,4 +1,7 @@
-"""Helpers that send one request over any transport and report it as an HTTP response, so that all stores share contract tests."""
+"""Helpers that send one request over any client transport and return the result as an HTTP status and body.
+
+They let the same API contract tests run against a Holdfast cluster and against the client's other storage back ends.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ _TYPES: Final = {path: request_type for request_type, path in PATHS.items()}
 
 
 class RawResponse(NamedTuple):
-    """A response with the status that the HTTP API gives it."""
+    """The body of a response from any transport, with the status code that the HTTP API would use for that response."""
 
     status: int
     body: Mapping[str, Any]

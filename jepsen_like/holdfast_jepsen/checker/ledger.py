@@ -1,9 +1,9 @@
-"""A checker that compares the ledger's accepted writes with the lock grants in the history.
+"""A checker that compares the writes accepted by the ledger, a test resource guarded by fencing tokens, with the lock grants.
 
 Taking the writes in the order in which the ledger decided them, it checks that:
 
 * the accepted fencing tokens of each key never decrease;
-* each payment is captured at most once, and its message is settled only if it was captured;
+* each payment is booked at most once, and its message is removed from the work queue only if the payment was booked;
 * each accepted fencing token was granted on that key to the client that presented it.
 
 The ledger itself checks that its accounts balance (`Books.close`).
@@ -21,12 +21,12 @@ if TYPE_CHECKING:
 
 
 def check(history: History, writes: Sequence[Write], settled: Collection[str]) -> list[str]:
-    """Check the ledger's writes against the history, and return a message for each violation.
+    """Check the fenced writes to the test ledger against the lock grants, and return a message for each violation.
 
     Args:
         history: The lock operations of the run.
-        writes: All writes, in the order in which the ledger decided them.
-        settled: The payments whose message was removed from the queue.
+        writes: All writes, in the order in which the ledger accepted or rejected them.
+        settled: The payments whose message was removed from the work queue as processed.
     """
     accepted = [each for each in writes if each.answer == "ok"]
     return [

@@ -84,7 +84,11 @@ def check_together(
 
 
 def _select_key_operations(history: History, timeline: ExpiryBounds) -> list[Operation]:
-    """Return the operations on keys. A release that may be a repeat becomes `not_held`, as it proves only that its hold ended."""
+    """Return the history's operations on lock keys, leaving out those on sessions.
+
+    A successful release that may repeat an earlier one is given the result `not_held`. It proves that the hold has ended, but not
+    that this request ended it.
+    """
     return [
         replace(each, result="not_held") if id(each) in timeline.repeated_releases else each
         for each in history.operations

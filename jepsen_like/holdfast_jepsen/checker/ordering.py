@@ -19,7 +19,10 @@ SECOND = 1_000_000_000
 
 
 def check_token_order(history: History) -> list[str]:
-    """Report grants whose token does not exceed that of a grant, on any key, that returned before they were requested."""
+    """Report violations of real-time token order: a grant's token must exceed all tokens returned before it was requested.
+
+    The order applies across all keys.
+    """
     grants = [
         each
         for each in history.operations
@@ -38,10 +41,10 @@ def check_token_order(history: History) -> list[str]:
 
 
 def check_queue_order(history: History) -> list[str]:
-    """Report acquires that overtook a request already queued for one of their keys (guarantee G5).
+    """Report acquires that overtook a request already queued for one of their keys (the FIFO guarantee, G5).
 
-    Only certain cases count: a request is queued from when its log position was known until its grant, and an acquire may have
-    entered the log at any time after its call.
+    Only provable cases are reported: an acquire was sent after the Raft log showed the other request as queued, and yet was granted
+    first.
     """
     found = []
     latest: dict[str, Operation] = {}  # by key, the grant so far with the latest call
@@ -117,5 +120,8 @@ def check_mutual_exclusion(history: History) -> list[str]:
 
 
 def _is_same_hold(one: Belief, other: Belief) -> bool:
-    """Return whether two beliefs concern the same hold. The token is not enough: a store that lost data may grant it again."""
+    """Return whether two intervals in which a client believed that it held a lock belong to the same grant.
+
+    The client is compared as well as the token, because a store that lost data may grant the same token again.
+    """
     return (one.process, one.token) == (other.process, other.token)

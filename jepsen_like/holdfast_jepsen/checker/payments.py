@@ -1,19 +1,21 @@
-"""Compares the provider's books with the ledger, the cluster's closed keys and the results that callers got.
+"""A checker that each payment made through `once`, the client's run-once decorator, moves money at most once.
 
-After a final delivery without worker faults, every order is in one of three states:
+It compares the records of the mock payment provider, the ledger, the cluster and the callers. After a final delivery of all orders
+without worker faults, every order must be in one of three states:
 
-* done: the provider moved its amount once, the ledger has it, and every caller got that movement's reference;
+* done: the provider moved its amount once, the ledger has it, and every caller got the provider's reference for that transfer;
 * declined: neither the provider nor the ledger has it;
-* in doubt: the cluster lists it, its handler has no `recover`, and the provider moved its amount at most once.
+* in doubt: the cluster lists its outcome as unknown, its handler has no `recover` callback to look the outcome up, and the provider
+  moved its amount at most once.
 
-One case is counted as uncovered instead of as a violation, because no lock can prevent it:
+One case is counted separately, as "uncovered", instead of as a violation, because no lock can prevent it:
 
     time 0  the holder of token 7 stalls, or its request to the provider is delayed
-    time 1  the holder of token 8 runs `recover`, finds nothing, and runs the body
+    time 1  the holder of token 8 runs `recover`, finds no transfer, and makes the payment
     time 2  the request of token 7 arrives, and the provider has forgotten the idempotency key
 
-Only that late movement is excused. All requests of an order must carry one idempotency key, so a provider that remembers its keys
-leaves nothing to excuse.
+Only that late transfer is excused. All requests of an order must carry one idempotency key, so the case cannot occur with a
+provider that remembers its keys.
 """
 
 from __future__ import annotations
@@ -36,7 +38,7 @@ UNCOVERED: Final = "uncovered late movements"
 
 @dataclass(frozen=True, slots=True)
 class Evidence:
-    """The final records of one payment order at the provider, the ledger, the cluster and the callers."""
+    """What the payment provider, the ledger, the cluster and the callers each recorded about one order by the end of a run."""
 
     order: Order
     movements: Sequence[Movement]
@@ -76,7 +78,7 @@ def check(orders: Iterable[Evidence]) -> Audit:
 
 
 def references(outcomes: Iterable[str]) -> set[str]:
-    """Return the provider references among the outcomes of deliveries."""
+    """Return the payment provider's transfer ids among the outcomes that callers got, leaving out declines and errors."""
     return set(outcomes) - {DECLINED, IN_DOUBT, MISMATCH}
 
 

@@ -1,8 +1,9 @@
-"""A checker for the `previous` field of grants, which tells a new holder whether earlier work was left unfinished.
+"""A checker for the `previous` field of grants, which tells a new holder how the key's preceding hold ended.
 
-* A grant reports the preceding exclusive hold, unless that token is at or below the horizon up to which records may be evicted.
-  This also holds after a restore, although the backup lacks the later holds.
-* A grant that was never used passes on the failed or unclean end that it found. Only the reference model knows which were unused.
+* A grant reports the preceding exclusive hold, unless that hold's token is at or below the grant's `previous_horizon`, up to which
+  the cluster may have evicted its records. This also applies after a restore, although the backup lacks the later holds.
+* If a grant is released without being used, the next grant reports the failed, expired or force-released hold before it. Only the
+  reference model knows which grants were unused, so this checker accepts either hold.
 * The response to a retried acquire reports the same previous hold as the first response.
 """
 
@@ -17,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class PreviousHoldChecker:
-    """Checks that each grant reports its keys' previous holds correctly, in one cluster and those restored from its backups."""
+    """Checks that each grant correctly names the preceding holder of its keys, also after a restore from a backup."""
 
     def __init__(self) -> None:
         self._last: dict[str, int] = {}
@@ -27,7 +28,7 @@ class PreviousHoldChecker:
         self._first_responses: dict[int, tuple[Any, ...]] = {}
 
     def record_redis_grant(self, key: str, token: int) -> None:
-        """Record a lock granted through the Redis port, whose response has no previous hold to check."""
+        """Record a lock granted over the Redis protocol as the key's latest hold. Redis replies name no previous hold to check."""
         self._last[key] = token
 
     def forget_last_holds(self) -> None:
@@ -35,7 +36,10 @@ class PreviousHoldChecker:
         self._last.clear()
 
     def check_grant(self, grant: Granted) -> str | None:
-        """Return a violation message if a grant misreports its previous hold, otherwise None. Pass grants in log order."""
+        """Return a violation message if a grant misreports the preceding hold of one of its keys, otherwise None.
+
+        Grants must be passed in log order.
+        """
         reported = grant.previous, grant.previous_horizon, grant.mode, grant.limit
         before = self._first_responses.setdefault(grant.token, reported)
         if before != reported:

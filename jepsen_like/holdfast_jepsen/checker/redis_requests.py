@@ -1,7 +1,8 @@
-"""The checker that compares every reply of the Redis port, and every write, with the sequential model of the commands.
+"""A checker that compares the replies and writes of Holdfast's Redis-compatible API with a sequential model of Redis.
 
-The log gives the order of the writes, so no search is needed. Requests that share a log entry must explain exactly the change that
-it made. Any other request must write nothing, at some position between its call and its reply.
+The Raft log gives the order of the writes, so no search is needed. Running the requests of one log entry on the model must produce
+exactly the change that the entry made. Every other request must write nothing, and its reply must match the state at some log
+position between its call and its reply.
 """
 
 from __future__ import annotations
@@ -22,7 +23,13 @@ LIMIT_REACHED: Final = Failure("LIMIT")
 
 
 class _State(NamedTuple):
-    """What the checker knows at one position: the keys, the locks in all databases, and the position of each key's last change."""
+    """The checker's view of the Redis keys at one log position.
+
+    Attributes:
+        observed: The leader's keys at that position.
+        everywhere: The locks that are visible in every Redis database, because they predate the separation of the databases.
+        changed_at: The log position of each key's last change.
+    """
 
     observed: Observation
     everywhere: frozenset[str]
@@ -30,12 +37,15 @@ class _State(NamedTuple):
 
 
 def check(requests: Sequence[Request], observations: Sequence[Observation]) -> str | None:
-    """Return the first violation in a history, or None. `observations` has the empty table first, and then one for each entry."""
+    """Check Redis requests against the sequential model, and return the first violation message, or None.
+
+    `observations` holds the state of the lock table before the first log entry, and then its state after each entry.
+    """
     return next(_Checker(requests, observations).find_violations(), None)
 
 
 class _Checker:
-    """The replay of one history."""
+    """Replays a history of Redis requests on the sequential model, entry by entry, to find replies and writes that differ."""
 
     def __init__(self, requests: Sequence[Request], observations: Sequence[Observation]) -> None:
         self._requests, self._observations = requests, observations
@@ -79,7 +89,10 @@ class _Checker:
         self._states.append(_State(after, everywhere & frozenset(after.keys), changed_at))
 
     def _explain_writes(self, position: int, group: list[Request]) -> set[str] | None:
-        """Return the keys that the requests of an entry wrote, or None if the model contradicts their replies or the result."""
+        """Run the requests of the log entry at `position` on the model, and return the keys that they write.
+
+        Return None if the model's replies or resulting keys differ from the recorded ones.
+        """
         before, after = self._observations[position - 1 : position + 1]
         keys = {
             name: key._replace(token=None) if (key.token or 0) > before.last_token else key
@@ -96,7 +109,7 @@ class _Checker:
         return None
 
     def _find_position(self, request: Request, earliest: int) -> int | None:
-        """Return the first position, from `earliest` on, at which a request can have taken effect."""
+        """Return the first log position, from `earliest` on, at which a request's reply is valid, or None if there is none."""
         position = request.proposal.position if request.proposal else 0
         if self._observations[position].is_transaction:
             return position if position >= earliest else None
@@ -111,7 +124,7 @@ class _Checker:
         return None
 
     def _exceeds_limit(self, request: Request, position: int) -> bool:
-        """Return whether a request that ran alone would have more keys than the limit allows."""
+        """Return whether running only this request at a log position would raise the number of Redis keys above the limit."""
         observed = self._observations[position]
         for read_ms in self._list_times(request.called, position):
             keyspace = self._open(position, request, read_ms)
@@ -125,7 +138,7 @@ class _Checker:
         return False
 
     def _list_times(self, called: int, position: int) -> list[int]:
-        """Return the cluster times at which commands may have read a TTL: any between their call and their entry."""
+        """Return the cluster times from log position `called` to `position`. A command may have read a TTL at any of them."""
         return sorted({each.now_ms for each in self._observations[called : position + 1]})
 
     def _open(self, position: int, request: Request, read_ms: int) -> Keyspace:
@@ -145,7 +158,7 @@ class _Checker:
         return replies[0] if request.watches is None else replies
 
     def _has_changed(self, watch: Request, keyspace: Keyspace, position: int) -> bool:
-        """Return whether a WATCH aborts its block."""
+        """Return whether `watch` aborts its MULTI block, because a watched key or the database layout has changed."""
         if watch.reply != "OK":
             return False
         since = max(watch.called, watch.replica)

@@ -29,7 +29,11 @@ EXPLAIN_INTERVAL_ENTRIES: Final = 32
 def find_unverifiable_listings(
     entry: Entry, outcomes: Sequence[tuple[Origin, Outcome]], table: Machine
 ) -> frozenset[Origin]:
-    """Return the refused Redis transactions of a just-applied entry whose key listing is older than the table's event log."""
+    """Return the ids of the Redis transactions in a just-applied log entry that were refused because they could not be validated.
+
+    A transaction that listed keys (KEYS or SCAN) is validated against the events since that listing. If the lock table has evicted
+    some of those events, it refuses with a conflict. The reference model keeps all events, so it must be told to do the same.
+    """
     conflicts = {
         each for each, outcome in outcomes if getattr(outcome, "code", "") == Code.CONFLICT
     }

@@ -1,7 +1,8 @@
-"""The search for a linearization: an order of the claims that respects their call and return times and that the model accepts.
+"""The search for a linearization: an order of operations that respects their call and return times and that the model accepts.
 
-`search_greedily` tries a single order, which is a proof if it fits. `search` is exhaustive. It uses Wing and Gong's algorithm with
-Lowe's cache of (set of linearized claims, state), as Porcupine does. Both rely on `LockModel.step` and know nothing about locks.
+Each operation is passed with its response as a `Claim`. `search_greedily` tries a single order, which is a proof if it is valid.
+`search` is exhaustive. It uses Wing and Gong's algorithm with Lowe's cache of (set of linearized operations, state), as Porcupine
+does. Both rely on `LockModel.step` and know nothing about locks.
 """
 
 from __future__ import annotations
@@ -24,8 +25,8 @@ class SearchResult:
     """The result of a linearization search.
 
     Attributes:
-        order: For `ok`, all claims in a valid order.
-        stuck: For `illegal`, the claim at which the longest partial linearization was stuck.
+        order: For `ok`, all operations in a valid order.
+        stuck: For `illegal`, the operation at which the longest partial linearization was stuck.
     """
 
     answer: Answer
@@ -35,7 +36,7 @@ class SearchResult:
 
 
 class _RemainingClaims:
-    """The claims that are not yet linearized. A claim's number is its position in call order."""
+    """The operations that the search has not yet linearized, each identified by its position in call order."""
 
     def __init__(self, model: LockModel) -> None:
         self.claims = sorted(model.claims, key=lambda claim: claim.called)
@@ -66,20 +67,20 @@ class _RemainingClaims:
         self._first = min(self._first, self._ranks[number])
 
     def frontier(self) -> int:
-        """Return the earliest return time of the remaining claims, which is an upper bound on the next linearization point."""
+        """Return the earliest return time of the operations not yet linearized. The next linearization point cannot be later."""
         while self._is_placed[self._by_return[self._first]]:
             self._first += 1
         return self.claims[self._by_return[self._first]].returned
 
 
 def search_greedily(model: LockModel, orders: Sequence[Sequence[Operation]] = ()) -> SearchResult:
-    """Try one likely linearization without backtracking, and return `ok` or `unknown`.
+    """Try one likely linearization without backtracking, and return `ok` if it is valid, otherwise `unknown`.
 
-    Claims that leave the state unchanged are placed as early as they fit. Among the others, the one that returned first goes next.
-    Responses are sent almost in log order, so this rarely fails.
+    Operations that leave the state unchanged are placed as early as the model allows. Among the others, the one that returned first
+    goes next. Responses are sent almost in log order, so this rarely fails.
 
     Args:
-        model: The specification and the claims to order.
+        model: The specification and the operations to order.
         orders: A linearization of each single key. The result must be consistent with all of them.
     """
     rest, turns = _RemainingClaims(model), _KeyOrderCursors(orders)
@@ -153,7 +154,7 @@ def _add_placed(placed: Placed, number: int) -> Placed:
 
 
 class _Event:
-    """A call or return event in the doubly linked list of claims that are not yet linearized."""
+    """A call or return event in the doubly linked list of operations that are not yet linearized."""
 
     __slots__ = ("at", "before", "call", "next", "number", "partner")
 
@@ -168,7 +169,7 @@ class _Event:
 
 
 def search(model: LockModel, steps_max: int) -> SearchResult:
-    """Search exhaustively for a linearization of the model's claims, and return `unknown` after `steps_max` steps."""
+    """Search exhaustively for a linearization of the model's operations. Give up with `unknown` after `steps_max` steps."""
     rest = _RemainingClaims(model)
     claims = rest.claims
     head = _link_events(claims)
@@ -212,7 +213,7 @@ def search(model: LockModel, steps_max: int) -> SearchResult:
 
 
 def _link_events(claims: list[Claim]) -> _Event:
-    """Link the call and return events of the claims in time order, and return the list's sentinel head."""
+    """Build a doubly linked list of the operations' call and return events in time order, and return its sentinel head."""
     entries = []
     for number, claim in enumerate(claims):
         partner = _Event(claim.returned, number)

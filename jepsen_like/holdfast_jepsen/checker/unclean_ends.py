@@ -1,10 +1,10 @@
-"""A checker that uses the watch events to verify the acquire options for unclean ends (expiry and forced release).
+"""A checker for the acquire options that restrict a key after a hold ends uncleanly, that is, by expiry or forced release.
 
 * `on_unclean="refuse"`: after an unclean end, the key is not granted until an operator resolves it.
 * `on_unclean="delay"`: after an unclean end, the key is not granted until the delay has passed or an operator resolves it.
 * `require_clean`: the key's previous hold ended cleanly or was resolved, as far as the cluster remembers it.
 
-Only runs of consecutive event revisions are checked.
+The checker reads the events that watchers received. It does not compare events across a gap in their revisions.
 """
 
 from __future__ import annotations
@@ -21,7 +21,10 @@ if TYPE_CHECKING:
 
 
 def check(history: History, events: Mapping[int, EventRecord]) -> list[str]:
-    """Return a message for each grant that violates `on_unclean` or `require_clean`. `story` maps revisions to watch events."""
+    """Return a message for each grant that the acquire options `on_unclean` or `require_clean` should have prevented.
+
+    These options restrict a key after its hold has expired or was force-released. `events` maps revisions to watch events.
+    """
     asked = {each.token: each for each in history.operations if each.kind == "acquire"}
     found: list[str] = []
     unclean: dict[str, EventRecord] = {}

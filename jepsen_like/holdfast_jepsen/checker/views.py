@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 def all_holds(state: State) -> list[Hold]:
-    """Return the holds of sessions, and the Redis keys in the same form."""
+    """Return all current holds: those of sessions, and one for each key that was set through the Redis-compatible API."""
     return [*state.holds.values(), *map(describe_as_hold, state.redis)]
 
 
@@ -33,7 +33,10 @@ def list_keys_in_use(state: State) -> list[str]:
 
 
 def check_page(state: State, page: KeyPageScan, after: str | None) -> str | None:
-    """Return a violation message unless a just-completed listing page has exactly the keys in use within its range."""
+    """Check that a page of the key listing has exactly the held or awaited keys in its range, which starts after the key `after`.
+
+    Return a violation message, or None. Call this as soon as the page is complete, before `state` changes.
+    """
     end = page.following
     expected = [
         each
@@ -46,7 +49,10 @@ def check_page(state: State, page: KeyPageScan, after: str | None) -> str | None
 
 
 def check_top_queries(state: State, limit: int, per_step: int) -> Iterator[str]:
-    """Yield a violation message for each top-N query (keys by hold age, keys by waiters, sessions) that a full sort refutes."""
+    """Run the lock table's top-N queries, and yield a violation message for each whose result differs from a full sort.
+
+    The queries rank keys by the age of their hold, keys by their number of waiters, and sessions.
+    """
     holds = sorted(all_holds(state), key=lambda each: each.token)
     held: dict[str, tuple[int, int, int]] = {}
     for number, hold in enumerate(holds):
@@ -79,7 +85,7 @@ def _compare_ranking(
 
 
 def check_explanation(state: State, key: str) -> Iterator[str]:
-    """Yield a violation message for each exclusive waiter on `key` whose blockers `explain` reports incorrectly."""
+    """Yield a violation message for each exclusive waiter on `key` for which the `explain` query lists the wrong blocking holds."""
     explanation = explain_key(state, key, None)
     for waiter, blockers in zip(
         state.queues.get(key, {}).values(), explanation.blockers, strict=False

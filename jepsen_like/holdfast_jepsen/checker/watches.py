@@ -1,7 +1,8 @@
 """A checker that compares the events that watchers received with the responses that clients received.
 
-The events may lack the end of the run, and revisions that were evicted before a watcher requested them. Within a run of consecutive
-revisions, every acknowledged grant, release and completion must appear once, with its keys, and granted tokens must increase.
+Watchers may have missed the last events of the test, and events that were evicted before they were requested. Within each range of
+consecutive revisions, every acknowledged grant, release and completion must appear once, with its keys, and granted tokens must
+increase.
 """
 
 from __future__ import annotations
@@ -23,8 +24,9 @@ def check(
 ) -> list[str]:
     """Compare the watch events with the history, and return a message for each missing, duplicate, misordered or wrong event.
 
-    `story` maps revisions to the events that watchers received. Pass `has_gaps=False` if the events were fetched key by key, and
-    so are complete from the first one on although their revisions are not consecutive.
+    `events` maps revisions to the events that watchers received. By default, a gap in the revisions excuses a missing event. Pass
+    `has_gaps=False` if the events were fetched key by key: their revisions are then not consecutive, but none is missing after the
+    first.
     """
     found: list[str] = []
     revisions = sorted(events) if has_gaps else None
@@ -69,7 +71,7 @@ def check(
 
 
 def _is_contiguous(first: int, last: int, revisions: Sequence[int] | None) -> bool:
-    """Return whether the sorted `revisions` include all from `first` to `last`. None stands for events without gaps."""
+    """Return whether the sorted `revisions` include all from `first` to `last`. If `revisions` is None, assume that they do."""
     return (
         revisions is None
         or bisect_left(revisions, last) - bisect_left(revisions, first) == last - first
@@ -82,7 +84,7 @@ def _grant_may_be_missing(
     granted: Mapping[int, EventRecord],
     revisions: Sequence[int] | None,
 ) -> bool:
-    """Return whether the grant event of `token` may lie in a gap of the watch events, between its neighbouring grants."""
+    """Return whether watchers may have missed the grant event of `token`, because revisions are missing where it would belong."""
     place = bisect_left(tokens, token)
     if place == 0:
         return (
@@ -95,7 +97,10 @@ def _grant_may_be_missing(
 
 
 class _GrantsByCallTime:
-    """An index of grant events by call time, which bounds the revision by which an acknowledged release must be logged."""
+    """An index of the grant events' revisions by the time at which each acquire was sent.
+
+    It helps to find missing release events: a release must have a lower revision than every grant requested after it returned.
+    """
 
     def __init__(self, history: History, granted: Mapping[int, EventRecord]) -> None:
         asked = sorted(

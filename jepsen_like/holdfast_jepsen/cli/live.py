@@ -139,7 +139,7 @@ def _print_result(outcome: LiveResult, directory: Path, command: str) -> None:
 
 
 def print_progress(line: str) -> None:
-    """Print a progress line. One that starts with a carriage return appears only on a terminal, until the next replaces it."""
+    """Print a progress line. A line that starts with a carriage return is shown only on a terminal, and the next overwrites it."""
     is_watched = sys.stdout.isatty()
     if not line.startswith("\r"):
         print(f"\r{line}\x1b[K" if is_watched else line, flush=True)

@@ -91,9 +91,9 @@ def run(options: argparse.Namespace) -> int:
 
 
 def _sample(sources: dict[str, str], count: int, seed: int) -> Iterator[tuple[str, Mutation]]:
-    """Yield `count` distinct mutants that compile, each with its name.
+    """Yield a seeded random sample of `count` distinct mutants that compile, each with its name.
 
-    A smaller sample is a prefix of a larger one, and a mutant keeps its relative order as long as its source line is unchanged.
+    For one seed, a smaller sample is a prefix of a larger one. Editing the source does not reorder the mutants of unchanged lines.
     """
     named = [
         (_name_mutant(change, text), change)

@@ -85,7 +85,10 @@ class Operation:
 
 @dataclass(frozen=True, slots=True)
 class Lease:
-    """An acknowledged session open or renewal. The session lasts at least `ttl_ns` from the time `sent`, less the clock drift."""
+    """A session open or renewal that the cluster acknowledged.
+
+    It guarantees that the session lasts until `sent` plus `ttl_ns`, minus an allowance for clock drift.
+    """
 
     session: str
     sent: int
@@ -129,7 +132,10 @@ class History:
                 operation.result, operation.returned = "unknown", None
 
     def set_queue_times(self, since: Mapping[int, int]) -> None:
-        """Set `queued` on each granted acquire. `since` maps a token to the time from which the Raft log showed it as queued."""
+        """Record on each granted acquire the time from which it was known to be waiting in the queue, for the fairness check.
+
+        `since` maps the token of a grant to the time at which the Raft log first showed its request as queued.
+        """
         for operation in self.operations:
             if operation.kind == "acquire" and operation.result == "ok":
                 operation.queued = since.get(operation.token)
@@ -139,7 +145,7 @@ class History:
         return sorted({key for operation in self.operations for key in operation.keys})
 
     def to_json_lines(self) -> str:
-        """Serialize the operations, leases and beliefs as JSON Lines, ordered by start time."""
+        """Serialize the operations, the leases and the intervals in which clients relied on a lock as JSON Lines, by start time."""
         rows: list[dict[str, Any]] = []
         rows += (
             {"type": "operation", "at": each.called, **asdict(each)} for each in self.operations

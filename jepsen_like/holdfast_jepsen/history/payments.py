@@ -13,7 +13,10 @@ Answer = Literal["ok", "stale", "duplicate"]
 
 @dataclass(frozen=True, slots=True)
 class Write:
-    """A fenced write to the ledger and the ledger's response. An empty `payment` means that it only raised the fence floor."""
+    """A write to the test ledger under a fencing token, with the ledger's response.
+
+    If `payment` is empty, the write books nothing and only makes the ledger reject lower tokens for the key.
+    """
 
     process: str
     key: str
@@ -25,7 +28,11 @@ class Write:
 
 @dataclass(frozen=True, slots=True)
 class Order:
-    """A request to collect or refund a payment. `customer` is a lock key; `recoverable` selects the handler that has `recover`."""
+    """A request to collect or refund a payment.
+
+    `customer` is the customer's lock key. If `recoverable` is set, the order goes to the handler with a `recover` callback, which
+    asks the payment provider whether an interrupted attempt took effect.
+    """
 
     payment: str
     action: str
@@ -35,15 +42,15 @@ class Order:
 
     @property
     def key(self) -> str:
-        """Return the key of the order's done record."""
+        """Return the lock key under which the order is executed once and its result is stored."""
         return f"{PREFIX}{self.payment}/{self.action}"
 
 
 @dataclass(frozen=True, slots=True)
 class Movement:
-    """A charge or refund that the payment provider executed.
+    """A charge or refund that the mock payment provider executed.
 
-    `late` is set if the request arrived after a later lock holder had searched for the movement and not found it.
+    `late` is set if its request was delayed, and arrived after the next lock holder had checked the provider and found nothing.
     """
 
     reference: str

@@ -1,4 +1,7 @@
-"""The history of a Redis port run: the requests, and the keys after each log entry. A position counts log entries."""
+"""The record types for a test of Holdfast's Redis-compatible API: the requests, and the keys after each Raft log entry.
+
+Time is measured in log positions: position n is the state after n log entries.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,11 @@ Words = tuple[str, ...]
 
 
 class Key(NamedTuple):
-    """An existing key. A `foreign` one is a lock that was not taken through the Redis port. A new lock has no token yet."""
+    """The value, type, expiry deadline and fencing token of one key, as the Redis-compatible API sees it.
+
+    The kind `foreign` marks a lock that was taken through Holdfast's native API. `token` is None for a key that the model has just
+    created, because tokens are assigned when the write is applied.
+    """
 
     value: str
     kind: Literal["string", "hash", "foreign"]
@@ -20,7 +27,10 @@ class Key(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Observation:
-    """The leader's lock table after one log entry. `is_transaction` says whether the entry applied the writes of Redis commands."""
+    """A snapshot of the leader's keys, clock and counters after one Raft log entry.
+
+    `is_transaction` says whether that entry applied the writes of Redis commands.
+    """
 
     now_ms: int
     epoch: int
@@ -32,25 +42,25 @@ class Observation:
 
 @dataclass(slots=True, eq=False)
 class Proposal:
-    """An operation that a node has submitted. `position` is that of its log entry, or 0 while it has none."""
+    """A Raft proposal that a node made for Redis requests. `position` is its place in the log, or 0 while it has none."""
 
     position: int = 0
 
 
 @dataclass(slots=True, eq=False)
 class Request:
-    """One command, or one MULTI block, with its reply.
+    """One Redis command or MULTI block in a history, with its reply. Times are given as positions in the Raft log.
 
     Attributes:
         connection: The number of the connection, whose requests take effect in order.
-        database: The database that the connection has selected.
+        database: The Redis database that the connection has selected.
         commands: The command, or the commands between MULTI and EXEC.
         watches: The WATCH requests that guard a block, or None for a single command.
         called: The position of the log when the request was sent.
         returned: The position of the log when the reply arrived, or None without a reply.
-        replica: The position that the serving node had applied then.
+        replica: The position up to which the serving node had applied the log when the reply arrived.
         reply: The decoded reply.
-        proposal: The operation whose outcome caused the reply, if any.
+        proposal: The Raft proposal whose outcome caused the reply, if any.
     """
 
     connection: int

@@ -12,13 +12,13 @@ Keyspace = frozenset[tuple[str, int, int]]
 
 @dataclass(slots=True, eq=False)
 class Transaction:
-    """One Redis script or MULTI block in a history, with its reads, its writes and the results that it observed.
+    """One Redis Lua script or MULTI block in a history, with its reads, its writes and the results that it observed.
 
     Attributes:
-        number: A unique positive number: the value, and the TTL in hours, that its writes set.
+        number: A unique positive id. The transaction writes it as the value and as the TTL in hours, so a read reveals the writer.
         reads: The keys whose value or TTL it reads. A missing key reads as 0.
         writes: The keys that it writes, each with the command.
-        unless_held: A key that must be free for the writes to happen.
+        unless_held: A key that must not exist for the writes to happen.
         seen: The results of `reads`, or None if the outcome is unknown.
     """
 

@@ -1,7 +1,7 @@
-"""The earliest time at which each hold, session and done record may have ended without a client being notified.
+"""Lower bounds on when each lock hold, session and stored result may have expired or otherwise ended unnoticed by its client.
 
-The bounds are conservative: any request may take effect from its call on, and node clocks may run fast by `CLOCK_DRIFT_MAX`. The
-module is pure. `model.locks` uses the bounds to check responses.
+The bounds are conservative: any request may take effect as soon as it is sent, and node clocks may run fast by `CLOCK_DRIFT_MAX`.
+The module is pure. `model.locks` uses the bounds to check responses.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class ExpiryBounds:
 
     @classmethod
     def from_history(cls, history: History) -> ExpiryBounds:
-        """Compute the earliest end of every hold, session and done record in a history."""
+        """Compute from a history the earliest time at which each hold, session and stored result may have ended."""
         timeline = cls()
         sessions, tokens = timeline.by_session, timeline.by_token
         for lease in history.leases:

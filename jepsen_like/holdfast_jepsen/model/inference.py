@@ -1,10 +1,10 @@
 """Inference of grants and completions whose response was lost but whose effect other clients observed.
 
-Any other acquire with an unknown outcome is treated as if it never happened: no client observed its hold, so it may have ended
-before any operation that it would conflict with.
+A completion is a release that also stores a result. An acquire with an unknown outcome whose hold no client observed is treated as
+if it never happened, because that hold may have ended before any operation that it would conflict with.
 
-The module is pure and infers only what is certain. The session, earliest call time and further keys of an inferred grant are bounds
-that hold for every acquire that could have produced it. Unobserved shared holders are considered for each key separately.
+The module is pure and infers only what is certain. If several acquires could have produced a grant, the inferred session, earliest
+call time and set of keys are valid for all of them. Shared holders that no client observed are considered for each key separately.
 """
 
 from __future__ import annotations
@@ -25,15 +25,15 @@ UNKNOWN_SESSION = "?"
 
 
 def infer_operations(keys: Sequence[str], operations: Sequence[Operation]) -> list[Operation]:
-    """Return the grants and completions that must have happened although their responses were lost.
+    """Return the grants and completions (releases that store a result) that must have happened although their responses were lost.
 
     Args:
         keys: The keys that are checked together.
         operations: All operations on any of `keys`.
 
     Returns:
-        Successful operations, each returning when its effect was first observed. A grant that no acquire can explain has the call
-        time `NEVER`.
+        Successful operations, whose return time is when a client first observed their effect. A grant that no acquire could have
+        produced has the call time `NEVER`.
     """
     grants: dict[int, Operation] = {}
     for key in keys:
@@ -59,9 +59,9 @@ def infer_operations(keys: Sequence[str], operations: Sequence[Operation]) -> li
 def earliest_unobserved_reader(
     key: str, operations: Sequence[Operation], inferences: Sequence[Operation]
 ) -> int:
-    """Return the earliest time at which an unobserved reader may hold `key`, or `NEVER`.
+    """Return the earliest time at which `key` may have a shared holder that no client observed, or `NEVER` if it cannot have one.
 
-    Such a reader is a shared acquire with an unknown outcome that is not among `inferences`.
+    Such a holder comes from a shared acquire whose response was lost and whose grant is not among `inferences`.
     """
     readers = [each for each in operations if _is_unknown_acquire(each) and _is_reader(each)]
     calls = [each.called for each in readers if key in each.keys]
@@ -83,7 +83,10 @@ def _is_reader(each: Operation) -> bool:
 
 
 def _tighten_call_times(grants: list[Operation], unknown: list[Operation]) -> None:
-    """Tighten the call times of one key's inferred shared grants: the n-th token cannot precede the call of the n-th acquire."""
+    """Raise the call times of one key's inferred shared grants, in place, to the tightest bound that is certain.
+
+    `grants` is in token order. The n-th grant cannot have happened before n of the shared acquires in `unknown` were sent.
+    """
     asked = sorted(each.called for each in unknown if _is_reader(each))
     for number, grant in enumerate(filter(_is_reader, grants)):
         grant.called = max(grant.called, asked[number] if number < len(asked) else NEVER)
@@ -92,9 +95,10 @@ def _tighten_call_times(grants: list[Operation], unknown: list[Operation]) -> No
 def _infer_reported_holders(
     key: str, operations: Sequence[Operation], known: set[int]
 ) -> list[Operation]:
-    """Infer the grants whose token and session appear as a holder in a refusal or a read.
+    """Infer grants whose response was lost from the holders that refused acquires and reads reported for `key`.
 
-    A session's n-th such token was granted between the call of its n-th unknown acquire and the first response that reports it.
+    Tokens in `known` are skipped. A session's n-th inferred grant happened after the session sent its n-th acquire with an unknown
+    outcome, and before the first response that reported the token.
     """
     asked: dict[str, list[int]] = {}
     for each in operations:
@@ -125,7 +129,11 @@ def _infer_reported_holders(
 def _infer_phase_openers(
     key: str, operations: Sequence[Operation], known: set[int]
 ) -> list[Operation]:
-    """Infer the grants that opened a shared phase from the fencing tokens of readers that joined it. Their sessions are unknown."""
+    """Infer the lost grants of readers that were first to take a shared lock on `key`.
+
+    Readers that join a shared lock receive the first reader's token as their fencing token. That reveals the first reader's grant,
+    but not its session. Tokens in `known` are skipped.
+    """
     joined: dict[int, int] = {}
     for each in operations:
         fence = fence_of(key, each)
@@ -156,7 +164,10 @@ def _merge_grants(one: Operation, other: Operation) -> Operation:
 def _add_implied_keys(
     grant: Operation, unknown: Sequence[Operation], keys: Sequence[str]
 ) -> Operation:
-    """Extend an inferred grant by the keys that every acquire that could have produced it also requested."""
+    """Return an inferred grant extended by the other keys that it must also cover.
+
+    These are the keys common to all acquires in `unknown` that could have produced the grant.
+    """
     asked = [
         set(each.keys)
         for each in unknown
@@ -170,7 +181,7 @@ def _add_implied_keys(
 
 
 def _infer_completions(operations: Sequence[Operation]) -> list[Operation]:
-    """Infer the completions with an unknown outcome whose done record a later refusal reported."""
+    """Infer which `complete` requests succeeded although their response was lost: an "already done" refusal names their token."""
     observed_at: dict[int, int] = {}
     for each in operations:
         if each.result == "done":

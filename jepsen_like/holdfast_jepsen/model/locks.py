@@ -49,7 +49,7 @@ FREE: Lock = ((), 0, 0)
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """A completed operation and what its response asserts about the model's keys. The search orders these claims."""
+    """A finished operation, prepared for the linearization search: its times, its keys and the holders that it observed."""
 
     operation: Operation
     called: int
@@ -63,10 +63,10 @@ class Claim:
 
 
 class LockModel:
-    """The sequential lock specification for a group of keys, with the claims that must be linearized against it.
+    """The sequential specification of the locks on a group of keys, together with the operations to linearize against it.
 
-    `operations` are all operations on any of `keys`, and `inferences` those inferred from them. Their effects on other keys
-    are ignored.
+    `operations` are the recorded operations on any of `keys`. `inferences` are those whose response was lost but whose effect was
+    observed. Effects on keys outside the group are ignored.
     """
 
     def __init__(
@@ -98,13 +98,13 @@ class LockModel:
     def step(
         self, state: State, claim: Claim, frontier: int, shown: Mapping[int, int]
     ) -> State | None:
-        """Apply a claim to a state, and return the next state, or None if a correct lock could not have given that response.
+        """Apply one operation to a state, and return the next state, or None if a correct lock could not have given its response.
 
         Args:
-            state: The state before the claim.
-            claim: The operation to linearize next.
-            frontier: The earliest return time of all claims not yet linearized, which is an upper bound on the current time.
-            shown: For each token, the number of claims not yet linearized that observe it as a holder.
+            state: The state before the operation.
+            claim: The operation to linearize next, with its response.
+            frontier: The earliest return time of all operations not yet linearized, which is an upper bound on the current time.
+            shown: For each token, the number of operations not yet linearized that observe it as a holder.
         """
         operation = claim.operation
         if operation.kind == "read":
@@ -199,7 +199,7 @@ class LockModel:
         return tuple(after)
 
     def _is_certainly_held(self, token: int, frontier: int, shown: Mapping[int, int]) -> bool:
-        """Return whether a hold must still exist: it cannot have expired yet, or a claim not yet linearized observes it."""
+        """Return whether a hold must still exist: it cannot have expired yet, or an operation not yet linearized observes it."""
         return shown.get(token, 0) > 0 or self._earliest_end(token) > frontier
 
     def _earliest_end(self, token: int) -> int:
@@ -207,7 +207,7 @@ class LockModel:
 
 
 def _joins_holders(operation: Operation, mode: int, fence: int) -> bool:
-    """Return whether a grant shares the key with its current holders, as a semaphore permit or as a reader in the same phase."""
+    """Return whether a grant shares the key with its current holders, as another semaphore permit or another reader."""
     if operation.limit:
         return mode == -operation.limit
     # An inferred grant with an unknown fence need not have opened a phase, so it counts as joining the current one.
@@ -236,9 +236,10 @@ def _is_grant(operation: Operation) -> bool:
 
 
 def _is_uninformative(operation: Operation) -> bool:
-    """Return whether an operation's response places no constraint on the lock state.
+    """Return whether an operation's response places no constraint on the lock state, so that the search can skip it.
 
-    `ExpiryBounds` accounts for releases with an unknown outcome, and `inference` for such acquires.
+    This includes unknown outcomes, whose possible effects are handled elsewhere: releases in `ExpiryBounds`, and acquires in the
+    `inference` module.
     """
     if operation.kind == "read":
         return False

@@ -1,4 +1,4 @@
-"""A sequential model of the Redis commands that the port serves, written from the Redis manual and docs/guide/redis-port.md.
+"""A sequential model of the Redis commands that Holdfast serves, written from the Redis manual and docs/guide/redis-port.md.
 
 Replies are plain values: text, integers, None, lists, and `Failure`. Listings are sorted. Arguments are assumed to be well-formed.
 """
@@ -26,27 +26,34 @@ GUARD_SCRIPT: Final = (
 
 
 class Failure(NamedTuple):
-    """An error reply, reduced to its code."""
+    """A Redis error reply, represented by its error code alone, such as `WRONGTYPE`."""
 
     code: str
 
 
 class WrongType(Exception):
-    """A command for strings named a hash, or the reverse. Only this command fails."""
+    """Raised when a string command is used on a hash, or the reverse. The other commands of a MULTI block still run."""
 
 
 class Refusal(Exception):
-    """The port refuses the whole request, which then has no effect."""
+    """Raised when Holdfast would reject a whole Redis command or MULTI block, so that none of its writes take effect."""
 
 
 def resolve_key(name: str, database: int, epoch: int, everywhere: frozenset[str]) -> str:
-    """Return the lock key of a name. `everywhere` has the locks that began before the databases were separated."""
+    """Return the lock table key under which the Redis key `name` of a Redis database is stored.
+
+    An odd `epoch` means that the databases are separate, so that keys outside database 0 get a prefix. The names in `everywhere`
+    were locked before the separation and stay shared by all databases.
+    """
     is_separate = database and epoch % 2 and name not in everywhere
     return f"redis-db/{database}/{name}" if is_separate else name
 
 
 class Keyspace:
-    """The keys that some commands read and write in one step. Remaining TTLs are measured from `read_ms`."""
+    """A mutable copy of the Redis keys, on which the model runs the commands of one atomic step.
+
+    Commands that read a TTL measure it from the time `read_ms`.
+    """
 
     def __init__(
         self, before: Observation, everywhere: frozenset[str], database: int, read_ms: int

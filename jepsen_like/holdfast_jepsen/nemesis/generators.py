@@ -1,4 +1,4 @@
-"""Generators of the special fault schedules: membership changes, limit changes, steered runs and outages."""
+"""Generators of the special fault schedules: membership changes, limit changes, scripted Raft scenarios and long outages."""
 
 from __future__ import annotations
 
@@ -77,9 +77,9 @@ def draw_limit_changes(rng: Rng, *, begin: int, end: int, pace: int) -> list[Fau
 
 
 def draw_steered(rng: Rng, *, begin: int, end: int, pace: int) -> list[Fault]:
-    """Draw the fault schedule of a steered run, which cycles through the scripted Raft scenarios in a random order.
+    """Draw a schedule that cycles in a random order through the scripted fault sequences, which steer Raft into rare states.
 
-    A connection reset comes first, so that a fault has fired even if every script gives up.
+    A connection reset comes first, so that the run has at least one fault even if every sequence is abandoned.
     """
     kinds = rng.sample(STEERED_KINDS, len(STEERED_KINDS))
     return [Fault(begin, "reset", 1, rng.bits())] + [
@@ -91,7 +91,10 @@ def draw_steered(rng: Rng, *, begin: int, end: int, pace: int) -> list[Fault]:
 def draw_scripts(
     rng: Rng, *, begin: int, end: int, pace: int, kinds: tuple[str, ...]
 ) -> list[Fault]:
-    """Draw rounds of scripts that run back to back from `begin`. Each round has every one of `kinds`, in a random order."""
+    """Draw a schedule of scripted fault sequences that run back to back from `begin`.
+
+    The schedule has `SCRIPT_ROUNDS` rounds. Each round runs every sequence named in `kinds` once, in a random order.
+    """
     del end, pace
     order = [kind for _ in range(SCRIPT_ROUNDS) for kind in rng.sample(kinds, len(kinds))]
     return [Fault(begin + number, kind, 1, rng.bits()) for number, kind in enumerate(order)]
@@ -100,7 +103,7 @@ def draw_scripts(
 def draw_steered_with_membership_changes(
     rng: Rng, *, begin: int, end: int, pace: int
 ) -> list[Fault]:
-    """Draw one round of the steered scripts, followed by frequent membership changes while leaders fail."""
+    """Draw a schedule that runs each scripted Raft fault sequence once, then changes the membership often while leaders fail."""
     scripts = draw_scripts(rng, begin=begin, end=end, pace=pace, kinds=STEERED_KINDS)
     middle = begin + (end - begin) * 3 // 5
     changes = draw(rng, begin=middle, end=end, kinds=MEMBERSHIP_KINDS, pace=pace)
@@ -111,7 +114,7 @@ def draw_steered_with_membership_changes(
 
 
 def draw_short_outages(rng: Rng, *, begin: int, end: int, pace: int) -> list[Fault]:
-    """Draw each of `SHORT_OUTAGES_MS` once, in a random order, and then slow down all disks until `end`."""
+    """Draw a schedule with each outage in `SHORT_OUTAGES_MS` once, in a random order, followed by slow disks until `end`."""
     faults, at = [], begin + SECOND * pace
     for kind in rng.sample(list(SHORT_OUTAGES_MS), len(SHORT_OUTAGES_MS)):
         duration = SHORT_OUTAGES_MS[kind] * MILLISECOND * pace

@@ -84,7 +84,10 @@ def draw(rng: Rng, *, begin: int, end: int, kinds: tuple[str, ...]) -> list[Faul
 
 
 def draw_outages(rng: Rng, *, seconds: float, kinds: tuple[str, ...]) -> list[Fault]:
-    """Return each outage among `kinds` once, in a random order, lasting `seconds` up to `OUTAGE_SECONDS_MAX`."""
+    """Draw a back-to-back schedule with each outage fault among `kinds` once, in a random order.
+
+    Each lasts `seconds`, but at most `OUTAGE_SECONDS_MAX`.
+    """
     chosen = [kind for kind in kinds if kind in OUTAGES]
     duration = int(min(seconds, OUTAGE_SECONDS_MAX) * SECOND)
     return [

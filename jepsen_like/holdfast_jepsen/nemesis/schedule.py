@@ -1,6 +1,6 @@
 """The simulator's fault kinds, and the generator that draws a run's fault schedule from its seed.
 
-A schedule is plain data in which each fault has its own seed, so that removing one fault changes only what depends on it.
+A schedule is plain data. Each fault has its own seed, so that removing one fault does not change the random choices of the others.
 """
 
 from __future__ import annotations
@@ -130,7 +130,7 @@ def expand_groups(
     """Expand names of fault groups and fault kinds into a tuple of distinct kinds.
 
     Raises:
-        ValueError: A name is unknown. The message lists the groups and the caller's extra keyword `also`.
+        ValueError: A name is unknown. The message lists the valid groups, and `also`, one more word that the caller accepts.
     """
     chosen: list[str] = []
     for name in names:

@@ -1,7 +1,7 @@
 """Linearization points and minimal counterexamples for the HTML report.
 
-The functions are pure, and take every verdict from the linearizability checker. An operation's point is the earliest time that its
-call and its predecessors in the linearization allow.
+The functions are pure, and leave it to the linearizability checker to decide what is legal. Each operation's linearization point is
+placed at the earliest time that is not before its call or the point of the preceding operation.
 """
 
 from __future__ import annotations
@@ -30,7 +30,8 @@ Points = list[tuple["Operation", int]]
 class IllegalPrefix:
     """The shortest prefix of the history of `keys` that is not linearizable.
 
-    The response of `last` makes it illegal. `points` linearizes the prefix with that response treated as unknown.
+    `last` is the operation whose response makes the prefix illegal. `points` holds the linearization points that the prefix has if
+    that response is treated as unknown.
     """
 
     keys: tuple[str, ...]

@@ -143,7 +143,7 @@ def _render_prefix(prefix: IllegalPrefix, run: RunSummary) -> str:
 
 
 def _format_request(operation: Operation, prefix: IllegalPrefix) -> str:
-    """Format an operation's kind, followed by its keys if the prefix covers several keys."""
+    """Format an operation's kind, followed by its keys if the counterexample `prefix` involves more than one key."""
     return (
         f"{operation.kind} {', '.join(operation.keys)}" if len(prefix.keys) > 1 else operation.kind
     )
@@ -225,7 +225,10 @@ def _build_hold_bars(history: History, key: str, begin: int, end: int) -> list[B
 def _build_lease_bars(
     history: History, operations: Sequence[Operation], begin: int, end: int
 ) -> list[Bar]:
-    """Return a bar for each grant, from its call until the earliest time that it may end without an acknowledged release."""
+    """Return a timeline bar for the guaranteed lease of each grant: from its call to the earliest time at which it may end.
+
+    Releases that the cluster acknowledged do not shorten the bar.
+    """
     ends = ExpiryBounds.from_history(history).by_token
     bars = []
     for each in operations:

@@ -14,7 +14,7 @@ STOP_WITHIN_SECONDS: Final = 10.0
 
 
 class CannotStart(Exception):
-    """A server did not start. The message names what is missing, or ends with the server's last output."""
+    """Raised when a test server fails to start. The message names what is missing, or ends with the server's last output."""
 
 
 def stop(process: subprocess.Popen[bytes] | None, directory: Path, how: Signals) -> None:

@@ -146,7 +146,7 @@ def _each(option: str, values: tuple[str, ...]) -> list[str]:
 
 
 def _unprivileged() -> dict[str, Any]:
-    """Return the `subprocess` arguments that drop root privileges, or none if this process is not root."""
+    """Return the `subprocess` arguments that run a child as `nobody`, or an empty dict if the harness does not run as root."""
     if os.geteuid() != 0:
         return {}
     nobody = pwd.getpwnam(UNPRIVILEGED)
@@ -173,9 +173,10 @@ def _binaries(who: dict[str, Any], directory: Path) -> Path:
 
 
 def _copied(package: Path, directory: Path) -> Path:
-    """Copy a Python package's PostgreSQL into `directory`, make it world-readable, and return the package's new path.
+    """Copy the PostgreSQL bundled in a Python package into `directory`, readable by all users, and return the copy's path.
 
-    The wheel's shared libraries are copied too, because the programs find them by relative path. Other builds cannot be moved.
+    The wheel's shared libraries are copied too, because the programs find them by relative path. Other builds stop working when
+    they are moved.
     """
     for source in (package, package.with_name(f"{package.name}.libs")):
         if source.exists():

@@ -70,7 +70,7 @@ class RedisServer:
             client.flushall()
 
     def start(self, *, until_loaded: bool = True) -> None:
-        """Start the server from any saved data, and wait until it responds or, with `until_loaded`, has loaded that data."""
+        """Start the server, and wait until it responds. With `until_loaded`, also wait until it has loaded its saved data."""
         log = self._directory / "log"
         with log.open("wb") as output:
             self._process = subprocess.Popen(  # noqa: S603 - a fixed command

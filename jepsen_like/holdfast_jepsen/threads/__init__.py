@@ -1,5 +1,5 @@
-"""A seeded simulation of the blocking client, whose threads and event loop are switched at arbitrary lines.
+"""A deterministic concurrency test of the blocking client, in which a seed decides at which source lines threads are switched.
 
-`scheduler.py` runs one real thread at a time, `node.py` is the lock table that they call, and `network.py` lies between them.
-`workload.py` has the callers, the faults and the invariants.
+`scheduler.py` runs one real thread at a time, `node.py` is the in-memory lock table that the client calls, and `network.py`
+simulates the network between the two. `workload.py` has the calling threads, the faults and the invariants.
 """

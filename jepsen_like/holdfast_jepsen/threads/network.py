@@ -1,6 +1,8 @@
-"""The network between the simulated client and its lock table: the event loop's transport, and the sockets of direct streams.
+"""The simulated network between the blocking client and an in-memory lock table.
 
-Every endpoint leads to the same table. On a faulty network, requests and responses are lost, late, reordered and refused.
+It replaces both of the client's paths to a node: the transport of its event loop, and the "direct streams", which are WebSockets
+that calling threads use themselves to bypass the event loop. Every endpoint leads to the same table. With faults enabled, requests
+and responses are lost, delayed, reordered and refused.
 """
 
 from __future__ import annotations
@@ -64,18 +66,21 @@ REFUSALS: Final = {"refused": Code.OVERLOADED, "limited": Code.LIMIT_REACHED}
 
 @dataclass(frozen=True, eq=False)
 class Parent:
-    """The event loop's connection to an endpoint, as a direct stream sees it."""
+    """A stand-in for the event loop's connection to an endpoint, which gives calling threads the address for their own sockets."""
 
     endpoint: str
 
     @property
     def peer_address(self) -> Parent:
-        """The address that `Network.connect` gets, which is the connection itself."""
+        """Return this object in place of a network address. The client passes it on to `Network.connect`."""
         return self
 
 
 class Network:
-    """The faults of one run. Each request has one with the probability `fault_chance`, and is counted in `reached`."""
+    """The simulated network of one run, which opens the client's sockets and decides the delay and fault of each request.
+
+    A request suffers a fault with the probability `fault_chance`. The injected faults are counted by kind in `reached`.
+    """
 
     def __init__(
         self, node: ObservedNode, scheduler: Scheduler, rng: random.Random, reached: Counter[str]
@@ -95,7 +100,7 @@ class Network:
         self._latest_sockets: dict[threading.Thread, StreamSocket] = {}
 
     def connect(self, parent: Parent, *_: object) -> StreamSocket:
-        """Open the socket of a direct stream for the calling thread, or raise `ConnectionRefusedError`."""
+        """Open a simulated socket from the calling thread to the lock table, or raise `ConnectionRefusedError` as a fault."""
         if self.rng.random() < self.fault_chance / 4:
             raise ConnectionRefusedError
         opened = self._latest_sockets[threading.current_thread()] = StreamSocket(self, parent)
@@ -108,12 +113,19 @@ class Network:
             each.free()
 
     def spare_last_requests(self) -> None:
-        """Allow only one more fault, and no rate limit, because an ending session need not retry for long."""
+        """Limit the rest of the run to one more network fault, which is never a `limited` refusal.
+
+        Call this when the client's session is about to end: the client then retries only briefly, so more faults may defeat it.
+        """
         self._is_sparing = True
         self._hedge_fates.clear()
 
     def begin_call(self) -> None:
-        """Forbid the further use of the calling thread's stream if the event loop has left its connection, or it was idle."""
+        """Before a client call, mark the calling thread's socket as stale if the client must no longer use it.
+
+        That is so if the event loop has replaced its connection to the same endpoint, or the socket was idle long enough to miss a
+        ping. A request on a stale socket is reported as a violation.
+        """
         if (stream := self._latest_sockets.get(threading.current_thread())) is None:
             return
         if stream.parent not in self.parents.values():
@@ -122,7 +134,7 @@ class Network:
             stream.defect = "it had missed a ping"
 
     def heal(self) -> None:
-        """End the faults, and let all late requests arrive."""
+        """Stop injecting network faults, and deliver all delayed requests to the lock table."""
         self.fault_chance = 0.0
         self._hedge_fates.clear()
         while self.late_requests:
@@ -133,7 +145,10 @@ class Network:
         return self.rng.choice(self._latencies)
 
     def draw_fault(self, request: Any, path: str, faults: tuple[str, ...]) -> str:
-        """Let late requests arrive, and return the fault of this request, or an empty string."""
+        """Choose which of `faults` a request suffers, and return its name, or an empty string for no fault.
+
+        An earlier, delayed request may be delivered first. `path` names the transport in the fault counts.
+        """
         rng = self.rng
         if self.late_requests and rng.random() < LATE_REQUEST_CHANCE:
             self.submit_unless_waiting(self.late_requests.pop(0))
@@ -163,7 +178,7 @@ class Network:
 
 
 class LoopTransport(MemoryTransport):
-    """The transport of the client's event loop, on which the client hedges."""
+    """The simulated transport of the client's event loop, which also retries the requests that calling threads sent directly."""
 
     def __init__(self, network: Network) -> None:
         super().__init__(network.node, network.scheduler)
@@ -192,18 +207,21 @@ class LoopTransport(MemoryTransport):
         return response
 
     async def probe(self, endpoint: str, *, seconds: float) -> bool:
-        """Return True, because faults hit single requests."""
+        """Report every endpoint as healthy, because the simulated faults affect single requests and never a whole node."""
         del endpoint, seconds
         return True
 
     def distrust_connection(self, endpoint: str, since: float) -> None:
-        """Replace the connection to an endpoint, which ends the validity of its direct streams."""
+        """Replace the event loop's connection to an endpoint. Threads must then stop using their own sockets to that endpoint."""
         del since
         self._network.parents[endpoint] = Parent(endpoint)
 
 
 class StreamSocket(socket.socket):
-    """The socket of a direct stream. Reading it serves the requests that were written to it, with the node's own encoding."""
+    """A simulated WebSocket connection on which a calling thread sends requests itself, bypassing the client's event loop.
+
+    There is no server thread. `recv` applies the requests written so far, and encodes the responses as a real node does.
+    """
 
     def __init__(self, network: Network, parent: Parent) -> None:
         own, self._peer = socket.socketpair()
@@ -219,7 +237,7 @@ class StreamSocket(socket.socket):
         """The results of the next reads."""
 
     def close(self) -> None:
-        """Forbid further requests, and keep the descriptor, so that a write after this can be reported."""
+        """Mark the socket as closed but keep its descriptor open, so that a later request on it can be reported as a violation."""
         self.defect = self.defect or "it was closed"
 
     def free(self) -> None:
@@ -228,7 +246,10 @@ class StreamSocket(socket.socket):
         super().close()
 
     def recv(self, size: int, flags: int = 0, /) -> bytes:
-        """Serve the pending requests, and return the next segment. Raise `TimeoutError` if none arrives in time."""
+        """Serve the requests that the client has written, and return the next chunk of response bytes.
+
+        Raise `TimeoutError` if the response is lost or late.
+        """
         try:
             self._protocol.receive_data(self._peer.recv(size))
         except BlockingIOError:
@@ -280,7 +301,7 @@ class StreamSocket(socket.socket):
             raise self._time_out()
 
     def _respond(self, response: Entry) -> None:
-        """Queue a response. On a faulty network, other messages may surround it, and its bytes may arrive in pieces."""
+        """Queue a response for the client. With faults enabled, randomly add pings and leader notices, and split the bytes."""
         rng, chance = self._network.rng, self._network.fault_chance
         notice = stream_entries.LeaderEntry(0, "n1", self.parent.endpoint)
         if rng.random() < chance:
@@ -306,7 +327,10 @@ class StreamSocket(socket.socket):
 
 
 def _identify(request: Any) -> object:
-    """Return a value that all attempts of an acquire, release or completion share on both transports, or None."""
+    """Return an id that is the same for all retries of an acquire, release or completion, or None for a request that has none.
+
+    The id does not depend on whether the event loop or a calling thread sends the request.
+    """
     if isinstance(request, Acquire | bodies.AcquireBody):
         return request.session, request.request_id
     return getattr(request, "token", None)

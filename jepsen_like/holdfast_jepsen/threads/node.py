@@ -1,4 +1,4 @@
-"""The lock table that the simulated client calls, from its event loop and on the direct streams of its threads."""
+"""The in-memory lock table that stands in for a cluster in the simulation of the blocking client's threads."""
 
 from __future__ import annotations
 
@@ -17,7 +17,10 @@ if TYPE_CHECKING:
 
 
 class ObservedNode(MemoryNode):
-    """A lock table that reports the holds that each operation ends. Its clock stands still during an outage."""
+    """An in-memory lock table that calls `on_freed` after each operation with the tokens of the holds that the operation ended.
+
+    Its clock stands still during a simulated outage, so that leases do not expire then.
+    """
 
     def __init__(
         self, scheduler: Scheduler, on_freed: Callable[[set[int], Operation], None]

@@ -1,7 +1,8 @@
 """A deterministic scheduler for real threads, in virtual time.
 
-Exactly one thread runs at a time. It may lose its turn before any line of the traced files, and when it waits. Time advances
-only while all threads wait. Everything on which the client would block has a replacement here that waits through the scheduler.
+Exactly one thread runs at a time. The scheduler may switch threads whenever the running one waits, and before any line of the
+selected source files, which it intercepts with `sys.settrace`. Time advances only while all threads wait. The module also has
+replacements for the queue, lock and event loop on which the client blocks, so that the scheduler controls every wait.
 """
 
 from __future__ import annotations
@@ -38,7 +39,10 @@ class Actor:
 
 
 class Scheduler:
-    """A seeded scheduler for its creating thread and the threads of `new_thread`, which is also the client's virtual clock."""
+    """A seeded scheduler that runs one thread at a time, and also serves as the client's virtual clock.
+
+    It controls the thread that created it and all threads created with `new_thread`.
+    """
 
     def __init__(self, rng: random.Random, is_traced: Callable[[str], bool]) -> None:
         self.time = 1000.0
@@ -69,7 +73,7 @@ class Scheduler:
         return asyncio.timeout(None if math.isinf(seconds) else max(seconds, 0.0))
 
     def wait(self, is_ready: Callable[[], object] = bool, seconds: float = math.inf) -> bool:
-        """Let other threads run until `is_ready` or for `seconds`, and return whether it is ready."""
+        """Let other threads run until `is_ready()` is true or `seconds` of virtual time have passed, and return `is_ready()`."""
         actor = self._current
         actor.is_ready, actor.wake_at = is_ready, self.time + seconds
         if self._pass_turn() is not actor:
@@ -77,7 +81,7 @@ class Scheduler:
         return bool(is_ready())
 
     def suspend_current(self, lines: int) -> None:
-        """Suspend the running thread until the others have executed `lines` traced lines, or are all blocked."""
+        """Suspend the running thread until the other threads have executed `lines` lines of client code, or are all blocked."""
         self._current.suspended_until = self.lines + lines
         self.wait(lambda: True)
 
@@ -142,7 +146,7 @@ class Scheduler:
 
 
 class ScheduledQueue:
-    """A `queue.SimpleQueue` that waits through the scheduler."""
+    """A replacement for `queue.SimpleQueue` whose `get` yields to the deterministic scheduler instead of blocking."""
 
     def __init__(self, scheduler: Scheduler) -> None:
         self._scheduler = scheduler
@@ -159,7 +163,7 @@ class ScheduledQueue:
 
 
 class ScheduledLock:
-    """A `threading.RLock` that waits through the scheduler."""
+    """A replacement for `threading.RLock` that yields to the deterministic scheduler instead of blocking."""
 
     def __init__(self, scheduler: Scheduler) -> None:
         self._scheduler = scheduler
@@ -175,7 +179,7 @@ class ScheduledLock:
 
 
 class ScheduledLoop(asyncio.SelectorEventLoop):
-    """An event loop without sockets that runs on the scheduler's time and waits through it."""
+    """An asyncio event loop without sockets that uses virtual time, and yields to the deterministic scheduler when it is idle."""
 
     def __init__(self, scheduler: Scheduler) -> None:
         wakeups: list[None] = []

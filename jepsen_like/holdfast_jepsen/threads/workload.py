@@ -1,12 +1,14 @@
 """A workload of threads that share one blocking client, with faults injected at random source lines, and its invariants.
 
-* No request of the client frees a key while a critical section (a body) runs under it.
-* No body starts under a lost grant, and no body of `once` runs twice.
-* No lock is stranded: at the end only holds that were reported lost remain, to expire.
-* A release says truthfully whether a body has run.
-* A grant never promises more time than the lock table gives it.
-* A result of `once` is stored and is that of its only run. An error of `no_effect` frees the key.
-* An uncontended key is never refused as held, as it would be if the event loop did not continue a direct stream's request.
+A "body" is the application code that runs under a lock, or under `once`, the client's run-once decorator. The invariants are:
+
+* No request of the client frees a key while a body is running under it.
+* No body starts under a lock that the client knows to be lost, and no body of `once` runs twice.
+* No lock is leaked: the only holds left at the end are those that the client reported as lost, which will expire.
+* Each release correctly reports whether a body has run under the lock.
+* The client never reports more remaining lease time than the lock table has.
+* `once` returns the result of the body's only execution, and stores it. An exception listed in `no_effect` frees the key.
+* An uncontended key is never refused as held. That would happen if the event loop retried a thread's request as a new request.
 """
 
 from __future__ import annotations
@@ -79,11 +81,11 @@ _PACKAGE: Final = Path(holdfast.__file__).parent
 
 
 class Declined(Exception):
-    """The error of a `once` body that had no effect."""
+    """Raised by the workload's run-once function to signal that it failed without any side effect, so that it may run again."""
 
 
 class BodyError(Exception):
-    """The error of a `once` body that may have had an effect."""
+    """Raised by the workload's run-once function to simulate a failure after which its side effect may or may not have happened."""
 
 
 @dataclass
@@ -96,7 +98,7 @@ class Report:
 
 
 def run_seed(seed: int) -> Report:
-    """Simulate one client under the faults of a seed."""
+    """Simulate threads that share one client, with the schedule and faults that `seed` determines, and return the report."""
     was_collecting = gc.isenabled()
     gc.disable()  # a finalizer would run at a line that no seed determines
     logging.disable(logging.ERROR)
@@ -109,7 +111,10 @@ def run_seed(seed: int) -> Report:
 
 
 def check_seeds(seeds: Iterable[int]) -> list[str]:
-    """Run seeds until one is invalid, and return its violations, each with the command that repeats it."""
+    """Simulate the seeds in order until one violates an invariant, and return its violations, or an empty list if none does.
+
+    Each message includes the command that reproduces it.
+    """
     with warnings.catch_warnings():
         # An interrupt may come after a coroutine or a socket was created, and before it was stored.
         warnings.filterwarnings("ignore", "coroutine .* was never awaited", RuntimeWarning)
@@ -126,7 +131,7 @@ def check_seeds(seeds: Iterable[int]) -> list[str]:
 
 @functools.cache
 def _is_traced(filename: str) -> bool:
-    """Return whether a file has state that the client's threads share."""
+    """Return whether the scheduler may switch threads inside this source file: true for client modules with shared state."""
     path = Path(filename)
     is_shared = path.parent in (_PACKAGE, _PACKAGE / "sessions", _PACKAGE / "blocking")
     return is_shared and path.stem not in ("direct_stream", "key_templates", "keys", "options")
@@ -199,7 +204,10 @@ class _Run:
         return self.report
 
     def replace_blocking_calls(self) -> ExitStack:
-        """Make every wait of the client go through the scheduler."""
+        """Patch the client's threads, queues, lock, event loop and sockets with simulated ones that the scheduler controls.
+
+        Closing the returned stack undoes the patches.
+        """
         scheduler, stack = self.scheduler, ExitStack()
         threads = SimpleNamespace(
             Thread=scheduler.new_thread, current_thread=threading.current_thread
@@ -243,7 +251,11 @@ class _Run:
         self.client.close()
 
     def arm_signal(self, signal: str) -> None:
-        """Run a signal handler at a random one of the places at which CPython does: a function's start, or a return from C."""
+        """Arrange for a simulated signal handler to interrupt the calling thread once, at a random point in the client's code.
+
+        The point is one at which CPython runs real handlers: the start of a function, or the return from a C function. An empty
+        `signal` arranges nothing.
+        """
         is_at_wait = self.rng.random() < SIGNAL_AT_WAIT_CHANCE
         left = self.rng.randrange(CALLS_PER_THREAD * 2 if is_at_wait else EVENTS_PER_THREAD)
 

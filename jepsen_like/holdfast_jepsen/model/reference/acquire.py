@@ -56,7 +56,7 @@ def find_request(table: Table, session: str, name: int | str | None) -> ModelReq
 
 
 def is_request_cache_full(table: Table, session: ModelSession) -> bool:
-    """Return whether a session remembers as many request ids as it may."""
+    """Return whether a session has reached the limit on the request ids that are remembered to deduplicate retries."""
     ours = (r for r in table.requests if r.session == session.name and not r.forgotten)
     return sum(r.name is not None for r in ours) >= table.limits.request_ids_per_session_max
 
@@ -143,7 +143,7 @@ def apply_new_request(
 
 
 def check_may_wait(table: Table, op: Acquire) -> Refused | None:
-    """Return the refusal for an acquire whose keys are unavailable, or None if it may wait in the queue."""
+    """Decide whether an acquire whose keys are unavailable may wait in the queue. Return None if so, otherwise its refusal."""
     for key in op.keys:
         closure = table.closure(key)
         if closure is not None and (refusal := table.check_closed_key_refusal(closure, op.terms)):

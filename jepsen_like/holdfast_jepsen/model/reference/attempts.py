@@ -1,4 +1,8 @@
-"""The reference model's rules for attempts (the acquires that `once` makes): payload digests and recovery of keys in doubt."""
+"""The reference model's rules for attempts: the acquires with which `once`, the client's run-once decorator, guards a call.
+
+An attempt carries a digest of the call's arguments, which must match that of other attempts on the key. If an attempt is
+interrupted, its key is "in doubt" (the call may or may not have had its effect), and only a recovery attempt may acquire it.
+"""
 
 from __future__ import annotations
 
@@ -12,12 +16,15 @@ if TYPE_CHECKING:
 
 
 def digest_for(key: str, terms: Terms) -> str | None:
-    """Return the payload digest if the acquire's terms describe an attempt on `key`, otherwise None."""
+    """Return the digest of the call's arguments if an acquire with the options `terms` guards a `once` call on `key`, else None."""
     return terms.attempt.digest if terms.attempt and terms.attempt.key == key else None
 
 
 def can_recover(closure: ModelClosure, terms: Terms) -> bool:
-    """Return whether an acquire with these terms is a recovery attempt that may take over a key in doubt."""
+    """Return whether an acquire with the options `terms` may take over a key that an interrupted `once` call has left blocked.
+
+    The acquire must ask for recovery, and carry the same digest of the call's arguments as the interrupted call.
+    """
     if terms.attempt is None or not terms.attempt.recover or closure.digest is None:
         return False
     return closure.by == "in_doubt" and closure.digest == digest_for(closure.key, terms)

@@ -35,7 +35,10 @@ def set_limits(table: Table, op: SetLimits) -> Outcome:
 
 
 def without_request_bounds(limits: Limits) -> Limits:
-    """Return the limits for a retry, which stays valid when the bounds on its fields have changed."""
+    """Return a copy of `limits` with the bounds on TTL, wait time and keys per acquire as wide as possible.
+
+    Retries are validated against this copy, so that a request stays valid if the limits were tightened after it was accepted.
+    """
     huge = 2**53
     return replace(
         limits, ttl_ms_min=1, ttl_ms_max=huge, wait_ms_max=huge, keys_per_acquire_max=256

@@ -65,7 +65,7 @@ ATTEMPTS_LEVEL = 5
 
 
 def required_format_level(op: Operation) -> int:
-    """Return the lowest cluster format level that supports the operation."""
+    """Return the lowest format level (the cluster-wide version of the log format) that supports the operation."""
     if isinstance(op, SetLimits):
         return STORE_LEVEL
     if isinstance(op, RedisTransaction):
@@ -92,7 +92,7 @@ class ReferenceModel(Table):
     """Redis transactions in the next entry that the real table refused because their key listing predates its event log."""
 
     def apply(self, entry: Entry) -> list[tuple[Origin, Outcome]]:
-        """Apply one log entry, and return the resulting outcomes, each with the origin that receives it."""
+        """Apply one log entry, and return the resulting outcomes, each with the id of the proposal that it answers."""
         self.out, self.deadlocks = [], {}
         before = self.now
         if entry.term == self.term:
@@ -128,7 +128,10 @@ class ReferenceModel(Table):
         return self.out
 
     def deduplicate(self, entry: Entry) -> tuple[list[tuple[Origin, Operation]], dict[str, int]]:
-        """Drop an entry's duplicate and out-of-order operations. Return the rest, and each restarted node's boot number."""
+        """Filter out a log entry's duplicate and out-of-order operations, using each proposing node's sequence numbers.
+
+        Return the remaining operations, and the new boot number of each node that the entry shows to have restarted.
+        """
         live, newer = [], {}
         for origin, operation in entry.operations:
             boot, last = self.origins.get(origin.node, (0, 0))
@@ -143,7 +146,7 @@ class ReferenceModel(Table):
         return live, newer
 
     def expire(self) -> None:
-        """Expire all sessions, waits, key closures and Redis keys whose deadline has passed, earliest first."""
+        """Expire all sessions, queued requests, blocks on keys and Redis keys whose deadline has passed, earliest first."""
         while True:
             order = {id(r): number for number, r in enumerate(self.requests)}
             everything: list[tuple[int | None, int, Any, Any]] = [
@@ -175,7 +178,7 @@ class ReferenceModel(Table):
                 self.grant_waiters()
 
     def withdraw(self, request: ModelRequest) -> None:
-        """Withdraw a waiting request from its queues, and remove its session if that is implicit."""
+        """Remove a waiting acquire from its queues, along with its session if that was created for this acquire alone."""
         request.status, request.forgotten = "withdrawn", True
         self.emit(request.origin, Withdrawn(True))
         session = self.session_of(request)
@@ -183,7 +186,7 @@ class ReferenceModel(Table):
             self.sessions.remove(session)
 
     def is_retry(self, op: Operation) -> bool:
-        """Return whether an operation repeats the opening of a session or an acquire that is still known."""
+        """Return whether an operation is a retry: it opens a session that already exists, or repeats a remembered acquire."""
         if not isinstance(op, OpenSession | Acquire) or self.session(op.session) is None:
             return False
         return (
@@ -257,7 +260,7 @@ class ReferenceModel(Table):
     # --- sessions -----------------------------------------------------------------------------------------------------
 
     def open_session(self, name: str, ttl: int, owner: str | None) -> Outcome:
-        """Open a session. Reopening an existing explicit session with the same TTL succeeds as a retry."""
+        """Open a session. If a client has already opened it with the same TTL, treat the request as a retry and succeed."""
         session = self.session(name)
         if session is not None:
             if session.implicit or session.ttl != ttl:
@@ -324,7 +327,7 @@ class ReferenceModel(Table):
         return refused("not_held", ended)
 
     def complete(self, origin: Origin, op: Complete) -> None:
-        """End an exclusive hold and store its result in a done record on each completed key."""
+        """Release an exclusive hold and mark its keys as done, storing the result for later acquires of those keys."""
         request = self.find_hold(op.session, op.token)
         if request is None:
             self.emit(origin, self.replay_completion(op))
@@ -347,7 +350,7 @@ class ReferenceModel(Table):
                 self.close(done)
 
     def replay_completion(self, op: Complete) -> Outcome:
-        """Return the outcome of a completion whose hold has already ended: success for a retry, otherwise a refusal."""
+        """Return the outcome of a `Complete` request whose hold has ended: success if it is a retry, otherwise a refusal."""
         ended = self.find_ending(op.session, op.token)
         if ended != "completed":
             return refused("not_held", ended)
@@ -359,7 +362,10 @@ class ReferenceModel(Table):
         return Completed(op.token, 0)
 
     def checkpoint(self, op: Checkpoint) -> Outcome:
-        """Store a checkpoint for an exclusive hold, evicting those of failed holds if a limit requires it."""
+        """Store an exclusive holder's progress note (checkpoint) on its keys.
+
+        If a limit would be exceeded, first evict the checkpoints that failed holders left behind.
+        """
         request = self.find_hold(op.session, op.token)
         if request is None:
             return refused("not_held", self.find_ending(op.session, op.token))
@@ -382,7 +388,10 @@ class ReferenceModel(Table):
         return Checkpointed(op.token)
 
     def find_exceeded_checkpoint_limit(self, notes: dict[str, StoredCheckpoint]) -> str | None:
-        """Return the name of the limit that these checkpoints exceed, or None. Usage that does not grow is always allowed."""
+        """Return the name of the count or size limit that storing `notes` as the table's checkpoints would exceed, or None.
+
+        A change that does not increase the usage is allowed even above the limit.
+        """
         if len(notes) > max(self.limits.checkpoints_max, len(self.notes)):
             return "checkpoints_max"
         size, before = (
@@ -394,7 +403,7 @@ class ReferenceModel(Table):
     # --- holds that have a session of their own ------------------------------------------------------------------------
 
     def find_implicit_hold(self, name: str, token: int) -> ModelRequest | Refused:
-        """Return the hold if it is exclusive and has an implicit session, otherwise a refusal."""
+        """Return the hold with this token if it is exclusive and its session `name` was created for it alone, else a refusal."""
         request = self.find_hold(name, token)
         if request is None:
             return refused("not_held", self.find_ending(name, token))
@@ -403,7 +412,10 @@ class ReferenceModel(Table):
         return request
 
     def set_lease(self, op: SetLease) -> Outcome:
-        """Restart the lease of a hold's implicit session with a new TTL, if the expected deadline matches."""
+        """Restart the lease of a hold with a new TTL, unless the request expects a different current deadline.
+
+        The hold must be exclusive and have an implicit session, that is, one created for it alone.
+        """
         request = self.find_implicit_hold(op.session, op.token)
         if isinstance(request, Refused):
             return request
@@ -416,7 +428,7 @@ class ReferenceModel(Table):
         return Renewed(op.ttl_ms)
 
     def replace_hold(self, op: ReplaceHold) -> Outcome:
-        """Release a hold and atomically grant its keys to a new implicit session, ahead of any waiters."""
+        """Release a hold and atomically grant its keys to a new session created for that purpose, ahead of any waiters."""
         request = self.find_implicit_hold(op.session, op.token)
         if isinstance(request, Refused):
             return request
@@ -440,7 +452,7 @@ class ReferenceModel(Table):
     # --- operators ----------------------------------------------------------------------------------------------------
 
     def force_release(self, origin: Origin, op: ForceRelease) -> None:
-        """Force-release the holds on a key, and allocate a token as the new fence floor."""
+        """Force-release the holds on a key, and allocate a new token with which the operator can fence off the old holders."""
         holds = self.holding(op.key)
         named_hold = [r for r in holds if r.token == op.token]
         if op.token is not None:
@@ -465,7 +477,10 @@ class ReferenceModel(Table):
                 self.remove_if_implicit(request, "forced")
 
     def replay_force_release(self, op: ForceRelease) -> Outcome:
-        """Return the outcome of a forced release that finds no hold. It succeeds as a retry only if both token and key match."""
+        """Return the outcome of a forced release that finds no current hold on its key.
+
+        It succeeds as a retry if a hold with the same token and key was force-released earlier, and is refused otherwise.
+        """
         for request in self.endings:
             if request.token == op.token and op.key in request.keys and request.floor is not None:
                 return ForceReleased((request.token,), request.floor)

@@ -1,4 +1,4 @@
-"""The reference model's records of sessions, requests, closed keys and wait-for edges."""
+"""The reference model's record types: sessions, acquire requests, keys closed to new acquires, and wait-for graph edges."""
 
 from __future__ import annotations
 
@@ -10,7 +10,10 @@ from holdfast.table import DEFAULT_TERMS, Origin, Previous, Refused, StoredCheck
 
 @dataclass(eq=False)
 class ModelSession:
-    """A live session in the reference model. Times are milliseconds; an implicit session has no deadline until its grant."""
+    """A live session in the reference model. Times are milliseconds.
+
+    An implicit session is one created for a single acquire. It has no deadline until that acquire is granted.
+    """
 
     name: str
     ttl: int
@@ -61,13 +64,20 @@ class ModelRequest:
 
     @property
     def work_keys(self) -> tuple[str, ...]:
-        """Return the keys that take checkpoints and results. An attempt only locks its further keys."""
+        """Return the keys on which this hold may store checkpoints and a result.
+
+        For the acquire of a `once` call this is only the first key, and the others are just locked. Otherwise it is all keys.
+        """
         return self.keys[:1] if self.terms.attempt else self.keys
 
 
 @dataclass(eq=False)
 class ModelClosure:
-    """A key that is closed to new acquires in the reference model. `by` gives the reason: `delay`, `in_doubt` or `done`."""
+    """The reference model's record that a key is closed to new acquires after a hold has ended.
+
+    `by` gives the reason: `delay` (a waiting period after an unclean end, such as an expiry), `in_doubt` (the outcome of the
+    holder's work is unknown) or `done` (the work is complete and its result is stored).
+    """
 
     key: str
     by: str

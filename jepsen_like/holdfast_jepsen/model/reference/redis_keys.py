@@ -1,6 +1,6 @@
-"""The model of the Redis port's operations. A Redis key is a granted request without a session.
+"""The reference model's rules for keys written through the Redis-compatible API. Each is stored as a hold without a session.
 
-Values are plain text here. `model.redis_commands` has the commands and the separate databases.
+Values are plain text here. The Redis commands themselves and the numbered databases are modelled in `model.redis_commands`.
 """
 
 from __future__ import annotations
@@ -21,7 +21,11 @@ SESSION_PREFIX = "redis:"
 
 
 def version_of(table: Table, key: str) -> tuple[int, int]:
-    """Return a key's version for optimistic reads: the token of its hold or closure, and its write count or deadline."""
+    """Return the version of a key, which a Redis transaction compares to detect that the key has changed since it was read.
+
+    The version is (token, write count) for a Redis key, and (token, deadline) for any other lock or a key closed to acquires.
+    A free key has (0, 0), or (-1, 0) if requests are waiting for it.
+    """
     if (closure := table.closure(key)) is not None:
         return closure.token, closure.deadline or 0
     holds = table.holding(key)
@@ -60,13 +64,16 @@ def apply_transaction(table: Table, op: RedisTransaction) -> Outcome:
 
 
 def measure_sizes(table: Table) -> dict[str, int]:
-    """Return the bytes of the name and value of each Redis key."""
+    """Return the size in bytes of each Redis key, counting its name and its value."""
     keys = [each for each in table.held() if each.redis is not None]
     return {each.keys[0]: len(f"{each.keys[0]}{each.context}".encode()) for each in keys}
 
 
 def _find_exceeded_limit(table: Table, op: RedisTransaction) -> str | None:
-    """Return the name of the limit or quota that the writes exceed, or None. Usage that does not grow is always allowed."""
+    """Return the name of the limit or quota that a Redis transaction's writes would exceed, or None.
+
+    Writes that do not increase the usage are allowed even above the limit.
+    """
     before = measure_sizes(table)
     deleted = {each.key for each in op.writes if each.value is None}
     written = {each.key: len(each.key.encode() + (each.value or b"")) for each in op.writes}
@@ -118,7 +125,7 @@ def _write(table: Table, write: RedisWrite, owner: str) -> None:
 
 
 def migrate(table: Table) -> None:
-    """Convert the session-based holds that the Redis port took before format level 6 into Redis keys."""
+    """Convert the locks that Redis clients took before log format version 6 from holds with a session to Redis keys."""
     for request in table.held():
         if request.session.startswith(SESSION_PREFIX):
             session = table.session_of(request)

@@ -1,4 +1,4 @@
-"""The model's rules for `resolve`: reopen a key, or mark it as done."""
+"""The reference model's rules for `resolve`, with which an operator reopens a blocked key or marks its work as done."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 def reopen(table: Table, op: Resolve) -> Outcome:
-    """Remove the closure and the unclean end that the hold `op.token` left on the key."""
+    """Apply an operator's request to reopen a key that the ended hold `op.token` left blocked or marked as ended uncleanly."""
     if any(r.doubt is not None and r.doubt.key == op.key for r in table.held()):
         return Resolved(False)
     was_unclean = _mark_resolved(table, op)
@@ -33,7 +33,7 @@ def reopen(table: Table, op: Resolve) -> Outcome:
 
 
 def mark_done(table: Table, op: ResolveDone) -> Outcome:
-    """Store an operator's result on a key that the hold `op.token` closed or left unfinished."""
+    """Mark a key as done with an operator's result, if the hold `op.token` left the key blocked or its work unfinished."""
     closure = table.closure(op.key)
     if closure is not None and closure.result == op.result and closure.token >= op.token:
         return Resolved(True)

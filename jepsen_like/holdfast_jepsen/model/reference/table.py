@@ -34,7 +34,7 @@ STORE_LEVEL = 7
 
 
 def is_unresolved(end: Previous) -> bool:
-    """Return whether a hold ended uncleanly and no operator has resolved it."""
+    """Return whether a hold ended uncleanly, for example by expiry or forced release, and no operator has resolved that yet."""
     if end.resolved:
         return False
     return end.ended in UNCLEAN if end.unclean is None else end.unclean
@@ -75,7 +75,7 @@ class Table:
     # --- queries ------------------------------------------------------------------------------------------------------
 
     def emit(self, origin: Origin | None, outcome: Outcome) -> None:
-        """Append an outcome for `origin` to the output of the current log entry."""
+        """Append an outcome to the output of the current log entry, addressed to the proposal with the id `origin`."""
         assert origin is not None
         self.out.append((origin, outcome))
 
@@ -102,7 +102,7 @@ class Table:
         return refused("no_such_session")
 
     def session_of(self, request: ModelRequest) -> ModelSession:
-        """Return the session of a request, which must be live."""
+        """Return the session that a request belongs to. The session must be live."""
         session = self.session(request.session)
         assert session is not None
         return session
@@ -140,12 +140,15 @@ class Table:
         return self.limits.ttl_ms_max if r.redis.deadline is None else r.redis.deadline - self.now
 
     def has_deadlines(self) -> bool:
-        """Return whether the table has any session, timed closure, expired done record or Redis key, and so depends on time."""
+        """Return whether the passage of time can change the table, because it has something to expire or delete.
+
+        That is any session, Redis key, key that is blocked until a deadline, or expired result that is not yet deleted.
+        """
         timed = any(closure.deadline is not None for closure in self.closures)
         return bool(self.sessions or self.lapsed) or timed or any(r.redis for r in self.held())
 
     def holder(self, r: ModelRequest) -> Holder:
-        """Build the public view of a hold."""
+        """Build the `Holder` record that the API reports for the granted request `r`."""
         return Holder(
             r.token,
             r.session,
@@ -158,19 +161,19 @@ class Table:
         )
 
     def build_closed_key_view(self, closure: ModelClosure) -> ClosedView:
-        """Build the public view of a closed key."""
+        """Build the `ClosedView` that the API reports for a key that is closed to new acquires."""
         left = None if closure.deadline is None else closure.deadline - self.now
         by: Any = closure.by
         ended: Any = closure.ended
         return ClosedView(closure.key, by, closure.token, ended, left, closure.result)
 
     def build_closed_key_refusal(self, closure: ModelClosure) -> Refused:
-        """Build the refusal for an acquire of a closed key."""
+        """Build the refusal for an acquire of a key that is closed to new acquires. The error code says why it is closed."""
         code = {"delay": "closed", "in_doubt": "in_doubt", "done": "already_done"}[closure.by]
         return refused(code, closed=self.build_closed_key_view(closure))
 
     def check_closed_key_refusal(self, closure: ModelClosure, terms: Terms) -> Refused | None:
-        """Return the refusal of a request for a closed key, or None if the request may wait."""
+        """Return the refusal that an acquire gets because its key is closed to new acquires, or None if it may wait instead."""
         if closure.by == "delay" or attempts.can_recover(closure, terms):
             return None
         digest = attempts.digest_for(closure.key, terms)
@@ -186,16 +189,16 @@ class Table:
         return len(standing) + sum(len(r.keys) for r in self.waiting())
 
     def record_sizes(self) -> dict[str, int]:
-        """Return the bytes that each key's done record occupies, or that an attempt has reserved for it."""
+        """Return, by key, the bytes that its stored result occupies, or that a running `once` call has reserved for its result."""
         closures = [*self.closures, *self.lapsed]
         sizes = {c.key: 0 for c in closures if c.digest is not None}
         sizes |= {c.key: len(c.result.encode()) for c in closures if c.result is not None}
         return sizes | {r.keys[0]: wire.RESULT_BYTES_MAX for r in self.held() if r.terms.attempt}
 
     def check_done_limits(self, keys: tuple[str, ...], size: int) -> Refused | None:
-        """Return a refusal if a done record of `size` bytes on each of `keys` would exceed a limit, otherwise None.
+        """Return a refusal if storing a result of `size` bytes on each of `keys` would exceed a limit, otherwise None.
 
-        Usage that does not grow is always allowed.
+        A change that does not increase the usage is allowed even above the limit.
         """
         before = self.record_sizes()
         after = before | dict.fromkeys(keys, size)
@@ -212,11 +215,15 @@ class Table:
         )
 
     def has_unresolved_unclean_end(self, key: str) -> bool:
-        """Return whether the last hold on `key` ended uncleanly and no operator has resolved it."""
+        """Return whether the last hold on `key` ended uncleanly, for example by expiry, and no operator has resolved that yet."""
         return key in self.last_ends and is_unresolved(self.last_ends[key])
 
     def check_options_allow_grant(self, request: ModelRequest) -> Refused | None:
-        """Return the refusal that a limit or `require_clean` causes for a request whose keys are available, or None."""
+        """Check whether a request whose keys are available may be granted. Return None if so, otherwise its refusal.
+
+        It is refused if the record that it may leave behind would exceed a limit, or if it sets `require_clean` and a key's last
+        hold ended uncleanly.
+        """
         may_close = request.terms.attempt or request.terms.on_unclean != "grant"
         is_recovery = self.closure(request.keys[0]) is not None
         is_full = sum(c.by != "done" for c in self.closures) >= self.limits.in_doubt_max
@@ -232,7 +239,10 @@ class Table:
         return None
 
     def is_available(self, key: str, terms: Terms) -> bool:
-        """Return whether an acquire with these terms is compatible with the current holds and closure of `key`."""
+        """Return whether an acquire with the options `terms` could take `key` now, ignoring the queue.
+
+        It must be compatible with the current holders, and the key must not be closed to it.
+        """
         if (closure := self.closure(key)) is not None:
             return attempts.can_recover(closure, terms)
         holds = self.holding(key)
@@ -321,7 +331,10 @@ class Table:
         done: tuple[str, ...] = (),
         **said: str,
     ) -> None:
-        """End a hold, record how it ended, and close its keys if its terms require that. `done` lists the completed keys."""
+        """End a hold, record how it ended, and close its keys to new acquires if the options of its acquire require that.
+
+        `floor` is the fencing token that a forced release allocated. `done` lists the keys whose work the holder completed.
+        """
         request.status, request.ended, request.floor = "ended", how, floor
         counted = {"expired": "expired", "forced": "forced"}.get(how, "releases")
         self.count(counted)
@@ -357,7 +370,10 @@ class Table:
         self.close_after(request, outcome)
 
     def remember_crash(self, key: str, end: Previous) -> None:
-        """Record the unclean end of a key's hold. Only newer unclean ends can evict the record."""
+        """Record that the hold on `key` ended uncleanly, for example by expiry.
+
+        These records have their own limit, `unclean_max`, so that records of ordinary releases cannot evict them.
+        """
         room = max(self.limits.unclean_max, len(self.crashed))
         self.last_ends[key] = end
         self.crashed = [*(each for each in self.crashed if each != key), key]
@@ -366,7 +382,7 @@ class Table:
             self.horizon = max(self.horizon, self.last_ends.pop(self.crashed.pop(0)).token)
 
     def remember_ends(self, ends: dict[str, Previous]) -> None:
-        """Record how the holds on some keys ended, and evict the records with the lowest tokens beyond `previous_max`."""
+        """Record how the last hold on each key in `ends` ended. Above `previous_max` records, evict the lowest tokens."""
         room = max(self.limits.previous_max, len(self.last_ends) - len(self.crashed))
         self.last_ends |= ends
         self.crashed = [key for key in self.crashed if key not in ends]
@@ -377,7 +393,7 @@ class Table:
                 self.count("unclean end outlived a newer one")
 
     def delete_done_record(self, closure: ModelClosure) -> None:
-        """Delete a done record that is past its deadline."""
+        """Delete the stored result of a completed key after its retention time has passed, and log a `forgotten` event."""
         self.lapsed.remove(closure)
         revision, when = len(self.event_log) + 1, (self.now, self.wall)
         self.event_log.append(
@@ -385,13 +401,13 @@ class Table:
         )
 
     def delete_lapsed_record(self, key: str) -> None:
-        """Delete the expired done record of `key`, if any, before a request uses the key."""
+        """Delete the stored result of `key` if it has expired but is not yet deleted. Call this before a request uses the key."""
         for closure in [each for each in self.lapsed if each.key == key]:
             self.count("lapsed record touched")
             self.delete_done_record(closure)
 
     def previous_after(self, r: ModelRequest, key: str, how: Any, outcome: str | None) -> Previous:
-        """Return what the next holder of `key` learns about the hold that ends."""
+        """Build the `Previous` record that tells the next holder of `key` how the hold `r` ended."""
         failed, lost = outcome in FAILURES, how in UNCLEAN
         if not failed and not lost:
             return Previous(r.token, how)
@@ -405,7 +421,7 @@ class Table:
         return Previous(r.token, how, r.floor, False, failed, None if unclean == lost else unclean)
 
     def keep_checkpoint(self, key: str, *, evictable: bool) -> None:
-        """Keep the checkpoint of `key` for its next holder, and set whether it may be evicted."""
+        """Keep the progress note (checkpoint) on `key` for its next holder, and set whether it may be evicted to make room."""
         self.evictable = [each for each in self.evictable if each != key]
         if evictable and key in self.notes:
             self.evictable.append(key)
@@ -416,7 +432,10 @@ class Table:
         self.evictable = [each for each in self.evictable if each != key]
 
     def close_after(self, request: ModelRequest, outcome: str | None) -> None:
-        """Close the keys of a hold that has just ended, if its attempt or its `on_unclean` option requires that."""
+        """Close the keys of a hold that has just ended to new acquires, where its options require that.
+
+        This applies if the hold guarded a `once` call that did not finish, or if it ended uncleanly and had set `on_unclean`.
+        """
         terms, how = request.terms, request.ended
         if terms.attempt:
             self.count(f"{'recovery' if request.doubt else 'attempt'} {outcome or how}")
@@ -435,7 +454,7 @@ class Table:
                 self.close(ModelClosure(key, "in_doubt", request.token, str(how), None))
 
     def close(self, closure: ModelClosure) -> None:
-        """Close a key, and refuse the waiting requests that cannot wait for it to reopen."""
+        """Close a key to new acquires, and refuse the queued requests that are not allowed to wait for it to reopen."""
         self.closures.append(closure)
         if closure.by == "in_doubt":
             self.keep_checkpoint(closure.key, evictable=False)
@@ -444,7 +463,7 @@ class Table:
                 self.refuse(request, refusal)
 
     def refuse(self, request: ModelRequest, refusal: Refused) -> None:
-        """Refuse a waiting request, and remove every trace of its session if that is implicit."""
+        """Refuse a waiting acquire. If its session was created for this acquire alone, delete the session without a record."""
         request.status, request.refused = "refused", refusal
         self.emit(request.origin, refusal)
         session = self.session_of(request)
@@ -471,7 +490,7 @@ class Table:
         self.grant_waiters()
 
     def remove_session(self, session: ModelSession, how: str) -> None:
-        """Remove a live session, and remember how it ended, within `ended_sessions_max`."""
+        """Remove a live session and record how it ended. Above `ended_sessions_max` such records, evict the oldest."""
         self.sessions.remove(session)
         room = max(self.limits.ended_sessions_max, len(self.gone))
         self.gone[session.name] = how

@@ -1,4 +1,4 @@
-"""The reference model's request validation: every range in docs/guide/http.md, checked without fast paths."""
+"""The reference model's request validation, which checks every field against the range documented in docs/guide/http.md."""
 
 from __future__ import annotations
 
@@ -63,13 +63,16 @@ def is_wellformed(op: Operation, limits: Limits) -> bool:
 
 
 def is_result_valid(op: Complete | ResolveDone) -> bool:
-    """Return whether a completion's result size and retention time are within their limits."""
+    """Return whether the result size and the retention time of a request that marks a key as done are within their limits."""
     is_retained = wire.RETAIN_MS_MIN <= op.retain_ms <= wire.RETAIN_MS_MAX
     return is_retained and is_value(op.result, wire.RESULT_BYTES_MAX)
 
 
 def is_attempt_valid(terms: Terms, first_key: str) -> bool:
-    """Return whether the attempt, if any, names the first key, has a digest, and comes with no other terms."""
+    """Return whether the `attempt` option of an acquire, which marks it as guarding a `once` call, is absent or valid.
+
+    A valid one names the acquire's first key and has a payload digest, and the acquire's other options have their defaults.
+    """
     return terms.attempt is None or (
         terms.attempt.key == first_key
         and is_text(terms.attempt.digest, 1, wire.DIGEST_BYTES_MAX)
@@ -103,7 +106,7 @@ def is_request_id(name: int | str) -> bool:
 
 
 def are_terms_consistent(terms: Terms) -> bool:
-    """Return whether an acquire's terms are consistent: `limit` needs shared mode, and `on_unclean` needs exclusive mode."""
+    """Return whether an acquire's options fit together: `limit` needs shared mode, and `on_unclean` needs exclusive mode."""
     if terms.mode == "exclusive":
         delayed = terms.on_unclean == "delay"
         in_range = 0 < terms.delay_ms <= wire.DELAY_MS_MAX if delayed else terms.delay_ms == 0

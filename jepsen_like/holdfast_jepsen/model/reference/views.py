@@ -25,9 +25,9 @@ if TYPE_CHECKING:
 
 
 def group_outcomes(outcomes: list[tuple[Origin, Outcome]]) -> dict[Origin, list[Outcome]]:
-    """Group outcomes by origin, in order, and normalize refusals for comparison.
+    """Group outcomes by the proposal that they answer, keeping their order, and normalize refusals for comparison.
 
-    Message texts are dropped. So are deadlock cycles, which are checked separately because several may be valid.
+    Refusals lose their message text. They also lose any deadlock cycle, which is checked separately because several may be valid.
     """
     by_origin: dict[Origin, list[Outcome]] = {}
     for origin, outcome in outcomes:
@@ -90,7 +90,10 @@ def usage(model: ReferenceModel) -> dict[str, int]:
 
 
 def lock(model: ReferenceModel, key: str) -> LockView:
-    """Return the expected view of a key: its holders, waiters, closure, checkpoint and previous hold."""
+    """Return the status of `key` that the real lock table must report.
+
+    It has the holders, the waiters, the checkpoint, the previous hold, and why the key is closed to acquires, if it is.
+    """
     closure = model.closure(key)
     view: ClosedView | None = None if closure is None else model.build_closed_key_view(closure)
     waiters = tuple(
@@ -111,7 +114,7 @@ def lock(model: ReferenceModel, key: str) -> LockView:
 
 
 def explanation(model: ReferenceModel, key: str) -> Explanation:
-    """Return the state of a key and the holds that block each waiter."""
+    """Return what the real lock table's `explain` query must report for `key`: its status and the holds that block each waiter."""
     in_the_way = tuple(blockers(model, waiter) for waiter in model.queue(key))
     return Explanation(lock(model, key), in_the_way)
 

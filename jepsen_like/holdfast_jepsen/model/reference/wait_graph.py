@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def build_wait_edges(table: Table, asked: ModelRequest) -> list[WaitEdge]:
-    """Return all edges of the wait-for graph as it would be with `asked` appended to its queues."""
+    """Return all edges of the wait-for graph as it would be if the new request `asked` joined the queues of its keys."""
     waiting = [*table.waiting(), asked]
     found = []
     for place, who in enumerate(waiting):
@@ -32,7 +32,10 @@ def build_wait_edges(table: Table, asked: ModelRequest) -> list[WaitEdge]:
 
 
 def would_deadlock(table: Table, asked: ModelRequest) -> bool:
-    """Return whether queueing `asked` would make it wait, directly or transitively, for a hold of its own task."""
+    """Return whether queueing the request `asked` would make it wait, directly or transitively, for a lock that its own task holds.
+
+    A task is identified by a session and the request's `context` field.
+    """
     if asked.context is None:
         return False
     relation = build_wait_edges(table, asked)
@@ -56,9 +59,10 @@ def would_deadlock(table: Table, asked: ModelRequest) -> bool:
 def is_valid_cycle(
     relation: list[WaitEdge], asked: ModelRequest, cycle: tuple[DeadlockEdge, ...]
 ) -> bool:
-    """Return whether a reported deadlock cycle exists in the wait-for graph `relation`, and starts and ends at the task of `asked`.
+    """Return whether the deadlock cycle that the real lock table reported for the request `asked` exists in the graph `relation`.
 
-    A request may also report a hold that blocks a request ahead of it in the same key's queue.
+    The cycle must start and end at the task (session and context) that sent `asked`. A step may skip the queue: it may lead from a
+    request directly to a hold that blocks an earlier request for the same key.
     """
     through = [
         WaitEdge(behind.waiter, behind.key, ahead.token, ahead.blocker)
