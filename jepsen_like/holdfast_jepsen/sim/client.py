@@ -62,7 +62,7 @@ class ClientClock:
         self._pace = pace
 
     def now(self) -> float:
-        """Return the current time in the library's seconds."""
+        """Return the time in seconds as the client library sees it: the simulated process's clock, slowed down by `pace`."""
         return self._actor.time() / self._pace
 
     async def sleep_until(self, instant: float) -> None:
@@ -76,7 +76,7 @@ class ClientClock:
 
 
 class SimTransport:
-    """The client library's `Transport` over the simulated gateway, without sockets.
+    """The client library's `Transport` on the simulated network between clients and nodes, without sockets.
 
     If `hangs_up` is true, a caller that abandons a request closes its connection, as a plain HTTP caller always does.
     Otherwise the connection counts as shared, and the node does not learn that the caller has gone.
@@ -92,7 +92,7 @@ class SimTransport:
         self._hangs_up = hangs_up
 
     async def send_once(self, endpoint: str, request: Request, *, seconds: float) -> Response:
-        """Send one request to one node and return the response, scaling the durations in both by the pace."""
+        """Send one request to one node and return the response, converting durations between the library's and the node's clock."""
         body = {
             name: value * self._pace if name in REQUEST_DURATION_FIELDS else value
             for name, value in request_fields(request).items()
@@ -232,7 +232,7 @@ class SimClient(Client):
         gateway.on_new_client(self)
 
     def check_requests(self, report: Callable[[str], None]) -> ClientRequestChecker:
-        """Start a checker of this process's requests, which calls `report` with each violation, and return it."""
+        """Create and return a checker of this client's requests, which calls `report` with each violation."""
         checker = ClientRequestChecker(self._clock.now, self._ran_since, self.timeout, report)
         self._recorder.checker = checker
         return checker
@@ -249,7 +249,7 @@ class SimClient(Client):
         return self._clock_base + int((self._world.now - self._clock_from) * self.rate)
 
     def set_rate(self, rate: float) -> None:
-        """Change the rate of this process's clock, and update how long the client believes that it holds its locks."""
+        """Set the speed of this client's clock relative to true time, and update the recorded expiry times of its locks."""
         self.update_beliefs()
         self._clock_base, self._clock_from = self.clock_ns(), self._world.now
         self.rate = rate
@@ -289,7 +289,7 @@ class SimClient(Client):
     async def send_redis_commands(
         self, endpoint: str, requests: list[list[bytes]], *, seconds: float
     ) -> list[Any]:
-        """Send pipelined commands to a node's Redis port, and return the replies."""
+        """Send pipelined commands to a node's Redis-compatible listener, and return the replies."""
         request = b"".join(map(redis_adapter.encode_command, requests))
         seconds /= self.mix.pace
         if self._tcp is not None:  # the Redis port is not behind the proxy
@@ -301,7 +301,7 @@ class SimClient(Client):
         return redis_adapter.decode_replies(raw)
 
     def redis_session_ref(self, value: str) -> str:
-        """Return the session reference under which the history records a Redis lock with this value."""
+        """Return the session identifier that the test history uses for a Redis-style lock whose key was set to `value`."""
         return self._ref(redis_adapter.session_of(value))
 
     async def call_external_service(self, decide: Callable[[], Any]) -> Any:

@@ -89,7 +89,7 @@ class Cluster(Nodes):
         )
 
     def start(self) -> None:
-        """Start the nodes, the checkers, the clients, the watchers and the reader."""
+        """Start the nodes, the checkers, the clients, and the background workloads that watch events and perform reads."""
         for server in self.servers:
             server.start()
         self.liveness.start()
@@ -106,7 +106,7 @@ class Cluster(Nodes):
         self.invariants.on_elected = reader.on_elected
 
     def new_client(self, mix: WorkloadParameters | None = None) -> SimClient:
-        """Create a client process, by default with the workload of the run."""
+        """Create a simulated client process with the workload parameters `mix`, which default to those of the cluster."""
         self._clients_made += 1
         name = f"c{self._clients_made}"
         return self._client_class(
@@ -131,7 +131,7 @@ class Cluster(Nodes):
     def choose_stopped_minority(self, rng: Rng) -> list[Server]:
         """Choose a minority of the nodes that can stay down while the others keep a quorum.
 
-        A node with a replaced or damaged disk is always the choice, because its vote may not count yet.
+        If a node has a replaced or damaged disk, that node is chosen, because its vote may not count yet.
         The list is empty until the cluster has bootstrapped.
         """
         if not self.liveness.is_founded:

@@ -25,9 +25,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class CorpusEntry:
-    """One run of the regression corpus.
+    """A saved regression case for the simulator: a seed, its faults, and the reason to keep it.
 
-    With neither `kinds` nor `plan`, the faults are drawn from the seed. So are `workload`, `nodes` and `pace` if empty or 0.
+    If neither `kinds` nor `plan` is set, the faults are drawn from the seed. The fields `workload`, `nodes` and `pace` are also
+    drawn from the seed if they are empty or 0.
     """
 
     seed: int

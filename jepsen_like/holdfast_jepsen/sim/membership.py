@@ -88,7 +88,7 @@ class ChangingCluster(Cluster):
 
     @property
     def are_most_endpoints_members(self) -> bool:
-        """Return whether most of the nodes that clients know are voters."""
+        """Return whether most of the nodes in the clients' endpoint lists are voting members of the cluster."""
         return 2 * len(self.invariants.configurations.voters) > len(self.gateway.servers)
 
     # The operator.
@@ -101,9 +101,9 @@ class ChangingCluster(Cluster):
         )
 
     def may_change(self, *, adds: bool) -> bool:
-        """Return whether the operator may start to add (or remove) a member now.
+        """Return whether the operator may now start to add a member (if `adds` is true) or to remove one.
 
-        That requires a leader at the highest format level, no change in progress, and a voter count that stays within its bounds.
+        That requires a leader that writes the newest log format, no change in progress, and a voter count that stays within bounds.
         """
         leader = self.leader
         if self._change is not None or leader is None or leader.level < HIGHEST_LEVEL:
@@ -150,7 +150,10 @@ class ChangingCluster(Cluster):
         self.world.after(RETRY_INTERVAL * self.world.pace, self._request_change)
 
     def _request_at_random_node(self, server: Server, *, adds: bool) -> None:
-        """Send the change to a random node, unless a request is in flight. A leader transfers leadership before its own removal."""
+        """Ask a random node to add or remove `server`, unless such a request is already in flight.
+
+        A leader that is to be removed transfers its leadership first.
+        """
         server.transfer_requested_at = self.world.now
         asked = self._rng.choice(self.servers)
         engine = cast("StreamEngine | None", asked.engine)
@@ -248,7 +251,7 @@ class MembershipLivenessChecker(LivenessChecker):
         return []
 
     def on_deposed(self, server: Server, led_since: int) -> None:
-        """Check a leader's loss of leadership, unless a membership change is pending or was committed recently."""
+        """Check that `server` did not lose the leadership without cause, unless a membership change is pending or recent."""
         cluster = self._cluster
         voters = cluster.invariants.configurations.voters
         is_old = cluster.changed_at <= cluster.world.now - STABLE_PERIOD * self._pace

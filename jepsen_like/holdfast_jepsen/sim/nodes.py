@@ -1,4 +1,4 @@
-"""The nodes of a simulated cluster, their peer network and client gateway, and the operator who admits replaced disks."""
+"""The nodes of a simulated cluster and their networks, with a simulated operator who readmits nodes that lost their disks."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ CLOCK_DRIFT_MAX = 0.004
 
 
 class Nodes:
-    """The simulated nodes with their network, client gateway, history and Raft invariant checker, but without workloads."""
+    """The simulated nodes with their peer and client networks, operation history and Raft invariant checker, but no workloads."""
 
     def __init__(
         self,
@@ -79,7 +79,7 @@ class Nodes:
 
     @property
     def are_most_endpoints_members(self) -> bool:
-        """Return whether most of the nodes that clients know are members. If not, a release may take several attempts."""
+        """Return whether most nodes in the clients' endpoint lists are members. If not, releasing a lock may take several tries."""
         return True
 
     @property
@@ -112,7 +112,7 @@ class Nodes:
         ].try_call(second.on_peer_accepted, one, ours, by_first)
 
     def begin_with_old_versions(self, rng: Rng) -> None:
-        """Give at least one node an old version, whose highest format level is either the first or the second newest."""
+        """Make one or more nodes run an old version, whose newest log format is the oldest or the second newest that exists."""
         old = rng.sample(self.servers, rng.between(1, len(self.servers)))
         level = rng.choice((LOWEST_LEVEL, HIGHEST_LEVEL - 1))
         for server in old:
@@ -121,21 +121,21 @@ class Nodes:
     # Disk replacement.
 
     def replace_disk(self, server: Server) -> None:
-        """Give a stopped node an empty disk, and start the operator who admits nodes that their peers refuse."""
+        """Give a stopped node an empty disk, and start the simulated operator who readmits such nodes to the cluster."""
         server.lose_disk()
         if not self._is_admitting:
             self._is_admitting = True
             self._admit_refused_nodes()
 
     def replace_if_refused(self, server: Server) -> None:
-        """Replace a node's disk and restart the node, if it has failed on damaged files or is rolled back."""
+        """Restart a node with an empty disk if it has refused to run on damaged files, or runs on an outdated copy of its disk."""
         if server.older_copy is not None or (server.failure is not None and server.is_damaged):
             server.kill()
             self.replace_disk(server)
             server.start()
 
     def _admit_refused_nodes(self) -> None:
-        """Admit every node that the leader refuses, as `holdfast replace-node` does, and repeat periodically."""
+        """Periodically readmit every node whose data directory the leader rejects, as `holdfast replace-node` does."""
         for server in self.servers:
             self._check_admitted_vote(server)
         leader = self.leader
@@ -147,7 +147,7 @@ class Nodes:
         self.world.after(SECOND * self.world.pace, self._admit_refused_nodes)
 
     def _check_admitted_vote(self, server: Server) -> None:
-        """Check that an admitted node would not vote in the term of its admission, in which its lost disk may have voted."""
+        """Check that a node readmitted with a new disk cannot vote in the term of its readmission, as it may have voted already."""
         registry = server.engine and server.engine.peer_registry
         own = registry and registry.known.get(server.name)
         term = own and self.invariants.committed.get(own.admission)

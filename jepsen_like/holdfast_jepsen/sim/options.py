@@ -1,4 +1,4 @@
-"""The options of a simulated run, with which commands, mutants and scenarios override what a seed would draw."""
+"""The options of a simulated run, which override choices that are otherwise drawn from the run's random seed."""
 
 from __future__ import annotations
 
@@ -31,7 +31,10 @@ OUTAGE_RUN_SHARE = 0.125
 
 @dataclass(slots=True)
 class RunOptions:
-    """The options of a simulated run: overrides of what the seed would draw, and hooks that install mutants or stock parts."""
+    """The options of a simulated run: overrides of its random choices, and hooks that replace parts of the system under test.
+
+    Mutation testing uses the hooks to install a deliberate bug (a mutant).
+    """
 
     settings: Callable[[NodeSettings], NodeSettings] = lambda settings: settings
     """Transforms the node settings that were drawn from the seed."""
@@ -76,11 +79,11 @@ class RunOptions:
 
     @property
     def is_left_to_seed(self) -> bool:
-        """Return whether these options at most install a mutant or drop faults, so that the seed selects the run."""
+        """Return whether the seed alone determines the run: these options at most install a deliberate bug or omit faults."""
         return self._copy_mutant_into(RunOptions()) == self
 
     def with_scenario(self, scenario: RunOptions) -> RunOptions:
-        """Return the options of `scenario`, with the mutant and the dropped faults of these options."""
+        """Return the preset options `scenario`, with any deliberate bug (mutant) and fault filter (`only`) set on `self`."""
         return replace(
             self._copy_mutant_into(scenario),
             settings=lambda drawn: self.settings(scenario.settings(drawn)),
@@ -96,7 +99,7 @@ class RunOptions:
         )
 
     def is_outage_run(self, seed: int) -> bool:
-        """Return whether this seed is an outage run: shipped periods and sizes, long faults, and the availability checker."""
+        """Return whether this seed tests availability under long faults, with the product's default timeouts and size limits."""
         if self.kinds or self.plan is not None:
             named = {*self.kinds, *(fault.kind for fault in self.plan or ())}
             return not named.isdisjoint(schedule.OUTAGE_KINDS)

@@ -60,13 +60,13 @@ NOT_STRETCHED: tuple[tuple[ModuleType, tuple[str, ...]], ...] = ((lease, ("MARGI
 
 
 def draw(rng: Rng) -> int:
-    """Draw the pace of a run."""
+    """Choose a random pace for a simulated run: the factor by which its timeouts, intervals and latencies are multiplied."""
     return rng.choice(PACES)
 
 
 @contextlib.contextmanager
 def scale_periods(pace: int) -> Iterator[None]:
-    """Multiply the product's periods by `pace` for the duration of the context."""
+    """Multiply the product's timeout and interval constants by `pace` for the duration of the context."""
     changed = [(each, pace) for each in PERIODS] + [(each, 1 / pace) for each in NOT_STRETCHED]
     before = [
         (owner, name, getattr(owner, name), factor)

@@ -1,8 +1,8 @@
-"""Counts how often a run meets the rare situations on which safety depends.
+"""Counts how often a simulated run reaches the rare situations on which safety depends.
 
-A checker says nothing about code that never ran. So `sim.reach` lists these situations as probes, and a batch of seeds that misses
-one has the verdict `unknown`. The idea is that of FoundationDB's code probes, but the product contains none: for the duration of a
-run, a probe wraps one of its functions.
+A checker says nothing about code that was never executed. So `sim.reach` defines a probe, a counter with a condition, for each such
+situation, and a batch of seeds that misses one has the verdict `unknown`. The idea is that of FoundationDB's code probes, but the
+product's source contains none: each probe wraps one function of the product while a simulation runs.
 """
 
 from __future__ import annotations
@@ -20,7 +20,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Probe:
-    """One rare situation, which is recognized at the calls of one function. Its conditions must change nothing."""
+    """A coverage counter for one rare situation, which is detected by wrapping one function of the product.
+
+    The predicates `before` and `after` decide whether a call counts. They must have no side effects.
+    """
 
     situation: str
     """A short description, under which the situation is counted."""
@@ -35,7 +38,7 @@ class Probe:
 
 @contextlib.contextmanager
 def count_situations(probes: Iterable[Probe]) -> Iterator[Counter[str]]:
-    """Install the probes for the duration of the context, and yield the number of times that each situation was met."""
+    """Wrap the functions that `probes` name for the duration of the context, and yield a counter of the rare situations reached."""
     counts: Counter[str] = Counter()
     with contextlib.ExitStack() as stack:
         for probe in probes:

@@ -41,9 +41,9 @@ if TYPE_CHECKING:
 
 
 def take_backup(cluster: Cluster) -> Path | None:
-    """Return a backup file from the first running node with a readable lock table, or None if there is none.
+    """Return a backup file from the first running node with a readable lock table, or None if there is no such node.
 
-    A node with a store gives its newest snapshot, and any other node its present state.
+    If the node keeps records in an on-disk database, the backup is its newest snapshot. Otherwise it is the node's current state.
     """
     for server in cluster.servers:
         node, engine = server.node, server.engine

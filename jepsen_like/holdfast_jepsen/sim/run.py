@@ -236,7 +236,7 @@ def _run_in_new_world(
 def _build_cluster(
     seed: int, run_options: RunOptions, world: World, planned: set[str]
 ) -> tuple[Cluster, NodeSettings]:
-    """Draw the cluster of a seed. Also return its settings as they were before the run options changed them."""
+    """Build the random cluster of a seed. Return it with the node settings as drawn, before `run_options` changed them."""
     rng = Rng(seed, "run")
     pace = world.pace
     mix = (
@@ -505,7 +505,10 @@ def _slow_phases(phases: list[int]) -> list[str]:
 
 
 class _FinalCheck:
-    """The final check after the heal: a new client acquires and releases every key, and the format level reaches the highest."""
+    """The check that ends a run once all faults are undone.
+
+    A new client must acquire and release every key, and the cluster must have upgraded to the newest log format.
+    """
 
     def __init__(self, cluster: Cluster) -> None:
         self._keys = list(cluster.mix.keys)
@@ -532,7 +535,7 @@ class _FinalCheck:
 
     @property
     def has_passed(self) -> bool:
-        """Return whether every key was acquired and the leader reached the highest format level. Once true, it stays true."""
+        """Return whether every key was acquired and the leader has upgraded to the newest log format. Once true, it stays true."""
         self._has_passed = self._has_passed or (not self._keys and self._is_at_highest_level)
         return self._has_passed
 

@@ -28,9 +28,9 @@ def shrink(
     runs_max: int = RUNS_MAX,
     say: Callable[[str], None] = lambda line: None,
 ) -> tuple[int, ...]:
-    """Return the ascending indexes of the faults that keep a seed invalid, for use as `RunOptions.only`.
+    """Reduce a failing seed's fault schedule, and return the ascending indexes of the faults still needed (`RunOptions.only`).
 
-    The seed must be invalid with its full fault schedule. `say` receives a progress line before each run.
+    The seed must fail (have the verdict invalid) with its full schedule. `say` receives a progress line before each simulation.
     """
     run_options = run_options or RunOptions()
     kept = tuple(range(len(run(seed, run_options=run_options, fault_seconds=fault_seconds).plan)))

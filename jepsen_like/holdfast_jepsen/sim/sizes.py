@@ -109,7 +109,7 @@ QUOTAS: Final = (
 
 
 def draw(rng: Rng, given: Mapping[str, int]) -> tuple[int, ...]:
-    """Draw one value for each threshold in `SIZES`, and replace those that are `given` by name."""
+    """Choose a random value for each size threshold in `SIZES`, except that values named in `given` take precedence."""
     if unknown := given.keys() - {name for _, name, _ in SIZES}:
         raise ValueError(f"there is no threshold {min(unknown)}; add it to SIZES")
     return tuple(given.get(name, rng.choice(choices)) for _, name, choices in SIZES)

@@ -1,8 +1,8 @@
-"""Summarizes many runs: the overall verdict, the seeds, the virtual hours at each pace, and fault coverage by workload.
+"""Summarizes many runs: the overall verdict, the seeds, the simulated hours at each time scale, and fault coverage by workload.
 
-The verdict is not valid if any seed is unknown, if a kind of fault was scheduled often but never fired, or if a full round of
-scenarios missed a probed situation. Only `SummaryWriter` does I/O. It records each seed as it finishes, so that a killed batch
-still leaves its results.
+The verdict is not valid if any seed's verdict is unknown, if a kind of fault was scheduled often but never had an effect, or if
+every scenario has run and one of the rare situations in `sim.reach` was still never reached. Only `SummaryWriter` does I/O. It
+records each seed as it finishes, so that a killed batch still leaves its results.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ class RunSummary:
 
     @property
     def never_fired(self) -> list[str]:
-        """Return the kinds of fault that were scheduled often but never fired, either overall or under one workload."""
+        """Return the kinds of fault that were scheduled often but never had an effect, either overall or under one workload."""
         total = {(kind, ""): self._count_kind(self.planned, kind) for kind in self._kinds}
         return [
             f"{kind} under {workload}" if workload else kind
@@ -92,7 +92,10 @@ class RunSummary:
 
     @property
     def never_met(self) -> list[str]:
-        """Return the probed situations that no run met. Until a full round of seeds has run every scenario, none is required."""
+        """Return the names of the rare situations in `sim.reach` that no run has reached.
+
+        The list is empty until at least `SEEDS_PER_ROUND` runs have finished and every scenario has been among them.
+        """
         is_round = self.verdicts.total() >= reach.SEEDS_PER_ROUND
         if not is_round or not self.scenarios >= reach.SCENARIOS.keys():
             return []
@@ -104,9 +107,9 @@ class RunSummary:
 
     @property
     def verdict(self) -> str:
-        """Return the worst verdict of any run, in the order valid, unknown, invalid.
+        """Return the worst verdict of any run: invalid is worse than unknown, which is worse than valid.
 
-        The verdict is unknown instead of valid if there were no runs, or if a fault or a situation is missing from them.
+        Valid becomes unknown if there were no runs, or if they missed a kind of fault or a rare situation that they must cover.
         """
         if not self.verdicts:
             return "unknown"

@@ -249,7 +249,7 @@ class Actor(_EventLoop):
 
     @property
     def present(self) -> int:
-        """Return the true time that this actor's code has reached, which is ahead of `World.now` after a blocking call."""
+        """Return the simulation time as this actor's code sees it: `World.now`, or later after a simulated blocking call."""
         now, spent_until = self.world.now, self._spent_until
         return max(spent_until, now)
 

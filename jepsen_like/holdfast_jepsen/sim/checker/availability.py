@@ -1,22 +1,22 @@
-"""Checks the availability guarantee in outage runs, using clients with the library's default settings.
+"""Checks that clients with the library's default settings keep their locks and get new ones during long faults.
 
-A node is *working* if its process runs, and its disk is not hung and syncs within `SLOW_SYNC_MAX`. It is *healthy* if
-its disk has not been slow for `RECOVERY` either. A client *reaches a quorum* if a majority of the voters are working and
-linked to each other, and no packet between the client and any of them is dropped. Behind a proxy, they must all be in
-its rotation. A client without the stream learns no addresses, so they must all be among its configured endpoints.
+A node is *working* if its process runs, and its disk is not hung and syncs within `SLOW_SYNC_MAX`. It is *healthy* if, in addition,
+its disk has not been slow during the last `RECOVERY`. A client *reaches a quorum* if a majority of the voters are working and
+linked to each other, and no packet between the client and any of them is dropped. Behind a proxy, they must all be among the
+proxy's active backends. A plain HTTP client learns no addresses, so they must all be among its configured endpoints.
 
 The same quorum must meet these conditions throughout a rule's period, and for `WARM_UP` before it:
 
 * Working quorum: the client loses no lock, and gets a grant within `SLOW_GRANT_WITHIN`.
-* Healthy quorum: it gets a grant within `GRANT_WITHIN`, plus one election timeout for each of up to two split votes.
-  A proxy may choose the faulty node any number of times in a row, so each such choice after the second adds a second.
+* Healthy quorum: the client gets a grant within `GRANT_WITHIN`, plus one election timeout for each of up to two split votes.
+  A proxy may choose the faulty node any number of times in a row, so each such choice after the first two adds 1 s.
   A WebSocket that already leads to that node is one such choice. The time for which an acquire waits at a node with a slow
-  disk does not count: such a node responds to probes, and a client leaves only a silent one.
+  disk does not count: such a node responds to the client's health checks, and a client leaves only a silent node.
 * Healthy quorum, and no other fault than hung disks, for `REFUSES_WITHIN`: no request waits for a hung node.
-* Healthy quorum for `TRANSFER_WITHIN`: no slow node leads.
-* Healthy quorum for `FAST_WITHIN`: a client with a direct stream gets fast grants again.
+* Healthy quorum for `TRANSFER_WITHIN`: no node with a slow disk leads.
+* Healthy quorum for `FAST_WITHIN`: a client that uses the stream protocol without a proxy gets fast grants again.
 
-All periods but that of the lost lock restart when a fault begins. The conditions are read from the state of the
+Each new fault restarts these periods, except in the rule against lost locks. The conditions are read from the state of the
 simulated machines, not from the fault schedule or from what the product reports.
 """
 
@@ -72,7 +72,7 @@ class AvailabilityViolation(Exception):
 
 @dataclass(slots=True)
 class Probe:
-    """A client process that measures availability: it keeps several locks held, and acquires further ones in a loop."""
+    """A client process that measures availability: it holds several locks for good, and takes and releases others in a loop."""
 
     client: SimClient
     granted_at: int = 0
@@ -103,7 +103,7 @@ class AvailabilityChecker:
         self._is_over = False
 
     def start(self) -> None:
-        """Start one probe client for each transport (stream and plain HTTP), and the periodic checks."""
+        """Start the periodic checks, and two clients that measure availability: one on the stream protocol, one on plain HTTP."""
         cluster = self._cluster
         mix = replace(cluster.mix, attempts=1, timeout_ns=int(TIMEOUT_SECONDS * SECOND))
         for uses_stream in (True, False):
@@ -116,7 +116,7 @@ class AvailabilityChecker:
         self._poll()
 
     def stop(self) -> None:
-        """Stop the periodic checks, and kill the probe clients."""
+        """Stop the periodic checks, and kill the clients that measure availability."""
         self._is_over = True
         while self._probes:
             self._probes.pop().client.crash()
@@ -265,11 +265,14 @@ class AvailabilityChecker:
         return is_in_rotation and node not in self._cluster.gateway.unreachable
 
     def _reaches_quorum_since(self, probe: Probe, *, healthy: bool) -> int:
-        """Return the time since which the client has continuously reached the same quorum, not counting the warm-up."""
+        """Return the time since which the client has been able to reach the same quorum, plus `WARM_UP` for reconnecting."""
         return min(self._find_quorums(probe, healthy=healthy).values(), default=NEVER)
 
     def _find_quorums(self, probe: Probe, *, healthy: bool) -> dict[tuple[str, ...], int]:
-        """Return the majorities that the client can find, each with the time from which it meets the conditions."""
+        """Map each majority of voters whose addresses the client can know to the time from which that majority counts as available.
+
+        With `healthy`, its nodes must also have recovered from any slow disk.
+        """
         voters = sorted(self._cluster.invariants.configurations.voters)
         client, found = probe.client, {}
         learns_addresses = client.uses_stream or self._cluster.proxy is not None

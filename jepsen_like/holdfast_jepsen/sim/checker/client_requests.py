@@ -1,9 +1,12 @@
-"""Checks what a client library sends and reports against the attempts that it made, whether or not a mistake did harm.
+"""Checks the requests that the client library sends and the outcomes that it reports, even where a mistake did no harm.
 
-* Outcomes: an error that promises no effect needs a definite failure of every attempt. An unknown outcome is reported only after
-  the open attempts had their time. An acquire in doubt is cancelled, and its request id is not settled before that.
-  An attempt that has reached a node is never reported as not sent. A completion counts only after its acknowledgement.
-* Forced releases: none is acknowledged while the grant is still on its way, because the holder would then never learn of it.
+An attempt is one transmission of a request to one node. A hedge is an extra attempt, sent while an earlier one is unanswered.
+
+* Outcomes: an error may promise that a request had no effect only if every attempt definitely failed. An unknown outcome is
+  reported only after waiting long enough for the unanswered attempts. An acquire with an unknown outcome is cancelled before the
+  client lets the cluster forget its request id. An attempt that has reached a node is never reported as not sent. Marking a key
+  as done succeeds only after the cluster has acknowledged it.
+* Forced releases: the client acknowledges none while the grant is still on its way, or the holder would never learn of the release.
 * Hedges: a hedge goes to another node, and not before the hedge delay. While responses are fast, it is not late either.
 * Leases: a deadline never exceeds what an acknowledged request justifies, counted from its arrival at the node, with a margin for
   clock drift. Renewals begin on time.
@@ -64,7 +67,7 @@ class _Attempt:
 
 @dataclass(slots=True)
 class _Call:
-    """An acquire or a completion, with all its attempts."""
+    """One request to acquire a lock or to mark its key as done, with every attempt to send that request."""
 
     request: Any
     attempts: list[_Attempt] = field(default_factory=list)
@@ -88,7 +91,8 @@ class _Call:
 class ClientRequestChecker:
     """Observes the requests of one client process, and calls `report` with each violation.
 
-    `ran_since` returns whether the process has run without a stall since a time, and `timeout` is that of its library clients.
+    `ran_since(instant)` must return whether that process has run without a pause since `instant`. `timeout` is the request timeout
+    with which the process has configured the client library, in seconds.
     """
 
     def __init__(
@@ -120,12 +124,12 @@ class ClientRequestChecker:
         self._slow_response_at = -math.inf
 
     def add_library(self, library: AsyncClient) -> None:
-        """Check the leases of a new library client from now on."""
+        """Include the session leases of `library`, a newly created `AsyncClient`, in all later checks."""
         self._libraries = [each for each in self._libraries if not each._core.sessions.is_closed]
         self._libraries.append(library)
 
     def record_admission(self, node: str, operation: Any) -> None:
-        """Record that a node has received an operation of this process."""
+        """Record that `node` has accepted an operation from the observed client for processing."""
         if (kind := LEASE_REQUESTS.get(type(operation))) is not None:
             self._admitted_at[node, operation.session, kind] = self._now()
         if kind is ACQUIRE and (
@@ -135,7 +139,10 @@ class ClientRequestChecker:
             self._check_arrivals(call, node)
 
     def begin_attempt(self, endpoint: str, request: Request) -> Callable[[AttemptOutcome], None]:
-        """Check a new attempt and the leases, and return the function that records the attempt's outcome."""
+        """Check a request that the client is about to send to `endpoint`, and the deadlines of the client's leases.
+
+        Return a callback that must be called with the response or the transport error.
+        """
         attempt = _Attempt(endpoint, self._now())
         leases = {
             session.id: session.lease
@@ -156,7 +163,7 @@ class ClientRequestChecker:
         return lambda outcome: self._finish_attempt(request, call, attempt, outcome)
 
     def end_lock_call(self, context: str, error: BaseException | None) -> None:
-        """Check the error with which a lock call has ended."""
+        """Check that the result of a lock call (`error`, or None for success) agrees with the responses to its requests."""
         call = self._latest_calls.pop(context, None)
         if call and error is None and type(call.request) is COMPLETE and not call.has_succeeded:
             self._report(f"{call} was not acknowledged, but its call returned")

@@ -1,9 +1,10 @@
-"""Checks cluster time against the clocks of the simulated machines, across stalls and changes of leader.
+"""Checks cluster time, the replicated clock that expires leases, against the machines' clocks across stalls and leader changes.
 
 * Between any two log entries, cluster time advances no more than true time, apart from clock drift. Otherwise leases end early.
 * Between two entries of one term, it advances as the leader's clock does, up to `ELAPSED_MS_MAX`. Rounding does not accumulate.
 
-The checker takes the time of an append for the time of its stamp, so a run must not pause a node at that crash point.
+The checker assumes that the leader appends an entry at the instant at which it timestamps it. So no fault may pause a node between
+these two steps.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ ROUNDING_MS_MAX: Final = 2
 
 
 class ClusterTimeChecker:
-    """Reports cluster time that runs ahead of true time, or that departs from the leader's clock."""
+    """Reports when the replicated clock that expires leases runs ahead of true time, or departs from the leader's clock."""
 
     def __init__(self, cluster: Nodes) -> None:
         self._cluster = cluster

@@ -1,10 +1,10 @@
 """Checks the rules of elections and leadership transfers in the messages that nodes send.
 
-* A candidate is a voter, and has the pre-votes of a quorum or was asked to stand by the leader of the previous term.
-* A node votes only for a log that is at least as new as its own.
-* A leader asks a node to stand only if that node is a voter and has its whole log.
+* A candidate is a voter, and has the pre-votes of a quorum or has received `TimeoutNow` from the leader of the previous term.
+* A node votes only for a candidate whose log is at least as up to date as its own.
+* A leader sends `TimeoutNow` only to a voter that has the leader's whole log.
 
-A broken rule rarely loses an entry or deposes a leader, so these rules find a mistake long before its consequence does.
+Breaking one of these rules only rarely loses an entry or deposes a leader, so checking them directly finds a bug much sooner.
 """
 
 from __future__ import annotations
@@ -86,5 +86,5 @@ class ElectionChecker:
 
 
 def _is_undecided(kernel: Kernel, term: int) -> bool:
-    """Return whether a node is in `term` and knows no leader, so that its log is as it was when it queued a message."""
+    """Return whether a node is in `term` and knows no leader, so that its log cannot have changed since it voted in that term."""
     return kernel.term == term and kernel.leader is None

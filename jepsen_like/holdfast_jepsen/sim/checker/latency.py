@@ -27,7 +27,7 @@ IDLE_REQUESTS_MAX: Final = 4
 class LatencyChecker:
     """Reports slow responses of a healthy, idle cluster.
 
-    `majority(period)` returns the nodes that have been healthy and connected for `period` nanoseconds at pace 1.
+    `majority(period)` returns the nodes that have been healthy and connected for `period` nanoseconds, before time scaling.
     """
 
     def __init__(self, cluster: Nodes, majority: Callable[[int], list[Server]]) -> None:

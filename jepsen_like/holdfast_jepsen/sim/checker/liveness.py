@@ -30,7 +30,10 @@ STABLE_PERIOD: Final = 2 * SECOND
 
 
 class LivenessChecker:
-    """Reports a healthy majority that elects no leader, stops committing, or deposes its leader. Periods are given at pace 1."""
+    """Reports a healthy majority that elects no leader, stops committing, or deposes its leader.
+
+    All periods are multiplied by the run's time scale (`sim.pace`).
+    """
 
     def __init__(self, cluster: Nodes) -> None:
         self._cluster = cluster
@@ -45,9 +48,9 @@ class LivenessChecker:
         self._cluster.world.after(POLL_INTERVAL * self._pace, self._poll)
 
     def find_healthy_majority(self, period: int) -> list[Server]:
-        """Return the largest set of nodes that have been healthy and fully connected for `period` nanoseconds at pace 1.
+        """Return the largest set of nodes that have been healthy and fully connected for `period`.
 
-        The list is empty if no such set is a majority.
+        The list is empty if no such set is a majority. `period` is in nanoseconds, before time scaling (`sim.pace`).
         """
         world, network = self._cluster.world, self._cluster.network
         since = world.now - period * self._pace

@@ -1,13 +1,14 @@
-"""Checks what a node does with its callers' requests across changes of leader and connection, within tight limits.
+"""Checks that nodes answer requests promptly and clean up after departed callers, across leader changes and reconnects.
 
-A node is *served* while it is caught up with one leader that commits, and both belong to a healthy majority.
+A node is *served* while it is caught up with one leader that commits, and both belong to a healthy majority. A *waiter* is an
+acquire that is queued for a held lock.
 
-* A served node responds within `RESPONSE_TIMEOUT`, which is less than the delay of its fallback resend, and with a real outcome.
+* A served node responds with a definite outcome within `RESPONSE_TIMEOUT`, which is too soon for its resend timer to have helped.
 * An operation that was refused for lack of a leader never takes effect.
-* The waiter of a caller that has gone is withdrawn, also if its node has died or restarted.
-* A waiter with a request id is never withdrawn while its caller waits. If its node was cut off, it stays for the grace period.
+* The waiter of a caller that has gone is removed from the queue, even if its node has died or restarted.
+* A waiter with a request id is never removed while its caller waits. If its node was cut off, it stays for `GRACE_PERIOD`.
 
-`sim.workload.callers` makes the calls. Durations are nanoseconds at pace 1.
+`sim.workload.callers` sends the requests. Durations are in nanoseconds, and are multiplied by the run's time scale (`sim.pace`).
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ CALL_LIFETIME: Final = 12 * SECOND
 
 @dataclass(eq=False, slots=True)
 class Call:
-    """One operation that a caller submitted to one process of a node. Times are true time."""
+    """One operation that a caller submitted to a running node process. Times are on the simulator's global clock."""
 
     server: Server
     process: int
@@ -57,12 +58,12 @@ class Call:
 
     @property
     def is_process_alive(self) -> bool:
-        """Whether the process that received the call still runs."""
+        """Return whether the node that received this call has neither stopped nor restarted since."""
         return self.server.actor is not None and self.server.start_count == self.process
 
 
 class NodeRequestChecker:
-    """Reports late or wrong responses of served nodes, and waiters that are withdrawn too early or too late."""
+    """Reports late or wrong responses from nodes that have a healthy leader, and queued acquires removed too early or too late."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -75,7 +76,7 @@ class NodeRequestChecker:
         self._committed = 0
 
     def start(self) -> None:
-        """Schedule the next poll. Each poll schedules another."""
+        """Start checking the tracked requests periodically, by scheduling the next check."""
         self._world.after(POLL_INTERVAL * self._world.pace, self._poll)
 
     def record_call(self, server: Server, operation: Operation) -> Call:
@@ -202,7 +203,7 @@ class NodeRequestChecker:
 
 
 def _is_open(call: Call) -> bool:
-    """Return whether a rule may still apply to a call."""
+    """Return whether a call must still be tracked: it awaits a response, or is an acquire that may be queued or was refused."""
     operation = call.operation
     has_session = isinstance(operation, Acquire) and bool(operation.wait_ms or call.was_refused)
     return has_session or (call.ended_at is None and call.is_process_alive)

@@ -193,8 +193,8 @@ class RaftInvariants:
     def on_disk_lost(self, name: str) -> None:
         """Record that a node has lost its disk, and with it the term and the entries that it had acknowledged.
 
-        Its old votes still bind it up to the term of its readmission. In later terms no candidate can win with a lost vote
-        (docs/internals/engine.md has the proof).
+        The votes that it cast before are still checked against new ones, up to the term in which an operator readmits it.
+        In later terms no candidate can win with a forgotten vote (docs/internals/engine.md has the proof).
         """
         self._nodes[name] = _NodeRecord(lost=self._nodes[name].durable)
         self.admitted_in.pop(name, None)
@@ -215,7 +215,7 @@ class RaftInvariants:
     def on_append(
         self, node: str, index: int, term: int, command: bytes, previous: int | None
     ) -> None:
-        """Check log matching for an appended entry: an index and term identify one command and one `previous` term."""
+        """Check Raft's log matching: all entries with this index and term have the same command and the same preceding term."""
         if previous is None:
             return  # the first entry of a log, or the placeholder for a snapshot
         if (index, term) not in self.commands and command[:1] == ENTRY_APPLICATION:
@@ -459,10 +459,10 @@ class RaftInvariants:
     def _check_durable_majority(
         self, index: int, term: int, voters: frozenset[str] = frozenset()
     ) -> None:
-        """Check that a committed entry is durable on a majority of the voters, counting lost disks until their readmission.
+        """Check that a committed entry is durable on a majority of the voters. A lost disk counts until its node is readmitted.
 
-        Time 0: a node acknowledges the entry. Time 1: its disk is lost. Time 2: the leader receives the acknowledgement.
-        Counting it is safe, because that node does not vote until it is readmitted, and from then on the old disk no longer counts.
+        A node may acknowledge the entry and lose its disk before the leader receives the acknowledgement. Counting that copy is
+        safe, because the node does not vote until it is readmitted, and from then on the old disk no longer counts.
         """
         count, voters = 0, voters or self.configurations.voters
         for name in sorted(voters):
@@ -498,13 +498,16 @@ class RaftInvariants:
             self.waited_since[outcome.token] = since
 
     def on_grant(self, grant: Granted) -> None:
-        """Check a grant when a node first applies it: its token must be new and higher, and its previous holds must be correct."""
+        """Check a lock grant when a node first applies it.
+
+        Its fencing token must be higher than all earlier ones, and its report of the keys' previous holders must be correct.
+        """
         if (wrong := self.previous_holds.check_grant(grant)) is not None:
             self.report_violation(wrong)
         self._record_token(grant.token, grant.session, grant.keys)
 
     def on_redis_grant(self, event: EventRecord) -> None:
-        """Record a lock granted through the Redis port, using the lock's value as its session, and check its token."""
+        """Record a lock granted over the Redis protocol, and check its fencing token. The key's value serves as its session."""
         self.previous_holds.record_redis_grant(event.keys[0], event.token)
         self._record_token(event.token, f"{SESSION_PREFIX}{event.context}", event.keys)
 

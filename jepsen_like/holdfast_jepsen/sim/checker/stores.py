@@ -1,11 +1,11 @@
-"""Checks the nodes' stores against the reference model, and against a restore of their backups.
+"""Checks each node's store, its on-disk database of key records and past events, against the reference model and its backups.
 
-* A history search finds exactly the model's events from the horizon on, and an export from there verifies.
-* The horizon passes no event within the retention, unless the size budget is used up, which the archive then says.
+* A search of the event history finds exactly the model's events from the oldest retained one on. An export of them verifies.
+* No event is deleted within the retention period, unless the size budget is used up and the event archive reports that.
 * A snapshot fails only after a disk error. Old snapshots, stores and temporary files are removed.
-* A restore keeps the records and the history.
+* A restore from a backup keeps the records and the event history.
 
-`sim.node.observed_host` checks the records after each switch to a new generation.
+`sim.node.observed_host` checks the records whenever a node switches to a newly written store.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ SNAPSHOTS_MAX: Final = 4
 
 
 class StoreChecker:
-    """Periodically checks the store of a random node. The cluster must be checked against the reference model."""
+    """Periodically checks a random node's on-disk database of records and events. Requires the reference model checker."""
 
     def __init__(self, cluster: Nodes, rng: Rng) -> None:
         model_checker = cluster.invariants.model_checker
@@ -84,7 +84,10 @@ class StoreChecker:
 
 
 def check_files(names: Sequence[str]) -> Iterator[str]:
-    """Yield a message if a data directory has a second complete snapshot or store, or too many temporary ones."""
+    """Yield a message if the file names of a data directory show leftover snapshots or record databases.
+
+    At most one complete copy of each is allowed, and `SNAPSHOTS_MAX` including the temporary ones.
+    """
     for prefix in (snapshots.PREFIX, snapshots.ATTACHMENTS_PREFIX):
         found = [name for name in names if name.startswith(prefix)]
         if len(found) > SNAPSHOTS_MAX or sum("." not in name for name in found) > 1:
@@ -108,7 +111,7 @@ def check_retention(
 
 
 def _draw_query(rng: Rng, kept: Sequence[EventRecord]) -> EventQuery:
-    """Draw a query whose bounds are often exactly those of an event that it must find."""
+    """Draw a random search of the event history, whose revision and time bounds often fall exactly on one of the `kept` events."""
     event = rng.choice(kept)
     first, last = (
         rng.choice((event.revision, limit, rng.choice(kept).revision))

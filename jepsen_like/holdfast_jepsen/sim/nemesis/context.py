@@ -37,7 +37,7 @@ class FaultContext:
         self._override_count = 0
 
     def count(self, kind: str) -> None:
-        """Count one fault of this kind as fired, unless the fault phase is over."""
+        """Record that one fault of this kind has had an effect, unless the fault phase is over."""
         if not self.is_over:
             self.fired[kind] += 1
 

@@ -1,9 +1,9 @@
-"""Fault scripts around one leader: late acknowledgements, lost followers, transfers and slow disks.
+"""Scripted fault sequences that target the leader: late acknowledgements, lost followers, leadership transfers and slow disks.
 
-Each script starts from a healthy cluster, and no other fault affects nodes or links meanwhile. So unlike the online checkers, a
-script can require one specific reaction within a tight limit, as docs/internals/engine.md describes it. Afterwards,
-the processes that the script has slowed down are restarted, so that the next script finds the configured timeouts. Durations
-are nanoseconds at pace 1.
+Each sequence (a script) starts from a healthy cluster, and no other fault affects nodes or links meanwhile. So unlike the online
+checkers, a script can require one specific reaction within a tight limit, as docs/internals/engine.md describes it. Nodes lengthen
+their timeouts when they are slowed down, so they are restarted after the script, and the next one finds the configured timeouts.
+Durations are in nanoseconds, and are multiplied by the run's time scale (`sim.pace`).
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ HOLD_DOWN: Final = 10 * SECOND
 
 
 class LeadershipScripts:
-    """The scripts that disturb one leader, and check how the cluster reacts."""
+    """Fixed sequences of faults that each disturb the leader, and then check how the cluster reacts."""
 
     def __init__(self, context: FaultContext, runner: ScriptRunner) -> None:
         self._context = context
@@ -63,7 +63,7 @@ class LeadershipScripts:
 
     @property
     def actions(self) -> dict[str, Callable[[Fault, Rng], bool | None]]:
-        """Return the function that submits each script, by kind of fault."""
+        """Return a mapping from each kind of leadership fault to the function that queues its sequence of faults."""
         scripts: dict[str, LeaderScript] = {
             "late-acks": self._deliver_acks_late,
             "late-acks-after-election": self._deliver_acks_after_election,
@@ -105,7 +105,7 @@ class LeadershipScripts:
     # Late acknowledgements.
 
     def _deliver_acks_late(self, leader: Server, followers: list[Server], rng: Rng) -> Script:
-        """Delay the followers' messages until just after the leader has stepped down, which must then resume its term."""
+        """Delay the followers' messages until just after the leader has stepped down, and check that it resumes its term."""
         term = _kernel(leader).term
         yield from self._silence_followers(leader, followers)
         yield rng.below(150 * MILLISECOND)
@@ -122,7 +122,10 @@ class LeadershipScripts:
     def _deliver_acks_after_election(
         self, leader: Server, followers: list[Server], rng: Rng
     ) -> Script:
-        """Let a deposed leader resume its old term, and learn of the new term only from the responses of another follower."""
+        """Deliver delayed acknowledgements to a leader that has already been replaced, so that it resumes its old term.
+
+        Then check that it adopts the new term from a follower's responses alone, without hearing from the new leader.
+        """
         new = yield from self._replace_silenced_leader(leader, followers)
         others = [each for each in followers if each is not new]
         for other in others:
@@ -173,7 +176,7 @@ class LeadershipScripts:
     # Followers and transfers.
 
     def _lose_followers(self, leader: Server, followers: list[Server], rng: Rng) -> Script:
-        """Take one follower at a time away from a leader, which must keep its term."""
+        """Cut off, disconnect or kill one follower at a time, and check that the leader stays leader in the same term."""
         term, (isolated, other, *_) = _kernel(leader).term, followers
         self._block([(leader, isolated)])
         yield from self._expect_barriers([isolated], CUT_OFF_WITHIN, succeed=False)
@@ -206,7 +209,10 @@ class LeadershipScripts:
         yield Step(lambda: self._find_successor(leader), PROMPTLY, failure)
 
     def _transfer_and_return(self, leader: Server, followers: list[Server], _: Rng) -> Script:
-        """Transfer leadership away and back, unseen by a follower that forwards one request in each of the three terms."""
+        """Transfer leadership away and back while one follower hears nothing, and check that its requests are still answered.
+
+        That follower forwards one request during each of the three terms.
+        """
         unaware, *others = followers
         self._block((each, unaware) for each in (leader, *others))
         calls = submit_barriers([unaware])
@@ -222,7 +228,7 @@ class LeadershipScripts:
         yield Step(lambda: all(each.done() for each in calls), 2 * PROMPTLY, failure)
 
     def _return_leadership(self, new: Server, old: Server) -> Script:
-        """Make `old` the follower with the longest log, so that a transfer chooses it."""
+        """Transfer leadership from `new` back to `old`, after blocking other followers so that `old` is chosen as the target."""
         yield Step(lambda: _kernel(new).has_own_term_commit, PROMPTLY)
         others = [each for each in self._cluster.servers if each not in (new, old)]
         self._block((each, new) for each in others[: (len(others) + 1) // 2])
@@ -232,7 +238,10 @@ class LeadershipScripts:
         yield Step(lambda: _kernel(old).has_own_term_commit, PROMPTLY)
 
     def _reelect_leader(self, leader: Server, followers: list[Server], rng: Rng) -> Script:
-        """Let a leader step down with a queue of accepted operations, and elect the same process again."""
+        """Make the leader step down while operations are queued, and elect it again without a restart.
+
+        Then check that it has not executed a queued acquire that it had already given up.
+        """
         term, servers = _kernel(leader).term, self._cluster.servers
         self._block((one, other) for one in servers for other in followers if one is not other)
         yield from fill_log(self._cluster.servers)
@@ -256,7 +265,7 @@ class LeadershipScripts:
             self._report(f"{leader.name} resent an acquire whose caller may have repeated it")
 
     def _disconnect_follower(self, leader: Server, followers: list[Server], _: Rng) -> Script:
-        """Disconnect a follower that has the whole log. The others must refuse its early election."""
+        """Reset the leader's connection to an up-to-date follower, and check that this follower cannot depose the leader."""
         term = _kernel(leader).term
         self._block((each, leader) for each in followers)
         yield from fill_log(self._cluster.servers)
@@ -298,7 +307,10 @@ class LeadershipScripts:
         leader.lose_power(rng)
 
     def _slow_down_leader_twice(self, leader: Server, _: list[Server], rng: Rng) -> Script:
-        """Return the leadership to a slow node that has just transferred it, and that must now keep it."""
+        """Slow down the leader's disk until it transfers leadership, then make it leader again and slow its disk down once more.
+
+        Check that it starts no second transfer within `HOLD_DOWN`.
+        """
         began = self._world.now
         new = yield from self._await_transfer(leader, [], rng)
         leader.delay_syncs(0)
@@ -329,7 +341,7 @@ class LeadershipScripts:
         return new
 
     def _slow_down_all(self, leader: Server, followers: list[Server], rng: Rng) -> Script:
-        """Slow down all disks equally, so that a transfer would gain nothing."""
+        """Slow down all disks equally, and check that the leader starts no leadership transfer, which would gain nothing."""
         self._delay_syncs([leader, *followers], rng.choice(SLOW_SYNCS_MS))
         yield 2_500 * MILLISECOND
         if _kernel(leader).stats.slow_disk_transfers:
@@ -338,7 +350,7 @@ class LeadershipScripts:
             server.lose_power(rng)
 
     def _slow_down_briefly(self, leader: Server, _: list[Server], rng: Rng) -> Script:
-        """Slow down the leader's disk for less time than it takes to count as slow."""
+        """Slow down the leader's disk briefly, and check that it starts no leadership transfer and that its timeouts recover."""
         self._delay_syncs([leader], rng.choice(SLOW_SYNCS_MS[:2]))
         yield 700 * MILLISECOND
         leader.delay_syncs(0)
@@ -349,7 +361,10 @@ class LeadershipScripts:
         yield Step(lambda: not _kernel(leader).timing.backoff_ms, 3 * SECOND, failure)
 
     def _hang_leader(self, leader: Server, followers: list[Server], rng: Rng) -> Script:
-        """Block the leader in one sync for longer than one entry may advance cluster time, while nobody can replace it."""
+        """Hang the leader's disk while the followers are cut off from each other, so that they cannot elect another leader.
+
+        The hang is longer than the most by which one log entry may advance the replicated clock.
+        """
         self._block((one, other) for one in followers for other in followers if one is not other)
         duration = rng.between(550, 1_200) * MILLISECOND
         self._slowed.add(leader.name)
@@ -364,7 +379,7 @@ class LeadershipScripts:
     # The cluster.
 
     def _find_calm_leader(self) -> Server | None:
-        """Return the leader of a healthy cluster in which every process has the configured timeouts."""
+        """Return the leader if the cluster is healthy and no node has lengthened its timeouts, and None otherwise."""
         leader = self._find_calm_leader_with_any_timeouts()
         has_backoff = leader and any(_kernel(s).timing.backoff_ms for s in self._cluster.servers)
         return None if has_backoff else leader

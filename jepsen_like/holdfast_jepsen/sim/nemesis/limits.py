@@ -1,6 +1,7 @@
-"""Limit changes as faults: an operator temporarily lowers some limits and quotas through a random node.
+"""Limit changes as faults: an operator temporarily lowers some of the lock table's limits and quotas through a random node.
 
-A change counts as fired when it is acknowledged. Changes are drawn from their own random stream, so they shift no other fault.
+A change counts as an effective fault once it is acknowledged. Changes have their own random number generator, so enabling them does
+not alter the other faults of a seed.
 """
 
 from __future__ import annotations
@@ -69,7 +70,10 @@ class LimitChanges:
         return None
 
     def _raise_when_due(self, rng: Rng) -> None:
-        """Raise the limits when the fault ends. Keep polling after the heal, as an unacknowledged change may still commit."""
+        """Periodically ask the leader to raise the limits again, once the fault that lowered them has ended.
+
+        This continues after the fault phase, because an unacknowledged request to lower them may still commit.
+        """
         world, leader = self._context.cluster.world, self._context.cluster.leader
         world.after(RETRY_MS * MILLISECOND * world.pace, self._raise_when_due, rng)
         if leader is not None and (self._context.is_over or world.now >= self._lowered_until):

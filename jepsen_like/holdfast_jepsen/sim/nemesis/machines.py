@@ -50,7 +50,10 @@ class MachineFaults:
 
     @property
     def actions(self) -> dict[str, Callable[[Fault, Rng], bool | None]]:
-        """Return the injector of each kind of machine fault. Each returns whether it fired, or None if that is counted later."""
+        """Return a mapping from each kind of machine fault to the function that injects it.
+
+        Each function returns whether the fault had an effect, or None if that is only known and counted later.
+        """
         return {
             "kill-at-point": self._kill_at_point,
             "pause-at-point": self._pause_at_point,
@@ -88,7 +91,7 @@ class MachineFaults:
         return self._at_point(fault, rng, die)
 
     def _pause_at_point(self, fault: Fault, rng: Rng) -> bool | None:
-        """Pause a node at a crash point, either briefly or for longer than an election and most leases."""
+        """Pause a node at an instrumented point in its code, briefly or for longer than an election and most leases."""
 
         def stand_still(server: Server) -> None:
             longer = SUSPENSION_NS_MIN * self._world.pace if rng.chance(LONG_PAUSE_SHARE) else 0
@@ -97,7 +100,7 @@ class MachineFaults:
         return self._at_point(fault, rng, stand_still)
 
     def _at_point(self, fault: Fault, rng: Rng, happen: Callable[[Server], None]) -> bool | None:
-        """Set a trap that calls `happen` when a random node reaches a random crash point, and count the fault at that time."""
+        """Call `happen` when a random node reaches one of the `CRASH_POINTS` in its code, and count the fault only then."""
         server = self._context.any_server(rng)
         if server.actor is None or server.has_step_fault or server.trap is not None:
             return False
@@ -174,7 +177,7 @@ class MachineFaults:
         server.start()
 
     def _crash_in_store(self, fault: Fault, rng: Rng) -> bool | None:
-        """Crash a node, usually by a power cut, a few disk operations after it begins or commits its next store."""
+        """Crash a node, usually by a power cut, shortly after it starts or finishes writing a new on-disk record database."""
         server = self._context.any_server(rng)
         if any(each.actor is None or each.has_step_fault for each in self._cluster.servers):
             return False
@@ -190,7 +193,10 @@ class MachineFaults:
         return None
 
     def _stall_store(self, fault: Fault, rng: Rng) -> bool:
-        """Stall a follower's next snapshot, and cut the follower off until it needs the leader's, which then overtakes its own."""
+        """Make a follower receive a snapshot from the leader while it is still writing an older snapshot of its own.
+
+        The follower's own snapshot is stalled, and the follower is partitioned away while its peers compact their logs.
+        """
         del fault
         cluster, second = self._cluster, SECOND * self._world.pace
         server = rng.choice([each for each in cluster.servers if each is not cluster.leader])
@@ -216,7 +222,7 @@ class MachineFaults:
         return server.actor is not None
 
     def _fail_store_read(self, fault: Fault, rng: Rng) -> bool | None:
-        """Fail one read of a node's store. The node must stop, and is then restarted."""
+        """Fail one read of a node's on-disk record database, check that the node stops, and restart it later."""
         server = self._context.any_server(rng)
 
         def expect_stop() -> None:
@@ -261,7 +267,7 @@ class MachineFaults:
         return server
 
     def _wipe(self, fault: Fault, rng: Rng) -> bool:
-        """Kill a node and restart it with an empty disk, which the operator then admits."""
+        """Kill a node and restart it with an empty disk. The simulated operator then readmits the node to the cluster."""
         server = self._choose_node_to_damage(rng)
         if server is None:
             return False

@@ -1,7 +1,7 @@
 """Membership changes as faults: an operator adds or removes a node while other faults are active.
 
-A change counts as fired when it is seen to be committed, and not if it is refused or still pending at the heal. Changes are drawn
-from their own random stream, so they shift no other fault.
+A change counts as an effective fault once it is seen to be committed, and not if it is refused or still pending when the fault
+phase ends. Changes have their own random number generator, so enabling them does not alter the other faults of a seed.
 """
 
 from __future__ import annotations

@@ -108,13 +108,13 @@ class Nemesis(FaultContext):
             self.fired[fault.kind] += 1
 
     def _wait_for_a_hit(self, fault: Fault, duration: int) -> None:
-        """Count `fault` as fired if it hits a message within `duration` nanoseconds."""
+        """Count the network fault `fault` as effective only if it affects a message within the next `duration` nanoseconds."""
         waiting = self._waiting.setdefault(fault.kind, set())
         waiting.add(fault)
         self.after(duration, waiting.discard, fault)
 
     def _hit(self, kind: str) -> None:
-        """Count all waiting faults of this kind as fired, because a message was hit."""
+        """Record that a fault of this kind has affected a message, and count all pending faults of the kind as effective."""
         if waiting := self._waiting.get(kind):
             self.fired[kind] += len(waiting)
             waiting.clear()
@@ -130,7 +130,7 @@ class Nemesis(FaultContext):
         return rng.sample(servers, (len(servers) - 1) // 2)
 
     def _majority(self, rng: Rng) -> list[Server]:
-        """Choose a random majority of the smallest possible size, or no nodes if the last outage was too recent."""
+        """Choose a random smallest majority of the nodes, or none if it is too soon to take a majority down again."""
         servers = self.cluster.servers
         return [] if self._is_too_soon(rng) else rng.sample(servers, len(servers) // 2 + 1)
 
@@ -138,9 +138,10 @@ class Nemesis(FaultContext):
         return [] if self._is_too_soon(rng) else list(self.cluster.servers)
 
     def _is_too_soon(self, rng: Rng) -> bool:
-        """Return whether to skip a majority outage, which is likely if no operation has completed since the previous one.
+        """Return whether to skip a fault that takes down a majority.
 
-        Without this, a schedule with many such faults would keep the cluster down for the whole run.
+        It is usually skipped if no client operation has completed since the previous such fault. Otherwise a schedule with many of
+        them would keep the cluster down for the whole run.
         """
         done = self.cluster.completed_operations
         if done == self._done_at_outage and not rng.chance(REPEATED_OUTAGE_CHANCE):
@@ -299,7 +300,10 @@ class Nemesis(FaultContext):
     def _disturb_messages(
         self, what: str, parts: tuple[float, float], fault: Fault, rng: Rng
     ) -> bool | None:
-        """Duplicate, drop or corrupt a share of the messages, chosen from `parts`. The fault counts as fired at its first hit."""
+        """Duplicate, drop or corrupt (as `what` says) a fraction of the peer messages. The fraction is one of `parts`, at random.
+
+        The fault is counted when it first affects a message.
+        """
         self._wait_for_a_hit(fault, fault.duration)
         self._put_traffic(what, rng.choice(parts), fault.duration)
         return None

@@ -1,6 +1,6 @@
 """Outages: long faults of the kind that operators report, under which `sim/checker/availability.py` checks availability.
 
-A run with one of these faults is an outage run. It has the shipped periods, sizes, engine, HTTP server and client.
+A run with such a fault uses the product's default timeouts and size limits, and its real Raft engine, HTTP server and client.
 """
 
 from __future__ import annotations
@@ -34,7 +34,10 @@ class Outages:
 
     @property
     def actions(self) -> dict[str, Callable[[Fault, Rng], bool | None]]:
-        """Return the injector of each kind of outage. Each returns whether it fired, or None if that is counted later."""
+        """Return a mapping from each kind of outage to the function that injects it.
+
+        Each function returns whether the outage had an effect, or None if that is only known and counted later.
+        """
         return {
             "slow-leader-disk": lambda f, r: self._slow(self._leader(), ONE_SLOW_DISK_MS, f, r),
             "slow-follower-disk": lambda f, r: self._slow(
@@ -93,7 +96,10 @@ class Outages:
         return bool(leaders)
 
     def _count_proxy(self, fault: Fault, _: Rng) -> bool:
-        """Return whether the proxy has forwarded a response. It is present for the whole run, so there is nothing to inject."""
+        """Return whether the "clients are behind a proxy" fault has had an effect: the proxy has forwarded at least one response.
+
+        The proxy is present for the whole run, so there is nothing to inject.
+        """
         del fault
         return self._cluster.proxy is not None and self._cluster.proxy.responses > 0
 

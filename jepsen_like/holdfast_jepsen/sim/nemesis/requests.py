@@ -1,7 +1,7 @@
-"""Faults that are aimed at single client requests on simulated TCP, so that most requests of a run are hedged or retried.
+"""Faults that target single client requests on simulated TCP, so that most requests of a run are hedged or retried.
 
-A fault begins when a node admits a request, which then takes effect although its response is late or lost. The hedges of that
-request may all be refused, as they are by nodes that are overloaded or enforce a rate limit.
+A fault begins when a node accepts a request, which then takes effect although its response is late or lost. The copies that the
+client then sends to other nodes (hedges) may all be refused, as they are by nodes that are overloaded or enforce a rate limit.
 """
 
 from __future__ import annotations
@@ -94,7 +94,7 @@ class RequestNemesis:
         return Refused(code.value, "refused by the nemesis")
 
     def _inject(self, client: str, node: str, operation: Operation) -> Code | None:
-        """Draw and start the fault of one attempt, and return the code with which the node refuses it, if any."""
+        """Maybe inject a random fault for a request that has reached `node`. Return an error code if the node must refuse it."""
         rng, world = self._rng, self._cluster.world
         request = None
         if isinstance(operation, Acquire) and operation.request_id is not None:

@@ -30,7 +30,10 @@ REPLACEMENT_INTERVAL: Final = 4
 
 
 class Rollbacks:
-    """Injects rollbacks. `is_disk_spared()` says whether no other fault has destroyed a disk."""
+    """Injects faults in which a node restarts on an older copy of its own disk.
+
+    `is_disk_spared()` must return True as long as no other fault has wiped or corrupted a disk.
+    """
 
     def __init__(self, context: FaultContext, is_disk_spared: Callable[[], bool]) -> None:
         self._context = context
@@ -50,7 +53,7 @@ class Rollbacks:
         """Whether a disk was copied, after which no other fault may destroy one."""
 
     def inject(self, fault: Fault, rng: Rng) -> bool | None:
-        """Copy a random node's disk, and roll the node back later. The fault counts as fired then."""
+        """Copy a random node's disk now, and later restart the node on that outdated copy. The fault is counted at that restart."""
         servers = self._cluster.servers
         if self._is_busy or len(servers) < 3 or not self._is_disk_spared():
             return False

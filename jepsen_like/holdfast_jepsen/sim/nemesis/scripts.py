@@ -1,7 +1,8 @@
 """Runs fault scripts: generators that inject a fault, wait for the cluster's reaction, and continue.
 
-Scripts run one at a time, in the order of the schedule. A script gives up if the cluster does not take its next step, which is a
-violation only if the script marks that step as required. Durations are nanoseconds at pace 1.
+Scripts run one at a time, in the order of the schedule. A script is abandoned if a condition that it waits for times out. That is a
+violation only if the script gave a failure message for the condition. Durations are in nanoseconds, and are multiplied by the
+simulation's time scale (`sim.pace`).
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ STEP_TIMEOUT: Final = 4 * SECOND
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """A condition that a script waits for. If `failure` is set, a timeout is reported as a violation with that text."""
+    """A condition that a scripted fault sequence waits for. If `failure` is set, a timeout is a violation with that message."""
 
     condition: Callable[[], Any]
     timeout: int = STEP_TIMEOUT
@@ -39,7 +40,7 @@ Script = Generator[Step | Callable[[], Any] | int, Any, None]
 
 
 class ScriptRunner:
-    """Runs the scripts of one run in turn. Each script undoes its faults in a `finally` block."""
+    """Executes fault scripts one at a time. A script is a generator that injects faults, and undoes them in a `finally` block."""
 
     def __init__(self, context: FaultContext) -> None:
         self._context = context
@@ -48,7 +49,7 @@ class ScriptRunner:
         """The running script, followed by those that are due."""
 
     def submit(self, script: Script) -> None:
-        """Run `script` as soon as the earlier scripts have ended."""
+        """Queue the fault-injecting generator `script`, which starts as soon as all earlier ones have ended."""
         self._scripts.append(script)
         if len(self._scripts) == 1:
             self._context.cluster.network.votes_late_by = 0  # late votes stretch each election
@@ -84,18 +85,21 @@ class ScriptRunner:
             self._resume(None)
 
     def stop(self) -> None:
-        """End the running script, and drop the others."""
+        """Abort the running fault sequence, which undoes its faults, and discard the queued ones."""
         while self._scripts:
             self._scripts.popleft().close()
 
 
 def submit_barriers(servers: list[Server]) -> list[asyncio.Task[Any]]:
-    """Submit a read barrier at each of these nodes that is running, and return the calls."""
+    """Submit a read barrier at each running node of `servers`, and return the tasks that await the responses."""
     return [s.actor.create_task(s.node.barrier()) for s in servers if s.actor and s.node]
 
 
 def fill_log(servers: list[Server]) -> Script:
-    """Submit requests at these nodes until a leader that cannot commit stops appending, and queues them."""
+    """Submit enough requests at `servers` that a leader which cannot commit reaches its limit of uncommitted entries.
+
+    The leader then queues further requests instead of appending them.
+    """
     for _ in range(ENTRIES_IN_FLIGHT_MAX + 1):
         submit_barriers(servers)
         yield 20 * MILLISECOND

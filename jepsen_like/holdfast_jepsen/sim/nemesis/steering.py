@@ -36,7 +36,10 @@ RESTART_SHARE: Final = 0.3
 
 
 class Steering:
-    """Runs scripted fault sequences that steer Raft into rare states. It needs a network of messages, not of byte streams."""
+    """Runs scripted fault sequences that steer Raft into rare states.
+
+    They rewrite Raft messages in transit, so the simulated network must carry message objects rather than byte streams.
+    """
 
     def __init__(self, context: FaultContext, runner: ScriptRunner) -> None:
         self._runner = runner
@@ -48,7 +51,7 @@ class Steering:
 
     @property
     def actions(self) -> dict[str, Callable[[Fault, Rng], bool | None]]:
-        """Return the function that starts each script, by kind of fault."""
+        """Return a mapping from each kind of scripted Raft fault to the function that queues its sequence of faults."""
         return {
             "divergent-logs": lambda _, rng: self._submit(self._divergent_logs(rng)),
             "figure-8": lambda _, rng: self._submit(self._figure_8(rng)),
@@ -59,7 +62,10 @@ class Steering:
     # Scripts.
 
     def _divergent_logs(self, rng: Rng) -> Script:
-        """Hold an election between a long log of an old term and a short one of a newer term, which must win."""
+        """Force an election between a node with a long log from an old term and nodes with shorter but newer logs.
+
+        A node with a newer log must win.
+        """
         old = yield from self._strand_entry()
         yield from fill_log([old])
         self._isolate(old, rng)
@@ -76,7 +82,11 @@ class Steering:
             self._context.count("divergent-logs")
 
     def _figure_8(self, rng: Rng) -> Script:
-        """Let two leaders write different entries at one index, copy the older to a quorum, and elect the newer."""
+        """Reproduce Figure 8 of the Raft paper, in which an entry is overwritten although a quorum has stored it.
+
+        Two leaders write different entries at one index. The older entry is copied to a quorum, and then the node with the newer
+        entry is elected.
+        """
         yield self._replicated_leader
         first = yield from self._strand_entry()
         self._isolate(first, rng)
@@ -96,7 +106,10 @@ class Steering:
         self._context.count("figure-8")
 
     def _truncated_members(self, rng: Rng) -> Script:
-        """Let a leader change the members in its own log only, depose it, and then make its vote necessary."""
+        """Make a leader append a membership change that no follower receives, and depose it so that the entry is truncated.
+
+        Then force an election that cannot succeed without the vote of that former leader.
+        """
         cluster = self._cluster
         if not isinstance(cluster, ChangingCluster):
             return
@@ -137,7 +150,7 @@ class Steering:
         yield 100 * MILLISECOND
 
     def _strand_entry(self) -> Generator[Callable[[], Any], Any, Server]:
-        """Wait until the leader has an entry that no follower gets, and return the leader."""
+        """Stop the replication of new entries, wait until the leader has appended one, and return the leader."""
         leader: Server = yield self._settled_leader
         last = _last_index(leader)
         self._limit_appends(lambda _: last)
@@ -145,7 +158,7 @@ class Steering:
         return leader
 
     def _check_voters(self, server: Server) -> None:
-        """Report a violation unless a node counts the voters that its log names."""
+        """Report a violation if the set of voters that `server` uses differs from the latest membership in its log."""
         engine, watch = server.engine, self._cluster.invariants
         if engine is not None and engine.kernel is not None:
             counted = engine.kernel.latest_membership.voters
@@ -201,13 +214,13 @@ class Steering:
         self._cut = cut
 
     def _limit_appends(self, last_deliverable: Callable[[Server], int] | None) -> None:
-        """Deliver each leader's entries only up to an index; None lifts the limit."""
+        """Stop delivering each leader's log entries beyond the index `last_deliverable(leader)`. Pass None to deliver all again."""
         self._network.rewrite = None if last_deliverable is None else self._trim_appends
         if last_deliverable is not None:
             self._last_deliverable = last_deliverable
 
     def _trim_appends(self, sender: str, messages: Sequence[Any]) -> list[Any]:
-        """Return the messages as if the sender had split its appends at the limit, and the later ones were late."""
+        """Return `messages` without the log entries beyond the index set by `_limit_appends`, as if those were still in transit."""
         kept = []
         for message in messages:
             if type(message) is not Append:
@@ -262,7 +275,7 @@ def _members_index(server: Server) -> int:
 
 
 def _log(server: Server) -> Any:
-    """Return a node's entries as (command, index, term); none if it is down."""
+    """Return a node's log entries as (command, index, term) tuples, or an empty sequence if the node is down."""
     return () if server.engine is None else server.engine.journal or ()
 
 
@@ -273,7 +286,7 @@ def _term_at(server: Server, index: int) -> int | None:
 
 
 def _first_index_of_term(server: Server) -> int:
-    """Return the index of the first entry that a node's log has, or would have, of its current term."""
+    """Return the index of the first entry of a node's current term, or the next free index if its log has no such entry."""
     index, term = _last_index(server), _term(server)
     while _term_at(server, index) == term:
         index -= 1

@@ -1,6 +1,7 @@
-"""The rare situations that runs must reach, and the scenarios that steer runs into them, with one module for each area.
+"""Coverage goals for the simulator: rare situations that runs must reach, and preset run options (scenarios) that provoke them.
 
-Odd seeds draw everything at random. Even seeds take the scenarios in turn, so any `SEEDS_PER_ROUND` consecutive seeds run each.
+There is one module for each area of the product. Odd seeds make all choices at random. Even seeds cycle through the scenarios, so
+any `SEEDS_PER_ROUND` consecutive seeds cover every scenario.
 """
 
 from __future__ import annotations
@@ -21,6 +22,6 @@ SCENARIOS: Final[dict[str, RunOptions]] = (
 
 
 def choose_scenario(seed: int) -> str:
-    """Return the name of the seed's scenario, or an empty string if it has none."""
+    """Return the name of the preset in `SCENARIOS` that this seed runs, or an empty string if the seed runs fully at random."""
     turn, is_odd = divmod(seed % SEEDS_PER_ROUND, 2)
     return "" if is_odd or turn >= len(SCENARIOS) else list(SCENARIOS)[turn]

@@ -1,4 +1,8 @@
-"""Probes and scenarios for the client library: hedging, the direct stream, the hand-over of grants and `once`."""
+"""Coverage counters for rare situations in the client library, and the simulator presets that provoke them.
+
+They cover hedged requests, requests that the blocking client's threads send without the event loop, grants that are released before
+they reach their caller, and recovery in the `once` API.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +59,10 @@ def _start_request_faults_and_forces(cluster: Cluster, rng: Rng) -> None:
 
 
 def _payment_parameters(drawn: WorkloadParameters, rng: Rng) -> WorkloadParameters:
-    """Return leases that outlast most faults, and a timeout that does not, so that acquires in doubt are cancelled."""
+    """Return payment workload parameters with leases longer than most faults, and a request timeout shorter than they are.
+
+    Acquires then time out with an unknown outcome, and the client must cancel them.
+    """
     return replace(
         drawn,
         clients=6,
@@ -69,7 +76,10 @@ def _payment_parameters(drawn: WorkloadParameters, rng: Rng) -> WorkloadParamete
 
 
 def _lock_parameters(drawn: WorkloadParameters, rng: Rng) -> WorkloadParameters:
-    """Return leases that some faults outlast, and a timeout that outlasts the wait for an attempt whose hedge was refused."""
+    """Return lock workload parameters with leases that expire during some faults, and a long request timeout.
+
+    The timeout exceeds the time for which a client keeps waiting for one node after another has refused a copy of the request.
+    """
     return replace(
         drawn,
         clients=12,

@@ -1,4 +1,7 @@
-"""Probes and scenarios for elections, leadership transfers and replication, and for what a node does across them."""
+"""Coverage counters for rare situations in Raft, and the simulator presets that provoke them.
+
+They cover elections, leadership transfers and replication, and how a node handles its clients' requests meanwhile.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Probes and scenarios for snapshots, store generations and damaged data directories."""
+"""Coverage counters for rare situations in a node's storage, and the simulator presets that provoke them.
+
+They cover snapshots, the switch to a newly written record database, and damaged data directories.
+"""
 
 from __future__ import annotations
 
@@ -77,7 +80,7 @@ def _start_store_workloads(cluster: Cluster, rng: Rng) -> None:
 
 
 def _in_turn(gap_ms: int, *kinds: str) -> Callable[..., list[schedule.Fault]]:
-    """Return a generator of faults that takes `kinds` in turn, about `gap_ms` apart, so that every run has each of them."""
+    """Return a function that builds a fault schedule by cycling through `kinds`, with about `gap_ms` between two faults."""
 
     def draw(rng: Rng, begin: int, end: int, pace: int) -> list[schedule.Fault]:
         gap = gap_ms * MILLISECOND * pace
@@ -142,7 +145,10 @@ SCENARIOS: Final[dict[str, RunOptions]] = {
 
 
 def _has_unstored(records: StoredRecords, store: Any, *, deletion: bool) -> bool:
-    """Return whether a key that `store` has was deleted, or else replaced, after the store's last entry."""
+    """Return whether a record in the on-disk database `store` has changed in memory since the database was written.
+
+    If `deletion` is true only deleted records count, and otherwise only overwritten ones.
+    """
     return isinstance(store, RocksRecordStore) and any(
         write > store.writes
         and (data is None) == deletion

@@ -1,6 +1,7 @@
-"""Probes and scenarios for the lock table: attempts, limits and the Redis port.
+"""Coverage counters for rare situations in the lock table, and the simulator presets that provoke them.
 
-A cluster applies few operations per second of CPU time. So each scenario has a small cluster, and then a simulation of `sim.table`.
+They cover the acquires of the `once` API, resource limits and the Redis-compatible interface. A simulated cluster applies few
+operations per second of CPU time, so each preset runs a small cluster, and then a faster simulation without Raft (`sim.table`).
 """
 
 from __future__ import annotations

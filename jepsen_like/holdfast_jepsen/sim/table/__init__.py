@@ -1,1 +1,1 @@
-"""Simulations of the lock table and the Redis port without Raft, which reach far more cases per second than a cluster."""
+"""Simulations of the lock table and its Redis-compatible interface without Raft, which test far more cases per second."""

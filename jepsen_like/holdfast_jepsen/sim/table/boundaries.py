@@ -1,6 +1,7 @@
-"""Generators that aim a walk at boundaries: a limit that equals its usage, a deadline that is just due, a read that is just stale.
+"""Generators of boundary cases for randomized lock table tests.
 
-Each looks at the reference model, never at the product, so a mistake in the product cannot steer a walk away from itself.
+Examples are a limit that equals the current usage, a deadline that has just been reached, and a read that has just become stale.
+The generators inspect the reference model, never the real lock table, so that a bug in the table cannot hide its own trigger.
 """
 
 from __future__ import annotations
@@ -61,7 +62,7 @@ REDIS_VALUES: Final = (None, None, b"x", b"x", b"y", b"xyz")
 
 
 def draw_elapsed_ms(rng: random.Random, model: ReferenceModel) -> int:
-    """Draw the time that an entry advances."""
+    """Draw the milliseconds by which the next log entry advances the clock, sometimes to or just before the next deadline."""
     deadlines = [
         *(each.deadline for each in model.sessions),
         *(each.wait_until for each in model.waiting()),
@@ -75,7 +76,10 @@ def draw_elapsed_ms(rng: random.Random, model: ReferenceModel) -> int:
 
 
 def draw_limits_at_usage(rng: random.Random, model: ReferenceModel, prefix: str = "") -> SetLimits:
-    """Draw a change that puts a few limits whose names have this prefix, and quotas, next to their usage, and lifts the others."""
+    """Draw an operation that sets up to three limits whose names start with `prefix` at or near the current usage.
+
+    The other limits become too high to reach. The operation often also replaces the quotas with very low ones.
+    """
     usage = views.usage(model)
     names = [*usage, *REQUEST_BOUNDS]
     values = {name: getattr(WIDE, name) for name in names}
@@ -99,7 +103,11 @@ def draw_limits_at_usage(rng: random.Random, model: ReferenceModel, prefix: str 
 
 
 def draw_edge_operation(rng: random.Random, model: ReferenceModel) -> Operation | Aimed:
-    """Draw a retry, an acknowledgement next to a known request id, a change of a lease, or a value of the largest size."""
+    """Draw a lock table operation that exercises an edge case.
+
+    It is a retry, a request whose ids are at or next to an earlier request id, a lease change, a forced release that is restricted
+    to key prefixes, or a value at or just above the size limit.
+    """
     held = [each for each in model.held() if each.redis is None]
     numbered = [
         (each.session, each.name)
@@ -139,7 +147,7 @@ def draw_edge_operation(rng: random.Random, model: ReferenceModel) -> Operation 
 
 
 def draw_redis_reads(rng: random.Random, model: ReferenceModel) -> tuple[RedisRead, ...]:
-    """Draw reads of up to two keys at their current versions, some of them watched."""
+    """Draw the read set of a Redis transaction: up to two keys at their current versions, some of them marked as under WATCH."""
     return tuple(
         RedisRead(key, redis_keys.version_of(model, key), rng.choice((None, model.token)))
         for key in rng.sample(KEYS, rng.randint(0, 2))
@@ -149,7 +157,7 @@ def draw_redis_reads(rng: random.Random, model: ReferenceModel) -> tuple[RedisRe
 def draw_redis_transaction(
     rng: random.Random, model: ReferenceModel, reads: tuple[RedisRead, ...]
 ) -> RedisTransaction:
-    """Draw a transaction with these reads. Most of its writes go to keys that no other kind of lock occupies."""
+    """Draw a Redis transaction that depends on `reads`. Most of its writes go to keys that are free or were set through Redis."""
     ours = redis_keys.measure_sizes(model)
     writable = [key for key in KEYS if key in ours or redis_keys.version_of(model, key) == (0, 0)]
     keys = writable if writable and rng.random() < 0.8 else KEYS
@@ -170,7 +178,7 @@ def draw_redis_transaction(
 
 
 def draw_legacy_redis_lock(rng: random.Random, model: ReferenceModel) -> Acquire:
-    """Draw the acquire by which the Redis port takes keys below format level 6."""
+    """Draw an acquire in the form in which Redis clients' locks are written to the log in format versions below 6."""
     keys = tuple(rng.sample(KEYS, rng.randint(1, 2)))
     ttl_ms = rng.choice((300, 700, model.limits.ttl_ms_max))
     session = f"{redis_keys.SESSION_PREFIX}{rng.getrandbits(48):x}"

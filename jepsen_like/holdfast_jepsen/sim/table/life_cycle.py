@@ -1,6 +1,8 @@
-"""A generator that draws the next step in the life of one key: an attempt, its end, the doubt, a recovery, a result and its expiry.
+"""Generates random operations that take one key through the life cycle of the `once` API.
 
-Nearly every operation fits the state of the key, so a short walk passes through long sequences that random operations rarely form.
+A key is acquired to do some work. If the holder ends uncleanly, the key is blocked until another holder recovers the work or an
+operator resolves it. Finished work leaves a stored result, which later expires. Nearly every generated operation fits the key's
+current state, so a short test covers long sequences that purely random operations rarely form.
 """
 
 from __future__ import annotations
@@ -34,7 +36,7 @@ if TYPE_CHECKING:
 
 
 def draw_next_step(rng: random.Random, model: ReferenceModel, key: str) -> Operation:
-    """Draw an operation for a key that is free, held or closed, or a late retry of an earlier operation on it."""
+    """Draw an operation that fits the state of `key` (free, held, done or blocked), or a late retry of an earlier operation."""
     holds, closure, chance = model.holding(key), model.closure(key), rng.random()
     ended = [each for each in model.endings if key in each.keys][-3:]
     is_done = closure is not None and closure.by == "done"
@@ -85,7 +87,7 @@ def _draw_holder_step(rng: random.Random, hold: ModelRequest, key: str) -> Opera
 
 
 def _draw_retry(rng: random.Random, hold: ModelRequest, key: str) -> Operation:
-    """Draw a repetition of the acquire or of the end of a hold, or a resolution that is outdated."""
+    """Draw a duplicate of the request that acquired or ended `hold`, or a request to unblock `key` that names an old token."""
     if hold.ended is None and hold.doubt is not None and rng.random() < 0.5:
         return _draw_resolution(rng, key, hold.doubt.token)
     if hold.body is not None and (hold.ended is None or rng.random() < 0.2):

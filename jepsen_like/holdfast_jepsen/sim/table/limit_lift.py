@@ -1,6 +1,7 @@
-"""Simulations of the limits keepers of lagging nodes, through an upgrade, changes of the leader and an operator's own change.
+"""Simulates how `LimitsKeeper` raises a cluster's limits from an older version's defaults after an upgrade.
 
-The former defaults must be lifted in the end, to the values of the configuration, unless an operator has changed the limits first.
+The nodes apply the log late, the leader changes, and an operator may set the limits too. In the end, each limit that had the old
+default must have been raised to its configured value, unless the operator has changed the limits first.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ SETTLE_TIME: Final = 2 * SECOND
 
 
 def check_runs(seed: int, runs: int = RUNS) -> list[str]:
-    """Simulate the runs of a seed, and return the first violation, if there is one."""
+    """Simulate `runs` random upgrades that must raise the old default limits. Return a list with the first violation, if any."""
     for number in range(runs):
         with contextlib.closing(World()) as world:
             if violation := catch_violation(_Run(world, Rng(seed, f"lift {number}")).simulate):
@@ -42,7 +43,7 @@ def check_runs(seed: int, runs: int = RUNS) -> list[str]:
 
 
 class _Run:
-    """One upgrade to the format level at which the limits are replicated."""
+    """One simulated upgrade to the log format that replicates the limits, after which the old default limits must be raised."""
 
     def __init__(self, world: World, rng: Rng) -> None:
         self._rng = rng
@@ -90,7 +91,7 @@ class _Run:
         self._log.level = STORED_RECORDS_LEVEL
 
     def _change_limits(self) -> None:
-        """Let an operator return to the initial limits, but for one. No keeper may lift them after that."""
+        """Sometimes act as an operator who resets all limits but one to their initial values. No node may raise them after that."""
         machine = self._log.machine
         if machine.level == STORED_RECORDS_LEVEL and self._rng.chance(0.5):
             self._expected = replace(self._initial, waiters_max=3)

@@ -1,4 +1,4 @@
-"""Generators of lock table operations for random walks. Keys, sessions and tasks are few, so that they often collide."""
+"""Generators of random lock table operations. They use only a few keys, sessions and tasks, so that operations often conflict."""
 
 from __future__ import annotations
 
@@ -127,7 +127,10 @@ NONSENSE: Final = (
 
 @dataclass(frozen=True)
 class Aimed:
-    """An operation on a hold, waiter or closed key that is chosen when the operation is sent; `pick` selects it."""
+    """A placeholder for an operation whose target, such as a held lock or a queued acquire, is chosen only when it is sent.
+
+    `act` names the kind of operation, and the random number `pick` selects the target. `aim` builds the real operation.
+    """
 
     act: str
     pick: int
@@ -183,7 +186,10 @@ RETAINED: Final = (1_000, 1_400)
 
 
 def as_attempt(acquire: Acquire, pick: int) -> Acquire:
-    """Turn an acquire into an attempt. A few picks give an invalid one."""
+    """Return `acquire` as the `once` API would send it, with a digest of the call's arguments and a recovery flag.
+
+    The random number `pick` selects these fields. A few of its values deliberately give an invalid request.
+    """
     key = acquire.keys[-1 if pick % 19 == 18 else 0]
     attempt = Attempt(key, DIGESTS[pick % len(DIGESTS)], recover=pick % 7 < 5)
     terms = acquire.terms if pick % 23 == 22 else DEFAULT_TERMS
@@ -200,7 +206,7 @@ def _mark_done(key: str, token: int, pick: int) -> ResolveDone:
 
 
 def _set_limits(model: ReferenceModel, pick: int) -> SetLimits:
-    """Change some limits and the quotas. A few picks give an outdated, invalid or empty change."""
+    """Return an operation that changes some limits and the quotas, drawn with the seed `pick`. Some are stale, invalid or empty."""
     rng = random.Random(pick)
     names = rng.sample(sorted(LIMIT_VALUES), rng.choice((0, 2, 5, 8)))
     values = [
@@ -219,7 +225,7 @@ def _set_limits(model: ReferenceModel, pick: int) -> SetLimits:
 
 
 def aim(model: ReferenceModel, aimed: Aimed) -> Operation:
-    """Return the operation for the model's current state, or a barrier if it has no target."""
+    """Turn the placeholder `aimed` into an operation on a target in `model`, or into a no-op barrier if there is none."""
     act, pick = aimed.act, aimed.pick
     if act == "set limits":
         return _set_limits(model, pick)
@@ -329,7 +335,7 @@ def _aimed_at(request: ModelRequest, act: str, pick: int) -> Operation:
 
 
 def walk_operation(rng: random.Random) -> Operation | Aimed:
-    """Draw an operation of format level 1. Most of them act on something that exists."""
+    """Draw a random operation that the oldest log format supports. Most act on an existing session, lock or queued acquire."""
     keys = tuple(rng.sample(KEYS, rng.choice((1, 1, 1, 2, 3))))
     wait = rng.choice((0, 60, 250, 250, 900, 900))
     name = rng.choice((None, None, rng.choice("xyz"), rng.randrange(40)))
@@ -361,7 +367,7 @@ def walk_operation(rng: random.Random) -> Operation | Aimed:
 
 
 def attempt_walk_operation(rng: random.Random) -> Operation | Aimed:
-    """Draw a level-5 operation, or one of the general walk."""
+    """Draw a random operation like `walk_operation`, but often one that log format 5 added for the `once` API."""
     if rng.random() < 0.45:
         return Aimed(rng.choice(ATTEMPT_ACTS), rng.randrange(1000))
     operation = walk_operation(rng)
@@ -371,7 +377,7 @@ def attempt_walk_operation(rng: random.Random) -> Operation | Aimed:
 
 
 def store_walk_operation(rng: random.Random) -> Operation | Aimed:
-    """Draw a change of the limits, a completion, or an operation of the level-5 walk."""
+    """Draw a random operation like `attempt_walk_operation`, but sometimes one that changes the limits or marks a key as done."""
     if rng.random() < 0.2:
         act = rng.choice(("set limits", "set limits", "complete", "complete", "complete again"))
         return Aimed(act, rng.randrange(10_000))

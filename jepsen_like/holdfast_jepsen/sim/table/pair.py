@@ -40,7 +40,7 @@ Sends = list[tuple[str, str, Operation | Aimed]]
 
 
 class Mismatch(AssertionError):
-    """The product's result differs from the model's."""
+    """Raised when a result of the real lock table differs from that of the reference model."""
 
 
 def expect(what: str, shown: object, expected: object) -> None:
@@ -79,7 +79,10 @@ def kinds_of(outcome: Outcome) -> list[str]:
 
 
 class Pair:
-    """A lock table and the reference model. The table may be replaced by its snapshot, and may move its records to a store."""
+    """A real lock table and its reference model, which apply the same log entries so that their results can be compared.
+
+    Between entries, the table can be reloaded from a snapshot, or move its records from memory to a separate record store.
+    """
 
     def __init__(self, limits: Limits, level: int = 1) -> None:
         self.level = level
@@ -107,7 +110,11 @@ class Pair:
         self.step(opening, 0, 1)
 
     def origin(self, node: str, step: str) -> Origin:
-        """Return a node's `next` origin, one that was `seen`, one after a `gap`, or the first of a new `boot`."""
+        """Return the identifier (node, boot number, sequence number) for an operation that `node` submits.
+
+        `step` selects the sequence number: "next" is the following one, "seen" repeats the last one, "gap" skips one, and "boot"
+        starts again at 1 as after a restart.
+        """
         boot, last = self.sent[node]
         if step == "seen":
             return Origin(node, boot, max(1, last))
@@ -118,7 +125,7 @@ class Pair:
         return Origin(node, boot, last)
 
     def step(self, sends: Sends, elapsed_ms: int, term: int) -> None:
-        """Apply one entry to both sides, and compare the outcomes."""
+        """Apply a log entry with the operations `sends` to the lock table and the reference model, and compare the outcomes."""
         addressed = tuple(
             (self.origin(node, step), aim(self.model, op) if isinstance(op, Aimed) else op)
             for node, step, op in sends
@@ -146,20 +153,20 @@ class Pair:
                 self.met["circle through a queue"] += places
 
     def restore(self) -> None:
-        """Continue with a machine that is loaded from a snapshot."""
+        """Replace the lock table with one loaded from its own snapshot, and check that the state hash is unchanged."""
         restored = Machine.restore(self.machine.snapshot(), self.limits)
         expect("the state hash after a snapshot", restored.state_hash(), self.machine.state_hash())
         self.machine, self.built = restored, None
 
     def build_store(self) -> None:
-        """Write the next store from the current one and the changes, as the snapshot process does."""
+        """Build a new record store from the lock table's current store and its later changes, as a node does during a snapshot."""
         records = self.machine.state.records
         if records.is_enabled:
             records.expects_store = True
             self.built = MemoryRecordStore.build(records)
 
     def attach_store(self) -> None:
-        """Switch to the store that was built last, which may lack later entries."""
+        """Switch the lock table to the record store from the last `build_store` call, which may lack changes made since then."""
         if self.built is not None:
             is_late = self.built.writes < self.machine.state.records.writes
             self.met["store attached late" if is_late else "store attached"] += 1
@@ -167,7 +174,7 @@ class Pair:
             self.built = None
 
     def restore_beside_store(self) -> None:
-        """Continue with a machine that is loaded from a snapshot without the records of its store."""
+        """Reload the lock table from a snapshot that omits the records in its separate record store, and reattach that store."""
         records = self.machine.state.records
         if records.store is not None:
             self.met["restored beside a store"] += 1
@@ -175,7 +182,7 @@ class Pair:
             self.machine.attach_store(records.store)
 
     def agree(self) -> None:
-        """Compare the limits, their usage, every key and the new events, and check the table's invariants."""
+        """Check the lock table's invariants, and that its limits, usage, keys and new events equal those of the reference model."""
         machine, model = self.machine, self.model
         check_invariants(machine)
         expect("the state hash", machine.state_hash(), self.twin.state_hash())
@@ -208,7 +215,10 @@ class Pair:
         self.read_up_to = len(events)
 
     def agree_on_reads(self) -> None:
-        """Compare the listings, explanations and statistics, which is too slow to do after every entry."""
+        """Check that the lock table and the reference model return the same listings, key explanations and statistics.
+
+        This is too slow to do after every log entry.
+        """
         machine, model = self.machine, self.model
         expect("the snapshots are equal", machine.snapshot() == self.twin.snapshot(), True)
         done = sorted(each.key for each in model.closures if each.by == "done")

@@ -1,6 +1,7 @@
-"""Simulations of the Redis port on lagging nodes: pipelines, MULTI blocks and scripts race with each other and with other clients.
+"""Simulates a node's Redis-compatible interface under concurrent clients, on nodes that apply the log late.
 
-Meanwhile keys expire, an operator force-releases them and changes their limit, and the databases are separated and joined.
+Pipelines, MULTI blocks and Lua scripts race with each other and with native lock clients. Meanwhile keys expire, and an operator
+force-releases keys, changes the limit on their number, and switches between one shared keyspace and one for each Redis database.
 `checker.redis_requests` checks every reply.
 """
 
@@ -45,7 +46,7 @@ OPERATOR: Final = "olga"
 
 
 def check_runs(seed: int, runs: int = RUNS) -> list[str]:
-    """Simulate the runs of a seed, and return the first violation, if there is one."""
+    """Run `runs` random simulations of concurrent Redis clients. Return a list with the first violation, if any."""
     for number in range(runs):
         rng = Rng(seed, f"Redis port run {number}")
         with (
@@ -60,7 +61,7 @@ def check_runs(seed: int, runs: int = RUNS) -> list[str]:
 
 
 class _Run:
-    """One log with its nodes, clients and history."""
+    """One simulation of concurrent Redis clients: a shared log, two nodes that apply it late, and the recorded requests."""
 
     def __init__(self, world: World, rng: Rng, theme: tuple[str, ...]) -> None:
         self.rng = rng
@@ -72,7 +73,7 @@ class _Run:
 
     @property
     def is_over(self) -> bool:
-        """Whether the clients have stopped sending."""
+        """Return whether the period in which the clients send requests has ended."""
         return self.log.world.now >= RUN_MS * MILLISECOND
 
     def simulate(self) -> None:
@@ -149,7 +150,10 @@ class _Run:
 
 
 class _Client:
-    """One connection, which sends a pipeline whenever the previous one is answered. It also acts as the socket."""
+    """A simulated Redis client, which sends a new pipeline of commands whenever the previous one is answered.
+
+    It also stands in for the socket to which the server writes its replies.
+    """
 
     def __init__(
         self,
@@ -168,10 +172,10 @@ class _Client:
         self._stream.data_received(_encode(("SELECT", str(database))))
 
     def get_extra_info(self, _name: str) -> None:
-        """Return None: the socket has no TLS."""
+        """Return None for every transport property that the server asks for, because this fake socket has no TLS."""
 
     def write(self, data: bytes) -> None:
-        """Record the replies that the port sends."""
+        """Record the Redis replies that the server writes, and schedule the next pipeline once all commands are answered."""
         log = self._run.log
         for reply in redis_adapter.decode_replies(data):
             request = self._unanswered.popleft()
@@ -227,7 +231,7 @@ def _encode(words: Words) -> bytes:
 
 
 def _simplify(reply: Any) -> Any:
-    """Convert a decoded reply to the form of the model."""
+    """Convert a decoded Redis reply to the checker's form: text instead of bytes, and errors reduced to their kind."""
     if isinstance(reply, list):
         return [*map(_simplify, reply)]
     if not isinstance(reply, RedisErrorReply):

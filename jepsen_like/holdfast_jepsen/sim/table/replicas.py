@@ -1,6 +1,6 @@
-"""A log without Raft, and nodes that apply it late. Code that runs on a node then reads a stale lock table most of the time.
+"""A stand-in for Raft: one shared log, and nodes that apply it late, so that their code usually reads a stale lock table.
 
-Submissions fail as they do in a cluster: they are refused, or their outcome is unknown and they are appended late or never.
+Submitted operations fail as they do in a cluster: they are refused, or they time out and are then appended late or never.
 """
 
 from __future__ import annotations
@@ -29,7 +29,10 @@ STALL_SHARE: Final = 0.03
 
 
 class SharedLog:
-    """The committed log, and the leader's lock table. `on_appended` receives the operation and the outcomes of each entry."""
+    """A stand-in for Raft's committed log, with an always up-to-date lock table that applies each entry at once.
+
+    The callback `on_appended` receives the operation and the outcomes of each entry.
+    """
 
     def __init__(self, world: World, limits: Limits) -> None:
         self.world = world
@@ -48,7 +51,7 @@ class SharedLog:
         self.world.after(delay_ms * MILLISECOND, callback, *args, actor=self.actor)
 
     def append(self, operation: Operation | None, elapsed_ms: int = 0) -> None:
-        """Commit an entry with one operation, or with none."""
+        """Commit a log entry that advances the clock by `elapsed_ms` and contains `operation`, unless that is None."""
         self._sequence += operation is not None
         origin = Origin("log", 1, self._sequence)
         operations = () if operation is None else ((origin, operation),)
@@ -61,7 +64,10 @@ class SharedLog:
 
 
 class LaggingNode:
-    """The part of `NodePort` that the Redis port and the limits keeper use. `failure_share` of its submissions fail."""
+    """A fake node that applies a shared log late, and fails the fraction `failure_share` of the operations submitted to it.
+
+    It implements the part of `NodePort` that the Redis-compatible interface and `LimitsKeeper` use.
+    """
 
     is_ready = True
 
@@ -88,7 +94,7 @@ class LaggingNode:
 
     @property
     def is_table_readable(self) -> bool:
-        """Whether no entry is partly applied."""
+        """Return whether this node's lock table may be read, which it may not while a log entry is partly applied."""
         return self._readable.is_set()
 
     @property
@@ -98,13 +104,13 @@ class LaggingNode:
         return self._machine
 
     async def readable_table(self) -> Machine:
-        """Wait until no entry is partly applied, and return the replica."""
+        """Wait until no log entry is partly applied, and return this node's copy of the lock table."""
         while not self.is_table_readable:
             await self._readable.wait()
         return self._machine
 
     def on_applied(self, callback: Callable[[], None]) -> Callable[[], None]:
-        """Call `callback` after each entry, until the returned function is called."""
+        """Register `callback` to be called after this node applies each log entry, and return a function that unregisters it."""
         self._listeners.append(callback)
         return lambda: self._listeners.remove(callback)
 
@@ -115,7 +121,7 @@ class LaggingNode:
         return await submission.outcome
 
     def submit_all(self, submissions: Sequence[Submission], _tenant: str = "") -> None:
-        """Send operations to the log, each after its own delay."""
+        """Append each submitted operation to the shared log after its own random delay, or simulate a refusal or timeout."""
         rng, log = self._rng, self._log
         for submission in submissions:
             operation, proposal = submission.operation, Proposal()
@@ -162,7 +168,7 @@ class LaggingNode:
 
 
 class _AwaitedSubmission(Submission):
-    """A submission whose outcome resolves a future."""
+    """A submitted operation whose caller awaits the result through the future `outcome`."""
 
     def __init__(self, operation: Operation) -> None:
         super().__init__(operation)

@@ -1,6 +1,7 @@
-"""Short random walks of one lock table beside its reference model, through upgrades, snapshots and changes of the limits.
+"""Random walks: short sequences of random operations that are applied to one lock table and compared with its reference model.
 
-Each walk draws its own mix of operations (swarm testing), so that some are dense in what an even mix would rarely combine.
+A walk also includes format upgrades, snapshots and limit changes. Each walk draws its own weights for the kinds of operation (swarm
+testing), so that some walks often produce combinations that uniform weights would rarely give.
 """
 
 from __future__ import annotations
@@ -54,7 +55,10 @@ ORIGIN_STEPS: Final = (*("next",) * 40, "seen", "gap", "boot")
 
 
 def check_walks(focus: Focus, seed: int, walks: int = WALKS) -> list[str]:
-    """Run the walks of a seed, and return the first violation, if there is one."""
+    """Compare the lock table with its reference model on `walks` random operation sequences, weighted towards the area `focus`.
+
+    Return a list with the first violation, if any.
+    """
     for number in range(walks):
         rng = Rng(seed, f"{focus} walk {number}")
         thresholds = {
@@ -70,7 +74,7 @@ def check_walks(focus: Focus, seed: int, walks: int = WALKS) -> list[str]:
 
 
 def catch_violation(simulate: Callable[[], None]) -> str | None:
-    """Run a simulation, and describe the mismatch or the exception of the product that ended it."""
+    """Call `simulate`, and return a description of any exception that it raises, with its source location, or else None."""
     try:
         simulate()
     except Exception as error:  # noqa: BLE001 - any exception from the product is a violation
@@ -80,7 +84,7 @@ def catch_violation(simulate: Callable[[], None]) -> str | None:
 
 
 class _Walk:
-    """The random choices of one walk."""
+    """One random sequence of operations, which is applied to a lock table and its reference model to compare them."""
 
     def __init__(self, focus: Focus, rng: random.Random) -> None:
         self._rng = rng

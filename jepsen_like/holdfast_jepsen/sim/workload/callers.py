@@ -1,7 +1,7 @@
-"""A workload that keeps requests in flight at every node, so that each change of leader or connection catches some.
+"""A workload that keeps requests in flight at every node, so that every leader change or reconnect interrupts some of them.
 
 Its callers submit directly to a node: read barriers, acquires of free keys, and acquires that wait for a key that is never
-released. They disconnect at any stage. `sim.checker.node_requests` checks the responses, and what the callers leave behind.
+released. They disconnect at any stage. `sim.checker.node_requests` checks the responses, and that abandoned acquires are removed.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class CallerWorkload:
         self._count = 0
 
     def start(self) -> None:
-        """Start the calls and their checker."""
+        """Start submitting operations to random nodes, and start the checker of their responses."""
         self._checker.start()
         self._schedule_call()
 
@@ -69,7 +69,7 @@ class CallerWorkload:
             server.actor.call_later(seconds, task.cancel)
 
     def _draw_call(self) -> tuple[Operation, int]:
-        """Return an operation, and the most milliseconds for which its caller stays connected, or 0 for no limit."""
+        """Draw a random operation. Return it with the longest time in milliseconds until its caller disconnects (0 for never)."""
         self._count += 1
         rng, session, ttl_ms = self._rng, f"caller-{self._count}", TTL_MS * self._world.pace
         if not self._is_key_held:

@@ -1,7 +1,7 @@
 """A workload that checks the diagnostic views of random nodes (key listings, top, explain, status) and sends invalid requests.
 
-It never changes the lock table. As on a busy node, scanning one page of a listing may take several steps with other events in
-between. The page must show the state at its last step.
+It never changes the lock table. As on a busy node, one page of a listing may be computed in several steps while the table changes
+in between. The page must then show the table as it is at the last step.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
-"""A workload that acts as an operator: it resolves keys that are in doubt after an unclean end, and force-releases locks.
+"""A workload that acts as an operator: it unblocks keys that are in doubt, and force-releases locks.
 
-Its requests take the normal path through a random node. Each forced release is recorded in the history, because the hold ends at
+A key is in doubt if its holder did not finish cleanly, so that nobody knows whether the protected work was done.
+
+The requests take the normal path through a random node. Each forced release is recorded in the history, because the hold ends at
 that point even if its client still believes that it holds the lock.
 """
 
@@ -36,7 +38,10 @@ RECONCILED_SHARE: Final = 0.5
 
 
 class Operator:
-    """Polls random nodes to resolve keys in doubt. If there are none, it force-releases a lock with probability `forces`."""
+    """A simulated operator who polls random nodes, and unblocks keys that are blocked because their holder did not finish cleanly.
+
+    If a poll finds no such key, the operator force-releases a lock with probability `forces`.
+    """
 
     def __init__(self, cluster: Cluster, rng: Rng, *, forces: float) -> None:
         self._cluster = cluster
@@ -83,7 +88,10 @@ class Operator:
                 self._force(server, self._rng.choice(holds))
 
     def _reconcile(self, server: Server, closure: Closure) -> None:
-        """Resolve an order by the provider's books: mark it done if the money moved, and reopen it otherwise."""
+        """Sometimes resolve a payment order with an unknown outcome, whose blocked key `closure` describes, by asking the provider.
+
+        The order is marked as done if the payment provider has made the payment, and is reopened for another try otherwise.
+        """
         self._reviewed.add(closure.token)
         payments = self._cluster.payments
         assert payments is not None
@@ -139,10 +147,10 @@ class Operator:
 
 
 def end_force_released_beliefs(history: History) -> None:
-    """End each client's recorded belief that it holds a lock at the time when a forced release of that lock was requested.
+    """Cut short the recorded intervals in which clients believed that they held a lock, at the time of its forced release.
 
-    The client learns of a forced release only at its next renewal. Until then the fencing token protects the resource, so an
-    overlap with the next holder is no violation. A belief that began after the forced release is removed.
+    An interval ends when the forced release was requested, and is removed if it began later. The client learns of the release only
+    at its next renewal. Until then the fencing token protects the resource, so an overlap with the next holder is no violation.
     """
     forced = {each.token: each.called for each in history.operations if each.kind == "force"}
     for belief in history.beliefs:

@@ -1,4 +1,4 @@
-"""Runs the `once` workload in the simulator: worker processes, the final deliveries and the audit."""
+"""Runs the payment workload in the simulator: workers pay orders through the `once` API, and a final audit checks the payments."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class SimPayments:
         self._replace_client = replace_client
 
     def schedule_faults(self, begin: int, end: int) -> None:
-        """Inject worker faults, and let the operator resolve orders, until `end`."""
+        """Enable payment worker faults from time `begin` to `end`. At `end`, also stop the operator from resolving orders."""
         world = self._cluster.world
         world.at(begin, setattr, self.backend, "fault_rate", FAULT_RATE)
         world.at(end, setattr, self.backend, "fault_rate", 0.0)
@@ -57,7 +57,7 @@ class SimPayments:
             raise
 
     def finish(self, client: SimClient) -> None:
-        """Deliver every order once more through `client`, and audit the books."""
+        """Have a worker on `client` process every order once more, and then audit the payments against the cluster's records."""
         cluster, world = self._cluster, self._cluster.world
         orders = self.backend.stop_orders()
         worker = Worker(client, SimProcess(cluster, client, self.backend, self._replace_client))
@@ -74,7 +74,10 @@ class SimPayments:
         self.audit.violations.append(f"{stuck}: no definite outcome after the heal")
 
     def _closed_keys(self) -> dict[str, str] | None:
-        """Return the leader's closed keys, or None while an order is held or no leader can be read."""
+        """Map each order key that the leader no longer grants to the reason, such as "done" or "in_doubt".
+
+        Return None while an order is still locked, or if there is no leader with a readable lock table.
+        """
         leader = self._cluster.leader
         if leader is None or leader.node is None or not leader.node.is_table_readable:
             return None
@@ -85,7 +88,7 @@ class SimPayments:
 
 
 class SimProcess:
-    """A payment worker's `worker.Process` on a simulated client: reaches the backend, and injects kills and stalls."""
+    """The simulator's `worker.Process`: it connects a payment worker to the payment backend, and can kill or pause that worker."""
 
     def __init__(
         self,

@@ -218,7 +218,7 @@ class RandomOperationsWorkload:
         return Terms(terms.mode, terms.limit, terms.on_unclean, terms.delay_ms * self._pace)
 
     def _retry_or_cancel(self, asked: Acquire) -> Operation:
-        """Return a cancellation of an earlier acquire, or a retry with a new wait time and sometimes different keys."""
+        """Return a cancellation of the earlier acquire `asked`, or a retry of it with a new wait time and sometimes other keys."""
         if self._rng.chance(0.3):
             return Cancel(asked.session, cast("Any", asked.request_id))
         keys = asked.keys if self._rng.chance(0.8) else KEYS[:1]

@@ -1,6 +1,7 @@
 """A workload that keeps changing the stored records of a few dozen keys, so that every snapshot overlaps with such changes.
 
-It completes keys with short retentions, lets holds fail or expire, and resolves them. The reference model checks the outcomes.
+It marks keys as done with short retention times, lets locks expire or releases them as unclean, and resolves the unclean ones as an
+operator would. The reference model checks the outcomes.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ TTL_MS: Final = 200
 
 
 class RecordsWorkload:
-    """Periodically acquires some keys at a random node, and ends their holds in ways that leave records."""
+    """Periodically locks keys at a random node, and ends the locks in ways that the table records: done, expired or unclean."""
 
     def __init__(self, cluster: Nodes, rng: Rng) -> None:
         self._cluster = cluster
@@ -37,7 +38,7 @@ class RecordsWorkload:
         self._sessions = 0
 
     def start(self) -> None:
-        """Schedule the next burst after a random pause. Each burst schedules another."""
+        """Schedule the next burst of acquires after a random pause. Each burst schedules another."""
         pause = self._rng.between(*PAUSE_MS) * MILLISECOND * self._pace
         self._cluster.world.after(pause, self._begin_burst)
 
