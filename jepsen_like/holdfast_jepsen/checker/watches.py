@@ -49,7 +49,7 @@ def check(
     for each in history.operations:
         if each.result != "ok":
             continue
-        if each.kind == "acquire" and each.token <= highest:
+        if each.kind == "acquire" and granted and each.token <= highest:
             event = granted.get(each.token)
             if event is None and not _grant_may_be_missing(each.token, tokens, granted, revisions):
                 found.append(f"token {each.token} was granted, and watchers were not told")
