@@ -1,7 +1,7 @@
 """A workload of careless callers, which abandon a wait, close a session that is waiting, or release an expired lock.
 
-Each behaviour is one round of a task. Other rounds hold the lock normally, so that a queue forms. The checkers verify that other
-callers are unaffected.
+In each iteration, a client task either does one of these or holds the lock normally, so that a queue forms. The checkers verify
+that other callers are unaffected.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ LATE_RELEASE_TTLS: Final = 1.5
 
 
 async def run_round(client: Client, library: AsyncClient) -> None:
-    """Run one round: a random careless behaviour, or a normal hold."""
+    """Run one iteration of the workload: either hold a lock normally, or misuse it in a randomly chosen way."""
     do = client.rng.choice(
         (_hold, _hold, _abandon_wait, _close_session_while_waiting, _release_too_late)
     )
@@ -61,7 +61,10 @@ async def _close_session_while_waiting(client: Client, library: AsyncClient) -> 
 
 
 async def disconnect_during_acquire(client: Client, library: AsyncClient) -> None:
-    """Request a lock with a long lease and disconnect before the response, so that the node must detect it and release the lock."""
+    """Request a lock with a long lease, and disconnect before the response arrives.
+
+    The node must notice the disconnection and release the lock, without waiting for the lease to expire.
+    """
     mix, rng = client.mix, client.rng
     held = asyncio.Event()
 

@@ -69,7 +69,11 @@ PROGRESS_PROBABILITY, REENTRY_PROBABILITY = 0.12, 0.1
 
 
 def with_rare_options(mix: WorkloadParameters, rng: Rng) -> WorkloadParameters:
-    """Return a copy of the parameters that enables progress reports and reentry, and by chance strict holds and checkpoints."""
+    """Return a copy of the workload parameters `mix` in which clients also use the less common lock options.
+
+    Progress reports and reentrant acquires are always enabled. Checkpoints, and the options that restrict a grant after the
+    previous holder failed (`on_unclean`, `require_clean`), are each enabled at random.
+    """
     return replace(
         mix,
         strict=0.3 if rng.chance(STRICT_RUN_SHARE) else 0.0,
@@ -91,7 +95,11 @@ STORM_SESSIONS = 15
 
 
 def draw(rng: Rng, ledgers: Rng) -> WorkloadParameters:
-    """Draw a seed's workload. `ledgers` is a separate stream for the special workloads, so that they change no other seed."""
+    """Choose a random workload, and return its parameters.
+
+    `rng` picks a basic workload and the parameters. `ledgers` decides whether a special workload (such as the ledger or Redis one)
+    replaces the basic one. It is a separate generator, so that adding a special workload does not change what other seeds run.
+    """
     name = rng.choice(BASIC_WORKLOADS)
     if ledgers.chance(LEDGER_SHARE):
         name = ledger.FENCED
@@ -153,7 +161,7 @@ def make(name: str, rng: Rng) -> WorkloadParameters:
 
 
 async def run_workload(client: Client) -> None:
-    """Run a client's workload and its extra sessions until the process ends."""
+    """Run a client's workload until its process ends, along with any background sessions that each hold one uncontended lock."""
     ttl_ms = client.mix.ttl_ms[1]
     crowd = [_hold_forever(client, ttl_ms, f"{client.name}-{n}") for n in range(client.mix.crowd)]
     await asyncio.gather(_run_sessions(client), *crowd)
@@ -173,7 +181,7 @@ async def _hold_forever(client: Client, ttl_ms: int, key: str) -> None:
 
 
 async def _run_sessions(client: Client) -> None:
-    """Open one library client after another, each with a random TTL, and run one or two tasks on it."""
+    """Open and close `AsyncClient` instances in an endless loop, each with a random TTL and one or two workload tasks."""
     mix, rng = client.mix, client.rng
     do = ROUNDS.get(mix.name, _run_default_round)
     while True:
@@ -184,7 +192,10 @@ async def _run_sessions(client: Client) -> None:
 
 
 async def _run_rounds(client: Client, library: AsyncClient, do: RoundFunction) -> None:
-    """Run the rounds of one task, which shares its session with the process's other tasks, until it randomly ends."""
+    """Call `do`, one iteration of the workload, repeatedly with random pauses, and stop at random.
+
+    The other tasks of the client process use the same `library`, and so the same session.
+    """
     mix, rng = client.mix, client.rng
     while True:
         await asyncio.sleep(rng.between(*mix.think_ms) / 1000)
@@ -253,7 +264,7 @@ def _draw_strict_terms(client: Client, terms: Terms) -> Terms:
 
 
 async def _hold_with_implicit_session(client: Client, library: AsyncClient) -> None:
-    """Hold a lock with an implicit session, which is never renewed."""
+    """Hold a random lock under a session that the acquire request itself creates, and that is never renewed."""
     mix, rng = client.mix, client.rng
 
     async def body(hold: Hold) -> None:

@@ -45,7 +45,7 @@ FINAL_CHECK_WAIT_SECONDS, FINAL_CHECK_PAUSE_SECONDS = 2.0, 0.05
 
 @dataclass(frozen=True, slots=True)
 class Hold:
-    """A held lock, as a workload's critical section sees it."""
+    """A held lock as a workload's critical section sees it: the fencing token, and callbacks that act on the lock."""
 
     token: int
     is_believed_held: Callable[[], bool]
@@ -65,8 +65,8 @@ class Hold:
 class Client:
     """The base class of a workload process, which uses the client library and records its operations in a history.
 
-    `clock`, `transport` and `endpoints` are passed to the library. One second on `clock` is `mix.pace` seconds of the history.
-    `now` returns the true time in nanoseconds, and is used only for recording.
+    `clock`, `transport` and `endpoints` are passed to the library. `now` returns the harness's reference time in nanoseconds, which
+    clock faults do not affect and which is used only for recording. One second on `clock` is `mix.pace` seconds of reference time.
     """
 
     rate = 1.0
@@ -123,26 +123,31 @@ class Client:
 
     @property
     def true_time(self) -> int:
-        """Return the true time in nanoseconds. It is for the history only, and must not affect what the client does."""
+        """Return the harness's reference time in nanoseconds. It is only for the history, and must not affect the client."""
         return self._now()
 
     @property
     def timeout(self) -> float:
-        """Return the timeout of the process's library clients, in seconds on their clock."""
+        """Return the `timeout` setting for each `AsyncClient` that this workload process creates, in seconds on its own clock."""
         return self.mix.attempts * self.mix.timeout_ns / SECOND / self.mix.pace
 
     async def call_external_service(self, decide: Callable[[], Any]) -> Any:
-        """Call a service outside the cluster: run `decide` when the request arrives there, and return its result."""
+        """Call a service outside the cluster: run its handler `decide` when the request arrives there, and return the result."""
         raise NotImplementedError
 
     async def send_redis_commands(
         self, endpoint: str, requests: list[list[bytes]], *, seconds: float
     ) -> list[Any]:
-        """Send requests on one connection to a node's Redis port and return the replies. Raises `NotSent` and `NoResponse`."""
+        """Send commands on one connection to a node's Redis-compatible server, and return the replies.
+
+        Raises:
+            NotSent: The commands did not reach the node.
+            NoResponse: The outcome is unknown.
+        """
         raise NotImplementedError
 
     def redis_session_ref(self, value: str) -> str:
-        """Return the public session reference of the Redis lock that was acquired with this value."""
+        """Return the hashed session id by which the history identifies the Redis client that locked a key with `value`."""
         raise NotImplementedError
 
     def connect(self, ttl_ms: int) -> AsyncClient:
@@ -166,14 +171,14 @@ class Client:
         return library
 
     def _transport_for_library(self) -> Transport:
-        """Return the transport of a new library client. By default all share that of the process."""
+        """Return a recording transport for a new `AsyncClient`. By default, all of them wrap one shared underlying transport."""
         return record_transport(self._shared_transport, self._recorder, is_shared=True)
 
     def _new_session_id(self) -> str:
         return f"{self.name}-{self._library_rng.bits():016x}"
 
     def _seconds(self, ms: float) -> float:
-        """Convert milliseconds of the history to seconds on the library's clock."""
+        """Convert a workload duration in milliseconds to seconds on the library's clock, which is `mix.pace` times slower."""
         return ms / MS_PER_SECOND / self.mix.pace
 
     # Locks.
@@ -235,7 +240,10 @@ class Client:
         return is_begun
 
     async def acquire_every_key(self, missing: list[str], ttl_ms: int) -> None:
-        """Acquire and release each key in `missing`, retrying until both are acknowledged, and then remove it from the list."""
+        """Acquire and release each key in `missing`, to show that no lock is stuck at the end of a test.
+
+        Each key is retried until both requests succeed, and is then removed from `missing`.
+        """
         library = self.connect(ttl_ms)
         while missing:
             key = missing[0]
@@ -249,7 +257,7 @@ class Client:
         await library.aclose()
 
     def find_waiting_endpoints(self, key: str) -> set[str]:
-        """Return the endpoints at which a waiting acquire of `key` is open."""
+        """Return the endpoints at which this client has an unanswered blocking acquire request for `key`."""
         return {
             endpoint
             for endpoint, request in self._recorder.open_attempts.values()
@@ -262,7 +270,10 @@ class Client:
 
     @contextlib.contextmanager
     def lock_context(self) -> Iterator[str]:
-        """Yield a `context` for one lock. A hold with that context that outlives the block counts as leaked."""
+        """Yield a unique label to pass as the `context` of one lock call, and mark the call as finished when the block exits.
+
+        A lock with that label that stays held after the block counts as leaked.
+        """
         note = self._new_context()
         try:
             with self._checking_outcome(note):
@@ -284,7 +295,7 @@ class Client:
                 self._recorder.checker.end_lock_call(context, error)
 
     def is_context_finished(self, context: str | None) -> bool:
-        """Return whether the lock call with this context has finished or was abandoned."""
+        """Return whether the lock call that was labelled with `context` has finished or was abandoned."""
         return context is not None and context.partition(" ")[0] in self._finished_contexts
 
     def _new_context(self) -> str:
@@ -292,7 +303,10 @@ class Client:
         return str(self._context_count)
 
     def _ran_since(self, instant: float) -> bool:
-        """Return whether the process is known to have run without a stall since `instant` on its clock. A live one cannot know."""
+        """Return whether the client process is known to have run without a stall since `instant` on its own clock.
+
+        This default returns False, because only a simulated process can know.
+        """
         del instant
         return False
 
@@ -318,7 +332,10 @@ class Client:
         )
 
     def _unclean_end_options(self, terms: Terms) -> dict[str, Any]:
-        """Return the non-default lock options for unclean ends. Stores other than a cluster lack these options."""
+        """Return the non-default `lock` arguments that say what happens if a holder loses the lock without releasing it.
+
+        Defaults are left out, because backends other than a Holdfast cluster lack these options.
+        """
         options: dict[str, Any] = {"require_clean": True} if terms.require_clean else {}
         if terms.on_unclean != "grant":
             options["on_unclean"] = terms.on_unclean
@@ -327,9 +344,10 @@ class Client:
         return options
 
     def _check_previous_checkpoint(self, grant: Grant) -> None:
-        """Check that a grant carries the previous hold's checkpoint after a failure or unclean end, and none after a clean end.
+        """Check that a new lock holder receives the previous holder's checkpoint (saved progress) only if that work is unfinished.
 
-        The clean end of a shared hold says nothing about the work, so it keeps the checkpoint.
+        The checkpoint must be passed on if the previous holder failed or lost the lock, and must not be if it finished normally.
+        The normal release of a shared lock says nothing about the work, so it keeps the checkpoint.
         """
         last, found = grant.previous, grant.previous_checkpoint
         if last is None or len(grant.keys) > 1:
@@ -350,7 +368,7 @@ class Client:
             )
 
     def _mark_refused(self, note: str) -> None:
-        """Mark a lock call's pending operations as refused, because the library reported that none took effect."""
+        """Mark the pending operations of the lock call labelled `note` as refused, because none of them took effect."""
         for operation in self._recorder.operations_by_context.get(note, ()):
             if operation.result == "pending":
                 operation.result, operation.returned = "refused", self._now()
@@ -377,7 +395,7 @@ class Client:
                 self._history.beliefs.append(belief)
 
     def end_belief(self, token: int) -> None:
-        """End the process's belief that it holds `token`, because the lock is lost or about to be released."""
+        """Record that the client no longer assumes that it holds the lock with `token`, which is lost or about to be released."""
         self.update_beliefs()
         for belief, _ in self._beliefs:
             if belief.token == token:
@@ -385,20 +403,23 @@ class Client:
         self._beliefs = [each for each in self._beliefs if each[0].token != token]
 
     def update_beliefs(self) -> None:
-        """Update the end of each current belief from its lease deadline, which renewals extend."""
+        """Update the recorded time until which the client assumes that it holds each lock, because renewals extend the leases."""
         now = self._now()
         for belief, ends_at in self._beliefs:
             belief.ended = self._true_time_of(ends_at())
         self._beliefs = [each for each in self._beliefs if each[0].ended > now]
 
     def record_death(self) -> None:
-        """Record the death of the process: end all its beliefs, and block further requests."""
+        """Record that the client process has died: it no longer assumes that it holds any lock, and sends no further requests."""
         self._recorder.is_dead = True
         for token in {belief.token for belief, _ in self._beliefs}:
             self.end_belief(token)
 
     def _true_time_of(self, instant: float) -> int:
-        """Return the true time in nanoseconds at which `clock` will show `instant`, at its current rate."""
+        """Return the harness's reference time, in nanoseconds, at which the client's clock will show `instant`.
+
+        The clock is assumed to keep its current rate.
+        """
         left = (instant - self._clock.now()) * self.mix.pace
         return self._now() + int(left * SECOND / self.rate)
 
@@ -414,10 +435,10 @@ class Client:
         wait_ms: int,
         terms: Terms = DEFAULT_TERMS,
     ) -> None:
-        """Acquire a lock with one raw request, as a curl script would, and run `body` if it is granted.
+        """Acquire a lock with one raw request, as a curl command would, and run `body` if it is granted.
 
-        The request opens an implicit session and has no request id, so it cannot be retried. The lock expires unless `body`
-        releases it.
+        The request creates its own session, which is never renewed. It has no request id, so it cannot be retried. The lock expires
+        unless `body` releases it.
         """
         pace = self.mix.pace
         asked: dict[str, Any] = {
@@ -463,7 +484,7 @@ class Client:
 
 
 def _assert_hold_forgotten(library: AsyncClient, token: int) -> None:
-    """Assert that the library has forgotten a finished hold, which it would otherwise renew and report as lost again."""
+    """Assert that the client library no longer tracks the ended lock `token`, which it would otherwise renew or report as lost."""
     core = library._core
     active = [hold.token for each in core.sessions._open for hold in each.active_holds()]
     if token in active or any(hold.token == token for hold in core.holds._holds):

@@ -1,6 +1,7 @@
-"""Checks of the client library's guarantees to a lock holder: a warning before a loss, full time limits, and reentrancy.
+"""Checks of the client library's guarantees to a lock holder.
 
-The checks compare the library's callbacks and errors with the process's own clock, and append violations to `History.wrong`.
+The library must warn the holder before the lock is lost, never enforce a time limit early, and follow the reentrancy rules. The
+checks compare its callbacks and errors with the client's own clock, and append violations to `History.client_violations`.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ class GuaranteeChecker:
     is_warned: bool = False
 
     def record_warning(self, grant: Grant, left: float) -> None:
-        """Record that the library has called `on_at_risk`."""
+        """Record that the client library has warned the holder, through `on_at_risk`, that its lease is about to expire."""
         del grant, left
         self.is_warned = True
 
@@ -51,12 +52,12 @@ class GuaranteeChecker:
         self.granted_at = self.progressed_at = self.clock.now()
 
     def report_progress(self, grant: Grant) -> None:
-        """Report progress on the grant, and record the time."""
+        """Tell the client library that the holder is making progress, and record when, to check the `progress_within` limit."""
         grant.progress()
         self.progressed_at = self.clock.now()
 
     def check_loss(self, grant: Grant, loss: LockLost) -> None:
-        """Check that a lost lock had its full time limit, or that its holder was warned before the lease ran out."""
+        """Record a violation if the library ended a lock before its time limit, or let the lease expire without a warning."""
         now = self.clock.now()
         if loss.code is LossCode.MAX_HOLD:
             self._check_time_limit(now - self.granted_at, self.max_hold, "max_hold")

@@ -2,7 +2,8 @@
 
 * The ledger is the product's (`holdfast_ledger`), on an in-memory database. Requests and responses take time on the network, so a
   write can arrive late. The response to a commit is sometimes lost, and the worker retries.
-* `ledger-without-fence` is the control. It has neither a fence nor unique payments, and must show a double capture.
+* The workload `ledger-without-fence` is a negative control. Its ledger checks neither fencing tokens nor duplicate payments, so
+  the checker must find a payment that was captured twice.
 
 `payments` contains the worker, and `checker.ledger` checks the result.
 """
@@ -37,13 +38,13 @@ class LedgerStore(Protocol):
     """The ledger operations that a worker needs. Each call is one transaction."""
 
     def raise_floor(self, key: str, fence: int) -> Answer:
-        """Reject later writes to `key` with a lower fence. Return `stale` if this fence is already too low."""
+        """Make `fence` the lowest fencing token that may write to `key`. Return `stale` if a higher one is already required."""
 
     def is_captured(self, payment: str) -> bool:
         """Return whether a payment has been captured."""
 
     def capture(self, key: str, payment: str, fence: int) -> Answer:
-        """Capture a payment under a fence, and return `ok`, `stale` or `duplicate`."""
+        """Book a payment with the fencing token `fence`. Return `ok`, `stale` (token too low) or `duplicate` (already booked)."""
 
     def close(self) -> list[str]:
         """Close the ledger, and return a violation message for each imbalance."""
@@ -51,7 +52,7 @@ class LedgerStore(Protocol):
 
 
 class FencedLedger:
-    """The product's fenced ledger, on an in-memory SQLite database unless `address` names another."""
+    """The product's ledger, which rejects stale fencing tokens. It uses in-memory SQLite unless `address` says otherwise."""
 
     def __init__(self, address: str = "sqlite://") -> None:
         from holdfast_ledger import Ledger  # SQLAlchemy is slow to import, and few runs need it
@@ -59,7 +60,7 @@ class FencedLedger:
         self._ledger = Ledger(address)
 
     def raise_floor(self, key: str, fence: int) -> Answer:
-        """Reject later writes to `key` with a lower fence. Return `stale` if this fence is already too low."""
+        """Make `fence` the lowest fencing token that may write to `key`. Return `stale` if a higher one is already required."""
         from holdfast.fencing import Stale
 
         try:
@@ -73,7 +74,7 @@ class FencedLedger:
         return self._ledger.payment(payment) is not None
 
     def capture(self, key: str, payment: str, fence: int) -> Answer:
-        """Capture a payment under a fence, and return `ok`, `stale` or `duplicate`."""
+        """Book a payment with the fencing token `fence`. Return `ok`, `stale` (token too low) or `duplicate` (already booked)."""
         from holdfast.fencing import Stale
         from holdfast_ledger import Duplicate
 
@@ -107,13 +108,16 @@ class FencedLedger:
 
 
 class UnfencedLedger:
-    """The control ledger, without fences or unique payments. It behaves like a status column that is read and then written."""
+    """A deliberately unsafe ledger that accepts stale fencing tokens and duplicate payments, as a negative control.
+
+    It behaves like a status column that is read and then written.
+    """
 
     def __init__(self) -> None:
         self._captured: list[str] = []
 
     def raise_floor(self, key: str, fence: int) -> Answer:
-        """Return `ok` for any fence, because this ledger has no floor."""
+        """Do nothing and return `ok`, because this ledger does not check fencing tokens."""
         del key, fence
         return "ok"
 
@@ -122,7 +126,7 @@ class UnfencedLedger:
         return payment in self._captured
 
     def capture(self, key: str, payment: str, fence: int) -> Answer:
-        """Record a capture, even if it is stale or a duplicate."""
+        """Book a payment and return `ok`, even if the fencing token is stale or the payment is already booked."""
         del key, fence
         self._captured.append(payment)
         return "ok"
@@ -183,7 +187,7 @@ class LedgerClient(Protocol):
 
     @property
     def true_time(self) -> int:
-        """Return the true time in nanoseconds, for the history."""
+        """Return the harness's reference time in nanoseconds, which timestamps the recorded ledger writes."""
 
     async def call_external_service(self, decide: Callable[[], Any]) -> Any:
         """Run `decide` when the request reaches the ledger, and return its result after the network delay."""
@@ -199,7 +203,7 @@ class LedgerServices:
         self.rng = rng
 
     async def raise_floor(self, client: LedgerClient, key: str, fence: int) -> Answer:
-        """Raise the ledger's floor for `key` over the network, so that it rejects earlier holders."""
+        """Tell the ledger over the network to reject fencing tokens below `fence` for `key`, to shut out earlier holders."""
 
         def decide() -> Answer:
             return self._write(client, key, "", fence, self.ledger.raise_floor(key, fence))

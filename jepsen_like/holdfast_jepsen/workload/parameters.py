@@ -12,7 +12,10 @@ DURATION_FIELDS = ("ttl_ms", "waits_ms", "retain_ms", "think_ms", "work_ms")
 
 @dataclass(frozen=True, slots=True)
 class WorkloadParameters:
-    """The parameters of one workload. A probability applies to one round of a client, and a pair is a range to draw from."""
+    """The parameters of one workload.
+
+    Probabilities apply to each iteration of a client's loop. A pair of numbers is a range from which a random value is drawn.
+    """
 
     name: str
     clients: int
@@ -68,6 +71,9 @@ class WorkloadParameters:
         return replace(self, **times, timeout_ns=self.timeout_ns * pace, pace=pace)  # type: ignore[arg-type]
 
     def for_store(self) -> WorkloadParameters:
-        """Return a copy for stores other than a cluster: no shared locks, no implicit sessions, and at least the minimum TTL."""
+        """Return a copy that suits lock backends other than a Holdfast cluster.
+
+        The copy has no shared locks, no sessions created by an acquire request, and no TTL below the protocol's minimum.
+        """
         low, high = (max(each, wire.TTL_MS_MIN) for each in self.ttl_ms)
         return replace(self, ttl_ms=(low, high), implicit=0.0, shared=0.0)

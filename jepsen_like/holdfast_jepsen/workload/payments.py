@@ -1,10 +1,11 @@
 """The payment worker of the ledger workloads. A message may be delivered twice, and names the customer key to lock.
 
-    take a message, acquire the customer's key, raise the ledger's floor, check whether the payment is captured,
-    call the provider (time passes), capture, release, acknowledge the message
+For each message, the worker locks the customer's key, tells the ledger to reject lower fencing tokens, and checks whether the
+payment is already captured. It then calls the payment provider (which takes time), captures the payment in the ledger, releases
+the lock and acknowledges the message.
 
 A worker checks its lease before it calls the provider, and deliberately not again before the capture. A process can stall after
-any check, so only the fence can reject a late write.
+any check, so only the fencing token can stop a late write.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A wrapper that records the requests of a library client, including those on the fast path."""
+"""A transport wrapper that records a client's requests, including those that the library queues directly on a WebSocket."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 
 class RecordedTransport:
-    """A transport that records each attempt, and otherwise behaves as the transport that it wraps."""
+    """A transport that records each request that it sends, retries included, and otherwise behaves as the one that it wraps."""
 
     def __init__(self, inner: Transport, recorder: Recorder, *, is_shared: bool) -> None:
         self._inner = inner
@@ -36,28 +36,28 @@ class RecordedTransport:
 
     @property
     def connections(self) -> dict[str, _RecordedStream]:
-        """The open streams by endpoint, for the fast path."""
+        """Return the open WebSocket connections by endpoint, wrapped so that requests queued directly on them are recorded too."""
         streams = getattr(self._inner, "connections", {})
         return {name: _RecordedStream(each, self._recorder) for name, each in streams.items()}
 
     async def send_once(self, endpoint: str, request: Request, *, seconds: float) -> Response:
-        """Send and record one attempt."""
+        """Send a request to `endpoint` without retrying, and record it and its outcome in the history."""
         return await self._recorder.send_through(self._inner, endpoint, request, seconds)
 
     def subscribe_session(
         self, session: str, callback: Callable[[tuple[int, ...] | None], None]
     ) -> None:
-        """Register a session's push callback, if the transport supports pushes."""
+        """Register a callback for the server's notifications about a session, if the wrapped transport supports them."""
         if isinstance(self._inner, PushTransport):
             self._inner.subscribe_session(session, callback)
 
     def unsubscribe_session(self, session: str) -> None:
-        """Remove a session's push callback."""
+        """Remove the callback for the server's notifications about a session."""
         if isinstance(self._inner, PushTransport):
             self._inner.unsubscribe_session(session)
 
     def track_leader(self, endpoints: Endpoints) -> None:
-        """Let the transport switch `endpoints` to the leader, if it can."""
+        """Let the wrapped transport point `endpoints` at the Raft leader, if it supports leader tracking."""
         if isinstance(self._inner, LeaderAwareTransport):
             self._inner.track_leader(endpoints)
 
@@ -68,7 +68,7 @@ class RecordedTransport:
 
 
 class _RecordedHedgingTransport(RecordedTransport):
-    """A recorded transport on which the library hedges. Probes are not part of the history."""
+    """A `RecordedTransport` for a transport that supports hedged requests. Its endpoint health checks are not recorded."""
 
     async def probe(self, endpoint: str, *, seconds: float) -> bool:
         return await cast("HedgingTransport", self._inner).probe(endpoint, seconds=seconds)
@@ -78,7 +78,7 @@ class _RecordedHedgingTransport(RecordedTransport):
 
 
 def record_transport(inner: Transport, recorder: Recorder, *, is_shared: bool) -> RecordedTransport:
-    """Wrap a transport in a recorder that offers the same optional interfaces."""
+    """Return a wrapper of `inner` that records its requests, and that supports hedged requests only if `inner` does."""
     hedges = isinstance(inner, HedgingTransport)
     return (_RecordedHedgingTransport if hedges else RecordedTransport)(
         inner, recorder, is_shared=is_shared
@@ -86,7 +86,7 @@ def record_transport(inner: Transport, recorder: Recorder, *, is_shared: bool) -
 
 
 class _RecordedStream:
-    """A stream connection as the fast path sees it."""
+    """A wrapper of a WebSocket connection that records the requests which the client library queues directly on it."""
 
     def __init__(self, inner: StreamConnection, recorder: Recorder) -> None:
         self._inner = inner
@@ -96,7 +96,7 @@ class _RecordedStream:
         return getattr(self._inner, name)
 
     def try_queue_request(self, entry: Entry, seconds: float) -> PendingCall | None:
-        """Queue and record one attempt."""
+        """Queue a request on the connection and record it. Return the pending call, or None if the request was not queued."""
         call = None if self._recorder.is_dead else self._inner.try_queue_request(entry, seconds)
         if call is None:
             return None
@@ -117,7 +117,7 @@ class _RecordedStream:
 
 
 def _decode_request(entry: Entry) -> Request:
-    """Return the request from which the fast path has built an entry."""
+    """Convert a request from the form in which it is queued on a WebSocket back into an ordinary request object."""
     fields = asdict(entry)
     del fields["call"]
     if (names := fields.pop("names", None)) is not None:

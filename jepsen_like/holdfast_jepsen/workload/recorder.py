@@ -1,11 +1,11 @@
 """Records a client's requests and responses as a history, by wrapping the client library's transport.
 
 * The recorder only observes. The library decides when and where to retry, and what to report to the application.
-* All attempts with one request id or token form one operation, from the first request to the first definite response. After an
-  indefinite response the operation stays open, because it may have taken effect.
-* If no response decides an operation, the library's report to the application does (`operations_by_context`): an operation that
-  the library reports as having had no effect is checked as such.
-* The history identifies a session by its public `session_ref`, in simulated and live runs alike.
+* A request and its retries (attempts with the same request id or token) form one operation, which ends at the first response that
+  gives a definite outcome. After any other response the operation stays open, because it may have taken effect.
+* If no response gives the outcome, but the library tells the application that the call had no effect, the operation is checked
+  as having had none. `operations_by_context` links each lock call to its operations.
+* The history identifies a session by `session_ref`, the hash of its id that the API shows, in simulations and on real clusters.
 """
 
 from __future__ import annotations
@@ -51,16 +51,16 @@ AttemptOutcome: TypeAlias = Response | BaseException | None
 
 
 class AttemptChecker(Protocol):
-    """An online checker of the attempts of one client process, and of what its library reports about them."""
+    """A checker that watches each request of one client process as it is sent, and what the client library then reports."""
 
     def add_library(self, library: AsyncClient) -> None:
-        """Observe a new library client."""
+        """Start observing an `AsyncClient` that the client process has just created."""
 
     def begin_attempt(self, endpoint: str, request: Request) -> Callable[[AttemptOutcome], None]:
-        """Observe a new attempt, and return the function that gets its outcome."""
+        """Observe that a request is being sent to `endpoint`, and return the callback to call with its response or error."""
 
     def end_lock_call(self, context: str, error: BaseException | None) -> None:
-        """Observe the end of the lock call with this context."""
+        """Observe that the lock call labelled `context` has ended, with `error` if it raised one."""
 
 
 @dataclass(slots=True)
@@ -75,7 +75,7 @@ class _Record:
 
 
 def session_refs(cluster_key: bytes) -> Callable[[str], str]:
-    """Return a function that maps a session id to its public reference, as `Node.session_ref` does with this cluster key."""
+    """Return a function that hashes a session id into the form that the API shows, as `Node.session_ref` does with this key."""
     key = hashlib.blake2b(cluster_key, digest_size=32).digest()
     return lambda session: hashlib.blake2b(session.encode(), key=key, digest_size=8).hexdigest()
 
@@ -87,9 +87,9 @@ class Recorder:
         inner: The transport that `send_once` uses.
         history: The history to append to.
         process: The name of the client process.
-        now: Returns the true time in nanoseconds.
-        ref: Maps a session id to its public reference.
-        millisecond_ns: The true duration of one millisecond on the library's clock.
+        now: Returns the harness's reference time in nanoseconds.
+        ref: Hashes a session id into the form that the API shows.
+        millisecond_ns: The nanoseconds of reference time in one millisecond on the client library's clock.
         before_sending: Called after a request is recorded and before it is sent, so that the history can be saved in case
             the process dies.
     """
@@ -130,13 +130,13 @@ class Recorder:
         """The tokens of `once` attempts, whose completion closes only their first key."""
 
     async def send_once(self, endpoint: str, request: Request, *, seconds: float) -> Response:
-        """Send one attempt through the transport of the process, and record it."""
+        """Send a request through the recorder's own transport without retrying, and record it and its outcome."""
         return await self.send_through(self._inner, endpoint, request, seconds)
 
     async def send_through(
         self, transport: Transport, endpoint: str, request: Request, seconds: float
     ) -> Response:
-        """Send one attempt through a transport, and record it."""
+        """Send a request through `transport` without retrying, and record it and its outcome."""
         if self.is_dead:
             raise NotSent("the process is gone")
         finish = self.begin_attempt(endpoint, request)
@@ -149,7 +149,7 @@ class Recorder:
         return answer
 
     def begin_attempt(self, endpoint: str, request: Request) -> Callable[[AttemptOutcome], None]:
-        """Record the start of an attempt, and return the function that records its outcome."""
+        """Record that a request is being sent to `endpoint`, and return the callback that records its response or error."""
         record, sent = self._record_of(request), self._now()
         was_answered = record.operation.returned is not None
         self._before_sending()
@@ -321,7 +321,10 @@ class Recorder:
 
 
 def describe_holder(holder: Mapping[str, Any], ref: Callable[[str], str]) -> ObservedHolder:
-    """Return a holder of a response as the history has it, in which a Redis lock's value stands for its session."""
+    """Convert a lock holder that a server response lists into the history's `ObservedHolder`.
+
+    For a Redis client, the session is derived from the value to which it set the key.
+    """
     is_redis = (holder.get("owner") or "").startswith("Redis client")
     session = ref(SESSION_PREFIX + holder["context"]) if is_redis else holder["session_ref"]
     return ObservedHolder(

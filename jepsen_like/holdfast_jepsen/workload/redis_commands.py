@@ -1,4 +1,4 @@
-"""Random Redis commands on three names and two values, so that most of them conflict with another client's."""
+"""Generates random Redis commands on only three keys and two values, so that different clients' commands often conflict."""
 
 from __future__ import annotations
 
@@ -36,7 +36,10 @@ GUARDED_KINDS: Final = ("DEL", "PEXPIRE", "PTTL", "SETNX")
 
 
 def draw_block(rng: Rng, kinds: Sequence[str]) -> tuple[Words, ...]:
-    """Draw the commands of a MULTI block: on one name, on several, or listings with a write that reads nothing itself."""
+    """Return random commands for one MULTI/EXEC transaction.
+
+    They are either commands from `kinds`, on one key or on several, or KEYS commands followed by an unconditional SET.
+    """
     if rng.chance(LISTING_BLOCK_SHARE):
         listings = [("KEYS", pattern) for pattern in rng.sample(PATTERNS, rng.between(1, 2))]
         return *listings, ("SET", rng.choice(NAMES), "x", "PX", TTLS_MS[0])
@@ -47,7 +50,7 @@ def draw_block(rng: Rng, kinds: Sequence[str]) -> tuple[Words, ...]:
 
 
 def draw_command(rng: Rng, kind: str, name: str) -> Words:
-    """Draw the further arguments of a command on the key `name`."""
+    """Return a Redis command of type `kind` on the key `name`, with random values for its other arguments."""
     other = rng.choice([each for each in NAMES if each != name])
     value, ttl = rng.choice(VALUES), rng.choice(TTLS_MS)
     match kind:

@@ -1,9 +1,10 @@
-"""A workload in which Redis clients and library clients compete for the same keys.
+"""A workload in which Redis clients and clients of Holdfast's own library compete for the same locks on a Holdfast cluster.
 
-* Redis clients send the usual lock commands: SET NX PX with a unique value, and scripts that extend or release the lock if it
+* Redis clients send the usual lock commands: SET NX PX with a unique value, and Lua scripts that extend or release the lock if it
   still has that value.
-* A request without a response is not retried. The client releases the value, as Redlock libraries do, or lets it expire.
-* A client believes that it holds a lock for its TTL from when it sent the request, less the library's safety margin.
+* A request without a response is not retried. The client sends a release just in case, as Redlock libraries do, or lets the lock
+  expire.
+* A Redis client assumes that it holds a lock for one TTL from when it sent the request, less the Holdfast library's safety margin.
 """
 
 from __future__ import annotations
@@ -54,11 +55,11 @@ LIBRARY_HOLDER_VALUE: Final = b"(held by a Holdfast client)"
 
 
 class RedisErrorReply(Exception):
-    """An error reply from the Redis port. Its message starts with the Redis error code."""
+    """An error reply from a node's Redis-compatible server. Its message starts with the Redis error code."""
 
 
 async def run_round(client: Client, library: AsyncClient) -> None:
-    """Run one round: a few transactions on separate keys, and then one lock acquisition or one read of a lock's holder."""
+    """Run one iteration of the workload: a few Redis transactions on non-lock keys, then acquire a lock or read who holds it."""
     mix, rng = client.mix, client.rng
     key = rng.choice(mix.keys)
     for _ in range(rng.below(TRANSACTIONS_PER_ROUND_MAX + 1)):
@@ -104,7 +105,7 @@ async def _send_commands(client: Client, requests: list[redis_transactions.Reque
 
 
 async def _run_transaction(client: Client) -> None:
-    """Run a random script or MULTI block on several keys, and keep it in the history unless it definitely had no effect."""
+    """Run a random Lua script or MULTI/EXEC transaction, and keep it in the history unless it definitely had no effect."""
     history = client._history
     history.transactions_begun += 1
     made, form = redis_transactions.draw(
@@ -126,7 +127,10 @@ async def _run_transaction(client: Client) -> None:
 
 
 async def _read_holder(client: Client, key: str) -> None:
-    """Read a lock's holder and record it in the history, unless it is a library client, whose session Redis does not show."""
+    """Read a lock's holder with Redis commands, and record the read in the history.
+
+    Nothing is recorded if the holder uses Holdfast's own client library, because the reply does not identify its session.
+    """
     called = client.true_time
     try:
         value, fence = await _send_command(client, "EVAL", READ_SCRIPT, 1, key)
@@ -240,7 +244,7 @@ class _Lock:
             _record_result(client, made, "ok" if reply else "not_held")
 
     async def _release_blindly(self) -> None:
-        """Release a lock whose SET had an unknown outcome, and record this as a cancellation."""
+        """Try to release a lock whose SET had an unknown outcome, and record this as a cancellation of the acquire."""
         made = self._record_operation("cancel")
         try:
             await _send_command(self._client, "EVAL", RELEASE_SCRIPT, 1, self._key, self._value)

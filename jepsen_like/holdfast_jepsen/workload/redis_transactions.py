@@ -1,6 +1,6 @@
-"""Random Redis scripts and transactions that read some keys and write others, for `checker.transactions` to check.
+"""Random Redis transactions (Lua scripts or MULTI/EXEC) that read some keys and write others, for `checker.transactions`.
 
-Each write sets a unique TTL of whole hours. No run lasts an hour, so reading a TTL identifies the write that set it.
+Each write sets a unique TTL of whole hours. No test lasts an hour, so reading a TTL identifies the write that set it.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ Form = Literal["script", "listing", "multi"]
 
 
 def draw(rng: Rng, number: int, *, only_listing: bool = False) -> tuple[Transaction, Form]:
-    """Return a random transaction and the form in which it is sent."""
+    """Return a random transaction, and how to send it: as a Lua script, as one that also calls KEYS, or with MULTI/EXEC."""
     form: Form = rng.choice(("script", "script", "listing", "multi", "multi"))
     form = "listing" if only_listing else form
     read_keys = KEYS if form == "listing" else rng.sample(KEYS, rng.between(1, 2))
@@ -35,7 +35,7 @@ def draw(rng: Rng, number: int, *, only_listing: bool = False) -> tuple[Transact
 
 
 def encode(transaction: Transaction, form: Form) -> list[Request]:
-    """Return the requests to send together on one connection."""
+    """Return the Redis commands that run `transaction` in the given form, to be pipelined on one connection."""
     number, seconds = transaction.number, transaction.number * HOUR_SECONDS
     arguments: dict[str, Request] = {"set": [number, "EX", seconds], "expire": [seconds], "del": []}
     writes: list[Request] = [
@@ -68,7 +68,7 @@ def _call(request: Request) -> str:
 
 
 def decode(transaction: Transaction, form: Form, replies: Sequence[Any]) -> tuple[int, ...]:
-    """Return, for each read of a committed transaction, the number of the transaction that it observed, or 0."""
+    """Return, for each read of a committed transaction, the number of the transaction whose write it saw, or 0 if it saw none."""
     found = replies[1 : 1 + len(transaction.reads)] if form == "multi" else replies[0]
     return tuple(
         -(-max(0, reply or 0) // HOUR_SECONDS) if what == "ttl" else int(reply or 0)

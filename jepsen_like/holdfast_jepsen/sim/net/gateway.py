@@ -1,4 +1,4 @@
-"""The message-level network between clients and nodes, on which each request gets one response or none."""
+"""The simulated network between clients and nodes that carries whole requests, each of which gets one response or none."""
 
 from __future__ import annotations
 
@@ -105,7 +105,10 @@ class Gateway:
     def call_external_service(
         self, client: Actor, decide: Callable[[], Any], future: asyncio.Future[Any]
     ) -> None:
-        """Call a fault-free service outside the cluster: run `decide` on arrival, and deliver its result to `future`."""
+        """Simulate a call to a fault-free service outside the cluster, such as the payment ledger.
+
+        `decide` is the service's handler. It runs when the request arrives, and its result is then delivered to `future`.
+        """
 
         def arrive() -> None:
             self.world.after(self._draw_external_latency(client), receive, decide(), actor=client)
@@ -121,7 +124,7 @@ class Gateway:
         return self._network.draw_latency() + (self._rng.below(slow) if slow else 0)
 
     def disconnect(self, client: str, call: int) -> None:
-        """Close the client's connection of one request, and notify the node unless they are partitioned."""
+        """Close the connection on which a client sent request `call`, and notify the node unless a partition separates the two."""
         server = self._open[client].pop(call, None)
         if (
             server is not None

@@ -37,7 +37,7 @@ MODULES_WITH_SETS: Final = ("holdfast.connection.", "holdfast_coordinator.http.s
 
 
 class ClientProcess(Actor):
-    """A process whose event loop opens simulated connections."""
+    """A simulated client process: an event loop whose connections use simulated TCP sockets."""
 
     tcp: TcpNetwork
 
@@ -51,7 +51,7 @@ class ClientProcess(Actor):
 
 
 class HttpPort:
-    """The HTTP port of one simulated machine, which persists across restarts of its process."""
+    """Runs the product's HTTP server on simulated TCP for one machine. The object outlives restarts of the node process."""
 
     def __init__(self, server: Server, tcp: TcpNetwork) -> None:
         self._server = server
@@ -59,7 +59,7 @@ class HttpPort:
         self._watchdog: Watchdog | None = None
 
     def open(self) -> None:
-        """Start the shipped HTTP server in the process that has just started."""
+        """Start the product's HTTP server in the machine's newly started node process."""
         server = self._server
         assert server.node is not None
         self._tcp.silent.discard(server.name)
@@ -77,11 +77,11 @@ class HttpPort:
             raise AssertionError("start_http was suspended; the simulator expects it to finish")
 
     def close(self, *, silently: bool) -> None:
-        """Close the sockets of the dead process. With `silently`, the machine has lost power."""
+        """Close the sockets of a node process that has died. With `silently`, clients are not notified, as after a power loss."""
         self._tcp.end_process(self._server.name, silently=silently)
 
     def watch_sync(self, begin: int, end: int) -> None:
-        """Let the stall watchdog sample a sync that blocks the process between these times."""
+        """Tell the node's stall watchdog that a disk sync blocks the event loop from time `begin` to time `end`."""
         if self._watchdog is not None:
             self._watchdog.watch_sync(begin, end)
 
@@ -109,7 +109,7 @@ class HttpPort:
 
 @contextlib.contextmanager
 def simulated_sockets() -> Iterator[None]:
-    """Make aiohttp use simulated sockets and virtual time, and make the order of sets repeatable."""
+    """Make aiohttp use simulated sockets and virtual time, and make the product's sets of objects iterate deterministically."""
     with contextlib.ExitStack() as stack:
         # Killed processes close nothing. Their objects are collected here, without warnings.
         stack.enter_context(warnings.catch_warnings(action="ignore", category=ResourceWarning))
@@ -135,7 +135,7 @@ def _read_loop_clock() -> float:
 
 
 def _end_run_with_error(error: BaseException | None, **request: str) -> None:
-    """Make the run invalid after an internal error, which a real node only logs."""
+    """Fail the simulation with an internal error of the HTTP server, which a real node would only log."""
 
     def fail() -> None:
         raise error or AssertionError(f"internal server error in {request}")
@@ -145,7 +145,7 @@ def _end_run_with_error(error: BaseException | None, **request: str) -> None:
 
 @contextlib.contextmanager
 def _hashing_in_order_of_use() -> Iterator[None]:
-    """Replace the default hash, a memory address, by a serial number."""
+    """Make the product's connection objects hash by order of first use, not by address, so that set order is deterministic."""
     serials: dict[int, tuple[int, object]] = {}
 
     def get_serial(instance: object) -> int:

@@ -1,4 +1,4 @@
-"""The message-level network between nodes: ordered connections that can break, stall or be superseded.
+"""The simulated network that carries message objects between nodes, on ordered connections that can break, stall or be replaced.
 
 The network guarantees only what the product's transport does:
 
@@ -6,7 +6,7 @@ The network guarantees only what the product's transport does:
 * The newest connection wins: messages in flight on an older one are never delivered.
 * A blocked direction stalls its messages, as TCP would retransmit them. After `SILENCE_TIMEOUT_NS` the connection breaks.
 
-The network looks at a message's type only to aim a fault. All times are in nanoseconds.
+The network inspects a message's type only for faults that target one type. All times are in nanoseconds.
 """
 
 from __future__ import annotations
@@ -145,7 +145,7 @@ class Network:
         self._disturbed[pair] = max(self._disturbed.get(pair, 0), self.world.now, until)
 
     def is_healthy_since(self, one: str, other: str, instant: int) -> bool:
-        """Return whether two nodes have had one undisturbed connection since `instant`."""
+        """Return whether two nodes have stayed on the same connection since time `instant`, with no network fault between them."""
         pair = _pair(one, other)
         is_open = not (pair in self._blocked or (pair[1], pair[0]) in self._blocked)
         return pair in self._connections and is_open and self._disturbed.get(pair, 0) <= instant
@@ -177,7 +177,10 @@ class Network:
         return True
 
     def supersede(self, one: str, other: str) -> bool:
-        """Replace a connection that both ends consider alive. Return False if there is none, or the new handshake fails."""
+        """Replace the connection between two nodes with a new one, without first telling them that the old one has closed.
+
+        Return False if they are not connected, or if the new handshake fails.
+        """
         pair = _pair(one, other)
         if pair not in self._connections or not self.handshake(*pair):
             return False
@@ -201,7 +204,7 @@ class Network:
                 self._drop_and_redial(pair)
 
     def on_process_stalled(self, name: str, duration: int) -> None:
-        """Let a node's connections time out if it stalls for a `duration` longer than `SILENCE_TIMEOUT_NS`."""
+        """Schedule the timeout of a stalled node's connections, if the stall's `duration` exceeds `SILENCE_TIMEOUT_NS`."""
         if duration > self._silence:
             for pair in sorted(self._connections):
                 if name in pair:

@@ -36,7 +36,7 @@ CHECKS_TO_FALL, CHECKS_TO_RISE = 3, 2
 
 @dataclass(frozen=True, slots=True)
 class ProxySettings:
-    """The behaviour of one proxy product."""
+    """The WebSocket support, timeouts and failure handling of one simulated reverse proxy, such as nginx or HAProxy."""
 
     passes_websocket: bool
     connect_seconds: float
@@ -52,7 +52,7 @@ PROXIES: Final = {
 
 
 class Proxy:
-    """The proxy process, which never fails. `upstreams` returns the names of the current nodes."""
+    """A simulated round-robin HTTP proxy that never fails. `upstreams` returns the names of the nodes behind it."""
 
     def __init__(
         self, tcp: TcpNetwork, settings: ProxySettings, upstreams: Callable[[], tuple[str, ...]]
@@ -85,7 +85,7 @@ class Proxy:
         self.tunnel_uses[client, node] = self._tcp.world.now
 
     def record_failure(self, node: str) -> None:
-        """Ban a node that failed a request, if this proxy does so."""
+        """Take a node that failed a request out of rotation for `ban_seconds`, which is 0 for a proxy that uses health checks."""
         self._banned_until[node] = self.process.time() + self.settings.ban_seconds
 
     async def connect_to_next_node(self, client: str) -> Socket | None:
@@ -166,7 +166,7 @@ class _ClientConnection(asyncio.Protocol):
 
 
 class _NodeConnection(asyncio.Protocol):
-    """The upstream connection of one request."""
+    """The proxy's connection to a node for one request, which relays the response or the WebSocket's data to the client."""
 
     def __init__(self, client: _ClientConnection) -> None:
         self._client = client
@@ -209,7 +209,7 @@ class _NodeConnection(asyncio.Protocol):
 
 
 def _split_complete_message(data: bytes) -> tuple[bytes, bytes] | None:
-    """Return the head and body of an HTTP message, or None if more of it is to come."""
+    """Split `data` into the head and body of an HTTP message, or return None if the message is still incomplete."""
     head, separator, body = data.partition(END_OF_HEADERS)
     length = CONTENT_LENGTH.search(head)
     return (head, body) if separator and len(body) >= (int(length[1]) if length else 0) else None

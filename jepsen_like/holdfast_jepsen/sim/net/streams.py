@@ -196,7 +196,9 @@ class StreamNetwork(Network):
         return listener
 
     async def dial(self, process: StreamProcess, factory: Factory, host: str) -> Any:
-        """Connect to `host`, and return the transport and protocol. A blocked link never responds, so the caller needs a timeout.
+        """Connect to `host`, and return the transport and protocol.
+
+        On a blocked link the call never returns, so the caller must set a timeout.
 
         Raises:
             ConnectionRefusedError: No process listens on the host.
@@ -349,13 +351,16 @@ class StreamNetwork(Network):
                 self.close_end(half)
 
     def on_process_stalled(self, name: str, duration: int) -> None:
-        """Mark a node's links as disturbed if it stalls for long. The peers' transports detect the stall themselves."""
+        """Record that a long stall makes a node's links unhealthy for `is_healthy_since`. This does not break any connection.
+
+        The peers' transports must detect the stall themselves.
+        """
         if duration > SECOND * self.world.pace:
             for half in [each for each in self._stream_ends if each.process.name == name]:
                 self._record_disturbance(half.pair, self.world.now + duration)
 
     def is_healthy_since(self, one: str, other: str, instant: int) -> bool:
-        """Return whether two nodes have had exactly one connection, undisturbed, since `instant`."""
+        """Return whether two nodes have exactly one connection, and no fault has affected their link since time `instant`."""
         pair = _pair(one, other)
         is_open = not (pair in self._blocked or pair[::-1] in self._blocked)
         return (

@@ -39,7 +39,7 @@ class Listener:
     """A callback that takes new connections instead of the backlog, as the watchdog thread does during a stall."""
 
     def accept_all(self) -> None:
-        """Hand the waiting connections to the process."""
+        """Accept every connection in the backlog on behalf of the listening process."""
         while self.backlog:
             self.on_accepted(self.backlog.popleft())
 
@@ -113,7 +113,7 @@ class Socket(asyncio.Transport):
     # The kernel, which also works while the process is stalled.
 
     def shut_down(self) -> None:
-        """Close the connection in the kernel. Unread data is discarded, and the process then reads the end of the stream."""
+        """Close the connection as shutdown(2) does: unread data is discarded, and the socket's owner then reads end-of-stream."""
         if not self._is_shut_down:
             self._transmit(END_OF_STREAM)
             self._received.clear()
@@ -196,7 +196,7 @@ class Socket(asyncio.Transport):
 
 
 class TcpNetwork:
-    """The TCP network between clients, the proxy and the nodes. It takes client partitions and delays from the gateway."""
+    """The simulated TCP network between clients, the proxy and the nodes. Client partitions and delays come from the `Gateway`."""
 
     def __init__(self, gateway: Gateway) -> None:
         self.world = gateway.world
@@ -231,7 +231,7 @@ class TcpNetwork:
         return socket
 
     def end_process(self, host: str, *, silently: bool) -> None:
-        """Close the sockets of a dead process. With `silently`, its host has lost power too."""
+        """Close the sockets of the dead process on `host`. With `silently`, peers are not notified, as after a power loss."""
         self.listeners.pop(host, None)
         if silently:
             self.silent.add(host)

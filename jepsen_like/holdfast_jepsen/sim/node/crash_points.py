@@ -21,14 +21,14 @@ CRASH_POINTS = (
 
 @dataclass(slots=True)
 class Trap:
-    """A fault armed at one crash point of one server. `fire` is called the `count`-th time that the process passes `point`."""
+    """A pending crash or stall of one node. `fire` is called the `count`-th time that it passes the code location `point`."""
 
     point: str
     count: int
     fire: Callable[[], None]
 
     def count_pass(self, point: str) -> bool:
-        """Count a pass through `point`, and return whether the trap must fire now."""
+        """Record that the node has reached the code location `point`, and return whether the trap's fault is now due."""
         if point != self.point:
             return False
         self.count -= 1

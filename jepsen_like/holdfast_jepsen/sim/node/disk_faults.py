@@ -1,7 +1,7 @@
 """Faults of a server's in-memory disk: failed calls, a full disk, lost unsynced writes, and corruption at rest.
 
-An error counts as fired only when a call has raised it. Corruption happens while the process is down. The product must stop
-itself with an error message, and the nemesis restarts it.
+An injected error counts as having happened only once a disk call has raised it. Files are corrupted while the node is down.
+A node that meets a disk error or corruption must stop itself with an error message, and the nemesis restarts it.
 """
 
 from __future__ import annotations
@@ -65,7 +65,11 @@ class DiskFault:
 
 
 class CrashInStore(DiskFault):
-    """A fault that calls `die` when `steps` disk operations have followed the first `call` on a store's directory."""
+    """A fault that crashes a node while it works on the files of its RocksDB store.
+
+    The fault waits for the first disk operation of kind `call` on a store directory. Starting with that one, it lets `steps`
+    operations succeed, and calls `die` before the next.
+    """
 
     def __init__(self, call: str, steps: int, die: Callable[[], None]) -> None:
         super().__init__(STEPS, errno.EIO, once=True, on_fire=die, successes_first=steps)
@@ -73,7 +77,7 @@ class CrashInStore(DiskFault):
         self._has_begun = False
 
     def before(self, step: DiskOperation) -> None:
-        """Count the operation, once the awaited one has come."""
+        """Crash the node before this disk operation if it is due. Counting starts at the first matching operation on a store."""
         self._has_begun |= step.call == self._first_call and step.name.startswith(
             ATTACHMENTS_PREFIX
         )
@@ -102,7 +106,10 @@ def crash_before_operation(step: int, die: Callable[[], None]) -> DiskFault:
 
 
 def survivors(unsynced: list[Effect], rng: Rng) -> list[Effect]:
-    """Return the unsynced changes that survive a power loss: a random subset by change or by file, with some writes torn."""
+    """Return a random subset of the unsynced disk changes, as those that survive a power loss.
+
+    Either each change is kept or lost on its own, or all changes to one file are. Some surviving writes are cut short.
+    """
     keep = rng.choice((0.0, 0.5, 0.9))
     spared: dict[int, bool] = {}
     by_file = rng.chance(0.3)

@@ -1,7 +1,7 @@
-"""An adapter that gives a simulated node the request and response bytes of the HTTP API, without a socket.
+"""An adapter that lets a simulated node take requests and return responses as the bytes of the HTTP API, without a socket.
 
-All encoding and validation is the product's: that of the stream (`connection.stream_frames`, `http.stream.frames`), or that of
-plain HTTP for a request that does not fit a stream frame.
+The product's own code does all encoding and validation. A request is a frame of the WebSocket protocol
+(`connection.stream_frames`, `http.stream.frames`), or a plain HTTP body if no frame can express it.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class HttpAdapter:
         return await self._context.wait_for_linearizable_read()
 
     def decode_request(self, request: bytes, *, is_frame: bool) -> Operation:
-        """Decode a stream frame, or the JSON body of an acquire, into a lock table operation.
+        """Decode a WebSocket frame, or else the JSON body of an HTTP acquire request, into an operation for the state machine.
 
         Raises:
             Problem: The request is invalid.
@@ -61,7 +61,7 @@ class HttpAdapter:
         return stream_frames.build_operation(cast("Any", entry), self._limits)
 
     def encode_response(self, outcome: Outcome | Unknown, *, is_frame: bool) -> bytes:
-        """Encode an outcome as a stream frame, or for plain HTTP as the JSON array `[status, body]`."""
+        """Encode an operation's outcome as a WebSocket frame, or for plain HTTP as the JSON array `[status, body]`."""
         if is_frame:
             entry = stream_frames.build_success_response(CALL_ID, outcome)
             if entry is not None:
@@ -75,7 +75,7 @@ class HttpAdapter:
 
 
 def encode_problem(problem: Problem, *, is_frame: bool) -> bytes:
-    """Encode an error response as a stream frame, or for plain HTTP as the JSON array `[status, body]`."""
+    """Encode an error response as a WebSocket frame, or for plain HTTP as the JSON array `[status, body]`."""
     if is_frame:
         return stream_frames.encode_frame([stream_frames.build_error_entry(CALL_ID, problem)])
     return msgspec.json.encode([problem.status, problem.body()])

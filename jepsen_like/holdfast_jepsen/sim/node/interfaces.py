@@ -32,11 +32,11 @@ class Engine(Protocol):
 
     @property
     def kernel(self) -> Kernel | None:
-        """Return the product's Raft kernel, or None if the engine has none running."""
+        """Return the product's Raft state machine (elections and replication), or None if the engine is not running one."""
 
     @property
     def journal(self) -> Journal | None:
-        """Return the product's journal, or None if the engine has none open."""
+        """Return the product's on-disk Raft log, or None if the engine has none open."""
 
     @property
     def store(self) -> SnapshotStore | None:
@@ -44,7 +44,7 @@ class Engine(Protocol):
 
     @property
     def peer_registry(self) -> PeerRegistry | None:
-        """Return the registry of the peers' data directories, or None before the start."""
+        """Return the node's record of which data directory id each peer has, or None before the engine has started."""
 
     @property
     def is_leader(self) -> bool:
@@ -59,7 +59,7 @@ class Engine(Protocol):
         """Return the index of the last applied log entry."""
 
     def request_round(self) -> None:
-        """Schedule an engine round: a tick, a journal sync, and the sending of messages."""
+        """Schedule one pass of the engine's main loop, which ticks Raft, syncs the log to disk and sends pending messages."""
 
     def fail(self, error: Exception) -> None:
         """Stop the node because of `error`."""
@@ -74,20 +74,20 @@ class Engine(Protocol):
         """Start a snapshot of the applied state and compact the log, if compaction is enabled."""
 
     async def backup(self, wanted: int) -> tuple[int, bytes] | None:
-        """Return the last index and the payload of a snapshot that includes entry `wanted`, or None if there is none."""
+        """Return the last index and the payload of a snapshot that covers log index `wanted`, or None if there is none."""
 
 
 class ListeningPort(Protocol):
-    """A machine's HTTP port on simulated TCP, as the machine sees it."""
+    """The interface through which a simulated machine starts and stops its HTTP server on simulated TCP."""
 
     def open(self) -> None:
-        """Start serving in the process that has just started."""
+        """Start serving HTTP in the machine's newly started node process."""
 
     def close(self, *, silently: bool) -> None:
-        """Close the sockets of the dead process. With `silently`, the machine has lost power."""
+        """Close the sockets of a node process that has died. With `silently`, clients are not notified, as after a power loss."""
 
     def watch_sync(self, begin: int, end: int) -> None:
-        """Let the stall watchdog sample a sync that blocks the process between these times."""
+        """Tell the node's stall watchdog that a disk sync blocks the event loop from time `begin` to time `end`."""
 
 
 class Machine(Protocol):
@@ -103,4 +103,4 @@ class Machine(Protocol):
         """Return the engine of the running process, or None."""
 
     def pass_crash_point(self, point: str) -> None:
-        """Report that the process has reached a named crash point."""
+        """Report that the node has reached the code location `point`, where an injected fault may crash or stall it."""

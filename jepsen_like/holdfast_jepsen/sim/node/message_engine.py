@@ -1,7 +1,8 @@
-"""A Raft engine that drives the product's kernel and journal in virtual time, and exchanges messages as objects.
+"""A simulated Raft engine that runs the product's Raft core and log in virtual time, and exchanges messages as objects.
 
-A round follows the product's driver: with all received messages in the kernel, it ticks, sends entries, syncs, and sends
-responses. It then waits for a message, a `request_round` or the kernel's next deadline. A sync takes virtual time.
+Its main loop mirrors the product's. Each pass (a round) starts once the Raft core (the kernel) has all received messages: it
+ticks, sends entries, syncs the log, and sends responses. The loop then waits for a message, a `request_round` or the kernel's next
+deadline. A sync takes virtual time.
 
 The engine implements `raft.ports.EnginePort`, so the product's node runs on it unchanged.
 """
@@ -62,7 +63,7 @@ class InlineCompactor(Compactor):
 
 
 class MessageEngine:
-    """The Raft engine of one node process on the message-level network. Each restart of `server` creates a new one."""
+    """A simulated Raft engine that exchanges message objects instead of bytes. Each restart of `server` creates a new one."""
 
     process_class: ClassVar[type[Actor]] = Actor
     network_class: ClassVar[type[Network]] = Network
@@ -88,7 +89,7 @@ class MessageEngine:
 
     @property
     def boot_number(self) -> int:
-        """Return the number that distinguishes this process from the node's earlier ones."""
+        """Return the node's start counter, which distinguishes its current process from its earlier ones."""
         return 0 if self.peer_registry is None else self.peer_registry.boot_id(self._boot_count)
 
     @property
@@ -145,7 +146,7 @@ class MessageEngine:
 
     @property
     def rejection_counts(self) -> Counter[str]:
-        """Return the number of messages that the kernel has dropped, by reason."""
+        """Return the number of Raft messages that this node has dropped, by reason."""
         return Counter() if self.kernel is None else self.kernel.stats.dropped
 
     @property
@@ -160,11 +161,11 @@ class MessageEngine:
 
     @property
     def timing(self) -> TimingStatus:
-        """Return the kernel's timing status."""
+        """Return the timing status that the Raft core reports, or a default one if the engine has not started."""
         return TimingStatus() if self.kernel is None else self.kernel.timing
 
     async def start(self) -> None:
-        """Open the data directory, journal and snapshots, and start the kernel.
+        """Open the data directory, the Raft log and the snapshots, and start running Raft.
 
         Raises:
             EngineFailure: The files on the disk cannot be used.
@@ -226,7 +227,7 @@ class MessageEngine:
         """Do nothing, because simulated processes are killed and never shut down."""
 
     def request_round(self) -> None:
-        """Schedule an engine round, unless one is already scheduled."""
+        """Schedule one pass of the engine's main loop (tick, sync the log, send messages), unless one is already scheduled."""
         if not self._is_scheduled and self.server.actor is not None:
             self._is_scheduled = True
             self.server.world.at(self.server.world.now, self._run_round, actor=self.server.actor)
@@ -255,9 +256,9 @@ class MessageEngine:
             actor.create_task(self._compactor.take_snapshot_now())
 
     async def backup(self, wanted: int) -> tuple[int, bytes] | None:
-        """Return the last index and the payload of a snapshot that includes entry `wanted`, or None if none can be taken.
+        """Return the last index and the payload of a snapshot that covers log index `wanted`, or None if none can be taken.
 
-        Like the product's driver, this takes a new snapshot only if the newest one is too old.
+        Like the product's engine, this takes a new snapshot only if the newest one ends before `wanted`.
         """
         store, compactor = self.store, self.compactor
         if store is None or compactor is None:
@@ -276,7 +277,7 @@ class MessageEngine:
     # Network events.
 
     def on_connected(self, peer: str, epoch: int) -> None:
-        """Adopt connection number `epoch` to a peer, unless a newer one exists."""
+        """Use the new connection with serial number `epoch` for this peer, unless a newer one exists."""
         if self.kernel is None or self.failure is not None or epoch < self.epochs.get(peer, 0):
             return
         self.epochs[peer] = epoch
@@ -285,14 +286,17 @@ class MessageEngine:
         self.request_round()
 
     def on_disconnected(self, peer: str, epoch: int) -> None:
-        """Mark a peer as disconnected, if `epoch` is its current connection."""
+        """Mark a peer as disconnected, if `epoch` is the serial number of its current connection."""
         if self.kernel is not None and self.epochs.get(peer) == epoch:
             del self.epochs[peer]
             self._call_or_fail(self.kernel.on_peer_disconnected, peer)
             self.request_round()
 
     def on_delivery(self, peer: str, epoch: int, kind: str, content: Any) -> None:
-        """Pass Raft messages to the kernel, or a payload to the node. Drop what arrives on a superseded connection."""
+        """Pass a peer's Raft messages to the Raft core, or its application payload to the node.
+
+        The delivery is dropped if `epoch` is not the serial number of the peer's current connection.
+        """
         if self.kernel is None or self.failure is not None or self.epochs.get(peer) != epoch:
             return
         if kind == "application":
@@ -390,7 +394,7 @@ class MessageEngine:
             self._timer = world.at(self._due, self._on_timer, actor=self.server.actor)
 
     def fail(self, error: Exception) -> None:
-        """Stop the engine because of `error`, and report its first failure to the server."""
+        """Stop the engine because of `error`. If this is its first failure, report it to the simulated machine."""
         if self.failure is None:
             failure = error if isinstance(error, EngineFailure) else EngineFailure(repr(error))
             self.failure = failure

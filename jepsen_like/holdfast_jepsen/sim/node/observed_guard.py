@@ -1,10 +1,13 @@
-"""The product's rollback guard, instrumented to check its evidence and its verdicts.
+"""The product's rollback guard, which detects a node that runs on an older copy of its disk, with invariant checks added.
 
-* A node presents all the evidence that it must have (`witness`), and no acknowledgement that the peer did not send.
-* Presented evidence would expose the smallest loss of each kind, also after catching up.
+In a handshake, each node presents evidence: the start count, term, vote and log indexes that it last saw from the peer. A peer
+whose disk is behind that evidence excludes itself from the cluster. This module checks that:
+
+* A node presents everything that it must remember (see `witness`), and no acknowledgement that the peer did not send.
+* The evidence would reveal the smallest loss of each kind, even if the rolled-back peer has since caught up.
 * A node whose disk is intact never excludes itself.
-* An older copy of a data directory completes no handshake. The product promises this only for peers with evidence, so the
-  copy's connections to other peers break until it has excluded itself.
+* A node on an older copy of its disk completes no handshake. The product promises this only for peers that have evidence of the
+  loss, so the simulator breaks the node's connections to other peers until it has excluded itself.
 """
 
 from __future__ import annotations
@@ -28,7 +31,7 @@ if TYPE_CHECKING:
 
 
 class ObservedGuard(RollbackGuard):
-    """A rollback guard that reports to its server's witness and to the invariant checker."""
+    """The product's detector of disks restored from an older copy, extended to report its mistakes as invariant violations."""
 
     def __init__(self, *args: Any, server: Server, **options: Any) -> None:
         self._server = server
@@ -47,7 +50,12 @@ class ObservedGuard(RollbackGuard):
         return other if copy is not None and copy.directory == directory else None
 
     def build_introduction(self, peer: str, directory: str) -> RunIntroduction:
-        """Check the evidence that the node presents, or raise `ConnectionRejected` if it need not expose an older copy."""
+        """Build this node's handshake message, and check that it includes all that the node must remember about the peer.
+
+        Raises:
+            ConnectionRejected: The peer runs on an older copy of its disk, and this node is not required to know enough to reveal
+                that. The error simulates a partition between the two.
+        """
         server = self._server
         introduction, promises = super().build_introduction(peer, directory), None
         if not server.is_damaged:
@@ -61,7 +69,10 @@ class ObservedGuard(RollbackGuard):
         return introduction
 
     def check_self(self, peer: str, theirs: RunIntroduction) -> None:
-        """Check that the node excludes itself only if it has lost data."""
+        """Compare this node's disk with what a peer remembers of it, and report a violation if an intact node deems itself stale.
+
+        What the peer remembers is checked too: it must reveal the smallest data loss, and list only real acknowledgements.
+        """
         super().check_self(peer, theirs)
         server = self._server
         if (evidence := theirs.evidence) is not None:
@@ -77,7 +88,10 @@ class ObservedGuard(RollbackGuard):
             self._report(f"{server.name} is intact, but excludes itself on {theirs} from {peer}")
 
     def on_peer_accepted(self, peer: str, directory: str, theirs: RunIntroduction) -> bool:
-        """Check that an older copy accepts no peer and that an accepted peer is not listed as refused, and record its run."""
+        """Record the start count of a peer that has passed the handshake, and return False if the connection must be closed.
+
+        It is a violation if this node runs on an older copy of its disk, or still lists the accepted peer as rolled back.
+        """
         server = self._server
         if server.older_copy is not None:
             self._report(f"{server.name} runs on an older copy of its disk, but joins {peer}")
@@ -90,21 +104,24 @@ class ObservedGuard(RollbackGuard):
 
     @property
     def stored_commit_index(self) -> int:
-        """Return the index that the node reports to its peers, and check that its disk has that entry."""
+        """Return the commit index that the node tells its peers it has stored, and check that this entry is durable."""
         index = super().stored_commit_index
         if index > self._journal.durable_index:
             self._report(f"{self._server.name} reports entry {index}, which its disk lacks")
         return index
 
     def on_progress_report(self, peer: str, stored_commit_index: int) -> None:
-        """Pass a peer's report to the guard and to the witness."""
+        """Handle a peer's report of the commit index on its disk, and record that this node must now remember it."""
         super().on_progress_report(peer, stored_commit_index)
         if self._is_running:
             self._server.witness.on_progress(peer, stored_commit_index)
             self._check_runs_are_durable()
 
     def _check_runs_are_durable(self) -> None:
-        """Check that the peers' runs would survive a power cut that destroys whatever the unsynced writes overwrite."""
+        """Check that the node would still know each peer's start count after a worst-case power loss.
+
+        In the worst case, every byte that an unsynced write was overwriting is destroyed.
+        """
         server, spare = self._server, MemoryDisk().open_directory(DATA_DIR)
         spare.create(EVIDENCE_FILE).write(0, server.disk.read_worst_case(DATA_DIR, EVIDENCE_FILE))
         stored = read_evidence(spare)
@@ -115,14 +132,17 @@ class ObservedGuard(RollbackGuard):
                 self._report(f"a power cut can make {server.name} forget run {heard.run} of {peer}")
 
     def on_peer_disconnected(self) -> None:
-        """Pass a disconnection to the guard and to the witness."""
+        """Handle a disconnection, and record that all that the node has heard from its peers must now survive a process kill."""
         super().on_peer_disconnected()
         if self._is_running:
             self._server.witness.on_written()
 
 
 def must_refuse(server: Server, promises: Promises | None) -> bool:
-    """Return whether the older copy on which `server` runs must fail a handshake with a peer that has heard `promises`."""
+    """Return whether `server`, which runs on an older copy of its disk, must fail its handshake with a peer.
+
+    `promises` is what that peer must remember of the server's start count, vote and log, or None if nothing.
+    """
     copy, journal = server.older_copy, server.engine and server.engine.journal
     assert copy is not None
     if copy.is_excluded:
@@ -134,9 +154,11 @@ def must_refuse(server: Server, promises: Promises | None) -> bool:
 
 
 def check_smallest_losses(evidence: Evidence) -> Iterator[str]:
-    """Yield a message for each position, at or one step behind `evidence`, that the product would judge wrongly.
+    """Test the product's rollback detection on boundary cases, and yield a message for each wrong verdict.
 
-    Real rollbacks lose several things at once, so one comparison hides a mistake in another.
+    `evidence` is what a peer remembers of a node's term, vote and log. A node state that matches it must be accepted, and a state
+    that is one step behind in a single field must be refused. Real rollbacks lose several things at once, so there one correct
+    comparison would hide a mistake in another.
     """
     term, has_voted, committed = evidence.term, evidence.has_voted, evidence.committed
     stored = max(committed, evidence.acknowledged)

@@ -1,6 +1,7 @@
-"""A wrapper between an engine and its node that adds crash points and reports applied entries to the invariant checker.
+"""A wrapper between a Raft engine and its node that reports applied entries to the invariant checker.
 
-The wrapper never changes the node's behaviour. It observes one node; the checker compares the nodes with each other.
+The wrapper also lets injected faults crash the node just before or after it applies an entry, but otherwise never changes the
+node's behaviour. It observes one node; the checker compares the nodes with each other.
 """
 
 from __future__ import annotations
@@ -55,7 +56,10 @@ class ObservedHost:
         self.on_leader_change = node.on_leader_change
 
     def apply(self, index: int, term: int, payload: bytes) -> Collection[str] | PartlyAppliedMarker:
-        """Apply a committed entry to the node between two crash points, and check that no entry is applied twice."""
+        """Apply a committed entry to the node, and check that it is not applied twice.
+
+        An injected fault may crash the node just before or after.
+        """
         if index != self._unfinished_index:
             if index <= self._current_index:
                 self._invariants.report_violation(
@@ -87,7 +91,10 @@ class ObservedHost:
         self._invariants.on_applied(self._server, index, state)
 
     def _check_outcomes(self, outcomes: Sequence[tuple[Origin, Outcome]]) -> None:
-        """Check an entry's outcomes against the reference model. On the first node to apply it, report its grants and waits."""
+        """Check the outcomes of an applied log entry against the reference model.
+
+        If this node is the first to apply the entry, also report its granted and waiting lock requests to the invariant checker.
+        """
         self.is_applying = False
         if self._invariants.model_checker is not None:
             machine = self._node.machine
@@ -109,7 +116,10 @@ class ObservedHost:
     def _new_redis_grants(
         self, outcomes: Sequence[tuple[Origin, Outcome]], after: int
     ) -> list[EventRecord] | None:
-        """Return the events of the Redis locks that an entry began, or None if a tiny event log has dropped some."""
+        """Return the events of the locks that the current log entry granted to Redis clients.
+
+        `after` is the event log's revision before the entry. Return None if the event log has already dropped some of its events.
+        """
         log = self._node.machine.event_log
         if not any(isinstance(outcome, Applied) for _, outcome in outcomes):
             return []
@@ -130,13 +140,16 @@ class ObservedHost:
     def load_snapshot(
         self, index: int, term: int, payload: bytes, attachments: Path | None = None
     ) -> Generator[None, None, None]:
-        """Load a snapshot into the node step by step, and continue observing from its index."""
+        """Load a snapshot into the node, yielding between steps, and expect the next applied entry to come after `index`."""
         yield from self._node.load_snapshot(index, term, payload, attachments)
         self._current_index, self._revision = index, self._node.machine.event_log.last_revision
 
 
 class ObservedStoreHost(ObservedHost):
-    """An observed `raft.ports.AttachmentHost`, which checks the records after each switch to a new generation of the store."""
+    """An `ObservedHost` for a node that keeps its records in RocksDB, and so a `raft.ports.AttachmentHost`.
+
+    Each time the node switches to the database of a newer snapshot, this wrapper checks that the records are consistent.
+    """
 
     _has_switched = False
 
@@ -146,7 +159,10 @@ class ObservedStoreHost(ObservedHost):
         return self._node.wants_snapshot
 
     def use_attachments(self, directory: Path) -> None:
-        """Switch the node to a new generation. It may be in the middle of an entry, so the check follows that entry."""
+        """Switch the node to the snapshot's record database in `directory`, and schedule a consistency check of the records.
+
+        The node may be partway through a log entry, so the check runs when it next finishes applying one.
+        """
         self._node.use_attachments(directory)
         self._has_switched = True
 
@@ -164,7 +180,10 @@ class ObservedStoreHost(ObservedHost):
 
 
 def check_stored_records(records: StoredRecords) -> Iterator[str]:
-    """Yield a message if lookups or the store's index disagree with a scan, or if stored changes are still in memory."""
+    """Yield a message for each inconsistency in a node's records, which are split between memory and an on-disk store.
+
+    Lookups by key and the store's index must agree with a full scan, and changes that are on disk must no longer be in memory.
+    """
     store = records.store
     if store is None:
         yield "the lock table has no store after a switch"

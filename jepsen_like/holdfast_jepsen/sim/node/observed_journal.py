@@ -1,4 +1,4 @@
-"""The product's journal, instrumented with invariant checks, crash points and the virtual duration of a sync.
+"""The product's on-disk Raft log (journal), with invariant checks, crash injection and a simulated duration for each sync.
 
 The instrumentation never changes data or adds a sync, so that a missing sync in the product is detected.
 """
@@ -29,7 +29,7 @@ class ObservedJournal(Journal):
         self._check_durable(0)
 
     def add(self, command: bytes, idx: int, term: int) -> None:
-        """Append an entry between two crash points, and report it to the checker."""
+        """Append an entry to the log, and report it to the invariant checker. An injected crash may come before or after."""
         self._server.pass_crash_point("before append")
         super().add(command, idx, term)
         previous = self[-2][2] if len(self) > 1 else None
@@ -49,7 +49,7 @@ class ObservedJournal(Journal):
         super().deleteEntriesFrom(entryFrom)
 
     def deleteEntriesTo(self, entryTo: int) -> None:
-        """Drop the log prefix before position `entryTo`, after a crash point."""
+        """Drop the log prefix before position `entryTo`. An injected crash may come just before."""
         self._server.pass_crash_point("before journal trim")
         super().deleteEntriesTo(entryTo)
         self._is_trimming = True

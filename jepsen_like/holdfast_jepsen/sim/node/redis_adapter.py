@@ -1,8 +1,8 @@
 """An adapter that serves Redis requests on a simulated node, without a socket.
 
-The product's Redis port (`holdfast_coordinator.redis`) parses and handles every request. There is one difference: below format
-level 6 a lock's session is named after its value, where a real node draws a random id. The harness therefore knows a lock's owner
-even if the response is lost.
+The product's Redis-compatible server (`holdfast_coordinator.redis`) parses and handles every request. There is one difference:
+while the cluster's data format version (format level) is below 6, a lock's session is named after the lock's value, where a real
+node draws a random id. The harness therefore knows a lock's owner even if the response is lost.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class _NoMetrics:
 
 
 def session_of(value: str) -> str:
-    """Return the session id of the Redis lock that was acquired with this value."""
+    """Return the session id of the lock that a Redis client acquired by setting a key to `value`."""
     return SESSION_PREFIX + value
 
 
@@ -50,7 +50,7 @@ def encode_command(words: list[bytes]) -> bytes:
 
 
 class _CollectingSocket:
-    """A fake socket that collects what the Redis port writes, and resolves a future with it on close."""
+    """A fake socket that collects the replies of a node's Redis-compatible server, and resolves `answer` with them on close."""
 
     def __init__(self) -> None:
         self.answer: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
@@ -87,7 +87,7 @@ def create_services(
 
 
 def open_connection(services: SharedRequestServices, socket: Any) -> RedisConnectionProtocol:
-    """Open a connection to the Redis port, which writes its replies to `socket`."""
+    """Return a new connection to a node's Redis-compatible server, which writes its replies to `socket`."""
 
     def begin(stream: RedisConnectionProtocol) -> CommandDispatcher:
         handshake = ClientConnectionState(None, None, "client", 1, 1)
@@ -102,7 +102,7 @@ def open_connection(services: SharedRequestServices, socket: Any) -> RedisConnec
 
 
 async def serve_requests(node: Node, requests: bytes) -> bytes:
-    """Send encoded commands to a node's Redis port on a new connection, and return its encoded replies."""
+    """Run RESP-encoded commands on a new connection to a node's Redis-compatible server, and return the encoded replies."""
     reader = RequestReader()
     reader.feed(requests)
     words = reader.next() or []

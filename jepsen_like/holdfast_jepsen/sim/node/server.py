@@ -56,7 +56,7 @@ WALL_CLOCK_START_MS = 1_800_000_000_000
 
 @dataclass(frozen=True, slots=True)
 class NodeSettings:
-    """The configuration shared by all nodes of a run."""
+    """The configuration shared by all nodes of one simulation."""
 
     engine_class: type[Engine]
     heartbeat_s: float = HEARTBEAT_SECONDS
@@ -76,10 +76,10 @@ class NodeSettings:
 
     @classmethod
     def at_pace(cls, pace: int, *, remembered: dict[str, Any], **other: Any) -> NodeSettings:
-        """Return settings whose heartbeat interval, election timeout and maximum wait are multiplied by `pace`.
+        """Return settings whose heartbeat interval, election timeout and maximum lock wait are multiplied by `pace`.
 
         Args:
-            pace: The factor on every period of the run.
+            pace: The factor by which the simulation stretches all its timeouts and intervals.
             remembered: Overrides for the lock table's default `Limits`.
             **other: Values for the other fields.
         """
@@ -105,7 +105,10 @@ class NodeSettings:
 
 @dataclass(slots=True)
 class OlderCopy:
-    """A copy of a running node's disk, with the id of its data directory and the number of its last run."""
+    """A copy of a node's disk, to which a fault later rolls the node back.
+
+    `directory` is the id of the data directory, and `run_number` is the node's start count when the copy was taken.
+    """
 
     disk: MemoryDisk
     directory: str
@@ -198,21 +201,21 @@ class Server:
 
     @property
     def file_system(self) -> MemoryDisk | TreeDisk:
-        """Return the disk as the node opens it. Only on one with subdirectories does the product write a store."""
+        """Return the disk to give to the node. It supports subdirectories only if the node is to keep a RocksDB store on it."""
         return self.disk if self.settings.store is None else TreeDisk(self.disk)
 
     @property
     def runs_old_version(self) -> bool:
-        """Return whether the installed version lacks the newest format level."""
+        """Return whether the installed Holdfast version is an older one, which does not support the newest data format."""
         return self.levels != SUPPORTED_LEVELS
 
     @property
     def level(self) -> int:
-        """Return the format level that the node has applied, or 0 if it is not running."""
+        """Return the version of the replicated data format that the node currently uses, or 0 if the node is not running."""
         return 0 if self.node is None else self.node._table.level
 
     def install_old_version(self, level: int) -> None:
-        """Install an older version that supports format levels up to `level`, until `upgrade` is called."""
+        """Simulate an older Holdfast release that supports data format versions only up to `level`, until `upgrade` is called."""
         self.levels = FormatLevelRange(LOWEST_LEVEL, level)
 
     def upgrade(self) -> None:
@@ -236,7 +239,10 @@ class Server:
 
     @property
     def blocked_ns(self) -> int:
-        """Return the nanoseconds for which the current event loop turn has blocked, which delay whatever it sends."""
+        """Return the nanoseconds that the node has spent blocked in its current event loop turn.
+
+        Whatever the node sends in this turn is delayed by that time.
+        """
         late = self._turn_ends - self.world.now
         return late if late > 0 and self.actor is not None else 0
 
@@ -387,7 +393,7 @@ class Server:
         self._update_disk_hook()
 
     def set_trap(self, trap: Trap) -> None:
-        """Arm a crash or stall at a named crash point."""
+        """Arrange for the node to crash or stall when it reaches the code location that `trap` names."""
         self.trap = trap
         self._update_disk_hook()
 
@@ -397,7 +403,7 @@ class Server:
         self._update_disk_hook()
 
     def fail_store_read(self, on_fire: Callable[[], None]) -> None:
-        """Make the next read of the store fail that the running process makes to apply an entry."""
+        """Inject an I/O error into the next read that the node makes from its RocksDB store while it applies a log entry."""
 
         def fail(name: str) -> None:
             if self.host is not None and self.host.is_applying:
@@ -413,19 +419,19 @@ class Server:
         self.disk.before_read = None
 
     def clear_trap(self) -> None:
-        """Disarm the crash point trap, if one is set."""
+        """Cancel the crash or stall that `set_trap` arranged, if any."""
         self.trap = None
 
     @property
     def has_step_fault(self) -> bool:
-        """Return whether a disk fault is installed."""
+        """Return whether a fault that acts on individual disk operations has been injected with `set_disk_error`."""
         return bool(self._disk_errors)
 
     def pass_crash_point(self, point: str) -> None:
-        """Report that the process has reached a named crash point, and fire the trap if it is due.
+        """Report that the node has reached the code location `point`, and trigger the crash or stall that is due there, if any.
 
         Raises:
-            Crashed: The trap kills the process here.
+            Crashed: The injected fault kills the node process here.
         """
         trap = self.trap
         if trap is not None and self.actor is not None and trap.count_pass(point):
@@ -433,7 +439,7 @@ class Server:
             trap.fire()
 
     def try_call(self, call: Callable[..., object], *args: Any) -> bool:
-        """Run `call` for the process from outside its event loop, and return False if the process crashed or the engine failed."""
+        """Call into the node's code from outside its event loop, and return False if the node crashed or its engine failed."""
         try:
             call(*args)
         except Crashed:
@@ -453,7 +459,10 @@ class Server:
         raise Crashed
 
     def _update_disk_hook(self) -> None:
-        """Install the disk hook only while a fault or a store needs it, because a run has thousands of disk operations."""
+        """Install or remove the callback that runs before each disk operation.
+
+        It is installed only while a fault or the check of a RocksDB store needs it, because disk operations are very frequent.
+        """
         is_slow = self.sync_delay or self.disk_hung_until > self.world.now
         self.disk.before = (
             self._before_disk_operation
@@ -482,7 +491,7 @@ class Server:
                 raise
 
     def _check_store_is_durable(self, name: str) -> None:
-        """Check, just before the rename that commits a snapshot, that its store would survive a power cut."""
+        """Report a violation if a snapshot's database directory `name` is not durable just before the snapshot is committed."""
         if self.disk.find_subdirectory(DATA_DIR, name) and not self.disk.is_durable(DATA_DIR, name):
             self.invariants.report_unsynced_file(self.name, name)
 
@@ -506,7 +515,10 @@ class Server:
         self.older_copy = None
 
     def roll_back(self, copy: OlderCopy) -> None:
-        """Kill the process, and replace the disk with an older copy of it. Until it is refused, the node counts as damaged."""
+        """Kill the node process, and replace its disk with an older copy.
+
+        The node is marked as damaged, so that its refusal to run on that copy is not reported as a violation.
+        """
         self.kill()
         self._newest_disk = self.disk, self.witness
         self.disk, self.witness = copy.disk, Witness()
@@ -608,13 +620,13 @@ class Server:
     def serve(
         self, call: int, request: bytes, answer: Callable[[bytes | None], None], is_frame: bool
     ) -> None:
-        """Start handling a client request that has reached the process.
+        """Start handling a client request that has reached the node process.
 
         Args:
             call: The request's id, for `on_client_disconnected`.
-            request: A stream frame, the JSON body of an acquire, or Redis commands.
+            request: A WebSocket frame, the JSON body of an HTTP acquire request, or Redis commands.
             answer: Called with the encoded response, or with None if the connection breaks.
-            is_frame: Whether `request` is a stream frame.
+            is_frame: Whether `request` is a WebSocket frame.
         """
         node, actor, front = self.node, self.actor, self.http_adapter
         if not (node and actor and front) or (self.engine and self.engine.failure):

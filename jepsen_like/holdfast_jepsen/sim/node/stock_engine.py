@@ -60,7 +60,7 @@ WRITEBACK_INTERVAL_NS: Final = 30 * SECOND
 
 
 class StockEngine(MessageEngine):
-    """An engine that runs the product's node on unmodified pysyncobj, without the product's kernel and journal."""
+    """A Raft engine that runs a Holdfast node on the unmodified pysyncobj library, as a baseline for Holdfast's own engine."""
 
     def __init__(self, server: Server, host: Host) -> None:
         super().__init__(server, host)
@@ -72,7 +72,7 @@ class StockEngine(MessageEngine):
 
     @property
     def boot_number(self) -> int:
-        """Return the number of process starts, which the simulator counts outside the faulty disk."""
+        """Return how often the node has started. The simulator keeps this count in memory, where disk faults cannot affect it."""
         return self.server.start_count
 
     @property
@@ -128,7 +128,7 @@ class StockEngine(MessageEngine):
     # Network events.
 
     def on_connected(self, peer: str, epoch: int) -> None:
-        """Adopt connection number `epoch` to a peer, unless a newer one exists."""
+        """Use the new connection with serial number `epoch` for this peer, unless a newer one exists."""
         if self._replica is None or self.failure is not None or epoch < self.epochs.get(peer, 0):
             return
         self.epochs[peer] = epoch
@@ -137,14 +137,17 @@ class StockEngine(MessageEngine):
         self.request_round()
 
     def on_disconnected(self, peer: str, epoch: int) -> None:
-        """Mark a peer as disconnected, if `epoch` is its current connection."""
+        """Mark a peer as disconnected, if `epoch` is the serial number of its current connection."""
         if self._replica is not None and self.epochs.get(peer) == epoch:
             del self.epochs[peer]
             self._call_library(self._replica.wire._onNodeDisconnected, self._nodes[peer])
             self.request_round()
 
     def on_delivery(self, peer: str, epoch: int, kind: str, content: Any) -> None:
-        """Pass a Raft message to pysyncobj, or a payload to the node. Drop what arrives on a superseded connection."""
+        """Pass a peer's Raft message to pysyncobj, or its application payload to the node.
+
+        The delivery is dropped if `epoch` is not the serial number of the peer's current connection.
+        """
         if self._replica is None or self.failure is not None or self.epochs.get(peer) != epoch:
             return
         if kind == MESSAGE_KIND:
@@ -156,7 +159,10 @@ class StockEngine(MessageEngine):
     # Calls between pysyncobj and the node.
 
     def next_batch(self) -> bytes | None:
-        """Return the node's next entry payload, or None if it has none, is not the leader, or has too many uncommitted entries."""
+        """Return the node's next batch of operations, encoded as the payload of a log entry.
+
+        Return None if the node has nothing to propose, is not the leader, or has too many uncommitted entries.
+        """
         self._publish_leader_change()
         uncommitted = self.last_index - self.commit_index
         if not self.is_leader or uncommitted >= self.server.settings.uncommitted_max:
@@ -183,7 +189,7 @@ class StockEngine(MessageEngine):
         )
 
     def _call_library(self, call: Any, *args: Any) -> None:
-        """Call into pysyncobj. Like its own thread, log an unexpected exception and continue; a disk error stops the node."""
+        """Call into pysyncobj. Stop the node on a disk error; log any other exception and continue, as pysyncobj's thread does."""
         self._bind_library_globals()
         try:
             call(*args)
@@ -194,7 +200,7 @@ class StockEngine(MessageEngine):
             self.server.world.note(f"{self.server.name} goes on after {error!r}")
 
     def fail(self, error: Exception) -> None:
-        """Stop the node without reporting a violation, because only the effects on clients count against pysyncobj.
+        """Stop the node without reporting a violation, because this pysyncobj baseline is judged only by what clients observe.
 
         A failure without a disk error means that data was lost, so the disk is marked as damaged for the operator to replace.
         """
@@ -231,7 +237,7 @@ class Replica(SyncObj):  # type: ignore[misc]  # pysyncobj ships no types
         self._engine.apply(term, payload)
 
     def _checkCommandsToApply(self) -> None:
-        """Queue each of the node's batches just before pysyncobj drains its command queue."""
+        """Submit the node's pending batches of operations for replication, each just before pysyncobj drains its command queue."""
         while (payload := self._engine.next_batch()) is not None:
             self.apply(self.raftCurrentTerm, payload)
             super()._checkCommandsToApply()
@@ -245,7 +251,7 @@ class SimulatedTransport(Transport):  # type: ignore[misc]  # pysyncobj ships no
         self._server = server
 
     def send(self, node: Peer, message: dict[str, Any]) -> bool:
-        """Send a message between two crash points, and return False if the peer is not connected."""
+        """Send a message, and return False if the peer is not connected. An injected crash may come before or after the send."""
         server = self._server
         server.pass_crash_point("before send")
         is_sent = server.network.send(server.name, node.id, MESSAGE_KIND, [message])
@@ -254,7 +260,10 @@ class SimulatedTransport(Transport):  # type: ignore[misc]  # pysyncobj ships no
 
 
 class PermissivePeerRegistry(PeerRegistry):
-    """A peer registry that accepts any peer by its name, because pysyncobj does not identify data directories (D37)."""
+    """A peer registry that accepts any peer by its name, because pysyncobj cannot tell whether a peer's disk was replaced.
+
+    This is deviation D37 in docs/internals/engine.md.
+    """
 
     knows_all_voter_directories = True
 
@@ -353,7 +362,10 @@ class NoPoller:
 
 @contextlib.contextmanager
 def _patch_pysyncobj() -> Iterator[None]:
-    """Patch pysyncobj's files, poller, clock and random source. `StockEngine` sets the last two for each node."""
+    """Replace pysyncobj's files, poller, clock and random source with simulated ones, for the duration of the context.
+
+    `StockEngine` points the clock and the random source at those of the node that is running.
+    """
     with (
         mock.patch.object(disk_faults, "survivors", draw_surviving_prefix),
         mock.patch.multiple(journal, ResizableFile=MappedFile, MetaStorer=MetaFile),
@@ -369,7 +381,7 @@ def _patch_pysyncobj() -> Iterator[None]:
 
 
 def stock_run_options(**more: Any) -> RunOptions:
-    """Return the options of a run on unmodified pysyncobj. `more` sets other fields of `RunOptions`."""
+    """Return the options for a simulation whose nodes use unmodified pysyncobj. `more` sets other fields of `RunOptions`."""
     return RunOptions(
         outage_share=0.0,
         settings=lambda settings: replace(settings, engine_class=StockEngine),

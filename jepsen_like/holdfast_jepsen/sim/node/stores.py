@@ -1,7 +1,7 @@
-"""Runs the product's store generations and snapshot attachments on the in-memory disk.
+"""Runs the product's on-disk record stores, the RocksDB databases that accompany snapshots, on the in-memory disk.
 
-Only the libraries below them are replaced: RocksDB, and the file functions of `os` and `shutil`. So the files of a store suffer
-the same power cuts, disk errors and corruption as the journal.
+The product's code is unchanged. Only RocksDB and the file functions of `os` and `shutil` are replaced, so the files of a store
+suffer the same power cuts, disk errors and corruption as the Raft log.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ DISK_BYTES: Final = 1 << 30
 
 @dataclass(frozen=True, slots=True)
 class StoreSettings:
-    """The settings of a node that keeps its records and history in a store."""
+    """The retention settings of a node that keeps its records and its history of lock events on disk, in RocksDB."""
 
     retention_ms: int = history.DEFAULT_RETENTION_MS
     bytes_max: int = history.DEFAULT_BYTES_MAX
@@ -50,7 +50,7 @@ def _create_inline_thread(
 
 @contextlib.contextmanager
 def simulated_stores() -> Iterator[None]:
-    """Make the product keep stores on in-memory disks, for the duration of the context."""
+    """Redirect the product's RocksDB stores and their file operations to in-memory disks, for the duration of the context."""
     files = SimpleNamespace(
         copy=memory_paths.copy,
         rmtree=MemoryPath.unlink,
@@ -73,7 +73,7 @@ def simulated_stores() -> Iterator[None]:
 
 
 def write_backup(info: snapshots.SnapshotInfo, stream: bytes) -> Path:
-    """Return a backup file, on a disk of its own, with a snapshot's payload and attachments."""
+    """Write a snapshot's content, `stream`, as a backup file on a new in-memory disk, and return the file's path."""
     has_attachments = stream.startswith(attachments.MAGIC)
     header = snapshots.SnapshotHeader(info, CLUSTER, False, has_attachments)
     path = TreeDisk(MemoryDisk()).open_directory(Path("/backups")).path / "backup"
@@ -91,7 +91,7 @@ def download_backup(reader: snapshots.SnapshotReader) -> Path:
 
 
 def load_backup(path: Path, limits: Limits) -> Machine:
-    """Verify a backup file, and return its lock table with a copy of its store attached."""
+    """Verify a backup file, and return the state machine restored from it, using a copy of the backup's database if it has one."""
     manifest, payload = attachments.split_manifest(snapshots.read_verified_snapshot(path)[1])
     machine = Machine.restore(split_snapshot_payload(payload)[1], limits)
     if manifest:
@@ -102,5 +102,5 @@ def load_backup(path: Path, limits: Limits) -> Machine:
 
 
 def read_whole_state(reader: snapshots.SnapshotReader, limits: Limits) -> bytes:
-    """Read a snapshot as a backup, and return its lock table as a payload that needs no store."""
+    """Restore a snapshot with its database files, and return the whole state serialized as one self-contained payload."""
     return load_backup(download_backup(reader), limits).snapshot()

@@ -89,17 +89,17 @@ class StreamEngine(Engine):
 
     @property
     def kernel(self) -> Any:
-        """Return the Raft kernel, or None before the start."""
+        """Return the product's Raft state machine (elections and replication), or None before the engine has started."""
         return self._resources.kernel
 
     @property
     def journal(self) -> Any:
-        """Return the journal, or None before the start."""
+        """Return the on-disk Raft log, or None before the engine has started."""
         return self._resources.journal
 
     @property
     def store(self) -> Any:
-        """Return the snapshot store, or None before the start."""
+        """Return the snapshot store, or None before the engine has started."""
         return self._resources.snapshots
 
     @property
@@ -109,13 +109,13 @@ class StreamEngine(Engine):
 
     @property
     def peer_registry(self) -> Any:
-        """Return the registry of the peers' data directories, or None before the start."""
+        """Return the node's record of which data directory id each peer has, or None before the engine has started."""
         return self._resources.book
 
     # Startup, failure and instrumentation.
 
     async def start(self) -> None:
-        """Start the engine on the simulated disk and network, without ever suspending."""
+        """Start the engine on the simulated disk and network. This coroutine completes without yielding to the event loop."""
         process = cast("StreamProcess", self.server.actor)
         process.streams = cast("StreamNetwork", self.server.network)
         with self._patch_resources():
@@ -263,7 +263,7 @@ class _CheckingReceiver:
         self.on_send_buffer_drained = inner.on_send_buffer_drained
 
     def on_messages(self, peer: str, messages: Sequence[Message]) -> None:
-        """Check that the messages are exactly those that the peer sent next, and pass them to the driver."""
+        """Check that the received Raft messages are the next ones that the peer sent, and pass them to the Raft engine."""
         half = cast("StreamEngine", self._server.engine).stream_to(peer)
         if half is not None:
             sent = half.other.messages_in_flight

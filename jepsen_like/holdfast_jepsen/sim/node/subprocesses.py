@@ -1,7 +1,7 @@
-"""The timing of the snapshot subprocesses of a node with a store.
+"""Simulates the timing of the subprocesses in which a node with a RocksDB store builds its snapshots.
 
-The node goes on before the subprocess reads its files, and again after it has written them. The result often arrives in the
-middle of a log entry.
+A snapshot job runs in the simulator's own process, with a random delay before it reads its files and another before its result
+is delivered. The node keeps running during both. The result is often delivered while the node is partway through a log entry.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ ENTRY_WAIT_MS: Final = 100
 
 
 class SnapshotSubprocesses:
-    """Runs the snapshot jobs of one machine in virtual time."""
+    """A stand-in for one machine's snapshot subprocesses, which runs their jobs inline after random simulated delays."""
 
     def __init__(self, world: World, rng: Rng) -> None:
         self._world = world
@@ -36,7 +36,7 @@ class SnapshotSubprocesses:
         """The time before which no new job ends."""
 
     def install(self, actor: Any, host: ObservedHost) -> None:
-        """Replace the worker threads of a node's process, in which it waits for its subprocess."""
+        """Replace `run_in_executor` on the node's event loop `actor`, so that snapshot jobs take simulated time and no thread."""
         actor.run_in_executor = lambda executor, job: self._start(actor, host, job)
 
     def _start(self, actor: Any, host: ObservedHost, job: Callable[[], Any]) -> asyncio.Future[Any]:

@@ -1,4 +1,7 @@
-"""The stall watchdog of a simulated node: the shipped detector and refusal, sampled in virtual time instead of by a thread."""
+"""The watchdog that turns HTTP clients away while a simulated node's event loop is blocked on its disk.
+
+The stall detector and the error response are the product's. Simulator events take the samples, instead of a thread.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,7 @@ SYNC: Final = BlockingCall(StallCause.DISK, "sync")
 
 
 class Watchdog:
-    """The stall watchdog of one node process."""
+    """Detects that one node's event loop is blocked in a disk sync, and meanwhile answers new connections with an error."""
 
     def __init__(self, tcp: TcpNetwork, listener: Listener) -> None:
         self._tcp = tcp
@@ -33,7 +36,7 @@ class Watchdog:
         self._thread = Actor(world, self._name, clock=lambda: world.now, rate=1.0)
 
     def watch_sync(self, begin: int, end: int) -> None:
-        """Sample a sync that blocks the node's event loop between these times."""
+        """Schedule the stall detector's samples for a disk sync that blocks the node's event loop from `begin` to `end`."""
         samples = range(begin + FIRST_SAMPLE_DELAY, end, SAMPLE_INTERVAL)
         for at in samples:
             self._world.at(at, self._take_sample, SYNC)

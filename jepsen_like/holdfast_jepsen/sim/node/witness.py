@@ -1,7 +1,10 @@
-"""The evidence about its peers that a node must have, kept outside the node so that it can judge the product's.
+"""The simulator's own record of what a node must remember about its peers in order to detect a rollback of their disks.
 
-It is a lower bound that follows docs/guide/limitations.md: a peer's run survives a power cut, what was heard before the last
-progress report or disconnection survives a kill, and the rest lasts as long as the process.
+What the node really remembers is checked against this lower bound, which follows docs/guide/limitations.md:
+
+* A peer's start count survives a power loss.
+* What the node heard before the last disconnection, or the last report of a peer's stored commit index, survives a process kill.
+* Everything else lasts as long as the process.
 """
 
 from __future__ import annotations
@@ -20,7 +23,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Promises:
-    """What one data directory has told a node. Every field only grows, and tuples compare by their term first."""
+    """The state that a peer has shown to a node and must never lose: its start count (`run`), vote and log indexes.
+
+    The state belongs to one data directory of the peer. Every field only grows, and tuples compare by their term first.
+    """
 
     directory: str
     run: int = 0
@@ -31,7 +37,10 @@ class Promises:
     committed: int = 0
 
     def exceed(self, run: int, term: int, has_voted: bool, last_index: int) -> bool:
-        """Return whether a directory in this state has broken a promise."""
+        """Return whether the peer once showed a later state than the given one, which means that it has lost data.
+
+        `run` is the peer's start count.
+        """
         return (
             run < self.run
             or (term, has_voted) < self.vote
@@ -40,7 +49,7 @@ class Promises:
         )
 
     def are_covered_by(self, evidence: Evidence) -> bool:
-        """Return whether `evidence` includes every promise."""
+        """Return whether `evidence`, the product's record of a peer, is at least as recent as this record in every field."""
         return (
             evidence.run >= self.run
             and (evidence.term, evidence.has_voted) >= self.vote
@@ -50,7 +59,7 @@ class Promises:
 
 
 class Witness:
-    """The promises of its peers that one node must still know, by peer."""
+    """Tracks what one node must remember of each peer's start count, vote and log, across process kills and power losses."""
 
     def __init__(self) -> None:
         self.is_reliable = True
@@ -59,17 +68,17 @@ class Witness:
         self._written: dict[str, Promises] = {}
 
     def find(self, peer: str, directory: str) -> Promises | None:
-        """Return the promises of this data directory of a peer, or None."""
+        """Return what the node must remember about a peer, or None if nothing is required for this data directory of the peer."""
         heard = self.by_peer.get(peer)
         return heard if heard is not None and heard.directory == directory else None
 
     @property
     def by_peer(self) -> dict[str, Promises]:
-        """Return the promises of each peer."""
+        """Return what the node must remember about each peer, which is nothing once the node's own disk has failed."""
         return self._heard if self.is_reliable else {}
 
     def on_accepted(self, peer: str, directory: str, run: int, members: Collection[str]) -> None:
-        """Record the run of a peer that has passed the handshake, and forget the nodes that are no longer members."""
+        """Record the start count `run` of a peer that has passed the handshake, and forget the nodes that are no longer members."""
         for promises in (self._heard, self._written):
             for removed in promises.keys() - members:
                 del promises[removed]
@@ -100,15 +109,15 @@ class Witness:
             self.on_written()
 
     def on_written(self) -> None:
-        """Record that everything heard so far must survive the process."""
+        """Record that the node must remember all that it has heard from its peers so far, even after its process is killed."""
         self._written = dict(self._heard)
 
     def on_process_end(self) -> None:
-        """Forget what was only in memory."""
+        """Drop what the node heard from its peers but was not yet required to write to disk, because its process has ended."""
         self._heard = dict(self._written)
 
     def on_power_loss(self) -> None:
-        """Forget everything but the runs."""
+        """Drop all but each peer's data directory id and start count, which is all that must survive a power loss."""
         self._heard = {
             peer: Promises(each.directory, each.run) for peer, each in self._heard.items()
         }

@@ -1,7 +1,8 @@
-"""The `once` workload: workers collect and refund payments, and the provider's records decide the verdict.
+"""A workload for `once`, the API that runs a handler at most once per key: workers collect and refund payments under faults.
 
-`backend` joins the queue (`orders`), the `provider` and the ledger. A `worker` passes messages to the `handlers` and injects
-faults between their steps. `checker.payments` compares the provider's records with the ledger and the cluster.
+`backend` combines the message queue (`orders`), a simulated payment `provider` and the ledger. A `worker` passes messages to the
+`handlers` and injects faults between their steps. `checker.payments` compares the provider's records of the money that moved with
+the ledger and the cluster.
 """
 
 from typing import Final

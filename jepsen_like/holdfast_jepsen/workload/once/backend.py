@@ -1,6 +1,6 @@
-"""The services that the workers of a run share: the queue, the provider and the real ledger.
+"""The services that all payment workers share: the order queue, the simulated payment provider and the product's ledger.
 
-Requests and responses are plain data. The simulator carries them over its network, and a live run over a socket.
+Requests and responses are plain data. They travel over the simulated network, or over a socket in a test on real processes.
 """
 
 from __future__ import annotations
@@ -31,7 +31,11 @@ BOOKED: Final = "booked"
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """A worker's request. `text` is the idempotency key of `execute`, the fenced key of `book`, or the outcome to `acknowledge`."""
+    """A payment worker's request to the order queue, the payment provider or the ledger.
+
+    `text` depends on `action`: the idempotency key for `execute`, the lock key that `token` fences for `book`, and the handler's
+    outcome for `acknowledge`.
+    """
 
     action: Literal["take", "execute", "search", "book", "acknowledge"]
     order: Order | None = None
@@ -41,14 +45,14 @@ class Request:
 
 @dataclass(frozen=True, slots=True)
 class Delivery:
-    """A message, with the probability of a worker fault at each of its steps."""
+    """An order delivered to a worker, with the probability that the worker injects a fault at each step of handling it."""
 
     order: Order
     fault_rate: float
 
 
 class Backend:
-    """Serves the workers' requests, and collects the evidence for the checker."""
+    """Serves the workers' requests to the order queue, payment provider and ledger, and records the outcomes for the checker."""
 
     def __init__(self, mix: WorkloadParameters, seed: int, now: Callable[[], int]) -> None:
         from holdfast_ledger import Ledger  # SQLAlchemy is slow to import, and few runs need it
@@ -84,21 +88,27 @@ class Backend:
                 return ""
 
     def reconcile(self, order: Order, token: int) -> str:
-        """Search for the attempt `token` as an operator does, book what is found, and return its reference or an empty string."""
+        """Find out, as an operator would, whether the payment provider executed an order, and if so book it in the ledger.
+
+        `token` is the fencing token of the attempt whose outcome is unknown.
+
+        Returns:
+            The provider's reference, or an empty string if no money moved.
+        """
         reference = self.provider.search(order, token + 1)
         if reference:
             self._book(order, order.customer, self._ledger.floor(order.customer) or token)
         return reference
 
     def stop_orders(self) -> list[Order]:
-        """Stop publishing follow-up orders, and return all orders of the run."""
+        """Stop publishing the refunds and altered copies that follow finished orders, and return all orders created so far."""
         self._is_open = False
         return list(self.queue.orders.values())
 
     def audit(self, closed: Mapping[str, str]) -> checker.Audit:
-        """Check the provider's records against the ledger, the workers' outcomes and the cluster's closed keys.
+        """Check the payment provider's records against the ledger, the workers' outcomes and the cluster's state of each order.
 
-        `closed` maps each key that the cluster lists as closed to `done` or `in_doubt`.
+        `closed` maps each order key that the cluster refuses to grant again to the reason: `done`, or `in_doubt` (outcome unknown).
         """
         from holdfast_ledger import Unbalanced
 

@@ -30,7 +30,10 @@ class HandlerError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Handlers:
-    """Handles one delivery. `step` may inject a fault; `latency` is the provider's response time in seconds."""
+    """The two alternative payment handlers for one delivered order: one uses `once`, and the other a plain lock.
+
+    `step` is called between a handler's steps and may inject a fault. `latency` is the payment provider's response time in seconds.
+    """
 
     library: holdfast.AsyncClient
     send: Callable[[Request], Awaitable[str]]
@@ -40,7 +43,7 @@ class Handlers:
     latency: float
 
     async def with_once(self, order: Order) -> Receipt:
-        """Run the order through `once`."""
+        """Execute and book the order in a handler that the client library's `once` decorator protects from running twice."""
 
         @self.library.once(
             PREFIX + "{order.payment}/{order.action}",
@@ -60,7 +63,10 @@ class Handlers:
         return await handle(order)
 
     async def with_lock_and_complete(self, order: Order) -> Receipt:
-        """Run the order through the control: a lock and a done record, with a fence and a stable idempotency key."""
+        """Execute and book the order under a plain lock, and then mark the lock's key as done.
+
+        This is the negative control for `with_once`: despite a fencing token and a stable idempotency key, it can pay twice.
+        """
         try:
             async with self.library.lock(order.key, wait=self.wait, context=self.context) as grant:
                 idempotency_key = idempotency_uuid(order.payment, order.action)

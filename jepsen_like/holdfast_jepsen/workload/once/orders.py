@@ -1,4 +1,4 @@
-"""Orders, and a queue that delivers each of them at least twice."""
+"""A message queue that generates payment orders and delivers each of them at least twice."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ ALTERED_SHARE: Final = 0.3
 
 @dataclass(frozen=True, slots=True)
 class Receipt:
-    """The result of a handler."""
+    """The result of a payment handler: the provider's reference for the charge or refund."""
 
     reference: str
 
@@ -49,7 +49,7 @@ class OrderQueue:
         self._messages: list[_Message] = []
 
     def take(self, now: int) -> Order:
-        """Deliver a message, and hide it until its redelivery."""
+        """Return the order of a random visible message, and hide that message until it is due for redelivery."""
         while len(visible := [m for m in self._messages if m.visible_at <= now]) < DELIVERY_WINDOW:
             customer, amount = self._rng.choice(self._customers), self._rng.between(300, 9_000)
             self._publish(f"p{len(self.orders) + 1}", COLLECT, customer, amount)
@@ -65,7 +65,7 @@ class OrderQueue:
                 return
 
     def follow_up(self, order: Order) -> None:
-        """Publish the messages that follow a finished order: its refunds, and sometimes an altered copy."""
+        """Publish a finished order's follow-up messages: refunds if it was a charge, and sometimes a copy with another amount."""
         if order.action == COLLECT:
             for action in REFUNDS:
                 self._publish(order.payment, action, order.customer, order.amount // 3)

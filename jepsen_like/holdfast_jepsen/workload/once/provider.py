@@ -1,6 +1,6 @@
 """A simulated payment provider with its own records, which declines, times out, and forgets idempotency keys.
 
-Tokens are recorded for the checker only: like a real provider, this one accepts a request from any worker, however late.
+Fencing tokens are recorded for the checker only: like a real provider, this one accepts a request from any worker, however late.
 """
 
 from __future__ import annotations
@@ -21,7 +21,10 @@ TIMEOUT: Final = "timeout"
 
 @dataclass(frozen=True, slots=True)
 class Behaviour:
-    """Probabilities of the provider's faults, and the lifetimes from which each idempotency key draws its own."""
+    """The payment provider's fault settings: how often it declines or times out, and how long it remembers idempotency keys.
+
+    Each key's lifetime is drawn from `key_lifetimes_ns`.
+    """
 
     key_lifetimes_ns: tuple[float, ...] = (math.inf,)
     decline: float = 0.1
@@ -30,7 +33,7 @@ class Behaviour:
 
 
 class Provider:
-    """Executes orders and keeps a record of the money that moved."""
+    """A simulated payment provider, which executes charges and refunds and records the money that moved."""
 
     def __init__(self, behaviour: Behaviour, rng: Rng) -> None:
         self.movements: dict[str, list[Movement]] = {}
@@ -49,7 +52,7 @@ class Provider:
         """By order: the tokens of the requests that were not declined."""
 
     def execute(self, order: Order, idempotency_key: str, token: int, now: int) -> str:
-        """Charge or refund, and return the reference, `DECLINED` or `TIMEOUT`."""
+        """Charge or refund the order's amount, and return the provider's reference for the transfer, `DECLINED` or `TIMEOUT`."""
         self.idempotency_keys.setdefault(order.key, set()).add(idempotency_key)
         undeclined = self._undeclined.setdefault(order.key, set())
         if any(self._searched_by.get(order.key, 0) <= each < token for each in undeclined):
@@ -77,7 +80,7 @@ class Provider:
         return response
 
     def search(self, order: Order, token: int) -> str:
-        """Return the reference of the order's first movement, or an empty string."""
+        """Return the reference of the first money transfer made for the order, or an empty string if there was none."""
         movements = self.movements.get(order.key)
         self.counts["searches with a result" if movements else "searches without a result"] += 1
         if movements:

@@ -49,13 +49,16 @@ class Process(Protocol):
     """The simulated or real process in which a worker runs."""
 
     async def send(self, request: Request) -> str:
-        """Send a request to the backend. It arrives even if the caller is cancelled or killed afterwards."""
+        """Send a request to the queue, provider or ledger, and return the response.
+
+        The request arrives even if the caller is cancelled or killed after sending it.
+        """
 
     def count_fault(self, kind: str, step: str) -> None:
         """Record a fault before it is injected."""
 
     def terminate(self) -> None:
-        """Deliver SIGTERM to a program that has called `release_on_sigterm`."""
+        """Send SIGTERM to the worker's process, which handles it as a program that has called `release_on_sigterm` does."""
 
     def kill(self) -> None:
         """End the process without any cleanup."""
@@ -65,7 +68,7 @@ class Process(Protocol):
 
 
 class Worker:
-    """Runs the workload in one process."""
+    """A payment worker, which takes orders from the queue, runs a handler on each, and injects faults into its own process."""
 
     def __init__(self, client: Client, process: Process) -> None:
         self._client = client
@@ -87,7 +90,7 @@ class Worker:
             raise
 
     async def finish(self, orders: list[Order]) -> None:
-        """Deliver each order without worker faults until its outcome is definite, and remove it from the list."""
+        """Handle each of `orders` without injecting faults, retrying until its outcome is definite, and remove it from the list."""
         mix = self._client.mix
         library = self._client.connect(FINAL_TTL_MS * mix.pace)
         try:
