@@ -229,7 +229,7 @@ class Cluster:
         return [message for _, message in self._links.get((sender, receiver), ())]
 
     def deliver_one(self, sender: str, receiver: str) -> None:
-        """Deliver the next message of a paused link, and run one round on the receiver."""
+        """Deliver the next message of a paused link, then tick the receiver and send its outgoing messages."""
         self.nodes[receiver].receive(sender, self._links[(sender, receiver)].popleft()[1])
         self.run_round_on_node(receiver)
 
@@ -254,7 +254,7 @@ class Cluster:
             self.run_due_rounds()
 
     def run_due_rounds(self) -> None:
-        """Run one round on every node that has a message or an expired deadline."""
+        """Tick every node that has an incoming message or an expired deadline, and send its outgoing messages."""
         now = self.clock.now
         for name in self.names:
             node = self.nodes.get(name)

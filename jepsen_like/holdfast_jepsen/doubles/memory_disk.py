@@ -128,19 +128,19 @@ class MemoryDisk:
         return MemoryDirectory(self, path)
 
     def create_subdirectory(self, parent: Path, name: str) -> None:
-        """Create an empty directory in the directory with the key `parent`."""
+        """Create the empty subdirectory `name` in the directory that `parent` identifies."""
         self.count_operation("create", name)
         inode = self.new_inode()
         self.open_directory(_subdirectory_key(inode))
         self.apply_unsynced_change(Link(parent, name, inode))
 
     def find_subdirectory(self, parent: Path, name: str) -> Path | None:
-        """Return the key of a directory in the directory with the key `parent`, or None if it has none of that name."""
+        """Return the internal path that identifies the subdirectory `name` of the directory `parent`, or None if there is none."""
         key = _subdirectory_key(self._seen.names[parent].get(name, 0))
         return key if key in self._seen.names else None
 
     def list_tree(self, path: Path) -> list[tuple[Path, str]]:
-        """Return the directory key and the name of every file in and below the directory at `path`."""
+        """Return (internal path of its directory, file name) for every file in the directory `path` and its subdirectories."""
         found: list[tuple[Path, str]] = []
         for name in sorted(self._seen.names.get(path, ())):
             below = self.find_subdirectory(path, name)
@@ -182,11 +182,11 @@ class MemoryDisk:
     ) -> Iterator[MemoryDisk]:
         """Yield the disk states that a power cut could leave.
 
-        These are all subsets of the unsynced effects, and each write torn at every `stride`-th byte. A torn write keeps
-        its beginning or its end, and is combined with all other effects and with none.
+        There is one state per subset of the unsynced changes. Also, each write is torn at every `stride`-th byte, so that
+        only its beginning or only its end survives: once with all other unsynced changes, and once with none.
 
         Raises:
-            ValueError: There are more than `effects_max` unsynced effects.
+            ValueError: There are more than `effects_max` unsynced changes.
         """
         effects = self.unsynced
         if len(effects) > effects_max:
@@ -235,7 +235,7 @@ class MemoryDisk:
             self.before(DiskOperation(call, name))
 
     def report_read(self, name: str) -> None:
-        """Call the fault injection hook for a read of a database."""
+        """Call the fault injection hook `before_read`, if it is set, before a read from the fake RocksDB database `name`."""
         if self.before_read is not None:
             self.before_read(name)
 
@@ -277,7 +277,7 @@ def _generate_torn_writes(write: Write, stride: int) -> Iterator[Write]:
 
 
 class MemoryDirectory:
-    """A directory on the in-memory disk, which keeps its names under `key`."""
+    """An open directory on the in-memory disk. `key` is the internal path under which the disk stores the directory's entries."""
 
     def __init__(self, disk: MemoryDisk, path: Path) -> None:
         self.path = self.key = path

@@ -1,7 +1,7 @@
-"""Subdirectories on the in-memory disk, behind the part of `pathlib`, `os` and `shutil` that a snapshot's attachments use.
+"""Subdirectories on the in-memory disk, with the subset of `pathlib`, `os` and `shutil` that a snapshot's extra files need.
 
-A subdirectory is an inode with its own names. Like a file, it is volatile until its parent is synced, and keeps its contents when
-it is renamed.
+A subdirectory is an inode with its own entries. Like a file, it can be lost in a power cut until its parent is synced, and it
+keeps its contents when it is renamed.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class TreeDisk:
 
 
 class TreeDirectory(MemoryDirectory):
-    """An existing directory whose `path` is a `MemoryPath`. It replaces `OsDirectory`."""
+    """An open directory on the in-memory disk whose `path` is a `MemoryPath`. It stands in for the product's `OsDirectory`."""
 
     path: Any
 
@@ -44,7 +44,7 @@ class TreeDirectory(MemoryDirectory):
 
 
 class PathText(str):
-    """The text of a `MemoryPath`. It keeps the path, and so the disk, for a library that takes only text."""
+    """The string form of a `MemoryPath`, whose `path` attribute leads back to it through APIs that accept only strings."""
 
     __slots__ = ("path",)
     path: MemoryPath
@@ -80,7 +80,7 @@ class MemoryPath:
         return MemoryPath(self.disk, self.root, self.parts[:-1])
 
     def resolve_directory(self) -> Path:
-        """Return the key under which the disk keeps this directory's names, or raise `FileNotFoundError`."""
+        """Return the internal path under which the disk stores this directory's entries, or raise `FileNotFoundError`."""
         key = self.root
         for part in self.parts:
             found = self.disk.find_subdirectory(key, part)
@@ -98,7 +98,7 @@ class MemoryPath:
         return True
 
     def exists(self) -> bool:
-        """Return whether the parent directory exists and has this name."""
+        """Return whether a file or directory exists at this path."""
         return self.parent.is_dir() and self.name in TreeDirectory(self.parent).list_files()
 
     def mkdir(self, mode: int = 0, *, exist_ok: bool = False) -> None:
@@ -146,7 +146,7 @@ class _OpenFile(io.BytesIO):
 
 
 def pread(file: io.BytesIO, length: int, offset: int) -> bytes:
-    """Read from the `fileno` of an opened `MemoryPath`, as `os.pread` does."""
+    """Return up to `length` bytes at `offset`, like `os.pread`. `file` is what `fileno` returns for an opened `MemoryPath`."""
     return file.getvalue()[offset : offset + length]
 
 

@@ -10,14 +10,14 @@ from holdfast.table.stored_records import StoredRecords
 
 @dataclass(frozen=True)
 class MemoryRecordStore:
-    """One generation of a table's records."""
+    """An immutable, in-memory copy of the lock table's stored records at one point in time. It replaces the RocksDB store."""
 
     writes: int
     records: dict[str, bytes]
 
     @classmethod
     def build(cls, table: StoredRecords) -> MemoryRecordStore:
-        """Apply the changes of a table to a copy of its store."""
+        """Return a new store with the records of `table`'s current store, plus the changes that `table` has not yet written."""
         before = table.store.records if isinstance(table.store, cls) else {}
         merged = before | dict(table.sorted_changes())
         return cls(table.writes, {key: data for key, data in merged.items() if data is not None})
@@ -27,11 +27,11 @@ class MemoryRecordStore:
         return self.records.get(key)
 
     def scan(self, start: str, count: int) -> list[tuple[str, bytes]]:
-        """Return the first `count` records from the key `start` on."""
+        """Return up to `count` (key, record) pairs in key order, starting at the first key at or after `start`."""
         return sorted(each for each in self.records.items() if each[0] >= start)[:count]
 
     def scan_index(self, kind: int, start: tuple[int, str], count: int) -> list[RecordSummary]:
-        """Return the first `count` index entries of one kind from `start` on."""
+        """Return up to `count` sorted summaries of the records of one `kind`, starting at the first summary at or after `start`."""
         of_kind = (each for each in self.records.items() if read_record_kind(each[1]) == kind)
         entries = sorted(summarize_record(key, data) for key, data in of_kind)
         return [each for each in entries if each[:2] >= start][:count]

@@ -1,7 +1,8 @@
-"""The part of `rocksdict` that the store uses, on the in-memory disk.
+"""A fake RocksDB on the in-memory disk, with the subset of the `rocksdict` API that Holdfast's record store uses.
 
-RocksDB's own files differ from run to run, and cannot lose unsynced data. As in RocksDB, each flush here adds an immutable,
-checksummed table file, and several files are merged into one. Nothing is synced, which the snapshot subprocess must do.
+The real RocksDB cannot be simulated: its files are not deterministic, and it cannot be made to lose unsynced data. As in RocksDB,
+each flush adds an immutable, checksummed table file, and several files are merged into one. The fake never syncs; that is the
+duty of the subprocess that writes snapshots.
 """
 
 from __future__ import annotations
@@ -29,7 +30,10 @@ class RocksError(Exception):
 
 
 class WriteBatch:
-    """A list of writes. Each is a key, a value or None, and the end of a deleted range or None."""
+    """A batch of puts, deletions and range deletions for the fake RocksDB.
+
+    Each is stored in `writes` as (key, value or None for a deletion, end key of a range deletion or None).
+    """
 
     def __init__(self, *, raw_mode: bool) -> None:
         assert raw_mode
@@ -49,7 +53,7 @@ class WriteBatch:
 
 
 class Cursor:
-    """An iterator over the keys that a database had at its creation."""
+    """An iterator over the fake RocksDB's keys in sorted order. The set of keys is fixed when the iterator is created."""
 
     def __init__(self, items: dict[bytes, bytes]) -> None:
         self._items = items
@@ -85,7 +89,7 @@ class Cursor:
 
 
 class Rdict:
-    """An open database, which reads all its files at once. Writes that are not flushed are lost, as there is no log."""
+    """An open fake RocksDB database, held entirely in memory. It has no write-ahead log, so a crash loses all unflushed writes."""
 
     def __init__(self, path: PathText, options: Any, **more: Any) -> None:
         del options, more
@@ -107,7 +111,7 @@ class Rdict:
                 self._items[key] = value
 
     def key_may_exist(self, key: bytes) -> bool:
-        """Return False for about half of the absent keys, as a poor filter does."""
+        """Imitate a Bloom filter: return True for every present key, and as a false positive for about half of the absent keys."""
         return key in self._items or zlib.crc32(key) % 2 == 0
 
     def get(self, key: bytes) -> bytes | None:
@@ -116,12 +120,12 @@ class Rdict:
         return self._items.get(key)
 
     def iter(self) -> Cursor:
-        """Return a cursor."""
+        """Return a cursor over the database's current keys in sorted order."""
         self._path.disk.report_read(self._path.name)
         return Cursor(self._items)
 
     def write(self, batch: WriteBatch, options: Any) -> None:
-        """Apply a batch in memory."""
+        """Apply a batch of writes in memory, where they stay until `flush`. `options` is ignored."""
         del options
         for start, value, end in batch.writes:
             keys = [start] if end is None else [key for key in self._items if start <= key < end]
@@ -130,7 +134,7 @@ class Rdict:
             self._unflushed.update(table)
 
     def flush(self) -> None:
-        """Write the changes to a new table file, or all keys if there are too many files."""
+        """Write the unflushed changes to a new table file. At `TABLE_FILES_MAX` files, merge everything into one instead."""
         if not self._unflushed:
             return
         is_merged = len(self._files) >= TABLE_FILES_MAX
@@ -147,16 +151,16 @@ class Rdict:
         self._unflushed.clear()
 
     def compact_range(self, start: bytes, end: bytes) -> None:
-        """Flush, as RocksDB does before it compacts a range."""
+        """Flush the pending writes, as RocksDB does before a compaction. The range is ignored."""
         del start, end
         self.flush()
 
     def property_int_value(self, name: str) -> int:
-        """Return the size of the files, or 0 for the counts of background work, of which there is none."""
+        """Return a RocksDB integer property: the total bytes of the table files if `name` ends in "-size", and otherwise 0."""
         return sum(each.stat().st_size for each in self._files) if name.endswith("-size") else 0
 
     def close(self) -> None:
-        """Flush the changes."""
+        """Flush the pending writes, which is all that closing this fake database requires."""
         self.flush()
 
 

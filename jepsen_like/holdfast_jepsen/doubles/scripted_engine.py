@@ -1,6 +1,6 @@
-"""A fake replicated log without Raft, for testing programs that implement `Host`.
+"""A fake replicated log without Raft, for testing replicated state machines (implementations of `Host`).
 
-All hosts share one list of entries. The test chooses the leader, drops messages and delays nodes.
+All state machines share one list of entries. The test chooses the leader, drops messages and delays nodes.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from holdfast_coordinator.raft.ports import (
 
 
 class ScriptedEngine:
-    """A fake Raft engine that connects one host to a test-controlled `ScriptedLog`."""
+    """A fake Raft engine that connects one node's state machine to a `ScriptedLog`, a shared log that the test controls."""
 
     def __init__(self, log: ScriptedLog, name: str, host: Host) -> None:
         self.log = log
@@ -136,7 +136,7 @@ class ScriptedLog:
         self.frozen: set[str] = set()
 
     def attach_host(self, name: str, host: Host) -> ScriptedEngine:
-        """Add a host to the log, and return its fake engine."""
+        """Connect the state machine `host` to the shared log as node `name`, and return its fake Raft engine."""
         self.engines[name] = ScriptedEngine(self, name, host)
         return self.engines[name]
 

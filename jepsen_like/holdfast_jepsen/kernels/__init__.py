@@ -1,10 +1,12 @@
-"""Property-based tests of bare Raft kernels: no event loop, sockets or lock table, and so many elections per second.
+"""Property-based tests of Holdfast's Raft state machine (the kernel), which run many elections per second.
 
-    history     what the whole cluster has appended, committed and voted for; the rare situations that it has met
-    node        one kernel with its disk, peer registry, rollback guard and host
+The kernels run without an event loop, sockets or a lock table.
+
+    history     what the whole cluster has appended, committed and voted for, and the rare situations that it has reached
+    node        one kernel with its disk, peer registry, rollback detection and application
     safety      Raft's invariants, checked on every message and tick
-    timing      the rules for timeouts, step-downs, responses and slow-disk transfers
-    rollbacks   the rules for rollback evidence
+    timing      the rules for timeouts, step-downs, responses and leadership transfers away from slow disks
+    rollbacks   the rules for detecting a data directory that was restored from an older copy
     cluster     the network, virtual time and the faults
     liveness    what a healed cluster must achieve, and how soon
     machine     the Hypothesis state machine that chooses the faults; the only module that imports Hypothesis

@@ -1,7 +1,8 @@
-"""A deterministic cluster of bare kernels: the network, virtual time, the faults and an operator.
+"""A deterministic cluster of Raft state machines (kernels), with a simulated network, virtual time, faults and an operator.
 
-The cluster drives each kernel as `raft.scheduler` does, and only when a message or the kernel's own deadline asks for it. A
-connection is ordered and loses nothing until it closes. Every step passes through the checkers, which raise `Violation`.
+Like `raft.scheduler`, the cluster runs a kernel only when a message or the kernel's own deadline requires it. Each such round is a
+tick, a journal sync and the sending of queued messages. A connection is ordered and loses nothing until it closes. The safety and
+timing checkers inspect every step, and raise `Violation` if a rule is broken.
 """
 
 from __future__ import annotations
@@ -57,16 +58,16 @@ IDLE_ROUNDS_MAX: Final = 200
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """The size, limits and load of a cluster.
+    """The size, limits and load of a simulated Raft cluster.
 
     Attributes:
         nodes: The number of initial members.
         seed: The seed of the election timeouts, sync durations and payloads.
-        entry_bytes_max: The largest entry. A small one splits a backlog into many appends; a member list needs 256.
-        uncommitted_entries_max: The leader's window.
-        buffered_messages_max: The number of undelivered messages from which a send buffer is full.
-        message_seconds: The time that a message occupies its link. With 0, a round's messages arrive together.
-        proposal_seconds: The interval at which every leader, current or not, gets a proposal.
+        entry_bytes_max: The maximum size of a log entry. A small one splits a backlog into many appends; a member list needs 256.
+        uncommitted_entries_max: The maximum number of uncommitted entries in a leader's log.
+        buffered_messages_max: The number of undelivered messages at which a send buffer is full.
+        message_seconds: The transmission time of one message. With 0, messages that are sent together arrive together.
+        proposal_seconds: The interval at which every node that believes it leads gets a proposal.
     """
 
     nodes: int = 3
@@ -80,7 +81,7 @@ class Settings:
 
 @dataclass(slots=True, eq=False)
 class _Link:
-    """One direction of a connection: the messages in flight with their arrival times, and None once it has closed."""
+    """One direction of a connection, as a queue of (arrival time, message). A message of None marks the connection's close."""
 
     sender: Process
     queue: deque[tuple[float, messages.Message | None]] = field(default_factory=deque)
@@ -133,13 +134,13 @@ class KernelCluster:
 
     @property
     def leader(self) -> Process | None:
-        """The running leader of the highest term."""
+        """The running leader with the highest term, or None if no running node is a leader."""
         leaders = [each for each in self.running.values() if each.kernel.is_leader]
         return max(leaders, key=attrgetter("kernel.term"), default=None)
 
     @property
     def members(self) -> list[Process]:
-        """The running members of the committed membership."""
+        """The running nodes that belong to the latest committed membership, sorted by name."""
         names = self.history.committed.membership.names
         return [self.running[name] for name in sorted(names & self.running.keys())]
 
@@ -153,7 +154,11 @@ class KernelCluster:
     def run(
         self, seconds: float, until: Callable[[Process], object] | None = None
     ) -> Process | None:
-        """Run for `seconds`, or until a node satisfies `until` after a step of its own; return that node."""
+        """Advance virtual time by `seconds`, or until `until` is true for a node that has just taken a step.
+
+        Returns:
+            The node that satisfied `until`, or None if the time ran out.
+        """
         end = self.now + seconds
         while True:
             process = min(self.running.values(), key=attrgetter("wake_at"), default=None)
@@ -174,7 +179,7 @@ class KernelCluster:
                 self.propose(1)
 
     def call(self, process: Process, action: Callable[[Process], object]) -> None:
-        """Let a node act as soon as it is not blocked, and run a round after that."""
+        """Call `action` on a node as soon as any sync or pause that blocks the node ends, and schedule the node's next tick."""
         process.round_at = self.now
         self._perform(process, action)
 
@@ -200,7 +205,7 @@ class KernelCluster:
     def isolate(
         self, name: str, seconds: float, *, inbound: bool = True, outbound: bool = True
     ) -> None:
-        """Hold the messages to a node, those from it, or both."""
+        """Delay a node's incoming messages, outgoing messages or both for `seconds`, without closing its connections."""
         for peer in self.names:
             if inbound:
                 self.hold(peer, name, seconds)
@@ -220,7 +225,7 @@ class KernelCluster:
         self._schedule(process)
 
     def crash(self, process: Process, seconds: float, *, is_kill: bool = False) -> None:
-        """Cut a node's power or kill it, and start it after `seconds`. What it has sent still arrives."""
+        """Cut a node's power (with `is_kill`, kill its process), and restart it after `seconds`. Sent messages still arrive."""
         del self.running[process.name]
         storage = process.node.copy_storage(keeps_page_cache=is_kill)
         self._stopped[process.name] = storage, self.now + seconds
@@ -230,7 +235,7 @@ class KernelCluster:
         process.outgoing.clear()
 
     def lose_disk(self, process: Process) -> None:
-        """Restart a node with an empty directory, which the operator then has the leader admit."""
+        """Restart a node with an empty data directory. The simulated operator then asks the leader to readmit the node."""
         self.crash(process, 0.0)
         self.replaced = name = process.name
         self._stopped[name] = self._create_storage(name, is_founder=False), self.now
@@ -260,7 +265,7 @@ class KernelCluster:
             self._schedule(process)
 
     def elect(self, process: Process, seconds: float) -> bool:
-        """Postpone all other elections, as stalls do, until a node wins a new term; return whether it did in time."""
+        """Postpone all other nodes' elections so that `process` wins a new term, and return whether it did within `seconds`."""
         term = max(self.history.leaders)
         for _ in range(math.ceil(seconds / 0.1)):
             for other in self.running.values():
@@ -271,7 +276,7 @@ class KernelCluster:
         return False
 
     def change_members(self, process: Process, name: str, *, adds: bool) -> None:
-        """Ask a node to add or remove a member, which it may refuse. A new node is started first."""
+        """Ask `process` to add or remove the member `name`, and ignore a refusal. If `name` is new, also create that node."""
         if name not in self.names:
             self.names = [*self.names, name]
             self._stopped[name] = self._create_storage(name, is_founder=False), 0.0
@@ -285,7 +290,7 @@ class KernelCluster:
     # Rounds.
 
     def _step(self, process: Process) -> None:
-        """Hand a node the messages that have arrived, and run a round if one is due."""
+        """Deliver the messages that have arrived for a node and, if it has work due, let it tick, sync its journal and send."""
         node, process.last_sent = process.node, None
         is_due = process.round_at <= node.now
         for peer, link in list(process.incoming.items()):

@@ -16,11 +16,11 @@ if TYPE_CHECKING:
 
 
 class Violation(AssertionError):
-    """A kernel has broken a rule. The message starts with the rule's name."""
+    """Raised when a Raft node breaks a safety, timing or liveness rule. The message starts with the rule's name."""
 
 
 class Situation(enum.Enum):
-    """A state that safety depends on, and that a run must therefore meet."""
+    """A Raft event or state that tests must reach to exercise the safety rules, such as a split vote. Occurrences are counted."""
 
     ELECTION = enum.auto()
     SPLIT_VOTE = enum.auto()
@@ -51,16 +51,16 @@ class Situation(enum.Enum):
 
 @dataclass(slots=True, eq=False, repr=False)
 class Prefix:
-    """A log up to one entry. By Raft's log matching property, that entry's index and term determine all of it.
+    """A Raft log from its start up to one entry. By the log matching property, that entry's index and term identify the whole log.
 
     Attributes:
         index: The index of the last entry.
         term: The term of the last entry.
         command: The command of the last entry.
         before: The log without the last entry, or None for the entry that every log starts with.
-        state: A checksum of the application's entries, which is the host's state after it has applied them.
+        state: A checksum of the application's entries, which equals the test application's state after it has applied them.
         membership: The latest membership in the log.
-        admissions: The index and directory id of each node's latest admission in the log.
+        admissions: For each node whose disk was replaced, the index of the latest entry that readmits it, and its new directory id.
     """
 
     index: int
@@ -122,7 +122,7 @@ class History:
         self.situations: Counter[Situation] = Counter()
 
     def record_entry(self, log: Prefix, command: bytes, index: int, term: int) -> Prefix:
-        """Return `log` with an entry that a node appends, and check log matching."""
+        """Record that a node appends an entry to `log`, and return the longer log. Raise `Violation` if log matching fails."""
         known = self.prefixes.get((index, term))
         if known is None and index == log.index + 1 and term >= log.term:
             known = log.extend(command, term)
@@ -132,7 +132,7 @@ class History:
         return known
 
     def record_commit(self, log: Prefix, term: int) -> None:
-        """Record that the leader of `term` has committed all of `log`, which is longer than the committed log."""
+        """Record that `log` was committed in `term`. Raise `Violation` unless it extends the previously committed log."""
         committed = self.committed
         if not log.contains(committed):
             raise Violation(f"state machine safety: {log} is committed without {committed}")

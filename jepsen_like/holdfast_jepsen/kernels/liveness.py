@@ -1,6 +1,6 @@
-"""What a cluster must achieve once its faults have ended, and how a calm cluster must respond to a single fault.
+"""Liveness checks: a Raft cluster must recover once its faults have ended, and a healthy one must handle a single fault in time.
 
-The bounds hold for the default timeouts, and leave room for a few split votes.
+The time limits assume the default timeouts, and leave room for a few split votes.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ SLOW_DISK_TRANSFER_SECONDS: Final = 4.0
 
 
 def converge(cluster: KernelCluster) -> Process:
-    """Heal the cluster, check that every member votes and applies a new entry in time, and return the leader."""
+    """Heal the cluster, check that all members become voters and apply a new entry in time, and return the leader."""
     cluster.heal()
     nodes = [process.node for process in cluster.running.values()]
     slowest = max(max(node.sync_durations, default=0.0) for node in nodes)
@@ -62,7 +62,7 @@ def converge(cluster: KernelCluster) -> Process:
 
 
 def calm_down(cluster: KernelCluster) -> None:
-    """Heal the cluster, and check that it soon regains the configured timeouts and finds no disk slow."""
+    """Heal the cluster, and check that every member soon returns to its configured timeouts and stops reporting a slow disk."""
     converge(cluster)
     for _ in range(int(BACKOFF_EXPIRY_SECONDS)):
         timings = [process.kernel.timing for process in cluster.members]
@@ -76,7 +76,7 @@ def calm_down(cluster: KernelCluster) -> None:
 
 
 def propose_to_calm_cluster(cluster: KernelCluster, leader: Process) -> None:
-    """Check that every member applies a proposal without waiting for a heartbeat."""
+    """Propose entries to a healthy cluster, and check that every member applies each without waiting for a heartbeat."""
     for _ in range(3):
         goal = leader.kernel.last_index + 1
         cluster.propose(1)
@@ -86,20 +86,20 @@ def propose_to_calm_cluster(cluster: KernelCluster, leader: Process) -> None:
 
 
 def isolate_follower(cluster: KernelCluster, leader: Process) -> None:
-    """Check that a follower that returns from a partition does not depose the leader."""
+    """Partition one follower briefly, and check that it does not depose the leader when it returns."""
     if len(cluster.members) >= 3 and not leader.kernel.is_transferring_leadership:
         cluster.isolate(_list_followers(cluster, leader)[0].name, 0.85)
         _check_leader_stays(cluster, leader, 0.9, "the return of a follower")
 
 
 def disconnect_follower(cluster: KernelCluster, leader: Process) -> None:
-    """Check that a follower that has lost only its connection to the leader does not depose it."""
+    """Close one follower's connection to the leader, and check that the leader is not deposed."""
     cluster.disconnect(leader.name, _list_followers(cluster, leader)[0].name, 0.5)
     _check_leader_stays(cluster, leader, 0.7, "one closed connection")
 
 
 def kill_leader(cluster: KernelCluster, leader: Process) -> None:
-    """Check that the followers of a killed leader stand before an election timeout, and elect another."""
+    """Kill the leader, and check that a follower starts an election before its election timeout, and that a new leader commits."""
     elections = cluster.history.situations[Situation.ELECTION]
     cluster.crash(leader, FAILOVER_SECONDS, is_kill=True)
     _await(
@@ -112,7 +112,7 @@ def kill_leader(cluster: KernelCluster, leader: Process) -> None:
 
 
 def isolate_leader(cluster: KernelCluster, leader: Process) -> None:
-    """Check that a silent leader is replaced, and steps down within its configured timeout."""
+    """Partition the leader, and check that it steps down within its configured timeout and that a new leader is elected."""
     cluster.isolate(leader.name, FAILOVER_SECONDS)
     cluster.run(leader.node.config.election_s[1] + 2 * leader.node.config.heartbeat_s)
     if leader.kernel.is_leader:
@@ -121,7 +121,10 @@ def isolate_leader(cluster: KernelCluster, leader: Process) -> None:
 
 
 def deliver_stale_acks(cluster: KernelCluster, leader: Process) -> None:
-    """Check that the delayed acknowledgements of frozen followers count from the time of their appends."""
+    """Deliver old acknowledgements from followers that have since been paused, and check that the leader still steps down in time.
+
+    The leader must date each acknowledgement by when it sent the append, not by when the acknowledgement arrived.
+    """
     cluster.isolate(leader.name, 0.65, outbound=False)
     cluster.run(0.11)
     for process in _list_followers(cluster, leader):
@@ -132,7 +135,7 @@ def deliver_stale_acks(cluster: KernelCluster, leader: Process) -> None:
 
 
 def transfer_leadership(cluster: KernelCluster, leader: Process) -> None:
-    """Check that a transfer under load takes less than a heartbeat, although one follower is behind."""
+    """Transfer leadership under load while one follower lags, and check that this takes less than a heartbeat interval."""
     cluster.isolate(_list_followers(cluster, leader)[0].name, 0.2)
     cluster.propose(1)
     cluster.run(COMMIT_SECONDS)
@@ -142,7 +145,7 @@ def transfer_leadership(cluster: KernelCluster, leader: Process) -> None:
 
 
 def abandon_transfer(cluster: KernelCluster, leader: Process) -> None:
-    """Check that the leader proposes again when the target of a transfer never stands."""
+    """Start a leadership transfer to an unreachable follower, and check that the cluster soon commits new entries again."""
     cluster.isolate(_list_followers(cluster, leader)[0].name, 2.0)  # the first of equals
     cluster.call(leader, lambda process: process.kernel.transfer_leadership())
     goal = cluster.history.committed.index + 1
@@ -150,7 +153,7 @@ def abandon_transfer(cluster: KernelCluster, leader: Process) -> None:
 
 
 def slow_down_leader(cluster: KernelCluster, leader: Process) -> None:
-    """Check that a leader with a slow disk hands over to a follower with a fast one."""
+    """Slow down the disks of the leader and one follower, and check that leadership moves to a follower with a fast disk."""
     slow_follower = _list_followers(cluster, leader)[0]
     leader.node.storage.sync_seconds = slow_follower.node.storage.sync_seconds = 0.08
     _check_slow_disk_transfer(cluster, leader, SLOW_DISK_TRANSFER_SECONDS)
@@ -159,7 +162,10 @@ def slow_down_leader(cluster: KernelCluster, leader: Process) -> None:
 
 
 def stall_leader(cluster: KernelCluster, leader: Process) -> None:
-    """Check that a leader whose syncs take 0.32 s hands over after three, and follows its successor before it stores the term."""
+    """Make each of the leader's disk syncs take 0.32 s, and check that it transfers leadership after about three syncs.
+
+    The old leader must also recognize its successor before it spends a slow sync on storing the new term.
+    """
     leader.node.storage.sync_seconds = 0.32
     _check_slow_disk_transfer(cluster, leader, 2.0)
     cluster.run(COMMIT_SECONDS)
@@ -168,7 +174,7 @@ def stall_leader(cluster: KernelCluster, leader: Process) -> None:
 
 
 def slow_down_every_leader(cluster: KernelCluster, leader: Process) -> None:
-    """Check that the leadership comes to rest when the slow disk follows the leader."""
+    """Slow down the disk of each new leader in turn, and check that the nodes eventually stop transferring leadership."""
     for _ in range(len(cluster.members) + 1):
         for process in cluster.members:
             process.node.storage.sync_seconds = 0.32 if process is leader else FAST_SYNC_SECONDS
@@ -181,13 +187,13 @@ def slow_down_every_leader(cluster: KernelCluster, leader: Process) -> None:
 
 
 def slow_down_leader_of_distant_followers(cluster: KernelCluster, leader: Process) -> None:
-    """Check that a slow leader stays if the network makes its followers just as slow."""
+    """Check that a leader with a slow disk keeps leading if network latency makes its followers respond just as slowly."""
     leader.node.storage.sync_seconds, cluster.latency_seconds = 0.09, 0.055
     _check_leader_stays(cluster, leader, 5.0, "a slow disk and a slow network")
 
 
 def stall_quorum(cluster: KernelCluster, leader: Process) -> None:
-    """Check that a very slow leader does not hand over to a fast follower whose election would wait for slow voters."""
+    """Slow down all disks but one follower's, and check that no leadership transfer starts, as it would need slow voters."""
     for process in (leader, *_list_followers(cluster, leader)[1:]):
         process.node.storage.sync_seconds = 1.0
     cluster.run(8.0)
@@ -196,13 +202,13 @@ def stall_quorum(cluster: KernelCluster, leader: Process) -> None:
 
 
 def hang_leader_once(cluster: KernelCluster, leader: Process) -> None:
-    """Check that a single long sync does not move the leadership."""
+    """Make one of the leader's disk syncs take long, and check that the leader does not change."""
     leader.node.hang_seconds = 0.28
     _check_leader_stays(cluster, leader, 1.5, "one long sync")
 
 
 def slow_down_all(cluster: KernelCluster, leader: Process) -> None:
-    """Check that equally slow disks are reported and do not move the leadership, and that a commit takes about two syncs."""
+    """Slow down all disks equally, and check that the leader stays, reports its slow disk, and commits in about two sync times."""
     for process in cluster.members:
         process.node.storage.sync_seconds = 0.3
     _check_leader_stays(cluster, leader, 4.0, "equally slow disks")
@@ -213,7 +219,10 @@ def slow_down_all(cluster: KernelCluster, leader: Process) -> None:
 
 
 def stall_followers(cluster: KernelCluster, leader: Process) -> None:
-    """Check that a leader keeps its term, and soon stops stepping down, when all followers' syncs outlast its quorum check."""
+    """Make all followers' disk syncs take longer than the leader's quorum check timeout, and check that the term does not change.
+
+    The leader may step down and resume within its term at first, but must soon adapt its timeout and stay the leader.
+    """
     for process in _list_followers(cluster, leader):
         process.node.storage.sync_seconds = 1.0
     _check_leader_stays(cluster, leader, 2.5, "slow followers")
@@ -222,7 +231,7 @@ def stall_followers(cluster: KernelCluster, leader: Process) -> None:
 
 
 def fail_over_on_slow_disks(cluster: KernelCluster, leader: Process) -> None:
-    """Check that a leader is elected although storing a vote outlasts the configured election timeout."""
+    """Kill the leader, and check that a new one is elected although syncing a vote outlasts the configured election timeout."""
     for process in cluster.members:
         process.node.storage.sync_seconds = 0.5
     cluster.run(2.0)

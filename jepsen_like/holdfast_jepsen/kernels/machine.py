@@ -1,7 +1,8 @@
-"""The Hypothesis state machine whose rules are the faults of a `KernelCluster` and the passing of time.
+"""The Hypothesis state machine whose rules inject faults into a `KernelCluster` and advance its time.
 
-A probe, a handover or a candidacy lasts milliseconds, so a fault at a random time would rarely meet one. Some rules therefore
-provoke such a state and run until a node is in it. That node becomes the focus, at which the next faults aim.
+Some states last only milliseconds, such as being a candidate or a leader that has deferred a sync, so a fault at a random time
+would rarely hit them. Some rules therefore provoke such a state and run until a node is in it. Later faults can target that node
+under the role "focus".
 """
 
 from __future__ import annotations
@@ -58,12 +59,15 @@ STRIKES: Final = st.sampled_from(
 
 
 class KernelMachine(RuleBasedStateMachine):
-    """Faults in any order, and then a heal. The cluster checks the invariants after every message and tick."""
+    """A Hypothesis state machine that injects faults into a Raft cluster in any order, and then checks that it recovers.
+
+    The cluster checks the invariants after every message and tick.
+    """
 
     cluster: KernelCluster
 
     def __init__(self, situations: Counter[Situation] | None = None) -> None:
-        """Create a machine that adds the situations that it meets to `situations`."""
+        """Create the state machine, which counts in `situations` how often each rare state, such as a split vote, occurs."""
         super().__init__()
         self._situations = Counter() if situations is None else situations
         self._focus = "n1"
@@ -85,15 +89,15 @@ class KernelMachine(RuleBasedStateMachine):
 
     @rule()
     def advance_one_hop(self) -> None:
-        """Let the messages in flight arrive.
+        """Advance time by 2 ms, so that the messages in flight arrive at the default latency.
 
-        Hypothesis orders rules by their number of arguments and name, and fills its first example with the first: keep that cheap.
+        Keep this rule cheap. Hypothesis sorts rules by argument count and name, and its first example only repeats the first rule.
         """
         self.cluster.run(0.002)
 
     @rule(seconds=DURATIONS)
     def wait(self, seconds: float) -> None:
-        """Let time pass."""
+        """Run the cluster for `seconds` of virtual time without injecting a new fault."""
         self.cluster.run(seconds)
 
     @precondition(lambda self: self.cluster.leader)
@@ -112,44 +116,44 @@ class KernelMachine(RuleBasedStateMachine):
         pause=PAUSES,
     )
     def isolate(self, who: str, direction: str, seconds: float, pause: float) -> None:
-        """Hold a node's messages in one direction or both."""
+        """Delay a node's incoming messages, outgoing messages or both for `seconds`, then run the cluster for `pause` seconds."""
         name = self._find(who).name
         self.cluster.isolate(name, seconds, inbound=direction != "out", outbound=direction != "in")
         self.cluster.run(pause)
 
     @rule(sender=TARGETS, receiver=TARGETS, seconds=DURATIONS)
     def hold_link(self, sender: str, receiver: str, seconds: float) -> None:
-        """Hold the messages of one link."""
+        """Delay all messages from `sender` to `receiver` for `seconds`, without closing their connection."""
         self.cluster.hold(self._find(sender).name, self._find(receiver).name, seconds)
 
     @rule(one=TARGETS, other=TARGETS, seconds=DURATIONS, pause=PAUSES)
     def disconnect(self, one: str, other: str, seconds: float, pause: float) -> None:
-        """Close one connection."""
+        """Close the connection between two nodes for `seconds`, then run the cluster for `pause` seconds."""
         self.cluster.disconnect(self._find(one).name, self._find(other).name, seconds)
         self.cluster.run(pause)
 
     @rule(seconds=st.sampled_from((0.001, 0.03, 0.15, 0.3)))
     def set_latency(self, seconds: float) -> None:
-        """Change the delay of all links, which splits votes."""
+        """Set the latency of all links to `seconds`. A high latency provokes split votes."""
         self.cluster.latency_seconds = seconds
 
     # Disks and processes.
 
     @rule(who=TARGETS, seconds=st.sampled_from((FAST_SYNC_SECONDS, 0.06, 0.3, 0.9)), pause=PAUSES)
     def set_disk(self, who: str, seconds: float, pause: float) -> None:
-        """Change the duration of a node's syncs."""
+        """Make each disk sync of a node take about `seconds`, then run the cluster for `pause` seconds."""
         self._find(who).node.storage.sync_seconds = seconds
         self.cluster.run(pause)
 
     @rule(who=TARGETS, strike=STRIKES, seconds=DURATIONS, pause=PAUSES)
     def strike(self, who: str, strike: str, seconds: float, pause: float) -> None:
-        """Crash, isolate or block a node, whatever it is doing."""
+        """Inject the fault `strike` (a crash, a partition or a hung sync) into a node, then let `pause` seconds pass."""
         self._strike(self._find(who), strike, seconds)
         self.cluster.run(pause)
 
     @rule(who=TARGETS, seconds=DURATIONS)
     def freeze(self, who: str, seconds: float) -> None:
-        """Stop a process for a while."""
+        """Pause a node for `seconds`, as SIGSTOP does, and run the rest of the cluster meanwhile."""
         self.cluster.freeze(self._find(who), seconds)
         self.cluster.run(seconds)
 
@@ -183,7 +187,11 @@ class KernelMachine(RuleBasedStateMachine):
     def slow_down_leader_until(
         self, state: str, sync_seconds: float, strike: str, seconds: float
     ) -> None:
-        """Slow down the leader's disk, and strike during a probe or while the new term is not stored."""
+        """Slow down the leader's disk, wait until a node defers a sync in the given `state`, and inject the fault `strike` into it.
+
+        In the state "probe", the leader has sent entries before syncing them, to compare its disk with its followers'. In the state
+        "handover", it has transferred leadership and has not yet stored the new term.
+        """
         self._find("leader").node.storage.sync_seconds = sync_seconds
         if state == "probe":
             self._strike_when(lambda each: each.node.is_probing, 2.0, strike, seconds)
@@ -198,7 +206,7 @@ class KernelMachine(RuleBasedStateMachine):
         seconds=DURATIONS,
     )
     def depose_leader_until(self, cause: str, state: str, strike: str, seconds: float) -> None:
-        """Cause an election while the leader has entries of its own, and strike a node at one of its stages."""
+        """Depose a busy leader, and inject the fault `strike` into the first node to reach the election stage `state`."""
         cluster, leader = self.cluster, self._find("leader")
         cluster.propose(3)
         if cause == "transfer":
@@ -213,7 +221,7 @@ class KernelMachine(RuleBasedStateMachine):
         times=st.integers(2, 4),
     )
     def disturb_elections(self, state: str, strike: str, times: int) -> None:
-        """Kill the leader, and strike several elections in a row at the same stage."""
+        """Kill the leader, and in `times` elections in a row inject the fault `strike` into the first node in stage `state`."""
         self._strike(self._find("leader"), "kill", 0.3)
         for _ in range(times):
             self._strike_when(self._describe_stage(state), 2.0, strike, 0.5)
@@ -225,9 +233,9 @@ class KernelMachine(RuleBasedStateMachine):
         delays=st.lists(st.sampled_from((0.0, 0.004, 0.03)), min_size=2, max_size=3),
     )
     def alternate_leaders(self, rival: str, entries: int, delays: list[float]) -> None:
-        """Let two nodes lead in turn, and cut each off soon after its election, as in figure 8 of the Raft paper.
+        """Let two nodes lead in turn, and partition each soon after its election, as in figure 8 of the Raft paper.
 
-        The first leader has one witness, whose acknowledgements arrive only when it leads again.
+        A third node receives the first leader's entries, but its acknowledgements are delayed until that leader is re-elected.
         """
         cluster, first, second = self.cluster, self._find("leader"), self._find(rival)
         witness = self._find("last follower" if rival == "first follower" else "first follower")
@@ -252,9 +260,10 @@ class KernelMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.cluster.leader)
     @rule()
     def diverge_after_shared_entries(self) -> None:
-        """Give a leader uncommitted entries that all have and more that none has, and let it return two terms later.
+        """Partition a leader whose uncommitted entries are only partly replicated, and reconnect it as a follower two terms later.
 
-        It then asks for its whole term again, and receives appends that hold nothing new.
+        All nodes have the earlier of these entries, and only the leader has the rest. The conflict makes it request all
+        entries of its term again, so it receives appends whose entries it already has.
         """
         cluster, leader = self.cluster, self._find("leader")
         cluster.isolate(leader.name, 0.05, outbound=False)
@@ -273,7 +282,7 @@ class KernelMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.cluster.leader)
     @rule()
     def reelect_leader(self) -> None:
-        """Hold a follower's acknowledgements until transfers have made their receiver the leader of a later term."""
+        """Delay a follower's acknowledgements until the leader has been deposed and re-elected, then deliver them."""
         cluster, leader, late = self.cluster, self._find("leader"), self._find("last follower")
         cluster.hold(late.name, leader.name, 2.0)
         cluster.propose(2)
@@ -287,7 +296,7 @@ class KernelMachine(RuleBasedStateMachine):
 
     @rule(who=st.sampled_from(("first follower", "last follower")))
     def repeat_vote(self, who: str) -> None:
-        """Let a candidate reach a single voter, and ask it again on a new connection."""
+        """Let a candidate receive only one node's vote, then reconnect the two so that the vote is requested and sent again."""
         cluster = self.cluster
         self._strike(self._find("leader"), "kill", 0.3)
         if (candidate := cluster.run(1.0, until=self._describe_stage("candidate"))) is None:
@@ -303,7 +312,10 @@ class KernelMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.cluster.leader)
     @rule()
     def depose_leader_in_probe(self) -> None:
-        """Cut off a slow leader until it has a successor, of which it learns during a probe."""
+        """Partition a leader with a slow disk until it is replaced, and reconnect it while it defers the sync of sent entries.
+
+        A slow leader defers a sync to test whether its followers' disks are faster, which is called a probe.
+        """
         cluster, leader = self.cluster, self._find("leader")
         leader.node.storage.sync_seconds = 0.32
         if cluster.run(1.5, until=lambda _: leader.node.is_probing) is None:
@@ -320,7 +332,7 @@ class KernelMachine(RuleBasedStateMachine):
 
     @rule(times=st.integers(3, 6))
     def lose_votes(self, times: int) -> None:
-        """Keep the votes from each candidate until there is another, so that terms pass without a leader."""
+        """Kill the leader, and delay each candidate's votes until the next candidate appears, so that terms have no leader."""
         cluster = self.cluster
         self._strike(self._find("leader"), "kill", 0.0)
         for _ in range(times):
@@ -340,7 +352,10 @@ class KernelMachine(RuleBasedStateMachine):
         seconds=DURATIONS,
     )
     def delay_acks_until_step_down(self, meanwhile: str, strike: str, seconds: float) -> None:
-        """Hold the acknowledgements until the leader has stepped down, and deliver them one link after another."""
+        """Delay all acknowledgements until the leader steps down, then deliver them one follower at a time.
+
+        `meanwhile` selects what happens before the delivery. If the node resumes leading, it gets the fault `strike` for `seconds`.
+        """
         cluster, leader = self.cluster, self._find("leader")
         term = leader.kernel.term
         cluster.isolate(leader.name, 6.0, outbound=False)
@@ -365,7 +380,7 @@ class KernelMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.cluster.leader)
     @rule(who=TARGETS, strike=STRIKES, delay=st.sampled_from((0.003, 0.006, 0.01)))
     def compact_behind_follower(self, who: str, strike: str, delay: float) -> None:
-        """Compact the leader's log while a follower is away, and strike about when that receives the snapshot."""
+        """Compact the leader's log while a follower is disconnected, and inject the fault `strike` around the snapshot transfer."""
         cluster, follower = self.cluster, self._find("last follower")
         cluster.disconnect(self._find("leader").name, follower.name, 0.05)
         cluster.propose(3)
@@ -394,7 +409,7 @@ class KernelMachine(RuleBasedStateMachine):
         pause=PAUSES,
     )
     def change_members(self, changes: list[str], moment: str, pause: float) -> None:
-        """Ask the leader to add a node or to remove one, perhaps twice in a row, or when it cannot commit."""
+        """Ask the leader for one or two membership changes in a row: now, during a partition, or just after its election."""
         cluster = self.cluster
         if moment == "cut off":
             self._strike(self._find("leader"), "isolate", 1.5)
@@ -411,7 +426,7 @@ class KernelMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.cluster.leader)
     @rule(change=st.sampled_from(("add", "last follower")))
     def overwrite_membership_change(self, change: str) -> None:
-        """Let a leader that is cut off append a change of the members, which its successor overwrites with another."""
+        """Make a partitioned leader append a membership change, and make the next leader overwrite it with another change."""
         cluster, leader = self.cluster, self._find("leader")
         for name in cluster.names:
             cluster.disconnect(leader.name, name, 0.3)
@@ -420,7 +435,7 @@ class KernelMachine(RuleBasedStateMachine):
 
     @rule(who=TARGETS, strike=STRIKES, pause=PAUSES)
     def replace_disk(self, who: str, strike: str, pause: float) -> None:
-        """Empty a disk of a converged cluster, and strike the leader once it has appended the admission."""
+        """Heal the cluster, wipe a node's disk, and inject the fault `strike` into the leader as it readmits that node."""
         cluster = self.cluster
         liveness.converge(cluster)
         if len(cluster.members) < 3:
@@ -441,7 +456,11 @@ class KernelMachine(RuleBasedStateMachine):
 
     @rule(restarts=st.booleans(), strike=st.sampled_from(("nothing", "kill", "power cut")))
     def start_older_copy(self, restarts: bool, strike: str) -> None:
-        """Copy a follower's directory, let it move on, strike the leader, and check the copy against that node's evidence."""
+        """Check that an outdated copy of a follower's data directory is detected as rolled back when a node starts from it.
+
+        After the copy, the follower makes progress and, with `restarts`, restarts. The leader's record of that progress must
+        expose the copy, even after the leader has suffered the fault `strike`.
+        """
         cluster = self.cluster
         witness, original = liveness.converge(cluster), self._find("last follower")
         copy = original.node.copy_storage(keeps_page_cache=True)
@@ -460,7 +479,7 @@ class KernelMachine(RuleBasedStateMachine):
     # Helpers.
 
     def _find(self, who: str) -> Process:
-        """Return the running node in a role, or another one if there is none; wait for a start if all are down."""
+        """Return the running node with the role `who`, such as "leader", or else any member. If all are down, heal first."""
         cluster = self.cluster
         if not cluster.members:
             cluster.heal()
@@ -505,11 +524,11 @@ class KernelMachine(RuleBasedStateMachine):
 def explore(
     examples: int, *, random_seed: int = 0, steps_max: int = STEPS_MAX, shrinks: bool = True
 ) -> Counter[Situation]:
-    """Run the state machine, and return how often it has met each situation. The same arguments give the same run.
+    """Run seeded random fault sequences against a Raft cluster, and return how often each rare state occurred.
 
     Raises:
-        Violation: A kernel has broken a rule. The exception's notes are a program that repeats the failure.
-        EngineFailure: A kernel has stopped itself.
+        Violation: A node has broken a rule. The exception's notes contain a program that reproduces the failure.
+        EngineFailure: A node's Raft engine has stopped itself with a fatal error.
     """
     situations: Counter[Situation] = Counter()
     options = settings(

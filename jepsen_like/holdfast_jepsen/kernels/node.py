@@ -1,7 +1,7 @@
-"""One process of a node: a real kernel, peer registry, rollback guard and snapshot store on an in-memory disk.
+"""A simulated node: the product's Raft state machine, peer registry, rollback detection and snapshot store on an in-memory disk.
 
-A sync blocks a real node's event loop. Here it moves the node's own clock ahead of the cluster's, and the node does nothing until
-the cluster's clock has caught up.
+A disk sync blocks a real node's event loop. Here it moves the node's own clock ahead of the cluster's, and the node does nothing
+until the cluster's clock has caught up.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ _PATH: Final = Path("/in-memory/data")
 
 
 class PowerCut(BaseException):
-    """The power has failed inside a sync. No handler in the product may catch this."""
+    """Raised to simulate a power failure during a disk sync. It is a BaseException, so that the product cannot catch it."""
 
 
 class CutPoint(enum.Enum):
@@ -57,12 +57,15 @@ class CutPoint(enum.Enum):
 
 
 class BlockingJournal(MemoryJournal):
-    """A journal whose syncs take time and can be cut short, and which reports its entries to the history."""
+    """An in-memory Raft journal whose syncs take virtual time and can be interrupted by a power cut.
+
+    It reports each appended entry to the cluster-wide `History`, which checks log matching.
+    """
 
     def __init__(
         self, history: History, stored: MemoryJournal, block: Callable[[int], None]
     ) -> None:
-        """Open what `stored` has synced. `block` is called with the number of fdatasync calls of each sync."""
+        """Open a journal with the synced contents of `stored`. Each later sync calls `block` with its number of fdatasync calls."""
         super().__init__()
         vars(self).update(vars(stored.copy_after_crash()))
         self._history = history
@@ -79,7 +82,7 @@ class BlockingJournal(MemoryJournal):
 
     @property
     def stored_position(self) -> Position:
-        """The position from which the node would start after a power cut now."""
+        """The term, whether the node has voted, and the last log index, as a restart would find them after a power cut now."""
         term, vote = self.stored_vote
         return Position(term, vote is not None, self.stored_log.index)
 
@@ -97,7 +100,7 @@ class BlockingJournal(MemoryJournal):
         return stored.index
 
     def add(self, command: bytes, idx: int, term: int) -> None:
-        """Append an entry, or start an empty log at the first entry or at a snapshot."""
+        """Append an entry. In an empty journal, the entry is the log's initial entry or the last entry that a snapshot covers."""
         if self._entries:
             self.log = self._history.record_entry(self.log, command, idx, term)
         else:
@@ -113,7 +116,7 @@ class BlockingJournal(MemoryJournal):
             self._history.situations[Situation.MEMBERSHIP_REVERTED] += 1
 
     def sync(self) -> None:
-        """Store the vote and then the log, unless the power fails."""
+        """Make the vote and then the log durable, or raise `PowerCut` at `cut_point` if that is set."""
         if not self._dirty:
             return
         entries, vote, commit_index = self._durable
@@ -156,14 +159,19 @@ class ChecksumHost:
         self.terms_without_leader = 0
 
     def next_entry_payload(self, term: int) -> bytes | None:
-        """Return a waiting proposal, which may have the largest size that is allowed."""
+        """Return a random payload of 4 bytes or the maximum entry size, or None if no proposal is pending."""
         if not self.proposals:
             return None
         self.proposals -= 1
         return self._rng.randbytes(self._rng.choice((4, self._config.max_entry_bytes)))
 
     def apply(self, index: int, term: int, payload: bytes) -> Collection[str] | PartlyAppliedMarker:
-        """Apply an entry, and check that none was skipped or repeated. Clients wait for some entries at a follower."""
+        """Add an entry to the checksum, and check that no entry was skipped or repeated.
+
+        Returns:
+            `UNFINISHED` on the first call for some entries, to simulate a long apply. Otherwise, the peers at which a client is
+            assumed to wait for this entry.
+        """
         if index % LONG_ENTRY_PERIOD == 0 and index != self._unfinished_index:
             self._unfinished_index = index
             return UNFINISHED
@@ -171,13 +179,13 @@ class ChecksumHost:
         return self._config.peers[: index % 2]
 
     def load_snapshot(self, index: int, term: int, payload: bytes) -> Generator[None, None, None]:
-        """Replace the state in two steps."""
+        """Replace the checksum with the one in a snapshot, after yielding once to simulate an incremental load."""
         yield
         self._history.situations[Situation.SNAPSHOT_INSTALLED] += self.announced[0] is not None
         self._set_state(index, term, int(payload))
 
     def on_leader_change(self, leader: str | None, term: int) -> None:
-        """Count the terms without a leader, and drop the waiting proposals."""
+        """Record the new leader and term, count consecutive terms without a leader, and drop the pending proposals."""
         if leader is not None:
             self.terms_without_leader = 0
         elif 0 <= self.announced[1] < term:
@@ -185,7 +193,7 @@ class ChecksumHost:
         self.announced, self.proposals = (leader, term), 0
 
     def on_message(self, peer: str, payload: bytes) -> None:
-        """Ignore an application message; bare kernels exchange none."""
+        """Ignore an application message from a peer, because this test application sends none."""
 
     def on_peer_connected(self, peer: str) -> None:
         """Ignore a new connection."""
@@ -199,7 +207,7 @@ class ChecksumHost:
 
 @dataclass(slots=True)
 class Storage:
-    """What outlasts a node's process: its configuration, its files and the speed of its disk."""
+    """The state that survives a restart of a node: its configuration, its files and the speed of its disk."""
 
     config: KernelConfig
     is_founder: bool
@@ -209,7 +217,7 @@ class Storage:
 
 
 def describe_member(name: str) -> Member:
-    """Return the member with this name, at an address of its own that nothing dials."""
+    """Return a `Member` with the given name and a unique placeholder address, to which nothing connects."""
     return Member(name, (f"{name}.invalid", 1))
 
 
@@ -266,16 +274,22 @@ class Node:
 
     @property
     def is_probing(self) -> bool:
-        """Whether this node, between two rounds, is a leader that has sent entries and put off their sync."""
+        """Whether this node is a leader that has sent entries but deferred their sync, to see if its followers' disks are faster.
+
+        The value is meaningful only after the node has finished its current tick, sync and send.
+        """
         return self.kernel.is_leader and self.journal.log is not self.journal.stored_log
 
     @property
     def is_handing_over(self) -> bool:
-        """Whether this node, between two rounds, has put off storing a new term."""
+        """Whether this node has deferred syncing a new term, as a leader with a slow disk does after it transfers leadership.
+
+        The value is meaningful only after the node has finished its current tick, sync and send.
+        """
         return self.journal.stored_vote[0] < self.kernel.term
 
     def copy_storage(self, *, keeps_page_cache: bool) -> Storage:
-        """Return what the next process would find after a kill, or else after a power cut."""
+        """Return a copy of the node's storage as it would be after a process kill (`keeps_page_cache`) or a power cut."""
         old = self.storage
         disk = (
             old.disk.copy_after_process_kill if keeps_page_cache else old.disk.copy_after_power_cut

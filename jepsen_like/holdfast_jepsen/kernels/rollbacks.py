@@ -1,6 +1,9 @@
-"""The two rules for rollback evidence: it never accuses an intact directory, and it exposes one that has forgotten a message.
+"""Checks of rollback detection, which recognizes a node whose data directory was restored from an older copy.
 
-No rolled-back node joins the cluster, because a rollback without a witness may lose data. Older copies start beside it instead.
+Each node records how far its peers have progressed; this record is called evidence. It must never accuse an intact directory, and
+must expose a directory that has lost state on which one of its sent messages relied.
+
+Older copies are started outside the cluster and never join it, because a rollback that no peer can detect may lose data.
 """
 
 from __future__ import annotations
@@ -33,7 +36,7 @@ _UNKNOWN_RUNS: Final = RunHistory(_BEYOND_ALL, [])
 
 
 def list_forgetful_positions(message: Message) -> tuple[Position, ...]:
-    """Return the furthest positions of a directory that has lost part of what it stored before it sent `message`."""
+    """Return the most advanced (term, vote, log index) states that would prove that the sender of `message` has since lost data."""
     if not isinstance(message, _WITH_EVIDENCE):
         return ()
     earlier_term = Position(message.term - 1, True, _BEYOND_ALL)
@@ -50,9 +53,10 @@ def list_forgetful_positions(message: Message) -> tuple[Position, ...]:
 def check_evidence(
     witness: Node, subject: Node, history: History, forgetful: Sequence[Position]
 ) -> None:
-    """Check that the evidence about a node exposes each `forgetful` position, and clears all that Raft allows.
+    """Check that `witness`'s record of `subject`'s progress detects rollbacks and raises no false alarm.
 
-    A later leader may truncate every entry that is not committed, so the log that the node has now is no lower bound.
+    Each (term, vote, log index) state in `forgetful` must count as a rollback. States that Raft allows must not, even a log
+    shorter than the current one, because a later leader may truncate uncommitted entries.
     """
     peer, directory, stored = subject.name, subject.directory.id, subject.journal.stored_position
     introduction = witness.guard.build_introduction(peer, directory)
@@ -75,7 +79,7 @@ def check_evidence(
 
 
 def check_evidence_is_written(witness: Node, subject: Node) -> None:
-    """Check that the evidence about a node would survive a kill of the witness."""
+    """Check that `witness` has written its record of `subject`'s progress to a file, so that the record survives a process kill."""
     evidence = witness.guard.build_introduction(subject.name, subject.directory.id).evidence
     written = read_evidence(witness.directory.files).get(subject.name)
     if evidence is not None and written != evidence:
@@ -83,9 +87,10 @@ def check_evidence_is_written(witness: Node, subject: Node) -> None:
 
 
 def check_copy_is_refused(copy: Storage, original: Node, witness: Node, history: History) -> None:
-    """Check that an older copy of a directory excludes itself for good, even after it has caught up and restarted.
+    """Check that a node started from an outdated `copy` of a data directory detects the rollback and stops voting permanently.
 
-    `witness` must have seen a run, or received an acknowledgement, of `original` that the copy lacks.
+    This must hold even after its log has caught up and it has restarted. `witness` is the peer that reveals the rollback: it must
+    have seen a restart of `original`, or received an acknowledgement from it, after the copy was taken.
     """
     introduction = witness.guard.build_introduction(original.name, original.directory.id)
     copy = replace(copy, disk=copy.disk.copy_after_power_cut())
@@ -105,9 +110,10 @@ def check_copy_is_refused(copy: Storage, original: Node, witness: Node, history:
 
 
 def check_leader_refuses_copy(copy: Storage, leader: Node, history: History) -> None:
-    """Connect an older copy of a follower to its leader without a handshake, and check that the leader refuses it for good.
+    """Start a follower from an outdated `copy` of its data directory, and check that the leader refuses it, also after a restart.
 
-    This is how a version without evidence connects. The leader cannot return to its cluster afterwards.
+    The follower connects without a handshake, to imitate an older release that has no rollback detection. The check leaves `leader`
+    unusable for its cluster.
     """
     follower = Node(copy, history, leader.now, seed=1)
     name, directory = follower.name, follower.directory.id

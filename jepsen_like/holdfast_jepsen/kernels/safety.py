@@ -1,6 +1,7 @@
-"""Raft's safety invariants and the rules that imply them, checked on one process's messages and state changes.
+"""Checks Raft's safety invariants, and the local rules that imply them, on one node's messages and state changes.
 
-A broken rule is reported where it is broken. A lost entry would need several more faults in the right order, which few runs have.
+A broken local rule is reported at once. Waiting for the resulting data loss would need several more faults in the right order,
+which few runs have.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ def is_up_to_date(request: VoteRequest | PreVoteRequest, log: Prefix) -> bool:
 
 
 class SafetyChecker:
-    """Checker of one process, which compares each step's outcome with what the process has received."""
+    """Checks Raft's safety rules on one node, by comparing its state changes and sent messages with what it has received."""
 
     def __init__(self, node: Node, history: History) -> None:
         self._node = node
@@ -116,7 +117,10 @@ class SafetyChecker:
             self._fail("match index", f"counts entry {counted} for {peer} after {ack}")
 
     def after_step(self, candidate: str | None = None) -> None:
-        """Check the changes of one call of the kernel, in which it may have voted for `candidate`."""
+        """Check how the last call into the node's Raft state machine changed its vote, role, commit index and log.
+
+        `candidate` is the only other node for which that call was allowed to vote, if any.
+        """
         kernel, journal = self._node.kernel, self._node.journal
         vote, is_leader = (kernel.term, journal.getVotedForNodeId()), kernel.is_leader
         if vote != self._vote:
@@ -130,7 +134,7 @@ class SafetyChecker:
         self._vote, self._is_leader, self._log = vote, is_leader, journal.log
 
     def after_round(self) -> None:
-        """Check what a kernel reports between rounds."""
+        """Check the indexes, membership and voting right that the node reports after a tick, sync and send."""
         node, kernel, log = self._node, self._node.kernel, self._log
         if kernel.applied_index > kernel.commit_index:
             self._fail("state machine safety", f"applied uncommitted entry {kernel.applied_index}")
@@ -155,7 +159,7 @@ class SafetyChecker:
     # Outputs.
 
     def on_send(self, peer: str, message: Message) -> None:
-        """Check that the disk and the node's role justify a message."""
+        """Check that the node's durable state and its role allow it to send `message`, for example that a vote was synced first."""
         node, history = self._node, self._history
         stored_term, stored_log = node.journal.stored_vote[0], node.journal.stored_log
         if isinstance(message, _WITH_STORED_TERM) and message.term > stored_term:
@@ -205,7 +209,7 @@ class SafetyChecker:
             history.situations[Situation.VOTE_OF_ADMITTED_DIRECTORY] += 1
 
     def _find_admission_term(self) -> int:
-        """Return the term in which the admission of this node's directory was committed, or else a term yet to come."""
+        """Return the term in which the entry admitting this node's data directory was committed, or else the next term."""
         node, history = self._node, self._history
         index, directory = history.committed.admissions.get(node.name, (0, ""))
         is_admitted = directory == node.directory.id
@@ -267,7 +271,7 @@ class SafetyChecker:
         history.record_commit(log, term)
 
     def _find_holders(self, index: int) -> set[str]:
-        """Return the nodes that have stored this leader's log up to `index` in an admitted directory."""
+        """Return the nodes that have synced this leader's log up to `index`, ignoring acknowledgements from replaced disks."""
         node, admissions = self._node, self._log.admissions
         holders = {node.name} if node.journal.durable_index >= index else set()
         for (peer, directory), acknowledged in self._acknowledged.items():

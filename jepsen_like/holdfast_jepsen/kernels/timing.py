@@ -1,7 +1,7 @@
-"""The rules of docs/internals/engine.md for timeouts, the leader lease, responses and slow-disk transfers.
+"""Checks the timing rules of docs/internals/engine.md: timeouts, the leader lease, responses and transfers away from slow leaders.
 
-Breaking one of them loses no data, but deposes a healthy leader or prolongs an outage. The figures are those of the page, and
-deliberately not the product's constants.
+Breaking one of these rules loses no data, but deposes a healthy leader or prolongs an outage. The limits are copied from that
+document, and deliberately not imported from the product.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ _RESPONSES: Final = (Ack, SnapshotResponse)
 
 
 class TimingChecker:
-    """Checker of when one process stands, votes, responds, steps down and syncs."""
+    """Checks that one Raft node starts elections, votes, responds, steps down and syncs neither too early nor too late."""
 
     def __init__(self, node: Node, history: History) -> None:
         self._node = node
@@ -90,7 +90,7 @@ class TimingChecker:
             self._owed[peer, VoteRequest] = node.now
 
     def before_receive(self, peer: str, message: Message) -> None:
-        """Record a message, and the response that it requires."""
+        """Record an incoming message before the node handles it, and note which response the node must send."""
         node, term = self._node, self._term
         if isinstance(message, _RESPONSES):
             if message.term == term == self._led_term:
@@ -127,7 +127,7 @@ class TimingChecker:
                 self._owed.setdefault((peer, Vote), node.now)
 
     def after_receive(self, peer: str, message: Message) -> None:
-        """Check the effect of a message on the node's role, and of a rival's vote request on its next election."""
+        """Check any change of role that a message caused, and that the node postpones its next election after a slow split vote."""
         node, kernel = self._node, self._node.kernel
         self._history.situations[Situation.DEPOSED_IN_PROBE] += (
             self._was_probing and kernel.term > self._term
@@ -154,7 +154,7 @@ class TimingChecker:
                 self._check_next_election(6 * delay, math.inf, f"a slow split vote with {peer}")
 
     def after_step(self) -> None:
-        """Check a change of term or role in one call of the kernel."""
+        """Check that any change of term or role in the node's last step obeys the leader lease, quorum check and back-off rules."""
         node, kernel = self._node, self._node.kernel
         term, is_leader = kernel.term, kernel.is_leader
         if self._defended_term is not None:
@@ -182,7 +182,7 @@ class TimingChecker:
     # Outputs.
 
     def on_send(self, peer: str, message: Message) -> None:
-        """Settle an owed response, and check a pre-vote."""
+        """Mark a required response as sent, and check that no pre-vote is granted against a live leader or to a stale log."""
         if self._owed:
             self._owed.pop((peer, type(message)), None)
         if isinstance(message, PreVote) and (peer, message.term) not in self._pre_votes_allowed:
@@ -204,7 +204,10 @@ class TimingChecker:
                 self._fail("election timeout", f"gave up its leader after {silence:.3f} s")
 
     def after_sync(self, seconds: float) -> None:
-        """Check the end of a round whose sync, if it had one, took `seconds`."""
+        """Check the node's timeouts, deferred syncs, overdue responses and leadership transfers after it has synced and sent.
+
+        `seconds` is the duration of the sync, or 0 if there was none.
+        """
         node, kernel = self._node, self._node.kernel
         if self._is_disk_fast and node.sync_durations:
             self._is_disk_fast = max(node.sync_durations) < SLOW_SYNC_SECONDS
@@ -269,7 +272,7 @@ class TimingChecker:
                 self._fail("election timeout", f"would stand {wait:.3f} s after {cause}")
 
     def _has_live_leader(self, candidate: str) -> bool:
-        """Return whether this node is certainly bound by the lease of a leader other than `candidate`."""
+        """Return whether this node must refuse `candidate` its vote, because another leader's lease is certainly still valid."""
         lease = self._shortest * LEASE_FRACTION - SLACK_SECONDS
         if self._is_leader:
             return self._has_counted_quorum_within(lease)
@@ -277,21 +280,24 @@ class TimingChecker:
         return node.now - self._leader_heard_at < lease and candidate != node.kernel.leader
 
     def _is_free_to_vote(self, term: int) -> bool:
-        """Return whether this node is certainly bound by no lease, and may vote in `term`."""
+        """Return whether this node may vote in `term`, and the lease of its last leader has certainly expired."""
         node = self._node
         is_silent = node.now - self._leader_heard_at > self._shortest * LEASE_FRACTION
         is_fast = max(node.sync_durations, default=0.0) < SLOW_SYNC_SECONDS and self._is_disk_fast
         return is_silent and is_fast and not self._is_leader and node.registry.may_vote(term)
 
     def _has_quorum_within(self, seconds: float) -> bool:
-        """Return whether the election, or the messages that a quorum has responded to, are at most `seconds` old."""
+        """Return whether this node was elected in the last `seconds`, or a quorum has responded to messages sent since then."""
         node = self._node
         since = node.now - seconds
         recent = [peer for peer, at in self._responded_at.items() if at > since]
         return self._elected_at > since or is_quorum([node.name, *recent], node.journal.log)
 
     def _has_counted_quorum_within(self, seconds: float) -> bool:
-        """Return whether a quorum has responded within `seconds`, without the responses that a leader may ignore."""
+        """Return whether a quorum has responded to messages sent in the last `seconds`, excluding ignorable responses.
+
+        A leader may ignore peers whose disk was replaced, and responses to messages from before it resumed leading.
+        """
         node, log = self._node, self._node.journal.log
         since = max(node.now - seconds, self._resumed_at)
         doubtful = log.admissions.keys() | node.registry.pending_replacements.keys()

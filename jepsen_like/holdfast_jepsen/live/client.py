@@ -1,8 +1,8 @@
 """The workload client over real connections, and the history file that survives a crash of its process.
 
-* The client is the simulator's, and its clock may be skewed as there. Only time and transport are real.
-* Each request is recorded in the file, in one write, before it is sent. A killed client leaves operations without a response,
-  whose outcome is unknown, and beliefs that last until their deadline.
+* The client logic is the same as in the simulator, including the optional clock skew. Only time and transport are real.
+* Each request is recorded in the file, in one write, before it is sent. If a client is killed, its pending operations have an
+  unknown outcome, and it counts as believing that it holds its locks until their lease deadlines.
 * Timestamps are nanoseconds since the start of the run on CLOCK_BOOTTIME, which all processes share.
 """
 
@@ -69,7 +69,10 @@ class PersistentHistory(History):
         os.close(self._file)
 
     def flush(self, now: int) -> None:
-        """Append the new and changed records to the file in one write. Beliefs that ended before `now` (ns) become final."""
+        """Append the new and changed records to the file in one write.
+
+        A period in which the client believed it held a lock is written for the last time once it ends before `now` (ns).
+        """
         lines = ""
         for kind, items in (
             ("operation", self.operations), ("lease", self.leases), ("belief", self.beliefs),
@@ -162,12 +165,12 @@ class LiveClient(Client):
         )
 
     def flush_history(self) -> None:
-        """Update the client's beliefs about its locks, and write all history changes to the file."""
+        """Update the record of which locks the client believes it holds, and write all history changes to the file."""
         self.update_beliefs()
         self._persistent_history.flush(self._world.now)
 
     async def call_external_service(self, decide: Callable[[], Any]) -> Any:
-        """Flush the history, then run the blocking ledger call `decide` in a thread and return its result."""
+        """Flush the history, run the blocking database call `decide` in a thread, and return its result."""
         self.flush_history()
         return await asyncio.to_thread(decide)
 

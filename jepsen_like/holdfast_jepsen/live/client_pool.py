@@ -107,7 +107,7 @@ class ClientPool:
         return was_running
 
     async def restart_exited(self) -> None:
-        """Replace the workers that an injected signal has ended."""
+        """Start a new client process in place of each one that ended by sending itself SIGTERM or SIGKILL as an injected fault."""
         async with self._replacing:
             for place, process in enumerate(self._slots):
                 if process.returncode in self._injected_exits:

@@ -36,7 +36,10 @@ limits: {ttl_ms_min: 100}
 
 
 class LiveCluster(LocalCluster):
-    """A `LocalCluster` on a network that can inject faults. `overrides` holds each node's patches for its next start."""
+    """A cluster of real node processes on a network that can inject faults.
+
+    `overrides` holds the patches, such as a skewed clock, that each node gets at its next start.
+    """
 
     def __init__(
         self,
@@ -135,7 +138,7 @@ class LiveCluster(LocalCluster):
             return False
 
     async def leader(self, http: aiohttp.ClientSession) -> str | None:
-        """Return the leader that the responding node with the highest term reports, or None if no node knows a leader."""
+        """Ask all nodes who leads, and return the answer of the node with the highest term, or None if no node knows a leader."""
         statuses = await asyncio.gather(
             *(self.status(name, http) for name in self.names if self.is_running(name))
         )
@@ -147,7 +150,7 @@ class LiveCluster(LocalCluster):
 
 
 def die_with_parent_prefix() -> tuple[str, ...]:
-    """Return a command prefix that makes the kernel kill the child when this process dies; it is empty without `setpriv`."""
+    """Return a command prefix that makes Linux kill the command when its parent process dies; it is empty without `setpriv`."""
     return ("setpriv", "--pdeathsig", "KILL") if shutil.which("setpriv") is not None else ()
 
 

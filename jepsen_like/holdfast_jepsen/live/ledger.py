@@ -1,8 +1,8 @@
-"""The ledger of a live run: a SQLite file that all client processes share, and that the checker reads at the end.
+"""The payment ledger that locks protect in a live run: a SQLite file that all client processes write and the checker reads.
 
-Every worker process receives the same payment messages in the same order, so all compete to capture each payment. The control
-workload `ledger-without-fence` uses a plain append-only table. Rows are numbered inside transactions, so their order is the
-order in which the ledger accepted the writes.
+Every client process receives the same payment messages in the same order, so all compete to capture each payment. The negative
+control `ledger-without-fence` uses a plain append-only table that ignores fencing tokens. Rows are numbered inside transactions,
+so their order is the order in which the ledger accepted the writes.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class UnfencedFileLedger:
         self._run("CREATE TABLE IF NOT EXISTS captures (payment TEXT, key TEXT, fence INTEGER)")
 
     def raise_floor(self, key: str, fence: int) -> Answer:
-        """Accept any fencing token without recording it."""
+        """Do nothing. A fenced ledger would reject tokens below `fence` for `key` from now on; this one accepts every token."""
         del key, fence
         return "ok"
 
@@ -55,7 +55,7 @@ class UnfencedFileLedger:
         return "ok"
 
     def close(self) -> list[str]:
-        """Return no violations, because this ledger has no balances to audit."""
+        """Return an empty list of violations, because this ledger has no balances for the final audit to check."""
         return []
 
     def _run(self, statement: str, *values: object) -> list[tuple[object, ...]]:
@@ -67,7 +67,7 @@ class UnfencedFileLedger:
 
 
 def create_shop(mix: WorkloadParameters, directory: Path, seed: int) -> LedgerServices | None:
-    """Create one client process's ledger and message queue, or return None if the workload has no ledger."""
+    """Create the payment ledger and message queue of one client process, or return None if the workload `mix` has no ledger."""
     if mix.name not in (FENCED, UNFENCED):
         return None
     path = directory / LEDGER_FILE

@@ -19,7 +19,7 @@ GRANT_PAUSE_SECONDS: Final = 0.02
 
 
 class Holders:
-    """The grants and grant times of the healthy clients that `run_holders` starts on one set of endpoints."""
+    """Tracks the locks that the clients of `run_holders` hold during an outage, and the times at which new locks were granted."""
 
     def __init__(self) -> None:
         self.grants: list[holdfast.Grant] = []
@@ -30,7 +30,7 @@ class Holders:
         return [grant.key for grant in self.grants if grant.is_lost]
 
     def longest_gap(self, since: float) -> float:
-        """Return the longest time without a grant between `since`, on the event loop's clock, and now."""
+        """Return the longest interval, in seconds, in which no new lock was granted, from `since` (event loop time) until now."""
         later = [at for at in self._granted_at if at > since]
         instants = [since, *later, asyncio.get_running_loop().time()]
         return max(after - before for before, after in itertools.pairwise(instants))
@@ -46,7 +46,10 @@ class Holders:
 
 @contextlib.asynccontextmanager
 async def run_holders(urls: Sequence[str], prefix: str) -> AsyncIterator[Holders]:
-    """Run the clients, each with its own session, on keys below `prefix`. Raise `HoldfastError` if a lock is not granted."""
+    """Start clients that each hold a lock during the block, and one that acquires new locks in a loop; yield their `Holders`.
+
+    Each client has its own session, and all keys start with `prefix`. Raise `HoldfastError` if a holder does not get its lock.
+    """
     holders = Holders()
     clients = [holdfast.connect(urls) for _ in range(HOLDERS + 1)]
     taking = asyncio.ensure_future(holders.take_locks(clients[0], prefix))

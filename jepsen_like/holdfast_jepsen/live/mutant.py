@@ -1,7 +1,7 @@
-"""Mutants for real node processes: the negative control of live runs, which must be invalid on such nodes.
+"""Deliberate bugs (mutants) for real node processes. They are a negative control: a live run with one must be judged invalid.
 
-Scoreboard mutants that patch an attribute work here; those that substitute a class work only in the simulator. A live node has a
-different disk adapter than a simulated one, so its disk mutant is defined here.
+The mutants of `mutation.scoreboard` work here if they patch an attribute; those that substitute a class work only in the
+simulator. A live node has a different disk adapter than a simulated one, so its disk mutant is defined here.
 """
 
 from __future__ import annotations

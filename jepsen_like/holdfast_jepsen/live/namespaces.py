@@ -123,7 +123,7 @@ class NamespaceNetwork:
     # The Network interface.
 
     def addresses(self, reader: str) -> Mapping[str, tuple[str, str]]:
-        """Return each node's (HTTP, Raft) addresses, which are the same for every `reader`."""
+        """Return each node's (HTTP, Raft) addresses for the configuration of node `reader`; all nodes get the same ones."""
         del reader
         return {
             name: (f"{self._host(name)}:{HTTP_PORT}", f"{self._host(name)}:{RAFT_PORT}")
@@ -178,7 +178,7 @@ class NamespaceNetwork:
         return description
 
     async def probe_link(self, link: Link) -> bool:
-        """Send a UDP probe over the link, and return whether it arrives in time."""
+        """Send a UDP test packet over the link, and return whether it arrives in time."""
         sender, receiver = link
         _drain(self._probes[receiver])
         self._probes[sender].sendto(sender.encode(), (self._host(receiver), PROBE_PORT))

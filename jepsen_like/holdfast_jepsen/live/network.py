@@ -1,7 +1,7 @@
-"""The network interface of live runs: node addresses, link faults, and probes that confirm the faults.
+"""The network interface of live runs: node addresses, link faults, and test messages that confirm the faults.
 
 Links are directed. A cut is silent, like an unplugged cable: the sender gets neither an error nor a response. The implementations
-are `namespaces` (the kernel's network; needs root) and `proxies` (TCP through this process; needs no privileges).
+are `namespaces` (the Linux network stack; needs root) and `proxies` (TCP proxies inside the harness; needs no privileges).
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class Network(Protocol):
     """The implementation's name in options and reports: `namespaces` or `proxies`."""
 
     def addresses(self, reader: str) -> Mapping[str, tuple[str, str]]:
-        """Return each node's (HTTP, Raft) addresses for the configuration of node `reader`, whose own are its listen addresses."""
+        """Return each node's (HTTP, Raft) addresses as node `reader` must configure them. Its own are its listen addresses."""
         ...
 
     def client_address(self, node: str) -> str:
@@ -36,7 +36,7 @@ class Network(Protocol):
         ...
 
     def command_prefix(self, node: str) -> Sequence[str]:
-        """Return the command prefix that runs a program at the node's place in the network."""
+        """Return the command prefix that gives a program the node's view of the network, for example by entering its namespace."""
         ...
 
     def unsupported_faults(self) -> dict[str, str]:
@@ -60,7 +60,7 @@ class Network(Protocol):
         ...
 
     async def probe_link(self, link: Link) -> bool:
-        """Send a probe over the link and return whether it arrives, to confirm that a cut is in effect or healed."""
+        """Send a test message over the link and return whether it arrives, to confirm that a cut is in effect or healed."""
         ...
 
     async def count_impaired(self, node: str) -> int:

@@ -32,7 +32,7 @@ class NodeOverrides:
 
 
 def serve(overrides: NodeOverrides) -> None:
-    """Apply the overrides to this process, and run the `holdfast` command line."""
+    """Apply the overrides, such as a skewed clock, to the current process, and run the `holdfast` command line in it."""
     from holdfast.cli.app import command
 
     changed: contextlib.AbstractContextManager[object] = contextlib.nullcontext()

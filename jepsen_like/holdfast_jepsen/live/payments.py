@@ -1,7 +1,7 @@
-"""Runs the `once` workload on real processes.
+"""Runs the payment workload, which tests Holdfast's `once` API, on real worker processes.
 
-The backend runs in the harness, so its books survive every worker. Workers reach it over a Unix socket, with one connection per
-request, and send themselves real signals.
+The fake payment provider (the backend) runs in the harness process, so its record of charges survives worker crashes. Workers
+reach it over a Unix socket, with one connection per request. They inject faults by sending themselves real signals.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ FINISH_SECONDS_PER_ORDER: Final = 0.1
 
 
 class LivePayments:
-    """The payment workload of one live run. `address` is the path of the backend's socket."""
+    """The payment workload of one live run: a fake payment provider, its Unix socket `address`, and the audit of its charges."""
 
     def __init__(self, backend: Backend, address: str, directory: Path) -> None:
         self.backend = backend
@@ -46,7 +46,7 @@ class LivePayments:
         self._directory = directory
 
     async def finish(self, client: Client, urls: list[str]) -> None:
-        """Deliver every order once more through `client`, and audit the books."""
+        """Process every payment order once more through `client`, then store an audit of the provider's charges in `audit`."""
         orders = self.backend.stop_orders()
         try:
             async with asyncio.timeout(FINISH_SECONDS + FINISH_SECONDS_PER_ORDER * len(orders)):
@@ -65,7 +65,7 @@ class LivePayments:
 
 @contextlib.asynccontextmanager
 async def serve_backend(backend: Backend, directory: Path) -> AsyncIterator[LivePayments]:
-    """Serve the backend during the block, and close it afterwards."""
+    """Serve the fake payment provider `backend` on a Unix socket, yield its `LivePayments`, and close it afterwards."""
 
     async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.closing(writer):
@@ -91,7 +91,7 @@ async def _closed_keys(urls: list[str]) -> dict[str, str]:
 
 
 class LiveProcess:
-    """Implements `worker.Process` on the current process."""
+    """The real `worker.Process`: lets a payment worker call the payment provider, and signal or stall its own OS process."""
 
     def __init__(self, address: str, directory: Path) -> None:
         self._address = address
@@ -109,12 +109,12 @@ class LiveProcess:
             return (await reader.read()).decode()
 
     def count_fault(self, kind: str, step: str) -> None:
-        """Append an injected fault and its step to the fault log that all workers share."""
+        """Append an injected fault's `kind`, and the payment `step` at which it occurred, to the workers' shared log file."""
         with self._faults.open("a") as file:
             file.write(f"{kind} {step}\n")
 
     def terminate(self) -> None:
-        """Replace the harness's SIGTERM handler with the library's, and raise the signal."""
+        """Send SIGTERM to the current process, after installing the client library's handler that releases its locks."""
         asyncio.get_running_loop().remove_signal_handler(signal.SIGTERM)
         holdfast.release_on_sigterm()
         signal.raise_signal(signal.SIGTERM)

@@ -1,11 +1,11 @@
 """A disk adapter that turns SIGKILL into a power cut, by buffering a node's writes in memory until they are synced.
 
-* The adapter implements the product's disk port (raft/storage/disk.py) over real files. Data and sizes reach a file when the file
-  is synced, and names when the directory is synced. A killed process therefore loses all unsynced changes. Partial loss, torn
+* The adapter implements the product's disk interface (raft/storage/disk.py) over real files. Data and sizes reach a file when the
+  file is synced, and names when the directory is synced. A killed process therefore loses all unsynced changes. Partial loss, torn
   writes and failed syncs are left to the simulator.
 * The number of buffered writes is kept in a file beside the directory, so that the nemesis can tell what a kill lost.
-* The snapshot process uses the real disk, but its file counts only after the node renames it through this adapter.
-  `store_power.py` handles the contents of stores.
+* The subprocess that writes snapshots bypasses the adapter, but a snapshot takes effect only once the node renames it through the
+  adapter. `store_power.py` simulates power cuts for the RocksDB directories.
 """
 
 from __future__ import annotations

@@ -25,7 +25,7 @@ PROBE_TIMEOUT_SECONDS = 1.0
 
 
 class _Sink:
-    """A stand-in for a stream writer that collects the bytes of a probe."""
+    """A stand-in for a stream writer that collects the test bytes which `probe_link` sends to check a link."""
 
     def __init__(self) -> None:
         self.got = b""
@@ -189,7 +189,7 @@ class ProxyNetwork:
         raise Unavailable("a proxy sees no packets")
 
     async def probe_link(self, link: Link) -> bool:
-        """Send a probe through the link's forwarding code, and return whether it arrives in time."""
+        """Pass test bytes through the code that forwards the link's traffic, and return whether they arrive in time."""
         probe, sink = asyncio.StreamReader(), _Sink()
         probe.feed_data(b"probe")
         probe.feed_eof()

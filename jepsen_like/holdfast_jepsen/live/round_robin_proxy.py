@@ -23,7 +23,7 @@ _RESPONSE_HEADERS: Final = (hdrs.CONTENT_TYPE, hdrs.RETRY_AFTER)
 
 @contextlib.asynccontextmanager
 async def round_robin_proxy(upstreams: Sequence[str]) -> AsyncIterator[str]:
-    """Run the proxy on loopback in front of these URLs, and yield its own."""
+    """Run a round-robin HTTP proxy on loopback in front of the `upstreams` URLs, and yield the proxy's URL."""
     turns = itertools.count()
 
     async def forward(request: web.BaseRequest) -> web.Response:

@@ -1,8 +1,8 @@
-"""One live run: a cluster or another store, client processes, a fault schedule, and a verdict.
+"""Runs one test on real processes: starts a cluster or another lock backend and its clients, injects faults, and gives a verdict.
 
     start        the nodes elect a leader, and every client gets a response
     baseline     no faults, to measure the normal throughput
-    outages      one at a time, each with holders that must lose no lock
+    outages      faults that leave a quorum, one at a time, during which healthy clients must lose no lock
     faults       the fault schedule
     recovery     all faults are healed, and the clients continue
     final check  a new client acquires and releases every key; all nodes must have the same state hash
@@ -106,7 +106,7 @@ class LiveResult:
 
 
 async def _skip_final_state(keys: Sequence[str]) -> FinalStateReport:
-    """Return no findings, for a store that exposes neither a state hash nor an event log."""
+    """Return an empty final report, for a lock backend such as Redis that exposes neither a state hash nor an event log."""
     del keys
     return FinalStateReport()
 
@@ -157,7 +157,7 @@ class _RunContext:
     payments: payments.LivePayments | None
 
     def set_worker_fault_rate(self, rate: float) -> None:
-        """Set the probability of a fault at each step of a payment worker."""
+        """Set the probability that a client of the payment workload injects a fault into itself at each step of a payment."""
         if self.payments is not None:
             self.payments.backend.fault_rate = rate
 
@@ -178,10 +178,10 @@ class _RunContext:
 def select_fault_kinds(
     nemesis: Sequence[str], cannot: Mapping[str, str], say: Callable[[str], None]
 ) -> tuple[str, ...]:
-    """Return the requested fault kinds that this machine can inject, and report those that `all` has to skip.
+    """Return the fault kinds requested in `nemesis`, without the unsupported ones in `cannot`, and report each omission to `say`.
 
     Raises:
-        Unavailable: A kind that was requested by its name or its group cannot be injected.
+        Unavailable: An unsupported kind was requested by its name or its group, rather than through `all`.
     """
     named = plan.parse_kinds(name for name in nemesis if name != "all")
     if missing := [cannot[kind] for kind in named if kind in cannot]:
@@ -221,7 +221,7 @@ def _recreate_directory(directory: Path) -> None:
 
 
 async def _run_on_store(stage: _RunContext) -> LiveResult:
-    """Run the clients and checkers against another store instead of a Holdfast cluster."""
+    """Run the clients and checkers against Redis, PostgreSQL or SQLite as the lock backend, instead of a Holdfast cluster."""
     options, say = stage.options, stage.say
     kinds = plan.parse_kinds(options.nemesis, stores.fault_groups(options.store))
     if options.workload not in STORE_WORKLOADS:

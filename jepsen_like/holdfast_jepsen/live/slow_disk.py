@@ -45,7 +45,7 @@ _LOAD_WORD, _JUMP_IF_EQUAL, _RETURN = 0x20, 0x15, 0x06
 
 
 class SlowDisk:
-    """Sets the fsync delay of one program, through a control file that the delay does not affect."""
+    """Controls the fsync delay of a program started with `launcher`, by writing the delay to a control file."""
 
     def __init__(self, control: Path) -> None:
         self._control = control
@@ -89,7 +89,7 @@ def _tally_of(control: Path) -> Path:
 
 
 def _install_filter(libc: ctypes.CDLL) -> int:
-    """Intercept the syncs of this process and its descendants, and return the descriptor that reports them."""
+    """Install a seccomp filter on fsync and fdatasync for the caller and its descendants, and return its listener descriptor."""
     numbers = _SYSCALLS[platform.machine()]
     instructions = (
         (_LOAD_WORD, 0, 0, 0),  # the number of the system call
@@ -130,7 +130,7 @@ def _supervise(listener: int, control: Path, parent: int) -> None:
 
 
 def launch(control: Path, command: list[str]) -> NoReturn:
-    """Start the supervisor as a child process, and replace this process with the program."""
+    """Fork a supervisor that delays fsyncs as the `control` file says, then replace the current process with `command`."""
     libc = ctypes.CDLL(None, use_errno=True)
     listener, parent = _install_filter(libc), os.getpid()
     if os.fork() == 0:

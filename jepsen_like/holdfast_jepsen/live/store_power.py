@@ -1,8 +1,8 @@
-"""Power cuts for the `store-*` directories, whose files RocksDB and the snapshot process write without the node's disk adapter.
+"""Simulates power cuts for a node's RocksDB directories (`store-*`), which are written without the node's buffering disk adapter.
 
-The node and its snapshot process log every sync inside a store to a file beside the data directory. At the next start, each
-committed store loses the names and contents that no sync has covered. RocksDB's own syncs are not seen, which is stricter than
-a real disk. Run as a program, this module is the snapshot process.
+The node and its snapshot subprocess log every fsync inside these directories to a file beside the data directory. At the node's
+next start, each completed directory loses the file names and contents that no logged fsync covers. RocksDB's own fsyncs are not
+logged, which is stricter than a real disk. Executing this module starts the snapshot subprocess with that logging.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ def snapshot_subprocess_command() -> tuple[str, ...]:
 
 
 def log_store_syncs() -> None:
-    """Log the syncs inside stores for the rest of this process."""
+    """Patch `os.fsync` and `os.fdatasync` permanently, so that they log each sync inside a RocksDB directory (`store-*`)."""
     for name in SYNC_CALLS:
         setattr(os, name, with_sync_log(getattr(os, name)))
 
 
 def with_sync_log(sync: Callable[[int], None]) -> Callable[[int], None]:
-    """Return a sync function that also logs what it has made durable inside a store."""
+    """Wrap an fsync function so that it also logs what it makes durable inside a RocksDB directory (`store-*`)."""
 
     def sync_and_log(descriptor: int) -> None:
         sync(descriptor)
@@ -54,7 +54,7 @@ def with_sync_log(sync: Callable[[int], None]) -> Callable[[int], None]:
 
 
 def lose_unsynced_store_files(data_dir: Path) -> None:
-    """Remove the unsynced names from the committed stores of a data directory, and empty their unsynced files."""
+    """Simulate a power cut in a node's completed RocksDB directories: remove unsynced names, and empty unsynced files."""
     log = _sync_log(data_dir)
     synced = set(log.read_text().splitlines()) if log.exists() else set()
     for store in data_dir.glob(f"{ATTACHMENTS_PREFIX}*"):

@@ -1,7 +1,7 @@
-"""Redis, PostgreSQL and SQLite as targets of a live run: started by the run with their faults, or given by address.
+"""Redis, PostgreSQL and SQLite as lock backends (stores) under test in a live run.
 
-* A server that the run starts listens on loopback and stops with the run. A server given by address gets no faults; the run only
-  takes the workload's locks (`k0`, `k1`, ...) there.
+* The harness either starts the server or is given the address of an existing one. A started server listens on loopback, gets faults
+  and stops with the run. An existing server gets no faults; the run only takes the workload's locks (`k0`, `k1`, ...) there.
 * A store is checked against its declared guarantees (`holdfast.stores.capabilities`) and against the basic properties of a lock.
   A violation of those properties is reported even if the store does not promise them.
 """
@@ -52,7 +52,7 @@ POSTGRES_SETTINGS: Final = ("fsync=off",)
 
 @dataclass(frozen=True, slots=True)
 class Store:
-    """A running store under test, with a description for reports and the injector of each fault kind of its server."""
+    """A running lock backend under test, such as Redis, with a description for reports and an injector for each server fault."""
 
     address: StoreAddress
     description: str
@@ -77,7 +77,7 @@ class Store:
 
 
 def fault_groups(kind_or_address: str) -> dict[str, tuple[str, ...]]:
-    """Return the `--nemesis` groups for a store kind or address. Raise `Unavailable` if the kind is unknown."""
+    """Return the fault groups that `--nemesis` accepts for a lock backend. Raise `Unavailable` if the backend is unknown."""
     if "://" in kind_or_address:
         return GROUPS
     if kind_or_address not in STORE_KINDS:
@@ -89,7 +89,11 @@ def fault_groups(kind_or_address: str) -> dict[str, tuple[str, ...]]:
 
 @asynccontextmanager
 async def run_store(kind_or_address: str, directory: Path) -> AsyncIterator[Store]:
-    """Yield the store of the given kind or address, and run its server if it is a kind. Raise `Unavailable` if that fails."""
+    """Yield a lock backend to test: a newly started one for a name such as `redis`, or the existing one for a URL.
+
+    Raises:
+        Unavailable: The backend cannot be started, or the URL cannot be used.
+    """
     if "://" in kind_or_address:
         address = _parsed(kind_or_address)
         yield Store(address, f"{address.shown}, whose server is left alone")
@@ -112,7 +116,7 @@ def _parsed(address: str) -> StoreAddress:
 
 @asynccontextmanager
 async def _started(server: AbstractContextManager[object]) -> AsyncIterator[None]:
-    """Start and stop a server in threads, so that the proxies keep forwarding. Raise `Unavailable` if it cannot start."""
+    """Run `server` during the block, or raise `Unavailable`. It starts and stops in a thread, to keep the event loop free."""
     try:
         await asyncio.to_thread(server.__enter__)
     except (CannotStart, OSError) as error:

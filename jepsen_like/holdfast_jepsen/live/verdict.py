@@ -1,7 +1,7 @@
 """The verdict of a live run, from the simulator's history checkers and a final comparison of the nodes.
 
-A violation by the product makes the run `invalid`. Otherwise, a doubt about the run itself, such as a fault without effect, makes
-it `unknown`. A run with neither is `valid`.
+A violation by the product makes the run `invalid`. Otherwise, anything that makes the test inconclusive, such as a fault without
+effect, makes it `unknown`. A run with neither is `valid`.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ EVENTS_PER_PAGE = 1_000
 
 @dataclass(frozen=True, slots=True)
 class FinalStateReport:
-    """The findings from the nodes after the workload: violations, comparisons that were impossible, and events by revision."""
+    """The result of the final comparison of the nodes: violations, reasons why it was inconclusive, and the lock events."""
 
     failures: Sequence[str] = ()
     doubts: Sequence[str] = ()
@@ -139,7 +139,11 @@ async def check_final_state(
 async def check_convergence(
     cluster: LiveCluster, http: aiohttp.ClientSession
 ) -> tuple[list[str], list[str]]:
-    """Wait for the idle nodes to reach the same applied index and state hash, and return (violations, doubts)."""
+    """Wait for the idle nodes to reach the same applied index and state hash.
+
+    Returns:
+        Two lists of messages: the violations, and the reasons why the comparison was inconclusive.
+    """
     loop = asyncio.get_running_loop()
     end = loop.time() + CONVERGENCE_TIMEOUT_SECONDS
     seen: list[Any] = []

@@ -1,4 +1,4 @@
-"""`holdfast-jepsen branches`: the branch coverage of the core under simulated runs. No seed can find a bug in an unreached branch.
+"""`holdfast-jepsen branches`: measures which branches of the core code the simulator reaches, since it can find bugs only there.
 
 A branch is the body of an `if`, `else`, `for`, `while`, `except` or `case` inside a function. Each reports only its first
 execution (see `switches`), so the instrumentation is cheap.

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 class Campaign:
-    """A mutation testing campaign that runs a set of named mutants against the detectors and records the results."""
+    """A mutation testing campaign, which runs the quick tests and simulator seeds against mutants and records the results."""
 
     def __init__(
         self,
@@ -55,7 +55,10 @@ class Campaign:
                 )
 
     def _pending_mutants(self, detector: str, asked: int, is_thorough: bool) -> list[int]:
-        """Return the mutants that the detector still has to run; with `is_thorough`, also those that the other one killed."""
+        """Return the surviving mutants that `detector` (tests or seeds) has not tried, or tried with fewer than `asked` cases.
+
+        With `is_thorough`, a mutant that only the other detector has killed counts as surviving.
+        """
         self._results.read()
         left = []
         for number, name in self._names.items():
@@ -72,7 +75,7 @@ class Campaign:
         self._say(f"{detector}: {found[:100] or 'nothing finds'} | {name[:200]}")
 
     def run_tests(self, *, is_thorough: bool) -> None:
-        """Run the quick tests against the pending mutants; with `is_thorough`, also against those that a seed killed."""
+        """Run the quick tests against each untested mutant. Unless `is_thorough`, skip those that the simulator killed."""
         left = self._pending_mutants(TESTS, 0, is_thorough)
         if not left:
             return

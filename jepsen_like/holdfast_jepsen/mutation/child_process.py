@@ -191,12 +191,12 @@ def _child(
 
 
 def end_with_parent() -> None:
-    """Make the kernel kill this process when its parent exits. This has no effect outside Linux."""
+    """Make Linux kill the calling process when its parent exits. This has no effect on other systems."""
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
 
 
 def _extend_cpu_limit() -> None:
-    """Grant this process another `STEP_CPU_SECONDS_MAX` of CPU time, after which the kernel kills it."""
+    """Allow the calling process another `STEP_CPU_SECONDS_MAX` of CPU time, after which the operating system kills it."""
     seconds = int(time.process_time()) + STEP_CPU_SECONDS_MAX
     resource.setrlimit(resource.RLIMIT_CPU, (seconds, resource.RLIM_INFINITY))

@@ -1,8 +1,8 @@
-"""The two detectors that kill mutants: the quick tests and simulator seeds.
+"""The two ways to detect (kill) a mutant: running the quick tests, and running simulator seeds.
 
-Each detector works in a process that contains all mutants behind `switches`, streams its results to the parent, and runs only
-the tests or seeds that reach a mutant. Tests are collected once, and each mutant is a fork of that process. A seed runs once for
-all mutants: each forks from the run where it is first reached, and stops at the first violation.
+Both work in a process that contains all mutants behind run-time switches (see `switches`), stream their results to the parent, and
+run only the tests or seeds that reach a mutant. Tests are collected once, and the process forks for each mutant. A seed is
+simulated once for all mutants: the process forks where a mutant is first reached, and the fork stops at the first violation.
 
 The quick tests are those in `TEST_FOLDERS` that are in the fast tier. The harness's own tests are excluded.
 """
@@ -65,7 +65,7 @@ ReachByTest = dict[str, tuple[float, list[int]]]
 
 
 def sort_seeds_by_cost(seeds: Iterable[int]) -> list[int]:
-    """Sort the seeds so that the expensive storm workloads come last, when most mutants are already killed."""
+    """Sort the seeds so that the expensive lease renewal storm workloads come last, when most mutants are already killed."""
     return sorted(seeds, key=_is_storm)
 
 
@@ -126,7 +126,7 @@ def simulate(
 
 
 def run_without_threads(seed: int) -> RunResult:
-    """Simulate a seed, but not in the scenario that starts threads, which would not survive a fork."""
+    """Simulate a seed and return the result. If the seed's scenario starts threads, which a fork would lose, use no scenario."""
     from holdfast_jepsen.sim import reach
     from holdfast_jepsen.sim.options import RunOptions
     from holdfast_jepsen.sim.run import run
@@ -278,7 +278,7 @@ class _ForkingPlugin(_FailureRecorder):
         return True
 
     def _measure_reach(self, items: Sequence[Any]) -> ReachByTest:
-        """Run every test on unmutated code, and return the CPU time and reached mutants of each that passes in time."""
+        """Run every test on unmutated code. For each that passes in time, return its CPU seconds and the mutants it reaches."""
         every = set(self._switches.unreached)
         met: set[int] = set()
 

@@ -1,6 +1,7 @@
-"""The results of mutation testing, in an append-only file with one line for each mutant and detector.
+"""The results of mutation testing, in an append-only file with one line for each mutant and detector (tests or simulator seeds).
 
-A kill stays valid when the sources change. A survival holds only for the source hash under which it was recorded.
+A record that a mutant was killed stays valid when the sources change. A record that it survived is valid only for the source hash
+under which it was written.
 """
 
 from __future__ import annotations
@@ -19,12 +20,12 @@ DETECTORS: Final = (TESTS, SEEDS)
 
 @dataclass(frozen=True, slots=True)
 class DetectorResult:
-    """The result of one detector for one mutant.
+    """The result of running one detector (the quick tests or the simulator seeds) against one mutant.
 
     Attributes:
         found: The failed test or the violation that killed the mutant; empty if it survived.
-        asked: The number of tests or seeds that the detector had.
-        met: The number of those that reached the mutant.
+        asked: The number of tests or seeds that were available.
+        met: The number of those tests or seeds that reached the mutated code.
     """
 
     found: str = ""
@@ -34,7 +35,7 @@ class DetectorResult:
 
 @dataclass(frozen=True, slots=True)
 class MutantResult:
-    """One mutant's location, source change and severity, with the result of each detector that has run."""
+    """One mutant's location, source change and severity, with its results under the quick tests and the simulator seeds so far."""
 
     name: str
     path: str
@@ -55,7 +56,7 @@ class MutantResult:
 
     @property
     def is_final(self) -> bool:
-        """Return whether the mutant's result is final: it was killed, or it survived both detectors."""
+        """Return whether the mutant needs no more runs: it was killed, or it survived both the tests and the simulator."""
         return self.is_killed or self.judged.keys() >= set(DETECTORS)
 
     def describe(self, detector: str) -> str:
@@ -79,7 +80,7 @@ class ResultLog:
         self._rows: dict[tuple[str, str], DetectorResult] = {}
 
     def read(self) -> None:
-        """Reload the results from the file, ignoring survivals that were recorded for other sources."""
+        """Reload the results from the file, ignoring records that a mutant survived a different version of the code."""
         self._rows.clear()
         if self._path.exists():
             for line in self._path.read_text(encoding="utf-8").splitlines():

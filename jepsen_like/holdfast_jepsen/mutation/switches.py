@@ -47,7 +47,10 @@ class Switches:
         return number == self.active
 
     def either(self, number: int, value: Any, other: Callable[[], Any]) -> Any:
-        """Return the original `value`, or the mutant's `other()` if this is their first difference and it activates the mutant."""
+        """Choose between an expression's original `value` and `other()`, its value under mutant `number`.
+
+        When the two first differ, the mutant is reported as reached. `other()` is returned only if that report activates it.
+        """
         if number in self.unreached and _differs(value, other):
             self.unreached.discard(number)
             if self.on_reached(number):
@@ -162,7 +165,7 @@ class _Builder(ast.NodeTransformer):
 
 
 def reach_marker(number: int, at: ast.stmt) -> ast.stmt:
-    """Return a statement, located at `at`, that reports `number` as reached when it executes."""
+    """Build an AST statement that reports mutant or branch `number` as reached when it executes, located at the node `at`."""
     return ast.copy_location(ast.Expr(_call("is_on", ast.Constant(number))), at)
 
 
@@ -214,7 +217,7 @@ def _placed_at(node: ast.expr, where: ast.AST) -> ast.expr:
 def import_time_name_patterns(
     changes: Iterable[tuple[int, Mutation]],
 ) -> dict[int, re.Pattern[str]]:
-    """Return, for each import-time mutant, a pattern that matches the name that it defines."""
+    """Return, for each mutant of a module-level or class-level definition, a regular expression that matches the defined name."""
     return {
         number: re.compile(rf"\b{re.escape(each.name)}\b") for number, each in changes if each.name
     }

@@ -1,6 +1,6 @@
 """The base nemesis of live runs, which pauses and kills client processes and delegates server faults to the given functions.
 
-`fired` counts a fault only with evidence of its effect, such as the kernel reporting the process as stopped.
+A fault is counted in `fired` only if its effect was observed, for example if Linux reports the paused process as stopped.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class ClientNemesis:
         now: Callable[[], int],
         servers: Mapping[str, ServerFault] = NO_SERVER_FAULTS,
     ) -> None:
-        """Create the nemesis. `servers` maps additional fault kinds to the functions that inject them into a store's server."""
+        """Create the nemesis. `servers` maps extra fault kinds to functions that inject them into a server such as Redis."""
         self.fired: Counter[str] = Counter()
         self.failures: list[str] = []
         """Violations that the nemesis observed: server behaviour that no injected fault explains."""
@@ -75,7 +75,7 @@ class ClientNemesis:
         """Undo all remaining faults. This base class has none, because client faults end by themselves."""
 
     def check_exits(self) -> None:
-        """Record servers that exited unexpectedly. This base class has none to watch; `ClientPool` watches the clients."""
+        """Do nothing. Subclasses record servers that exited unexpectedly here; client exits are recorded by `ClientPool`."""
 
     async def _pause_client(self, fault: Fault, rng: Rng) -> bool:
         place = rng.below(self._clients.count)

@@ -1,11 +1,11 @@
 """The nemesis for a real cluster, which injects process, network, clock and disk faults and verifies their effects.
 
-* `fired` counts a fault only with evidence: the process died of SIGKILL, the kernel reports it as stopped, a probe did not arrive,
-  packets were delayed or dropped, the disk had no free block, a power cut lost writes, or a wiped node was refused, readmitted
-  and caught up.
+* A fault is counted in `fired` only if its effect was observed: the process died of SIGKILL, Linux reports it as stopped, a test
+  packet did not arrive, packets were delayed or dropped, the disk had no free block, a power cut lost writes, or a wiped node was
+  refused, readmitted and caught up.
 * Each fault is undone when it ends, except that a skewed clock stays. After the last fault, `heal` frees every disk, restores
   every link, and restarts or resumes every node.
-* The target node follows from the fault's own seed or, for leader faults, from the current leader.
+* The target node is chosen with the fault's own seed or, for leader faults, is the current leader.
 """
 
 from __future__ import annotations
@@ -174,7 +174,7 @@ class ClusterNemesis(ClientNemesis):
         return victims
 
     async def _allow_progress(self) -> None:
-        """Let the cluster work under a leader between two kills, so that slow restarts do not make the run one long outage."""
+        """Wait for a leader and then for `PROGRESS_SECONDS`, so that successive kills do not merge into one long outage."""
         async with self._kill_lock:
             await self._wait_for_leader()
             await asyncio.sleep(PROGRESS_SECONDS)
@@ -225,7 +225,10 @@ class ClusterNemesis(ClientNemesis):
         return False
 
     async def _readmit(self, name: str) -> bool:
-        """Request the wiped node's replacement, as an operator would, until it is ready. Return whether it was refused first."""
+        """Ask the leader to readmit a wiped node until that node is ready, and return whether its peers had refused it before.
+
+        Record a violation if the node was never refused, or is not ready in time.
+        """
         cluster, loop = self._cluster, asyncio.get_running_loop()
         end = loop.time() + READMISSION_TIMEOUT_SECONDS
         while loop.time() < end:
@@ -367,7 +370,10 @@ class ClusterNemesis(ClientNemesis):
         return await self._cut_for(links, fault)
 
     async def _ring(self, fault: Fault, rng: Rng) -> bool:
-        """Connect each node only to its ring neighbours, so that five nodes see different majorities. With three, cut one pair."""
+        """Cut all peer links except those between neighbours in a ring, so that each of five nodes reaches a different majority.
+
+        A ring of three nodes would be fully connected, so one pair is cut instead.
+        """
         names = rng.sample(self._cluster.names, len(self._cluster.names))
         count = len(names)
         pairs = [(i, j) for i in range(count) for j in range(i + 2, count) if (j + 1) % count != i]

@@ -1,8 +1,8 @@
-"""Outages that leave a working quorum, and the check that healthy holders lose no lock in them.
+"""Injects outages that leave a working quorum, and checks that healthy clients lose none of their locks during them.
 
-Outages come one at a time and apart from all other faults, because the promise holds only while a client can reach a quorum.
-Each has its own holders: some know every node, and some know only a round-robin proxy. The time without grants is reported but not
-judged, since it depends on the load of the machine.
+Outages never overlap with each other or with other faults, because a lock is guaranteed to last only while its client can reach a
+quorum. Each outage gets new clients: some connect to the nodes directly, and some only through a round-robin proxy. The longest
+time without a new grant is reported but not checked, since it depends on the load of the machine.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ class OutageNemesis(ClusterNemesis):
             self._actions[kind] = functools.partial(self._with_holders, outage)
 
     async def _with_holders(self, outage: Outage, fault: Fault, rng: Rng) -> bool:
-        """Run an outage while healthy clients hold locks, and record each loss as a failure."""
+        """Run an outage while healthy clients hold locks, report any lost lock, and return whether the outage had an effect."""
         urls = [self._cluster.url(name) for name in self._cluster.names]
         async with contextlib.AsyncExitStack() as stack:
             proxy = await stack.enter_async_context(round_robin_proxy(urls))

@@ -1,4 +1,7 @@
-"""Mutants of hedging and of the direct stream. The scenarios of `sim/reach/clients.py` must find each."""
+"""Deliberate client bugs (mutants) in hedged requests and in the per-thread connections of the blocking client.
+
+Each mutant names the simulator scenario in `sim/reach/clients.py` that must detect it.
+"""
 
 from __future__ import annotations
 

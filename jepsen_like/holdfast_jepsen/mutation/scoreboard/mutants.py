@@ -45,7 +45,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Mutant:
-    """A named bug for simulated runs: the deviation or guarantee that it `weakens`, and a factory of run options that apply it."""
+    """A named, deliberate bug that the simulator must detect.
+
+    `weakens` names the guarantee, or the fix to pysyncobj, that the bug removes. `run_options` returns the options that apply it.
+    """
 
     name: str
     weakens: str

@@ -1,4 +1,7 @@
-"""Mutants of `once` and of the lock table's attempts. The provider's books must expose each without the reference model."""
+"""Deliberate bugs (mutants) in the `once` API and in the lock table's tracking of unfinished `once` calls.
+
+The audit of the simulated payment provider's charges must detect each, without help from the reference model of the lock table.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,10 @@ _close_after = rules.close_keys_after_hold
 
 
 def _forget_doubt_after(ending: str) -> Any:
-    """Return a `close_keys_after_hold` that treats this end or release outcome as one without effect."""
+    """Return a buggy `close_keys_after_hold` that treats a `once` attempt ending with `ending` as having had no effect.
+
+    The key is then left free, although the attempt's side effect may have happened and should be checked before a retry.
+    """
 
     def close_after(
         state: Any, hold: Any, ended: Any, changed: Any, out: Any, outcome: Any = None

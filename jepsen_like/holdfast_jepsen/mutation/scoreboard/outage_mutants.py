@@ -1,4 +1,4 @@
-"""Mutants that revert the defences against outages. The checker of `sim/checker/availability.py` must find each."""
+"""Deliberate bugs (mutants) that each disable an availability mechanism. `sim/checker/availability.py` must detect each."""
 
 from __future__ import annotations
 

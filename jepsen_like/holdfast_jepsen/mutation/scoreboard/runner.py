@@ -62,7 +62,7 @@ holdfast-jepsen scoreboard --starts {starts} --table docs/internals/scoreboard.m
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One mutant's row in the scoreboard. `seeds` and CPU `seconds` are medians over its searches."""
+    """One mutant's line in the results table. `seeds` and `seconds` are the median seed count and CPU time needed to detect it."""
 
     name: str
     weakens: str
@@ -230,7 +230,10 @@ def _order(mutant: Mutant | UnitTestedMutant) -> tuple[str, int, str]:
 
 
 def _stock(weakens: str, *, all_fail: bool) -> str:
-    """Return the `stock` cell: "fails" if a test confirms the bug in unmodified pysyncobj, "?" if not, and "" without a test."""
+    """Return "fails" if a test confirms the bug `weakens` in unmodified pysyncobj, "?" if it does not, and "" if there is no test.
+
+    `all_fail` means that all such bugs are already confirmed, so the bug's test is not run again.
+    """
     test = STOCK_FAILURE_TESTS.get(weakens.split(",")[0])
     if test is None:
         return ""

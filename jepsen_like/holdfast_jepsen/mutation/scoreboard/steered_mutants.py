@@ -1,4 +1,7 @@
-"""Mutants of the Raft rules that matter only in the situations of `sim.nemesis.steering` and `sim.nemesis.leadership`."""
+"""Deliberate bugs (mutants) in Raft rules that matter only in rare situations, such as figure 8 of the Raft paper.
+
+The targeted faults of `sim.nemesis.steering` and `sim.nemesis.leadership` create those situations.
+"""
 
 from __future__ import annotations
 

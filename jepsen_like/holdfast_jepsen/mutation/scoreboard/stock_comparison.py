@@ -76,10 +76,10 @@ def _validate_fault_kinds(names: str) -> str:
 
 
 def run(options: argparse.Namespace) -> int:
-    """Run both engines under each set of faults, print each table row as it completes, and return the exit code.
+    """Run Holdfast's Raft engine and unmodified pysyncobj under each set of faults, print the table, and return the exit code.
 
-    The code is that of `invalid` if the corrected engine had a violation, and of `unknown` if neither engine had one, because the
-    seeds then show no difference.
+    The exit code means `invalid` if Holdfast's engine had a violation, and `unknown` if neither engine had one, because the seeds
+    then show no difference.
     """
     from holdfast_jepsen.sim.run import run_many
 
@@ -133,7 +133,7 @@ def format_row(
 
 
 def _clearest_violation(reasons: Sequence[str]) -> str:
-    """Return a violation about a key, which clients can observe, or else the first violation."""
+    """Return the first violation that concerns a lock key, since clients can observe those, or else the first of any kind."""
     return next((reason for reason in reasons if reason.startswith("key ")), reasons[0])
 
 

@@ -1,4 +1,4 @@
-"""Tests that show the unchanged pysyncobj failing, one for each deviation in docs/internals/engine.md."""
+"""Maps the pysyncobj bugs listed in docs/internals/engine.md to the tests that reproduce them in the unmodified library."""
 
 from __future__ import annotations
 

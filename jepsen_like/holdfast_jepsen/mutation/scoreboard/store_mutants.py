@@ -1,4 +1,4 @@
-"""Mutants of the stored records, the store's files, the rollback evidence and the replicated limits."""
+"""Deliberate bugs (mutants) in the on-disk record store, the detection of rolled-back disks, and run-time changes of limits."""
 
 from __future__ import annotations
 

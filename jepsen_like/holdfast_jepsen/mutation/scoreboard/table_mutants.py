@@ -1,4 +1,7 @@
-"""Mutants of attempts, live limits and the Redis port, one for each scenario of `sim.reach.table`."""
+"""Deliberate bugs (mutants) in the lock table: in recovering `once` calls, changing limits at run time, and serving Redis commands.
+
+There is one mutant for each simulator scenario in `sim.reach.table`.
+"""
 
 from __future__ import annotations
 

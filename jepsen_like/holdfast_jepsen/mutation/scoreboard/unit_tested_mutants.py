@@ -1,7 +1,7 @@
-"""The named mutants that simulated runs do not expose quickly, each with the product test that must kill it.
+"""Deliberate bugs (mutants) that the simulator does not detect quickly, each with the product test that must detect it.
 
 The test must pass on unmutated code and fail under the mutant; both are run in separate processes. An unexpected exception such as
-a TypeError is not a kill: it means that the mutant no longer fits the product. A deviation that cannot occur in Holdfast
+a TypeError does not count: it means that the mutant no longer fits the product. A pysyncobj bug that cannot occur in Holdfast
 (docs/internals/engine.md says why) has no patch, and its test checks that it stays impossible.
 
 `pytest_plugin` applies the mutant before the test is imported.
@@ -78,7 +78,11 @@ class UnitTestedMutant:
 
 
 def passes(*tests: str, mutant: str = "") -> bool:
-    """Run the tests in a subprocess, under `mutant` if given, and return whether all pass. Raise RuntimeError if one is broken."""
+    """Run the tests in a subprocess, under `mutant` if given, and return whether all pass.
+
+    Raises:
+        RuntimeError: A test is broken, for example because it fails with an unexpected exception instead of an assertion.
+    """
     command = [
         sys.executable,
         "-m",
@@ -106,7 +110,10 @@ def passes(*tests: str, mutant: str = "") -> bool:
 
 
 def is_killed(mutant: UnitTestedMutant, *, passes_without: bool | None = None) -> bool:
-    """Return whether the mutant's test passes without it and fails with it. A known `passes_without` saves the first run."""
+    """Return whether the mutant's test passes on unmutated code and fails under the mutant.
+
+    If `passes_without` is not None, it is the known result on unmutated code, and that test run is skipped.
+    """
     if passes_without is None:
         passes_without = passes(mutant.test)
     return passes_without and (mutant.patch is None or not passes(mutant.test, mutant=mutant.name))
