@@ -102,7 +102,7 @@ kill: $(VENV)/.ready-to-develop ## kill -9 of nodes under load, 200 times (ARGS=
 
 sim: $(VENV)/.ready-to-develop ## the harness's default run: 30 seeds, which must meet every probe, and the Raft kernels' state machine
 	$(BIN)/python -m holdfast_jepsen sim --seeds 30 --jobs 2
-	$(BIN)/pytest --quiet tests/jepsen/test_kernels.py -k "not planted and not shrinking"
+	$(BIN)/pytest --quiet tests/jepsen/test_kernels.py -k "not shrunk and not shrinking"
 
 torture: $(VENV)/.ready-to-develop ## simulate new seeds on two cores for TORTURE_MINUTES; reports of what is invalid go to torture/
 	$(BIN)/python -m holdfast_jepsen sim --seeds 100000000 --minutes $(TORTURE_MINUTES) --jobs 2 \

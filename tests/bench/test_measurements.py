@@ -16,7 +16,7 @@ def beside(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(str(BENCH))
 
 
-def test_round_trip_is_measured_against_separate_process() -> None:
+def test_network_round_trip_is_measured_against_a_server_in_a_separate_process() -> None:
     """Both ends on one event loop would take half of the time."""
     import measuring
 
@@ -32,7 +32,7 @@ def test_round_trip_is_measured_against_separate_process() -> None:
 @pytest.mark.parametrize(
     ("grants", "gap"), [([9, 13, 14], 3), ([11, 14], 3), ([11, 12, 16], 3), ([9, 16], 5)]
 )
-def test_longest_failover_gap_counts_time_before_the_first_and_after_the_last_grant(
+def test_longest_gap_between_grants_includes_the_start_and_end_of_the_fault_period(
     grants: list[float], gap: float
 ) -> None:
     """The fault lasts from 10 to 15: the times before its first grant and after its last count too."""
@@ -45,7 +45,7 @@ def test_longest_failover_gap_counts_time_before_the_first_and_after_the_last_gr
     ("stolen", "kept"),
     [([0, 0, 0], [0, 1]), ([0, 0.9, 0.1, 0], [0, 2]), ([0.9, 0.3, 0.8, 0.2, 0], [1, 3])],
 )
-async def test_round_is_repeated_for_all_contenders_when_the_hypervisor_steals_cpu(
+async def test_benchmark_round_is_rerun_for_all_compared_systems_when_cpu_steal_is_high(
     stolen: list[float], kept: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     import rounds

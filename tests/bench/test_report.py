@@ -41,7 +41,7 @@ def test_performance_page_and_readme_match_published_results(report: Any) -> Non
     assert (report.PAGE.read_text(), report.README.read_text()) == before
 
 
-def test_throughput_ratio_is_computed_from_paired_rounds(report: Any) -> None:
+def test_throughput_ratio_compares_measurements_from_the_same_benchmark_round(report: Any) -> None:
     assert report.compute_ratio(summary(10, 400, 90), summary(5, 200, 300))[1] == 2
 
 
@@ -64,7 +64,7 @@ def test_report_warns_of_cpu_time_stolen_by_hypervisor(report: Any) -> None:
     assert "took up to 0.90 cores during `shapes`." in report.render_terminal({"shapes": stolen})
 
 
-def test_partial_rerun_keeps_other_results_even_if_one_part_fails(
+def test_rerunning_some_benchmarks_updates_only_the_results_of_those_that_succeed(
     report: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     import run

@@ -126,7 +126,7 @@ def test_invalid_endpoint_url_exits_2(tmp_path: Path, name: str) -> None:
         (503, "no_leader", 69),
     ],
 )
-def test_admin_refusal_prints_reason_and_maps_to_exit_code(
+def test_refused_admin_request_prints_the_reason_and_exits_with_the_matching_code(
     node: Node, tmp_path: Path, name: str, status: int, code: str, exit_code: int
 ) -> None:
     """69 is for who might be reached later; who has no right need not try again."""
@@ -305,7 +305,7 @@ def test_declined_request_is_retried_on_next_node(
     assert node.paths == second.paths == ["/v1/cluster/step-down"]
 
 
-def test_a_silent_node_is_skipped_and_never_gets_the_request(
+def test_admin_request_is_not_sent_to_a_node_that_ignores_the_health_check(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A frozen node would find the request in its socket when it resumes, and transfer the leadership again."""
@@ -347,7 +347,7 @@ def test_an_interrupted_backup_starts_again_at_the_next_node(
     assert (tmp_path / "file").read_text() == '"whole"'
 
 
-async def test_admit_request_with_a_lost_response_stays_unknown_even_if_a_retry_is_refused(
+async def test_node_replacement_reports_unknown_outcome_if_a_response_is_lost_and_a_retry_refused(
     node: Node,
 ) -> None:
     addresses = {"n1": replacement.NodeAddresses(f"http://{node.address}", "127.0.0.1:1")}

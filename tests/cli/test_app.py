@@ -245,7 +245,9 @@ def cluster_file(tmp_path: Path) -> Path:
     return file
 
 
-def test_up_and_config_check_refuse_a_wrong_configuration(tmp_path: Path) -> None:
+def test_up_serve_and_config_check_exit_2_on_a_node_address_with_an_invalid_port(
+    tmp_path: Path,
+) -> None:
     """Exit code 2, with the place in the file and the value."""
     file = tmp_path / "cluster.yml"
     file.write_text(CLUSTER.replace("%d", "no-port"))

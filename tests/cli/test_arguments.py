@@ -42,7 +42,7 @@ def test_non_utf8_argument_exits_2_with_message(words: list[str]) -> None:
     assert "is not UTF-8" in result.stderr
 
 
-def test_locked_command_accepts_non_utf8_arguments(tmp_path: os.PathLike[str]) -> None:
+def test_command_run_under_a_lock_accepts_non_utf8_arguments(tmp_path: os.PathLike[str]) -> None:
     """A file has the name that it has."""
     store = f"sqlite:///{os.fspath(tmp_path)}/locks.db"
     name = os.fspath(tmp_path) + "/" + LATIN_1

@@ -222,7 +222,7 @@ async def test_background_process_survives_normal_child_exit(line: Any) -> None:
     os.kill(left, signal.SIGKILL)  # raises if there is no such process
 
 
-async def test_child_runs_when_watchdog_shell_is_missing(
+async def test_child_still_runs_on_a_system_without_a_shell(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """In an image that has none."""

@@ -77,7 +77,7 @@ def test_full_disk_on_output_prints_error_without_traceback(
     assert (result.exit_code, result.stderr) == (1, "holdfast: file: No space left on device\n")
 
 
-def test_console_tolerates_closed_stdout(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_printing_does_not_raise_when_stdout_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     """`holdfast ls >&-`, for the exit code alone: Python has no standard output then."""
     with monkeypatch.context() as patched:
         for name in ("stdout", "__stdout__"):

@@ -20,7 +20,9 @@ async def expired(kit: Any, key: str) -> int:
     return int(kit.cluster.last_token)
 
 
-async def test_grant_exposes_token_fence_keys_previous_and_remaining_time(kit: Any) -> None:
+async def test_grant_exposes_fencing_token_keys_previous_holder_and_remaining_time(
+    kit: Any,
+) -> None:
     """Token, fence, keys, how the hold before ended, and how long it is sure."""
     token = await expired(kit, "1234collectPayment")
     async with kit.client().lock("1234collectPayment") as grant:
@@ -48,7 +50,9 @@ async def test_multi_key_acquire_returns_one_grant(kit: Any) -> None:
     assert kit.cluster.holds == {}
 
 
-async def test_held_lock_raises_not_acquired_and_body_does_not_run(kit: Any) -> None:
+async def test_lock_held_by_another_raises_not_acquired_and_with_block_does_not_run(
+    kit: Any,
+) -> None:
     """A held lock raises, and says who holds it and how many wait."""
     token = kit.cluster.take("k")
     waiting = [asyncio.create_task(kit.client().acquire_lock("k", wait=60)) for _ in range(2)]
@@ -524,7 +528,9 @@ async def test_grant_arriving_after_lease_deadline_is_released_and_reacquired(
     await until(lambda: "k" not in kit.cluster.holds)
 
 
-async def test_a_lock_with_a_ttl_has_a_session_of_its_own(kit: Any) -> None:
+async def test_lock_with_custom_ttl_gets_a_separate_session_that_closes_on_release(
+    kit: Any,
+) -> None:
     """It is renewed by itself, and gone with the lock."""
     client = kit.client()
     async with client.lock("k", ttl=60.0) as grant:

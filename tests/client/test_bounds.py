@@ -32,7 +32,7 @@ async def turns(count: int = 30) -> None:
         await asyncio.sleep(0)
 
 
-async def test_max_hold_ends_hold_despite_successful_renewals(kit: Any) -> None:
+async def test_lock_is_lost_after_max_hold_seconds_despite_successful_renewals(kit: Any) -> None:
     """The body is cancelled at the bound, warned before; the session is not renewed and not closed: it expires, as if the
     worker had died."""
     told: list[tuple[str, float]] = []
@@ -65,7 +65,7 @@ async def test_max_hold_ends_hold_despite_successful_renewals(kit: Any) -> None:
     assert "k" in kit.cluster.holds
 
 
-async def test_hold_ends_only_when_progress_reports_stop(kit: Any) -> None:
+async def test_lock_with_progress_timeout_is_lost_only_when_progress_reports_stop(kit: Any) -> None:
     """Each sign of progress counts anew; a body that gives none is taken for hung."""
     client = kit.client(ttl=3.0)
     with pytest.raises(holdfast.LockLost) as lost:  # noqa: PT012
@@ -97,7 +97,7 @@ async def test_exceeding_max_hold_on_one_lock_does_not_affect_the_clients_other_
         assert len({each.body["session"] for each in kit.cluster.calls("locks/acquire")}) == 2
 
 
-async def test_stalled_event_loop_does_not_renew_past_hold_bound(kit: Any) -> None:
+async def test_no_renewal_is_sent_after_event_loop_stalls_past_max_hold(kit: Any) -> None:
     """Nothing ran for a while. What runs first afterwards must not be one more renewal."""
     client = kit.client(ttl=60.0)
     with pytest.raises(holdfast.LockLost):  # noqa: PT012
@@ -112,7 +112,7 @@ async def test_stalled_event_loop_does_not_renew_past_hold_bound(kit: Any) -> No
     assert kit.cluster.calls(RENEW) == []
 
 
-async def test_exit_before_hold_bound_releases_lock(kit: Any) -> None:
+async def test_leaving_with_block_before_max_hold_releases_the_lock(kit: Any) -> None:
     """The bound costs nothing to whoever keeps it, and the session goes with the lock."""
     client = kit.client(ttl=9.0)
     async with client.lock("k", max_hold=5.0, progress_within=3.0):
@@ -126,7 +126,7 @@ async def test_exit_before_hold_bound_releases_lock(kit: Any) -> None:
     assert await client.release_lock("k") is False
 
 
-async def test_zero_nan_and_infinite_bounds_raise_value_error(kit: Any) -> None:
+async def test_max_hold_and_progress_timeout_must_be_positive_and_finite(kit: Any) -> None:
     """A zero, a NaN and infinity are no bounds."""
     for name in ("max_hold", "progress_within"):
         for wrong in (0.0, -1.0, float("nan"), float("inf")):
@@ -185,7 +185,9 @@ async def test_unreachable_cluster_does_not_lose_lock_before_deadline(kit: Any, 
         assert not issubclass(holdfast.LockLost, holdfast.Unreachable)
 
 
-async def test_the_body_is_cancelled_before_the_cluster_ends_the_lease(kit: Any, step: Any) -> None:
+async def test_with_block_is_cancelled_before_the_cluster_expires_the_lease(
+    kit: Any, step: Any
+) -> None:
     """The client's deadline counts from the send and keeps a margin, so the two never overlap."""
     client = kit.client(ttl=9.0)
     sent_at = kit.clock.now()
@@ -214,7 +216,9 @@ class TestGuard:
             assert "8.90 s more" in str(refused.value)
             assert "ttl of" in str(refused.value)
 
-    async def test_guard_checks_lease_even_without_with_statement(self, kit: Any) -> None:
+    async def test_guard_call_raises_on_too_short_lease_even_without_with_statement(
+        self, kit: Any
+    ) -> None:
         """Whoever forgets `with` is not left unprotected."""
         async with kit.client(ttl=9.0).lock("k") as grant:
             with pytest.raises(holdfast.NotEnoughTime):
@@ -226,7 +230,9 @@ class TestGuard:
         with pytest.raises(holdfast.NotEnoughTime, match="released"):
             grant.guard(0.0)
 
-    async def test_a_stored_guard_is_checked_when_it_is_entered(self, kit: Any) -> None:
+    async def test_guard_created_earlier_raises_on_entry_if_the_lease_is_now_too_short(
+        self, kit: Any
+    ) -> None:
         """Time may have passed since it was made."""
         async with kit.client(ttl=9.0).lock("k") as grant:
             guard = grant.guard(5.0)
@@ -247,7 +253,7 @@ class TestGuard:
                     kit.clock._now += 20.0
                     raise KeyError
 
-    async def test_guard_respects_remaining_max_hold(self, kit: Any) -> None:
+    async def test_guard_raises_if_the_requested_time_would_exceed_max_hold(self, kit: Any) -> None:
         """What is left of `max_hold` is all that is left."""
         async with kit.client(ttl=9.0).lock("k", max_hold=2.0) as grant:
             grant.guard(1.9)
@@ -276,7 +282,7 @@ class TestGuard:
 class TestBound:
     """The pure part."""
 
-    def test_reporting_progress_extends_the_hold_deadline_up_to_max_hold(self) -> None:
+    def test_reporting_progress_extends_the_lock_deadline_up_to_max_hold(self) -> None:
         """And never past `max_hold`."""
         bound = HoldTimeLimit(100.0, max_hold=10.0, progress_within=4.0)
         assert bound.ends_at() == 104.0

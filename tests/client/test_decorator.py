@@ -39,7 +39,7 @@ def collect(customer_id: int, amount: int = 1, *more: int, note: str = "", **res
 class TestTemplates:
     """Pure: a function, a template, a call; the keys."""
 
-    def test_template_resolves_positional_keyword_default_and_dotted_arguments(self) -> None:
+    def test_key_template_resolves_positional_keyword_default_and_dotted_arguments(self) -> None:
         """By position, by name, by default, behind a dot."""
         keys = KeyTemplates(collect, ["customer:{customer_id}:collect", "{amount}/{note}"])
         assert keys((7,), {"note": "x"}) == ["customer:7:collect", "1/x"]
@@ -69,20 +69,24 @@ class TestTemplates:
             ([], "no template"),
         ],
     )
-    def test_a_wrong_template_is_an_error_at_decoration(self, template: Any, told: str) -> None:
+    def test_invalid_lock_key_template_raises_value_error_at_decoration(
+        self, template: Any, told: str
+    ) -> None:
         """Not at the first payment; and the sentence says what is wrong."""
         with pytest.raises(ValueError, match=told.replace("(", r"\(")):
             KeyTemplates(collect, template)
 
     @pytest.mark.parametrize("value", [None, "", "a\nb", "a\x00", "\x7f", "\x85", Plain()])
-    def test_argument_unusable_as_key_raises_at_call(self, value: Any) -> None:
+    def test_argument_unusable_in_a_lock_key_raises_value_error_when_called(
+        self, value: Any
+    ) -> None:
         """Two payments must not share a lock unnoticed, nor one have a lock of its own in each process. The value, which
         may be personal data, is not repeated."""
         with pytest.raises(ValueError, match="customer_id") as refused:
             KeyTemplates(collect, "customer:{customer_id}")((value,), {})
         assert repr(value) not in str(refused.value) or value in (None, "")
 
-    def test_template_renders_numbers_enums_and_dataclasses_with_str(self) -> None:
+    def test_key_template_formats_numbers_enums_and_text_with_str(self) -> None:
         """Numbers, enumerations, dataclasses."""
         keys = KeyTemplates(collect, "{customer_id}")
         assert keys((Kind.CARD,), {}) == ["Kind.CARD"]
@@ -140,7 +144,7 @@ class TestAsync:
         assert await waiting == "done"
         assert ran == ["k"]
 
-    async def test_call_skipped_because_its_key_is_in_doubt_is_logged(
+    async def test_call_skipped_because_previous_holder_crashed_is_logged_as_in_doubt(
         self, holdfast_cluster: Any, caplog: pytest.LogCaptureFixture
     ) -> None:
         """Nobody works on it, and nobody will: the log says so where the caller only sees None or False."""
@@ -156,7 +160,7 @@ class TestAsync:
             assert not await attempt
             assert "'k' is in doubt" in caplog.text
 
-    async def test_not_acquired_raised_by_the_body_propagates_despite_on_held_skip(
+    async def test_not_acquired_raised_inside_decorated_function_propagates_despite_skip_option(
         self, kit: Any
     ) -> None:
         """A body that fails to get a lock of its own did not "skip": it failed halfway."""
@@ -247,7 +251,7 @@ class TestBlocking:
             hf.locked("k")(pytest.fail)("ran")
         assert hf.locked("k", on_held="skip")(pytest.fail)("ran") is None
 
-    def test_blocking_decorator_rejects_functions_with_deferred_body(self, hf: Any) -> None:
+    def test_sync_decorator_rejects_coroutine_and_generator_functions(self, hf: Any) -> None:
         """A coroutine function returns before its body has begun."""
 
         async def coroutine() -> None: ...
@@ -314,7 +318,9 @@ class TestReentry:
         await inner.__aexit__(None, None, None)
         assert kit.cluster.holds == {}
 
-    async def test_acquire_lock_hold_can_be_reentered(self, kit: Any) -> None:
+    async def test_lock_taken_with_acquire_lock_can_be_reentered_by_a_with_block(
+        self, kit: Any
+    ) -> None:
         """And is still released by name."""
         hf = kit.client()
         assert await hf.acquire_lock("a")
@@ -336,7 +342,7 @@ class TestReentry:
         assert task.cancelling() == 0
         await asyncio.sleep(0)
 
-    async def test_a_lost_hold_is_not_re_entered(self, kit: Any) -> None:
+    async def test_reentrant_acquire_of_a_lost_lock_gets_a_new_grant(self, kit: Any) -> None:
         """It is asked for anew."""
         hf = kit.client(ttl=9.0)
         assert await hf.acquire_lock("a")

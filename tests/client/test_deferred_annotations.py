@@ -64,7 +64,9 @@ def load(request, holdfast_cluster, monkeypatch):
     ],
 )
 @pytest.mark.parametrize("decorator", ['hf.locked("{p}")', 'hf.once("{p}", recover=find)'])
-def test_callable_with_undefined_names_is_decorated(load, decorator, target):
+def test_function_with_undefined_names_in_annotations_can_be_decorated_and_called(
+    load, decorator, target
+):
     program = load(f"""
         def find(p: str, db: Connection | None = None) -> Receipt | holdfast.NotDone: ...
         def collect(p: str, db: sqlite3.Connection | None = None) -> list[Receipt]:
@@ -110,7 +112,7 @@ class Line:
     assert program.collect("1", receipt) == program.collect("1", receipt) == receipt
 
 
-def test_local_classes_are_restored(load):
+def test_stored_result_decodes_into_classes_defined_inside_a_function(load):
     program = load("""
         def make():
             @dataclass
@@ -130,7 +132,7 @@ def test_local_classes_are_restored(load):
 @pytest.mark.parametrize(
     "result", ["Connection", "list[sqlite3.Row]", "Holder", "holdfast.Nothing"]
 )
-def test_result_that_names_an_unknown_class_is_refused_before_the_body(load, result):
+def test_unresolvable_return_annotation_raises_type_error_before_locking(load, result):
     program = load(f"""
         @dataclass
         class Holder:
@@ -143,7 +145,7 @@ def test_result_that_names_an_unknown_class_is_refused_before_the_body(load, res
     assert list(program.hf.history("1")) == []
 
 
-def test_recover_with_undefined_names_runs_and_is_checked(load):
+def test_recover_callback_with_undefined_names_in_annotations_is_called(load):
     program = load("""
         def find(p: str, db: Connection) -> Decimal | holdfast.NotDone:
             return TEN
@@ -161,7 +163,7 @@ def test_recover_with_undefined_names_runs_and_is_checked(load):
 @pytest.mark.parametrize(
     "options", ['base=LockedTask, lock="{p}"', 'base=OnceTask, once="{p}", once_recover=find']
 )
-def test_celery_task_with_undefined_names_runs(load, options):
+def test_celery_task_with_undefined_names_in_annotations_runs(load, options):
     with Celery("tests", broker="memory://", set_as_current=False) as app:
         app.conf.holdfast_address = "memory://deferred"
         program = load(

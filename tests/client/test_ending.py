@@ -334,7 +334,7 @@ asyncio.run(parent())
 """
 
 
-def test_async_client_in_forked_child_has_new_session_and_no_holds(threaded_cluster: Any) -> None:
+def test_async_client_in_forked_child_has_new_session_and_no_locks(threaded_cluster: Any) -> None:
     """Made, and even used, before the fork: the child has another session and none of the holds."""
     ran = run(ASYNC_FORK, ",".join(threaded_cluster.urls))
     assert (ran.returncode, ran.stderr) == (0, "")
@@ -383,7 +383,7 @@ for address in ("memory://", "memory://" + sys.argv[1]):
 """
 
 
-def test_a_child_has_a_memory_store_of_its_own(tmp_path: Path) -> None:
+def test_forked_child_does_not_share_the_parents_in_memory_locks(tmp_path: Path) -> None:
     """A store forgets the parent's in a child as well; the client opens it only when it is used, whatever comes first."""
     ran = run(MEMORY_FORK, str(tmp_path / "locks"))
     assert (ran.returncode, ran.stderr) == (0, "")
@@ -409,7 +409,9 @@ if __name__ == "__main__":
 """
 
 
-def test_a_prefork_pool_shares_one_client_object(threaded_cluster: Any) -> None:
+def test_prefork_workers_using_the_parents_client_each_open_their_own_session(
+    threaded_cluster: Any,
+) -> None:
     """Celery's and gunicorn's shape: made once in the parent, used in every worker, a session for each process."""
     ran = run(PREFORK, ",".join(threaded_cluster.urls))
     assert (ran.returncode, ran.stderr) == (0, "")

@@ -60,7 +60,9 @@ def test_lock_stays_held_across_event_loops(
     assert threaded_cluster.holds == {}
 
 
-def test_grant_can_be_completed_on_next_event_loop(hf: Any, threaded_cluster: Any) -> None:
+def test_lock_acquired_on_one_event_loop_can_be_marked_done_on_the_next(
+    hf: Any, threaded_cluster: Any
+) -> None:
     """The calls of a grant come home as those of its client do."""
     assert asyncio.run(hf.acquire_lock("k"))
     grant = hf.grant_of("k")

@@ -84,7 +84,9 @@ def by_leaving_the_client(hf):
         by_leaving_the_client,
     ],
 )
-def test_a_failure_frees_the_lock_and_keeps_the_checkpoint(holdfast_cluster, hf, fail):
+def test_failed_holder_releases_the_lock_and_next_holder_gets_its_saved_progress(
+    holdfast_cluster, hf, fail
+):
     fail(holdfast_cluster.connect_sync())
     with hf.lock("k", require_clean=True) as grant:
         assert (grant.previous.ended, grant.previous.failed) == ("released", True)
@@ -93,7 +95,7 @@ def test_a_failure_frees_the_lock_and_keeps_the_checkpoint(holdfast_cluster, hf,
     assert hf.read_lock("k").checkpoint is None
 
 
-def test_system_exit_0_and_handled_inner_error_do_not_mark_the_hold_as_failed(hf):
+def test_system_exit_0_and_handled_inner_error_are_not_recorded_as_failures(hf):
     with pytest.raises(SystemExit), hf.lock("k"):
         raise SystemExit(0)
     with hf.lock("k"):
@@ -101,7 +103,7 @@ def test_system_exit_0_and_handled_inner_error_do_not_mark_the_hold_as_failed(hf
     assert [each.failed for each in hf.history("k")] == [False] * 4
 
 
-def test_exception_in_body_puts_key_in_doubt_only_with_unclean_on_error(hf):
+def test_exception_under_lock_blocks_later_acquires_only_with_unclean_on_error_option(hf):
     by_block(hf, on_unclean="refuse")
     by_block(hf, on_unclean="refuse", unclean_on_error=True)
     with pytest.raises(holdfast.InDoubt, match="failed"):
@@ -109,14 +111,14 @@ def test_exception_in_body_puts_key_in_doubt_only_with_unclean_on_error(hf):
 
 
 @pytest.mark.parametrize("result", ["x" * 5000, b"bytes"], ids=["too long", "not text"])
-def test_rejected_complete_call_makes_next_require_clean_acquire_raise_in_doubt(hf, result):
+def test_acquire_with_require_clean_raises_after_previous_holder_failed_to_store_result(hf, result):
     with pytest.raises((holdfast.BadRequest, TypeError)), hf.lock("k") as grant:
         grant.complete(result, retain=60)
     with pytest.raises(holdfast.InDoubt):
         hf.lock("k", require_clean=True).acquire()
 
 
-def test_complete_on_multi_key_lock_logs_a_warning_unless_a_key_is_given(hf, caplog):
+def test_storing_a_result_on_a_multi_key_lock_logs_a_warning_unless_a_key_is_given(hf, caplog):
     with hf.lock(["customer", "first"]) as grant:
         grant.complete("receipt", retain=60, key="first")
     assert "ambiguous" not in caplog.text
@@ -126,7 +128,7 @@ def test_complete_on_multi_key_lock_logs_a_warning_unless_a_key_is_given(hf, cap
 
 
 @pytest.mark.parametrize("lost", ["release", "acquire"])
-async def test_closing_the_client_preserves_checkpoint_and_doubt_of_a_crashed_holder(
+async def test_closing_a_client_does_not_erase_an_earlier_holders_crash_and_saved_progress(
     holdfast_cluster, lost
 ):
     """The close must not overtake a failed release, or the withdrawal of a grant that never arrived."""

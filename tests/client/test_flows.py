@@ -23,7 +23,7 @@ def lose_before_the_body(monkeypatch):
 
 @both_decorators
 @pytest.mark.usefixtures("lose_before_the_body")
-def test_a_blocking_body_does_not_start_under_a_lost_lock_and_leaves_its_key_free(decorator):
+def test_decorated_sync_function_does_not_start_if_lock_is_lost_and_can_be_retried(decorator):
     bodies = []
     with holdfast.connect_sync(f"memory://blocking-{decorator}") as hf:
         work = getattr(hf, decorator)("k", wait=5)(lambda: bodies.append(1))
@@ -36,7 +36,9 @@ def test_a_blocking_body_does_not_start_under_a_lost_lock_and_leaves_its_key_fre
 
 @both_decorators
 @pytest.mark.usefixtures("lose_before_the_body")
-async def test_an_async_body_does_not_start_under_a_lost_lock_and_leaves_its_key_free(decorator):
+async def test_decorated_async_function_does_not_start_if_lock_is_lost_and_can_be_retried(
+    decorator,
+):
     bodies = []
     async with holdfast.connect(f"memory://async-{decorator}") as hf:
 
@@ -53,7 +55,9 @@ async def test_an_async_body_does_not_start_under_a_lost_lock_and_leaves_its_key
 
 @both_decorators
 @pytest.mark.parametrize("kind", [StopIteration, GeneratorExit, RuntimeError, holdfast.NotAcquired])
-def test_exception_of_body_reaches_caller_unchanged(holdfast_cluster, decorator, kind):
+def test_exception_from_decorated_function_reaches_caller_unchanged(
+    holdfast_cluster, decorator, kind
+):
     error = kind.__new__(kind)
     options = {"on_held": "skip"} if decorator == "locked" else {}
 
@@ -67,7 +71,7 @@ def test_exception_of_body_reaches_caller_unchanged(holdfast_cluster, decorator,
     assert holdfast_cluster.held() == {}
 
 
-def test_closing_the_client_inside_a_once_function_keeps_its_key_locked(holdfast_cluster):
+def test_closing_the_client_inside_a_run_once_function_keeps_its_key_locked(holdfast_cluster):
     """A signal handler may close the client, and then return to the payment."""
     hf, held = holdfast_cluster.connect_sync(), []
 
@@ -92,7 +96,7 @@ def test_release_inside_a_reentrant_block_keeps_the_lock_until_the_outer_block_e
     assert holdfast_cluster.held() == {}
 
 
-def test_failed_once_call_stays_in_doubt_after_interrupted_reentry_is_rolled_back(
+def test_failed_run_once_function_is_not_rerun_after_an_interrupted_nested_acquire(
     holdfast_cluster, monkeypatch
 ):
     """The event loop undoes the inner acquire only after the thread has left the body."""

@@ -33,7 +33,9 @@ def address(request: pytest.FixtureRequest, tmp_path: Path) -> str:
 
 
 @pytest.mark.slow
-def test_forked_store_clients_work_and_parent_keeps_lock_and_connections(address: str) -> None:
+def test_database_backend_clients_work_after_fork_and_parent_keeps_lock_and_connections(
+    address: str,
+) -> None:
     """Whether a child uses, closes, drops or ignores a blocking or asynchronous client, its parent notices nothing."""
     run_program(PROGRAM, "clients", address)
 
@@ -51,7 +53,7 @@ def test_threads_and_signal_handlers_never_see_half_reset_state_after_fork() -> 
     run_program(PROGRAM, "noticed_twice")
 
 
-def test_thread_pool_and_memory_guard_work_in_forked_child() -> None:
+def test_forked_child_does_not_wait_for_the_parents_pool_threads_or_mutex() -> None:
     """The child waits neither for its parent's threads nor for a mutex that was held at the fork."""
     run_program(PROGRAM, "shared_helpers")
 

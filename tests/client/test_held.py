@@ -24,7 +24,9 @@ def not_held(step: Any, ended: str) -> Any:
     return step(refuse="not_held", extra={"ended": ended})
 
 
-async def test_checkpoint_sends_token_and_is_retried_as_same_request(kit: Any, step: Any) -> None:
+async def test_saving_progress_sends_the_lock_token_and_is_retried_as_the_same_request(
+    kit: Any, step: Any
+) -> None:
     """With its token; a lost answer is asked for again, as the same request."""
     kit.cluster.script(
         CHECKPOINT,
@@ -42,7 +44,9 @@ async def test_checkpoint_sends_token_and_is_retried_as_same_request(kit: Any, s
         assert kit.cluster.calls(CHECKPOINT)[-1].body["number"] == 2
 
 
-async def test_next_holder_gets_previous_checkpoint_in_grant(kit: Any, step: Any) -> None:
+async def test_next_holder_receives_the_progress_saved_by_the_previous_holder(
+    kit: Any, step: Any
+) -> None:
     """Of one key and of several; None where nobody noted anything."""
     note = {"token": 7, "value": "psp_called"}
     client = kit.client()
@@ -58,7 +62,9 @@ async def test_next_holder_gets_previous_checkpoint_in_grant(kit: Any, step: Any
             grant.checkpoint_of("c")
 
 
-async def test_complete_ends_hold_and_block_exit_sends_no_release(kit: Any, step: Any) -> None:
+async def test_with_block_sends_no_release_after_grant_complete_has_ended_the_lock(
+    kit: Any, step: Any
+) -> None:
     """No release is sent after it, nothing is lost, and the key may be asked for again."""
     kit.cluster.script(COMPLETE, answers(step, {"completed": True, "remaining_ms": 60_000}))
     client = kit.client()
@@ -74,7 +80,7 @@ async def test_complete_ends_hold_and_block_exit_sends_no_release(kit: Any, step
         pass
 
 
-async def test_refused_complete_keeps_the_hold(kit: Any, step: Any) -> None:
+async def test_lock_stays_held_when_the_cluster_refuses_grant_complete(kit: Any, step: Any) -> None:
     """The cluster can remember no more: the holder goes on, and releases as ever."""
     kit.cluster.script(COMPLETE, step(refuse="limit_reached", extra={"limit": "done_max"}))
     async with kit.client().lock("k") as grant:
@@ -84,7 +90,9 @@ async def test_refused_complete_keeps_the_hold(kit: Any, step: Any) -> None:
     assert len(kit.cluster.calls(RELEASE)) == 1
 
 
-async def test_complete_can_be_retried_after_unknown_outcome(kit: Any, step: Any) -> None:
+async def test_grant_complete_call_can_be_retried_after_unknown_outcome(
+    kit: Any, step: Any
+) -> None:
     """Its outcome is not taken for a refusal, and asking again with the same result is answered."""
     client = kit.client(timeout=1.0)
     async with client.lock("k") as grant:
@@ -114,7 +122,7 @@ async def test_not_held_response_marks_lock_lost_immediately(
     assert lost.value.code == LossCode.SESSION_ENDED
 
 
-async def test_invalid_checkpoint_or_result_is_refused_before_any_request(kit: Any) -> None:
+async def test_invalid_progress_value_or_result_is_refused_before_any_request(kit: Any) -> None:
     """Before anything is sent, and the hold goes on."""
     async with kit.client().lock("k") as grant:
         with pytest.raises(TypeError):
@@ -128,7 +136,9 @@ async def test_invalid_checkpoint_or_result_is_refused_before_any_request(kit: A
     assert kit.cluster.calls(COMPLETE) == kit.cluster.calls(CHECKPOINT) == []
 
 
-async def test_force_released_hold_is_lost_at_next_renewal(kit: Any, step: Any) -> None:
+async def test_holder_learns_of_force_release_at_next_renewal_and_gets_lock_lost(
+    kit: Any, step: Any
+) -> None:
     """Its body is cancelled, `on_lost` called, and its token released, which tells the cluster that we know; the session and its
     other locks go on."""
     told: list[Any] = []
@@ -213,7 +223,7 @@ async def test_grant_force_released_while_in_flight_is_lost(kit: Any, step: Any)
         await until(lambda: len(kit.cluster.calls(RELEASE)) == 1)
 
 
-def test_blocking_client_supports_checkpoint_and_complete(threaded_cluster: Any, step: Any) -> None:
+def test_sync_client_can_save_progress_and_store_a_result(threaded_cluster: Any, step: Any) -> None:
     """`checkpoint` and `complete` wait, and leaving the block afterwards is clean."""
     cluster = threaded_cluster
     cluster.script(CHECKPOINT, answers(step, {"written": True}))
@@ -253,7 +263,9 @@ def semaphore_of(*tokens: int) -> dict[str, Any]:
     return {"key": "k", "holders": holders, "waiters": [], "queue_length": 0}
 
 
-async def test_force_release_of_semaphore_skips_already_ended_holders(kit: Any, step: Any) -> None:
+async def test_force_release_of_semaphore_skips_holders_that_already_released(
+    kit: Any, step: Any
+) -> None:
     """What was ended is told. Only if all had ended by themselves it is a refusal, which says that nothing was done."""
     force = {"reason": "hung", "operator": "olga"}
     client = kit.client()
@@ -285,7 +297,9 @@ async def test_partial_force_release_of_semaphore_raises_unknown_outcome(
         await kit.client().force_release("k", reason="hung", operator="olga")
 
 
-async def test_force_release_ends_all_holds_of_a_large_semaphore(holdfast_cluster: Any) -> None:
+async def test_force_release_removes_all_holders_of_a_large_semaphore(
+    holdfast_cluster: Any,
+) -> None:
     """A read names a hundred of them; the others are found by reading again."""
     hf, admin = holdfast_cluster.connect(), holdfast_cluster.connect()
     grants = [await hf.semaphore("s", 130).acquire() for _ in range(130)]

@@ -106,7 +106,9 @@ def render(value: object, to_text: Any = str) -> str:
 @pytest.mark.parametrize(
     ("value", "reason"), UNSTABLE, ids=[type(it).__name__ for it, _ in UNSTABLE]
 )
-def test_value_without_stable_text_is_refused_in_a_key_even_when_nested(value, reason):
+def test_value_without_deterministic_string_form_is_refused_in_a_key_even_when_nested(
+    value, reason
+):
     for hold in HOLDERS:
         for to_text in (str, canonical_key_text):
             with pytest.raises(ValueError, match=f"^value .*{reason}") as refused:
@@ -115,7 +117,7 @@ def test_value_without_stable_text_is_refused_in_a_key_even_when_nested(value, r
     assert render(Customer(value)) == "financial-7"
 
 
-def test_enum_with_unstable_value_is_refused_only_if_the_key_uses_its_value():
+def test_enum_with_nondeterministic_value_is_refused_only_if_the_key_uses_that_value():
     member = enum.Enum("Kind", {"CARD": object()}).CARD
     assert render(member) == "Kind.CARD"
     with pytest.raises(ValueError, match="address"):
@@ -143,7 +145,7 @@ def test_enum_with_unstable_value_is_refused_only_if_the_key_uses_its_value():
     ],
     ids=str,
 )
-def test_stable_value_keeps_its_text(value):
+def test_deterministic_value_appears_in_lock_key_as_its_str(value):
     assert render(value) == str(value)
 
 

@@ -58,7 +58,9 @@ class TestLooksLikeAnother:
             assert refused.value.field == "key"
         assert kit.cluster.seen == []
 
-    def test_template_refuses_confusable_key(self, key: str, told: str) -> None:
+    def test_lock_key_template_refuses_argument_with_lookalike_characters(
+        self, key: str, told: str
+    ) -> None:
         """With the name of the argument."""
         with pytest.raises(ValueError, match=f"order .*{told}"):
             KeyTemplates(lambda order: order, "customer:{order}:collect")((key,), {})
@@ -136,7 +138,7 @@ class TestSentences:
             of("memory://", timeout=wrong)
 
 
-def test_template_refuses_bytes_and_none() -> None:
+def test_lock_key_template_refuses_bytes_and_none_arguments() -> None:
     """In a template they were rendered as `b'1234'`: another lock than that of the worker who had text."""
     hf = holdfast.connect_sync("memory://")
     for wrong in (b"1234", bytearray(b"1234"), None):

@@ -150,7 +150,9 @@ async def test_session_ended_by_cluster_loses_lock_immediately(kit: Any) -> None
     assert await client.acquire_lock("k") is True
 
 
-async def test_body_that_finishes_normally_after_lock_loss_still_raises_lock_lost(kit: Any) -> None:
+async def test_with_block_that_finishes_normally_after_lock_loss_still_raises_lock_lost(
+    kit: Any,
+) -> None:
     """The loop was blocked past the deadline: nobody could cancel, but the caller has to know."""
     client = kit.client(ttl=9.0)
     with pytest.raises(holdfast.LockLost):  # noqa: PT012
@@ -161,7 +163,7 @@ async def test_body_that_finishes_normally_after_lock_loss_still_raises_lock_los
 
 
 @pytest.mark.parametrize("bound", [{}, {"max_hold": 30.0}])
-async def test_body_ending_after_undetected_expiry_raises_lock_lost(
+async def test_with_block_ending_after_undetected_lease_expiry_raises_lock_lost(
     kit: Any, bound: dict[str, float]
 ) -> None:
     """time 0: the process stands still, for a minute; time 1: it goes on, and the body ends at once. It is a loss like any other:
@@ -175,7 +177,7 @@ async def test_body_ending_after_undetected_expiry_raises_lock_lost(
     assert "k" in kit.cluster.holds
 
 
-async def test_lock_loss_does_not_mask_exception_of_body(kit: Any) -> None:
+async def test_lock_loss_does_not_mask_exception_raised_in_the_with_block(kit: Any) -> None:
     """A refused fence tells more than that the lock was lost."""
     with pytest.raises(KeyError):  # noqa: PT012
         async with kit.client().lock("k"):
@@ -202,7 +204,7 @@ async def test_external_cancellation_takes_precedence_over_lock_loss(kit: Any) -
     assert working.cancelled()
 
 
-async def test_cancelling_body_releases_lock(kit: Any) -> None:
+async def test_cancelling_a_task_inside_the_with_block_releases_the_lock(kit: Any) -> None:
     """A plain cancellation gives the lock back and stays what it is."""
     client = kit.client()
     entered = asyncio.Event()
@@ -244,7 +246,7 @@ async def test_client_does_not_close_a_lost_session_that_still_holds_locks(
     assert await client.acquire_lock("k") is True
 
 
-async def test_lost_session_without_holds_is_closed(kit: Any, step: Any) -> None:
+async def test_client_closes_a_lost_session_that_holds_no_locks(kit: Any, step: Any) -> None:
     """Nobody's work is half done: the cluster need not keep it."""
     client = kit.client(ttl=9.0)
     assert await client.acquire_lock("k")
@@ -266,7 +268,7 @@ async def test_a_session_that_the_cluster_ended_is_not_renewed_any_more(kit: Any
     assert renewals(kit) == 1
 
 
-async def test_closing_client_during_body_raises_lock_lost(kit: Any) -> None:
+async def test_closing_the_client_while_a_with_block_runs_raises_lock_lost(kit: Any) -> None:
     """The lock is gone, so the body ends."""
     client = kit.client()
     entered = asyncio.Event()

@@ -80,7 +80,7 @@ def test_result_supplied_by_operator_is_decoded_into_a_local_dataclass(hf):
 
 
 @pytest.mark.parametrize("nothing", [None, False, []])
-def test_key_stays_in_doubt_when_recover_callback_returns_an_empty_result(hf, nothing):
+def test_empty_result_from_recover_callback_raises_type_error_and_key_stays_blocked(hf, nothing):
     seen = []
 
     @hf.once("{payment}", recover=lambda amount, payment: seen.append((payment, amount)) or nothing)
@@ -95,7 +95,7 @@ def test_key_stays_in_doubt_when_recover_callback_returns_an_empty_result(hf, no
     assert hf.read_lock("p").closed.by == "in_doubt"
 
 
-def test_the_result_of_another_key_is_never_returned(hf):
+def test_result_stored_for_another_key_raises_already_done_instead_of_being_returned(hf):
     with hf.lock("customer") as grant:
         grant.complete("null", retain=60)
     with pytest.raises(holdfast.AlreadyDone):
@@ -104,7 +104,9 @@ def test_the_result_of_another_key_is_never_returned(hf):
         hf.once("{payment}")(lambda payment: hf.lock("customer").acquire())("p")
 
 
-def test_the_body_does_not_start_after_recover_has_outlived_the_lease(hf, holdfast_cluster):
+def test_function_is_not_rerun_if_the_lease_expires_during_the_recover_callback(
+    hf, holdfast_cluster
+):
     runs = []
 
     def stall(payment):

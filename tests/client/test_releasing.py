@@ -179,7 +179,7 @@ class TestTasks:
         assert await client.release_lock("k")
 
 
-def test_acquire_records_keep_only_latest_keys() -> None:
+def test_client_remembers_only_a_bounded_number_of_recent_acquires() -> None:
     """A worker asks for a million keys, and the memory of that stays small."""
 
     def work() -> None:

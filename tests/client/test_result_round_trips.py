@@ -514,7 +514,7 @@ def test_excluded_field_may_have_any_type():
     assert round_trip(kind, kind(value=Money(1))) == kind()
 
 
-def test_class_named_like_newer_standard_type_reads_its_earlier_results():
+def test_stored_result_of_a_user_class_named_like_a_standard_type_still_decodes():
     kind = dataclasses.make_dataclass("Path", ["id"])
     text = '{"$holdfast":["Path",{"id":["Decimal","10.00"]}]}'
     codec = ResultCodec(kind, {})

@@ -183,7 +183,7 @@ def test_secret_or_excluded_field_is_returned_to_first_caller_but_never_stored(
         dataclasses.make_dataclass("Login", [("password", SecretBytes)]),
     ],
 )
-def test_mandatory_secret_is_refused_before_the_body(hf, annotation):
+def test_return_type_with_required_secret_field_is_refused_before_locking(hf, annotation):
     with pytest.raises(TypeError, match="is a secret"):
         hf.once("{payment}")(returning(annotation, None))("p")
     assert list(hf.history("p")) == []
@@ -226,7 +226,7 @@ def test_secret_argument_is_refused_unless_the_payload_option_excludes_it(hf, ca
     assert hf.once("{payment}", payload=())(lambda payment, card: 1)("p", card) == 1
 
 
-def test_masked_strings_are_compared_by_content(hf):
+def test_arguments_with_masked_string_form_are_compared_by_their_real_content(hf):
     collect = hf.once("{payment}")(lambda payment, card: 1)
     assert collect("p", Masked("1111")) == collect("p", "1111") == 1
     with pytest.raises(holdfast.PayloadMismatch):

@@ -173,7 +173,7 @@ def test_annotated_classes_are_restored(annotation, value):
         (Any, None, "null"),
     ],
 )
-def test_the_stored_form_is_pinned(annotation, value, text):
+def test_results_encode_to_and_decode_from_the_expected_stored_text(annotation, value, text):
     codec = ResultCodec(annotation, {})
     assert (codec.encode(value), codec.decode(text)) == (text, value)
 
@@ -202,7 +202,7 @@ def test_a_changed_annotation_does_not_change_a_stored_result():
     ) == declined(1)
 
 
-def test_digest_includes_keywords_of_partial():
+def test_argument_digest_includes_keywords_bound_by_functools_partial():
     def charge(amount): ...
 
     assert (
@@ -218,7 +218,7 @@ def digest(function, *args, payload=None, **kwargs):
     )
 
 
-def test_the_digest_is_pinned():
+def test_argument_digest_matches_a_fixed_reference_value():
     """Changing the encoding would turn every stored duplicate into a mismatch."""
     value = {
         "z": [None, True, 1.5, TEN, b"\1", {2, 1}],

@@ -146,7 +146,7 @@ def lines() -> Iterator[str]:
     yield from re.findall(r"^\| (?!program |---)(.+?) \|", table, re.MULTILINE)
 
 
-def test_every_row_of_program_shapes_table_has_a_program() -> None:
+def test_every_usage_pattern_listed_in_the_docs_has_a_test_program() -> None:
     """And every program its line."""
     assert [program_of(line) for line in lines()] == list(PROGRAMS)
 
@@ -158,7 +158,7 @@ def program_of(line: str) -> str | None:
 @pytest.mark.slow
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("shape", PROGRAMS)
-def test_documented_program_shape_runs_and_leaves_no_lock(
+def test_each_documented_usage_pattern_runs_and_leaves_no_lock_held(
     shape: str, threaded_cluster: Any, tmp_path: Path
 ) -> None:
     """It does what the line says, ends by itself, and leaves no lock behind."""

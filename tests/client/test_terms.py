@@ -73,7 +73,9 @@ async def refused(kit: Any, step: Any, code: str, **extra: Any) -> Any:
     return error.value
 
 
-async def test_completed_key_raises_already_done_with_result(kit: Any, step: Any) -> None:
+async def test_acquire_of_key_marked_done_raises_already_done_with_the_stored_result(
+    kit: Any, step: Any
+) -> None:
     """Not acquired, and there is nothing left to do."""
     done = CLOSED | {"by": "done", "ended": "completed", "result": "psp-77"}
     error = await refused(kit, step, "already_done", closed=done)
@@ -81,7 +83,9 @@ async def test_completed_key_raises_already_done_with_result(kit: Any, step: Any
     assert (error.result, error.remaining) == ("psp-77", 1.5)
 
 
-async def test_in_doubt_error_names_hold_that_ended_uncleanly(kit: Any, step: Any) -> None:
+async def test_in_doubt_error_reports_token_of_the_holder_whose_lease_expired(
+    kit: Any, step: Any
+) -> None:
     """Its token is what `resolve` asks for."""
     doubt = CLOSED | {"by": "in_doubt", "remaining_ms": None}
     error = await refused(kit, step, "in_doubt", closed=doubt)
@@ -89,7 +93,9 @@ async def test_in_doubt_error_names_hold_that_ended_uncleanly(kit: Any, step: An
     assert (error.closed.token, error.closed.ended, error.closed.remaining) == (7, "expired", None)
 
 
-async def test_key_closed_error_reports_remaining_delay(kit: Any, step: Any) -> None:
+async def test_acquire_during_lock_delay_raises_key_closed_with_the_remaining_time(
+    kit: Any, step: Any
+) -> None:
     error = await refused(kit, step, "closed", closed=CLOSED | {"by": "delay"})
     assert isinstance(error, holdfast.KeyClosed)
     assert error.remaining == 1.5
@@ -109,7 +115,7 @@ async def test_deadlock_error_lists_wait_cycle(kit: Any, step: Any) -> None:
     ]
 
 
-async def test_semaphore_grant_has_no_fence(kit: Any, step: Any) -> None:
+async def test_semaphore_grant_has_no_fencing_token(kit: Any, step: Any) -> None:
     """`fence` is None, and whoever must have one is told by a TypeError."""
     kit.cluster.script(ACQUIRE, step(extra={"fence": None, "mode": "shared", "limit": 2}))
     async with kit.client().semaphore("k", 2) as grant:
@@ -118,7 +124,9 @@ async def test_semaphore_grant_has_no_fence(kit: Any, step: Any) -> None:
             grant.fence_for("k")
 
 
-async def test_several_shared_keys_have_a_fence_each(kit: Any, step: Any) -> None:
+async def test_shared_lock_on_several_keys_has_one_fencing_token_per_key(
+    kit: Any, step: Any
+) -> None:
     """Their phases began at different times; one key has one fence however it is held."""
     kit.cluster.script(ACQUIRE, step(extra={"fence": {"a": 3, "b": 5}, "mode": "shared"}))
     async with kit.client().shared(["a", "b"]) as grant:
@@ -129,7 +137,7 @@ async def test_several_shared_keys_have_a_fence_each(kit: Any, step: Any) -> Non
             grant.fence_for("c")
 
 
-async def test_two_tasks_sharing_a_key_each_release_own_hold(kit: Any, step: Any) -> None:
+async def test_two_tasks_sharing_a_lock_each_release_their_own_grant(kit: Any, step: Any) -> None:
     """The books of the client keep both; the second release is not lost because the first has gone."""
     client = kit.client()
     kit.cluster.script(ACQUIRE, step(extra={"mode": "shared"}))
@@ -150,7 +158,7 @@ async def context_of(kit: Any) -> str:
     return str(kit.cluster.calls(ACQUIRE)[-1].body["context"])
 
 
-async def test_every_task_gets_unique_stable_context_name(kit: Any) -> None:
+async def test_each_task_sends_its_own_stable_name_with_its_acquires(kit: Any) -> None:
     """The same for all it asks for, and no other task of the client has it."""
     client = kit.client()
 
@@ -166,7 +174,7 @@ async def test_every_task_gets_unique_stable_context_name(kit: Any) -> None:
     assert names[0][0] == "task 1"
 
 
-async def test_user_context_text_prefixes_task_name(kit: Any) -> None:
+async def test_context_option_is_sent_as_a_prefix_of_the_task_name(kit: Any) -> None:
     """Two tasks with the same text must not be one to the cluster; and a task that holds something keeps its name."""
     client = kit.client()
     async with client.lock("a", context="collect"):
@@ -177,7 +185,9 @@ async def test_user_context_text_prefixes_task_name(kit: Any) -> None:
         assert await context_of(kit) == "task 1"
 
 
-async def test_retry_sends_same_context(kit: Any, step: Any) -> None:
+async def test_retried_acquire_sends_the_same_task_name_and_request_body(
+    kit: Any, step: Any
+) -> None:
     """Else it would be another request to the cluster, under the same id."""
     kit.cluster.script(ACQUIRE, step(loses_reply=True))
     async with kit.client().lock("k", context="collect"):

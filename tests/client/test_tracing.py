@@ -91,7 +91,9 @@ def test_once_span_records_outcome_and_includes_keys_only_with_record_keys(
     assert any("secret" in each.to_json() for each in spans()) is record_keys
 
 
-async def test_an_async_once_is_the_parent_of_the_spans_of_its_body(provider, spans):
+async def test_spans_started_in_an_async_run_once_function_are_children_of_the_call_span(
+    provider, spans
+):
     async with holdfast.connect("memory://tracing") as hf:
 
         @hf.once("k")

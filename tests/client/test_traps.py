@@ -138,7 +138,9 @@ class TestLosing:
                 assert not grant.is_lost
             assert grant.renewals_failed == 0
 
-    async def test_hung_body_does_not_keep_lock_renewed(self, cluster: Cluster) -> None:
+    async def test_lock_of_a_hung_task_expires_after_the_progress_timeout(
+        self, cluster: Cluster
+    ) -> None:
         """A lock kept alive by a zombie [kubernetes python#2075, etcd#17470, redisson#7272, dynamodb-lock-client#1]: a body that
         hangs and even swallows its cancellation."""
         hf, other = cluster.connect(ttl=5.0), cluster.connect()
@@ -245,7 +247,7 @@ class TestLosing:
 class TestEntering:
     """What it means to have a lock."""
 
-    async def test_the_body_never_runs_without_the_lock(self, cluster: Cluster) -> None:
+    async def test_protected_code_never_runs_when_the_acquire_fails(self, cluster: Cluster) -> None:
         """`__enter__` that ignores acquire()'s False [etcd3gw, python-etcd3#599, #1314, redis-py#621, kazoo, shakenfist#276]: at
         once, after a wait in vain, when nobody can be reached, when nobody knows, and through the decorator."""
         holder, hf = cluster.connect(), cluster.connect(timeout=1.0)
@@ -270,7 +272,7 @@ class TestEntering:
         with pytest.raises(holdfast.UnknownOutcome):
             await cluster.run(enter(0.0))
 
-    async def test_body_does_not_run_under_a_grant_whose_session_has_expired(
+    async def test_grant_that_expired_during_a_client_pause_is_replaced_before_with_block_runs(
         self, cluster: Cluster
     ) -> None:
         """Granted after the requester's own lease was dead [etcd#11456, #9921, curator#1121]: the process stands still between
@@ -297,7 +299,9 @@ class TestEntering:
         assert len(tokens) == 1
         assert tokens[0] > dead
 
-    async def test_wait_and_ttl_are_independent(self, cluster: Cluster) -> None:
+    async def test_wait_timeout_and_lease_ttl_do_not_affect_each_other(
+        self, cluster: Cluster
+    ) -> None:
         """`timeout` that sets the lease and not the wait [tooz etcd3gw]; a lease time that the blocking call ignores [Redisson
         lockAndGetToken]."""
         hf, other = cluster.connect(), cluster.connect()
@@ -344,7 +348,7 @@ class TestTokens:
         with pytest.raises(Stale):
             guard.raise_floor("k", grant.fence)
 
-    async def test_reentry_does_not_change_fence(self, cluster: Cluster) -> None:
+    async def test_reentry_does_not_change_the_fencing_token(self, cluster: Cluster) -> None:
         """Re-entry increments the token, and what the outer block started is refused [Redisson]."""
         hf = cluster.connect()
         async with hf.lock("k") as outer, hf.lock("k", reentrant=True) as inner:
@@ -385,7 +389,9 @@ class TestTokens:
 class TestLongWork:
     """Work that takes longer than the lease."""
 
-    async def test_lock_is_renewed_beyond_ttl_while_body_runs(self, cluster: Cluster) -> None:
+    async def test_lock_is_renewed_beyond_its_ttl_while_the_with_block_runs(
+        self, cluster: Cluster
+    ) -> None:
         """TTL as maximum run time [SuperteamDAO/earn#1493, celery#5306, kombu#337, ShedLock#9, factcast#2854]."""
         hf, other = cluster.connect(ttl=5.0), cluster.connect()
         async with hf.lock("k"):

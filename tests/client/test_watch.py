@@ -126,7 +126,9 @@ async def test_watch_fails_over_when_its_node_stops_sending_heartbeats(kit: Any,
 
 
 @pytest.mark.parametrize("how", ["410", "gone"])
-async def test_event_gap_raises_no_longer_kept(kit: Any, step: Any, how: str) -> None:
+async def test_watch_from_a_compacted_revision_raises_no_longer_kept_error(
+    kit: Any, step: Any, how: str
+) -> None:
     """Whether the node refuses to begin there, or says so in the stream."""
     refused = step(refuse="no_longer_kept", extra={"first_revision": 40})
     said = stream(step, at(4), gone("no_longer_kept"))
@@ -154,7 +156,9 @@ async def test_watch_with_restart_yields_restarted_marker_when_events_were_compa
 
 
 @pytest.mark.parametrize("reason", ["slow_reader", "stopping"])
-async def test_dropped_watcher_resumes_after_last_event(kit: Any, step: Any, reason: str) -> None:
+async def test_watch_dropped_by_the_node_resumes_after_the_last_received_event(
+    kit: Any, step: Any, reason: str
+) -> None:
     """It goes on after the last event that it had."""
     kit.cluster.script(
         EVENTS, stream(step, at(4), record(5), gone(reason)), stream(step, at(5), record(6))
@@ -211,7 +215,7 @@ async def test_a_cancelled_wait_loses_no_event_and_a_closed_watch_ends(kit: Any,
     assert [each async for each in watch] == []
 
 
-async def test_watch_on_store_backend_raises_unsuitable(tmp_path: Path) -> None:
+async def test_watch_on_sqlite_backend_is_refused_as_unsupported(tmp_path: Path) -> None:
     """At once, and not by waiting for some that never come."""
     async with holdfast.connect(f"sqlite:///{tmp_path / 'locks.db'}") as client:
         with pytest.raises(holdfast.Unsuitable) as lacking:

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.timeout(240)
 KEY = "1234collectPayment"
 
 
-async def test_a_hold_survives_the_death_of_the_leader_and_the_next_token_is_higher(
+async def test_held_lock_survives_a_leader_kill_and_the_next_holder_gets_a_higher_token(
     new_cluster: ClusterFactory,
 ) -> None:
     """time 0: a client holds the lock and another waits; time 1: the leader is killed; time 2: the first releases, the other is
@@ -42,7 +42,7 @@ async def test_a_hold_survives_the_death_of_the_leader_and_the_next_token_is_hig
         assert await asyncio.create_task(_release(second))
 
 
-async def test_hold_exceeding_max_hold_is_cancelled_and_recorded_as_expired(
+async def test_task_holding_a_lock_past_max_hold_is_cancelled_and_next_holder_sees_expired(
     new_cluster: ClusterFactory,
 ) -> None:
     """`max_hold` passes: the body is cancelled, nothing is renewed any more, and the next holder is told `expired`."""

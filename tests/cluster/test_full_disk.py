@@ -77,7 +77,7 @@ async def test_node_with_full_disk_exits_1_while_peers_keep_granting(
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can mount a small file system")
 @pytest.mark.usefixtures("root_privileges")
-async def test_full_disk_during_store_write_loses_no_done_record(
+async def test_full_disk_during_a_snapshot_loses_no_stored_payment_result(
     tmp_path: Path, new_cluster: ClusterFactory
 ) -> None:
     """A lone node has no peer to recover from. Its next store does not fit, and it is killed on the full disk."""

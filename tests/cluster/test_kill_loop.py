@@ -69,7 +69,7 @@ def test_checker_detects_lock_table_differing_from_acknowledged_grants(
     ],
     ids=["lost", "another result", "an unclean end lost", "a deletion undone"],
 )
-def test_checker_detects_records_differing_from_acknowledged_results(
+def test_checker_detects_stored_job_results_that_differ_from_acknowledged_ones(
     tool: ModuleType, change: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     told = tool.Told(closed={"paid": ("done", 5, "receipt")}, jobs={"job": (6, True)})

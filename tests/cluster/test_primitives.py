@@ -20,7 +20,9 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.timeout(240)
 
 
-def test_blocking_client_supports_every_primitive(cluster: LocalCluster) -> None:
+def test_sync_client_supports_shared_locks_semaphores_elections_watches_and_history(
+    cluster: LocalCluster,
+) -> None:
     """Shared, semaphore, checkpoint, done record, election, watch, history, export, explain, operator: each by a plain call."""
     with (
         holdfast.connect_sync(cluster.endpoints, owner="one") as one,
@@ -87,7 +89,7 @@ def test_deadlock_between_two_threads_is_detected(cluster: LocalCluster) -> None
         assert sorted([one.result(), other.result()]) == ["deadlock of 2", "done"]
 
 
-def test_tasks_with_same_label_cause_no_false_deadlock(
+def test_two_tasks_with_the_same_context_string_are_not_reported_as_deadlocked(
     cluster: LocalCluster, runner: asyncio.Runner
 ) -> None:
     """time 0: A holds k, B holds j, both say "collect"; time 1: A waits for j, which is no circle: B goes on and A gets it."""

@@ -20,7 +20,7 @@ async def acquire(http: aiohttp.ClientSession, url: str, key: str) -> dict[str, 
     return await acquire_with_retries(http, url, {"key": key, "ttl_ms": 60_000})
 
 
-async def test_node_with_a_wiped_disk_is_rejected_by_its_peers_until_replace_node_admits_it(
+async def test_peers_reject_a_node_with_a_wiped_disk_until_the_operator_runs_replace_node(
     new_cluster: ClusterFactory,
 ) -> None:
     """time 0: n3's disk is lost; time 1: it comes back empty, all refuse it, and it says why; time 2: replace-node; time 3: it has

@@ -85,7 +85,7 @@ async def working(worker: Worker, first: int) -> AsyncIterator[None]:
         await asyncio.gather(task, return_exceptions=True)
 
 
-async def test_cluster_restored_from_backup_grants_locks_and_ledger_rejects_pre_restore_fences(
+async def test_restored_cluster_grants_locks_and_the_ledger_rejects_older_fencing_tokens(
     tmp_path: Path, new_cluster: ClusterFactory
 ) -> None:
     """time 0: a backup under load; time 1: the cluster goes on; time 2: it is lost; time 3: the backup is restored, and the cluster

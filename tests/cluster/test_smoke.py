@@ -15,7 +15,9 @@ from kit.waiting import WITHIN_SECONDS, until
 TTL_SECONDS = 120
 
 
-async def test_results_locks_and_fences_survive_leader_kill(smoke_cluster, tmp_path):
+async def test_stored_results_held_locks_and_fencing_token_order_survive_a_leader_kill(
+    smoke_cluster, tmp_path
+):
     charges = []
     async with (
         aiohttp.ClientSession() as http,

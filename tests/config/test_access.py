@@ -81,7 +81,7 @@ prefixes = st.lists(st.text("ab/", min_size=1, max_size=3), min_size=1, max_size
 
 
 @given(prefixes, st.text("ab/", max_size=3), st.lists(st.text("ab/", min_size=1, max_size=4)))
-def test_a_listing_covers_exactly_the_keys_that_may_be_read(
+def test_key_listing_includes_exactly_the_keys_that_the_caller_may_read(
     granted: list[str], asked: str, keys: list[str]
 ) -> None:
     """Whatever is granted and asked: a key is under one of the prefixes if, and only if, it begins with what was asked and may be
@@ -260,7 +260,7 @@ def test_non_loopback_node_requires_secret_and_identities(
 
 
 @pytest.mark.parametrize(("http", "raft"), ELSEWHERE)
-def test_insecure_mode_requires_exact_phrase_and_warns(
+def test_insecure_mode_needs_the_exact_confirmation_phrase_and_produces_a_warning(
     tmp_path: Path, http: str, raft: str
 ) -> None:
     """With a warning at each start; other words are not enough."""
@@ -322,7 +322,9 @@ few = settings(
 @example(content={"a\nb": 1})
 @example(content={"limits": {"\x1b[2J": 1}})
 @given(content=st.one_of(anything, st.dictionaries(names, anything, max_size=8)))
-def test_arbitrary_yaml_loads_or_raises_config_error(tmp_path: Path, content: Any) -> None:
+def test_loading_arbitrary_yaml_raises_no_exception_other_than_config_error(
+    tmp_path: Path, content: Any
+) -> None:
     """Whatever stands where: `ConfigError`, and nothing else."""
     whole = content | raw() if isinstance(content, dict) else content
     for each in (content, whole):
@@ -333,7 +335,9 @@ def test_arbitrary_yaml_loads_or_raises_config_error(tmp_path: Path, content: An
 
 @few
 @given(data=st.one_of(st.binary(max_size=200), st.text(max_size=200).map(str.encode)))
-def test_arbitrary_bytes_load_or_raise_config_error(tmp_path: Path, data: bytes) -> None:
+def test_loading_arbitrary_bytes_raises_no_exception_other_than_config_error(
+    tmp_path: Path, data: bytes
+) -> None:
     path = tmp_path / "cluster.yml"
     path.write_bytes(data)
     _one_sentence(path)

@@ -275,7 +275,7 @@ def lax_pair(files: CertificateFiles) -> None:
     files.key.write_bytes(key.private_bytes(pem, form, plain))
 
 
-def test_certificate_rejected_only_by_strict_clients_is_warning(
+def test_certificate_that_python_3_13_clients_would_reject_produces_a_warning(
     tmp_path: Path, files: CertificateFiles
 ) -> None:
     """For the certificate between nodes and for the one that callers see: clusters that have such certificates go on."""

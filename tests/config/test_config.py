@@ -67,7 +67,7 @@ def refused(path: Path, environ: dict[str, str] | None = None) -> ConfigError:
     return caught.value
 
 
-def test_initial_limits_default_to_values_of_older_versions(write):
+def test_new_cluster_starts_with_the_default_limits_of_older_releases(write):
     """Otherwise the nodes of a rolling upgrade would refuse each other."""
     unset = load(write(good()), {})
     assert (unset.initial_limits.done_max, unset.machine_limits.done_max) == (100_000, 50_000_000)
@@ -75,7 +75,7 @@ def test_initial_limits_default_to_values_of_older_versions(write):
     assert (chosen.done_max, chosen.done_bytes_max) == (50_000_000, 64 * 2**20)
 
 
-def test_a_secondary_secret_comes_from_the_file_or_the_environment(write):
+def test_secondary_secret_is_loaded_from_the_config_file_and_hidden_in_repr(write):
     other = SECRET[::-1]
     path = write(good() | {"secret": SECRET, "secondary_secret": other})
     assert load(path, {}).secondary_secret == config.Secret(other.encode())
@@ -158,7 +158,7 @@ def test_limits_are_split_into_state_machine_and_http_limits(write):
     assert loaded.http_limits.list_limit_max == 7
 
 
-def test_quotas_are_split_into_replicated_counts_and_per_node_rates(write):
+def test_quota_settings_load_as_cluster_wide_count_limits_and_per_node_rate_limits(write):
     """What is held and waited for is counted by the machine, on all nodes alike; how often somebody asks, by each node alone."""
     quotas = [
         {"prefix": "pay/", "holds": 5, "waiters": 6, "acquires_per_second": 7},
@@ -273,7 +273,7 @@ def test_limits_are_unchanged_after_serialization_for_the_snapshot_subprocess(wr
         ({"secret_file": "a\0b"}, "$.secret_file", "cannot be read"),
     ],
 )
-def test_each_wrong_setting_is_named_with_its_path_and_value(write, change, path, words):
+def test_error_for_an_invalid_setting_names_the_setting_path_and_value(write, change, path, words):
     error = refused(write(good() | change))
     assert error.path == path
     assert words in str(error)
@@ -363,7 +363,7 @@ def test_too_many_nodes_are_refused(write):
         ("[" * 5000, "is not valid YAML|nested"),
     ],
 )
-def test_non_config_content_gives_one_line_error(write, content, words):
+def test_empty_or_malformed_config_file_gives_a_one_line_error(write, content, words):
     error = str(refused(write(content)))
     assert any(word in error for word in words.split("|")), error
     assert "\n" not in error
@@ -374,7 +374,7 @@ def test_missing_or_unreadable_config_file_is_reported(tmp_path):
     assert "cannot be read" in str(refused(tmp_path))
 
 
-def test_secret_permits_non_loopback_addresses(write):
+def test_non_loopback_addresses_are_accepted_when_a_cluster_secret_is_set(write):
     """And is what the file says, byte for byte."""
     raw = good() | {"secret": SECRET, "access": ACCESS}
     raw["nodes"][0] = {"name": "n1", "http": "db-1.example:7601", "raft": "10.0.0.1:7701"}
@@ -506,7 +506,7 @@ def test_snapshot_settings_are_loaded_and_validated(write):
         ("epoch: 9007199254740992", "$.epoch"),
     ],
 )
-def test_incarnation_and_epoch_default_to_zero_and_are_range_checked(
+def test_restore_counter_and_config_version_default_to_zero_and_are_range_checked(
     tmp_path: Path, line: str, path: str
 ) -> None:
     """Tokens stay below 2^53: there are 8,191 incarnations."""

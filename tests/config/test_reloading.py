@@ -81,7 +81,9 @@ async def test_second_reload_is_compared_with_last_applied_config(node: Running)
     assert await node.reload(text(epoch=2, n3=9, n2=8)) == ["n2"]
 
 
-async def test_reload_accepts_added_node_and_its_later_move(node: Running) -> None:
+async def test_reload_accepts_a_new_node_and_a_later_change_of_that_nodes_address(
+    node: Running,
+) -> None:
     """One that joined. It can move later, as any other."""
     more = "  - {name: n4, http: '127.0.0.1:7604', raft: '127.0.0.1:7704'}"
     assert await node.reload(text(more=more)) == []
@@ -90,7 +92,7 @@ async def test_reload_accepts_added_node_and_its_later_move(node: Running) -> No
     assert node.moved == (moved,)
 
 
-async def test_reload_refuses_to_move_connected_node(node: Running) -> None:
+async def test_reload_refuses_to_change_the_address_of_a_connected_peer(node: Running) -> None:
     node.connected = frozenset({"n2", "n3"})
     with pytest.raises(AdminRefused, match="n3 is connected at its old address; stop it first"):
         await node.reload(text(epoch=1, n3=9))

@@ -124,7 +124,7 @@ def test_health_report_summarizes_only_the_most_recent_fsync_durations(tmp_path:
         ({"snapshots": {"keep_entries": 9}}, set()),
     ],
 )
-def test_settings_summary_reveals_differences_but_not_secret(
+def test_settings_summary_differs_for_changed_settings_but_not_for_a_changed_secret(
     tmp_path: Path, changes: dict[str, Any], differ: set[str]
 ) -> None:
     """And the secret never does, nor a digest of it."""
@@ -146,7 +146,9 @@ def test_settings_digests_are_identical_to_those_of_the_previous_release(tmp_pat
     ]
 
 
-def test_reload_updates_reported_config_state(tmp_path: Path) -> None:
+def test_health_report_reflects_new_limits_and_secondary_secret_after_a_config_reload(
+    tmp_path: Path,
+) -> None:
     machine = Machine(Limits(waiters_max=7))
     machine.apply(Entry(1, 0, (), 0, HIGHEST_LEVEL))
     signs = HealthCollector(written(tmp_path, secret="a" * 32), "n1")
@@ -162,7 +164,9 @@ def test_reload_updates_reported_config_state(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("level", [0, HIGHEST_LEVEL + 1, -1])
-def test_unknown_format_level_is_rejected(tmp_path: Path, level: int) -> None:
+def test_config_rejects_a_data_format_version_outside_the_supported_range(
+    tmp_path: Path, level: int
+) -> None:
     with pytest.raises(
         config.ConfigError,
         match=f"outside 1 to {HIGHEST_LEVEL}, the format levels that this version",

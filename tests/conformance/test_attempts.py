@@ -26,7 +26,9 @@ RECOVER = {"digest": "d", "recover": True}
 pytestmark = pytest.mark.timeout(90)
 
 
-async def test_repeated_attempt_requests_are_idempotent(raw: Raw, key: str) -> None:
+async def test_repeated_acquire_and_complete_requests_of_a_once_call_are_idempotent(
+    raw: Raw, key: str
+) -> None:
     """Acquire and release repeat their responses. So does complete, even after its session has ended."""
     session, tokens = await raw.session(), [None]
     for number in (1, 2):
@@ -50,7 +52,9 @@ async def test_repeated_attempt_requests_are_idempotent(raw: Raw, key: str) -> N
     assert (await raw.call("/locks/read", key=key)).body["closed"]["result"] == "a\0ä"
 
 
-async def test_stale_holder_cannot_resolve_in_doubt_key(raw: Raw, key: str) -> None:
+async def test_holder_whose_lease_expired_cannot_complete_or_reopen_its_in_doubt_key(
+    raw: Raw, key: str
+) -> None:
     """After its lease, neither complete nor no_effect acts, with or without a successor."""
     other, stale = await raw.session(), await raw.session(ttl=1.0)
     hold = {"session": stale, "token": (await raw.acquire(stale, key, attempt=FIRST)).body["token"]}
@@ -86,7 +90,9 @@ async def test_multi_key_waiter_gets_the_stored_result_without_waiting_for_its_o
     await queue_is(customer, 0)
 
 
-async def test_closed_keys_are_listed_in_pages(clients: Clients, key: str) -> None:
+async def test_completed_keys_are_listed_by_prefix_with_pagination(
+    clients: Clients, key: str
+) -> None:
     """The prefix is literal, and only the keys that `complete` names are closed."""
     hf, closed = clients(), [f"{key}/{name}" for name in ("!", "%a", "%b", "%ä", "z")]
     async with hf.lock([*closed, f"{key}/%open"]) as grant:

@@ -51,7 +51,9 @@ async def test_exclusive_lock_has_one_holder_under_contention(clients: Clients, 
     assert tokens == sorted(set(tokens))
 
 
-async def test_tokens_rise_over_all_keys(clients: Clients, key: str) -> None:
+async def test_later_grant_has_a_higher_fencing_token_whatever_its_key_or_client(
+    clients: Clients, key: str
+) -> None:
     """A later grant has the higher token, whichever key it is for and whoever gets it."""
     one, other = clients(), clients()
     tokens = []
@@ -231,7 +233,7 @@ async def test_several_keys_in_any_order_do_not_deadlock(clients: Clients, key: 
     await asyncio.gather(*(work(*each) for each in pairs))
 
 
-async def test_previous_is_none_for_first_hold_then_reports_last_outcome(
+async def test_first_grant_has_no_previous_holder_and_the_next_reports_the_released_token(
     clients: Clients, key: str
 ) -> None:
     """`previous` is None for a key that nobody had, then says how the last hold ended."""

@@ -161,7 +161,9 @@ def style(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 
 
-async def test_once_holds_its_keys_and_stores_the_result(site: Site, style: str, key: str) -> None:
+async def test_once_holds_its_locks_while_the_function_runs_and_then_stores_the_result(
+    site: Site, style: str, key: str
+) -> None:
     """The store knows the attempt while the body runs. Afterwards only the payment's key is closed."""
 
     def collect(payment: str, amount: int) -> tuple[int, str]:
@@ -186,7 +188,7 @@ async def test_once_holds_its_keys_and_stores_the_result(site: Site, style: str,
             pytest.fail("a done key was granted")
 
 
-async def test_a_later_duplicate_gets_the_same_value_and_type(
+async def test_duplicate_call_returns_the_stored_result_with_the_same_value_and_type(
     site: Site, style: str, key: str
 ) -> None:
     """Falsy values count as results, and a client of the other style reads them too."""
@@ -204,7 +206,7 @@ async def test_a_later_duplicate_gets_the_same_value_and_type(
 
 
 @pytest.mark.parametrize("error", [None, Declined, ConnectionError])
-async def test_concurrent_duplicates_wait_and_share_one_charge(
+async def test_concurrent_duplicate_calls_wait_and_get_the_result_of_a_single_charge(
     site: Site, style: str, key: str, error: type[Exception] | None
 ) -> None:
     """Whether the first call succeeds, is declined or fails, its waiters end up with one receipt."""
@@ -266,7 +268,7 @@ async def test_exception_declared_as_no_effect_lets_the_next_call_run_the_functi
     assert [await collect(key, 6)] == provider.charges == [Receipt(1, 6)]
 
 
-async def test_failed_call_leaves_key_in_doubt_until_resolved(
+async def test_retry_of_a_failed_call_raises_in_doubt_until_an_operator_resolves_the_key(
     site: Site, style: str, key: str
 ) -> None:
     """An operator reopens the key, and after the next failure supplies the result. The `lock` key stays usable."""
@@ -289,7 +291,7 @@ async def test_failed_call_leaves_key_in_doubt_until_resolved(
     assert len(provider.charges) == 2
 
 
-async def test_key_stays_in_doubt_if_recover_raises_and_function_reruns_if_it_returns_not_done(
+async def test_function_reruns_after_recover_returns_not_done_but_not_after_recover_raises(
     site: Site, style: str, key: str
 ) -> None:
     """If `recover` raises, even one of `no_effect`, the doubt stays. `NOT_DONE` runs the body under the same grant."""
@@ -385,7 +387,7 @@ def limit_pages(connection: Any) -> None:
     connection.exec_driver_sql("PRAGMA max_page_count = 1")
 
 
-async def test_body_does_not_run_when_result_storage_is_full(
+async def test_decorated_function_does_not_run_when_result_storage_is_full(
     store: str, address: str, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> None:
     """The lock table has reached `done_max`, or the database's disk is full. Stored results stay available."""

@@ -59,7 +59,7 @@ async def start(address: str, books: Path) -> AsyncIterator[Start]:
 
 
 @pytest.mark.slow
-async def test_once_recovers_after_sigkill_and_sigterm(
+async def test_result_of_a_worker_killed_after_charging_is_recovered_without_a_second_charge(
     start: Start, clients: Clients, books: Path, key: str
 ) -> None:
     """A worker ends after the charge. The key is in doubt, and another process recovers the same receipt."""

@@ -66,7 +66,7 @@ async def token_of(client: holdfast.AsyncClient, key: str) -> int:
     return grant.token
 
 
-async def test_a_lock_outlasts_a_restart_and_fences_go_on_rising(
+async def test_lock_stays_held_and_fencing_tokens_keep_rising_after_a_server_crash(
     primary: PostgresServer, connect: Connect
 ) -> None:
     """The server dies and recovers from its log: who held a lock still does, and nobody else gets it."""
@@ -80,7 +80,7 @@ async def test_a_lock_outlasts_a_restart_and_fences_go_on_rising(
     assert await holder.release_lock("k")
 
 
-async def test_lock_missing_on_promoted_standby_is_lost_within_one_renewal(
+async def test_holder_is_told_its_lock_is_lost_after_failover_to_a_standby_that_lacks_it(
     primary: PostgresServer, connect: Connect
 ) -> None:
     """time 0: a standby falls behind; time 1: a lock is granted; time 2: the standby takes over, with the session and without the
@@ -174,7 +174,7 @@ async def test_client_leaves_no_settings_or_listen_subscriptions_on_pooled_pgbou
     assert not listening(postgres_url)
 
 
-async def test_waiter_behind_pgbouncer_listens_on_direct_connection(
+async def test_waiter_behind_pgbouncer_runs_listen_on_a_connection_that_bypasses_the_pooler(
     pooled: str, postgres_url: str, connect: Connect
 ) -> None:
     """`?direct=` names it."""
@@ -197,7 +197,7 @@ async def test_waiter_behind_pgbouncer_listens_on_direct_connection(
         "?application_name=hold%26fast",
     ],
 )
-async def test_listen_uses_engine_connection_settings_and_logs_no_password(
+async def test_listen_connects_with_the_store_urls_password_and_options_and_logs_nothing(
     postgres_url: str, connect: Connect, caplog: pytest.LogCaptureFixture, more: str
 ) -> None:
     """LISTEN connects as the engine does. The password has what people put into passwords."""
@@ -228,7 +228,7 @@ async def test_sql_ascii_database_stores_unicode_text(
         assert [each.owner for each in lock.holders] == ["Zoë"]
 
 
-async def test_fence_floor_raises_counter_and_never_lowers_it(
+async def test_fence_floor_url_option_raises_the_token_counter_and_never_lowers_it(
     postgres_url: str, connect: Connect
 ) -> None:
     """`?fence_floor=` lifts a counter that is there, and never sets one back."""

@@ -96,7 +96,7 @@ async def test_a_server_that_may_evict_locks_is_refused(
 @pytest.mark.parametrize(
     "policy", ["volatile-lru", "volatile-lfu", "volatile-random", "volatile-ttl"]
 )
-async def test_volatile_eviction_policy_keeps_lock_keys(
+async def test_lock_keys_are_not_evicted_under_a_volatile_eviction_policy(
     admin: redis.Redis, connect: Connect, policy: str
 ) -> None:
     """No key of a lock has one, so a cache beside them is evicted to the last page, and no lock."""
@@ -240,7 +240,7 @@ async def test_client_reconnects_to_new_primary_after_demotion(
     assert await client.acquire_lock("k")
 
 
-async def test_legacy_fence_counter_continues_with_warning(
+async def test_token_counter_of_an_older_version_continues_with_a_warning_about_failover(
     admin: redis.Redis, connect: Connect, server: RedisServer, caplog: pytest.LogCaptureFixture
 ) -> None:
     """They began at 1 and may stand in small columns; `fence_floor` lets them follow the clock, and then nothing is said."""
@@ -289,7 +289,7 @@ REFUSALS = {
 
 
 @pytest.mark.parametrize("fault", REFUSALS)
-async def test_redis_write_rejection_fails_fast_with_definite_error(
+async def test_acquire_fails_fast_and_takes_no_lock_when_redis_rejects_writes(
     admin: redis.Redis, connect: Connect, server: RedisServer, fault: str
 ) -> None:
     """With a session and without one; the sentence names the cause. Nothing was taken."""

@@ -63,7 +63,9 @@ async def test_replayed_refused_acquire_stays_refused_after_key_is_free(raw: Raw
     assert (await raw.acquire(other, key, request_id=901)).status == 200
 
 
-async def test_another_body_under_the_same_request_id_is_a_conflict(raw: Raw, key: str) -> None:
+async def test_reusing_a_request_id_for_a_different_key_returns_conflict(
+    raw: Raw, key: str
+) -> None:
     """A request id names one request."""
     session = await raw.session()
     assert (await raw.acquire(session, key, request_id=1)).status == 200
@@ -117,7 +119,9 @@ async def test_release_by_other_session_has_no_effect(clients: Clients, raw: Raw
         assert [each.token for each in (await other.read_lock(key)).holders] == [grant.token]
 
 
-async def test_repeated_release_succeeds_and_spares_next_holder(raw: Raw, key: str) -> None:
+async def test_repeated_release_succeeds_without_releasing_the_next_holders_lock(
+    raw: Raw, key: str
+) -> None:
     """Also when somebody else has got the lock since, whose hold it leaves alone."""
     one, other = await raw.session(), await raw.session()
     token = (await raw.acquire(one, key)).body["token"]
@@ -170,7 +174,7 @@ async def test_acquire_arriving_after_its_cancel_has_no_effect(raw: Raw, key: st
     assert (await raw.acquire(session, key, request_id=2)).status == 200
 
 
-async def test_cancelling_a_grant_releases_it(raw: Raw, key: str) -> None:
+async def test_cancelling_an_already_granted_acquire_releases_the_lock(raw: Raw, key: str) -> None:
     """The client never learned that it was granted."""
     session = await raw.session()
     token = (await raw.acquire(session, key, request_id=1)).body["token"]
@@ -223,7 +227,7 @@ async def test_invalid_acquire_is_rejected_with_field_name(
     assert answer.body["field"] == field
 
 
-async def test_grants_report_the_previous_holders_failure_until_a_later_hold_ends_cleanly(
+async def test_grants_report_a_holders_failure_until_a_later_holder_finishes_successfully(
     raw: Raw, clients: Clients, key: str
 ) -> None:
     """Grants that were cancelled or unused do not hide the failure; a clean hold does."""

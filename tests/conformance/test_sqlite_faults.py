@@ -65,7 +65,7 @@ def replace_by_an_empty_one(file: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("harm", [remove_all, replace_by_an_empty_one])
-async def test_deleted_database_file_ends_hold_and_fences_keep_rising(
+async def test_holder_loses_its_lock_and_tokens_keep_rising_after_the_database_is_deleted(
     file: Path, connect: Connect, harm: Callable[[Path], None]
 ) -> None:
     """time 0: a cleaner or a deploy was here; time 1: somebody else gets the lock, with a higher fence; time 2: the first holder
@@ -110,7 +110,7 @@ async def test_fences_keep_rising_after_the_database_file_is_replaced_by_an_olde
     assert await token_of(connect(), "k/0") > last
 
 
-async def test_legacy_file_continues_fence_counter_and_honors_fence_floor(
+async def test_file_of_an_older_version_continues_its_tokens_and_honors_the_fence_floor_option(
     file: Path, connect: Connect
 ) -> None:
     """Somebody may keep its fences in a column for small numbers. `?fence_floor=` lifts them, and sets none back."""

@@ -75,7 +75,7 @@ async def test_a_semaphore_has_as_many_holders_as_permits(clients: Clients, key:
 # -- what a holder leaves behind
 
 
-async def test_completed_key_returns_result_until_expired_or_reopened(
+async def test_acquire_of_a_completed_key_gets_the_stored_result_until_an_operator_reopens_it(
     clients: Clients, key: str
 ) -> None:
     """Whoever asks gets the result, also a waiter; until it is forgotten, or somebody opens the key."""
@@ -106,7 +106,9 @@ async def _result_of(client: holdfast.AsyncClient, key: str) -> str:
     return done.value.result
 
 
-async def test_result_expires_after_retention_and_key_reopens(clients: Clients, key: str) -> None:
+async def test_completed_key_can_be_locked_again_after_its_stored_result_expires(
+    clients: Clients, key: str
+) -> None:
     """And the key is open again, to those who wait as to the others."""
     worker, late = clients(), clients()
     async with worker.lock(key) as grant:
@@ -119,7 +121,7 @@ async def test_result_expires_after_retention_and_key_reopens(clients: Clients, 
         pass
 
 
-async def test_checkpoint_reaches_next_holder_only_after_unclean_end(
+async def test_progress_saved_by_a_holder_reaches_the_next_after_a_forced_but_not_normal_release(
     clients: Clients, raw: Raw, key: str
 ) -> None:
     """After an unclean end the next holder finds it; a clean end deletes it."""
@@ -136,7 +138,7 @@ async def test_checkpoint_reaches_next_holder_only_after_unclean_end(
         assert grant.previous_checkpoint is None
 
 
-async def test_in_doubt_key_stays_closed_until_resolved(
+async def test_refuse_policy_rejects_acquires_after_a_lease_expires_until_an_operator_resolves_it(
     clients: Clients, raw: Raw, key: str
 ) -> None:
     """`on_unclean="refuse"`: the holder died, and nobody goes on by himself."""
@@ -170,7 +172,7 @@ async def test_delay_policy_postpones_the_next_grant_after_the_holders_lease_exp
     assert await waiting
 
 
-async def test_require_clean_is_refused_after_unclean_end(
+async def test_acquire_with_require_clean_is_refused_if_the_previous_holders_lease_expired(
     clients: Clients, raw: Raw, key: str, is_free: IsFree
 ) -> None:
     """The key is open to others."""
@@ -187,7 +189,7 @@ async def test_require_clean_is_refused_after_unclean_end(
 # -- an operator
 
 
-async def test_force_release_cancels_holder_and_returns_fence_floor(
+async def test_force_release_cancels_the_holder_and_returns_a_token_that_fences_it_out(
     clients: Clients, key: str
 ) -> None:
     """Its floor lies between the old fence and the next; the old holder's body is cancelled within one renewal."""
@@ -293,7 +295,7 @@ async def test_key_history_is_paginated_and_the_exported_history_passes_verifica
     assert verify(lines).last_revision >= records[-1].revision
 
 
-async def test_explain_lists_waiters_and_blocking_holds(
+async def test_explain_call_lists_each_waiter_with_the_holders_that_block_it(
     clients: Clients, key: str, queue_is: QueueIs
 ) -> None:
     """With the hold that is in the way, and on which key."""

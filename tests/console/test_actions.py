@@ -53,7 +53,9 @@ async def test_force_release_of_frozen_holder_grants_next_waiter(cluster, scene,
     await expect(page.locator(".rows").last).to_contain_text("ended by force by ada: its machine")
 
 
-async def test_a_repeated_force_does_not_end_the_next_hold(cluster, scene, page):
+async def test_force_release_from_an_outdated_dialog_does_not_release_the_next_holders_lock(
+    cluster, scene, page
+):
     """The first hold ends while somebody still reads the dialog."""
     holder = await scene.program("first")
     token = await holder.lock("repeat/1")
@@ -70,7 +72,7 @@ async def test_a_repeated_force_does_not_end_the_next_hold(cluster, scene, page)
     await expect(page.locator(".verdict")).to_contain_text("second has held it")
 
 
-async def test_deadlock_is_shown_and_resolved_by_ending_one_hold(cluster, scene, page):
+async def test_deadlock_is_shown_and_resolved_by_force_releasing_one_lock(cluster, scene, page):
     """The page names both, and ending one lets the other go on."""
     await scene.deadlock("dead/one", "dead/other")
     await page.goto(f"{cluster.url('n1')}/ui/#/lock/dead%2Fone")
@@ -81,7 +83,9 @@ async def test_deadlock_is_shown_and_resolved_by_ending_one_hold(cluster, scene,
     await expect(page.locator(".verdict")).to_contain_text("price import has held it")
 
 
-async def test_a_key_in_doubt_is_found_and_resolved(cluster, scene, page):
+async def test_operator_can_find_and_reopen_a_key_blocked_because_its_outcome_is_unknown(
+    cluster, scene, page
+):
     """From the first screen."""
     await scene.closed_keys("closed")
     await page.goto(f"{cluster.url('n1')}/ui/")
@@ -115,7 +119,9 @@ async def store_result(page: Page, button: str, result: str, outcome: str) -> No
     await dialog.get_by_role("button", name="Close").click()
 
 
-async def test_operator_can_mark_a_failed_attempt_done_and_then_correct_its_result(cluster, page):
+async def test_operator_can_store_a_result_for_a_failed_run_once_job_and_then_correct_it(
+    cluster, page
+):
     """The worker gets the operator's result, and markup in it stays text."""
     async with holdfast.connect(cluster.url("n1")) as hf:
 
@@ -138,7 +144,9 @@ async def test_operator_can_mark_a_failed_attempt_done_and_then_correct_its_resu
         assert holdfast.DAY < (await hf.read_lock("attempt")).closed.remaining <= 2 * holdfast.DAY
 
 
-async def test_operator_can_mark_a_free_key_done_after_its_last_hold_failed(cluster, page):
+async def test_operator_can_mark_an_unlocked_key_completed_after_its_last_holder_failed(
+    cluster, page
+):
     """Such a key has no closure, so the token is that of its last hold."""
     async with holdfast.connect(cluster.url("n1")) as hf, hf.lock("failing") as grant:
         grant.mark_failed()
@@ -148,7 +156,7 @@ async def test_operator_can_mark_a_free_key_done_after_its_last_hold_failed(clus
     await expect(page.locator(".verdict")).to_contain_text("Done.")
 
 
-async def test_operator_can_end_all_holds_of_a_session(cluster, scene, page):
+async def test_operator_can_force_release_all_locks_of_a_session(cluster, scene, page):
     """From the name of the program, also where it holds more than one answer lists."""
     holder = await scene.program("runaway import")
     for number in range(7):
@@ -174,7 +182,9 @@ async def test_operator_can_transfer_leadership(cluster, page):
     await expect(leader.locator("strong")).not_to_have_text(before)
 
 
-async def test_a_hold_is_found_and_ended_without_a_mouse(cluster, scene, page):
+async def test_operator_can_find_and_force_release_a_lock_using_only_the_keyboard(
+    cluster, scene, page
+):
     """The focus goes where the person goes: to the new screen, into the dialog, to its end, and back."""
     await (await scene.program("hung worker")).lock("keyboard/1")
     await page.goto(f"{cluster.url('n1')}/ui/")

@@ -77,7 +77,9 @@ async def test_console_lists_most_contended_lock_first_and_searches_ten_thousand
     await expect(page.locator(".verdict")).to_contain_text("bulk import has held it")
 
 
-async def test_late_write_is_shown_on_overview_and_lock_page(cluster, scene, page):
+async def test_write_rejected_for_a_stale_fencing_token_is_shown_on_overview_and_lock_page(
+    cluster, scene, page
+):
     """On the first screen, and with both fences beside the lock."""
     fence, highest = await scene.late_write("late/1")
     await page.goto(f"{cluster.url('n1')}/ui/")

@@ -12,7 +12,9 @@ pytestmark = [
 ]
 
 
-async def test_a_full_quota_is_announced_with_the_command_that_raises_it(cluster, scene, page):
+async def test_console_warns_of_a_full_quota_and_shows_the_command_to_raise_it(
+    cluster, scene, page
+):
     async def set_quotas(*quotas):
         url = f"{cluster.url('n1')}/v1/cluster/limits"
         async with aiohttp.ClientSession(raise_for_status=True) as http:

@@ -156,7 +156,9 @@ def test_task_fails_with_not_acquired_after_last_requeue(celery: Running) -> Non
             celery.send(celery.once, "k", never).get(RESULT_WITHIN_SECONDS)
 
 
-def test_task_ignored_on_held_key_is_marked_revoked(celery: Running) -> None:
+def test_task_in_ignore_mode_is_marked_revoked_when_its_lock_is_already_held(
+    celery: Running,
+) -> None:
     """Whoever waits for the result is told, and does not wait for ever."""
     with celery.locks.client() as client:
         assert client.acquire_lock("a")
@@ -165,7 +167,9 @@ def test_task_ignored_on_held_key_is_marked_revoked(celery: Running) -> None:
         assert celery.send(celery.ignoring, "b", lambda _: "b").get(RESULT_WITHIN_SECONDS) == "b"
 
 
-def test_not_acquired_raised_by_task_body_is_not_requeued(celery: Running) -> None:
+def test_task_is_not_requeued_when_its_own_code_raises_not_acquired_for_another_lock(
+    celery: Running,
+) -> None:
     """A `NotAcquired` of a lock that the body wanted is no reason to go back to the queue, and the lock is released."""
 
     def wants_another(_task: Any) -> None:
@@ -215,7 +219,9 @@ def as_a_worker(task: Any) -> Iterator[None]:
     task.pop_request()
 
 
-def test_direct_task_call_takes_lock_and_raises_if_held(app: Celery, locks: Locks) -> None:
+def test_task_called_outside_a_worker_takes_the_lock_and_raises_if_it_is_already_held(
+    app: Celery, locks: Locks
+) -> None:
     """Outside a worker there is no queue to go back to: it raises."""
 
     @app.task(shared=False, base=LockedTask, bind=True, lock="k", lock_when_held="ignore")
@@ -258,7 +264,9 @@ def test_failed_requeue_returns_message_to_broker_if_acks_late_and_otherwise_fai
         assert caught.value.requeue
 
 
-def test_missing_or_invalid_lock_template_fails_at_task_definition(app: Celery) -> None:
+def test_task_definition_fails_if_the_lock_key_is_missing_or_names_an_unknown_argument(
+    app: Celery,
+) -> None:
     """And so is a template that names no argument of it: at the start of the worker, not at the first payment."""
 
     def unlocked(payment: str) -> None:

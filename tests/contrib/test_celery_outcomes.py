@@ -96,7 +96,7 @@ def swallow(call: Callable[[], Any]) -> None:
 
 
 @pytest.mark.parametrize("when_held", ["retry", "ignore"])
-def test_duplicate_task_for_done_key_returns_stored_result(
+def test_task_for_an_already_completed_key_returns_the_stored_result_without_running(
     payments: Payments, locks: Locks, when_held: str
 ) -> None:
     """The duplicate is not requeued. A direct call still raises."""
@@ -121,7 +121,7 @@ def test_task_fails_instead_of_returning_another_payments_result_from_a_shared_k
 
 @both_classes
 @pytest.mark.parametrize("when_held", ["retry", "ignore"])
-def test_a_key_in_doubt_fails_the_task(
+def test_task_fails_without_retry_when_an_earlier_run_left_its_outcome_unknown(
     payments: Payments, locks: Locks, kind: type, when_held: str
 ) -> None:
     """The task is neither requeued, retried nor dropped."""
@@ -131,7 +131,7 @@ def test_a_key_in_doubt_fails_the_task(
     assert (payments.body.call_count, payments.published) == (0, [])
 
 
-def test_task_is_requeued_even_in_ignore_mode_while_its_key_is_delayed_after_a_failure(
+def test_task_in_ignore_mode_is_requeued_during_the_lock_delay_after_a_holders_failure(
     payments: Payments, locks: Locks
 ) -> None:
     """No other worker does the work, so the task is kept."""
@@ -199,7 +199,7 @@ def test_task_body_holds_the_lock_even_when_a_base_class_runs_it_in_another_thre
 
 @both_orders
 @pytest.mark.parametrize("around", [swallow, lambda call: call()])
-def test_exception_in_task_body_marks_the_hold_as_failed_and_preserves_its_checkpoint(
+def test_task_exception_is_recorded_as_a_lock_holder_failure_and_keeps_saved_progress(
     payments: Payments, locks: Locks, order: int, around: Any
 ) -> None:
     """The hold is recorded as failed, even if a base class catches the exception."""
@@ -223,7 +223,7 @@ def test_eagerly_executed_task_can_read_its_own_request_id(payments: Payments, k
 
 
 @both_classes
-def test_a_nested_call_does_not_requeue_the_outer_message(
+def test_nested_task_call_on_a_held_lock_raises_without_requeueing_the_outer_task(
     payments: Payments, locks: Locks, kind: type
 ) -> None:
     """A task that calls itself for a held key gets the error."""
@@ -235,7 +235,9 @@ def test_a_nested_call_does_not_requeue_the_outer_message(
 
 
 @pytest.mark.parametrize("result", [None, 0, {"id": "ch-1"}])
-def test_duplicates_get_the_stored_result(payments: Payments, result: object) -> None:
+def test_duplicate_deliveries_and_calls_get_the_stored_result_without_rerunning_the_task(
+    payments: Payments, result: object
+) -> None:
     """This holds for every way to call the task. Other arguments fail without a retry."""
     payments.define(OnceTask, autoretry_for=(Exception,))
     payments.body.return_value = result
@@ -245,7 +247,7 @@ def test_duplicates_get_the_stored_result(payments: Payments, result: object) ->
     assert (payments.body.call_count, payments.published) == (1, [])
 
 
-def test_once_payload_selects_the_compared_arguments_and_once_retain_limits_result_lifetime(
+def test_once_task_options_select_the_compared_arguments_and_limit_the_results_lifetime(
     payments: Payments, locks: Locks
 ) -> None:
     """Only the chosen arguments count, and the record has the chosen lifetime."""
@@ -294,7 +296,7 @@ def test_autoretry_retries_exceptions_from_both_the_task_body_and_the_recover_ca
     assert [call.args for call in payments.find.mock_calls] == [(payments.task, "1", 500)] * 2
 
 
-def test_in_doubt_task_without_recover_fails_until_resolved(
+def test_failed_task_without_recover_callback_raises_in_doubt_until_an_operator_resolves_it(
     payments: Payments, locks: Locks
 ) -> None:
     """The task fails with `InDoubt` until the key is resolved."""
@@ -355,7 +357,9 @@ def test_another_base_class_can_neither_hide_a_failure_nor_run_the_task_body_twi
     assert payments.body.call_count <= 1
 
 
-def test_instrumentation_does_not_bypass_recovery(payments: Payments) -> None:
+def test_recover_callback_still_runs_when_tracing_wraps_the_task_methods(
+    payments: Payments,
+) -> None:
     """Annotations and tracing libraries replace the methods of a task's class."""
 
     def traced(method: Any) -> Any:
@@ -372,7 +376,9 @@ def test_instrumentation_does_not_bypass_recovery(payments: Payments) -> None:
     assert [payments.deliver(), payments.deliver()] == [TimeoutError, "found"]
 
 
-def test_class_based_task_supports_run_and_once_recover(payments: Payments) -> None:
+def test_class_based_task_calls_its_once_recover_method_on_retry_after_a_timeout(
+    payments: Payments,
+) -> None:
     """`run` may call `super().run`, and `once_recover` is a method."""
 
     class Charge(OnceTask):
@@ -405,7 +411,7 @@ def test_class_based_task_supports_run_and_once_recover(payments: Payments) -> N
         (LockedTask, {"run": lambda task, payment: (yield)}, TypeError, "generator"),
     ],
 )
-def test_bad_options_fail_at_definition(
+def test_invalid_options_raise_when_the_task_is_defined(
     payments: Payments, kind: type, options: dict[str, Any], error: type[Exception], message: str
 ) -> None:
     """They do not wait for the first payment."""
@@ -413,7 +419,9 @@ def test_bad_options_fail_at_definition(
         payments.define(kind, **options)
 
 
-def test_once_task_on_redis_store_raises_unsuitable(redis_url: str, payments: Payments) -> None:
+def test_once_task_fails_without_running_because_the_redis_store_does_not_support_it(
+    redis_url: str, payments: Payments
+) -> None:
     """It cannot keep attempts, so the body does not run."""
     payments.app.conf.holdfast_address = redis_url
     payments.define(OnceTask)

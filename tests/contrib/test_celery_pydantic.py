@@ -78,7 +78,9 @@ def time_out(order: Order) -> Receipt:
 @pytest.mark.parametrize(
     "options", [{}, {"bind": True}, {"bind": True, "autoretry_for": (TimeoutError,)}]
 )
-def test_dotted_template_reads_the_model_that_the_body_gets(app, option, options):
+def test_lock_key_is_built_from_fields_of_the_validated_model_passed_to_the_task(
+    app, option, options
+):
     task = define(
         app,
         collect_bound if options else collect,
@@ -91,7 +93,7 @@ def test_dotted_template_reads_the_model_that_the_body_gets(app, option, options
     assert deliver(task, order=dict(ORDER)) == first
 
 
-def test_payload_mismatch_check_compares_the_whole_message_unless_once_payload_names_a_field(app):
+def test_duplicate_is_compared_on_the_whole_message_unless_once_payload_names_a_field(app):
     whole = define(app, collect, name="whole", once="a/{order.id}")
     part = define(app, collect, name="part", once="b/{order.id}", once_payload="order.amount")
     assert deliver(part, dict(ORDER)) == deliver(part, ORDER | {"amount": 10, "items": "pen"})
@@ -119,7 +121,7 @@ def test_pydantic_task_returns_the_result_stored_by_a_plain_task_with_the_same_a
         ("{order.card}", {}, "is a secret"),
     ],
 )
-def test_message_that_cannot_fill_the_key_template_fails_before_any_lock_is_acquired(
+def test_message_that_yields_no_valid_lock_key_fails_before_any_lock_is_acquired(
     app, option, template, options, message
 ):
     task = define(app, collect, **{option: template}, **options)

@@ -117,7 +117,7 @@ def test_a_lock_that_is_lost_interrupts_the_command(locks: Locks) -> None:
     assert tidied == [True]
 
 
-def test_lock_max_hold_interrupts_hung_command() -> None:
+def test_hung_command_is_interrupted_after_its_maximum_lock_hold_time() -> None:
     """`lock_max_hold` gives the lock to the next one, and interrupts this one."""
 
     def handle(_self: LockedCommand, *_args: object, **_options: object) -> None:
@@ -186,7 +186,7 @@ def test_a_cluster_that_cannot_be_reached_fails_the_command(unreachable: str) ->
     assert caught.value.returncode == exit_codes.UNREACHABLE
 
 
-def test_invalid_request_exits_with_usage_code_not_unreachable() -> None:
+def test_invalid_lock_key_exits_with_the_usage_error_code() -> None:
     """Nobody should wait for a cluster to come back that does not accept the key, or the credential."""
     with pytest.raises(CommandError) as caught:
         call_command(command(never, lock=" k"))
@@ -221,7 +221,7 @@ def test_manage_py_exits_with_conflict_code_when_lock_is_held(
 
 
 @pytest.mark.parametrize("when_held", ["fail", "skip"])
-def test_command_is_skipped_if_its_key_is_done_and_fails_if_its_key_is_in_doubt(
+def test_command_is_skipped_if_already_completed_and_fails_if_an_earlier_outcome_is_unknown(
     locks: Locks, when_held: str
 ) -> None:
     """A done key is always skipped, and a key in doubt always fails the command."""
@@ -263,7 +263,7 @@ def test_transaction_of_another_base_class_commits_before_the_lock_is_released(
 
 
 @pytest.mark.parametrize("status", [0, 3])
-def test_hold_is_recorded_as_failed_only_if_the_command_exits_with_nonzero_status(
+def test_lock_release_records_a_failure_only_if_the_command_exits_with_nonzero_status(
     locks: Locks, status: int
 ) -> None:
     """`sys.exit(0)` is a clean end."""

@@ -61,7 +61,7 @@ def render(value: object, template: str = "{value}") -> str:
         lambda it: Request(SimpleLazyObject(lambda: it)),
     ],
 )
-def test_unsaved_model_is_refused(kind, wrap):
+def test_unsaved_model_in_a_lock_key_raises_value_error(kind, wrap):
     with pytest.raises(ValueError, match="unsaved model"):
         render(wrap(kind()))
 
@@ -74,7 +74,7 @@ def test_lazy_object_wrapping_an_invalid_key_value_raises_value_error(content):
         render(SimpleLazyObject(lambda: content))
 
 
-def test_model_with_primary_key_renders_as_its_string():
+def test_model_with_a_primary_key_appears_in_the_lock_key_as_its_str_value():
     loaded = Labelled.from_db("default", ["id"], [uuid.UUID(int=1)])
     assert render(loaded) == render(SimpleLazyObject(lambda: loaded)) == "a payment"
     assert render(Pay(pk=5)) == "Pay object (5)"

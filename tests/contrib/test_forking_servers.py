@@ -59,7 +59,7 @@ def assert_charged_and_booked_once(folder: Path, ledger_url: str) -> None:
     assert len({pid for _, pid in charges}) > 1
 
 
-def test_celery_prefork_with_module_level_ledger_books_every_charge(
+def test_celery_prefork_workers_sharing_a_module_level_ledger_record_each_charge_once(
     tmp_path: Path, postgres_url: str, redis_url: str
 ) -> None:
     command = [
@@ -77,7 +77,9 @@ def test_celery_prefork_with_module_level_ledger_books_every_charge(
 
 
 @pytest.mark.usefixtures("external_programs")
-def test_uwsgi_without_fork_hooks_books_every_charge(tmp_path: Path, postgres_url: str) -> None:
+def test_uwsgi_workers_without_fork_hooks_record_each_charge_once_in_the_ledger(
+    tmp_path: Path, postgres_url: str
+) -> None:
     """Each worker has two threads, which may notice the fork at the same time."""
     urls = {"LEDGER_URL": postgres_url, "LOCKS_URL": f"sqlite:///{tmp_path}/locks.db"}
     with socket.create_server(("127.0.0.1", 0)) as listener:

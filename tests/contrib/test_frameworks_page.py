@@ -68,7 +68,7 @@ def test_documented_payment_task_recovers_after_timeout(
     client_of(page["app"]).close()
 
 
-def test_documented_locked_task_locks_by_argument(
+def test_documented_celery_task_derives_its_lock_key_from_its_argument(
     programs: dict[str, dict[str, Any]], locks: Locks
 ) -> None:
     """It locks by its argument, and knows its fence."""

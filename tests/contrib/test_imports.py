@@ -25,7 +25,9 @@ FRAMEWORKS = {"celery", "django", "starlette", "fastapi", "prometheus_client"}
         ("holdfast.contrib.starlette", set()),  # needs starlette's protocol alone, not its code
     ],
 )
-def test_a_framework_is_imported_by_its_own_module_only(module: str, brings: set[str]) -> None:
+def test_each_framework_is_imported_only_by_its_own_integration_module(
+    module: str, brings: set[str]
+) -> None:
     """Whoever installs one extra has one framework. Click and rich are the command's."""
     code = f"import sys, {module}; print(*{{name.partition('.')[0] for name in sys.modules}})"
     run = subprocess.run(  # noqa: S603 - our own interpreter

@@ -73,7 +73,7 @@ def test_one_of_two_apps_leads_and_other_takes_over_on_shutdown(
     assert signals.said == ["one leads", "one stopped", "two leads", "two stopped"]
 
 
-def test_default_owner_names_worker_when_application_was_created_before_fork(
+def test_lock_owner_defaults_to_the_worker_process_when_the_app_was_created_before_fork(
     locks: Locks, signals: Signals, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     app = application("one", locks, signals)
@@ -137,7 +137,7 @@ def test_invalid_lifespan_argument_raises_at_construction(locks: Locks) -> None:
         leader_lifespan(locks.address, KEY, work, ttl=-1.0)
 
 
-async def test_leader_keeps_lock_after_work_returns(locks: Locks) -> None:
+async def test_leader_keeps_the_lock_after_its_leader_task_returns(locks: Locks) -> None:
     """The lead stays where it is: otherwise each process in turn would do the work of the one before."""
     runs: list[str] = []
     done = asyncio.Event()
@@ -162,7 +162,7 @@ async def test_leader_keeps_lock_after_work_returns(locks: Locks) -> None:
         assert not (await one.read_lock(KEY)).holders
 
 
-async def test_failed_work_releases_leadership_and_retries_after_pause(
+async def test_leader_whose_task_raises_releases_the_lock_and_retries_after_a_pause(
     locks: Locks, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Its error is logged, whatever its type; another may lead in the pause; then it is tried again."""
@@ -228,7 +228,7 @@ def test_permanent_campaign_error_is_logged_and_app_keeps_serving(
     assert "has stopped campaigning" in caplog.text
 
 
-async def test_work_ignoring_cancellation_does_not_block_shutdown(
+async def test_leader_task_that_ignores_cancellation_does_not_block_shutdown(
     locks: Locks, caplog: pytest.LogCaptureFixture
 ) -> None:
     """It was cancelled and goes on: the program goes on ending, and says so."""
@@ -252,7 +252,7 @@ async def test_work_ignoring_cancellation_does_not_block_shutdown(
 
 
 @pytest.mark.parametrize("error", [ValueError, asyncio.CancelledError])
-async def test_next_leader_sees_failure_and_checkpoint_of_predecessor(
+async def test_next_leader_sees_the_failure_and_saved_progress_of_the_previous_leader(
     locks: Locks, error: type[BaseException]
 ) -> None:
     """It gets the checkpoint. A shutdown after its own work has returned is a clean end."""
@@ -286,7 +286,7 @@ async def test_leader_election_stops_without_running_the_work_if_the_key_is_alre
     work.assert_not_called()
 
 
-async def test_a_key_in_doubt_is_reported_once(
+async def test_election_blocked_by_an_unresolved_failure_logs_once_and_resumes_when_resolved(
     locks: Locks, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The work starts after an operator has resolved the key."""
@@ -307,7 +307,7 @@ async def test_a_key_in_doubt_is_reported_once(
     assert caplog.text.count("no process leads") == 1
 
 
-async def test_work_that_outlives_the_shutdown_keeps_the_lock(
+async def test_lock_stays_held_after_shutdown_until_the_leader_task_finishes_its_cleanup(
     locks: Locks, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """No other process leads during a slow clean-up. An error in that clean-up does not restart the campaign."""

@@ -128,7 +128,7 @@ async def test_provider_and_ledger_agree_under_every_fault(tmp_path: Path) -> No
 
 
 @pytest.mark.usefixtures("node_processes")
-async def test_demo_reports_duplicate_payments_when_once_or_fencing_is_disabled(
+async def test_demo_reports_duplicate_payments_when_deduplication_or_fencing_is_disabled(
     tmp_path: Path,
 ) -> None:
     """Without `once` the provider charges twice, and the ledger looks right. Without the fence the ledger books twice."""
@@ -185,7 +185,9 @@ def test_stuck_demo_prints_reason_and_keeps_logs(tmp_path, monkeypatch, capfd):
     assert list(tmp_path.glob("*/provider.log"))
 
 
-def test_bad_arguments_start_nothing(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_invalid_arguments_print_the_reason_and_exit_with_code_2(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
     """No file, nothing usable in it, nothing to collect, too few workers: one sentence each, exit code 2."""
     empty = tmp_path / "empty.jsonl"
     empty.write_text("nothing\n")

@@ -374,7 +374,9 @@ def test_refund_id_column_is_optional_and_is_ignored_for_collect_messages(
 
 
 @pytest.mark.parametrize("refund_id", [None, "r1"])
-def test_one_refund_cannot_have_two_amounts(tmp_path: Path, refund_id: str | None) -> None:
+def test_file_that_lists_the_same_refund_with_two_amounts_is_rejected(
+    tmp_path: Path, refund_id: str | None
+) -> None:
     refund = GOOD | {"action": "refund", "refund_id": refund_id}
     with pytest.raises(MessageFileError, match=r"line 3.*need different values of refund_id"):
         read_messages(write(tmp_path / "m.jsonl", GOOD, refund, refund | {"amount": 5}))

@@ -58,17 +58,17 @@ def test_money_movement_without_order_is_violation():
     assert not judge([ONE], [ONE, REFUND], [ONE, REFUND]).ok
 
 
-def test_a_refund_may_be_dropped_only_if_its_payment_was_not_collected():
+def test_unprocessed_refund_passes_reconciliation_only_if_its_payment_was_never_charged():
     assert judge([REFUND], [], []).ok
     assert not judge([ONE, REFUND], [ONE], [ONE]).ok
 
 
-def test_same_amount_refund_missing_from_ledger_is_violation():
+def test_second_refund_of_the_same_amount_missing_from_the_ledger_is_a_violation():
     orders = [ONE, REFUND, replace(REFUND, refund_id="r2")]
     assert [each.message for each in judge(orders, orders, orders[:2]).violations] == orders[2:]
 
 
-def test_recoverable_order_left_in_doubt_fails_demo():
+def test_demo_fails_if_a_recoverable_order_ends_with_an_unknown_outcome():
     ordinary = replace(ONE, customer="1")
     assert not judge([ordinary], [ordinary], [], [ordinary]).ok
 
@@ -82,12 +82,14 @@ def test_recoverable_order_left_in_doubt_fails_demo():
         ({"frozen": replace(FROZEN, late_write="died")}, "its late write was refused as stale"),
     ],
 )
-def test_demo_fails_despite_correct_books_if_a_scenario_step_did_not_happen(change, broken):
+def test_demo_fails_if_a_scenario_step_did_not_happen_even_when_provider_and_ledger_agree(
+    change, broken
+):
     summary = judge([ONE], [ONE], [ONE], **change)
     assert [text for text, kept in summary.checks.items() if not kept] == [broken]
 
 
-def test_the_report_shows_both_books_and_names_each_difference():
+def test_report_shows_provider_and_ledger_totals_and_names_each_difference():
     doubtful = replace(ONE, payment="p-2", amount=30)
     out = io.StringIO()
     show_summary(

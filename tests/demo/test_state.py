@@ -45,7 +45,7 @@ def test_demo_event_log_fits_small_terminal() -> None:
     assert address in lines[-2]
 
 
-def test_longest_grant_gap_is_measured_from_first_grant() -> None:
+def test_longest_gap_between_lock_grants_excludes_the_time_before_the_first_grant() -> None:
     """Before it the workers are still starting, which is nobody's failure."""
     gaps = GrantGapTracker()
     gaps.set_work_pending(True, 0.0)
@@ -56,7 +56,7 @@ def test_longest_grant_gap_is_measured_from_first_grant() -> None:
     assert gaps.longest_seconds == 1.5
 
 
-def test_idle_time_does_not_count_as_grant_gap() -> None:
+def test_time_without_pending_work_does_not_count_as_a_gap_between_lock_grants() -> None:
     """While all that is left waits for the frozen worker's key, no grant is due."""
     gaps = GrantGapTracker()
     gaps.record_grant(0.0)
@@ -67,7 +67,7 @@ def test_idle_time_does_not_count_as_grant_gap() -> None:
     assert gaps.longest_seconds == 2.0
 
 
-def test_the_view_writes_plain_lines_without_a_terminal() -> None:
+def test_progress_display_writes_plain_lines_when_output_is_not_a_terminal() -> None:
     """Each line of the story once, whole, and names are never markup."""
     out = io.StringIO()
     view = ProgressDisplay(Console(file=out, width=40))
@@ -84,7 +84,7 @@ def test_the_view_writes_plain_lines_without_a_terminal() -> None:
     )
 
 
-def test_the_view_draws_tables_on_a_terminal() -> None:
+def test_progress_display_draws_tables_on_a_terminal() -> None:
     """Nodes, workers (of many the first, and how many more), the counters and the story."""
     out = io.StringIO()
     scene = a_good_scene(1)
@@ -105,7 +105,7 @@ def test_the_view_draws_tables_on_a_terminal() -> None:
         assert text in shown
 
 
-def test_a_quiet_view_writes_nothing() -> None:
+def test_progress_display_writes_nothing_in_quiet_mode() -> None:
     """`--json` has standard output for itself."""
     out = io.StringIO()
     with ProgressDisplay(Console(file=out), quiet=True) as view:

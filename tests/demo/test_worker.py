@@ -68,7 +68,7 @@ async def test_each_order_moves_money_exactly_once_after_a_fault_at_any_step(sho
 
 
 @pytest.mark.parametrize("step", [Step.AFTER_PROVIDER, Step.AFTER_WRITE])
-async def test_without_once_provider_charges_twice_while_ledger_balances(shop, step):
+async def test_retry_without_deduplication_charges_twice_although_the_ledger_balances(shop, step):
     for message in (COLLECT, REFUND):
         assert await shop.deliver(message, step, without_once=True) is DeliveryOutcome.RETRY
         assert await shop.deliver(message, without_once=True) is DeliveryOutcome.DONE
@@ -77,7 +77,9 @@ async def test_without_once_provider_charges_twice_while_ledger_balances(shop, s
     assert shop.books.is_balanced()
 
 
-async def test_without_once_provider_idempotency_keys_prevent_duplicates(shop, monkeypatch):
+async def test_provider_idempotency_keys_prevent_double_charges_when_worker_deduplication_is_off(
+    shop, monkeypatch
+):
     monkeypatch.setattr(provider, "IDEMPOTENCY_KEY_TTL_SECONDS", 3600.0)
     for message in ORDERS:
         await shop.deliver(message, Step.AFTER_PROVIDER, without_once=True)
@@ -86,7 +88,7 @@ async def test_without_once_provider_idempotency_keys_prevent_duplicates(shop, m
     assert shop.statement.movements == shop.books.charges_and_refunds() == ORDERS
 
 
-async def test_refused_orders_move_no_money_and_leave_no_key_in_doubt(shop):
+async def test_refused_orders_move_no_money_and_leave_no_payment_with_an_unknown_outcome(shop):
     declined = replace(COLLECT, payment="p-2", customer=provider.DECLINED_CUSTOMER)
     for message, outcome in (
         (declined, DeliveryOutcome.DECLINED),

@@ -218,7 +218,7 @@ def test_membership_job_adds_new_pods() -> None:
     assert not service.items() <= pod["metadata"]["labels"].items()
 
 
-def test_membership_job_is_omitted_without_permission_to_add_nodes() -> None:
+def test_chart_omits_the_job_that_adds_members_when_it_has_no_permission_to_add_them() -> None:
     """Where everybody may, none has to be given."""
     assert members_job(GIVEN) is None
     assert members_job({**GIVEN, "settings": {"insecure": INSECURE}}) is not None
@@ -337,7 +337,7 @@ def scrape_endpoint(settings: dict[str, Any], **monitoring: Any) -> dict[str, An
         ({"insecure": INSECURE}, {}, None),
     ],
 )
-def test_prometheus_scrape_uses_own_token_when_required(
+def test_prometheus_scrapes_with_a_dedicated_bearer_token_when_metrics_need_one(
     settings: dict[str, Any], monitoring: dict[str, Any], key: str | None
 ) -> None:
     expected = key and {"type": "Bearer", "credentials": {"name": "holdfast", "key": key}}

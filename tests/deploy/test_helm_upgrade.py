@@ -153,7 +153,7 @@ def test_upgrade_with_values_of_the_first_chart_version_keeps_the_volume_claims(
     ("is_upgrade", "size", "mode"),
     [(False, "32Gi", "ReadWriteOnce"), (True, "10Gi", "ReadWriteOncePod")],
 )
-def test_offline_render_uses_new_volume_defaults_only_on_install(
+def test_offline_render_uses_current_volume_defaults_on_install_and_old_ones_on_upgrade(
     is_upgrade: bool, size: str, mode: str
 ) -> None:
     with helm.Chart.load(str(CHART)) as chart:
@@ -168,7 +168,7 @@ def test_recreated_stateful_set_uses_new_volume_size() -> None:
     assert spec["volumeClaimTemplates"] == claim_templates("64Gi", "ReadWriteOnce")
 
 
-def test_upgrade_keeps_existing_name_with_leading_digit() -> None:
+def test_upgrade_keeps_an_existing_resource_name_that_starts_with_a_digit() -> None:
     accepted = {"/api/v1/namespaces/prod/services/1-holdfast": {"kind": "Service"}}
     assert upgrade(accepted, GIVEN, name="1")["metadata"]["name"] == "1-holdfast"
     assert upgrade({}, GIVEN, name="1")["metadata"]["name"] == "hf-1-holdfast"

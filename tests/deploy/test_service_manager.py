@@ -130,7 +130,7 @@ async def test_systemd_status_is_truncated_to_one_line(manager: Manager) -> None
     assert len(heard["STATUS"]) == 200
 
 
-async def test_liveness_check_fails_after_housekeeping_timer_crashes() -> None:
+async def test_liveness_check_fails_after_the_nodes_periodic_timer_stops_firing() -> None:
     """time 0: the timer runs; time 1: an error ends it; the loop turns on, but who waits would wait for ever."""
     log = ScriptedLog()
     node = Node(
@@ -150,7 +150,7 @@ async def test_liveness_check_fails_after_housekeeping_timer_crashes() -> None:
 
 @pytest.mark.timeout(240)
 @pytest.mark.usefixtures("node_processes")
-async def test_real_node_sends_ready_watchdog_and_stopping(
+async def test_real_node_sends_ready_watchdog_and_stopping_notifications_to_systemd(
     tmp_path: Path, manager: Manager
 ) -> None:
     """One process, as systemd would start it: READY=1 when HTTP is there, the watchdog's words, STOPPING=1 at its end; its log."""

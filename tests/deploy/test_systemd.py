@@ -90,7 +90,9 @@ def test_the_unit_survives_an_oom_kill_of_the_snapshot_subprocess() -> None:
     assert int(service["OOMScoreAdjust"]) < 0
 
 
-def test_example_cluster_config_loads_with_unit_secret(tmp_path: Path) -> None:
+def test_example_cluster_config_loads_with_the_secret_file_of_the_systemd_unit(
+    tmp_path: Path,
+) -> None:
     """With the secret that the unit gives, and without one it is refused."""
     secret = tmp_path / "secret"
     secret.write_text("0123456789abcdef" * 4)

@@ -24,14 +24,14 @@ def file_of(name: str) -> Path:
 
 
 @pytest.mark.parametrize(("name", "case"), sorted(set(TEST_FILE.findall(TEXT))))
-def test_cited_tests_exist(name: str, case: str) -> None:
+def test_tests_cited_in_the_architecture_document_exist(name: str, case: str) -> None:
     text = file_of(name).read_text()
     for part in filter(None, case.split("::")):
         assert re.search(rf"(def|class) {part}\b", text), f"{name} has no {part}"
 
 
 @pytest.mark.parametrize("name", sorted(set(FOLDER.findall(TEXT))))
-def test_cited_folders_exist(name: str) -> None:
+def test_folders_cited_in_the_architecture_document_exist(name: str) -> None:
     assert (ROOT / name).is_dir()
 
 

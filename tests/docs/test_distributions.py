@@ -73,7 +73,7 @@ def test_jepsen_package_depends_on_exactly_the_current_holdfast_version() -> Non
     assert project["dependencies"] == [f"{DISTRIBUTION}[server,ledger]=={holdfast.__version__}"]
 
 
-def test_harness_command_prints_install_hint_when_not_installed() -> None:
+def test_jepsen_command_prints_an_install_hint_when_the_jepsen_package_is_missing() -> None:
     """One sentence and exit code 2, where only the product is installed."""
     hide = "import importlib.util as u; u.find_spec = lambda name: None; "
     code = hide + "from holdfast.__main__ import jepsen; jepsen()"

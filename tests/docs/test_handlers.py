@@ -169,7 +169,9 @@ def check(handler: Handler, failure: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("page", sorted(PAGES.keys() | WITH_HANDLERS))
-def test_documented_handlers_pay_once_under_injected_failures(page: str) -> None:
+def test_payment_examples_in_the_docs_charge_exactly_once_under_injected_failures(
+    page: str,
+) -> None:
     """Under an exception, a cancellation or SIGTERM's exit, and a kill."""
     handlers = find_handlers(page, PAGES[page])
     assert handlers or page not in WITH_HANDLERS
@@ -199,7 +201,9 @@ async def collect(payment: str, amount: int) -> str:
 
 
 @pytest.mark.parametrize("failure", FAILURES)
-def test_control_handler_without_once_pays_twice(failure: str) -> None:
+def test_payment_example_without_the_once_decorator_charges_twice_after_a_failure(
+    failure: str,
+) -> None:
     """A lock, a checkpoint after the charge and a done record are not enough."""
     (handler,) = find_handlers("control", CONTROL)
     with pytest.raises(AssertionError, match="paid twice"):
@@ -214,7 +218,7 @@ def test_control_handler_without_once_pays_twice(failure: str) -> None:
         ("return holdfast.NOT_DONE", "return {}", "never paid"),
     ],
 )
-def test_checker_detects_bug_planted_in_documented_handler(
+def test_checker_detects_a_bug_planted_in_a_payment_example_from_the_docs(
     right: str, wrong: str, finding: str
 ) -> None:
     """Each of these edits passes when nothing fails."""

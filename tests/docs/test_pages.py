@@ -88,7 +88,7 @@ def test_home_page_example_prints_the_output_shown(
     assert capsys.readouterr().out == output
 
 
-def test_readme_handler_fits_in_15_lines() -> None:
+def test_readme_payment_example_fits_in_15_lines() -> None:
     """With its recovery it fits 15 lines."""
     (handler,) = [each for each in blocks(README, "python") if "@hf.once" in each]
     assert len(handler.splitlines()) <= 15

@@ -98,7 +98,7 @@ def test_documented_limits_match_defaults() -> None:
     }
 
 
-def test_documented_rights_variables_and_insecure_phrase_match_code() -> None:
+def test_page_lists_the_permissions_env_variables_and_insecure_setting_of_the_code() -> None:
     """The rights, the variables, and the sentence that switches it all off."""
     for right in Right:
         assert f"| `{right}` |" in PAGE

@@ -92,7 +92,7 @@ def test_tutorial_code_runs_and_prints_documented_output(
             runner.run(cluster.stop())
 
 
-def test_tutorial_switches_stores_by_changing_only_address() -> None:
+def test_tutorial_switches_storage_backends_by_changing_only_the_connection_url() -> None:
     """The work is written once; each further store is one call of `connect_sync` with another address."""
     page = PAGE.read_text()
     assert page.count("def collect(customer: str)") == 1

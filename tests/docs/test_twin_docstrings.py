@@ -74,7 +74,7 @@ def test_blocking_and_async_docstrings_have_the_same_sections_except_for_timeout
 
 
 @each_twin
-def test_blocking_docstring_documents_every_argument(twin: Any, original: Any) -> None:
+def test_sync_api_docstrings_document_every_argument(twin: Any, original: Any) -> None:
     arguments = parse_sections(inspect.getdoc(twin)).get("Args", [])
     definition: Any = ast.parse(textwrap.dedent(inspect.getsource(twin))).body[0]
     names = {each.arg for each in ast.walk(definition.args) if isinstance(each, ast.arg)}
@@ -82,7 +82,7 @@ def test_blocking_docstring_documents_every_argument(twin: Any, original: Any) -
 
 
 @each_twin
-def test_blocking_method_reuses_the_async_docstring_but_keeps_its_own_summary_line(
+def test_sync_method_reuses_the_async_docstring_but_keeps_its_own_summary_line(
     twin: Any, original: Any
 ) -> None:
     assert re.search(rf"@share_docstring\({original.__qualname__}\)", inspect.getsource(twin))
@@ -93,7 +93,7 @@ def test_blocking_method_reuses_the_async_docstring_but_keeps_its_own_summary_li
         assert shown.count(paragraph) == (0 if paragraph.startswith("With asyncio,") else 1)
 
 
-def test_blocking_help_never_describes_asyncio() -> None:
+def test_sync_api_docstrings_never_describe_asyncio() -> None:
     documented = [
         *(twin for twin, _ in TWINS.values()),
         *(getattr(blocking, name) for name in ORIGINALS),
@@ -116,7 +116,7 @@ def test_client_classes_can_be_imported_when_python_strips_docstrings() -> None:
 
 
 @pytest.mark.slow
-def test_manual_and_help_show_same_docstrings() -> None:
+def test_docs_site_and_python_help_show_the_same_docstrings() -> None:
 
     site = tomllib.loads((ROOT / "zensical.toml").read_text())["project"]
     paths = site["plugins"]["mkdocstrings"]["handlers"]["python"]["options"]["extensions"]

@@ -95,7 +95,7 @@ def test_concurrent_workers_with_timeouts_move_money_once(postgres_url: str) -> 
 
 
 @pytest.mark.slow
-def test_invalid_early_and_changed_orders_do_not_reach_the_provider() -> None:
+def test_invalid_orders_premature_refunds_and_altered_duplicates_never_reach_the_provider() -> None:
     """The worker continues after each of them, and pays the early refund when it is delivered again."""
     invalid = ["{", "[]", order("p", 0), order("p", 1.5), order("p\n", 1), order("p", 1, "")]
     expected = [

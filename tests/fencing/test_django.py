@@ -57,7 +57,7 @@ def project(
     connection.close()
 
 
-def test_guard_is_refused_outside_atomic_block(project: tuple[Any, DbapiGuard]) -> None:
+def test_fencing_check_raises_outside_an_atomic_block(project: tuple[Any, DbapiGuard]) -> None:
     """Django commits each statement there, and a connection that was not used yet does not say so."""
     connection, guard = project
     with pytest.raises(RuntimeError, match=UNPROTECTED):
@@ -68,7 +68,9 @@ def test_guard_is_refused_outside_atomic_block(project: tuple[Any, DbapiGuard]) 
     assert guard.highest(connection, "k") is None
 
 
-def test_floor_commits_and_rolls_back_with_atomic_block(project: tuple[Any, DbapiGuard]) -> None:
+def test_recorded_fencing_token_commits_and_rolls_back_with_the_atomic_block(
+    project: tuple[Any, DbapiGuard],
+) -> None:
     """The floor is part of the transaction: it goes with it, and stays with it."""
     connection, guard = project
     guard.create(connection)

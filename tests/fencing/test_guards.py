@@ -28,7 +28,9 @@ if TYPE_CHECKING:
     from conftest import Guard, OnDatabase
 
 
-def test_lower_fence_raises_stale_with_fence_and_floor(guard: Guard) -> None:
+def test_lower_token_raises_a_stale_error_that_names_it_and_the_highest_token_seen(
+    guard: Guard,
+) -> None:
     """The late holder of fence 33 learns that 34 has been there; the floor stays."""
     guard.raise_floor("payments/1234/collect", 34)
     with pytest.raises(Stale) as caught:
@@ -43,21 +45,21 @@ def test_lower_fence_raises_stale_with_fence_and_floor(guard: Guard) -> None:
     assert guard.highest("payments/1234/collect") == 34
 
 
-def test_equal_fence_is_accepted(guard: Guard) -> None:
+def test_token_equal_to_the_highest_seen_is_accepted(guard: Guard) -> None:
     """An equal fence is the same hold: it raises the floor first and captures later."""
     guard.raise_floor("k", 5)
     guard.raise_floor("k", 5)
     assert guard.highest("k") == 5
 
 
-def test_fence_floors_are_independent_per_key(guard: Guard) -> None:
+def test_high_token_on_one_key_does_not_reject_a_lower_token_on_another_key(guard: Guard) -> None:
     """A high fence on one key says nothing about another."""
     guard.raise_floor("a", 100)
     guard.raise_floor("b", 1)
     assert guard.highest("c") is None
 
 
-def test_multi_key_raise_floor_is_all_or_nothing(guard: Guard) -> None:
+def test_token_for_several_keys_is_recorded_for_all_of_them_or_none(guard: Guard) -> None:
     """A refusal at the last key leaves the floor of the first where it was."""
     guard.raise_floor("z", 9)
     with pytest.raises(Stale) as caught:
@@ -68,7 +70,7 @@ def test_multi_key_raise_floor_is_all_or_nothing(guard: Guard) -> None:
     assert (guard.highest("a"), guard.highest("z")) == (10, 10)
 
 
-def test_stale_error_on_one_key_advances_no_fence_floor_even_if_the_transaction_commits(
+def test_token_stale_for_one_key_is_recorded_for_no_key_even_if_the_transaction_commits(
     guarded: OnDatabase,
 ) -> None:
     """Catching `Stale` inside the transaction and committing it must not keep half of the floors, and the transaction goes on."""
@@ -90,7 +92,7 @@ class GoneWrong(Exception):
 
 
 @pytest.mark.parametrize("keys", ["a", ["a", "b"], ["b", "c", "a"]])
-def test_floors_roll_back_with_caller_transaction(
+def test_recorded_tokens_roll_back_with_the_callers_transaction(
     guarded: OnDatabase, keys: str | list[str]
 ) -> None:
     """The floors of one key or several are part of the caller's transaction: rolled back with it, together with the write."""
@@ -129,7 +131,7 @@ def test_explicit_begin_on_autocommit_connection_is_accepted() -> None:
 @pytest.mark.parametrize("level", ["REPEATABLE READ", "SERIALIZABLE"])
 @pytest.mark.parametrize("floor_before", [None, 3])
 @pytest.mark.parametrize("keys", ["k", ["a", "k"]])
-def test_transaction_with_outdated_snapshot_cannot_bypass_floor(
+def test_stale_token_is_rejected_even_in_a_transaction_with_an_outdated_snapshot(
     postgres_url: str, level: str, floor_before: int | None, keys: str | list[str]
 ) -> None:
     """time 0: a transaction fixes its moment; time 1: fence 9 raises the floor; time 2: the transaction asks with 7: PostgreSQL
@@ -152,7 +154,9 @@ def test_transaction_with_outdated_snapshot_cannot_bypass_floor(
             guard.raise_floor(early, keys, 7)
 
 
-def test_guard_waits_for_result_in_psycopg_pipeline(postgres_url: str) -> None:
+def test_stale_tokens_are_rejected_and_newer_ones_accepted_in_psycopg_pipeline_mode(
+    postgres_url: str,
+) -> None:
     """There a statement has no answer yet when `execute` returns: that is not taken for a refusal, nor for a permission."""
     guard = DbapiGuard(psycopg)
     address = postgres_url.replace("+psycopg", "", 1)
@@ -232,7 +236,9 @@ def test_keys_are_sorted_bytewise_and_deduplicated() -> None:
         max_size=12,
     ),
 )
-def test_no_floor_ever_goes_down(guard: Guard, calls: list[tuple[list[str], int]]) -> None:
+def test_highest_recorded_token_never_decreases_under_random_calls(
+    guard: Guard, calls: list[tuple[list[str], int]]
+) -> None:
     """Whatever comes in whatever order, a floor is the maximum of what was admitted, and several keys move together."""
     example = next(EXAMPLES)  # the fixture lives through all of them
     model: dict[str, int] = {}
@@ -349,7 +355,9 @@ def test_on_refused_callback_feeds_prometheus_counter() -> None:
     assert b"\nholdfast_fence_refused_total 2.0\n" in generate_latest(registry)
 
 
-def test_failing_on_refused_callback_does_not_mask_stale(caplog: pytest.LogCaptureFixture) -> None:
+def test_stale_token_error_is_still_raised_when_the_on_refused_callback_fails(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     """The caller must see `Stale`, or it would take the write for something to repeat."""
 
     def fails(_stale: Stale) -> None:

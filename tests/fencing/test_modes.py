@@ -40,7 +40,7 @@ def as_python_312(path: Path) -> sqlite3.Connection:
     return sqlite3.connect(path, isolation_level=None, factory=AsPython312)
 
 
-def test_sqlite_autocommit_is_refused_and_floor_unchanged(tmp_path: Path) -> None:
+def test_sqlite_autocommit_connection_is_refused_and_no_token_is_recorded(tmp_path: Path) -> None:
     """Python 3.12 and later: `autocommit=True` counts, whatever `isolation_level` says."""
     connection = as_python_312(tmp_path / "db")
     guard = DbapiGuard(sqlite3)

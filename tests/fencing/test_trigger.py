@@ -90,7 +90,7 @@ def test_a_write_without_a_fence_is_refused(connection: Connection, statement: s
 
 
 @WRITES
-def test_write_with_current_fence_succeeds_and_raises_floor(
+def test_write_with_an_equal_or_higher_token_succeeds_and_records_that_token(
     connection: Connection, statement: str
 ) -> None:
     """A fence that is high enough passes, an equal one too (the same holder, or another reader of a shared phase)."""
@@ -102,7 +102,9 @@ def test_write_with_current_fence_succeeds_and_raises_floor(
     assert floor(connection, "payments/77/collect") is None
 
 
-def test_fence_setting_does_not_outlive_transaction(connection: Connection) -> None:
+def test_token_set_in_one_transaction_does_not_authorize_writes_in_the_next(
+    connection: Connection,
+) -> None:
     """What a session remembered would be said by the next worker that a pooler gives it to."""
     write(connection, 34, INSERT)
     with pytest.raises(psycopg.DatabaseError, match="has not set its fence"):
@@ -175,7 +177,7 @@ def test_truncate_is_rejected(connection: Connection) -> None:
 
 
 @pytest.mark.parametrize("floor_is_raised", [False, True])
-def test_uncommitted_write_blocks_next_holder_from_raising_floor(
+def test_next_holders_fencing_check_waits_for_the_old_holders_uncommitted_write(
     connection: Connection, address: str, floor_is_raised: bool
 ) -> None:
     """time 0: fence 33 has written and not committed; time 1: fence 34 raises the floor, and waits; time 2: 33 commits. So what 34
@@ -254,7 +256,9 @@ def test_trigger_ddl_quotes_special_identifiers(address: str) -> None:
         assert found == [("it's/7/x", 3)]
 
 
-def test_temporary_table_cannot_shadow_floor_table(connection: Connection) -> None:
+def test_stale_write_is_rejected_even_if_a_temporary_table_shadows_the_token_table(
+    connection: Connection,
+) -> None:
     """Names carry their schema: otherwise whoever may create a temporary table would bring his own floors."""
     write(connection, 34, INSERT)
     connection.execute("CREATE TEMPORARY TABLE fences (key text PRIMARY KEY, fence bigint)")
@@ -277,7 +281,7 @@ def test_temporary_table_cannot_shadow_floor_table(connection: Connection) -> No
         ("", "{a}", "does not fit"),
     ],
 )
-def test_trigger_ddl_rejects_unsafe_table_or_key_template(
+def test_trigger_ddl_rejects_an_invalid_table_name_or_lock_key_pattern(
     table: str, key: str, reason: str
 ) -> None:
     """A wrong template is an error when the DDL is made, not when the first payment is written."""

@@ -101,7 +101,7 @@ async def worker(request, serve, node, monkeypatch):
         yield worker
 
 
-async def test_recovering_a_failed_attempt_marks_only_its_own_key_as_done(worker):
+async def test_completing_a_retried_job_stores_the_result_only_for_its_idempotency_key(worker):
     """Another digest is refused while the key is held, in doubt and done."""
     other = {"digest": "other", "recover": True}
     assert "recovering" not in await worker.acquire("pay", "customer", attempt=FIRST)
@@ -120,7 +120,7 @@ async def test_recovering_a_failed_attempt_marks_only_its_own_key_as_done(worker
 @pytest.mark.parametrize(
     ("outcome", "doubt"), [("failed", 2), ("unclean", 2), ("unused", 1), ("no_effect", None)]
 )
-async def test_outcome_given_when_releasing_a_recovery_decides_if_key_stays_in_doubt(
+async def test_outcome_reported_by_a_retried_job_decides_if_its_key_still_needs_recovery(
     worker, outcome, doubt
 ):
     await worker.acquire("pay", attempt=FIRST)
@@ -132,7 +132,7 @@ async def test_outcome_given_when_releasing_a_recovery_decides_if_key_stays_in_d
     assert (granted["token"], granted.get("recovering")) == (3, doubt)
 
 
-async def test_failed_release_keeps_checkpoint_and_only_unclean_release_puts_key_in_doubt(worker):
+async def test_release_as_failed_keeps_saved_progress_and_release_as_unclean_blocks_the_key(worker):
     await worker.acquire("pay", on_unclean="refuse")
     await worker.post("locks/checkpoint", {"session": SESSION, "token": 1, "value": "charged"})
     await worker.call("release", token=1, outcome="failed")
@@ -143,7 +143,7 @@ async def test_failed_release_keeps_checkpoint_and_only_unclean_release_puts_key
     assert (lock["closed"]["by"], lock["checkpoint"]["value"]) == ("in_doubt", "charged")
 
 
-async def test_complete_marks_only_the_named_keys_done_and_refuses_keys_it_does_not_hold(worker):
+async def test_complete_stores_a_result_only_for_named_keys_and_refuses_keys_not_held(worker):
     await worker.acquire("customer", "pay")
     assert (await worker.call("complete", token=1, keys=["other"], **RESULT))["code"] == "conflict"
     await worker.call("complete", token=1, keys=["pay"], **RESULT)
@@ -151,7 +151,7 @@ async def test_complete_marks_only_the_named_keys_done_and_refuses_keys_it_does_
     assert (await worker.acquire("customer"))["token"] == 2
 
 
-async def test_attempt_is_refused_without_rights_to_all_keys_or_room_for_its_result(worker):
+async def test_run_once_acquire_needs_permission_for_all_keys_and_room_to_store_a_result(worker):
     assert (await worker.acquire("pay", "other", attempt=FIRST))["code"] == "forbidden"
     await worker.acquire("pay/1", attempt=FIRST)
     await worker.acquire("pay/2", attempt=FIRST)
@@ -185,7 +185,7 @@ async def test_bad_input_is_refused_with_its_field_and_never_submitted(worker, n
 
 
 @pytest.mark.parametrize("worker", ["plain"], indirect=True)
-async def test_marking_done_needs_the_right_and_is_audited_without_the_result(worker):
+async def test_resolving_a_key_as_done_needs_permission_and_is_audited_without_the_result(worker):
     await worker.acquire("pay", attempt=FIRST)
     await worker.call("release", token=1)
     for name in ("worker", "support"):
@@ -221,7 +221,7 @@ async def test_resolve_with_invalid_result_is_refused_as_bad_request(caller, nod
     assert (reply.code, reply.body["field"], node.submitted) == ("bad_request", field, [])
 
 
-async def test_running_attempts_appear_in_node_report_and_trigger_the_capacity_warning(caller):
+async def test_running_run_once_jobs_count_toward_result_storage_usage_and_its_warning(caller):
     for count, warns in ((1, False), (2, True)):
         await caller.acquire(f"pay/{count}", attempt=FIRST)
         locks = (await caller.get("/v1/cluster/node")).body["locks"]

@@ -132,7 +132,7 @@ def test_extreme_value_in_any_stream_entry_field_never_raises_an_unexpected_exce
     assert refused
 
 
-def test_nesting_near_the_recursion_limit_is_refused_by_whichever_decoder_reaches_it():
+def test_msgpack_nested_near_the_recursion_limit_is_rejected_as_invalid_input():
     refusals = set()
     for depth in range(sys.getrecursionlimit() - 200, sys.getrecursionlimit() + 10):
         nested = b"\x91" * depth + b"\x01"

@@ -89,7 +89,9 @@ BAD_ACQUIRES = [
 
 @pytest.mark.parametrize(("field", "body"), BAD_ACQUIRES)
 @pytest.mark.parametrize("msgpack", [False, True])
-async def test_each_wrong_field_of_an_acquire_is_named(caller, node, field, body, msgpack):
+async def test_invalid_acquire_field_returns_400_naming_the_field(
+    caller, node, field, body, msgpack
+):
     """In either encoding, and before the node hears of it."""
     if msgpack:
         data, media = msgspec.msgpack.encode(body), wire.MEDIA_MSGPACK
@@ -167,7 +169,9 @@ async def test_each_wrong_field_of_an_acquire_is_named(caller, node, field, body
         ("/v1/locks/read", "consistency", {"consistency": "local"}),
     ],
 )
-async def test_each_wrong_field_of_the_other_calls_is_named(caller, node, path, field, body):
+async def test_invalid_field_in_a_request_other_than_acquire_returns_400_naming_the_field(
+    caller, node, path, field, body
+):
     refused = await caller.post(path, body)
     assert (refused.status, refused.code) == (400, "bad_request")
     assert refused.body["field"] == field
@@ -217,7 +221,7 @@ async def test_each_wrong_field_of_the_other_calls_is_named(caller, node, path, 
         ("/v1/cluster?x=1", "x"),
     ],
 )
-async def test_each_wrong_query_parameter_is_named(serve, node, path, field):
+async def test_invalid_query_parameter_returns_400_naming_the_parameter(serve, node, path, field):
     """The path is sent as it stands; a client library would mend it."""
     caller = await serve(node)
     status, problem = await _raw(caller.port, f"GET {path} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
@@ -324,12 +328,12 @@ async def test_response_is_msgpack_only_if_accept_header_prefers_it(caller, acce
     assert reply.headers["Content-Type"] == (wire.MEDIA_MSGPACK if msgpack else wire.MEDIA_JSON)
 
 
-async def test_problems_are_json_for_msgpack_callers_too(caller):
+async def test_error_responses_are_json_even_for_msgpack_clients(caller):
     refused = await caller.send("POST", ACQUIRE, json={}, headers={"Accept": "application/msgpack"})
     assert refused.code == "bad_request"
 
 
-async def test_a_body_over_the_limit_is_413_and_the_connection_goes_on(serve, node):
+async def test_oversized_body_returns_413_and_the_connection_stays_usable(serve, node):
     """Exactly at the limit is not over it."""
     caller = await serve(node, http_limits=HttpLimits(body_bytes_max=100))
     body = json.dumps(GOOD).encode()
@@ -361,7 +365,7 @@ async def test_ttl_and_wait_bounds_follow_configuration(serve, make_node):
 
 
 @pytest.mark.parametrize("path", ["/v1", "/v1/lock", "/v1/locks/", "/v2/locks", "/%00", "/é"])
-async def test_no_such_path_is_a_404_problem(caller, path):
+async def test_unknown_path_returns_404_not_found(caller, path):
     refused = await caller.get(path)
     assert (refused.status, refused.code) == (404, "not_found")
 
@@ -376,9 +380,7 @@ async def test_no_such_path_is_a_404_problem(caller, path):
         ("PROPFIND", "/v1/sessions", "POST"),
     ],
 )
-async def test_the_wrong_method_is_a_405_problem_that_tells_the_right_one(
-    caller, method, path, allow
-):
+async def test_unsupported_method_returns_405_with_an_allow_header(caller, method, path, allow):
     refused = await caller.send(method, path)
     assert (refused.status, refused.code) == (405, "method_not_allowed")
     assert refused.headers["Allow"] == allow

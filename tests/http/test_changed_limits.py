@@ -33,7 +33,9 @@ async def test_a_raised_limit_applies_to_the_next_request(caller, node):
 @pytest.mark.parametrize(
     ("lowered", "field"), [({"keys_per_acquire_max": 1}, "keys"), ({"ttl_ms_max": 5_000}, "ttl_ms")]
 )
-async def test_a_retry_gets_its_grant_after_a_limit_was_lowered(caller, node, lowered, field):
+async def test_retried_acquire_returns_the_original_grant_after_a_limit_was_lowered(
+    caller, node, lowered, field
+):
     body = {"keys": ["a", "b"], "session": SESSION, "ttl_ms": 60_000, "request_id": 1}
     token = (await caller.post(ACQUIRE, body)).body["token"]
     await change(node, **lowered)

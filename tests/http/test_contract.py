@@ -45,7 +45,7 @@ async def test_openapi_document_is_served_unchanged(caller):
     assert served.raw == read_openapi_document()
 
 
-async def test_every_route_is_described_and_every_description_is_a_route(node):
+async def test_openapi_document_lists_exactly_the_routes_of_the_server(node):
     """In both directions, so that neither can be forgotten."""
     routes = {
         (route.resource.canonical, route.method.lower())
@@ -80,7 +80,7 @@ async def test_every_route_is_described_and_every_description_is_a_route(node):
         ("StepDownRequest", bodies.StepDownBody),
     ],
 )
-def test_every_field_of_a_body_is_described(schema, struct):
+def test_openapi_schemas_list_exactly_the_fields_of_each_request_body(schema, struct):
     """And nothing else is."""
     assert set(SCHEMAS[schema]["properties"]) == set(struct.__struct_fields__)
     required = {field.name for field in msgspec.structs.fields(struct) if field.required}

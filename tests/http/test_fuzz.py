@@ -92,7 +92,7 @@ values = st.recursive(
 structured = st.one_of(values, st.dictionaries(fields, values, max_size=8))
 
 
-def test_every_body_is_fuzzed() -> None:
+def test_fuzz_tests_cover_every_request_body_type() -> None:
     known = {name for name in vars(bodies) if name.endswith("Body")}
     fuzzed = {base for body, _ in TO_REQUESTS.values() for base in body.__mro__}
     assert {body.__name__ for body in fuzzed if body.__module__ == bodies.__name__} == known

@@ -73,7 +73,7 @@ class Pausing:
 
 
 @pytest.mark.parametrize(("method", "path", "how"), CALLS)
-async def test_reads_wait_until_half_applied_log_entry_is_complete(
+async def test_reads_wait_until_a_partly_applied_raft_entry_is_fully_applied(
     serve: Callable[..., Any], node: FakeNode, method: str, path: str, how: dict[str, Any]
 ) -> None:
     pausing = Pausing(node)

@@ -70,7 +70,9 @@ def write_config(directory: Path, **settings: Any) -> str:
     return str(file)
 
 
-async def test_the_listing_shows_usage_and_escapes_a_prefix(serve: Any, make_node: Any) -> None:
+async def test_limits_command_shows_usage_and_escapes_control_characters_in_quota_prefixes(
+    serve: Any, make_node: Any
+) -> None:
     caller = await serve(make_node(Limits(keys_held_max=4, quotas=(Quota("a\x1b[2J", holds=2),))))
     await caller.acquire("k")
     result = await run(caller.url, "limits")
@@ -130,7 +132,7 @@ async def test_invalid_arguments_exit_2_with_explanation(
     assert message in result.stderr
 
 
-async def test_apply_makes_the_cluster_match_its_file(
+async def test_limits_apply_sets_the_cluster_limits_to_those_in_the_config_file(
     serve: Any, make_node: Any, tmp_path: Path
 ) -> None:
     node = make_node(Limits(waiters_max=9, quotas=(Quota("old/", holds=2),)))

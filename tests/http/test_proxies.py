@@ -88,12 +88,12 @@ async def test_proxy_forwards_streams_waiting_acquires_and_error_responses_uncha
         assert (status, msgspec.json.decode(problem)["code"]) == (504, "unknown_outcome")
 
 
-async def test_a_dead_node_is_skipped(start_proxy, caller):
+async def test_proxy_routes_requests_to_live_nodes_when_one_node_is_down(start_proxy, caller):
     async with start_proxy(find_free_ports(1)[0], caller.port, caller.port) as http:
         assert [(await acquire(http, f"k/{each}"))[0] for each in range(6)] == [200] * 6
 
 
-async def test_a_stalled_node_is_avoided(start_proxy, caller):
+async def test_proxy_stops_sending_requests_to_a_stalled_node(start_proxy, caller):
     async with (
         serve_faulty_node(STALLED, STALLED) as (port, _),
         start_proxy(port, caller.port, caller.port) as http,
@@ -106,7 +106,7 @@ async def test_a_stalled_node_is_avoided(start_proxy, caller):
         assert in_a_row == 6
 
 
-async def test_a_node_refusal_reaches_the_client_if_no_node_is_ready(start_proxy):
+async def test_proxy_passes_a_nodes_503_to_the_client_when_no_node_is_ready(start_proxy):
     async with (
         serve_faulty_node(STALLED, STALLED) as (port, posts),
         start_proxy(port, port, port) as http,
@@ -116,7 +116,9 @@ async def test_a_node_refusal_reaches_the_client_if_no_node_is_ready(start_proxy
         assert len(posts) <= 2
 
 
-async def test_a_request_with_an_unknown_outcome_is_not_repeated(start_proxy):
+async def test_proxy_does_not_retry_a_request_that_the_node_received_but_never_answered(
+    start_proxy,
+):
     ready = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"
     async with (
         serve_faulty_node(b"", ready) as (port, posts),

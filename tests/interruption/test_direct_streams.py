@@ -146,7 +146,9 @@ def test_uncontended_acquire_and_release_bypass_the_event_loop(hf, loop_calls):
     assert loop_calls == ["acquire"]
 
 
-def test_direct_stream_and_event_loop_give_same_results(cluster, hf, other):
+def test_calls_give_the_same_results_on_a_per_thread_connection_and_via_the_event_loop(
+    cluster, hf, other
+):
     def run(client, key):
         seen = []
         with suppress(ZeroDivisionError), client.lock(key, context="note") as grant:
@@ -258,7 +260,7 @@ def test_session_ending_at_any_step_never_leaves_a_valid_grant_without_its_lock(
 
 
 @pytest.mark.slow
-def test_once_runs_its_body_at_most_once_if_the_session_ends_at_any_step(hf, other):
+def test_run_once_function_never_runs_twice_if_the_session_ends_at_any_step(hf, other):
     bodies = []
 
     def charging(client):
@@ -316,7 +318,7 @@ def test_lost_response_is_retried_without_duplicate_grant(
     assert [each.kind for each in other.history("k")].count("granted") == 1 + (call is cycle)
 
 
-def test_waiter_falls_back_to_event_loop_and_gets_lock_when_direct_stream_is_silent(
+def test_waiter_falls_back_to_event_loop_and_gets_lock_when_its_own_connection_is_silent(
     cluster, monkeypatch, loop_calls
 ):
     monkeypatch.setattr(thread_streams, "HEDGE_DELAY_SECONDS", 0.05)
@@ -348,7 +350,7 @@ def test_a_stream_that_cannot_be_opened_is_tried_again_with_backoff(hf, monkeypa
     cycle(hf, "k")
 
 
-def test_threads_have_a_bounded_number_of_streams_that_end_with_them(hf, monkeypatch):
+def test_per_thread_connections_are_limited_in_number_and_close_when_threads_exit(hf, monkeypatch):
     monkeypatch.setattr(thread_streams, "STREAMS_MAX", 3)
     closers, together, exchange = {}, threading.Barrier(6), DirectStream.exchange
 

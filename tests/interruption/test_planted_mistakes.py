@@ -21,7 +21,7 @@ def do_nothing(*_: object) -> None:
     pass
 
 
-def test_cancellation_sweep_detects_extra_await_before_grant_is_returned(
+def test_cancellation_test_catches_lock_leak_from_an_injected_await_after_the_grant(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     acquire = Acquirer.acquire
@@ -36,7 +36,7 @@ def test_cancellation_sweep_detects_extra_await_before_grant_is_returned(
     assert len(run_stepped(sweep)) == 1
 
 
-def test_cancellation_sweep_detects_request_that_is_not_withdrawn(
+def test_cancellation_test_catches_injected_bug_that_never_withdraws_the_acquire(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(Session, "clean_up", do_nothing)
@@ -46,7 +46,7 @@ def test_cancellation_sweep_detects_request_that_is_not_withdrawn(
 
 
 @blocking_sweeps.IGNORE_ABANDONED_OBJECTS
-def test_interrupt_sweep_detects_extra_function_call_before_grant_is_returned(
+def test_interrupt_test_catches_lock_leak_from_an_injected_call_after_the_grant(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     enter = BlockingLock.__enter__
@@ -60,7 +60,9 @@ def test_interrupt_sweep_detects_extra_function_call_before_grant_is_returned(
     assert blocking_sweeps.sweep_blocking(blocking_sweeps.lock, waits=False, patience=0.2)
 
 
-def test_sweep_detects_grant_kept_for_disconnected_caller(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_disconnect_test_catches_injected_bug_that_keeps_a_disconnected_callers_lock(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     record = SubmissionTracker.record_outcome
     monkeypatch.setattr(
         SubmissionTracker,
@@ -70,13 +72,15 @@ def test_sweep_detects_grant_kept_for_disconnected_caller(monkeypatch: pytest.Mo
     assert run_stepped(async_sweeps.sweep_plain_caller(node=FOLLOWER, waits=False, version="1.1"))
 
 
-def test_disconnect_sweep_detects_grant_that_the_http_handler_never_read(
+def test_disconnect_test_catches_injected_bug_that_leaks_a_grant_unread_by_http_handler(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(FutureSubmission, "delivered_outcome", None)
     assert run_stepped(async_sweeps.sweep_plain_caller(node=FOLLOWER, waits=False, version="1.0"))
 
 
-def test_sweep_detects_leftover_waiter_of_closed_stream(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_disconnect_test_catches_injected_bug_that_keeps_the_waiter_of_a_closed_stream(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(StreamConnection, "_abandon_requests", do_nothing)
     assert run_stepped(async_sweeps.sweep_vanishing_waiter(stream=True))

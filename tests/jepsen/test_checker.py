@@ -168,7 +168,7 @@ def test_checker_rejects_history_linearizable_only_per_key(name: str) -> None:
     assert not brute_force(history)
 
 
-def test_checker_accepts_force_of_already_expired_hold() -> None:
+def test_checker_accepts_a_force_release_refused_because_the_lock_already_expired() -> None:
     """He saw it at a node that was behind; since then its lease has ended, and others have had the key."""
     force = Operation("operator", "force", (KEY,), "a", 90, 95, "not_held", token=1)
     force.holders = (ObservedHolder(1, "a"),)
@@ -239,7 +239,9 @@ def test_checker_rejects_grant_before_result_retention_ends() -> None:
         assert answer(history) == expected
 
 
-def test_checker_accepts_already_done_response_caused_by_an_unacknowledged_completion() -> None:
+def test_checker_accepts_an_already_completed_refusal_after_an_unanswered_complete_request() -> (
+    None
+):
     """It explains a refusal that names it, from its call on and not before; and a grant, if it never happened."""
     history = [acquire("a", 0, 1, 1), completed("a", 2, 3, 1, 9), already_done(5, 6, 1)]
     history[1].result, history[1].returned = "unknown", None
@@ -275,7 +277,7 @@ def test_token_order_is_checked_across_keys() -> None:
     assert not ordering.check_token_order(History([one, other]))
 
 
-def test_overlapping_client_side_holds_of_one_key_are_violation() -> None:
+def test_checker_reports_two_clients_that_believe_they_hold_one_key_at_the_same_time() -> None:
     """Clients must not trust a hold at the same moment, whatever the log says."""
     one, other = Belief("a", "k", 1, 0, 100), Belief("b", "k", 2, 100, 200)
     assert not ordering.check_mutual_exclusion(History(beliefs=[one, other]))

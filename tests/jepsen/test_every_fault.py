@@ -62,7 +62,7 @@ def test_a_cluster_of_two_versions_is_upgraded_node_by_node() -> None:
     assert fires(("upgrade", "kill")) == {"upgrade", "kill"}
 
 
-def test_size_thresholds_vary_by_seed_and_are_reset_after_the_run() -> None:
+def test_simulator_varies_batch_and_chunk_sizes_by_seed_and_restores_them_after_the_run() -> None:
     """Within a run the product's own sizes are those of the seed; after it they are as shipped."""
     with sizes.patch_thresholds(tuple(choices[0] for _, _, choices in sizes.SIZES)):
         assert snapshot_transfer.SNAPSHOT_CHUNK_BYTES == 128
@@ -75,7 +75,7 @@ def test_size_thresholds_vary_by_seed_and_are_reset_after_the_run() -> None:
 
 
 @pytest.mark.slow
-def test_membership_change_faults_run_on_the_stream_engine_without_violations() -> None:
+def test_membership_changes_cause_no_violation_with_the_stream_based_peer_transport() -> None:
     options = RunOptions(
         kinds=MEMBERSHIP_KINDS,
         pace=20,

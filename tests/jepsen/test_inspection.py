@@ -35,13 +35,13 @@ def inspect_closely_after(kind):
     return run(1, run_options=options, fault_seconds=6.5), readiness
 
 
-def test_inspection_accepts_unready_nodes_during_leadership_transfer():
+def test_readiness_check_tolerates_unready_nodes_during_a_leadership_transfer():
     result, readiness = inspect_closely_after("hand-over")
     assert not all(readiness)
     assert (result.verdict, result.reasons) == ("valid", [])
 
 
-def test_inspection_reports_unready_node_in_healthy_cluster():
+def test_readiness_check_reports_an_unready_node_in_a_healthy_cluster():
     with mock.patch.object(Node, "is_ready", False):
         result, _ = inspect_closely_after("wall-jump")
     assert "n1 is not ready, although all nodes are healthy" in result.reasons

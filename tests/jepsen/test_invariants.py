@@ -104,7 +104,9 @@ def test_durability_check_does_not_count_a_longer_log_with_a_conflicting_entry_a
     assert seen.violations == []
 
 
-def test_durability_check_counts_a_lost_disk_until_its_replacement_is_admitted() -> None:
+def test_durability_check_counts_copies_on_a_lost_disk_until_the_leader_accepts_a_new_disk() -> (
+    None
+):
     """Its acknowledgement was true, and may be on its way to the leader still; once the leader knows better, it is not counted."""
     seen = watch()
     seen.servers = {"n1": disk_with(1, 2), "n2": disk_with(), "n3": disk_with(1)}
@@ -128,7 +130,9 @@ def test_unmodified_journal_passes_durability_check() -> None:
     assert run_with(Journal, "is_failed_or_closed", Journal.is_failed_or_closed).verdict == "valid"
 
 
-def test_harness_does_not_fsync_on_behalf_of_product(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simulator_does_not_mask_a_missing_fsync_after_log_compaction(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """A kernel that cuts its log and does not sync is left with a journal that has something to write."""
     is_dirty: list[bool] = []
     cut_log = Kernel.compact_log
@@ -150,7 +154,7 @@ def test_harness_does_not_fsync_on_behalf_of_product(monkeypatch: pytest.MonkeyP
     ("first_voters", "violations"),
     [({"n1", "n2", "n3"}, []), ({"n1", "n3"}, ["n1 leads term 2 with 1 votes of 2"])],
 )
-def test_vote_quorum_is_checked_when_a_leader_is_elected_but_not_when_it_resumes_its_term(
+def test_checker_requires_a_vote_quorum_at_election_but_not_when_a_leader_resumes_its_term(
     first_voters: set[str], violations: list[str]
 ) -> None:
     """n2 votes for n1 and is removed. Then n1 steps down, and resumes its term."""

@@ -46,7 +46,7 @@ def test_fencing_prevents_double_capture_under_pauses() -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(240)  # a bound for a busy machine: on an idle one the first seed shows it
-def test_without_the_fence_a_payment_is_captured_twice() -> None:
+def test_payment_is_captured_twice_when_fencing_is_disabled() -> None:
     """The control. If no seed shows two workers that capture one payment, under two tokens, then the harness is blind."""
     for seed in range(SEEDS_MAX):
         outcome = run(

@@ -49,7 +49,7 @@ def test_fault_plan_uses_every_kind_before_repeating() -> None:
     assert all(fault.at + fault.duration <= 120 * SECOND for fault in faults)
 
 
-def test_nemesis_all_skips_faults_unavailable_on_host() -> None:
+def test_selecting_all_faults_skips_those_that_the_host_does_not_support() -> None:
     """What this machine lacks is left out of `all`, and told; asked for by its name it is refused."""
     said: list[str] = []
     kinds = select_fault_kinds(["all"], {"loss": "no netem"}, said.append)

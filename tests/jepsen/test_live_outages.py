@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 BOUND_SECONDS = 60.0
 
 
-def test_plan_includes_each_outage_once_and_each_lasts_longer_than_the_default_lease() -> None:
+def test_fault_plan_has_each_outage_kind_once_and_each_outlasts_the_default_lease() -> None:
     faults = live_schedule.draw_outages(
         Rng(1), seconds=60.0, kinds=live_schedule.parse_kinds(["outages", "kill"])
     )
@@ -59,7 +59,7 @@ async def test_hung_disk_fault_blocks_fdatasync_until_the_fault_is_lifted(tmp_pa
         assert await asyncio.wait_for(process.wait(), BOUND_SECONDS) == 0
 
 
-async def test_the_proxy_takes_nodes_in_turn_and_skips_one_that_refuses() -> None:
+async def test_proxy_routes_requests_round_robin_and_skips_a_node_that_is_down() -> None:
     async def tell_port(request: web.BaseRequest) -> web.Response:
         return web.Response(text=str(request.url.port))
 
@@ -79,7 +79,7 @@ async def test_the_proxy_takes_nodes_in_turn_and_skips_one_that_refuses() -> Non
 
 
 @pytest.mark.parametrize("loses", [False, True])
-async def test_a_lost_lock_makes_the_run_invalid(
+async def test_lock_lost_by_a_healthy_holder_during_an_outage_is_reported_as_a_failure(
     monkeypatch: pytest.MonkeyPatch, loses: bool
 ) -> None:
     """The stand-in for an outage takes one lock away by force, or does nothing."""

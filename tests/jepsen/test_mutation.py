@@ -120,7 +120,7 @@ def f_with(switches: Switches, *wanted: str) -> tuple[Any, dict[str, int]]:
     return known["f"], {after: number for number, after in enumerate(wanted, 1)}
 
 
-def test_mutant_is_marked_as_reached_only_when_it_could_first_change_behavior() -> None:
+def test_mutant_counts_as_reached_only_once_execution_could_differ_from_the_original() -> None:
     """A comparison not before both forms differ; a statement when it is reached; a name where it is used."""
     switches, met = Switches(), []
     switches.on_reached = lambda number: met.append(number) is not None
@@ -144,7 +144,7 @@ def test_only_activated_mutant_changes_behavior() -> None:
 
 
 @pytest.mark.slow
-def test_instrumented_core_without_active_mutant_gives_same_trace() -> None:
+def test_code_instrumented_for_mutation_gives_the_same_trace_when_no_mutant_is_active() -> None:
     """A simulated run is the same run, event for event."""
     chosen = dict(command._sample(targets.read_sources(), 60, 1))
     trial = Campaign(chosen, targets.read_sources(), ResultLog(Path("nowhere"), ""), print)

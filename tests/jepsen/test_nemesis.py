@@ -205,7 +205,9 @@ def test_file_corruption_fault_affects_synced_and_unsynced_files(*, is_synced: b
 
 
 @pytest.mark.slow
-def test_crash_point_fault_fires_only_when_step_is_reached() -> None:
+def test_crash_at_a_disk_operation_counts_as_fired_only_if_the_node_reaches_that_operation() -> (
+    None
+):
     """Planned for a node that has nothing to write any more, it has not fired; among nodes at work it has."""
     told: list[None] = []
     crash = disk_faults.crash_before_operation(2, lambda: told.append(None))

@@ -35,7 +35,7 @@ DOUBT = Evidence(ORDER, [FIRST], {"key"}, None, "in_doubt", [IN_DOUBT])
 REFUSED = Evidence(ORDER, [], {"key"}, None, None, [DECLINED])
 
 
-def test_payment_checker_accepts_consistent_done_declined_and_in_doubt_orders() -> None:
+def test_payment_checker_accepts_consistent_paid_declined_and_unknown_outcome_orders() -> None:
     """An order in doubt may have stopped before the provider, before the ledger, or after both."""
     orders = [DONE, REFUSED, DOUBT, replace(DOUBT, movements=[]), replace(DOUBT, booked=900)]
     audit = payments.check(orders)
@@ -91,7 +91,7 @@ def test_fake_provider_flags_a_repeated_charge_unless_the_first_was_declined_or_
     ("key_lifetime", "searches", "uncovered", "violations"),
     [(0, True, 1, 0), (math.inf, True, 0, 0), (0, False, 0, 1)],
 )
-def test_checker_excuses_a_double_charge_only_if_it_arrived_after_recovery_found_no_charge(
+def test_checker_allows_a_double_charge_only_if_the_late_charge_followed_an_empty_lookup(
     key_lifetime: float, searches: bool, uncovered: int, violations: int
 ) -> None:
     """Token 1 reaches the provider after token 2. A remembered key prevents the second charge; a missing search is a violation."""
@@ -134,7 +134,7 @@ def test_a_seed_replays_with_the_same_worker_faults() -> None:
 
 
 @pytest.mark.slow
-def test_checker_reports_a_double_charge_by_a_handler_that_uses_a_plain_lock_instead_of_once(
+def test_checker_finds_a_double_charge_when_a_plain_lock_replaces_the_run_once_api(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     """The control fails despite its fence and idempotency key, on a cluster without faults."""

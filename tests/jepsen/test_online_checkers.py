@@ -43,9 +43,7 @@ def grant(
     return Granted(token, token, ("k",), mode, "s", 1000, (before,), horizon)
 
 
-def test_checker_reports_a_grant_that_omits_the_previous_holder_within_the_retained_history() -> (
-    None
-):
+def test_checker_reports_a_grant_that_fails_to_name_the_known_previous_holder() -> None:
     """Also after a restore, whose backup does not know the last holds."""
     pasts = PreviousHoldChecker()
     assert pasts.check_grant(grant(1)) is None
@@ -62,7 +60,7 @@ def test_checker_accepts_any_of_several_shared_holders_as_the_previous_holder() 
     assert pasts.check_grant(grant(4, 1)) is None
 
 
-def test_checker_reports_a_repeated_grant_that_changes_its_previous_holder() -> None:
+def test_checker_reports_a_retried_acquire_whose_grant_names_a_different_previous_holder() -> None:
     """A worker that repeats its request must not be told that nobody was before it."""
     pasts = PreviousHoldChecker()
     assert pasts.check_grant(grant(2, 1)) is None
@@ -70,7 +68,7 @@ def test_checker_reports_a_repeated_grant_that_changes_its_previous_holder() -> 
     assert "and again with" in str(pasts.check_grant(grant(2)))
 
 
-def test_ended_hold_must_not_remain_in_client_state() -> None:
+def test_checker_fails_if_the_client_still_tracks_a_lock_that_has_ended() -> None:
     """Else it would be renewed, and lost once more."""
     session = SimpleNamespace(active_holds=lambda: [SimpleNamespace(token=7)])
     core = SimpleNamespace(
@@ -127,7 +125,7 @@ def test_healthy_quorum_without_leader_is_violation(leader: str | None, says: st
     assert violations == [] if says is None else says in violations[0]
 
 
-def test_brief_leaderless_period_after_transfer_is_tolerated() -> None:
+def test_checker_tolerates_only_a_brief_leaderless_period_after_a_leadership_transfer() -> None:
     """Whoever looks in that moment has seen nothing wrong; some seconds later there has to be one."""
     seen = cluster(leader=None)
     seen.servers[0].transfer_requested_at = 3 * SECOND

@@ -81,7 +81,7 @@ def run_faults(faults: tuple[Fault, ...], run_options: RunOptions | None = None)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mutant", SCENARIOS)
-def test_cluster_stays_available_in_each_outage_but_not_with_the_matching_safeguard_removed(
+def test_cluster_stays_available_in_an_outage_only_with_the_safeguard_for_that_outage(
     mutant: str,
 ) -> None:
     faults, violation = SCENARIOS[mutant]
@@ -128,7 +128,7 @@ def test_checker_tolerates_a_late_grant_only_if_it_saw_the_client_use_a_slow_or_
     assert "got no grant for 1.6 s" in result.reasons[0]
 
 
-def test_fault_plans_cover_every_outage_kind_but_never_mix_proxy_faults_with_a_node_move() -> None:
+def test_fault_plans_cover_all_outages_but_never_mix_proxy_faults_with_node_relocation() -> None:
     plans = [draw_outages(Rng(seed), begin=0, end=40 * SECOND) for seed in range(100)]
     drawn = [{each.kind for each in faults} for faults in plans]
     assert set().union(*drawn) == {*schedule.OUTAGE_KINDS, *ORDINARY_OUTAGE_KINDS}

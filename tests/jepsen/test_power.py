@@ -71,7 +71,7 @@ def take(directory: Directory, step: tuple[object, ...]) -> None:
 
 
 @given(STEPS)
-def test_volatile_disk_loses_same_data_as_simulated_disk(
+def test_power_loss_drops_the_same_data_on_the_file_backed_and_in_memory_test_disks(
     tmp_path_factory: pytest.TempPathFactory, steps: list[tuple[object, ...]]
 ) -> None:
     """The same steps on both: the process sees the same files, and so does the next one after a loss of power."""

@@ -18,18 +18,18 @@ from holdfast_jepsen.sim.summary import RunSummary
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_default_seeds_pass_and_hit_every_coverage_probe(capsys):
+def test_default_simulation_seeds_pass_and_reach_every_tracked_rare_situation(capsys):
     code = main(["sim", "--seeds", str(reach.SEEDS_PER_ROUND), "--keep-going"])
     assert code == 0, capsys.readouterr().out
 
 
 @pytest.mark.parametrize("start", [0, 17, 7001])
-def test_every_scenario_is_selected_within_a_full_cycle_of_seeds_from_any_start(start):
+def test_consecutive_seeds_select_every_scenario_from_any_starting_seed(start):
     chosen = {reach.choose_scenario(seed) for seed in range(start, start + reach.SEEDS_PER_ROUND)}
     assert chosen == {"", *reach.SCENARIOS}
 
 
-def test_coverage_probe_counts_only_matching_calls_and_restores_the_method_afterwards():
+def test_coverage_hook_counts_only_matching_calls_and_restores_the_patched_method():
     class Divider:
         def halve(self, number):
             return number // 2
@@ -48,7 +48,7 @@ def test_coverage_probe_counts_only_matching_calls_and_restores_the_method_after
 @pytest.mark.parametrize(
     ("seeds", "missing", "verdict"), [(30, 0, "valid"), (30, 1, "unknown"), (29, 1, "valid")]
 )
-def test_verdict_is_unknown_if_a_full_cycle_of_seeds_misses_a_coverage_probe(
+def test_verdict_is_unknown_if_all_scenarios_ran_but_a_coverage_target_was_never_reached(
     seeds, missing, verdict
 ):
     situations = Counter(probe.situation for probe in reach.PROBES[missing:])

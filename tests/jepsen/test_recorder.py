@@ -98,13 +98,15 @@ async def test_retries_of_one_request_are_recorded_as_one_operation() -> None:
 
 
 @pytest.mark.parametrize("told", [(SILENCE,), (UNKNOWN,), (BUSY,), (NOT_SENT,), (SILENCE, BUSY)])
-async def test_indefinite_response_leaves_operation_unknown(told: tuple[Any, ...]) -> None:
+async def test_operation_stays_pending_in_the_history_after_an_inconclusive_response(
+    told: tuple[Any, ...],
+) -> None:
     """Who was told what is for the library to say; the history counts an operation without a return as unknown."""
     operation = await recorded(ACQUIRE, ACQUIRING, *told)
     assert (operation.result, operation.returned) == ("pending", None)
 
 
-async def test_refusal_after_a_timeout_is_recorded_as_unknown_unless_it_is_the_stored_outcome() -> (
+async def test_refusal_after_a_timeout_is_recorded_as_unknown_unless_it_says_the_lock_is_held() -> (
     None
 ):
     """`held` is the outcome of the request itself. A limit may have been reached after the first attempt was granted and ended."""
@@ -156,7 +158,7 @@ async def test_killed_client_sends_and_records_nothing() -> None:
     assert (history.operations, script.now) == ([], 0)
 
 
-async def test_close_and_cancel_are_recorded_as_hold_ending_operations() -> None:
+async def test_session_close_and_acquire_cancellation_are_recorded_in_the_history() -> None:
     """A cancel names its acquire, whether it is answered or not."""
     cancel = await recorded(CANCEL, {"session": SESSION, "request_id": 3}, SILENCE)
     assert (cancel.kind, cancel.request, cancel.returned) == ("cancel", 3, None)
@@ -170,7 +172,7 @@ def grant(token: int, called: int, session: str, request: int) -> Operation:
     )
 
 
-def test_cancel_does_not_end_other_holds_of_session() -> None:
+def test_checker_does_not_treat_a_cancelled_acquire_as_releasing_the_sessions_other_locks() -> None:
     """Time 1: request 1 of session a is cancelled. Time 10: request 2 is granted. Time 20: b is granted the same key, though the
     lease of a is good for a minute. Were the cancel one of the whole session, nobody would be wrong."""
     history = History(leases=[Lease("a", 0, 60 * SECOND)])

@@ -113,7 +113,7 @@ def test_overlapping_timeline_bars_get_separate_lanes() -> None:
     assert lanes == 2
 
 
-def test_sim_writes_html_report_for_invalid_seed(
+def test_simulator_writes_an_html_report_for_a_run_that_found_a_violation(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The seed runs again for its page, and the exit code stays that of an invalid run."""

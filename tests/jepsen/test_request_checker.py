@@ -56,7 +56,7 @@ class Script:
     ("failure", "violation"),
     [(NotSent("down"), ""), (NoResponse("reset"), "may have taken effect")],
 )
-def test_checker_flags_a_definite_error_only_if_an_attempt_may_have_taken_effect(
+def test_checker_flags_an_error_that_claims_no_effect_if_a_request_may_have_taken_effect(
     error, failure, violation
 ):
     script = Script()
@@ -74,7 +74,7 @@ def test_checker_flags_a_request_that_reached_a_node_but_was_reported_as_not_sen
 
 
 @pytest.mark.parametrize(("code", "violation"), [(None, ""), ("no_leader", "not acknowledged")])
-def test_checker_flags_a_call_that_returns_success_although_its_complete_request_failed(
+def test_checker_flags_a_client_that_reports_success_although_storing_the_result_failed(
     code, violation
 ):
     script = Script()
@@ -152,7 +152,7 @@ def test_checker_flags_a_lease_that_lacks_a_clock_drift_margin_or_is_renewed_lat
     script.assert_reports(violation)
 
 
-def test_hedged_run_is_valid_and_deterministic():
+def test_simulation_with_hedged_requests_finds_no_violation_and_is_deterministic():
     options = RunOptions(scenario="hedged-locks")
     first, second = (run(0, run_options=options, fault_seconds=1.5) for _ in range(2))
     assert first.verdict == "valid", first.reasons

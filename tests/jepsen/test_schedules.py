@@ -52,7 +52,9 @@ def test_generated_fault_schedules_cause_no_violation(seed: int, schedule: list[
     assert outcome.verdict != "invalid", outcome.reasons
 
 
-def test_corpus_entry_round_trips_and_rejects_unknown_fault(tmp_path: Path) -> None:
+def test_saved_fault_schedule_round_trips_and_an_unknown_fault_kind_is_rejected(
+    tmp_path: Path,
+) -> None:
     """Seed, faults, workload and reason survive; a fault that does not exist is refused."""
     path = tmp_path / "kept.json"
     for kept in (

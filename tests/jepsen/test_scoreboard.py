@@ -48,7 +48,7 @@ def test_every_simulated_mutant_replaces_something_that_exists() -> None:
             pytest.fail(f"{mutant.name} no longer fits the product: {error!r}")
 
 
-def test_every_audit_deviation_and_guarantee_has_mutant() -> None:
+def test_each_audit_finding_except_d18_and_each_guarantee_has_a_mutant() -> None:
     """Of the audit all but D18, which is about strangers and not about faults; and G1 to G11."""
     weakened = ",".join(each.weakens for each in (*MUTANTS, *UNIT_TESTED_MUTANTS))
     found = set(re.findall(r"[DG]\d+", weakened))

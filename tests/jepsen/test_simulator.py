@@ -67,7 +67,7 @@ def test_same_seed_gives_same_trace_across_processes_and_interpreters() -> None:
 
 
 @pytest.mark.parametrize("seed", CORPUS)
-def test_regression_seeds_stay_valid(seed: int) -> None:
+def test_regression_seeds_cause_no_violation(seed: int) -> None:
     """What was valid once, or was found and mended, stays valid."""
     outcome = run(seed, fault_seconds=SECONDS)
     assert outcome.verdict == "valid", outcome.reasons
@@ -152,7 +152,7 @@ def test_livelock_aborts_simulation(delay: int) -> None:
 
 
 @pytest.mark.slow
-def test_replay_prints_plan_hash_and_verdict_and_writes_trace(
+def test_replay_command_prints_faults_trace_hash_and_verdict_and_writes_the_trace(
     capsys: pytest.CaptureFixture[str], tmp_path
 ) -> None:
     """Plan, trace hash and verdict are printed; trace and history are written where they are asked for."""

@@ -19,7 +19,7 @@ POWER_FAILS = (Fault(4 * SECOND, "power-all", SECOND // 2, 1),)
 SEED = 2
 
 
-def test_stock_pysyncobj_is_valid_without_faults() -> None:
+def test_unmodified_pysyncobj_shows_no_violation_without_faults() -> None:
     """What is invalid later is not the fault of how it is driven."""
     outcome = run(SEED, run_options=stock_engine.stock_run_options(plan=()), fault_seconds=3.0)
     assert outcome.verdict == "valid", outcome.reasons
@@ -41,7 +41,7 @@ def shielded() -> RunResult:
 
 
 @pytest.mark.slow
-def test_power_loss_breaks_stock_pysyncobj_but_not_holdfast(
+def test_power_loss_causes_a_violation_in_unmodified_pysyncobj_but_not_in_holdfast(
     bare: RunResult, shielded: RunResult
 ) -> None:
     """Clients see it: what they were told about a key fits no order of events."""
@@ -52,7 +52,7 @@ def test_power_loss_breaks_stock_pysyncobj_but_not_holdfast(
 
 
 @pytest.mark.slow
-def test_stock_run_is_deterministic_and_restores_patched_modules() -> None:
+def test_simulation_of_unmodified_pysyncobj_is_deterministic_and_undoes_its_monkeypatches() -> None:
     """Time, chance and files are names of the library's modules, which the product uses in the same process."""
     names = syncobj.monotonicTime, syncobj.random, syncobj.createPoller, journal.ResizableFile
     hashes = {
@@ -68,7 +68,7 @@ def test_stock_run_is_deterministic_and_restores_patched_modules() -> None:
     )
 
 
-def test_comparison_row_gives_first_invalid_seed_and_replay_command(
+def test_comparison_table_shows_the_first_failing_seed_and_the_command_to_replay_it(
     bare: RunResult, shielded: RunResult
 ) -> None:
     """Where the shield is, nothing is to be seen."""
@@ -83,7 +83,9 @@ def test_comparison_row_gives_first_invalid_seed_and_replay_command(
     )
 
 
-def test_a_stock_seed_can_be_replayed(capsys: pytest.CaptureFixture[str]) -> None:
+def test_replay_command_reproduces_a_failing_run_of_unmodified_pysyncobj(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     """With the same options, from the command line; the exit code is that of any replay."""
     options = ["--stock", "--nemesis", "power-all", "--fault-seconds", "2"]
     code = main(["replay", "1", *options])

@@ -118,11 +118,11 @@ def test_checkers_report_a_bug_injected_into_each_storage_component(
     assert message in find_reasons(options, 6 if scenario == "rollbacks" else 2)
 
 
-def test_store_that_is_committed_before_it_is_synced_is_a_violation():
+def test_checker_reports_received_database_files_that_are_committed_before_fsync():
     assert "for synced" in find_reasons(BY_NAME["received-store-unsynced"].run_options(), 3)
 
 
-def test_run_with_disk_rollback_faults_excludes_the_rolled_back_node_and_stays_valid():
+def test_node_with_a_rolled_back_disk_is_excluded_and_causes_no_violation():
     options = replace(RunOptions().with_nemesis("rollback"), workload="done")
     result = run(1, run_options=options, fault_seconds=4)
     assert (result.verdict, result.reasons) == ("valid", [])

@@ -62,7 +62,9 @@ def test_checker_finds_no_lost_lock_after_a_postgresql_crash(tmp_path: Path) -> 
 
 @pytest.mark.slow
 @pytest.mark.timeout(740)
-def test_user_supplied_server_gets_no_server_faults(tmp_path: Path, redis_url: str) -> None:
+def test_nemesis_injects_no_faults_into_a_redis_server_supplied_by_the_user(
+    tmp_path: Path, redis_url: str
+) -> None:
     """Only clients are disturbed, whatever is asked for; and one Redis without a failover does what a lock has to."""
     done = live(
         "--store", redis_url, "--nemesis", "all", "--time", "3", "--seed", "1", out=tmp_path
@@ -87,7 +89,7 @@ async def test_failover_fault_is_skipped_if_the_replica_is_not_missing_any_grant
     assert noted == []
 
 
-def test_fault_groups_are_per_store_and_unknown_store_is_rejected() -> None:
+def test_each_backend_offers_only_its_own_faults_and_an_unknown_backend_is_rejected() -> None:
     """What cannot be done to a store is no nemesis of it."""
     assert live_schedule.parse_kinds(["all"], stores.fault_groups("redis")) == (
         "failover", "pause-client", "crash-client",
@@ -123,14 +125,16 @@ def test_token_order_is_checked_only_where_store_guarantees_it() -> None:
 
 
 @pytest.mark.parametrize("workload", STORE_WORKLOADS)
-def test_store_workloads_omit_cluster_only_features(workload: str) -> None:
+def test_workloads_for_redis_and_sql_backends_omit_features_that_need_the_raft_cluster(
+    workload: str,
+) -> None:
     """No readers, no permits, no completions, no lock without a session, no lease below the least."""
     mix = live_workload_parameters(workload, 1, on_store=True)
     assert (mix.shared, mix.limit, mix.complete, mix.implicit) == (0, 0, 0, 0)
     assert wire.TTL_MS_MIN <= mix.ttl_ms[0] <= mix.ttl_ms[1]
 
 
-def test_token_reused_by_two_sessions_counts_as_two_holds() -> None:
+def test_checker_reports_a_violation_when_two_sessions_are_granted_the_same_token() -> None:
     """A store that has lost its counter grants a token again: two clients hold the key, and the second grant is shown."""
     one, other = Belief("a", "k", 7, 0, 100), Belief("b", "k", 7, 50, 150)
     assert len(ordering.check_mutual_exclusion(History(beliefs=[one, other]))) == 1

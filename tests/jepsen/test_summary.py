@@ -59,7 +59,7 @@ def test_planned_fault_that_never_fired_makes_verdict_unknown() -> None:
     assert total(outcome(1, planned=NEVER_FIRED_MIN - 1)).verdict == "valid"
 
 
-def test_summary_reports_virtual_hours_per_time_scale() -> None:
+def test_summary_reports_simulated_hours_separately_for_normal_and_stretched_timers() -> None:
     """Hours at stretched periods and hours at those as shipped are different things."""
     lines = total(outcome(5), outcome(6), outcome(7, pace=1)).format_lines(10.0)
     assert "3 seeds, 5 to 7: 3 valid" in lines
@@ -68,7 +68,7 @@ def test_summary_reports_virtual_hours_per_time_scale() -> None:
     assert lines[-1] == "verdict: valid"
 
 
-def test_summary_lists_kill_and_pause_points_by_kind() -> None:
+def test_summary_counts_the_code_locations_where_nodes_were_killed_and_paused() -> None:
     """Where processes died, and where they stood still."""
     one, other = outcome(1, fired=2), outcome(2)
     other.points = Counter(
@@ -80,7 +80,9 @@ def test_summary_lists_kill_and_pause_points_by_kind() -> None:
 
 
 @pytest.mark.slow
-def test_seeds_and_verdict_are_written(tmp_path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_sim_command_writes_per_seed_results_and_the_overall_verdict_to_files(
+    tmp_path, capsys: pytest.CaptureFixture[str]
+) -> None:
     """Each seed has its line, and the verdict in the file is the one that was printed."""
     arguments = ["sim", "--seeds", "2", "--start", "3", "--fault-seconds", "4"]
     assert main([*arguments, "--reports", str(tmp_path)]) == 0

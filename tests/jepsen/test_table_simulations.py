@@ -20,7 +20,7 @@ def test_random_operation_sequences_find_no_violation_in_the_unmodified_lock_tab
     assert walk.check_walks(focus, 1, walks=4) == []
 
 
-def test_redis_port_simulation_finds_no_violation_in_unmodified_code():
+def test_simulation_of_the_redis_protocol_finds_no_violation_in_unmodified_code():
     assert redis_port.check_runs(1, runs=4) == []
 
 

@@ -46,7 +46,7 @@ FORGOTTEN = Operation("c2", "acquire", K, "s2", 0, token=2, require_clean=True, 
         (FORGOTTEN, [ended(2, 1, "expired"), granted(3, 2)], False),
     ],
 )
-def test_checker_reports_a_grant_that_violates_the_on_unclean_policy_of_the_previous_hold(
+def test_checker_reports_a_grant_that_ignores_the_previous_holders_crash_policy(
     asked: Operation, then: list[EventRecord], is_wrong: bool
 ) -> None:
     """Where the story is whole."""

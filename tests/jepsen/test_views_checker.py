@@ -58,7 +58,7 @@ def test_view_checker_detects_missing_listing_entries(machine: Machine) -> None:
     assert wrong.startswith("the first sessions")
 
 
-def test_view_checker_detects_blocker_missing_from_explain(machine: Machine) -> None:
+def test_checker_reports_a_wait_explanation_that_omits_a_blocking_holder(machine: Machine) -> None:
     with mock.patch.object(product_views, "blocking_holds", return_value=iter(())):
         [wrong] = views.check_explanation(machine.state, "k1")
     assert "waits for" in wrong
@@ -95,7 +95,7 @@ def test_checker_reports_a_lock_that_is_lost_too_early_or_without_a_prior_warnin
     assert wrong == []
 
 
-def test_transport_that_drops_messages_is_detected() -> None:
+def test_simulation_reports_a_violation_when_the_peer_transport_silently_drops_messages() -> None:
     """Raft would go on all the same, only slower."""
     send, sent = PeerNetwork.send_messages, [0]
 

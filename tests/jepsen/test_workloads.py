@@ -69,7 +69,7 @@ def test_redis_clients_and_the_library_take_the_same_locks() -> None:
 
 
 @pytest.mark.slow
-def test_checker_detects_stale_reads_on_redis_port(
+def test_checker_detects_stale_reads_served_over_the_redis_protocol(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Planted: what only reads is answered from the table as applied at this node, however old that is."""
@@ -81,7 +81,9 @@ def test_checker_detects_stale_reads_on_redis_port(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("condition", ["is_read_current", "is_listing_current"])
-def test_checker_detects_redis_transaction_that_skips_condition(monkeypatch, condition) -> None:
+def test_checker_detects_a_redis_transaction_applied_without_checking_its_preconditions(
+    monkeypatch, condition
+) -> None:
     """Planted: the table applies writes although what their script has read is outdated."""
     monkeypatch.setattr(redis_rules, condition, lambda *_: True)
     run_options = RunOptions(workload=REDIS_PORT, kinds=("pause",), model_checked_share=0.0)

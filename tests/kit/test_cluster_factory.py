@@ -21,7 +21,7 @@ def find_constructions(source: str) -> list[int]:
     return [each.lineno for each in used if ast.unparse(each).rpartition(".")[2] in LAUNCHERS]
 
 
-def test_no_module_outside_the_kit_constructs_a_cluster():
+def test_only_the_shared_test_helpers_construct_a_cluster_directly():
     places = [
         f"{path.relative_to(TESTS)}:{line}"
         for path in sorted(TESTS.rglob("*.py"))

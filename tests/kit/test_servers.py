@@ -28,7 +28,7 @@ def test_postgres_fixture_provides_empty_database(postgres_url: str) -> None:
 
 
 @pytest.mark.usefixtures("external_programs")
-def test_server_process_exits_with_context_manager() -> None:
+def test_postgres_process_exits_when_its_with_block_ends() -> None:
     """No process outlives the tests."""
     with PostgresServer() as server:
         process = server._process
@@ -38,7 +38,7 @@ def test_server_process_exits_with_context_manager() -> None:
 
 
 @pytest.mark.usefixtures("external_programs")
-def test_postgres_starts_from_root_only_directory(
+def test_postgres_starts_when_its_binaries_are_found_under_an_owner_only_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """For root the server runs as another user, who cannot reach a virtual environment in /root or a folder of `mktemp -d`."""

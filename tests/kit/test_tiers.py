@@ -46,12 +46,14 @@ def run_suite(directory, *options, conftest=""):
 @pytest.mark.parametrize(
     ("options", "expected"), [(["--tier=fast"], FAST), (["--tier=full"], FULL), ([], FAST + FULL)]
 )
-def test_tier_option_selects_tests_by_fixtures_and_marks(tmp_path, options, expected):
+def test_tier_option_selects_fast_or_slow_tests_by_their_fixtures_and_marks(
+    tmp_path, options, expected
+):
     lines = run_suite(tmp_path, *options)
     passed = [line.split()[0].partition("::")[2] for line in lines if " PASSED" in line]
     assert sorted(passed) == sorted(expected)
 
 
-def test_summary_names_only_tests_over_their_tiers_budget(tmp_path):
+def test_summary_lists_only_tests_that_exceed_the_time_limit_of_their_speed_tier(tmp_path):
     lines = run_suite(tmp_path, conftest="from kit import tiers\ntiers.BUDGET_SECONDS['fast'] = 0")
     assert sorted(line.partition("::")[2] for line in lines if " allows " in line) == FAST

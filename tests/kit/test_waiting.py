@@ -16,7 +16,7 @@ def wait(request):
     return lambda *arguments, **options: asyncio.run(until(*arguments, **options))
 
 
-def test_wait_returns_the_first_accepted_result(wait):
+def test_wait_returns_the_first_result_that_satisfies_the_predicate(wait):
     assert wait(iter(range(5)).__next__, lambda number: number > 1) == 2
 
 
@@ -26,7 +26,7 @@ def test_timeout_quotes_the_condition_and_its_last_result(wait):
         wait(lambda: len(queue), seconds_max=0.01)
 
 
-def test_wait_retries_only_after_ignored_errors(wait):
+def test_wait_retries_after_an_ignored_exception_type_and_raises_any_other(wait):
     errors = [TimeoutError("from the probe"), ConnectionError()]
 
     def fail():

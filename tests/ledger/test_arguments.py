@@ -14,7 +14,7 @@ from holdfast_ledger import REFUND, Duplicate, Ledger
 ORDER: dict[str, Any] = {"payment": "p", "customer": "c", "amount": 100, "currency": "EUR"}
 
 
-def test_repeated_capture_with_exist_ok_returns_the_original_booking_to_a_later_holder(
+def test_repeated_capture_with_exist_ok_returns_the_original_record_to_a_later_holder(
     ledger: Ledger, holdfast_cluster: Cluster
 ) -> None:
     """The repeat raises the floors of all keys. It hides neither a different amount nor a stale writer."""

@@ -99,7 +99,9 @@ def test_concurrent_processes_capture_each_payment_once(target: str) -> None:
         check(ledger, results)
 
 
-def test_racing_holders_capture_once_and_floor_keeps_highest_fence(target: str) -> None:
+def test_racing_lock_holders_capture_a_payment_once_and_the_highest_token_is_recorded(
+    target: str,
+) -> None:
     """Every thread holds another fence of one key and captures the same payment: one capture, whoever arrives first."""
     start = threading.Barrier(WRITERS)
 

@@ -42,7 +42,7 @@ def behind(line: LossyLine, postgres_url: str) -> Iterator[Ledger]:
         yield opened
 
 
-def test_lost_commit_response_raises_unknown_and_retry_sees_duplicate(
+def test_lost_commit_response_raises_unknown_outcome_and_the_retry_raises_duplicate(
     behind: Ledger, line: LossyLine
 ) -> None:
     """time 0: COMMIT takes effect; time 1: its answer is lost: unknown, not refused; time 2: asked again: a duplicate, the same."""
@@ -56,7 +56,7 @@ def test_lost_commit_response_raises_unknown_and_retry_sees_duplicate(
     assert behind.check_balanced().captures == 1
 
 
-def test_lost_commit_request_raises_unknown_and_retry_captures_once(
+def test_lost_commit_request_raises_unknown_outcome_and_the_retry_captures_once(
     behind: Ledger, line: LossyLine
 ) -> None:
     """The client cannot tell it from the other; asked again it is captured, once."""
@@ -68,7 +68,9 @@ def test_lost_commit_request_raises_unknown_and_retry_captures_once(
     assert line.breaks == 1
 
 
-def test_raise_floor_can_be_retried_after_unknown_commit(behind: Ledger, line: LossyLine) -> None:
+def test_recording_a_fencing_token_can_be_retried_after_a_lost_commit_response(
+    behind: Ledger, line: LossyLine
+) -> None:
     """An equal fence passes, so asking again is always right."""
     line.break_once(COMMIT, "after")
     with pytest.raises(CommitUnknown):

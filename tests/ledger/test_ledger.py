@@ -40,7 +40,7 @@ def test_ledger_accepts_file_path_as_string(
         assert ledger.floor(KEY) == 7
 
 
-def test_conflicting_application_table_is_rejected_at_open(target: str) -> None:
+def test_ledger_refuses_to_open_a_database_with_an_unrelated_payments_table(target: str) -> None:
     """The first capture would fail, after the provider was called. Nothing is created beside it either."""
     engine = create_engine(normalize_sql_url(target))
     with engine.begin() as connection:
@@ -76,7 +76,9 @@ def test_write_by_a_superseded_lock_holder_raises_stale_rather_than_duplicate(
     assert ledger.check_balanced().captures == 1
 
 
-def test_raise_floor_fences_out_old_holder_before_capture(ledger: Ledger) -> None:
+def test_old_holders_capture_is_rejected_once_the_new_holder_has_recorded_its_token(
+    ledger: Ledger,
+) -> None:
     """Between the new holder's `raise_floor` and its capture the old one cannot slip in."""
     ledger.raise_floor(KEY, 9)
     with pytest.raises(Stale):
@@ -107,7 +109,7 @@ def test_duplicate_capture_reports_differing_fields(ledger: Ledger) -> None:
     assert caught.value.differences == ("amount", "currency")
 
 
-def test_multi_key_capture_raises_all_floors_atomically(ledger: Ledger) -> None:
+def test_multi_key_capture_records_its_fencing_token_for_all_keys_or_none(ledger: Ledger) -> None:
     """A capture under two keys is stale if either has seen a later holder, and then moves neither."""
     ledger.raise_floor("orders/9", 20)
     with pytest.raises(Stale):
@@ -117,7 +119,7 @@ def test_multi_key_capture_raises_all_floors_atomically(ledger: Ledger) -> None:
     assert (ledger.floor("customers/1"), ledger.floor("orders/9")) == (21, 21)
 
 
-def test_refund_reverses_entries_once(ledger: Ledger) -> None:
+def test_refund_posts_reversing_entries_and_repeating_it_raises_duplicate(ledger: Ledger) -> None:
     """A refund reverses the entries, whole or in part, once."""
     ledger.capture(KEY, **order(), fence=7)
     ledger.refund("payments/1234/refund", **order(amount=999), fence=8)
@@ -187,7 +189,7 @@ def test_invalid_payment_field_is_rejected_by_name(
     assert ledger.floor(KEY) is None
 
 
-def test_captures_and_floors_persist_after_reopen(target: str) -> None:
+def test_captures_and_fencing_tokens_persist_after_the_ledger_is_reopened(target: str) -> None:
     """The database is the ledger; opening it again creates nothing anew."""
     with Ledger(target) as first:
         first.capture(KEY, **order(), fence=7)
@@ -239,20 +241,20 @@ def test_balance_check_detects_tampered_entries(ledger: Ledger) -> None:
             ledger.check_balanced()
 
 
-def test_an_unknown_database_is_refused() -> None:
+def test_url_of_an_unsupported_database_is_refused() -> None:
     """A URL of a database whose statement nobody has tried is refused at once."""
     with pytest.raises(NotImplementedError, match="not on mysql"):
         Ledger("mysql+pymysql://localhost/x")
 
 
-def test_a_ledger_in_memory_works() -> None:
+def test_in_memory_ledger_records_a_capture() -> None:
     """For the tests of others: no file at all."""
     with Ledger("sqlite://") as ledger:
         ledger.capture(KEY, **order(), fence=1)
         assert ledger.check_balanced().captures == 1
 
 
-def test_on_refused_is_called_for_stale_writes_only(target: str) -> None:
+def test_on_refused_callback_is_called_for_stale_tokens_but_not_for_duplicates(target: str) -> None:
     """Each `Stale` is told to `on_refused`, where a metric is kept; a duplicate is none."""
     refused: list[Stale] = []
     with Ledger(target, on_refused=refused.append) as ledger:

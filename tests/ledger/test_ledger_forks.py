@@ -22,13 +22,13 @@ def run_on_sqlite(folder: Path, *scenarios: str) -> None:
     run_program(PROGRAM, *(argument for pair in pairs for argument in pair))
 
 
-def test_forked_children_open_own_postgresql_connections_and_the_parents_stays_usable(
+def test_forked_children_open_new_postgres_connections_without_breaking_the_parent(
     postgres_url: str,
 ) -> None:
     run_program(PROGRAM, "own_connections", postgres_url)
 
 
-def test_sqlite_loses_no_booking_whichever_process_closes_first(tmp_path: Path) -> None:
+def test_sqlite_ledger_loses_no_write_whether_parent_or_child_closes_first(tmp_path: Path) -> None:
     """Each child has connections and file locks of its own, and nobody deletes a -wal file that has another's bookings."""
     run_on_sqlite(tmp_path, "own_connections", "parent_closes_first", "late_child", "in_memory")
 

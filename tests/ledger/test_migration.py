@@ -142,7 +142,9 @@ def test_concurrent_workers_can_open_and_use_the_ledger_after_a_migration_was_ki
         assert (ledger.refundable("p-1"), ledger.check_balanced().refunds) == (0, 5)
 
 
-def test_old_version_worker_cannot_exceed_refund_cap(old: Engine, target: str) -> None:
+def test_worker_of_an_older_version_cannot_refund_more_than_the_captured_amount(
+    old: Engine, target: str
+) -> None:
     """Its connection predates the migration, and it does not sum refunds. Its open transaction blocks a new worker's refund."""
     with (
         old.connect() as worker,

@@ -44,7 +44,9 @@ def test_equal_refunds_with_different_ids_are_all_booked_up_to_the_captured_amou
     assert ledger.check_balanced() == Books(1, 4, 10, {"EUR": 200})
 
 
-def test_concurrent_refunds_under_different_keys_respect_the_cap(ledger: Ledger) -> None:
+def test_concurrent_refunds_under_different_lock_keys_never_exceed_the_captured_amount(
+    ledger: Ledger,
+) -> None:
     """Four connections each refund 40 of 100 at the same moment, and no fence orders them."""
     ids = (None, "a", "b", "c")
     start = threading.Barrier(len(ids), timeout=60)

@@ -29,7 +29,7 @@ def file(tmp_path: Path) -> Path:
 
 
 @pytest.mark.usefixtures("root_privileges")
-def test_file_mounted_without_its_directory_cannot_capture_twice(file: Path) -> None:
+def test_ledger_file_mounted_without_its_directory_is_refused(file: Path) -> None:
     """Two containers that are given the file and not its folder would both find the payment missing."""
     with Ledger(file) as ledger:
         ledger.capture("k", **ORDER, fence=2)

@@ -72,7 +72,7 @@ async def test_batch_delay_ends_when_timer_expires(leader: Leader) -> None:
     assert not batch_delay.should_delay(1, AN_HOUR_NS), "the others do something else"
 
 
-async def test_next_batch_waits_for_stragglers_if_most_clients_made_the_last_batch(
+async def test_next_batch_waits_for_remaining_clients_when_most_were_in_the_previous_batch(
     leader: Leader,
 ) -> None:
     batch_delay = leader.batch_delay
@@ -82,7 +82,9 @@ async def test_next_batch_waits_for_stragglers_if_most_clients_made_the_last_bat
     assert not batch_delay.should_delay(EXPECTED_CALLERS_MIN, AN_HOUR_NS)
 
 
-async def test_leader_stops_delaying_batches_for_a_client_that_missed_two(leader: Leader) -> None:
+async def test_leader_stops_waiting_for_a_silent_client_after_two_delayed_batches(
+    leader: Leader,
+) -> None:
     """One of many has ended; the others do not pay for it each time."""
     batch_delay = leader.batch_delay
     waited = []
@@ -148,7 +150,9 @@ async def test_new_term_resets_batch_delay(leader: Leader) -> None:
     assert not batcher.batch_delay.should_delay(1, AN_HOUR_NS)
 
 
-async def test_delayed_batch_is_released_only_by_the_last_expected_request(leader: Leader) -> None:
+async def test_delayed_batch_keeps_waiting_until_the_last_expected_request_arrives(
+    leader: Leader,
+) -> None:
     batch_delay = leader.batch_delay
     batch_delay.expect_follow_up_requests(outcomes(MANY))
     assert not batch_delay.is_waiting_for_more(1)  # no timer would wake the leader yet

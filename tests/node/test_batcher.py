@@ -111,7 +111,7 @@ def test_leader_stall_adds_at_most_max_elapsed_time() -> None:
     assert entry.elapsed_ms == 3
 
 
-def test_clock_tick_entry_is_proposed_only_with_pending_deadlines_and_a_committed_log() -> None:
+def test_leader_proposes_clock_tick_only_if_deadlines_exist_and_all_entries_are_committed() -> None:
     clock = Clock()
     batcher = leader(clock)
     clock.advance_ms(TICK_INTERVAL_MS)
@@ -162,7 +162,7 @@ def test_new_leader_accepts_resent_operations_older_than_the_first_it_received()
     assert sequences(cut(batcher)) == [5, 3, 4, 5, 6]
 
 
-def test_late_operation_forwarded_to_earlier_term_does_not_block_later_ones() -> None:
+def test_stale_forwarded_operation_does_not_block_newer_operations_from_the_same_node() -> None:
     """Time 0: n2 forwards 3 to this node, which leads no more. Time 1: 6 is applied, this node leads again, and 3 arrives."""
     batcher = LogEntryBatcher(Clock(), applied=lambda node, boot: {("n2", 7): 6}[node, boot])
     batcher.begin_term(1)

@@ -132,7 +132,7 @@ async def test_new_leader_appends_operations_it_forwarded_earlier_before_new_one
     assert node.submissions.forwarded == 3
 
 
-async def test_idle_forwarder_does_not_wake_engine() -> None:
+async def test_forwarder_with_nothing_to_send_does_not_wake_the_raft_engine() -> None:
     """However often it is looked at."""
     node = Node("n1")
     for _ in range(3):
@@ -150,7 +150,9 @@ async def test_operation_gets_no_sequence_number_without_leader() -> None:
     assert len(node.submissions.admitted) == 1
 
 
-async def test_forwarding_resumes_without_duplicates_after_full_connection() -> None:
+async def test_forwarding_resumes_without_duplicates_after_backpressure_from_the_connection() -> (
+    None
+):
     """What it has taken is not sent again, and nothing is left out."""
     node = Node("n2")
     node.admit(*[Barrier()] * (2 * OPERATIONS_PER_MESSAGE_MAX + 1))
@@ -210,7 +212,9 @@ async def test_operation_is_resent_after_timeout_without_progress() -> None:
     assert await look(0) == 5
 
 
-async def test_internal_operation_waits_for_a_leader_and_is_resent_with_the_same_sequence() -> None:
+async def test_node_generated_operation_waits_for_a_leader_and_keeps_its_number_when_resent() -> (
+    None
+):
     """So it is not refused, however long that takes."""
     node = Node(None)
     future = node.forwarding.submit_internal_operation(Withdraw("n1", BOOT, 5))
@@ -292,7 +296,9 @@ async def test_leader_batches_operations_from_several_nodes_into_one_entry() -> 
 
 
 @pytest.mark.parametrize("is_told_first", [True, False])
-async def test_operations_collected_in_earlier_term_are_dropped(is_told_first: bool) -> None:
+async def test_leader_drops_unproposed_operations_that_it_received_in_an_earlier_term(
+    is_told_first: bool,
+) -> None:
     """Those who sent it send it again. What comes in the new term stays, even before this node is told that it leads."""
     node = Node("n1")
     node.line.log.term = 4

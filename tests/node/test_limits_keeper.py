@@ -18,7 +18,9 @@ FORMER = with_former_defaults(Limits())
     ("initial", "in_file", "lifted"),
     [(100_000, 50_000_000, 50_000_000), (100_000, 7, 100_000), (500, 50_000_000, 500)],
 )
-def test_limits_still_at_an_old_default_are_raised_but_never_lowered(initial, in_file, lifted):
+def test_limits_left_at_an_older_releases_default_are_raised_but_never_lowered(
+    initial, in_file, lifted
+):
     limits = with_former_defaults(Limits(done_max=initial), ["done_bytes_max"])
     found = lift_former_defaults(limits, Limits(done_max=in_file, sessions_max=9))
     assert found == Limits(done_max=lifted)
@@ -34,7 +36,7 @@ def test_limits_still_at_an_old_default_are_raised_but_never_lowered(initial, in
         (Limits(quotas=(Quota(prefix="a", holds=1),)), 1, ["quotas"]),
     ],
 )
-def test_config_with_old_default_limits_is_outdated_only_once_the_cluster_raised_them(
+def test_configured_limit_is_reported_outdated_only_after_the_cluster_raised_its_default(
     in_force, revision, names
 ):
     config = SimpleNamespace(machine_limits=Limits(), initial_limits=FORMER)

@@ -211,7 +211,7 @@ async def test_readiness_change_is_logged_once_with_reason() -> None:
     assert mine[2]["reason"] == "behind the leader's commit index for 3000 ms"
 
 
-async def test_readiness_message_suggests_replace_node_when_the_data_directory_is_refused(
+async def test_node_with_a_rolled_back_data_directory_suggests_the_replace_node_command(
     monkeypatch,
 ) -> None:
     scene = Scene()

@@ -86,7 +86,9 @@ async def test_membership_change_is_passed_to_engine_unchanged() -> None:
         ]
 
 
-async def test_membership_change_is_refused_while_older_version_may_run() -> None:
+async def test_membership_change_is_refused_until_every_node_runs_a_version_that_supports_it() -> (
+    None
+):
     """It would not know what the log says of them. The level rises by itself once all have said that they know it."""
     cluster = Cluster()
     node = cluster.nodes["n1"]

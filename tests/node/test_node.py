@@ -429,7 +429,7 @@ async def test_large_operations_are_forwarded_in_several_messages(cluster: Clust
     assert sorted(task.result().token for task in tasks) == list(range(1, 41))
 
 
-async def test_disconnected_callers_waiter_is_withdrawn_after_long_election(
+async def test_waiter_whose_client_disconnects_during_a_long_election_is_removed_afterwards(
     cluster: Cluster,
 ) -> None:
     """time 0: a nameless waiter's caller leaves n2; time 1: there is no leader for longer than an operation waits for one;
@@ -492,7 +492,7 @@ async def test_overloaded_node_still_releases_abandoned_grants(cluster: Cluster)
     assert cluster.nodes["n1"].machine.is_key_held_by_token("k", holder.token)
 
 
-async def test_restarted_node_withdraws_waiters_of_previous_boot(
+async def test_restarted_node_removes_waiters_that_were_queued_through_it_before_the_restart(
     cluster: Cluster,
 ) -> None:
     """time 0: a nameless acquire waits at n2; time 1: n2 is killed and starts again, and no caller comes to it any more;
@@ -508,7 +508,7 @@ async def test_restarted_node_withdraws_waiters_of_previous_boot(
     waiting.cancel()
 
 
-async def test_lock_is_released_when_a_snapshot_install_hides_the_grant_from_its_client(
+async def test_grant_is_released_if_a_snapshot_install_left_its_client_with_an_unknown_outcome(
     cluster: Cluster,
 ) -> None:
     """time 0: n2's nameless acquire is granted in the log, n2 has not applied it; time 1: n2 takes over a later state, and
@@ -527,7 +527,9 @@ async def test_lock_is_released_when_a_snapshot_install_hides_the_grant_from_its
     assert not leader.machine.lock("k").holders
 
 
-async def test_leader_withdraws_anonymous_waiters_of_dead_node(cluster: Cluster) -> None:
+async def test_leader_removes_a_dead_nodes_waiters_unless_they_have_a_request_id(
+    cluster: Cluster,
+) -> None:
     """time 0: callers wait at n2, one without a name, one with; time 1: n2 is killed and does not come back; time 2: the lock is
     released. It goes to the one who can ask for it again through another node."""
     holder = await done(cluster, "n1", anonymous())
@@ -552,7 +554,7 @@ async def test_leader_withdraws_anonymous_waiters_of_dead_node(cluster: Cluster)
     named.cancel()
 
 
-async def test_waiting_acquire_returns_withdrawn_after_the_leader_presumes_its_node_dead(
+async def test_waiting_acquire_ends_as_withdrawn_when_the_leader_considers_the_clients_node_dead(
     cluster: Cluster,
 ) -> None:
     """The leader took its node for dead: the wait ends at once and definitely when the node hears of it."""

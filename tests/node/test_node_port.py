@@ -178,7 +178,9 @@ async def test_acquire_abandoned_right_after_bulk_submit_takes_no_lock(pair: Pai
     assert isinstance(late.said[0], Granted)
 
 
-async def test_observers_see_every_entry_and_all_of_its_outcomes(pair: Pair) -> None:
+async def test_observer_callbacks_receive_the_outcomes_and_apply_time_of_an_entry(
+    pair: Pair,
+) -> None:
     """On each node, whether anybody waits there or not."""
     seen: list[list[str]] = []
     seconds: list[float] = []
@@ -192,7 +194,7 @@ async def test_observers_see_every_entry_and_all_of_its_outcomes(pair: Pair) -> 
     assert seconds == [0.0]
 
 
-async def test_failed_barrier_reports_reason(pair: Pair) -> None:
+async def test_failed_read_barrier_returns_the_reason_for_the_failure(pair: Pair) -> None:
     """None: it did. A refusal is definite, and an unknown outcome is none."""
     for outcome in (Refused("no_leader", ""), Unknown("stopping"), Passed()):
         waiting = asyncio.ensure_future(pair.two.barrier())
@@ -224,7 +226,7 @@ async def test_stopping_node_answers_pending_callers_with_unknown_outcome(pair: 
     ] * 3
 
 
-async def test_housekeeping_is_reported_dead_when_its_timer_is_overdue(
+async def test_periodic_maintenance_task_is_reported_dead_when_its_timer_is_overdue(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its timer may be late after a pause, and no more than that."""
@@ -255,7 +257,9 @@ async def test_node_status_reports_state_and_counts_leader_changes(pair: Pair) -
     assert len(pair.two.session_ref(SESSION)) == 16
 
 
-async def test_outcomes_of_previous_boot_are_not_delivered_to_new_callers(pair: Pair) -> None:
+async def test_results_replayed_after_a_restart_are_not_delivered_to_new_callers(
+    pair: Pair,
+) -> None:
     """Time 0: n2's first operation is applied, and n2 is killed. Time 1: it starts again, and its first caller comes while it reads
     the log. That caller gets the outcome of its own operation."""
     pair.two.submit_all([Call(OpenSession(SESSION, 10_000))])

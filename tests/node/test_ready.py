@@ -75,7 +75,9 @@ async def test_node_slightly_behind_under_load_stays_ready(
         assert started.node.is_ready == (entries > 0)
 
 
-async def test_a_node_that_lags_for_longer_than_the_bound_is_not_ready(started: Started) -> None:
+async def test_node_becomes_unready_after_lagging_behind_the_leader_for_too_long(
+    started: Started,
+) -> None:
     started.engine.leader_commit_index = 0
     started.run_housekeeping()
     began_ns = started.now_ns - HOUSEKEEPING_MS * 1_000_000

@@ -195,7 +195,9 @@ class TestTime:
         assert books.record_outcome(1, granted()) == OrphanedAcquire(waiting, granted())
 
 
-async def test_snapshot_install_ends_the_requests_it_covers_unless_they_are_still_queued() -> None:
+async def test_snapshot_install_ends_requests_included_in_it_except_acquires_that_still_wait() -> (
+    None
+):
     """What it contains ends without one, but for those who still wait there; of these, the ones without a caller are withdrawn."""
     books = Books()
     decided, patient, left, left_before, queued, dequeued, later = books.admit(*[NAMELESS] * 7)

@@ -214,7 +214,9 @@ async def test_a_cluster_of_one_starts_serves_and_restarts(tmp_path: Path) -> No
     assert host.payloads == [b"0", b"1"]
 
 
-async def test_d12_a_host_that_raises_stops_the_engine(tmp_path: Path) -> None:
+async def test_d12_engine_stops_when_the_state_machine_raises_while_applying_an_entry(
+    tmp_path: Path,
+) -> None:
     """`failed` says why, the entry is not applied again, and this node leads no more."""
 
     class Fails(NoisyHost):
@@ -301,7 +303,9 @@ async def test_port_in_use_fails_startup_and_unlocks_directory(tmp_path: Path) -
     await nodes.stop_all()
 
 
-async def test_a_directory_in_use_or_of_another_node_is_refused(tmp_path: Path) -> None:
+async def test_startup_refuses_a_data_directory_that_is_in_use_or_belongs_to_another_node(
+    tmp_path: Path,
+) -> None:
     """With a sentence, before anything is listened on."""
     nodes = Nodes(tmp_path, 2)
     await nodes.start("n1")
@@ -323,7 +327,7 @@ async def test_a_directory_in_use_or_of_another_node_is_refused(tmp_path: Path) 
         ({"cluster": "x" * 256}, "over 255 bytes"),
     ],
 )
-async def test_an_impossible_configuration_is_refused(
+async def test_invalid_engine_configuration_fails_startup_before_any_file_is_created(
     tmp_path: Path, changes: dict[str, object], sentence: str
 ) -> None:
     """Before anything is opened."""

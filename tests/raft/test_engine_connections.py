@@ -90,7 +90,7 @@ async def test_refusing_peer_is_redialed_less_often_than_unreachable_peer() -> N
 
 
 @pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="needs the list of descriptors")
-def test_kernel_opens_no_socket_or_pipe() -> None:
+def test_creating_the_raft_core_opens_no_socket_or_pipe() -> None:
     """Neither a socket nor a pipe, although pysyncobj would: the engine has its own."""
     before = set(Path("/proc/self/fd").iterdir())
     kernels = [kernel("n1", ("n2", "n3"), clock=VirtualClock()) for _ in range(5)]
@@ -100,7 +100,7 @@ def test_kernel_opens_no_socket_or_pipe() -> None:
     assert len(kernels) == 5
 
 
-def test_kernel_restores_patched_pysyncobj_names() -> None:
+def test_creating_the_raft_core_leaves_pysyncobj_module_globals_unchanged() -> None:
     """Its names are replaced only while the node is made. The clock is set before each call."""
     names = set(pysyncobj_adapter.REQUIRED_GLOBALS) - {"monotonicTime"}
     before = {name: getattr(pysyncobj_adapter.library, name) for name in names}

@@ -74,7 +74,7 @@ def test_each_documented_deviation_cites_a_test_of_unpatched_pysyncobj(number: i
 
 
 @pytest.mark.parametrize("cited", TESTS)
-def test_every_test_cited_by_engine_page_exists(cited: str) -> None:
+def test_every_test_cited_in_the_engine_doc_exists(cited: str) -> None:
     name, *path = cited.split("::")
     assert (ROOT / name).is_file()
     if path:
@@ -84,14 +84,14 @@ def test_every_test_cited_by_engine_page_exists(cited: str) -> None:
 
 
 @pytest.mark.parametrize("cited", NAMES)
-def test_every_function_cited_by_engine_page_exists(cited: str) -> None:
+def test_every_function_cited_in_the_engine_doc_exists(cited: str) -> None:
     module, *path = cited.split(".")
     (file,) = RAFT.rglob(f"{module}.py")
     found = importlib.import_module(".".join(file.relative_to(ROOT).with_suffix("").parts[1:]))
     functools.reduce(getattr, path, found)
 
 
-def test_the_page_lists_every_private_member_that_the_adapter_uses() -> None:
+def test_engine_doc_lists_every_private_pysyncobj_attribute_that_holdfast_uses() -> None:
     source = (RAFT / "core" / "pysyncobj_adapter.py").read_text() + " ".join(Raft.__slots__)
     used = set(re.findall(r"_SyncObj(__\w\w+)", source))
     assert len(used) > 20
@@ -104,7 +104,7 @@ def test_engine_doc_parser_finds_a_minimum_number_of_test_and_code_references() 
     assert len(NAMES) > 40
 
 
-def test_d26_stock_raises_after_queuing_a_command_and_holdfast_never_uses_the_queue(
+def test_d26_stock_pysyncobj_queues_a_command_despite_raising_and_holdfast_bans_that_queue(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Stock opens a pipe that can be full, and queues what it then reports as failed."""
@@ -151,7 +151,7 @@ def test_d27_leader_next_index_never_exceeds_log_end() -> None:
     assert max(message.prev_index for message in sent) <= node.last_index
 
 
-def test_d29_the_librarys_lock_manager_is_not_used() -> None:
+def test_d29_no_product_module_imports_the_pysyncobj_lock_manager() -> None:
     """Nothing imports it."""
     sources = [*(ROOT / "coordinator").rglob("*.py"), *(ROOT / "client").rglob("*.py")]
     assert len(sources) > 50

@@ -183,7 +183,7 @@ async def test_glob_patterns_match_real_redis(pair, pattern):
     await pair.compare(["MSET", *(word for name in names for word in (name, 1))], ["KEYS", pattern])
 
 
-def test_every_command_of_redis_is_known_by_name(real):
+def test_list_of_known_command_names_includes_every_command_of_real_redis(real):
     """A script could otherwise catch the error for a command that Redis would have run."""
     (names,) = real[0].pipeline(["COMMAND", "LIST"])
     assert {name.upper() for name in names if b"|" not in name} <= REDIS_COMMANDS

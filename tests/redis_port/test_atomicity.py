@@ -50,7 +50,7 @@ async def test_script_reads_ttl_at_current_cluster_time_when_node_clock_lags(
     assert await say(*take_if("redis.call('pttl', 'held') > 600")) == 0
 
 
-async def test_changes_to_other_keys_cause_no_retry(say, node):
+async def test_transaction_is_not_retried_when_only_unrelated_keys_change(say, node):
     node.before_write = [set_elsewhere("other", "you"), set_elsewhere("mine", "you")]
     assert (
         await say(*take_if("#redis.call('keys', 'slot:*') + redis.call('exists', 'free') == 0"))
@@ -59,7 +59,9 @@ async def test_changes_to_other_keys_cause_no_retry(say, node):
     assert len(node.submitted) == 1
 
 
-async def test_a_write_never_replaces_a_native_lock_that_the_node_has_not_seen(say, node):
+async def test_mset_fails_without_effect_if_a_non_redis_client_concurrently_locks_one_key(
+    say, node
+):
     node.before_write = [Acquire(("b",), "native", 5_000)]
     assert "not taken through the Redis port" in said(await say("MSET", "a", 1, "b", 1))
     assert await say("EXISTS", "a") == 0
@@ -114,7 +116,7 @@ async def test_exec_aborts_when_history_of_watched_key_was_evicted():
         ["EVAL", "redis.call('sadd', 's', 1)", 0],
     ],
 )
-async def test_a_refused_command_aborts_the_transaction(say, refused):
+async def test_exec_aborts_when_a_queued_command_was_rejected(say, refused):
     *_, reply = await say.pipeline(["MULTI"], ["SETNX", "k", 1], refused, ["EXEC"])
     assert said(reply).startswith("EXECABORT")
     assert await say("EXISTS", "k") == 0

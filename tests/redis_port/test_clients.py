@@ -67,7 +67,9 @@ def faults(cluster: Cluster, libraries: Libraries) -> Iterator[dict[Story, str]]
 
 
 @pytest.mark.parametrize("story", STORIES, ids=str)
-def test_third_party_lock_client_scenario_passes(faults: dict[Story, str], story: Story) -> None:
+def test_third_party_redis_lock_libraries_work_against_a_holdfast_cluster(
+    faults: dict[Story, str], story: Story
+) -> None:
     assert not faults[story]
 
 
@@ -107,7 +109,9 @@ def test_redis_and_native_clients_exclude_each_other(cluster: Cluster) -> None:
         client.delete("both")
 
 
-def test_capabilities_command_identifies_the_redis_port_as_holdfast(cluster: Cluster) -> None:
+def test_capabilities_cli_detects_that_a_redis_address_is_served_by_holdfast(
+    cluster: Cluster,
+) -> None:
     address = f"redis://127.0.0.1:{cluster.ports[1]}"
     shown = CliRunner().invoke(command, ["capabilities", address, "--require", "failover=keeps"])
     assert shown.exit_code == 0

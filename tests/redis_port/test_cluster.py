@@ -55,7 +55,7 @@ def test_a_loaded_script_runs_on_every_node(cluster):
         each.close()
 
 
-def test_a_pipeline_shares_log_entries(cluster):
+def test_pipelined_commands_are_batched_into_shared_raft_entries(cluster):
     def count_entries():
         with urllib.request.urlopen(f"{cluster.endpoints.split(',')[0]}/v1/cluster") as response:  # noqa: S310 - our node
             return json.load(response)["applied_index"]
@@ -93,7 +93,7 @@ async def find_redis_findings(local):
     ]
 
 
-async def test_shared_databases_raise_a_warning_and_node_without_quorum_replies_loading(
+async def test_dbs_sharing_one_keyspace_raise_a_warning_and_quorum_loss_gives_loading_error(
     new_cluster,
 ):
     async with new_cluster(redis=True, settings="redis_databases: shared") as local:

@@ -196,7 +196,7 @@ async def test_any_value_of_up_to_4_kib_round_trips(say: Speaker, value: bytes) 
         (("EVALSHA", "0" * 40, 0), "NOSCRIPT"),
     ],
 )
-async def test_refused_command_error_names_cause(
+async def test_rejected_command_returns_an_error_that_states_the_reason(
     say: Speaker, words: tuple[str, ...], reason: str
 ) -> None:
     assert reason in said(await say(*words))

@@ -178,7 +178,7 @@ async def test_whole_and_split_requests_get_the_same_responses(seed: int) -> Non
     assert {b"+OK\r\n", b":1\r\n", b":0\r\n", b"+QUEUED\r\n"} <= answers
 
 
-async def test_request_waits_for_half_applied_log_entry(port: Port) -> None:
+async def test_request_waits_until_a_partly_applied_raft_entry_is_fully_applied(port: Port) -> None:
     """Time 0: a long entry is half applied. Time 1: a lock is asked for. Time 2: the entry is applied."""
     stream, socket = port.connect()
     port.node.is_table_readable = False

@@ -23,7 +23,7 @@ async def clients(port, *numbers):
     return found
 
 
-async def test_separate_databases_have_their_own_locks(node):
+async def test_same_key_can_be_locked_in_each_database_when_keyspaces_are_separate(node):
     zero, one, two = await clients(Port(node, "separate"), 0, 1, 2)
     for say in (zero, one, two):
         assert await say("SET", "k", "me", "NX") == OK
@@ -35,7 +35,7 @@ async def test_separate_databases_have_their_own_locks(node):
     assert "prefix of database 1" in said(await one("SET", "k" * 512, 1))
 
 
-async def test_cluster_with_shared_databases_keeps_sharing_and_warns(node):
+async def test_databases_sharing_one_keyspace_contend_for_the_same_lock_and_log_a_warning(node):
     port = Port(node)
     one, two, _idle = await clients(port, 1, 2, 3)
     with capture_logs() as logs:
@@ -67,7 +67,7 @@ async def test_lock_taken_before_databases_are_separated_blocks_its_key_in_every
         assert await say("MSETNX", "k", "you", "native", "you") == 1
 
 
-async def test_request_overlapping_database_separation_is_rerun(node):
+async def test_request_is_rerun_if_databases_switch_to_separate_keyspaces_while_it_runs(node):
     one, rival = await clients(Port(node), 1, 1)
     await rival("WATCH", "watched")
     node.before_write = [SEPARATE]
@@ -77,7 +77,7 @@ async def test_request_overlapping_database_separation_is_rerun(node):
 
 
 @pytest.mark.parametrize("is_native", [False, True])
-async def test_switch_to_shared_databases_waits_until_nonzero_databases_are_empty(
+async def test_switch_to_one_shared_keyspace_waits_until_all_databases_but_0_are_empty(
     node, monkeypatch, is_native
 ):
     monkeypatch.setattr(databases, "RETRY_SECONDS", 0)
@@ -95,7 +95,7 @@ async def test_switch_to_shared_databases_waits_until_nonzero_databases_are_empt
     assert [line["event"] for line in logs] == ["redis_databases_not_set", "redis_databases_set"]
 
 
-async def test_a_new_cluster_never_shares_its_databases():
+async def test_new_cluster_refuses_writes_until_its_databases_have_separate_keyspaces():
     node = OneNode(level=1)
     (one,) = await clients(Port(node, "separate"), 1)
     assert said(await one("SET", "k", "me")).startswith("LOADING")

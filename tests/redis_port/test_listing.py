@@ -55,7 +55,9 @@ async def test_a_pattern_with_many_stars_does_not_backtrack(say):
     assert await say("KEYS", "*a" * 200 + "*b") == []
 
 
-async def test_only_keys_of_the_port_within_the_callers_rights_are_listed(say, connect, node):
+async def test_keys_and_scan_list_only_permitted_keys_that_were_set_by_redis_clients(
+    say, connect, node
+):
     await say("MSET", "mine/a", 1, "theirs/a", 1)
     node.apply(Acquire(("mine/native",), "native", 5_000))
     may = [PermissionSettings(["acquire"], ["mine/"])]

@@ -24,7 +24,7 @@ def raise_level(node):
     node.apply(Barrier())
 
 
-async def test_lock_cycle_works_below_format_level_6(say):
+async def test_locks_can_be_acquired_extended_and_released_below_cluster_format_version_6(say):
     digest = await say("SCRIPT", "LOAD", RELEASE)
     replies = await say.pipeline(
         ["SET", "k", "me", "NX", "PX", 5_000],
@@ -49,14 +49,16 @@ async def test_lock_cycle_works_below_format_level_6(say):
         ["KEYS", "*"],
     ],
 )
-async def test_level_6_commands_are_refused_until_upgrade(say, node, words):
+async def test_commands_needing_cluster_format_version_6_are_refused_until_the_upgrade(
+    say, node, words
+):
     assert "unavailable until every node" in said(await say(*words))
     assert await say("EXISTS", "k") == 0
     raise_level(node)
     assert await say(*words) in (None, OK, [])
 
 
-async def test_a_lock_without_a_ttl_is_renewed(say, node):
+async def test_lock_without_ttl_is_kept_alive_by_renewal_below_cluster_format_version_6(say, node):
     await say("SET", "k", "me", "NX")
     await say("SET", "timed", "me", "PX", 24 * HOUR_MS)
     for _ in range(30):
@@ -65,7 +67,9 @@ async def test_a_lock_without_a_ttl_is_renewed(say, node):
     assert (await say("TTL", "k"), await say("EXISTS", "timed")) == (-1, 0)
 
 
-async def test_format_level_upgrade_preserves_values_ttls_and_fences_of_held_locks(say, node):
+async def test_cluster_format_upgrade_preserves_values_ttls_and_fencing_tokens_of_held_locks(
+    say, node
+):
     await say("SET", "binary", b"\xff\x00", "PX", 5_000)
     await say("SET", "endless", "v" * 200)
     await say("EVAL", TAKE_ALL, 2, "a", "b", "me", 9_000)
@@ -96,7 +100,9 @@ async def test_format_level_upgrade_preserves_values_ttls_and_fences_of_held_loc
         (["GETSET", "k", "you"], b"me", [b"you", None]),
     ],
 )
-async def test_request_overlapping_format_level_upgrade_acts_once(say, node, words, reply, values):
+async def test_request_running_during_a_cluster_format_upgrade_takes_effect_once(
+    say, node, words, reply, values
+):
     await say("SET", "k", "me", "PX", 5_000)
     node.level = 6
     assert await say(*words) == reply

@@ -34,23 +34,23 @@ async def test_pipelined_transactions_are_submitted_as_one_operation(say, node):
     assert (replies[2::3], len(node.submitted)) == ([[OK]] * 3, 1)
 
 
-async def test_a_pipeline_too_large_for_one_entry_is_split(say, node):
+async def test_pipeline_too_large_for_one_raft_entry_is_split_into_several(say, node):
     assert await say.pipeline(*take(128, b"v" * 4_096)) == [OK] * 128
     assert 2 < len(node.submitted) < 8
 
 
-async def test_a_refused_command_fails_alone(say):
+async def test_rejected_command_does_not_fail_the_other_commands_of_its_pipeline(say):
     refused = ["MSET", "x", 1, "y", "v" * 5_000]
     one, error, other = await say.pipeline(["SET", "a", 1], refused, ["SET", "b", 1])
     assert (one, other, await say("MGET", "a", "b", "x")) == (OK, OK, [b"1", b"1", None])
     assert "limited to 4096" in said(error)
 
 
-async def test_pipelined_fence_sees_preceding_set(say):
+async def test_fence_command_returns_the_token_of_a_lock_set_earlier_in_the_same_pipeline(say):
     assert await say.pipeline(["SET", "k", "me"], ["FENCE", "k", "me"], ["DEL", "k"]) == [OK, 1, 1]
 
 
-async def test_a_lock_that_is_released_and_taken_again_gets_a_new_fence(say):
+async def test_lock_released_and_reacquired_in_one_pipeline_gets_a_new_fencing_token(say):
     await say("SET", "k", "me")
     await say.pipeline(["DEL", "k"], ["SET", "k", "me"])
     assert await say("FENCE", "k") == 2
@@ -63,7 +63,7 @@ async def test_write_conflict_on_one_pipelined_command_does_not_affect_the_other
     assert await say.pipeline(*take(4)) == [OK, OK, None, OK]
 
 
-async def test_a_full_table_refuses_only_the_commands_that_do_not_fit():
+async def test_only_pipelined_commands_that_exceed_the_key_limit_are_refused():
     say = Port(OneNode(Limits(redis_keys_max=3))).connect()
     replies = await say.pipeline(*take(6), ["DEL", "k0"])
     assert replies[:3] + replies[6:] == [OK, OK, OK, 1]
@@ -78,7 +78,7 @@ async def test_each_acquire_counts_once_against_a_rate_limit(node):
     assert "rate limit" in said(refused)
 
 
-async def test_an_unknown_outcome_is_never_reported_as_a_refusal(say, node):
+async def test_pipelined_writes_that_time_out_return_an_outcome_unknown_error(say, node):
     node.failure = Unknown("timed out")
     first, second, not_run = await say.pipeline(*take(2), ["FENCE", "k0"])
     assert said(first) == said(second)
@@ -86,12 +86,12 @@ async def test_an_unknown_outcome_is_never_reported_as_a_refusal(say, node):
     assert said(not_run).startswith("LOADING")
 
 
-async def test_pipeline_without_leader_is_refused_with_loading(say, node):
+async def test_pipelined_commands_get_a_loading_error_when_there_is_no_leader(say, node):
     node.failure = Refused("no_leader", "no leader")
     assert all(said(each).startswith("LOADING") for each in await say.pipeline(*take(3)))
 
 
-async def test_the_rest_of_a_pipeline_waits_for_a_client_that_does_not_read(say, node):
+async def test_pipeline_execution_pauses_until_the_client_reads_its_replies(say, node):
     requests = [["SET", "a", 1], ["FENCE", "a"], ["SET", "b", 1]]
     client = say._client
     client._respond = lambda replies: (say.respond(replies), client.writable.clear())

@@ -49,7 +49,9 @@ def ask(batcher: RequestBatcher, count: int, tenant: str = "") -> list[Submissio
     return submissions
 
 
-async def test_batch_waits_for_all_expected_clients(node: Node, batcher: RequestBatcher) -> None:
+async def test_batch_is_submitted_once_the_expected_number_of_requests_has_arrived(
+    node: Node, batcher: RequestBatcher
+) -> None:
     batcher.returning.count = BATCH_SIZE_MIN
     ask(batcher, BATCH_SIZE_MIN - 1)
     assert node.got == []
@@ -100,7 +102,7 @@ async def test_batch_is_split_by_tenant_and_omits_abandoned_requests(
     assert node.got == [2, BATCH_SIZE_MIN - 5]
 
 
-async def test_departed_client_delays_at_most_two_batches(
+async def test_client_that_stops_sending_requests_delays_at_most_two_batches(
     node: Node, batcher: RequestBatcher
 ) -> None:
     batcher.latency_seconds = 0.0

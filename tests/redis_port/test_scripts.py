@@ -184,7 +184,9 @@ async def test_the_scripts_of_a_transaction_share_one_time_limit(say: Speaker) -
         "while true do end",
     ],
 )
-async def test_a_refused_script_has_no_effect_and_cannot_go_on(say: Speaker, rest: str) -> None:
+async def test_script_aborted_by_the_server_returns_an_error_and_its_writes_are_discarded(
+    say: Speaker, rest: str
+) -> None:
     assert said(await say("EVAL", f"redis.call('set', 'k', 'me') {rest} return 1", 0))
     assert await say("EXISTS", "k") == 0
 
@@ -196,7 +198,9 @@ async def test_an_internal_error_never_reaches_the_script(say: Speaker, monkeypa
     assert [line["error"] for line in logs] == ["ZeroDivisionError"]
 
 
-async def test_a_script_logs_once_although_it_runs_twice(say: Speaker, node: OneNode) -> None:
+async def test_script_rerun_after_a_write_conflict_logs_its_message_only_once(
+    say: Speaker, node: OneNode
+) -> None:
     node.before = [set_elsewhere("k", "you")]
     script = "redis.log(redis.LOG_WARNING, 'taking', 1) return redis.call('setnx', 'k', 'me')"
     with capture_logs() as logs:
@@ -234,7 +238,7 @@ async def test_two_concurrent_ttl_extensions_are_both_applied(say: Speaker, node
     assert await say("PTTL", "k") == 13_000
 
 
-async def test_several_keys_are_taken_together_or_not_at_all(say: Speaker, node: OneNode) -> None:
+async def test_multi_key_lock_script_acquires_all_keys_or_none(say: Speaker, node: OneNode) -> None:
     await say("SET", "b", "you", "PX", 5_000)
     assert await say("EVAL", TAKE_ALL, 2, "a", "b", "me", 5_000) == 0
     assert await say("EXISTS", "a") == 0
@@ -245,7 +249,9 @@ async def test_several_keys_are_taken_together_or_not_at_all(say: Speaker, node:
     assert (await say("DEL", "a"), await say("GET", "d")) == (1, b"me")
 
 
-async def test_a_loaded_script_is_known_on_every_node(say: Speaker, node: OneNode) -> None:
+async def test_script_loaded_on_one_node_runs_by_evalsha_on_another_until_script_flush(
+    say: Speaker, node: OneNode
+) -> None:
     other = Port(node).connect()
     digest = await say("SCRIPT", "LOAD", "return 7")
     for number in range(300):
@@ -271,7 +277,7 @@ async def test_oldest_loaded_script_is_evicted_at_capacity(
     assert await Port(node).connect()("SCRIPT", "EXISTS", *digests) == [0, 1, 1]
 
 
-async def test_scripts_are_known_by_their_digest(say: Speaker) -> None:
+async def test_loaded_script_is_found_by_its_sha1_until_script_flush(say: Speaker) -> None:
     digest = await say("SCRIPT", "LOAD", RELEASE)
     assert isinstance(digest, bytes)
     assert await say("SCRIPT", "EXISTS", digest.upper(), "0" * 40) == [1, 0]

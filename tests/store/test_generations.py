@@ -83,14 +83,14 @@ def test_new_snapshot_hard_links_existing_sst_files_without_modifying_them(node)
 
 
 @pytest.mark.parametrize("chunk_bytes", [19, 4_096, 1 << 20])
-def test_a_peer_receives_the_store_with_the_snapshot(node, tmp_path, chunk_bytes):
+def test_snapshot_transfer_delivers_the_database_files_to_the_peer(node, tmp_path, chunk_bytes):
     received = receive(tmp_path, node.snapshots.newest, read_stream(node), chunk_bytes)
     assert read_whole_state(received) == node.twin.snapshot()
     assert received.attached_bytes == node.snapshots.attached_bytes > 40_000
 
 
 @pytest.mark.parametrize("offset", [0, 9, 17, 30, 3_000, -30_000, -1])
-def test_a_peer_refuses_a_stream_with_a_flipped_bit(node, tmp_path, offset):
+def test_peer_rejects_a_snapshot_transfer_with_a_flipped_bit(node, tmp_path, offset):
     stream = bytearray(read_stream(node))
     stream[offset] ^= 1
     with pytest.raises(SnapshotFileError):
@@ -172,7 +172,7 @@ def test_every_file_and_directory_is_synced_before_the_commit(node, tmp_path, mo
     ],
     ids=["no store", "no table", "short table", "wrong manifest"],
 )
-def test_a_node_with_a_damaged_store_neither_starts_nor_takes_a_snapshot(node, damage):
+def test_node_with_damaged_database_files_refuses_to_start_and_to_take_a_snapshot(node, damage):
     node.complete("more")
     damage(node)
     with pytest.raises(AttachmentsDamaged, match="holdfast replace-node"):

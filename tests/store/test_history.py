@@ -228,7 +228,9 @@ def test_archive_is_pruned_to_its_size_budget_and_reports_the_pruning(node):
 
 
 @pytest.mark.parametrize(("total", "cap"), [(4_000, 2_000), (0, INTEGER_MAX)])
-def test_the_budget_is_at_most_half_of_the_disk_if_its_size_is_known(node, monkeypatch, total, cap):
+def test_event_archive_is_capped_at_half_of_the_disk_when_the_disk_size_is_known(
+    node, monkeypatch, total, cap
+):
     monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(total=total))
     node.write(20 * BLOCK)
     archive = node.snapshot()
@@ -260,7 +262,7 @@ def test_export_includes_archived_and_in_memory_events_across_a_restore(node):
         verify(lines)
 
 
-def test_events_before_a_gap_are_searchable_but_left_out_of_exports(node):
+def test_events_before_a_gap_in_revisions_are_searchable_but_not_exported(node):
     node.write(5 * BLOCK + 1, "k")
     node.snapshot()
     node.log.keeps_unarchived = False

@@ -28,7 +28,9 @@ def list_pages(machine, prefix, by, limit):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
-def test_outcomes_are_independent_of_when_records_move_to_store(tmp_path, monkeypatch, seed):
+def test_lock_table_gives_the_same_results_with_records_in_rocksdb_and_in_memory(
+    tmp_path, monkeypatch, seed
+):
     monkeypatch.setattr("holdfast.table.stored_records.READ_AHEAD_RECORDS", 3)
     monkeypatch.setattr("holdfast.table.scanning.STORED_KEYS_PER_STEP", 3)
     rng = random.Random(seed)  # noqa: S311 - seeded test data
@@ -67,7 +69,7 @@ def test_outcomes_are_independent_of_when_records_move_to_store(tmp_path, monkey
     node.close()
 
 
-def test_lock_lookup_raises_if_a_snapshot_is_restored_without_its_store(node):
+def test_lock_lookup_raises_if_a_snapshot_is_restored_without_its_database_files(node):
     node.complete("pay/1")
     node.take_snapshot()
     machine = Machine.restore(node.machine.snapshot_beside_store())
@@ -76,7 +78,7 @@ def test_lock_lookup_raises_if_a_snapshot_is_restored_without_its_store(node):
         machine.lock("pay/1")
 
 
-def test_the_store_records_its_applied_index(node):
+def test_database_records_the_last_applied_raft_index_when_a_snapshot_is_taken(node):
     node.complete("pay/1")
     node.take_snapshot()
     assert node.machine.state.records.store.applied_index == len(node.journal)

@@ -118,7 +118,7 @@ def test_store_address_is_normalized_to_absolute_driver_url(
     assert found.url == url
 
 
-def test_fence_floor_and_direct_options_are_extracted_from_any_position_in_the_url_query() -> None:
+def test_holdfast_specific_options_are_parsed_and_removed_from_the_database_url() -> None:
     """Whatever else is behind the address."""
     found = parse_store_address(
         "postgresql://h/n?direct=%5B::1%5D:5433/m&sslmode=require&fence_floor=41"
@@ -129,7 +129,9 @@ def test_fence_floor_and_direct_options_are_extracted_from_any_position_in_the_u
     assert found.url == "postgresql+psycopg://h/n?sslmode=require"
 
 
-def test_a_missing_package_is_named_with_its_extra(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_driver_error_gives_the_command_that_installs_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """The base install knows the address and says what to install."""
     monkeypatch.setattr(importlib.util, "find_spec", lambda name: None)
     with pytest.raises(ModuleNotFoundError, match=re.escape(install_command("redis"))):

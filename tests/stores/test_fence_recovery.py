@@ -19,7 +19,7 @@ GRANTS_PER_SECOND = 10_000
     lasted_ms=st.integers(1, 10**11),
     remembered=st.floats(0, 1),
 )
-def test_next_fence_exceeds_all_fences_after_data_loss(
+def test_next_token_exceeds_all_earlier_tokens_after_the_store_loses_data(
     begun_ms: int, lasted_ms: int, remembered: float
 ) -> None:
     """It began and granted without a pause; then it knows only the first part of that, or nothing."""
@@ -31,7 +31,9 @@ def test_next_fence_exceeds_all_fences_after_data_loss(
 
 
 @given(last=st.integers(1, FOLLOWS_CLOCK_FROM - 1))
-def test_legacy_counter_increments_by_one(last: int) -> None:
+def test_token_counter_of_an_older_version_increments_by_one_and_ignores_the_clock(
+    last: int,
+) -> None:
     """Its fences may stand in columns that hold no more."""
     assert next_fence(last, YEAR_2026_MS) == last + 1
 
@@ -41,7 +43,9 @@ def test_legacy_counter_increments_by_one(last: int) -> None:
     floor=st.integers(0, wire.INTEGER_MAX - 1),
     wall_ms=st.integers(0, YEAR_2286_MS),
 )
-def test_next_fence_exceeds_last_fence_and_floor(last: int, floor: int, wall_ms: int) -> None:
+def test_next_token_exceeds_the_last_token_and_the_configured_minimum_at_any_clock_time(
+    last: int, floor: int, wall_ms: int
+) -> None:
     """Also if the clock was set back."""
     assert next_fence(last, wall_ms, floor) > max(last, floor)
 

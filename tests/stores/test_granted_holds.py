@@ -13,7 +13,7 @@ def hold(token: int, *keys: str) -> Granted:
     return Granted(token, token, keys, "exclusive", "s", 1000, (None,) * len(keys), 0)
 
 
-def test_hold_released_during_renewal_is_not_reported_missing() -> None:
+def test_lock_released_during_a_renewal_is_not_reported_as_lost() -> None:
     """time 0: the renewal notes what is held; time 1: one is released, one cancelled; time 2: the store says that three are not
     there."""
     holds = GrantedHolds()
@@ -27,7 +27,9 @@ def test_hold_released_during_renewal_is_not_reported_missing() -> None:
     assert holds.keys_by_token("s") == {}
 
 
-def test_abandoned_sessions_are_evicted(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oldest_sessions_are_forgotten_when_the_tracked_session_limit_is_exceeded(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """A client that gives up its sessions again and again does not grow."""
     monkeypatch.setattr(granted, "SESSIONS_MAX", 2)
     holds = GrantedHolds()

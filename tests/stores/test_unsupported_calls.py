@@ -30,7 +30,7 @@ def address(tmp_path: Path) -> str:
     ],
     ids=lambda terms: "-".join(map(str, terms.values())),
 )
-async def test_unsupported_lock_options_are_refused_before_body_runs(
+async def test_unsupported_lock_options_are_refused_before_the_with_block_runs(
     address: str, terms: dict[str, Any]
 ) -> None:
     """By the name of the store, and with what can do it; nothing is left behind."""
@@ -42,7 +42,7 @@ async def test_unsupported_lock_options_are_refused_before_body_runs(
             assert grant.previous is None
 
 
-async def test_require_rejects_unsuitable_store_at_connect(address: str) -> None:
+async def test_connect_rejects_a_store_that_lacks_a_required_capability(address: str) -> None:
     """`require` is for programs whose work uses checkpoints: nothing can know before that they will write one."""
     with pytest.raises(holdfast.Unsuitable, match=r"memory.*cluster"):
         holdfast.connect(address, require="calls=all")
@@ -50,7 +50,7 @@ async def test_require_rejects_unsuitable_store_at_connect(address: str) -> None
         pass
 
 
-def test_unsupported_checkpoint_raises_and_keeps_lock(address: str) -> None:
+def test_saving_progress_on_a_store_without_support_raises_and_keeps_the_lock(address: str) -> None:
     """The error says so, and that the lock is still held: the caller has just charged a card."""
     with holdfast.connect_sync(address) as hf, hf.lock("k") as grant:
         with pytest.raises(
@@ -61,7 +61,9 @@ def test_unsupported_checkpoint_raises_and_keeps_lock(address: str) -> None:
         assert hf.read_lock("k").holders[0].token == grant.token
 
 
-async def test_history_explain_and_force_release_raise_unsuitable(address: str) -> None:
+async def test_sqlite_store_rejects_history_explain_and_force_release_calls_as_unsupported(
+    address: str,
+) -> None:
     """History, explanations, and forced release."""
     async with holdfast.connect(address) as hf:
         for call in (hf.explain("k"), hf.history_page("k")):
@@ -72,7 +74,7 @@ async def test_history_explain_and_force_release_raise_unsuitable(address: str) 
                 await hf.force_release("k", reason="stuck", operator="me")
 
 
-async def test_redis_store_raises_unsuitable_for_once_and_other_calls_that_need_stored_results(
+async def test_redis_store_rejects_calls_that_need_stored_results_as_unsupported(
     redis_url: str,
 ) -> None:
     """Each error names the stores that keep results, and nothing changes."""

@@ -57,7 +57,7 @@ class Table:
         return self.apply(build_set_limits(limits, self.machine.limits_revision))
 
 
-def test_plain_lock_is_granted_when_the_done_and_in_doubt_limits_are_reached():
+def test_ordinary_lock_is_granted_when_limits_on_completed_and_in_doubt_keys_are_reached():
     table = Table(keys_held_max=1, done_max=3, in_doubt_max=2)
     for number in range(2):
         table.acquire(f"doubt/{number}", on_unclean="refuse")
@@ -71,7 +71,7 @@ def test_plain_lock_is_granted_when_the_done_and_in_doubt_limits_are_reached():
     table.cycle("plain")
 
 
-def test_in_doubt_key_can_be_recovered_when_every_limit_is_reached():
+def test_key_with_unknown_outcome_can_be_recovered_even_when_record_limits_are_reached():
     table = Table()
     table.acquire("pay", attempt=Attempt("pay", "digest"))
     table.wait(1_000)
@@ -81,7 +81,9 @@ def test_in_doubt_key_can_be_recovered_when_every_limit_is_reached():
 
 
 @pytest.mark.parametrize("crashed_at_level", [6, 7])
-def test_traffic_on_other_keys_does_not_evict_an_in_doubt_record(crashed_at_level):
+def test_traffic_on_other_keys_does_not_evict_the_record_that_a_lock_holder_crashed(
+    crashed_at_level,
+):
     table = Table(crashed_at_level, previous_max=2, unclean_max=1)
     table.acquire("pay")
     table.wait(1_000)
@@ -104,7 +106,7 @@ def test_oldest_record_of_an_expired_lock_is_evicted_at_the_limit():
     assert table.acquire("a").previous_horizon == first.token
 
 
-def test_expired_done_records_are_purged_gradually_but_stop_blocking_acquires_at_once():
+def test_expired_completion_records_stop_blocking_acquires_at_once_and_are_purged_gradually():
     table = Table()
     for number in range(100):
         table.complete(f"pay/{number:03}", retain_ms=1_000)
@@ -120,7 +122,7 @@ def test_expired_done_records_are_purged_gradually_but_stop_blocking_acquires_at
     assert table.machine.counts().done == 0
 
 
-def test_retried_complete_is_idempotent_across_a_format_upgrade():
+def test_retried_complete_request_is_idempotent_across_a_format_upgrade():
     table = Table(6)
     grant = table.acquire("pay")
     operation = Complete(grant.session, grant.token, "paid", 5_000)

@@ -158,7 +158,9 @@ def test_bytes_that_make_the_decoder_fail_yield_a_malformed_operation(data: byte
 
 
 @given(entries, st.data())
-def test_one_step_and_incremental_entry_decoding_agree(entry: Entry, data: st.DataObject) -> None:
+def test_entry_decodes_the_same_as_a_whole_and_operation_by_operation(
+    entry: Entry, data: st.DataObject
+) -> None:
     """Also when it was damaged: whatever the one step accepts, the other reads alike."""
     encoded = bytearray(encode_entry(entry))
     for _ in range(data.draw(st.integers(0, 2))):
@@ -268,7 +270,9 @@ def test_a_new_lock_option_is_encoded_only_when_it_is_set() -> None:
     assert msgspec.convert(codec.encode_lock_options(extended(priority=7)), extended).priority == 7
 
 
-def test_a_new_field_of_an_acquire_is_encoded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_field_added_to_the_acquire_operation_round_trips_without_codec_changes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     extended = msgspec.defstruct("Acquire", [("priority", int, 0)], bases=(Acquire,))
     monkeypatch.setattr(codec, "Acquire", extended)
     operation = extended(("a",), "s", priority=7)

@@ -95,7 +95,7 @@ def test_read_raises_no_longer_kept_only_for_evicted_revisions(bounds: tuple[int
             ]
 
 
-def test_event_block_is_closed_when_it_reaches_the_key_limit() -> None:
+def test_event_log_starts_a_new_block_when_the_current_one_reaches_its_key_limit() -> None:
     """Records of many keys fill a block before there are many of them."""
     event_log = EventLog(10, 10_000_000)
     written(event_log, EVENT_BLOCK_KEYS // 64 - 1, keys=64)

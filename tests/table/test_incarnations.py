@@ -121,7 +121,7 @@ def test_fencing_tokens_issued_after_a_restore_exceed_all_tokens_of_the_old_clus
             guard.raise_floor(key, token)
 
 
-def test_first_token_after_restore_starts_new_incarnation(cluster: Cluster) -> None:
+def test_first_fencing_token_after_a_restore_starts_a_new_token_range(cluster: Cluster) -> None:
     """And the incarnation is told by it, also when nothing was granted in between."""
     new = restored(cluster.backup(), keep_holds=True, incarnation=3)
     assert incarnation_of(new.machine) == 3
@@ -129,7 +129,7 @@ def test_first_token_after_restore_starts_new_incarnation(cluster: Cluster) -> N
 
 
 @pytest.mark.parametrize("incarnation", [0, 1, INCARNATION_MAX + 1])
-def test_an_incarnation_that_could_repeat_a_token_is_refused(
+def test_restore_is_refused_if_its_token_range_could_repeat_a_fencing_token(
     cluster: Cluster, incarnation: int
 ) -> None:
     """Not above that of the backup, or beyond what readers of JSON keep exact."""
@@ -140,7 +140,9 @@ def test_an_incarnation_that_could_repeat_a_token_is_refused(
     assert machine.snapshot() == backup
 
 
-def test_tokens_of_last_incarnation_stay_below_2_pow_53(cluster: Cluster) -> None:
+def test_fencing_token_stays_below_2_pow_53_after_the_last_possible_restore(
+    cluster: Cluster,
+) -> None:
     new = restored(cluster.backup(), keep_holds=True, incarnation=INCARNATION_MAX)
     assert new.grant("k", "a").token < 1 << 53
 
@@ -186,7 +188,7 @@ def test_locks_dropped_by_a_restore_are_reported_as_expired(cluster: Cluster) ->
     ]
 
 
-def test_restore_remembers_expired_previous_holders_but_forgets_released_ones(
+def test_grant_after_a_restore_names_the_previous_holder_if_it_expired_but_not_if_it_released(
     cluster: Cluster,
 ) -> None:
     """After the backup the key may have been held again, and have ended otherwise: the horizon says that nothing is known."""
@@ -201,7 +203,9 @@ def test_restore_remembers_expired_previous_holders_but_forgets_released_ones(
     assert granted.previous[0].ended == "expired"
 
 
-def test_restore_keeps_done_records(cluster: Cluster) -> None:
+def test_completed_key_still_refuses_acquires_and_returns_its_result_after_a_restore(
+    cluster: Cluster,
+) -> None:
     token = cluster.grant("k", "a").token
     cluster.do(Complete("a", token, "receipt 7", 60_000))
     new = restored(cluster.backup(), keep_holds=False)
@@ -223,14 +227,18 @@ def test_restore_drops_all_waiters(cluster: Cluster, keep_holds: bool) -> None:
     assert (counts.waiters, counts.holds) == (0, int(keep_holds))
 
 
-def test_restored_table_accepts_operations_from_boot_1(cluster: Cluster) -> None:
+def test_restored_table_accepts_operations_from_nodes_whose_restart_counter_was_reset(
+    cluster: Cluster,
+) -> None:
     """Their directories are new, so their boots count from 1, below those of the old cluster."""
     cluster.machine.apply(Entry(1, 0, ((Origin("n1", 7, 1), OpenSession("c", 10_000)),)))
     new = restored(cluster.backup(), keep_holds=True)
     assert new.grant("k", "a").token == BASE + 1
 
 
-def test_reader_joining_restored_shared_lock_gets_new_fence(cluster: Cluster) -> None:
+def test_new_reader_of_a_restored_shared_lock_gets_a_token_that_fences_out_older_readers(
+    cluster: Cluster,
+) -> None:
     """A writer of the old cluster may have raised the floor above the fence that the phase had."""
     guard = MemoryGuard()
     shared = Terms("shared")

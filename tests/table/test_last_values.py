@@ -110,7 +110,7 @@ def test_other_operation_fields_at_limits_are_accepted() -> None:
     assert check_key(LOCK * (wire.KEY_BYTES_MAX // 4) + "k") is not None
 
 
-def test_heap_pops_in_order_while_a_sweep_is_in_progress() -> None:
+def test_heap_pops_in_order_while_deleted_items_are_being_purged() -> None:
     """Of the one that was set aside, and of what was pushed since."""
     heap: LazyDeletionHeap[tuple[int]] = LazyDeletionHeap()
     for number in range(0, 4 * SWEEP_BATCH_SIZE, 2):
@@ -126,7 +126,7 @@ def test_heap_pops_in_order_while_a_sweep_is_in_progress() -> None:
     assert found == list(range(4 * SWEEP_BATCH_SIZE))
 
 
-def test_records_of_a_key_are_found_in_all_blocks() -> None:
+def test_lookup_by_key_finds_events_across_all_event_log_blocks() -> None:
     """One block lacks the key, and a key may be a part of another one."""
     event_log = EventLog(100, 2**20)
     for block in range(4):

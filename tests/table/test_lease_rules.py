@@ -76,7 +76,9 @@ def test_set_lease_with_stale_deadline_is_refused(table: Table) -> None:
     assert refused.field == "deadline_ms"
 
 
-def test_replace_hold_hands_the_lock_to_the_new_session_ahead_of_waiters(table: Table) -> None:
+def test_replacing_the_holder_gives_the_lock_to_the_new_session_ahead_of_waiters(
+    table: Table,
+) -> None:
     waiting = Acquire(("k",), "s2", 10_000, wait_ms=5_000, context="waits")
     assert isinstance(table.ask(waiting), Queued)
     granted = table.ask(ReplaceHold("s1", 1, "s3", 5_000, "owner", "second"))
@@ -87,7 +89,9 @@ def test_replace_hold_hands_the_lock_to_the_new_session_ahead_of_waiters(table: 
     assert table.holder("k") == "waits"
 
 
-def test_invalid_set_lease_or_replace_hold_leaves_lock_unchanged(table: Table) -> None:
+def test_invalid_lease_change_or_holder_replacement_is_refused_and_leaves_the_lock_unchanged(
+    table: Table,
+) -> None:
     for operation in (
         SetLease("s1", 7, 5_000),
         SetLease("s9", 1, 5_000),
@@ -102,7 +106,9 @@ def test_invalid_set_lease_or_replace_hold_leaves_lock_unchanged(table: Table) -
         assert table.machine.lock("k") == before
 
 
-def test_set_lease_and_replace_hold_refuse_session_with_several_holds(table: Table) -> None:
+def test_lease_change_and_holder_replacement_are_refused_for_an_explicitly_opened_session(
+    table: Table,
+) -> None:
     table.ask(OpenSession("shared", 10_000))
     granted = table.ask(Acquire(("other",), "shared"))
     assert isinstance(granted, Granted)

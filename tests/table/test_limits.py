@@ -166,7 +166,7 @@ def test_keys_requested_by_waiters_count_toward_the_held_keys_limit() -> None:
     assert desk.refusal(Acquire(("k",), "b")).code == "held"
 
 
-def test_waited_for_key_counts_against_held_keys_limit() -> None:
+def test_waiting_acquire_counts_toward_the_limit_on_held_keys() -> None:
     """Also for the acquires that go the short way."""
     desk = Desk(Limits(keys_held_max=3, ttl_ms_min=10))
     desk.open("a", "b")
@@ -264,7 +264,7 @@ def test_state_stays_bounded_after_10000_single_use_locks() -> None:
     assert len(heap) < 200
 
 
-def test_acquire_is_refused_when_incarnation_runs_out_of_tokens() -> None:
+def test_acquire_is_refused_when_the_fencing_token_range_is_exhausted() -> None:
     """The last token of an incarnation is granted; after it every acquire is refused rather than given a doubtful one."""
     desk = Desk()
     desk.open("a")
@@ -321,7 +321,7 @@ def test_result_counts_toward_the_byte_limit_once_per_locked_key() -> None:
     assert isinstance(desk.ask(Complete("a", 2, "éé1", 1_000)), Completed)
 
 
-def test_checkpoints_are_limited_in_number() -> None:
+def test_new_progress_note_on_a_lock_is_refused_when_the_note_count_limit_is_reached() -> None:
     """One that replaces another needs no room; a clean end makes room, an unclean one keeps the note."""
     desk = Desk(Limits(checkpoints_max=2))
     desk.open("a")
@@ -338,7 +338,7 @@ def test_checkpoints_are_limited_in_number() -> None:
     assert isinstance(desk.ask(Checkpoint("a", 2, "two")), Checkpointed)
 
 
-def test_checkpoint_counts_toward_the_byte_limit_once_per_locked_key() -> None:
+def test_progress_note_on_a_multi_key_lock_counts_toward_the_byte_limit_once_per_key() -> None:
     """What is replaced counts no more, each key counts, and a refused note leaves the one before."""
     desk = Desk(Limits(checkpoint_bytes_max=10))
     desk.open("a")
@@ -350,7 +350,7 @@ def test_checkpoint_counts_toward_the_byte_limit_once_per_locked_key() -> None:
     assert desk.machine.lock("k").checkpoint == StoredCheckpoint(1, "éé1")
 
 
-def test_in_doubt_keys_count_toward_the_held_keys_limit() -> None:
+def test_keys_blocked_after_their_holder_expired_count_toward_the_held_keys_limit() -> None:
     """A closed key is kept in memory like a held one, so that closures cannot exceed `keys_held_max` either."""
     desk = Desk(Limits(keys_held_max=3, ttl_ms_min=10))
     desk.open("a")
@@ -388,7 +388,7 @@ TENANTS = Limits(
 )
 
 
-def test_tenant_quota_limits_holds_by_prefix_or_owner() -> None:
+def test_tenant_quota_limits_held_keys_per_key_prefix_and_per_owner() -> None:
     """Keys count, not requests; whoever lies outside is not touched; an end gives back."""
     desk = Desk(TENANTS)
     desk.ask(OpenSession("a", 60_000, "o"))

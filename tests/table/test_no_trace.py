@@ -171,7 +171,7 @@ def test_refused_request_leaves_state_unchanged(code: str, operation: Operation)
     assert asked.state_hash() == unasked.state_hash()
 
 
-def test_refusal_cases_cover_every_code_and_limit() -> None:
+def test_refusal_test_cases_cover_the_expected_error_codes_and_limits() -> None:
     """All codes that the machine gives at once (a wait that ended is another thing), and every limit that stands in LIMITS."""
     codes = {code for code, _ in REFUSED}
     assert codes == {

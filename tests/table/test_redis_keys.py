@@ -43,7 +43,7 @@ class Log:
         return outcomes
 
 
-def test_redis_keys_and_other_locks_have_separate_budgets():
+def test_redis_keys_and_native_locks_count_toward_separate_limits():
     log = Log(sessions_max=1, keys_held_max=1, redis_keys_max=3, redis_bytes_max=10)
     assert log.write(("a", b"1"), ("b", b"1"), ("c", b"1")) == [Applied()]
     assert log.write(("d", b"1"))[0].limit == "redis_keys_max"
@@ -76,7 +76,7 @@ def test_an_invalid_transaction_changes_nothing(writes):
         (lambda log: log.apply(ForceRelease("k", 1, "stuck", "operator")), "forced"),
     ],
 )
-def test_a_waiter_gets_the_key_and_learns_how_the_lock_ended(end, ended):
+def test_waiter_for_a_redis_key_is_granted_it_and_told_how_the_previous_lock_ended(end, ended):
     log = Log()
     log.write(("k", b"me", 500))
     log.apply(Acquire(("k",), "s", 5_000, wait_ms=9_000, context="task"))

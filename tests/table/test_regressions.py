@@ -63,7 +63,7 @@ def test_retried_force_release_returns_the_same_result_after_the_next_holder_rel
         assert other.code == "not_held"
 
 
-def test_result_of_a_multi_key_lock_is_kept_until_all_its_keys_are_resolved() -> None:
+def test_stored_result_of_a_multi_key_lock_is_kept_until_an_operator_clears_all_its_keys() -> None:
     """Work on two keys is completed, the first one is resolved: the repeat of the completion says how long the rest is remembered,
     on a restored replica as on one that was there."""
     machine = Machine()
@@ -81,7 +81,9 @@ def test_result_of_a_multi_key_lock_is_kept_until_all_its_keys_are_resolved() ->
     assert machine.state_hash() == restored.state_hash()
 
 
-def test_release_clears_the_force_release_notice_even_after_its_record_is_evicted() -> None:
+def test_renewals_stop_reporting_a_force_released_token_once_the_former_holder_releases_it() -> (
+    None
+):
     """The end is one of too many to remember, but its session still tells of it: a release puts an end to that too."""
     machine = Machine(Limits(endings_max=1))
     ask(
@@ -99,7 +101,7 @@ def test_release_clears_the_force_release_notice_even_after_its_record_is_evicte
     assert ask(machine, RenewSession("a")) == Renewed(9_000)
 
 
-def test_grant_omits_checkpoints_when_its_keys_have_none() -> None:
+def test_grant_carries_no_progress_notes_when_only_other_keys_have_them() -> None:
     """Whether somebody else's key carries one makes no difference."""
     machine = Machine()
     ask(machine, OpenSession("a", 9_000), Acquire(("k",), "a"), Checkpoint("a", 1, "half"))

@@ -67,7 +67,7 @@ changes = st.one_of(
     limit=st.integers(1, 6),
     after=st.none() | names,
 )
-def test_page_lists_the_keys_present_when_its_scan_ends_despite_concurrent_changes(
+def test_paginated_listing_reflects_key_changes_made_while_it_was_being_computed(
     before: list[Operation], meanwhile: list[Operation], limit: int, after: str | None
 ) -> None:
     """Nothing is missing that is in use at the end, up to where the page ends; nothing is there that is not."""

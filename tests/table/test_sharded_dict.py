@@ -43,7 +43,7 @@ def replay():
     return machine, outcomes
 
 
-def test_a_sharded_table_has_the_same_outcomes_and_snapshot(monkeypatch):
+def test_lock_table_gives_the_same_results_and_snapshot_with_sharded_and_plain_dicts(monkeypatch):
     plain, expected = replay()
     monkeypatch.setattr(sharded_dict, "PLAIN_DICT_ITEMS_MAX", 3)
     monkeypatch.setattr("holdfast.table.snapshot.STEP_ITEMS", 2)

@@ -124,7 +124,9 @@ def test_acquire_is_granted_up_to_held_keys_limit_and_refused_beyond(context: st
     assert isinstance(table.ask(Acquire(("k4",), ALICE, context=context)), Granted)
 
 
-def test_multi_key_refusal_reports_the_held_key_rather_than_the_key_in_lock_delay() -> None:
+def test_multi_key_acquire_is_refused_as_held_if_one_key_is_held_and_another_in_lock_delay() -> (
+    None
+):
     """One key is closed for a while, and another one is held: the holder is what a person can do something about."""
     table = Table()
     table.ask(Acquire(("a",), ALICE, terms=Terms(on_unclean="delay", delay_ms=60_000)))
@@ -137,7 +139,9 @@ def test_multi_key_refusal_reports_the_held_key_rather_than_the_key_in_lock_dela
     assert (refused.code, [each.token for each in refused.holders]) == ("held", [held.token])
 
 
-def test_resolve_returns_true_the_first_time_and_false_when_repeated(table: Table) -> None:
+def test_resolving_a_force_released_key_returns_true_once_and_false_when_repeated(
+    table: Table,
+) -> None:
     """A closed key, or an end that nobody has checked yet; once."""
     table.ask(Acquire(("open",), ALICE))
     table.ask(Acquire(("closed",), ALICE, terms=Terms(on_unclean="refuse")))
@@ -147,7 +151,7 @@ def test_resolve_returns_true_the_first_time_and_false_when_repeated(table: Tabl
         assert table.ask(Resolve(key, token, "looked at it", "olga")) == Resolved(False)
 
 
-def test_grant_from_replace_hold_is_logged_with_zero_wait_time(table: Table) -> None:
+def test_grant_that_replaces_the_holder_is_logged_with_zero_wait_time(table: Table) -> None:
     """Nor does the history say so."""
     table.ask(Acquire(("k",), OWN, ttl_ms=10_000))
     replaced = table.ask(ReplaceHold(OWN, 1, "d" * 32, 10_000), elapsed_ms=300)

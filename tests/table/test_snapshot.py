@@ -109,7 +109,7 @@ def test_restored_machine_has_same_bytes_hash_and_outcomes() -> None:
     assert restored.state_hash() == machine.state_hash()
 
 
-def test_a_snapshot_is_read_in_steps_that_do_not_grow_with_the_state(
+def test_large_snapshot_is_loaded_in_steps_of_bounded_size(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(snapshot, "STEP_ITEMS", 10)

@@ -62,7 +62,9 @@ def test_top_locks_are_sorted_by_queue_length_and_then_by_age(table: Table) -> N
         ]
 
 
-def test_a_lock_that_is_released_between_two_steps_is_not_listed(table: Table) -> None:
+def test_top_locks_listing_omits_a_lock_released_while_the_listing_is_computed(
+    table: Table,
+) -> None:
     """And the search ends, although others come."""
     table.do(*(Acquire((f"{number}",), ALICE) for number in range(5)))
     search = TopKeysSearch("waiters", ("",), 10, 2)
@@ -71,7 +73,7 @@ def test_a_lock_that_is_released_between_two_steps_is_not_listed(table: Table) -
     assert keys(table, search) == ["0", "2", "3", "4"]
 
 
-def test_search_restarts_after_snapshot_install(table: Table) -> None:
+def test_top_locks_search_restarts_after_a_snapshot_install(table: Table) -> None:
     """A node took over a leader's snapshot between two steps."""
     table.do(*(Acquire((f"{number}",), ALICE) for number in range(5)))
     search, other = TopKeysSearch("held", ("",), 10, 2), Table()

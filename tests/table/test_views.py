@@ -80,7 +80,9 @@ def test_truncated_list_reports_omitted_count(
     assert (view.more_holders, view.more_waiters) == (3 - holders, 2 - waiters)
 
 
-def test_explanation_names_blockers_of_each_waiter(table: Table) -> None:
+def test_explain_query_lists_the_holders_that_block_a_waiter_on_each_requested_key(
+    table: Table,
+) -> None:
     """Of each waiter, on whichever of its keys."""
     table.do(Acquire(("k",), ALICE, context="pay"))
     table.do(Acquire(("l",), BOB))

@@ -62,7 +62,9 @@ async def test_session_opened_during_advance_is_renewed(cluster: Cluster) -> Non
     assert len(cluster.held()) == 1
 
 
-async def test_lease_ended_by_cluster_cancels_body_at_next_renewal(cluster: Cluster) -> None:
+async def test_lease_expired_by_cluster_cancels_the_with_block_at_next_renewal(
+    cluster: Cluster,
+) -> None:
     """The next holder is told, with a higher token; the old one hears of it at its next renewal, and its body is cancelled."""
     lost: list[int] = []
     hf, other = cluster.connect(on_lost=lambda grant: lost.append(grant.token)), cluster.connect()

@@ -39,7 +39,7 @@ def run(project: Path) -> str:
 
 
 @pytest.mark.slow
-def test_guide_example_fails_without_fence_and_passes_with_it(project: Path) -> None:
+def test_guide_example_fails_without_fencing_token_and_passes_with_it(project: Path) -> None:
     """The fixture is found by itself; without the fence the customer pays twice, and that test alone fails."""
     assert set(FILES) == {
         "worker.py",

@@ -20,7 +20,9 @@ def cluster(holdfast_cluster: Cluster) -> Cluster:
 
 
 @pytest.mark.slow
-def test_blocking_complete_keeps_result_for_retention_time(cluster: Cluster) -> None:
+def test_result_stored_by_sync_client_is_kept_exactly_for_the_retention_time(
+    cluster: Cluster,
+) -> None:
     """Its result answers everybody for as long as it said, to the second."""
     hf, other = cluster.connect_sync(), cluster.connect_sync()
     with hf.lock("k") as grant:
@@ -37,7 +39,7 @@ def test_blocking_complete_keeps_result_for_retention_time(cluster: Cluster) -> 
 
 
 @pytest.mark.parametrize("lose", ["lose_reply", "lose_request"])
-async def test_lost_checkpoint_or_complete_message_is_retried_and_recorded_once(
+async def test_lost_message_that_saves_progress_or_result_is_retried_and_recorded_once(
     cluster: Cluster, lose: str
 ) -> None:
     """Notes and results are sent again, and recorded once."""
@@ -75,7 +77,9 @@ async def test_waiters_are_granted_in_order_as_each_lease_expires(cluster: Clust
     assert instants == sorted(instants)
 
 
-async def test_a_dead_worker_leaves_its_key_in_doubt(cluster: Cluster) -> None:
+async def test_key_of_crashed_holder_is_refused_until_an_operator_resolves_it_if_so_configured(
+    cluster: Cluster,
+) -> None:
     """Nobody goes on before somebody has looked."""
     hf, other = cluster.connect(), cluster.connect()
     lock = hf.lock("k", on_unclean="refuse")
@@ -146,7 +150,9 @@ async def test_partitioned_leader_steps_down_before_successor_leads(
     tasks[0].cancel()
 
 
-async def test_held_reports_first_holder_of_shared_lock_and_semaphore(cluster: Cluster) -> None:
+async def test_cluster_held_method_reports_first_holder_of_shared_lock_and_semaphore(
+    cluster: Cluster,
+) -> None:
     """`held` names the first of several holders."""
     one, other = cluster.connect(), cluster.connect()
     async with one.shared("r") as first, other.shared("r"), one.semaphore("s", 2) as permit:

@@ -17,7 +17,7 @@ ALWAYS_TRUE = [
 
 
 @pytest.mark.parametrize("test", [*ALWAYS_TRUE, "f() or g()", "f() and True", "[*f()]", "not f()"])
-def test_only_assertions_that_cannot_fail_are_rejected(test, tmp_path, monkeypatch):
+def test_assert_linter_rejects_only_assertions_that_are_always_true(test, tmp_path, monkeypatch):
     (tmp_path / "sample.py").write_text(f"assert {test}\n")
     monkeypatch.setattr("sys.argv", ["check_asserts.py", str(tmp_path)])
     assert main() == int(test in ALWAYS_TRUE)

@@ -9,7 +9,7 @@ import pytest
 tool = runpy.run_path(str(Path(__file__).parents[2] / "tools" / "newest_python.py"))
 
 
-def test_newest_version_is_the_numerically_highest_classifier():
+def test_newest_python_version_is_the_numerically_highest_in_the_package_classifiers():
     versions = ("3 :: Only", "3.9", "3.20", "3.11")
     classifiers = [f"Programming Language :: Python :: {each}" for each in versions]
     assert tool["read_newest_version"](f"project.classifiers = {classifiers}") == "3.20"

@@ -227,7 +227,7 @@ def test_first_snapshot_after_an_upgrade_moves_records_to_the_disk_store(
         assert [machine.lock(key) for key in keys] == [before.lock(key) for key in keys]
 
 
-def test_limits_digest_matches_first_release(level: int) -> None:
+def test_hash_of_the_default_limits_is_unchanged_since_the_first_release(level: int) -> None:
     """Or nodes of two versions would refuse each other. A new limit goes into `LIMITS_ADDED_LATER`,
     and a changed default into `FORMER_DEFAULTS`."""
     del level

@@ -27,7 +27,9 @@ def job(**changed: object) -> SnapshotJob:
 
 
 @pytest.mark.parametrize("level", kept.LEVELS)
-def test_newer_compactor_writes_snapshot_readable_by_older_node(level: int) -> None:
+def test_newer_compaction_process_writes_snapshots_in_the_format_of_the_older_node(
+    level: int,
+) -> None:
     """At the level of the log: an older node can read it, and gives the same bytes itself."""
     replayer = compaction.LockTableReplayer(PARAMETERS, None)
     for index, each in enumerate(kept.read_json(level, "entries.json")["entries"], 1):

@@ -122,7 +122,7 @@ class Upgrade:
 
 
 @pytest.mark.parametrize(("seed", "workload"), [(1, "hot-key"), (2, "queue"), (3, "several-keys")])
-def test_an_upgrade_under_load_loses_no_lock_and_then_raises_the_level(
+def test_rolling_upgrade_under_load_loses_no_lock_and_raises_the_format_version_at_the_end(
     seed: int, workload: str
 ) -> None:
     """Every node is restarted with the new version, the leader among them. In between, old and new nodes replicate, forward, elect,

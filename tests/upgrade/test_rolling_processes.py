@@ -81,7 +81,7 @@ async def restart_each(cluster: LocalCluster, http: aiohttp.ClientSession, work:
         await start(leader)
 
 
-async def test_the_directories_of_level_1_are_upgraded_node_by_node_under_load(
+async def test_rolling_upgrade_from_the_first_data_format_keeps_held_locks_under_load(
     tmp_path: Path, new_cluster: ClusterFactory
 ) -> None:
     """time 0: three nodes that know level 1 only go on where the first version stopped: its locks are held;
@@ -120,7 +120,7 @@ async def test_the_directories_of_level_1_are_upgraded_node_by_node_under_load(
         await release(cluster, http, told)
 
 
-async def test_level_4_cluster_upgrades_under_load_and_then_serves_once_api(
+async def test_cluster_upgraded_from_format_4_under_load_serves_run_once_calls(
     tmp_path: Path, new_cluster: ClusterFactory
 ) -> None:
     """Below level 5 a failed block still frees its lock, and `once` is refused before its body. Attempts then survive restarts.

@@ -94,7 +94,7 @@ async def test_sql_schema_migration_succeeds_when_clients_connect_concurrently(
     assert set(execute(url, "SELECT ended FROM holdfast_locks")) == {(None,), ("released",)}
 
 
-async def test_once_records_survive_when_an_older_client_overwrites_or_deletes_lock_rows(
+async def test_run_once_results_survive_when_an_older_client_overwrites_or_deletes_lock_rows(
     kept: Callable[[str], str],
 ) -> None:
     """They know nothing of records, so they may take these keys and sweep their rows."""
@@ -151,7 +151,7 @@ async def test_role_without_ddl_rights_can_still_lock_before_the_schema_is_migra
         execute(url, f'DROP OWNED BY "{role}"; DROP ROLE "{role}"')
 
 
-def test_old_ledger_keeps_data_and_rejects_duplicates_and_stale_fences(
+def test_ledger_from_an_older_release_keeps_its_data_and_rejects_duplicates_and_stale_tokens(
     kept: Callable[[str], str],
 ) -> None:
     """Payments, floors and balances; a repeat is a duplicate, and an old holder is stale."""

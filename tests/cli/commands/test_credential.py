@@ -22,7 +22,7 @@ def digest(given: str | bytes) -> Result:
 
 
 @pytest.mark.parametrize("length", [1, 52, BEARER_BYTES_MAX])
-def test_node_authenticates_token_by_generated_digest(length: int) -> None:
+def test_node_accepts_a_bearer_token_whose_hash_the_digest_command_printed(length: int) -> None:
     token = "t" * length
     result = digest(f"{token}\r\n")
     assert (result.exit_code, result.output.strip()) == (

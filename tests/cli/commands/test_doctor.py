@@ -144,7 +144,7 @@ def test_healthy_cluster_passes_every_check() -> None:
         ({"settings": {"limits": "aa", "timing": "50 ms"}}, "settings", "warning", "timing differs"),
     ],
 )  # fmt: skip
-def test_single_node_problem_yields_exactly_one_finding(
+def test_doctor_reports_exactly_one_finding_for_a_problem_on_one_node(
     changed: dict[str, Any], check: str, severity: str, words: str
 ) -> None:
     found = wrong(look(0.0, n2=changed), look(3.0, n2=changed))
@@ -183,7 +183,7 @@ def test_doctor_warns_with_one_of_three_nodes_down_and_reports_lost_quorum_with_
     assert [each.check for each in wrong(unseen)] == ["answers"]
 
 
-def test_stale_leader_report_counts_as_no_leader() -> None:
+def test_doctor_reports_no_leader_when_an_isolated_node_still_names_its_old_leader() -> None:
     """A node that hears nothing names the leader that it heard last."""
     peers = [{**peer, "connected": False} for peer in raw("n2")["peers"]]
     alone = look(without=("n1", "n3"), n2={"peers": peers})
@@ -278,7 +278,7 @@ def test_restart_during_upgrade_is_not_blamed_on_network_or_config() -> None:
     assert "finish the upgrade" in found["settings"].advice
 
 
-def test_doctor_advises_upgrading_an_unpolled_node_that_holds_back_the_format_level() -> None:
+def test_doctor_advises_upgrading_an_unpolled_node_that_blocks_a_newer_data_format() -> None:
     newer = {"format_levels": {"current": 2, "min": 1, "max": 3}}
     (found,) = wrong(ClusterPoll(look(n1=newer, n2=newer).reports[:2]))
     assert (found.nodes, "upgrade these nodes" in found.advice) == (("n3",), True)
@@ -314,7 +314,7 @@ def test_missing_connection_between_responding_nodes_is_reported() -> None:
     assert [(each.check, each.nodes) for each in found] == [("connections", ("n2 and n3",))]
 
 
-def test_format_level_finding_names_node_blocking_upgrade() -> None:
+def test_doctor_names_the_node_that_keeps_the_cluster_on_an_older_data_format() -> None:
     """A node that knows no higher one; or one that is not there."""
     low = {"format_levels": {"current": 1, "min": 1, "max": 2}}
     held = {"format_levels": {"current": 1, "min": 1, "max": 1}}
@@ -428,7 +428,9 @@ def invoke(monkeypatch: pytest.MonkeyPatch, rounds: list[ClusterPoll], *words: s
 NOBODY = ClusterPoll((), {"http://n1": holdfast.Unreachable("connection refused")})
 
 
-def test_doctor_prints_advice_and_exits_1_on_bad_finding(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_doctor_prints_advice_and_exits_1_when_it_finds_a_severe_problem(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     full = {"n2": {"storage__free_bytes": 1 << 20}}
     result = invoke(monkeypatch, [look(0.0, **full), look(3.0, **full)], "doctor")
     assert result.exit_code == 1
@@ -507,7 +509,7 @@ def test_watch_draws_a_table_on_a_terminal(monkeypatch: pytest.MonkeyPatch) -> N
     assert rows["http://n3"] == ["-", "unreachable"]
 
 
-def test_node_diagnostics_exit_2_on_store_url() -> None:
+def test_doctor_and_status_watch_exit_2_when_the_endpoint_is_a_sqlite_url() -> None:
     for words in (["doctor"], ["status", "--watch"]):
         result = CliRunner().invoke(command, [*words, "--endpoints", "sqlite:///locks.db"])
         assert result.exit_code == 2, result.output
@@ -522,7 +524,7 @@ def test_node_diagnostics_exit_2_on_store_url() -> None:
         (holdfast.Refused("not_found: no such path", code="not_found"), "upgrade it", "not_found"),
     ],
 )  # fmt: skip
-def test_missing_node_report_is_explained_by_its_cause(
+def test_doctor_advice_for_a_node_that_cannot_be_polled_matches_the_request_error(
     error: holdfast.HoldfastError, advice: str, word: str
 ) -> None:
     """What is advised, and what is shown, says which it is."""
@@ -537,7 +539,9 @@ def test_missing_node_report_is_explained_by_its_cause(
     assert status_watch.format_status_line({}, shown).endswith(f"http://n3 {word}")
 
 
-def test_doctor_computes_limit_usage_of_older_nodes_from_the_most_up_to_date_node() -> None:
+def test_doctor_warns_of_a_nearly_full_limit_using_the_node_with_the_highest_applied_index() -> (
+    None
+):
     """The most advanced node counts: n1 lags, and n3 is too old to report its limits."""
     limits = {"done_max": 100, "done_bytes_max": 1_000}
     empty = {"done": 0, "attempts": 0, "done_bytes": 0}
@@ -573,7 +577,7 @@ def upgraded(*usage: tuple[str, str, int, int], **config: Any) -> dict[str, Any]
         (("quota.acquires_per_second:2", "node", 8, 10), ("limits", ("n2",), "of quota 2 to 20, then run: holdfast reload")),
     ],
 )  # fmt: skip
-def test_a_limit_warns_from_80_percent_with_its_remedy(
+def test_doctor_warns_and_suggests_a_fix_when_a_resource_limit_is_80_percent_used(
     usage: tuple[str, str, int, int], expected: tuple[str, tuple[str, ...], str] | None
 ) -> None:
     found = wrong(look(n2=upgraded(usage)))
@@ -600,7 +604,7 @@ def test_doctor_warns_only_if_history_will_hit_its_size_limit_before_its_retenti
         assert "set history.size_mib_max to at least 375" in each.advice
 
 
-def test_outdated_or_rejected_config_file_is_warning() -> None:
+def test_doctor_warns_of_outdated_config_files_and_of_refused_config_reloads() -> None:
     outdated = upgraded(outdated_limits=["done_max", "quotas"])
     differs, refused = wrong(look(n1=outdated, n2=upgraded(reload_refused=True), n3=outdated))
     assert (differs.check, differs.severity, differs.nodes) == ("cluster.yml", "warning", ("n1", "n3"))  # fmt: skip
@@ -636,7 +640,7 @@ def redis_report(keys=0, mode="shared", in_use=(), configured="-"):
         ({"configured": "separate"}, {}, None),  # no node has a Redis port
     ],
 )
-def test_doctor_reports_redis_port_problems_from_the_combined_reports_of_all_nodes(
+def test_doctor_combines_all_node_reports_to_find_problems_with_redis_protocol_usage(
     one, other, expected
 ) -> None:
     findings = wrong(look(n1=redis_report(**one), n2=redis_report(**other)))

@@ -26,7 +26,7 @@ def find_problems(**changed: dict[str, Any]) -> list[Finding]:
     return [each for each in diagnose(first, second, now_ms=NOW_MS) if each.severity != "ok"]
 
 
-def test_healthy_nodes_add_no_finding() -> None:
+def test_doctor_reports_no_slow_disk_when_all_nodes_are_healthy() -> None:
     assert explain_slow_disks([], look(**dict.fromkeys(NAMES, timing()))) == []
 
 
@@ -46,7 +46,7 @@ def test_former_leader_with_slow_disk_gets_disk_advice_not_cpu_advice() -> None:
     assert "faster, dedicated disk" in finding.advice
 
 
-def test_doctor_reports_slow_disks_on_all_nodes_once_and_blames_them_for_longer_timeouts() -> None:
+def test_doctor_reports_cluster_wide_slow_disks_once_as_the_cause_of_raised_timeouts() -> None:
     disks, timeouts = find_problems(**dict.fromkeys(NAMES, timing(slow_sync_ms=500, **BACKED_OFF)))
     assert (disks.nodes, timeouts.nodes) == (NAMES, NAMES)
     assert (disks.severity, disks.seen.startswith("all disks are slow")) == ("bad", True)

@@ -60,7 +60,7 @@ def test_each_stall_cause_is_reported_with_remedy(cause):
     assert [(each.check, "start" in each.advice) for each in others] == [("majority", False)]
 
 
-def test_doctor_reports_a_stalled_node_as_bad_even_if_its_peers_have_not_noticed():
+def test_doctor_reports_a_stalled_node_as_severe_even_if_its_peers_have_not_noticed():
     poll = ClusterPoll((report("n1", 0.0), report("n2", 0.0)), {"http://n3": stalled("n3")})
     findings = explain_stalls(diagnose(poll, poll, now_ms=NOW_MS), poll)
     named = [each for each in findings if each.check in ("disk", "lag", "majority")]

@@ -43,7 +43,9 @@ def resolve(key: str, token: int, *more: str) -> Any:
     return run("resolve", key, f"--token={token}", "--reason=checked", "--operator=ops", *more)
 
 
-def test_next_command_receives_outcome_of_previous_hold(key, tmp_path, monkeypatch, line):
+def test_lock_tells_a_command_via_the_environment_whether_the_previous_holder_failed(
+    key, tmp_path, monkeypatch, line
+):
     """A failure keeps the command's exit code, and frees the key at once."""
     monkeypatch.setenv("HOLDFAST_PREVIOUS", "of an outer lock")
 
@@ -69,7 +71,7 @@ def test_next_command_receives_outcome_of_previous_hold(key, tmp_path, monkeypat
 
 
 @cluster_only
-def test_failed_command_with_unclean_on_error_blocks_the_key_until_it_is_resolved(key):
+def test_lock_can_block_a_key_after_a_failed_command_until_an_operator_resolves_it(key):
     strict = ("lock", "-n", "--unclean-on-error", "--on-unclean=refuse", key)
     run("lock", "--on-unclean=refuse", key, "false")
     assert run(*strict, "true").exit_code == 0
@@ -87,9 +89,7 @@ def test_failed_command_with_unclean_on_error_blocks_the_key_until_it_is_resolve
         assert run(*strict, "true").exit_code == exit_code
 
 
-def test_once_returns_the_result_set_by_resolve_and_reruns_only_after_the_key_is_reopened(
-    endpoints, key
-):
+def test_run_once_function_returns_an_operator_set_result_until_the_key_is_reopened(endpoints, key):
     with holdfast.connect_sync(endpoints) as hf:
 
         @hf.once(key)

@@ -42,7 +42,7 @@ def run(*words: str) -> Any:
     return result
 
 
-def test_history_of_a_time_range_without_events_shows_the_hold_that_spans_the_range() -> None:
+def test_history_of_a_time_range_without_events_shows_who_held_the_lock_throughout() -> None:
     result = run("history", "k", "--since", "2026-11-24", "--until", "2026-11-24T23:59")
     nothing, began, ended, horizon = result.stderr.splitlines()
     assert (result.stdout, "in this time range" in nothing, HORIZON in horizon) == ("", True, True)
@@ -58,7 +58,7 @@ def test_history_accepts_minimum_and_maximum_timestamps() -> None:
     assert (len(result.stdout.splitlines()), len(result.stderr.splitlines())) == (4, 1)
 
 
-def test_explain_and_closed_commands_show_who_left_a_key_in_doubt_and_when() -> None:
+def test_cli_shows_the_last_holder_and_end_time_of_a_key_whose_outcome_is_unknown() -> None:
     told = run("explain", "k").stdout
     assert re.search(r"\(token 2\) forced; left by anna .*at 2026-11-25T09:00:00\+00:00;", told)
     assert "last held by anna" in told

@@ -147,7 +147,9 @@ def test_options_after_key_are_passed_to_command(client: FakeClient) -> None:
     assert holdfast_lock("-n", "k", "--", "sh", "-c", "exit 6").exit_code == 6
 
 
-def test_held_key_exits_1_or_configured_conflict_code(client: FakeClient, tmp_path: Any) -> None:
+def test_lock_on_a_held_key_exits_with_the_configured_conflict_code_default_1(
+    client: FakeClient, tmp_path: Any
+) -> None:
     """The command is not run, and standard error says who is at it."""
     holder = holdfast.Holder(
         token=16, session_ref="ab12", owner="web-3", mode="exclusive", remaining=4.2
@@ -161,7 +163,9 @@ def test_held_key_exits_1_or_configured_conflict_code(client: FakeClient, tmp_pa
     assert not ran.exists()
 
 
-def test_quiet_suppresses_held_message_but_not_in_doubt_error(client: FakeClient) -> None:
+def test_quiet_option_hides_the_lock_held_message_but_not_an_unknown_outcome_error(
+    client: FakeClient,
+) -> None:
     """So that cron sends no mail. What somebody has to look at is told all the same."""
     client.outcome = holdfast.NotAcquired("held", code="held")
     assert "was not acquired" in holdfast_lock("-n", "k", "true").stderr

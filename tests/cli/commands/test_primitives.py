@@ -199,7 +199,9 @@ def run(*words: str) -> Any:
     return CliRunner().invoke(command, list(words))
 
 
-def test_show_prints_modes_tasks_checkpoint_and_previous_hold(client: FakeClient) -> None:
+def test_show_prints_lock_mode_holders_waiters_saved_progress_and_previous_holder(
+    client: FakeClient,
+) -> None:
     """And of a closed key why nobody gets it."""
     shown = run("show", "k").stdout
     assert "held as one of 2 with token 9 by anna (session aa, task 1)" in shown
@@ -219,7 +221,9 @@ def test_explain_prints_blockers_and_wait_times(client: FakeClient) -> None:
     assert json.loads(run("explain", "k", "--json").stdout)["grants"]["count"] == 4
 
 
-def test_closed_lists_closed_keys_with_filter_and_paging(client: FakeClient) -> None:
+def test_closed_command_filters_and_pages_the_keys_that_can_no_longer_be_locked(
+    client: FakeClient,
+) -> None:
     """By reason if wanted; and says how to go on."""
     result = run("closed", "pay/", "--by", "in_doubt")
     assert "until resolved" in result.stdout
@@ -241,7 +245,9 @@ def test_history_filters_key_by_time_range(client: FakeClient) -> None:
     assert run("history", "k", "--since", "yesterday").exit_code == 2
 
 
-def test_history_of_accepts_key_named_like_subcommand(client: FakeClient) -> None:
+def test_history_of_subcommand_accepts_a_key_named_like_another_subcommand(
+    client: FakeClient,
+) -> None:
     """`history of` says that the next word is a key; nothing known is said to be bounded by what is kept."""
     client.records = []
     result = run("history", "of", "verify")
@@ -267,7 +273,9 @@ def test_export_file_appears_only_when_complete_and_verified(
     assert [each.name for each in tmp_path.iterdir()] == ["trail.jsonl"]
 
 
-def test_verify_needs_no_cluster_and_names_the_first_bad_block(tmp_path: Path) -> None:
+def test_history_verify_works_offline_and_names_the_first_tampered_block_of_an_export(
+    tmp_path: Path,
+) -> None:
     """Exit code 0 for a whole file, 1 for a forged one."""
     file = tmp_path / "trail.jsonl"
     file.write_bytes(trail_file())
@@ -287,7 +295,7 @@ def test_verify_needs_no_cluster_and_names_the_first_bad_block(tmp_path: Path) -
     assert (told["ok"], told["block"]) == (False, EVENT_BLOCK_RECORDS + 1)
 
 
-def test_force_command_advances_the_ledger_fence_so_the_evicted_holder_is_rejected(
+def test_force_release_makes_the_ledger_reject_the_evicted_holders_fencing_token(
     client: FakeClient, tmp_path: Path
 ) -> None:
     """After which the holder that was forced out is refused there."""
@@ -322,7 +330,9 @@ def test_force_requires_operator_name_and_reason(
     assert run("force", "k", "--reason", "hung").exit_code == 1
 
 
-def test_resolve_reopens_key_closed_under_given_token(client: FakeClient) -> None:
+def test_resolve_command_sends_the_given_token_and_exits_1_if_nothing_was_resolved(
+    client: FakeClient,
+) -> None:
     """Exit code 1 if nothing was closed under that token."""
     words = ("resolve", "k", "--token", "7", "--reason", "looked", "--operator", "olga")
     assert run(*words).exit_code == 0
@@ -403,7 +413,9 @@ def test_lock_rejects_conflicting_options(words: tuple[str, ...]) -> None:
     assert run("lock", *words, "k", "--", "true").exit_code == 2
 
 
-def test_elect_waits_for_lock_without_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_elect_command_waits_for_the_leadership_lock_without_a_timeout(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """It is a lock that is waited for as long as it takes."""
     seen: list[Any] = []
 
@@ -416,7 +428,7 @@ def test_elect_waits_for_lock_without_timeout(monkeypatch: pytest.MonkeyPatch) -
     assert (seen[0].key, seen[0].command, seen[0].wait) == ("boss", ("run", "it"), None)
 
 
-def test_lock_error_shows_the_result_of_a_done_key_and_how_to_resolve_a_key_in_doubt() -> None:
+def test_lock_error_shows_the_result_of_finished_work_and_a_fix_for_an_unknown_outcome() -> None:
     """The result of work that is done; what to do about a key in doubt."""
     closed = holdfast.Closure("k", "done", 7, "completed", 60.0, "psp-77")
     done = holdfast.AlreadyDone("'k' is done already", keys=("k",), closed=closed)

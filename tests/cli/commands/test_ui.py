@@ -56,7 +56,7 @@ def invoke(*words: str) -> Result:
     return CliRunner().invoke(command, ["ui", *words])
 
 
-def test_ui_opens_lock_page_on_node_with_known_leader(opened: list[str]) -> None:
+def test_ui_command_opens_the_web_page_of_a_lock_on_a_node_that_is_ready(opened: list[str]) -> None:
     """The key is behind the #, where no server gets it. `--print` opens nothing."""
     with node(ready=503) as alone, node() as good:
         result = invoke("pay/a b", "--endpoints", f"{alone},{good}")
@@ -66,7 +66,7 @@ def test_ui_opens_lock_page_on_node_with_known_leader(opened: list[str]) -> None
         assert len(opened) == 1
 
 
-def test_ui_command_fails_with_a_specific_message_when_no_console_is_available(
+def test_ui_command_fails_with_a_specific_message_when_no_node_serves_the_web_ui(
     opened: list[str],
 ) -> None:
     """It is turned off, nobody answers, or the address is that of a store."""

@@ -46,7 +46,7 @@ async def addresses(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[dict[str, 
         ("{closed}", "{closed}", "{raft}", None),  # no node's HTTP address answers from here
     ],
 )  # fmt: skip
-async def test_member_add_rejects_an_address_only_if_a_probe_proves_it_wrong(
+async def test_member_add_rejects_an_address_only_if_a_connection_check_shows_it_is_wrong(
     addresses: dict[str, str], member: str, http: str, raft: str, expected: str | None
 ) -> None:
     nodes = [{"name": "n1", "http": f"http://{member}".format(**addresses)}]

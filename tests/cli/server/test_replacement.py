@@ -109,7 +109,7 @@ def started(cluster: Cluster) -> Cluster:
 STEPS = ["reload n1", "reload n2", "admit by n1"]
 
 
-async def test_replacement_reloads_the_config_of_each_peer_and_then_admits_the_new_node() -> None:
+async def test_replacement_reloads_each_peers_config_before_letting_the_new_node_join() -> None:
     cluster = started(Cluster())
     said = await cluster.replace()
     assert cluster.done == STEPS
@@ -141,14 +141,14 @@ async def test_replacement_reports_waiting_for_new_machine() -> None:
     assert cluster.done == STEPS
 
 
-async def test_replacement_aborts_before_admission_if_new_machine_never_starts() -> None:
+async def test_replacement_aborts_without_adding_the_new_node_if_it_never_starts() -> None:
     cluster = Cluster()
     with pytest.raises(UnsafeReplacementError, match="start it there with an empty data directory"):
         await cluster.replace()
     assert cluster.done == STEPS[:2]
 
 
-async def test_admission_waits_until_peers_connect_to_new_node() -> None:
+async def test_replacement_lets_the_new_node_join_only_after_its_peers_connect_to_it() -> None:
     """They dial it; until then there is no directory to admit."""
     cluster = started(Cluster(has_come=False))
 
@@ -160,9 +160,7 @@ async def test_admission_waits_until_peers_connect_to_new_node() -> None:
     assert cluster.done == STEPS
 
 
-async def test_node_that_moves_with_its_data_directory_rejoins_without_an_admission_request() -> (
-    None
-):
+async def test_node_moved_with_its_data_directory_rejoins_after_only_a_peer_config_reload() -> None:
     """The others know the directory, and let it in as soon as they look in the right place."""
     cluster = started(Cluster(has_come=False))
 
@@ -214,13 +212,15 @@ async def test_replacement_is_refused_while_old_node_is_connected() -> None:
 
 
 @pytest.mark.parametrize("epoch", [5, 6, 9])
-async def test_replacement_is_refused_on_epoch_mismatch(epoch: int) -> None:
+async def test_replacement_is_refused_when_a_peer_runs_a_different_config_version(
+    epoch: int,
+) -> None:
     """It has missed a change, or the file is an old one."""
     cluster = started(Cluster(epochs={"n2": epoch}))
     await cluster.refuses(f"n2 uses epoch {epoch}, but the file has 8")
 
 
-async def test_new_node_with_outdated_config_is_not_admitted() -> None:
+async def test_replacement_aborts_when_the_new_node_has_an_outdated_config() -> None:
     cluster = started(Cluster(own_epoch=7))
     with pytest.raises(
         UnsafeReplacementError, match=r"n3 was started with a different cluster\.yml"

@@ -138,7 +138,7 @@ async def up(running: Running) -> None:
     await running.world.advance(READY_POLL_SECONDS)
 
 
-async def test_supervisor_starts_all_nodes_and_emits_all_ready_once() -> None:
+async def test_supervisor_starts_all_nodes_and_emits_one_event_when_all_are_ready() -> None:
     """Three processes; each is told when it can serve, and the cluster when all can."""
     async with supervising() as running:
         assert [event.node for event in running.told("started")] == ["n1", "n2", "n3"]
@@ -206,7 +206,9 @@ async def test_supervisor_with_restart_disabled_exits_1_after_the_last_node_dies
         assert await running.done == 1
 
 
-async def test_node_startup_refusal_stops_other_nodes_and_sets_exit_code() -> None:
+async def test_supervisor_stops_all_nodes_and_returns_the_exit_code_of_one_that_refuses_to_start() -> (
+    None
+):
     """A wrong data directory: the others are stopped, and its exit code is ours."""
     async with supervising() as running:
         running.world.ready |= {"n1", "n3"}

@@ -228,7 +228,7 @@ def test_command_names_unusable_credential_file(
     assert TOKEN not in done.output
 
 
-def test_sqlite_store_ignores_credentials_in_environment(
+def test_cli_ignores_credential_variables_for_sqlite_url(
     files: dict[str, str], tmp_path: Path
 ) -> None:
     """Whoever has a credential in the environment can use `sqlite://` all the same."""

@@ -63,7 +63,7 @@ def response(number, size=0):
     return Frame(Opcode.BINARY, msgspec.msgpack.encode([SessionEndedEntry(number, "x" * size)]))
 
 
-def test_the_handshake_has_the_path_and_the_credential_and_is_never_logged(caplog):
+def test_handshake_sends_path_and_bearer_token_and_client_does_not_log_it(caplog):
     caplog.set_level("DEBUG")
     (request,) = open_stream()[1].received
     assert (request.path, request.headers["Host"]) == ("/prefix/v1/stream", "node:1")

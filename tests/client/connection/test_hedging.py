@@ -108,7 +108,7 @@ async def test_each_unresponsive_node_delays_a_request_by_less_than_400_ms(silen
     assert network.open_attempts == 0
 
 
-async def test_single_endpoint_is_hedged_because_it_may_be_a_proxy():
+async def test_request_to_a_silent_sole_endpoint_is_hedged_to_that_same_endpoint():
     network = Network(proxy=SILENT)
     await network.run(network.renew(), changes=[(0.1, "proxy", 0.01)])
     assert network.elapsed < 0.4
@@ -171,7 +171,7 @@ async def test_new_leader_resets_raised_hedge_delay():
     assert network.requester.hedger.policy.delay(network.clock.now()) < 0.4
 
 
-async def test_a_waiting_acquire_behind_a_proxy_is_resent_although_probes_succeed():
+async def test_waiting_acquire_is_resent_through_a_proxy_even_if_liveness_checks_succeed():
     network = Network(proxy=SILENT)
     await network.run(network.wait_for_lock(), changes=[(0.1, "proxy", 0.01)])
     assert network.elapsed < 0.4
@@ -206,7 +206,7 @@ async def test_all_requests_switch_endpoint_once_one_finds_a_working_node():
     assert network.elapsed < 1.0
 
 
-async def test_a_rate_limit_on_the_hedge_does_not_hide_the_first_response():
+async def test_slow_success_is_returned_even_if_the_hedged_request_is_rate_limited_first():
     network = Network(a=0.5, b=0.01)
     network.codes["b"] = "limit_reached"
     (final,) = await network.run(network.renew())
@@ -217,7 +217,9 @@ async def test_a_rate_limit_on_the_hedge_does_not_hide_the_first_response():
     ("unconnectable", "error"),
     [("ab", holdfast.Unreachable), ("a", holdfast.UnknownOutcome), ("b", holdfast.UnknownOutcome)],
 )
-async def test_the_outcome_is_unknown_if_any_attempt_was_sent(unconnectable, error):
+async def test_timeout_raises_unknown_outcome_if_the_request_was_sent_to_any_node(
+    unconnectable, error
+):
     network = Network(a=SILENT, b=SILENT)
     network.unconnectable.update(unconnectable)
     with pytest.raises(error):
@@ -233,7 +235,7 @@ async def test_acquire_on_unresponsive_nodes_raises_unknown_outcome_after_wait_p
     assert len(network.sent) < 80
 
 
-async def test_waiting_acquires_share_one_probe_and_are_not_resent_to_a_live_node():
+async def test_waiting_acquires_share_liveness_checks_and_are_not_resent_to_a_live_node():
     network = Network(a=0.01, b=0.01, c=0.01)
     network.lock_is_free_at = 8.0
     await network.run(*(network.wait_for_lock() for _ in range(20)))

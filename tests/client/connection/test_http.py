@@ -105,7 +105,7 @@ async def test_connection_failure_raises_not_sent(
 
 
 @pytest.mark.parametrize("kind", ["text", "list", "garbage", "huge"])
-async def test_malformed_or_foreign_response_raises_no_response(
+async def test_malformed_or_oversized_http_response_raises_no_response_error(
     cluster: Any, clock: Any, step: Any, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A proxy's page, a wrong shape, an endless body: the outcome is not known from that."""

@@ -364,7 +364,7 @@ async def test_call_falls_back_to_http_when_websocket_upgrade_hangs(serve, trans
     never.set()
 
 
-async def test_request_not_expressible_as_stream_entry_is_sent_over_http(serve, transport):
+async def test_request_that_the_stream_format_cannot_encode_is_sent_over_http(serve, transport):
     """So that the node itself says what is wrong with it."""
     node = await serve(Node())
     implicit = bodies.AcquireBody("k", session=SESSION, request_id=1, ttl_ms=1_000)
@@ -441,7 +441,9 @@ async def test_one_late_response_does_not_close_an_active_connection(serve, tran
     assert len(node.sockets) == 1
 
 
-async def test_full_window_of_waiting_acquires_does_not_block_renewal(serve, transport):
+async def test_renewal_is_sent_even_when_waiting_acquires_reach_the_in_flight_limit(
+    serve, transport
+):
     """The window is full of acquires: one more waits in the client, and a renewal does not."""
     room = 3
     node = await serve(
@@ -499,7 +501,7 @@ async def test_watch_without_heartbeats_raises_no_response(serve, transport):
 
 
 @pytest.mark.parametrize("push", ["ended", "forced"])
-async def test_pushed_lease_loss_cancels_body_immediately(serve, push):
+async def test_lock_loss_pushed_by_node_cancels_the_with_block_immediately(serve, push):
     """Long before a renewal would tell it (never, in the time of this test)."""
     entries: list[list[Any]] = []
 
@@ -871,7 +873,7 @@ async def test_client_switches_back_to_leader_after_overload_made_it_fail_over(o
 
 
 @pytest.mark.parametrize(("code", "comes_back"), [("overloaded", True), ("no_leader", False)])
-async def test_failover_schedules_a_return_to_an_overloaded_node_but_not_to_a_leaderless_one(
+async def test_client_plans_to_return_to_an_overloaded_node_but_not_to_a_leaderless_one(
     clock, code, comes_back
 ):
     """A node without a leader is not where the client should be."""
@@ -916,7 +918,7 @@ async def test_malformed_notification_closes_the_connection(serve, transport):
         await asked
 
 
-async def test_probe_succeeds_only_if_the_node_responds_on_the_stream(serve, transport):
+async def test_liveness_check_succeeds_only_if_the_node_responds_on_the_stream(serve, transport):
     node = await serve(Node())
     await transport.send_once(node.url, renewal(), seconds=50)
     assert await transport.probe(node.url, seconds=50)
@@ -926,7 +928,7 @@ async def test_probe_succeeds_only_if_the_node_responds_on_the_stream(serve, tra
 
 
 @pytest.mark.parametrize("recovers", [True, False])
-async def test_suspect_connection_is_replaced_unless_it_responds_before_the_next_request(
+async def test_stalled_connection_is_replaced_unless_it_responds_before_the_next_request(
     serve, transport, recovers
 ):
     node = await serve(Node())

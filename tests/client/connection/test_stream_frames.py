@@ -63,7 +63,7 @@ def receive(*entries):
         (bodies.CompleteBody("s", 7, "", 9, []), [7, 0, "s", 7, "", 9, []]),
     ],
 )
-def test_request_entry_has_appended_fields_only_if_they_are_set(body, expected):
+def test_encoded_request_includes_optional_fields_only_if_they_are_set(body, expected):
     assert on_the_wire(stream_frames.encode_request(body)) == expected
 
 
@@ -76,7 +76,7 @@ def test_request_entry_has_appended_fields_only_if_they_are_set(body, expected):
         ({"recovering": 3}, [[None], 3]),
     ],
 )
-def test_grant_entry_has_appended_fields_only_if_they_are_set(hold, item, fields, appended):
+def test_encoded_grant_includes_optional_fields_only_if_they_are_set(hold, item, fields, appended):
     granted = Granted(7, 7, ("k",), "exclusive", "s", 900, (hold,), 2, **fields)
     entry = frames.build_success_response(5, granted)
     assert on_the_wire(entry) == [4, 5, 7, 900, 7, 2, [item], *appended]
@@ -84,7 +84,7 @@ def test_grant_entry_has_appended_fields_only_if_they_are_set(hold, item, fields
 
 @pytest.mark.parametrize("keys", [("k",), ("token", "value")])
 @pytest.mark.parametrize(("mode", "limit"), [("exclusive", None), ("shared", None), ("shared", 2)])
-def test_grant_is_the_same_on_the_stream_in_a_store_and_over_http(keys, mode, limit):
+def test_grant_decodes_the_same_from_stream_http_and_database_backend(keys, mode, limit):
     shared_fence = (5, 6) if keys[1:] else 5
     fence = 7 if mode == "exclusive" else None if limit else shared_fence
     request = bodies.AcquireBody(keys=list(keys), mode=mode, limit=limit, **ACQUIRE)
@@ -144,6 +144,6 @@ def test_malformed_response_entry_does_not_affect_other_entries_in_the_frame(ent
     [b"", b"\x07", b"\x91\x90", b"\x91\x92\x05\xc0", b"\x91\x93\x05\x01" + b"\x91" * 200_000],
     ids=["empty", "no array", "empty entry", "no call number", "deep nesting"],
 )
-def test_frame_without_readable_call_numbers_raises_value_error(data):
+def test_frame_with_unreadable_call_ids_raises_value_error(data):
     with pytest.raises(ValueError, match=r"truncated|Expected|nested too deeply"):
         stream_frames.decode_frame(data)

@@ -22,7 +22,7 @@ TRANSITIONS = {
 EVENTS = sorted({event for _, event in TRANSITIONS})
 
 
-def test_handover_state_matches_transition_table_for_every_event_sequence():
+def test_grant_delivery_state_follows_transition_table_for_every_event_sequence():
     for events in itertools.product(EVENTS, repeat=4):
         handover, state = Handover(), "requested"
         for event in events:
@@ -33,7 +33,7 @@ def test_handover_state_matches_transition_table_for_every_event_sequence():
             assert event not in wins or result == (state == wins[event]), events
 
 
-def test_architecture_diagram_shows_every_handover_state():
+def test_architecture_diagram_shows_every_grant_delivery_state():
     page = (Path(__file__).parents[3] / "ARCHITECTURE.md").read_text()
     (diagram,) = [
         each for each in re.findall(r"```\n(.*?)```", page, re.DOTALL) if "requested" in each

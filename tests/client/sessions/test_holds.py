@@ -82,7 +82,7 @@ def test_registry_counts_grants_per_holder_until_unregistered(plain: bool) -> No
     assert (len(books), books.counts()) == (0, {})
 
 
-def test_manual_grants_excludes_expired_grants_and_those_of_with_blocks() -> None:
+def test_list_of_manually_acquired_locks_omits_expired_ones_and_those_of_with_blocks() -> None:
     """Those of blocks are given back by their blocks."""
     books = Books()
     plain, _ = books.grant("a"), books.grant("b", plain=False)
@@ -92,7 +92,7 @@ def test_manual_grants_excludes_expired_grants_and_those_of_with_blocks() -> Non
 
 
 class TestWhatIsReleased:
-    def test_release_prefers_callers_own_shared_hold(self) -> None:
+    def test_release_of_shared_lock_picks_the_callers_own_grant(self) -> None:
         """Of several shared ones on one key."""
         books = Books()
         books.grant("k", holder=OTHER, mode="shared")
@@ -101,7 +101,7 @@ class TestWhatIsReleased:
         assert books.find_hold_to_release("k", ME) is mine
         assert books.find_manual_hold("other", ME) is None
 
-    def test_release_by_key_picks_another_threads_hold_only_if_it_is_the_only_one(self) -> None:
+    def test_release_by_key_picks_another_threads_grant_only_if_the_key_has_no_other(self) -> None:
         """A lock may be acquired in one thread and released in another. With two it would be a guess."""
         books = Books()
         theirs = books.grant("k", holder=OTHER, mode="shared")
@@ -135,7 +135,7 @@ class TestWhatIsReleased:
         books.grant("l", plain=False)
         assert "a block of thread 'me' holds the lock" in str(books.find_hold_to_release("l", ME))
 
-    def test_grant_is_releasable_only_while_registered(self) -> None:
+    def test_release_of_unregistered_grant_is_refused_as_not_held(self) -> None:
         books = Books()
         grant = books.grant("k")
         assert books.find_hold_to_release(grant.grant, OTHER) is grant
@@ -172,7 +172,7 @@ class TestTheSameHolderAgain:
         books.clock.time = 10.0
         assert books.find_reenterable(("a",), DEFAULTS, ME) is None
 
-    def test_acquire_that_would_wait_for_own_hold_is_refused(self) -> None:
+    def test_acquire_that_would_wait_for_the_callers_own_lock_is_refused(self) -> None:
         """At once. Another holder may ask, and a reader beside a reader."""
         books = Books()
         grant = books.grant("b")

@@ -95,7 +95,7 @@ def test_retries_stop_at_deadline_or_attempt_limit() -> None:
     assert ask(FailureKind.NOT_SENT, 10_000) is None
 
 
-def test_acknowledged_renewal_sets_deadline_from_remaining_session_time() -> None:
+def test_successful_renewal_extends_lease_deadline_and_resets_failure_count() -> None:
     """Any answer that says so does. A renewal also counts as success after failures."""
     lease = Lease.for_new_session(8.0, sent_at=0.0, remaining=8.0)
     lease.renewals_failed = 3

@@ -27,7 +27,7 @@ async def test_renewal_backs_off_after_transient_refusal(clock: Any) -> None:
     await trying
 
 
-async def test_renewer_stops_after_forced_release_ends_dedicated_session(
+async def test_renewal_task_stops_after_the_only_lock_of_its_session_is_force_released(
     holdfast_cluster: Any,
 ) -> None:
     """It reports the forced release of a dedicated session's only hold. A further one would find the client closed."""

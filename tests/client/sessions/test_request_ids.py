@@ -18,7 +18,7 @@ def allocate(ids):
     return request.request_id
 
 
-def test_settled_watermark_advances_only_when_the_oldest_pending_request_finishes():
+def test_acknowledged_id_watermark_advances_only_when_the_oldest_request_finishes():
     ids = RequestIdAllocator()
     assert [allocate(ids) for _ in range(5)] == [1, 2, 3, 4, 5]
     ids.mark_settled(2)
@@ -32,7 +32,7 @@ def test_settled_watermark_advances_only_when_the_oldest_pending_request_finishe
 
 
 @given(st.lists(st.integers(1, 9)))
-def test_settled_watermark_is_one_below_the_lowest_pending_request_id(order):
+def test_acknowledged_id_watermark_is_one_below_the_lowest_pending_request_id(order):
     ids = RequestIdAllocator()
     unsettled = {allocate(ids) for _ in range(10)}
     for request_id in order:

@@ -209,7 +209,9 @@ async def test_401_names_auth_scheme_and_403_leaks_no_state(guarded: Caller) -> 
     assert len(refusals) == 1
 
 
-async def test_several_keys_need_the_right_for_each(guarded: Caller, node: Any) -> None:
+async def test_multi_key_acquire_is_forbidden_unless_caller_has_permission_for_every_key(
+    guarded: Caller, node: Any
+) -> None:
     """One that is not covered is enough to be refused, before anything happens."""
     before = len(node.submitted)
     body = {"keys": ["mine/1", "mine/2", "other/3"], "ttl_ms": 1_000}
@@ -267,13 +269,13 @@ async def test_state_hash_requires_admin_right(guarded: Caller) -> None:
     assert (await send(guarded, "GET", "/v1/cluster", "admin", params=params)).status == 200
 
 
-def test_identity_is_unrestricted_without_access_control():
+def test_every_route_and_key_is_permitted_when_access_control_is_off():
     for call in rights.ROUTE_ACCESS_RULES:
         rights.authorize(UNRESTRICTED_IDENTITY, call, ["any key"])
     assert UNRESTRICTED_IDENTITY.permitted_prefixes(Right.READ, "p") == ("p",)
 
 
-def test_unknown_call_name_is_forbidden():
+def test_authorization_of_an_unknown_route_fails_with_403():
     """What carries calls by name may be asked for one that is none."""
     with pytest.raises(Problem) as refused:
         rights.authorize(UNRESTRICTED_IDENTITY, "DELETE /v1/everything")
@@ -286,7 +288,7 @@ async def test_unknown_path_stays_404_under_access_control(guarded: Caller) -> N
     assert (await guarded.send("PUT", "/v1/locks")).code == "method_not_allowed"
 
 
-async def test_head_requires_same_right_as_get(guarded: Caller) -> None:
+async def test_head_request_requires_the_same_permission_as_get(guarded: Caller) -> None:
     async with aiohttp.ClientSession() as http:
         for headers, expected in (({}, 401), (bearer("nothing"), 403), (bearer("reader"), 200)):
             async with http.head(

@@ -179,7 +179,7 @@ async def test_listing_pages_through_readable_keys_without_gaps(three: Three) ->
         assert (await bob.get("/v1/locks", prefix=prefix)).code == "forbidden"
 
 
-async def test_closed_key_listing_shows_only_readable_keys(three: Three) -> None:
+async def test_listing_of_completed_keys_shows_only_keys_the_caller_may_read(three: Three) -> None:
     ada, bob, chief = three
     for key in ("a/1", "b/1", "shared/1"):
         granted = (await chief.acquire(key, ttl_ms=10_000)).body
@@ -255,7 +255,9 @@ async def test_event_stream_shows_only_readable_keys(three: Three) -> None:
     assert [each["keys"] for each in data[1:]] == [["shared/2", "a/1"], ["c/9"]]
 
 
-async def test_deadlock_cycle_omits_steps_on_inaccessible_keys(three: Three, node: Any) -> None:
+async def test_deadlock_error_omits_keys_that_the_caller_may_not_access(
+    three: Three, node: Any
+) -> None:
     """Whoever may neither lock nor read them need not know which they are."""
     ada, _, chief = three
     await chief.open("session-of-the-chief")
@@ -354,7 +356,7 @@ async def test_refused_operator_action_is_audited(three: Three, node: Any) -> No
 # -- forcing ---------------------------------------------------------------------------------------------------------------
 
 
-async def test_force_release_requires_right_on_all_keys_of_hold(
+async def test_force_release_of_multi_key_lock_requires_permission_for_every_key(
     serve: Callable[..., Any], node: FakeNode
 ) -> None:
     """Time 0: an operator of `pay/` forces `pay/1`. Its hold stands on `payroll/9`, too, which would be in doubt from then on."""

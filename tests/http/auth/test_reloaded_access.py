@@ -34,7 +34,9 @@ async def try_acquire(caller: Any, key: str, name: str = "worker", **fields: Any
 
 
 @pytest.mark.parametrize("loss", LOSSES)
-async def test_revoking_a_right_ends_open_stream_watch_and_waiter(serve, node, loss):
+async def test_revoking_a_permission_ends_the_callers_websocket_watch_and_waiting_acquire(
+    serve, node, loss
+):
     """Its stream, its watch and its waiter end; the stream of another identity stays."""
     caller = await serve(node, access=access_of(OTHER, WORKER))
     assert await try_acquire(caller, "b/held", "other") == 200

@@ -29,7 +29,7 @@ def test_authorization_is_skipped_only_for_routes_the_identity_may_always_use(
 
 
 @pytest.mark.parametrize("keys", [["refunds/1"], ["payments/1", "refunds/1"], ["payments"], [""]])
-def test_one_key_outside_the_prefixes_forbids_an_acquire(keys: list[str]) -> None:
+def test_acquire_is_forbidden_if_one_key_is_outside_the_permitted_prefixes(keys: list[str]) -> None:
     authorize(PAYMENTS, ACQUIRE, ["payments/1", "customers/1"])
     with pytest.raises(Problem, match="permission denied"):
         authorize(PAYMENTS, ACQUIRE, keys)

@@ -30,7 +30,7 @@ async def post(
         await server.close()
 
 
-async def test_step_down_names_the_new_leader(make_node: Any) -> None:
+async def test_step_down_response_names_the_new_leader(make_node: Any) -> None:
     """Whichever node was asked."""
     assert await post(make_node(), "/v1/cluster/step-down") == (200, {"leader": "n2"})
 
@@ -74,13 +74,15 @@ async def test_add_member_refuses_unusable_address(make_node: Any, field: str, v
     assert field in problem["detail"]
 
 
-async def test_reload_response_contains_the_epoch_of_the_member_addresses(make_node: Any) -> None:
+async def test_config_reload_response_contains_the_version_of_the_member_address_list(
+    make_node: Any,
+) -> None:
     """Of the addresses that the node goes by now."""
     assert await post(make_node(), "/v1/cluster/reload") == (200, {"epoch": 7})
 
 
 @pytest.mark.parametrize(("code", "status", "shown"), REFUSALS)
-async def test_engine_refusal_becomes_problem_response_with_its_message(
+async def test_refused_admin_operation_returns_http_error_with_the_reason(
     make_node: Any, code: Any, status: int, shown: str
 ) -> None:
     """With its sentence."""
@@ -97,7 +99,7 @@ async def test_engine_refusal_becomes_problem_response_with_its_message(
         assert (answered, problem["code"], problem["detail"]) == (status, shown, "because of this")
 
 
-async def test_unknown_node_is_refused_with_list_of_members(make_node: Any) -> None:
+async def test_replacing_an_unknown_node_returns_400_listing_the_members(make_node: Any) -> None:
     """And those that are."""
     status, problem = await post(make_node(), "/v1/cluster/replace-node", {"node": "n9"})
     assert (status, problem["field"]) == (400, "node")

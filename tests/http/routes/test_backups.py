@@ -33,7 +33,7 @@ async def test_backup_is_complete_and_includes_acknowledged_writes(
     ("code", "status", "shown"),
     [("no_leader", 503, "no_leader"), ("conflict", 409, "conflict")],
 )
-async def test_unavailable_backup_returns_problem_code(
+async def test_refused_backup_returns_the_matching_http_status_and_error_code(
     caller: Any, node: Any, code: Any, status: int, shown: str
 ) -> None:
     node.admin_refusal = AdminRefused(code, "because of this")

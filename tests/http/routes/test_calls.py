@@ -69,7 +69,7 @@ async def test_release_by_another_session_is_refused(caller):
     assert (await caller.get("/v1/locks/check", key="k", token=1)).body == {"current": True}
 
 
-async def test_multi_key_grant_has_one_token_and_previous_hold_per_key(caller):
+async def test_multi_key_grant_has_one_fencing_token_and_the_previous_grant_of_each_key(caller):
     """`previous` of several keys is a mapping."""
     first = (await caller.acquire("a")).body
     await caller.post("/v1/locks/release", {"token": 1, "session": first["session"]})
@@ -99,7 +99,7 @@ async def test_a_session_without_an_id_gets_128_random_bits(caller):
     assert len(bytes.fromhex(new_session_id())) == 16
 
 
-async def test_implicit_session_uses_id_supplied_by_caller(caller):
+async def test_acquire_that_opens_a_session_uses_the_session_id_given_by_the_caller(caller):
     """So that it can ask again under the same request id."""
     first = await caller.acquire("k", session=ALICE, ttl_ms=5_000, request_id="r")
     again = await caller.acquire("k", session=ALICE, ttl_ms=5_000, request_id="r")
@@ -125,7 +125,7 @@ async def test_expired_wait_returns_409_wait_timeout(caller, node):
     assert (timeout.status, timeout.code) == (409, "wait_timeout")
 
 
-async def test_cancel_releases_already_granted_lock(caller):
+async def test_cancelling_an_already_granted_acquire_releases_the_lock(caller):
     """The caller that never heard of its grant takes it back by its name."""
     await caller.open(ALICE)
     await caller.acquire("k", session=ALICE, request_id=1, settled=0)
@@ -201,7 +201,7 @@ async def test_lock_read_returns_holder_and_queue_without_session_ids(caller, no
     await asyncio.wait([waiting])
 
 
-async def test_a_listing_is_paged_by_prefix(caller):
+async def test_lock_listing_is_filtered_by_prefix_and_paginated(caller):
     """`next` of one page is `after` of the following; it is null at the end."""
     for key in ("pay/1", "pay/2", "pay/3", "other"):
         await caller.acquire(key)
@@ -295,7 +295,7 @@ async def test_state_hash_is_returned_only_on_request(caller, node):
     assert (await caller.get("/v1/cluster", state_hash="true")).body["state_hash"] != before
 
 
-async def test_a_state_too_large_to_hash_between_two_heartbeats_is_refused(caller, monkeypatch):
+async def test_state_hash_request_returns_429_when_the_state_is_too_large(caller, monkeypatch):
     monkeypatch.setattr("holdfast_coordinator.http.routes.cluster.STATE_HASH_ITEMS_MAX", 0)
     await caller.post("/v1/sessions", {"ttl_ms": 10_000})
     refused = await caller.get("/v1/cluster", state_hash="true")
@@ -344,7 +344,7 @@ async def test_a_body_without_a_content_type_is_json(caller):
     assert reply.status == 200
 
 
-async def test_an_unknown_outcome_is_504_and_not_a_refusal(caller, node):
+async def test_acquire_with_unknown_outcome_returns_504(caller, node):
     """The caller has to be able to tell 'no' from 'nobody knows'."""
     node.answers = [Unknown("the leader changed"), Detached()]
     for _ in range(2):
@@ -352,7 +352,7 @@ async def test_an_unknown_outcome_is_504_and_not_a_refusal(caller, node):
         assert (unknown.status, unknown.code) == (504, "unknown_outcome")
 
 
-async def test_wait_aborted_by_leader_returns_503_no_leader(caller, node):
+async def test_waiting_acquire_aborted_by_the_leader_returns_503_no_leader(caller, node):
     """The leader took this node for dead: nothing was acquired, and the caller may ask again."""
     node.answers = [Withdrawn(removed=True)]
     refused = await caller.acquire("k")

@@ -181,7 +181,7 @@ async def test_watcher_resumes_on_any_node_without_gap_or_duplicate(caller, node
         assert [event.id for event in rest] == ["4", "5", "6"]
 
 
-async def test_a_burst_of_thousands_arrives_whole_and_in_order(caller, node):
+async def test_watcher_receives_a_burst_of_3000_events_completely_and_in_order(caller, node):
     """More than one step reads, over several blocks of the event log, while it grows."""
     async with watching(caller, after=0) as watch:
         await watch.next()
@@ -265,7 +265,9 @@ async def test_event_stream_ends_with_compaction_error_when_a_snapshot_skips_its
     assert metrics.watchers == 0
 
 
-async def test_a_node_that_is_behind_the_reader_catches_up_first(caller, node, make_node):
+async def test_lagging_node_catches_up_before_serving_a_watch_from_a_newer_revision(
+    caller, node, make_node
+):
     """The reader has seen more on another node. A revision that nobody has seen is refused instead of waited for in vain."""
     ahead = make_node()
     await ahead.submit(OpenSession(ALICE, 600_000))
@@ -298,7 +300,9 @@ async def test_watcher_limit_refuses_with_429_until_a_watcher_leaves(serve, node
         assert (await watch.next()).kind == "at"
 
 
-async def test_batched_wakeups_reach_all_watchers(serve, node, monkeypatch):
+async def test_every_watcher_gets_every_event_when_watchers_are_woken_in_batches(
+    serve, node, monkeypatch
+):
     """Each has both events, however many groups they are woken in."""
     monkeypatch.setattr("holdfast_coordinator.http.stream.watchers.WAKE_BATCH_SIZE", 10)
     caller = await serve(node)

@@ -192,7 +192,9 @@ async def test_archived_events_answer_who_held_a_key_and_how_it_ended(worker, no
     assert _check(_lines((await worker.get("/v1/history/export")).raw)) == 12
 
 
-async def test_explain_reports_start_revision_and_time_of_its_statistics(worker, node, monkeypatch):
+async def test_lock_explain_route_reports_the_revision_and_time_its_statistics_start_at(
+    worker, node, monkeypatch
+):
     monkeypatch.setattr("holdfast.protocol.history_details.EVENTS_EXPLAINED_MAX", 4)
     for token in range(1, 6):
         node.wall_ms = token * 1_000
@@ -203,7 +205,7 @@ async def test_explain_reports_start_revision_and_time_of_its_statistics(worker,
     assert explained["first_wall_ms"] == 1_000
 
 
-async def test_closed_key_listing_limits_history_lookups_and_resumes_them_on_next_request(
+async def test_listing_of_blocked_keys_spreads_lookups_of_last_owners_over_several_requests(
     worker, monkeypatch
 ):
     monkeypatch.setattr("holdfast.protocol.history_details.CLOSED_PAGE_STEPS_MAX", 1)
@@ -227,7 +229,7 @@ async def test_export_includes_pre_restore_history_only_for_clients_that_can_ver
     assert (found.records, found.restores) == (4, 1)
 
 
-async def test_holder_of_a_lock_taken_over_the_redis_port_is_flagged_as_redis(worker, node):
+async def test_lock_taken_through_the_redis_protocol_is_listed_with_a_redis_flag(worker, node):
     await node.submit(RedisTransaction((RedisWrite("r", b"me", 5_000),)))
     await worker.acquire("k", session=ALICE)
     top = (await worker.post("/v1/locks/top", {})).body
@@ -298,7 +300,7 @@ async def _many(caller: Caller, node: FakeNode) -> None:
         await _cycle(caller, f"k/{token}", token)
 
 
-async def test_an_export_can_be_checked_without_the_cluster(worker, node):
+async def test_exported_history_has_a_hash_chain_that_reveals_tampering_offline(worker, node):
     """Every hash follows from the lines that people read; a change of any of them is found."""
     await _many(worker, node)
     reply = await worker.get("/v1/history/export")
@@ -379,7 +381,7 @@ async def test_export_yields_to_event_loop_between_blocks(worker, node, monkeypa
     assert turns_at_piece == sorted(set(turns_at_piece))
 
 
-async def test_an_export_needs_a_leader(worker, node):
+async def test_history_export_returns_503_without_a_leader(worker, node):
     """It says that it is everything up to now, so it has to know."""
     node.read_refusal = Refused("no_leader", "there is none")
     refused = await worker.get("/v1/history/export")

@@ -33,7 +33,7 @@ async def nodes(serve, make_node):
     return [await serve(make_node()) for _ in range(2)]
 
 
-async def test_write_refused_by_fence_guard_is_reported_to_every_node(nodes):
+async def test_write_rejected_for_a_stale_fencing_token_is_reported_to_every_node(nodes):
     """The guard works in a thread, as the drivers of databases do, and the client is closed at once."""
     async with holdfast.connect([each.url for each in nodes], stream=False) as hf:
         guard = MemoryGuard(on_refused=hf.report_late_write)
@@ -46,7 +46,7 @@ async def test_write_refused_by_fence_guard_is_reported_to_every_node(nodes):
             assert await fences_seen(node, where) == [("k", 41, 42)]
 
 
-async def test_blocking_client_reports_late_write_and_shows_it_in_history(nodes):
+async def test_sync_client_reports_a_stale_token_write_and_reads_it_back_from_history(nodes):
     """`explain` and `history` of a client have the report, with its time."""
 
     def work():
@@ -61,7 +61,9 @@ async def test_blocking_client_reports_late_write_and_shows_it_in_history(nodes)
     assert [(late.key, late.fence, late.highest) for late in past] == [("k", 41, 42)]
 
 
-async def test_undeliverable_report_affects_neither_writer_nor_other_nodes(nodes, unused_tcp_port):
+async def test_stale_write_report_reaches_live_nodes_although_one_node_is_unreachable(
+    nodes, unused_tcp_port
+):
     """Neither for the writer, who gets the refusal, nor for the nodes that are there; and a store without nodes ignores it."""
     gone = f"http://127.0.0.1:{unused_tcp_port}"
     for where in ([gone, nodes[0].url], "memory://late"):
@@ -73,7 +75,7 @@ async def test_undeliverable_report_affects_neither_writer_nor_other_nodes(nodes
     assert await fences_seen(nodes[0]) == [("k", 41, 42)]
 
 
-async def test_a_node_keeps_the_latest_reports(caller):
+async def test_node_returns_only_the_most_recent_reports_of_stale_token_writes(caller):
     for fence in range(1, STORED_REPORTS_MAX + 2):
         body = {"key": f"k{fence % 2}", "fence": fence, "highest": STORED_REPORTS_MAX + 2}
         assert (await caller.post("/v1/locks/late-write", body)).body == {"noted": True}
@@ -87,13 +89,17 @@ async def test_a_node_keeps_the_latest_reports(caller):
     ("fence", "highest", "field"),
     [(2, 2, "fence"), (3, 2, "fence"), (0, 2, "fence"), (1, 1, "highest")],
 )
-async def test_report_of_write_that_is_not_late_is_bad_request(caller, fence, highest, field):
+async def test_stale_write_report_with_a_token_that_is_not_stale_is_a_bad_request(
+    caller, fence, highest, field
+):
     body = {"key": "k", "fence": fence, "highest": highest}
     refused = await caller.post("/v1/locks/late-write", body)
     assert (refused.code, refused.body["field"]) == ("bad_request", field)
 
 
-async def test_reports_need_read_right_to_view_and_lock_right_to_submit(serve, node):
+async def test_stale_write_reports_need_read_permission_to_view_and_acquire_permission_to_send(
+    serve, node
+):
     """And accepted from those who may lock it."""
     everybody = identity("all", grant("read"), grant("acquire"))
     caller = await serve(node, access=access_of(everybody, identity("me", grant("read", "mine/"))))

@@ -53,7 +53,7 @@ async def test_limits_are_listed_with_their_usage(caller: Any) -> None:
     assert without_usage == {"ttl_ms_min", "ttl_ms_max", "wait_ms_max", "keys_per_acquire_max"}
 
 
-async def test_a_preview_changes_nothing_and_returns_the_exact_request(
+async def test_previewing_a_limit_change_applies_nothing_and_returns_the_request_to_apply_it(
     caller: Any, node: Any
 ) -> None:
     values = {"done_max": 7, "sessions_max": Limits().sessions_max, "quota.waiters:1": 3}
@@ -84,7 +84,9 @@ async def test_retried_limit_change_applies_once_and_stale_revision_is_refused(
     assert (await caller.post(LIMITS, {"limits": {"done_max": 9}})).body["field"] == "revision"
 
 
-async def test_a_lowered_limit_keeps_the_locks_and_refuses_more(caller: Any, node: Any) -> None:
+async def test_lowering_the_lock_limit_keeps_held_locks_and_refuses_new_acquires(
+    caller: Any, node: Any
+) -> None:
     for key in "abc":
         await caller.acquire(key)
     await caller.post(LIMITS, {"revision": 0, "limits": {"keys_held_max": 1}})
@@ -130,7 +132,9 @@ async def test_limit_change_is_validated_like_cluster_yml(
     assert node.submitted == []
 
 
-async def test_limits_are_read_only_below_format_level_7(caller: Any, node: Any) -> None:
+async def test_limits_cannot_be_changed_while_cluster_format_version_is_below_7(
+    caller: Any, node: Any
+) -> None:
     async def barrier() -> None:
         """Pass without the entry that would raise the level."""
 
@@ -150,7 +154,7 @@ async def test_limits_are_read_only_below_format_level_7(caller: Any, node: Any)
         ([Refused("conflict", "changed")], "conflict"),
     ],
 )
-async def test_a_change_is_audited_without_naming_a_tenant(
+async def test_limit_change_is_written_to_the_audit_log_without_tenant_names(
     serve: Any, node: Any, answers: list[Any], outcome: str
 ) -> None:
     caller = await serve(node, access=access_of(identity("olga", grant("admin"))))
@@ -168,7 +172,9 @@ async def test_a_change_is_audited_without_naming_a_tenant(
     ]
 
 
-async def test_every_limit_that_can_fill_has_a_metric(serve: Any, node: Any) -> None:
+async def test_every_capacity_limit_has_a_usage_metric_and_a_maximum_metric(
+    serve: Any, node: Any
+) -> None:
     clock = [0.0]
     rates = [TenantRateLimit("reports/", None, 100)]
     metrics = Metrics(lambda: clock[0])
@@ -196,7 +202,7 @@ async def test_every_limit_that_can_fill_has_a_metric(serve: Any, node: Any) -> 
     assert (await scrape(caller, "holdfast_limit_used"))["quota.acquires_per_second:1", "node"] == 0
 
 
-async def test_raising_a_quota_as_the_health_finding_advises_clears_the_finding(
+async def test_quota_warning_clears_after_the_quota_is_raised_as_the_warning_advises(
     caller: Any,
 ) -> None:
     """Also for a quota that the node's file lacks. Metrics, the report and findings never show its prefix."""
@@ -219,7 +225,7 @@ async def test_raising_a_quota_as_the_health_finding_advises_clears_the_finding(
 
 
 @pytest.mark.parametrize(("days", "needed"), [(10, 2_700), (30, 900)])
-async def test_needed_history_size_is_derived_from_covered_time_span(
+async def test_node_estimates_disk_needed_for_history_from_the_age_of_the_oldest_event(
     caller: Any, node: Any, days: int, needed: int
 ) -> None:
     assert (await caller.get("/v1/cluster/node")).body["history"]["needed_bytes"] == 0
@@ -232,7 +238,9 @@ async def test_needed_history_size_is_derived_from_covered_time_span(
     assert (history["bytes"], history["bytes_max"], history["needed_bytes"]) == (900, 1_000, needed)
 
 
-async def test_reordered_quotas_are_a_change(caller: Any, node: Any) -> None:
+async def test_reordering_quotas_is_previewed_and_applied_as_a_limit_change(
+    caller: Any, node: Any
+) -> None:
     """Otherwise no command could end the warning that cluster.yml differs."""
     quotas = [dataclasses.asdict(each) for each in reversed(QUOTAS)]
     preview = (await caller.post(PREVIEW, {"quotas": quotas})).body

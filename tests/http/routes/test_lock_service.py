@@ -54,7 +54,7 @@ async def test_every_acquire_option_reaches_state_machine(workers, node):
     )
 
 
-async def test_concurrent_shared_holders_get_the_same_fence_and_exclude_a_writer(workers):
+async def test_holders_of_a_shared_lock_get_the_same_fencing_token_and_exclude_a_writer(workers):
     first = (await workers.acquire("k", session=ALICE, mode="shared")).body
     second = (await workers.acquire("k", session=BOB, mode="shared")).body
     assert (first["token"], second["token"]) == (1, 2)
@@ -65,7 +65,7 @@ async def test_concurrent_shared_holders_get_the_same_fence_and_exclude_a_writer
     assert [holder["mode"] for holder in refused["holders"]] == ["shared", "shared"]
 
 
-async def test_a_shared_hold_of_several_keys_has_a_fence_for_each(workers):
+async def test_shared_lock_on_several_keys_returns_a_fencing_token_per_key(workers):
     """Their phases may have begun at different times."""
     await workers.acquire("a", session=ALICE, mode="shared")
     body = {"keys": ["a", "b"], "session": BOB, "mode": "shared"}
@@ -75,7 +75,7 @@ async def test_a_shared_hold_of_several_keys_has_a_fence_for_each(workers):
     assert both["checkpoint"] == {"a": None, "b": None}
 
 
-async def test_a_semaphore_has_no_fence_and_refuses_another_limit(workers):
+async def test_semaphore_gives_no_fencing_token_and_refuses_a_different_permit_count(workers):
     """No check of a remembered highest can work where several hold at once; so nothing pretends to be one."""
     granted = (await workers.acquire("k", session=ALICE, mode="shared", limit=2)).body
     assert (granted["fence"], granted["limit"]) == (None, 2)
@@ -90,7 +90,7 @@ async def test_a_semaphore_has_no_fence_and_refuses_another_limit(workers):
 # -- unclean ends ----------------------------------------------------------------------------------------------------------
 
 
-async def test_expired_hold_closes_key_for_requested_delay(workers, node):
+async def test_key_refuses_acquires_for_the_requested_delay_after_its_lease_expires(workers, node):
     """For a resource that cannot check tokens: the last holder's calls are over by then."""
     await workers.acquire("k", session=ALICE, on_unclean="delay", delay_ms=60_000)
     await _expire(node, workers, BOB)
@@ -112,7 +112,9 @@ async def test_expired_hold_closes_key_for_requested_delay(workers, node):
     assert granted["previous"] == {"token": 1, "ended": "expired"}
 
 
-async def test_in_doubt_key_refuses_acquires_until_resolved_with_the_matching_token(workers, node):
+async def test_key_blocked_after_lease_expiry_reopens_only_when_resolved_with_matching_token(
+    workers, node
+):
     await workers.acquire("k", session=ALICE, on_unclean="refuse")
     await _expire(node, workers, BOB)
     refused = _refused(await workers.acquire("k", session=BOB, wait_ms=5_000), 409, "in_doubt")
@@ -127,7 +129,9 @@ async def test_in_doubt_key_refuses_acquires_until_resolved_with_the_matching_to
     assert granted["previous"] == {"token": 1, "ended": "expired", "resolved": True}
 
 
-async def test_acquire_requiring_clean_end_is_refused_after_expiry(workers, node):
+async def test_acquire_with_require_clean_is_refused_if_the_previous_holders_lease_expired(
+    workers, node
+):
     await workers.acquire("k", session=ALICE)
     await _expire(node, workers, BOB)
     refused = await workers.acquire("k", session=BOB, require_clean=True)
@@ -138,7 +142,9 @@ async def test_acquire_requiring_clean_end_is_refused_after_expiry(workers, node
 # -- checkpoints and done records ------------------------------------------------------------------------------------------
 
 
-async def test_next_holder_gets_checkpoint_of_expired_hold(workers, node):
+async def test_next_holder_gets_the_progress_note_saved_by_a_holder_whose_lease_expired(
+    workers, node
+):
     """A clean end takes the checkpoint away; an expiry does not. Who has lost the hold writes nothing any more."""
     await workers.acquire("k", session=ALICE)
     note = {"session": ALICE, "token": 1, "value": "psp_called\nref=77"}
@@ -155,7 +161,7 @@ async def test_next_holder_gets_checkpoint_of_expired_hold(workers, node):
     assert (await workers.acquire("k", session=CAROL)).body["checkpoint"] is None
 
 
-async def test_multi_key_grant_has_checkpoint_per_key(workers, node):
+async def test_multi_key_grant_returns_the_saved_progress_note_of_each_key(workers, node):
     await workers.acquire("a", session=ALICE)
     await workers.post("/v1/locks/checkpoint", {"session": ALICE, "token": 1, "value": "v"})
     await _expire(node, workers, BOB)
@@ -192,7 +198,9 @@ async def test_acquire_of_completed_key_returns_stored_result(workers, node):
     assert granted.body["previous"] == {"token": 1, "ended": "completed"}
 
 
-async def test_complete_at_done_max_is_refused_and_hold_continues(serve, make_node):
+async def test_storing_a_result_beyond_the_result_limit_returns_429_and_keeps_the_lock_held(
+    serve, make_node
+):
     """A result is never forgotten early to make room for another."""
     limits = Limits(done_max=1)
     caller = await serve(make_node(limits))
@@ -206,7 +214,7 @@ async def test_complete_at_done_max_is_refused_and_hold_continues(serve, make_no
     assert (await caller.get("/v1/locks/check", key="b", token=2)).body == {"current": True}
 
 
-async def test_closed_keys_are_listed_by_prefix_and_closure_reason(workers, node):
+async def test_completed_and_blocked_keys_can_be_listed_by_prefix_and_by_reason(workers, node):
     """Paged like locks; GET and POST read the same."""
     for token, key in enumerate(("pay/1", "pay/2", "other"), start=1):
         await workers.acquire(key, session=ALICE)
@@ -231,7 +239,7 @@ async def test_closed_keys_are_listed_by_prefix_and_closure_reason(workers, node
 # -- an operator -----------------------------------------------------------------------------------------------------------
 
 
-async def test_force_release_returns_fence_floor_and_notifies_old_holder(workers):
+async def test_force_release_returns_lowest_valid_fencing_token_and_notifies_old_holder(workers):
     """The floor is above the token that was forced out and below every grant to come: a ledger refuses the old one by it."""
     await workers.acquire("k", session=ALICE)
     for _ in range(2):  # with the token, a repeat is answered as the first time
@@ -277,7 +285,9 @@ async def _crossed(workers: Caller, node: FakeNode) -> tuple[asyncio.Task[Reply]
     return waiting, await asked
 
 
-async def test_acquire_that_would_deadlock_is_refused_with_cycle(workers, node):
+async def test_acquire_that_would_deadlock_is_refused_and_the_error_lists_the_wait_cycle(
+    workers, node
+):
     """Its sessions are shown as references: nobody learns to act as another."""
     waiting, reply = await _crossed(workers, node)
     refused = _refused(reply, 409, "deadlock")
@@ -302,7 +312,7 @@ async def test_acquire_that_would_deadlock_is_refused_with_cycle(workers, node):
     assert (await waiting).status == 200
 
 
-async def test_an_explanation_names_the_holds_that_each_waiter_waits_for(workers, node):
+async def test_explain_route_names_the_lock_holders_that_block_each_waiter(workers, node):
     """On whichever of its keys; and how long grants of the key have taken."""
     await workers.acquire("a", session=ALICE, owner="alice")
     await workers.acquire("b", session=BOB, context="c")

@@ -29,7 +29,9 @@ async def waiting(caller: Any, node: Any, key: str, **fields: Any) -> AsyncItera
     await asyncio.gather(request, return_exceptions=True)
 
 
-async def test_top_locks_show_holder_and_lease_state(caller, node):
+async def test_top_locks_route_lists_contended_lock_first_with_holder_and_remaining_lease(
+    caller, node
+):
     """A client renews every third of its lease: one that is much later has stopped."""
     await caller.open(ALICE)
     await caller.acquire("old", ttl_ms=60_000)
@@ -58,7 +60,7 @@ async def test_top_locks_show_holder_and_lease_state(caller, node):
     assert (answer["consistency"], answer["age_ms"]) == ("local", 7)
 
 
-async def test_wait_chain_leads_to_blocking_holder(caller, node):
+async def test_wait_chain_route_follows_waiting_holders_and_detects_a_cycle(caller, node):
     """`a` stands still because its holder waits for `b`."""
     await caller.open(ALICE)
     await caller.open(BOB)
@@ -123,7 +125,7 @@ async def test_unreadable_keys_appear_in_no_response(serve, node):
     assert (await post("me", "/v1/locks/wait-chain", {"key": "secret/1"})).code == "forbidden"
 
 
-async def test_findings_include_severity_and_advice(caller, node):
+async def test_health_warnings_include_severity_and_advice(caller, node):
     """The node that answers has a peer which it does not reach."""
     findings = (await caller.get("/v1/cluster/findings")).body["findings"]
     assert all(each["severity"] in ("warning", "bad") and each["advice"] for each in findings)
@@ -133,7 +135,7 @@ async def test_findings_include_severity_and_advice(caller, node):
     assert "open the console of n2" in worst["advice"]
 
 
-async def test_a_leadership_transfer_can_name_reason_and_operator(caller):
+async def test_reason_and_operator_of_a_leadership_transfer_are_logged(caller):
     """They stand in the audit log; an empty reason says nothing, and is refused."""
     said = {"reason": "it is slow", "operator": "ada"}
     with structlog.testing.capture_logs() as logs:

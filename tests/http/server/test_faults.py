@@ -21,7 +21,7 @@ def _post(path: str, body: object) -> bytes:
     return head.encode() + data
 
 
-async def test_a_caller_that_disconnects_while_waiting_is_withdrawn(caller, node):
+async def test_waiter_is_removed_from_the_queue_when_its_client_disconnects(caller, node):
     """The node sees the cancellation, and the next caller is not behind somebody who will never answer."""
     grant = (await caller.acquire("k")).body
     _, writer = await asyncio.open_connection("127.0.0.1", caller.port)
@@ -121,7 +121,7 @@ async def test_documented_metrics_match_exported_metrics(serve, node):
     assert set(re.findall(r"^\| `holdfast_(?!client_|fence_)(\w+)", listed, re.MULTILINE)) == shown
 
 
-async def test_the_metrics_count_and_never_name_a_key(serve, node):
+async def test_metrics_count_requests_without_exposing_lock_keys(serve, node):
     """Every name that the dashboards use is there; a caller cannot invent a label."""
     metrics = Metrics()
     metrics.observe_fsync(0.001)

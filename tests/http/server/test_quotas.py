@@ -137,7 +137,7 @@ async def test_retry_does_not_count_against_rate_limit(serve, node, clock):
     assert (taken_over.code, granted.body["token"]) == ("unknown_outcome", 2)
 
 
-async def test_hold_quota_refusal_names_the_quota(serve, make_node):
+async def test_acquire_beyond_the_held_locks_quota_returns_429_naming_the_quota(serve, make_node):
     """Exact and the same on all nodes, because the machine counts; a release makes room."""
     limits = Limits(quotas=(Quota(prefix="pay/", holds=1, waiters=1),))
     node = make_node(limits)

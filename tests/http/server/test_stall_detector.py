@@ -49,14 +49,14 @@ def test_steadily_slow_disk_is_not_reported_as_stalled_after_its_first_fsync(sec
     assert timeline.run(3.0, SYNC) == (True, True), "a slow disk can still hang"
 
 
-def test_stall_threshold_resets_after_slow_disk_period():
+def test_stall_threshold_returns_to_normal_some_time_after_a_slow_fsync():
     timeline = Timeline()
     timeline.run(2.0, SYNC)
     timeline.run(SLOW_CALL_MEMORY_SECONDS + 1, None)
     assert timeline.run(0.8, SYNC) == (True, False)
 
 
-def test_consecutive_calls_are_timed_separately():
+def test_consecutive_short_blocking_calls_do_not_add_up_to_a_stall():
     timeline = Timeline()
     for number in range(10):
         assert timeline.run(0.5, SYNC._replace(stack=(("vote", number),))) == (False, False)

@@ -13,7 +13,7 @@ from holdfast_coordinator.http.stream import frames
 
 
 @pytest.mark.parametrize(("entry", "route"), frames.ENTRY_ROUTES.items())
-def test_stream_entry_has_the_same_fields_as_its_http_request_body(entry, route):
+def test_websocket_request_has_the_same_fields_as_the_equivalent_http_body(entry, route):
     """A field added to a body must be appended to its entry, with the same type and default."""
     body = CALLS[route.removeprefix("POST ")].body
     expected = {field.name: field for field in msgspec.structs.fields(body)}

@@ -125,7 +125,9 @@ async def test_requests_of_one_frame_are_answered_in_one_frame(peer):
     assert told[16] == (numbers.CLOSE, [])
 
 
-async def test_grant_entry_carries_previous_hold_and_checkpoint(peer, node):
+async def test_acquire_response_includes_the_previous_holders_token_and_saved_progress_note(
+    peer, node
+):
     """As the plain call does, with the keys left out: the caller knows them."""
     await peer.ask(numbers.OPEN, 1, SESSION, 10_000)
     await peer.ask(*acquire(2, SESSION, 1, "k"))
@@ -167,7 +169,9 @@ BAD = [
 
 
 @pytest.mark.parametrize(("path", "body"), BAD)
-async def test_stream_refusal_equals_http_problem(caller, peer, path, body):
+async def test_websocket_error_has_the_same_status_and_body_as_the_http_error(
+    caller, peer, path, body
+):
     """Word for word, with the field that is wrong; and nothing else of its frame is refused."""
     assert (await caller.open(SESSION)).status == 201
     held = {"session": SESSION, "request_id": 100}
@@ -193,7 +197,7 @@ async def test_stream_refusal_equals_http_problem(caller, peer, path, body):
         ["acquire", 5],
     ],
 )
-async def test_malformed_entry_is_refused_without_affecting_its_frame(peer, entry):
+async def test_malformed_request_is_refused_while_others_in_the_same_frame_succeed(peer, entry):
     """Under its own number."""
     await peer.say([numbers.OPEN, 4, SESSION, 10_000], entry)
     answers = {answer[1]: answer for answer in (await peer.hear(), await peer.hear())}
@@ -207,7 +211,7 @@ async def test_malformed_entry_is_refused_without_affecting_its_frame(peer, entr
     [b"", b"\xc1", msgpack.packb("no array"), msgpack.packb([[4]]), msgpack.packb([7]),
      msgpack.packb([[numbers.RENEW, 0, SESSION, "more"]]), msgpack.packb([[99, True]])],
 )  # fmt: skip
-async def test_frame_without_readable_call_numbers_closes_with_1002(peer, data):
+async def test_frame_without_readable_request_ids_closes_the_websocket_with_1002(peer, data):
     """1002: a protocol error. Nothing of it took effect."""
     await peer.socket.send_bytes(data)
     assert await peer.ended() == numbers.CLOSE_PROTOCOL
@@ -242,7 +246,7 @@ async def test_frame_of_exactly_maximum_size_is_accepted(peer):
     assert (await peer.hear())[:3] == [numbers.REFUSED, 1, 400]
 
 
-async def test_operation_beyond_window_is_refused_as_overloaded(peer, monkeypatch):
+async def test_request_beyond_the_in_flight_limit_is_refused_as_overloaded(peer, monkeypatch):
     """Definite: it took no effect. Waiting acquires count."""
     monkeypatch.setattr(numbers, "WINDOW", 1)
     await peer.ask(numbers.OPEN, 1, SESSION, 10_000)
@@ -252,7 +256,9 @@ async def test_operation_beyond_window_is_refused_as_overloaded(peer, monkeypatc
     assert (kind, call, status, problem["code"]) == (numbers.REFUSED, 4, 503, "overloaded")
 
 
-async def test_window_is_enforced_within_one_frame(peer, monkeypatch):
+async def test_requests_beyond_the_in_flight_limit_are_refused_even_if_sent_in_one_frame(
+    peer, monkeypatch
+):
     """The window holds within a frame as between two."""
     monkeypatch.setattr(numbers, "WINDOW", 3)
     await peer.ask(numbers.OPEN, 1, SESSION, 10_000)
@@ -279,7 +285,9 @@ async def test_waiting_acquire_does_not_block_other_requests(caller, peer):
         assert granted[6] == [[1, "released"]]
 
 
-async def test_a_lost_lease_is_pushed(caller, peer, node):
+async def test_session_expiry_is_pushed_to_every_connection_that_used_the_session(
+    caller, peer, node
+):
     """To every connection that has used the session, and once."""
     async with connected(caller) as second, connected(caller) as stranger:
         await peer.ask(numbers.OPEN, 1, SESSION, 10_000)
@@ -291,7 +299,9 @@ async def test_a_lost_lease_is_pushed(caller, peer, node):
         assert (await stranger.ask(numbers.RENEW, 2, OTHER))[:2] == [numbers.RENEW, 2]
 
 
-async def test_closed_session_frees_its_slot_on_the_connection(peer, node, monkeypatch):
+async def test_closed_session_no_longer_counts_toward_sessions_tracked_per_connection(
+    peer, node, monkeypatch
+):
     """A client may have many, one after the other."""
     monkeypatch.setattr(connection, "TRACKED_SESSIONS_MAX", 1)
     await peer.ask(numbers.OPEN, 1, SESSION, 60_000)
@@ -354,7 +364,7 @@ async def test_idle_watch_gets_progress_revision(serve, node):
             assert told in ([numbers.EVENTS, 7, [], 0], [numbers.EVENTS, 7, [], 1])
 
 
-async def test_watch_respects_client_flow_control_window(caller, peer):
+async def test_watch_sends_no_more_events_than_the_client_has_asked_for(caller, peer):
     """The rest stays in the event log, and comes when the client says so."""
     await peer.ask(numbers.OPEN, 1, SESSION, 60_000)
     for number in range(1, 4):
@@ -459,7 +469,9 @@ async def test_invalid_watch_is_refused_naming_the_field(peer, entry, field):
         ([numbers.WATCH, 7], "call"),
     ],
 )
-async def test_refusal_with_call_number_of_watch_ends_that_watch(caller, peer, entry, field):
+async def test_invalid_request_that_reuses_the_id_of_a_watch_ends_only_that_watch(
+    caller, peer, entry, field
+):
     """Its client cannot tell it from any other end; so no event follows, and the number of its watches is one less."""
     await peer.ask(numbers.OPEN, 1, SESSION, 60_000)
     async with connected(caller) as watcher:
@@ -525,7 +537,7 @@ async def test_waiter_that_does_not_reconnect_is_withdrawn(caller, peer, node, m
     ("outcome", "status", "code"),
     [(Unknown("too late"), 504, "unknown_outcome"), (Withdrawn(True), 503, "no_leader")],
 )
-async def test_unknown_outcome_and_definite_refusal_keep_their_http_codes_on_the_stream(
+async def test_websocket_errors_use_the_http_status_codes_for_unknown_outcome_and_refusal(
     peer, node, outcome, status, code
 ):
     """The codes are those of the plain call."""
@@ -542,7 +554,7 @@ async def test_stopping_node_closes_stream_with_1001(caller, node, serve):
         assert await peer.ended() == numbers.CLOSE_GOING_AWAY
 
 
-async def test_a_client_that_reads_nothing_is_cut_off(node, serve):
+async def test_client_that_reads_no_responses_is_disconnected(node, serve):
     """What is on its way to it is bounded, and so is the time that it gets."""
     caller = await serve(node, timeouts=StreamTimeouts(slow_reader_seconds=0.05))
     _reader, writer = await asyncio.open_connection("127.0.0.1", caller.port, limit=1024)

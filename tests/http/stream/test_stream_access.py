@@ -42,7 +42,7 @@ def entries(session: str, token: int) -> list[list[Any]]:
     ]
 
 
-async def test_stream_entry_requires_same_right_as_http_request(guarded):
+async def test_websocket_request_requires_the_same_permission_as_the_http_request(guarded):
     """Every key of a request is looked at, and a frame is not refused for one of its entries."""
     async with connected(guarded, headers=bearer("worker")) as worker:
         await worker.say(
@@ -85,7 +85,7 @@ async def test_session_of_another_identity_is_invisible(guarded):
         assert kind == numbers.RENEW
 
 
-async def test_session_end_push_uses_callers_session_id(guarded, node):
+async def test_session_expiry_notification_carries_the_session_id_the_client_chose(guarded, node):
     """The lock table knows it by another one."""
     async with connected(guarded, headers=bearer("worker")) as worker:
         await worker.ask(numbers.OPEN, 1, SESSION, 1_000)

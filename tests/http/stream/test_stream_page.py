@@ -36,7 +36,7 @@ def shown(text: str) -> Iterator[Shown]:
         yield Shown(each[0], json.loads(each[1]), bytes.fromhex(each[2]))
 
 
-def test_the_frames_on_the_page_come_from_the_replayed_exchange():
+def test_example_frames_in_the_docs_are_an_excerpt_of_the_recorded_exchange():
     excerpt = list(shown(PAGE))
     assert excerpt
     assert excerpt == [frame for frame in shown(EXCHANGE) if frame in excerpt]
@@ -68,7 +68,7 @@ def test_documented_bytes_decode_to_documented_json():
         assert msgpack.unpackb(frame.data) == frame.value
 
 
-def test_reference_tables_list_every_entry_kind_and_field():
+def test_protocol_docs_list_every_message_type_and_field():
     """A field that is added must be told here."""
     for kind, fields in stream_frames.ENTRY_FIELD_NAMES.items():
         row = re.findall(rf"^\| {kind} \| `\[{kind}, (.*?)\]` \|", PAGE, re.MULTILINE)[0]

@@ -47,7 +47,7 @@ EVENT_REQUESTS = 'holdfast_http_request_duration_seconds_count{method="GET",rout
 """Watches that were a request of their own, and have ended."""
 
 
-async def test_watches_share_the_connection_of_the_calls(caller, node):
+async def test_watches_and_lock_requests_share_one_websocket(caller, node):
     """Each has its prefix, and one that ends leaves the others and the calls alone."""
     async with holdfast.connect(caller.url) as hf, hf.watch("a/") as first:
         async with hf.watch("b/") as second:
@@ -94,7 +94,7 @@ async def test_idle_watch_advances_its_revision(node, serve):
         assert (await waiting).revision == 11
 
 
-async def test_slow_reader_blocks_no_calls_and_misses_no_events(caller, node):
+async def test_slow_watch_reader_misses_no_events_and_does_not_block_lock_requests(caller, node):
     """The node sends as much as there is room for; the calls of the client go on; and in the end nothing is missing."""
     count = 2 * numbers.EVENTS_WINDOW_MAX
     async with holdfast.connect(caller.url) as hf, hf.watch("k") as watch:

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 
-async def test_watcher_limit_is_enforced_within_one_frame(
+async def test_watches_beyond_the_watcher_limit_are_refused_even_if_sent_in_one_frame(
     serve: Callable[..., Any], node: Any
 ) -> None:
     """Sixteen at a node that takes five; and when they are over, there is room again."""

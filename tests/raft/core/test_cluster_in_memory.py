@@ -191,7 +191,7 @@ class TestD2InAWholeCluster:
     L goes on sending behind the gap, so that F asks for the backlog more than once. F gets it, L
     answers its clients, F gets the beginning of the second copy, and L is killed: one crash."""
 
-    def test_stock_loses_acknowledged_entries_after_duplicate_backlog(self) -> None:
+    def test_stock_pysyncobj_loses_acknowledged_entries_after_duplicated_appends(self) -> None:
         """F cut its log at the second copy, and is elected without the rest."""
         clock = VirtualClock()
         names = ["n1", "n2", "n3"]
@@ -234,7 +234,7 @@ class TestD2InAWholeCluster:
         assert set(told) - set(survivors[0]) - set(survivors[1])
 
     @pytest.mark.parametrize("more", range(6))
-    def test_holdfast_keeps_acknowledged_entries_after_duplicate_backlog(self, more: int) -> None:
+    def test_holdfast_keeps_acknowledged_entries_after_duplicated_appends(self, more: int) -> None:
         """Wherever the leader dies after it has answered."""
         three = Shielded(max_entry_bytes=150)
         leader = three.elect()

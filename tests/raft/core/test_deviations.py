@@ -77,7 +77,7 @@ def ack(next_index: int, *, term: int, stamp: int = 1) -> Ack:
 class TestD2FollowerCutsWhatItHasAcknowledged:
     """Two copies of one backlog are on the way; the leader dies within the second one."""
 
-    def test_stock_duplicate_append_truncates_acknowledged_entries(
+    def test_stock_pysyncobj_truncates_acknowledged_entries_on_a_duplicate_append(
         self, clock: VirtualClock
     ) -> None:
         """The first batch of the second copy cuts the log below what was acknowledged."""
@@ -157,7 +157,7 @@ class TestD2FollowerCutsWhatItHasAcknowledged:
 class TestD3AcknowledgementsWithoutATerm:
     """An acknowledgement of an earlier leadership arrives in a later one."""
 
-    def test_stock_commits_on_ack_from_older_term(self, clock: VirtualClock) -> None:
+    def test_stock_pysyncobj_commits_on_ack_from_older_term(self, clock: VirtualClock) -> None:
         """The entry is committed, and its client told so, with the leader as its only holder."""
         leader = stock("n1", TWO, clock=clock)
         lead_stock(leader, clock, "n2")
@@ -185,7 +185,9 @@ class TestD3AcknowledgementsWithoutATerm:
         leader.tick()
         assert host.payloads == [b"grant"]
 
-    def test_ack_is_not_sent_for_entry_truncated_in_same_round(self, clock: VirtualClock) -> None:
+    def test_follower_does_not_ack_an_entry_that_a_newer_leader_just_truncated(
+        self, clock: VirtualClock
+    ) -> None:
         """Within one round: an entry is appended, then cut by a newer leader. Its acknowledgement
         must not leave, or the old leader would count an entry that is nowhere."""
         follower = kernel("n1", TWO, clock=clock)
@@ -221,7 +223,9 @@ class TestD4SupersededSocketsDeliver:
     """A peer connects again while its earlier socket still holds unread messages. The other half
     of this, on real sockets, is in test_transport.py."""
 
-    def test_stock_delivers_messages_from_superseded_socket(self, clock: VirtualClock) -> None:
+    def test_stock_pysyncobj_delivers_messages_from_superseded_socket(
+        self, clock: VirtualClock
+    ) -> None:
         """An old append arrives after a newer one."""
 
         class Owner:
@@ -266,7 +270,7 @@ class _Watched(MemoryJournal):
 class TestD5NothingIsPromisedBeforeItIsOnDisk:
     """The durability barrier. (What the journal itself does is tested with the journal.)"""
 
-    def test_stock_acks_entry_before_fsync(self, clock: VirtualClock) -> None:
+    def test_stock_pysyncobj_acks_entry_before_fsync(self, clock: VirtualClock) -> None:
         """A power loss after the acknowledgement takes the entry with it."""
         follower = stock("n1", TWO, clock=clock)
         follower.receive("n2", stock_append(1, 3))
@@ -342,7 +346,9 @@ class TestD5NothingIsPromisedBeforeItIsOnDisk:
 class TestD12CallbackThatRaises:
     """The application fails while it is told of an applied entry."""
 
-    def test_stock_reapplies_entry_after_callback_raises(self, clock: VirtualClock) -> None:
+    def test_stock_pysyncobj_reapplies_entry_after_callback_raises(
+        self, clock: VirtualClock
+    ) -> None:
         """One replica has then executed it twice."""
         alone = stock("n1", (), clock=clock)
         lead_stock(alone, clock)
@@ -382,7 +388,7 @@ class TestD12CallbackThatRaises:
 class TestD13PoisonPill:
     """The replicated operation itself fails half-way."""
 
-    def test_stock_keeps_reapplying_an_entry_whose_apply_raises_midway(
+    def test_stock_pysyncobj_keeps_reapplying_an_entry_whose_apply_raises_midway(
         self, clock: VirtualClock
     ) -> None:
         """Nothing behind the entry is ever applied, and the damage grows with each tick."""
@@ -422,7 +428,7 @@ class TestD13PoisonPill:
 class TestD15RepliesToAnEarlierLife:
     """A follower restarts; a reply to a request of its earlier life arrives."""
 
-    def test_stock_resolves_new_request_with_reply_from_before_restart(
+    def test_stock_pysyncobj_resolves_new_request_with_reply_from_before_restart(
         self, clock: VirtualClock
     ) -> None:
         """Request numbers begin at 1 in every life."""
@@ -450,7 +456,7 @@ class TestD15RepliesToAnEarlierLife:
 class TestD17VotesAreCountedNotVoters:
     """One vote is delivered twice, in a cluster of five."""
 
-    def test_stock_counts_duplicate_vote_and_elects_with_two_of_five(
+    def test_stock_pysyncobj_counts_a_vote_twice_and_elects_a_leader_with_two_of_five_voters(
         self, clock: VirtualClock
     ) -> None:
         """Another candidate can be elected in the same term by the other three."""
@@ -496,7 +502,7 @@ def _no_explosions_before() -> None:
 class TestD18PickleFromTheWire:
     """Any stranger who can connect sends a frame. Strangers on real sockets: test_transport.py."""
 
-    def test_stock_unpickles_frame_from_unauthenticated_client(self) -> None:
+    def test_stock_pysyncobj_unpickles_frame_from_unauthenticated_client(self) -> None:
         """The frame is unpickled before anybody knows who sent it."""
         import zlib
 
@@ -534,7 +540,7 @@ class TestD18PickleFromTheWire:
             [3, 1, 1],
         ],
     )
-    def test_inconsistent_message_is_rejected(self, raw: Any) -> None:
+    def test_decoder_rejects_a_raft_message_with_invalid_field_values(self, raw: Any) -> None:
         """The schema is checked in depth."""
         with pytest.raises(MessageError):
             decode(raw, entry_bytes_max=100)
@@ -550,7 +556,7 @@ class TestD18PickleFromTheWire:
 class TestD34PickleInTheLog:
     """Log entries are data from elsewhere, too."""
 
-    def test_stock_unpickles_every_entry(self, clock: VirtualClock) -> None:
+    def test_stock_pysyncobj_unpickles_every_entry(self, clock: VirtualClock) -> None:
         """Whoever can write to the log or send an entry executes code on every node."""
         follower = stock("n1", TWO, clock=clock)
         message = stock_append(1, 1, commit=2)
@@ -560,7 +566,9 @@ class TestD34PickleInTheLog:
             follower.tick()
         assert _exploded == ["log"]
 
-    def test_stock_sends_large_entries_as_pickled_chunks(self, clock: VirtualClock) -> None:
+    def test_stock_pysyncobj_sends_large_entries_as_pickled_chunks(
+        self, clock: VirtualClock
+    ) -> None:
         """From the batch size on."""
         leader = stock("n1", TWO, clock=clock)
         lead_stock(leader, clock, "n2")
@@ -614,7 +622,9 @@ class TestD34PickleInTheLog:
 class TestD35StaleStamps:
     """A command is stamped and queued on a leader that is deposed before it appends it."""
 
-    def test_stock_forwards_stale_timestamp_to_new_leader(self, clock: VirtualClock) -> None:
+    def test_deposed_stock_pysyncobj_leader_forwards_its_queued_command_to_the_new_leader(
+        self, clock: VirtualClock
+    ) -> None:
         """The new leader appends the old leader's idea of now."""
         leader = stock("n1", TWO, clock=clock)
         lead_stock(leader, clock, "n2")
@@ -639,7 +649,7 @@ class TestD35StaleStamps:
         assert list(host.queue) == [b"stamped now"]
         assert not [m for _, m in say(leader) if isinstance(m, Append)]
 
-    def test_host_is_notified_of_leadership_before_first_proposal(
+    def test_application_is_notified_of_leadership_before_it_is_asked_for_proposals(
         self, clock: VirtualClock
     ) -> None:
         """So it can begin to account time at the right moment."""
@@ -667,7 +677,7 @@ class TestD7CommitIndexBeyondTheLog:
         journal.setRaftCommitIndex(30)
         return journal
 
-    def test_stock_commits_without_quorum_when_commit_index_exceeds_log(
+    def test_stock_pysyncobj_commits_without_quorum_when_commit_index_exceeds_log(
         self, clock: VirtualClock
     ) -> None:
         """A leader answers its clients without any acknowledgement."""
@@ -709,7 +719,7 @@ class TestD22BacktrackingOneIndexAProbe:
         follower.receive("n3", append(150, 151, term=4, prev_term=3))
         assert say(follower) == [("n3", Ack(4, 4, False, True, 1))]
 
-    def test_stock_backtracks_one_index_per_round_trip(self, clock: VirtualClock) -> None:
+    def test_stock_pysyncobj_backtracks_one_index_per_round_trip(self, clock: VirtualClock) -> None:
         """One index for each round trip and heartbeat."""
         follower = stock("n1", TWO, clock=clock)
         follower.receive("n2", stock_append(1, 3, commit=3))

@@ -162,7 +162,7 @@ class TestPreVotes:
         assert node.kernel.term == 2
         assert node.kernel.stats.elections == 1
 
-    def test_pre_votes_for_another_round_are_ignored(self) -> None:
+    def test_unrequested_pre_votes_and_pre_votes_for_another_term_are_ignored(self) -> None:
         """Neither earlier nor later ones."""
         node = follower()
         assert node.hears("n3", PreVote(2)) == []
@@ -182,7 +182,7 @@ class TestPreVotes:
         assert node.after(HEARTBEAT) == []
         assert (node.kernel.term, node.kernel.leader) == (1, "n2")
 
-    def test_pre_votes_do_not_carry_over_to_next_attempt(self) -> None:
+    def test_pre_vote_count_resets_after_each_election_timeout(self) -> None:
         """Of five: one answered the first question, one the second."""
         node = follower("n2", "n3", "n4", "n5")
         node.after(SHORTEST + JUST)
@@ -387,7 +387,7 @@ class TestALeaderOfAnotherTerm:
         assert node.kernel.leader is None
         assert node.kernel.last_index == 2
 
-    def test_follower_ignores_a_term_notice_for_its_current_term(self) -> None:
+    def test_follower_keeps_its_leader_when_a_peer_announces_the_same_term(self) -> None:
         """Nor does it take the leader away."""
         node = follower()
         node.hears("n3", TermNotice(1))

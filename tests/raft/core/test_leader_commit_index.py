@@ -53,7 +53,7 @@ def test_leader_commit_index_from_earlier_connection_is_discarded() -> None:
     )
 
 
-def test_follower_distrusts_a_new_leaders_commit_index_until_it_commits_in_its_term() -> None:
+def test_follower_ignores_leader_commit_index_until_the_leader_commits_in_its_own_term() -> None:
     """time 0: the leader commits an entry, the others do not hear that it is committed; time 1: it dies; time 2: another is
     elected, whose own entry is not acknowledged yet. What it says may be too little."""
     three, leader, _ = settled()

@@ -173,7 +173,7 @@ def test_message_just_beyond_bounds_is_rejected(message: Message) -> None:
         decode(raw(message), ENTRY_BYTES_MAX)
 
 
-def test_admission_entry_carries_node_name_and_directory_id() -> None:
+def test_node_replacement_entry_round_trips_node_name_and_data_directory_id() -> None:
     """In the log as in a message; a name of one letter, and one as long as a name may be."""
     for name in ("n", NAME):
         assert decode_directory_admission_entry(

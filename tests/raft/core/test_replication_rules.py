@@ -262,7 +262,7 @@ class TestAFollower:
         assert node.hears("n2", append(3, 7, stamp=2)) == [("n2", Ack(1, 8, True, False, 2))]
         assert node.kernel.last_index == 7
 
-    def test_committed_entries_are_applied_in_next_round(self) -> None:
+    def test_follower_applies_committed_entries_on_an_immediate_next_tick(self) -> None:
         """Which is due at once."""
         node = follower()
         node.kernel.receive("n2", append(2, 3, commit=3, stamp=2))
@@ -279,7 +279,7 @@ class TestAFollower:
         assert node.dropped("ack of an older term") == 1
 
 
-def test_connected_lagging_peer_holds_back_log_compaction() -> None:
+def test_leader_reports_a_follower_as_lagging_only_while_the_follower_is_connected() -> None:
     """As long as it is connected: another one gets a snapshot. The last entry that it has may go."""
     node = established()
     has = node.kernel.last_index

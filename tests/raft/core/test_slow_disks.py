@@ -162,7 +162,7 @@ class TestBackoff:
         assert cluster.term == term
 
     @pytest.mark.parametrize("seed", range(4))
-    def test_a_follower_that_misses_the_first_slow_sync_does_not_depose_the_leader(
+    def test_term_is_unchanged_when_one_followers_disk_turns_slow_later_than_the_others(
         self, seed: int
     ) -> None:
         """Its timeout has not backed off yet, but the other two nodes know why the leader was silent."""

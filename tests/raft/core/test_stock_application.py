@@ -53,7 +53,7 @@ def stock_entries(*commands: bytes) -> dict[str, Any]:
 
 
 class TestD14CodeVersionsAndNumbersOfMethods:
-    def test_stock_applies_later_entries_twice_after_unknown_code_version(
+    def test_stock_pysyncobj_applies_later_entries_twice_after_unknown_code_version(
         self, clock: VirtualClock
     ) -> None:
         """The rest of its log is counted one entry too low from then on."""
@@ -64,7 +64,9 @@ class TestD14CodeVersionsAndNumbersOfMethods:
         follower.tick()
         assert follower.applied == ["first", "second", "third", "third"]
 
-    def test_stock_replays_wrong_method_after_method_is_added(self, clock: VirtualClock) -> None:
+    def test_stock_pysyncobj_replays_wrong_method_after_method_is_added(
+        self, clock: VirtualClock
+    ) -> None:
         """time 0: "put" is the only method and has number 0; time 1: the next release has "pop" as well; time 2: it replays."""
 
         class NextRelease(Replica):
@@ -100,7 +102,7 @@ class TestD14CodeVersionsAndNumbersOfMethods:
 
 
 class TestD21CallbacksThatAreNeverCalled:
-    def test_stock_never_answers_command_lost_with_connection(self) -> None:
+    def test_stock_pysyncobj_never_answers_command_lost_with_connection(self) -> None:
         """time 0: a follower forwards a command; time 1: the connection breaks and comes back, to the same leader. Nobody asks
         again, and nobody tells the caller."""
         three = Three()
@@ -122,7 +124,9 @@ class TestD21CallbacksThatAreNeverCalled:
         assert outcomes == []
         assert "lost" not in three.node(leader).applied
 
-    def test_stock_executes_command_after_caller_timed_out(self, clock: VirtualClock) -> None:
+    def test_stock_pysyncobj_executes_command_after_caller_timed_out(
+        self, clock: VirtualClock
+    ) -> None:
         """time 0: there is no leader; time 1: the caller gives up; an hour later there is one, and it is done."""
         node = stock("n1", TWO, clock=clock, commandsWaitLeader=True)
         outcomes: list[Any] = []
@@ -141,7 +145,9 @@ def joined(name: str) -> bytes:
 
 
 class TestD28ThreeListsOfMembers:
-    def test_stock_elects_with_two_of_five_votes_after_restart(self, clock: VirtualClock) -> None:
+    def test_stock_pysyncobj_elects_a_leader_with_two_of_five_votes_after_restart(
+        self, clock: VirtualClock
+    ) -> None:
         """time 0: n4 and n5 have joined through the log, five nodes have committed it; time 1: n1 is killed within the second in
         which the library stores its commit index, and starts with the three members of its constructor; time 2: one vote of
         another makes it the leader, while n3, n4 and n5 are a majority of five."""
@@ -156,7 +162,7 @@ class TestD28ThreeListsOfMembers:
         lead_stock(after, clock, "n2")
         assert after.is_leader
 
-    def test_stock_lets_new_member_with_empty_log_vote(self, clock: VirtualClock) -> None:
+    def test_stock_pysyncobj_lets_new_member_with_empty_log_vote(self, clock: VirtualClock) -> None:
         """A new member votes for whoever asks first, before it has a single entry."""
         new = stock("n4", ("n1", "n2", "n3"), clock=clock, dynamicMembershipChange=True)
         vote = {"type": "request_vote", "term": 9, "last_log_index": 1, "last_log_term": 0}
@@ -176,13 +182,15 @@ class TestD28ThreeListsOfMembers:
 class TestD29TheLibrarysLockManager:
     """Applied directly: this is what every replica does with such an entry."""
 
-    def test_stock_grants_held_lock_to_client_with_fast_clock(self) -> None:
+    def test_stock_pysyncobj_grants_held_lock_to_client_with_fast_clock(self) -> None:
         """B's clock is 20 s fast. A has asked a second ago and holds the lock for another 9 s by every honest clock."""
         locks = pysyncobj.batteries._ReplLockManagerImpl(10.0)
         assert locks.acquire("k", "A", 1000.0, _doApply=True)
         assert locks.acquire("k", "B", 1001.0 + 20.0, _doApply=True)
 
-    def test_stock_renewal_deletes_locks_of_other_clients(self) -> None:
+    def test_stock_pysyncobj_deletes_others_locks_when_a_client_with_a_fast_clock_renews(
+        self,
+    ) -> None:
         locks = pysyncobj.batteries._ReplLockManagerImpl(10.0)
         assert locks.acquire("k", "A", 1000.0, _doApply=True)
         assert locks.acquire("other", "B", 1001.0 + 20.0, _doApply=True)
@@ -238,7 +246,7 @@ class TestD30TheClockInSuspend:
         monkeypatch.setattr(time, "clock_gettime", machine)
         return machine
 
-    def test_stock_leader_keeps_leading_after_hour_of_suspend(
+    def test_stock_pysyncobj_leader_keeps_leading_after_hour_of_suspend(
         self, machine: SuspendedMachine
     ) -> None:
         """An hour later it is still the leader, in the term of then."""

@@ -42,7 +42,7 @@ class Three:
         return self.leaders()[0]
 
 
-def test_d19_stock_rejoining_node_deposes_healthy_leader() -> None:
+def test_d19_stock_pysyncobj_rejoining_node_deposes_healthy_leader() -> None:
     """It stands alone, again and again; when it is back, its term is the highest, and everybody follows that."""
     three = Three()
     leader = three.elect()
@@ -53,7 +53,7 @@ def test_d19_stock_rejoining_node_deposes_healthy_leader() -> None:
     assert three.node(third).term > term
 
 
-def test_d20_stock_resumed_leader_counts_stale_acks_as_quorum() -> None:
+def test_d20_stock_pysyncobj_resumed_leader_counts_stale_acks_as_quorum() -> None:
     """time 0: a leader is stopped; time 1: five seconds pass, in which another may be elected; time 2: it goes on, reads what had
     lain in its sockets, and still believes that a majority is with it."""
     three = Three()
@@ -71,7 +71,7 @@ def test_d20_stock_resumed_leader_counts_stale_acks_as_quorum() -> None:
     assert node.is_leader
 
 
-def test_d25_stock_starts_election_with_unread_heartbeat() -> None:
+def test_d25_stock_pysyncobj_starts_election_with_unread_heartbeat() -> None:
     """The heartbeat is there, but the tick looks at its deadline first."""
     clock = VirtualClock()
     follower = stock("n1", ("n2", "n3"), clock=clock)
@@ -83,7 +83,7 @@ def test_d25_stock_starts_election_with_unread_heartbeat() -> None:
     assert "request_vote" in said
 
 
-def test_d27_stock_omits_prev_log_index_when_next_index_is_beyond_its_log() -> None:
+def test_d27_stock_pysyncobj_omits_prev_log_index_when_next_index_is_beyond_its_log() -> None:
     """A follower with a longer log sends it there."""
     three = Three()
     leader = three.elect()
@@ -103,7 +103,7 @@ def test_d27_stock_omits_prev_log_index_when_next_index_is_beyond_its_log() -> N
     assert all(message.get("prevLogIdx") is None for message in probes)
 
 
-def test_d36_stock_does_not_transfer_leadership_with_unacked_entries() -> None:
+def test_d36_stock_pysyncobj_does_not_transfer_leadership_with_unacked_entries() -> None:
     """Which under load is always."""
     three = Three()
     leader = three.elect()

@@ -93,7 +93,7 @@ LARGEST = {
 }  # fmt: skip
 
 
-def test_configuration_at_all_limits_is_decoded() -> None:
+def test_configuration_with_maximum_member_count_and_field_sizes_is_decoded() -> None:
     """As many as there may be, each with the longest names, and the last epoch."""
     for changed in ({key: value} for key, value in LARGEST.items()):
         assert len(decode_configuration(1, msgpack.packb([1, 0, [fields(**changed)]])).members) == 1
@@ -129,7 +129,7 @@ def test_half_of_voters_is_not_quorum() -> None:
     assert not VoterSet("n9", four).has_quorum_with(["n2", "n4"])
 
 
-def test_cluster_yml_with_newer_epoch_overrides_logged_addresses() -> None:
+def test_config_file_with_a_newer_epoch_overrides_member_addresses_from_the_raft_log() -> None:
     """Than the log does; one of the same epoch does not, unless the members were never written."""
     places = {"n1": Member("n1", ("new", 1), "http://new"), "n9": Member("n9", ("else", 9))}
     written = Configuration(17, TWO, epoch=2)

@@ -30,7 +30,7 @@ def start(tmp_path):
 
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize("admission", [0, 7], ids=["founders", "admitted members"])
-def test_bootstrapping_node_cannot_skip_admission_by_learning_members_from_a_peer(
+def test_existing_cluster_refuses_a_late_bootstrapping_node_that_already_knows_the_members(
     start, admission, restarts
 ):
     leader, n4, n5 = start("n1", ["n1"]), start("n4", NAMES), start("n5", NAMES)
@@ -49,7 +49,7 @@ def test_bootstrapping_node_cannot_skip_admission_by_learning_members_from_a_pee
     assert leader.newcomers == {"n5": directory_id("n5")}
 
 
-def test_bootstrap_completes_only_after_a_direct_handshake_with_every_founder(start):
+def test_bootstrap_completes_only_after_a_direct_handshake_with_every_initial_member(start):
     n1, n2, n3 = (start(name, NAMES[:3]) for name in NAMES[:3])
     n1.record_initial_member_directory("n3", directory_id("n3"))
     assert handshake(n1, n2)

@@ -123,7 +123,7 @@ async def three(make: Callable[..., Cluster]) -> Cluster:
     return cluster
 
 
-async def test_restarted_node_uses_its_stored_limits_instead_of_an_outdated_config(three):
+async def test_restarted_node_prefers_its_stored_state_machine_limits_to_its_config(three):
     host = await three.start("n3", TWO)
     await until(lambda: host.payloads and len(three.engines["n3"].connected_peers) == 2)
     assert host.limits == THREE
@@ -134,7 +134,9 @@ async def test_restarted_node_uses_its_stored_limits_instead_of_an_outdated_conf
 @pytest.mark.parametrize(
     "copy", [None, b"\xff{", encode_limits(TWO)], ids=["absent", "bad", "other"]
 )
-async def test_node_that_stored_only_a_digest_of_its_limits_refuses_changed_limits(make, copy):
+async def test_startup_fails_on_changed_state_machine_limits_if_only_their_hash_was_stored(
+    make, copy
+):
     """A directory of an older version has only the digest. One start with the old values completes it."""
     cluster = make("n1")
     await cluster.start("n1", THREE)
@@ -149,7 +151,7 @@ async def test_node_that_stored_only_a_digest_of_its_limits_refuses_changed_limi
     assert (await cluster.start("n1", TWO)).limits == THREE
 
 
-async def test_founders_with_different_limits_refuse_each_other_until_corrected(make):
+async def test_initial_members_refuse_each_other_until_their_state_machine_limits_match(make):
     cluster = make("n1", "n2")
     await cluster.start("n1", THREE)
     await cluster.start("n2", TWO)
@@ -162,7 +164,9 @@ async def test_founders_with_different_limits_refuse_each_other_until_corrected(
 
 
 @pytest.mark.parametrize("bootstrap", [False, True])
-async def test_node_with_a_replaced_disk_adopts_and_persists_the_clusters_limits(three, bootstrap):
+async def test_node_with_a_replaced_disk_adopts_and_persists_the_clusters_state_machine_limits(
+    three, bootstrap
+):
     host = await three.replace_disk_of_n3(TWO, bootstrap=bootstrap)
     await until(lambda: host.payloads)
     assert host.limits == THREE
@@ -171,7 +175,9 @@ async def test_node_with_a_replaced_disk_adopts_and_persists_the_clusters_limits
     assert (await three.start("n3", TWO)).limits == THREE
 
 
-async def test_replaced_node_restarted_before_receiving_cluster_limits_still_adopts_them(three):
+async def test_replacement_node_adopts_the_clusters_state_machine_limits_despite_an_early_restart(
+    three,
+):
     """The leader is connected and sends entries, but none is accepted until the limits have arrived."""
     three.hosts["n1"].report = three.hosts["n2"].report = False
     host = await three.replace_disk_of_n3(TWO)
@@ -187,7 +193,9 @@ async def test_replaced_node_restarted_before_receiving_cluster_limits_still_ado
     assert host.limits == THREE
 
 
-async def test_members_of_an_older_version_refuse_a_new_disk_with_other_limits(three, caplog):
+async def test_replacement_node_with_other_state_machine_limits_cannot_join_older_version_peers(
+    three, caplog
+):
     three.hosts["n1"].report = three.hosts["n2"].report = None
     host = await three.replace_disk_of_n3(TWO)
     engine = three.engines["n3"]

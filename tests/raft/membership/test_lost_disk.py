@@ -56,7 +56,7 @@ def schedule(cluster: Gated) -> tuple[str, str, str]:
 class TestD37ALostDiskVotes:
     """E is acknowledged by L and F, G is cut off; F's disk is lost; L dies; F (empty) meets G."""
 
-    def test_stock_loses_committed_entry_when_wiped_node_votes(self) -> None:
+    def test_stock_pysyncobj_loses_committed_entry_when_wiped_node_votes(self) -> None:
         """F and G elect one of them; E was acknowledged, and is gone."""
         clock = VirtualClock()
         journals = {name: MemoryJournal() for name in NAMES}
@@ -117,7 +117,7 @@ class TestD37ALostDiskVotes:
         assert cluster.hosts[third].payloads == [b"E"]
         assert cluster.kernel(follower).last_index == 1
 
-    def test_holdfast_admitted_node_catches_up_before_voting(self) -> None:
+    def test_holdfast_replacement_node_catches_up_before_voting(self) -> None:
         """replace-node, catching up, a later term: then L may die, and E survives."""
         cluster = Gated()
         leader, follower, third = schedule(cluster)
@@ -137,7 +137,7 @@ class TestD37ALostDiskVotes:
         for name in (follower, third):
             assert cluster.hosts[name].payloads == [b"E", b"F"]
 
-    def test_holdfast_admission_needs_quorum_without_wiped_node(self) -> None:
+    def test_holdfast_wiped_node_cannot_rejoin_without_a_quorum_of_the_other_nodes(self) -> None:
         """With G still cut off, L alone cannot admit F, and F gets no connection by waiting."""
         cluster = Gated()
         leader, follower, _ = schedule(cluster)
@@ -150,7 +150,7 @@ class TestD37ALostDiskVotes:
         assert cluster.leader() is None
         assert cluster.kernel(follower).last_index == 1
 
-    def test_old_directory_is_refused_once_replacement_is_logged(self) -> None:
+    def test_old_data_directory_is_refused_once_its_replacement_is_in_the_raft_log(self) -> None:
         """Or both could serve as the same voter: the old one is found again after the replacement."""
         cluster = Gated()
         leader, follower, third = schedule(cluster)
@@ -167,7 +167,7 @@ class TestD37ALostDiskVotes:
         for name in (leader, third):
             assert cluster.books[name].check_peer(follower, old).code == DIRECTORY_MISMATCH
 
-    def test_founders_elect_no_leader_until_all_have_connected(self) -> None:
+    def test_new_cluster_elects_no_leader_until_all_initial_members_have_connected(self) -> None:
         """Two of three would be a majority; but they could not tell the third from its replacement."""
         cluster = Gated()
         cluster.crash("n3")
@@ -226,7 +226,7 @@ class TestWhatAnAdmittedNodeMayDo:
         say(made)
         return made, book
 
-    def test_admitted_node_neither_votes_nor_campaigns_while_catching_up(
+    def test_replacement_node_neither_votes_nor_campaigns_while_catching_up(
         self, newcomer: tuple[Kernel, PeerRegistry]
     ) -> None:
         """However long it hears nothing, and whoever asks; but it learns the term."""
@@ -240,7 +240,7 @@ class TestWhatAnAdmittedNodeMayDo:
         assert node.term == 7
         assert node.stats.elections == 0
 
-    def test_replacement_node_votes_only_in_terms_after_the_one_that_admitted_it(
+    def test_replacement_node_votes_only_in_terms_after_the_term_it_joined_in(
         self, newcomer: tuple[Kernel, PeerRegistry]
     ) -> None:
         """Not in that term itself: an earlier life of it may have voted there."""
@@ -275,7 +275,7 @@ def through_verdict(admission: int) -> HandshakeVerdict:
     return HandshakeVerdict(ACCEPTED, admission)
 
 
-def test_leader_does_not_count_a_replacement_nodes_acks_below_its_admission_entry() -> None:
+def test_leader_counts_a_replacement_nodes_acks_only_from_the_entry_that_added_the_node() -> None:
     """Acknowledgements below it move the leader on, and commit nothing."""
     clock = VirtualClock()
     book = Place(1).open_book("n1", bootstrap=True)
@@ -318,7 +318,7 @@ class TestThePeerBook:
             for place, name in enumerate(NAMES, 1)
         }
 
-    def test_replacement_node_gets_higher_boot_ids_than_its_predecessors(self) -> None:
+    def test_replacement_node_gets_higher_boot_ids_than_the_nodes_it_replaces(self) -> None:
         """Callers are told of outcomes by (node, boot, sequence): a new directory must not name one again."""
         place = Place(1)
         founder = place.open_book("n1", bootstrap=True)
@@ -330,7 +330,9 @@ class TestThePeerBook:
         again.record_new_directory("n1", 9, again.directory)
         assert again.boot_id(1) > newcomer.boot_id(2_000)
 
-    def test_founder_votes_only_after_handshake_with_all_founders(self) -> None:
+    def test_bootstrapping_node_may_vote_only_after_a_handshake_with_all_initial_members(
+        self,
+    ) -> None:
         """Not before: whoever votes must know which directories to refuse."""
         books = self.founders()
         assert handshake(books["n1"], books["n2"])
@@ -343,7 +345,9 @@ class TestThePeerBook:
         assert handshake(books["n2"], books["n3"])
         assert books["n2"].may_vote(1)
 
-    def test_node_with_a_new_data_directory_is_refused_until_it_is_admitted(self) -> None:
+    def test_handshake_refuses_a_non_bootstrapping_node_with_an_unknown_data_directory(
+        self,
+    ) -> None:
         """It was not told to found anything, and nobody has admitted it."""
         books = self.founders()
         late = Place(7).open_book("n3", bootstrap=False)
@@ -353,13 +357,13 @@ class TestThePeerBook:
         other = Place(8).open_book("n2", bootstrap=False)
         assert other.check_peer("n3", late.build_introduction()).code == NEW_DIRECTORY
 
-    def test_nodes_with_different_limits_refuse_each_other(self) -> None:
+    def test_handshake_refuses_a_peer_with_different_state_machine_limits(self) -> None:
         """Their machines would decide differently about one log."""
         books = self.founders()
         other = HandshakeIdentity(bytes.fromhex(directory_id(2)), b"x" * 16, FOUNDER)
         assert books["n1"].check_peer("n2", other).code == LIMITS_MISMATCH
 
-    def test_corrupt_peer_book_stops_node(self) -> None:
+    def test_corrupt_peer_registry_file_fails_startup(self) -> None:
         """With a sentence: guessing would mean trusting anybody."""
         place = Place(1)
         place.open_book("n1", bootstrap=True)
@@ -375,7 +379,7 @@ class TestThePeerBook:
         with pytest.raises(EngineFailure, match="n3 was replaced"):
             book.record_new_directory("n3", 9, directory_id(33))
 
-    def test_replayed_older_admission_does_not_undo_newer_one(self) -> None:
+    def test_replaying_an_older_node_replacement_does_not_undo_a_newer_one(self) -> None:
         """When a journal is replayed after a restart."""
         book = self.founders()["n1"]
         assert book.record_new_directory("n3", 9, directory_id(33))
@@ -383,7 +387,7 @@ class TestThePeerBook:
         assert not book.record_new_directory("n3", 9, directory_id(33))
         assert book.admitted_directories() == [("n3", 12, directory_id(34))]
 
-    def test_data_directory_reports_bootstrapped_only_after_the_founders_handshake(
+    def test_data_directory_is_marked_bootstrapped_only_after_initial_members_handshake(
         self, tmp_path: Path
     ) -> None:
         """That is how `holdfast up` knows whether to found a cluster."""

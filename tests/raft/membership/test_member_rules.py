@@ -60,7 +60,9 @@ class TestALearner:
         beat(node)
         assert voters(node) == "n1 n2 n3 n4"
 
-    def test_slow_learner_needs_another_catch_up_round(self) -> None:
+    def test_learner_that_caught_up_slowly_is_promoted_only_after_acking_the_newer_entries(
+        self,
+    ) -> None:
         """What was written meanwhile is the next round's. If that is quick, it delays nobody."""
         node = joining()
         beat(node)
@@ -154,7 +156,7 @@ def test_member_list_from_a_peer_updates_allowed_peers_but_not_voters() -> None:
     assert [each.configuration.index for each in told_on] == [18]
 
 
-def test_node_learns_its_peers_data_directory_ids_from_a_membership_notice() -> None:
+def test_node_learns_data_directory_ids_from_a_member_list_sent_by_a_peer() -> None:
     """A node that was away while others were replaced accepts them, and refuses the ones before."""
     cluster = Gated()
     leader = cluster.elect()
@@ -172,7 +174,7 @@ def test_node_learns_its_peers_data_directory_ids_from_a_membership_notice() -> 
     assert "n9" not in known
 
 
-def test_duplicate_admission_request_admits_directory_once() -> None:
+def test_duplicate_request_to_replace_a_node_appends_only_one_log_entry() -> None:
     """As long as the first request is on its way."""
     cluster = Gated()
     leader = cluster.elect()
@@ -192,7 +194,7 @@ def test_duplicate_admission_request_admits_directory_once() -> None:
 class TestTheBookOnDisk:
     """Every change is there after the next start."""
 
-    def test_peer_book_changes_survive_restart(self) -> None:
+    def test_peer_registry_changes_survive_restart(self) -> None:
         """Whom it has met, who was replaced, and from which term on it votes."""
         place = Place(1)
         book = place.open_book("n1", bootstrap=False)
@@ -224,7 +226,9 @@ class TestTheBookOnDisk:
         assert [book.may_vote(term) for term in (4, 5)] == [False, True]
         assert book.known["n3"] == RegisteredDirectory(directory_id(33), 9)
 
-    def test_replacement_node_counts_toward_quorum_once_it_has_its_admission_entry(self) -> None:
+    def test_replacement_node_counts_toward_quorum_once_it_has_the_entry_that_added_it(
+        self,
+    ) -> None:
         """Both it and the leader have to have that entry; a founder always counts."""
         book = Place(1).open_book("n1", bootstrap=True)
         theirs = HandshakeIdentity(

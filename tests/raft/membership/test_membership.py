@@ -297,7 +297,7 @@ def test_restarted_node_takes_members_from_log_not_cluster_yml() -> None:
     cluster.serves(b"E")
 
 
-def test_editing_cluster_yml_changes_the_founding_members_only_before_bootstrap() -> None:
+def test_editing_cluster_yml_changes_the_initial_members_only_before_bootstrap() -> None:
     """A wrong name can be corrected until the cluster is founded. After that, a shorter file makes no smaller majority."""
     place = Place(1)
     assert place.open_book("n1", bootstrap=True, members=("n1", "n2", "m3")).founding

@@ -234,7 +234,7 @@ def test_corrupt_or_trimmed_boot_history_is_not_mistaken_for_a_disk_rollback(
     assert [history.lacks(boot, b"other") for boot in (3, 4)] == [False, True]
 
 
-def test_recorded_peer_state_survives_a_kill_and_once_synced_a_power_cut() -> None:
+def test_last_seen_peer_term_survives_a_process_kill_and_once_fsynced_a_power_cut() -> None:
     disk = MemoryDisk()
     file = EvidenceFile(disk.open_directory(DATA))
     for term, sync in enumerate((True, False, True, False, False), 1):
@@ -253,7 +253,7 @@ def test_recorded_peer_state_survives_a_kill_and_once_synced_a_power_cut() -> No
 @pytest.mark.parametrize(
     "body", [b"", b"\x91\xff", b"\x91\xc3", b"\x91" * 900, b"\x92\x01\x01\x01"]
 )
-def test_a_malformed_run_frame_closes_the_connection(body: bytes) -> None:
+def test_malformed_rollback_detection_frame_raises_connection_rejected(body: bytes) -> None:
     with pytest.raises(ConnectionRejected):
         run_frames.decode_introduction(body)
     with pytest.raises(ConnectionRejected):

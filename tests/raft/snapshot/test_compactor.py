@@ -66,7 +66,7 @@ def test_compactor_snapshot_matches_node_state() -> None:
         assert life.journal[0][1] == info.index - 2
 
 
-def test_compactor_snapshot_matches_lock_table_state_hash(tmp_path: Path) -> None:
+def test_compactor_snapshot_restores_a_lock_table_identical_to_the_live_one(tmp_path: Path) -> None:
     """Grants, refusals, waits and expiries, some of them from a snapshot; with the node's own limits."""
     limits = Limits(ttl_ms_min=1, waiters_per_key_max=3)
     machine = Machine(limits)
@@ -221,7 +221,7 @@ def test_compaction_retains_log_tail_before_snapshot() -> None:
     assert first_retained_index(log, 20, replace(config, keep_entries=100)) == 5
 
 
-def test_peer_within_retained_tail_catches_up_without_snapshot() -> None:
+def test_slightly_lagging_peer_catches_up_from_entries_kept_after_compaction() -> None:
     nodes = Nodes(seed=5)
     leader = nodes.elect()
     away = next(name for name in nodes.names if name != leader)

@@ -78,5 +78,5 @@ def test_free_memory_is_computed_from_each_cgroup_memory_limit(
     assert [limit.measure_headroom() // MIB for limit in found] == headrooms_mib
 
 
-def test_a_system_without_control_groups_has_no_limit(tmp_path: Path) -> None:
+def test_no_memory_limit_is_found_on_a_system_without_cgroups(tmp_path: Path) -> None:
     assert find_memory_limits(tmp_path) == []

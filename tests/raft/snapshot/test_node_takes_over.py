@@ -108,7 +108,7 @@ async def test_pending_request_completes_normally_when_its_entry_follows_the_sna
     assert isinstance(await task, Granted)
 
 
-async def test_waiter_granted_within_an_installed_snapshot_gets_unknown_outcome(
+async def test_waiter_gets_unknown_outcome_when_a_snapshot_skips_the_entry_that_granted_its_lock(
     cluster: Cluster,
 ) -> None:
     """Two callers wait at n2. One is granted while n2 is behind; the other after it has caught up."""

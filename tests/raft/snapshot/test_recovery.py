@@ -231,7 +231,9 @@ def flip(life: Life, name: str, at: int) -> None:
 
 
 @pytest.mark.parametrize("at", [0, 9, 20, 40, 400, 511, 512, -1])
-def test_d16_corrupt_snapshot_without_covering_journal_fails_startup(at: int) -> None:
+def test_d16_startup_fails_when_the_only_snapshot_is_corrupt_and_the_journal_is_compacted(
+    at: int,
+) -> None:
     """The library starts with an empty state, can lead, and never applies anything again."""
     life = alone(MemoryDisk())
     life.propose(*WORDS)

@@ -99,7 +99,9 @@ def seeded(names: tuple[str, ...] = THREE, seed: InitialState = SEED) -> dict[st
 
 
 @pytest.mark.parametrize("names", [THREE, FIVE], ids=["three", "five"])
-def test_restored_cluster_continues_from_seeded_state(names: tuple[str, ...]) -> None:
+def test_restored_cluster_keeps_the_backup_state_and_commits_new_entries(
+    names: tuple[str, ...],
+) -> None:
     """However many nodes the cluster before had; and the power may fail at any time afterwards."""
     cluster = Founding(names, seeded(names))
     leader = cluster.elect()
@@ -182,7 +184,7 @@ def admitted(cluster: Founding, name: str) -> None:
     cluster.run_for(1)
 
 
-def test_node_restored_twice_from_the_same_backup_catches_up_after_admission() -> None:
+def test_node_restored_again_from_the_same_backup_catches_up_as_a_replacement_node() -> None:
     cluster = restored_again(SEED)
     admitted(cluster, "n3")
     assert [each[2] for each in cluster.hosts["n3"].state] == ["old", "new"]
@@ -199,7 +201,7 @@ def test_wiped_node_receives_the_restored_state_even_if_its_snapshot_index_is_1(
     assert [each[2] for each in cluster.hosts["n3"].state] == ["old", "new"]
 
 
-def test_node_restored_again_with_different_state_cannot_be_admitted() -> None:
+def test_peers_refuse_a_node_restored_from_a_backup_with_different_state() -> None:
     """Its log would fit, and its state would not."""
     cluster = restored_again(InitialState(SEED.cluster, SEED.index, SEED.term, b"[]"))
     assert LIMITS_MISMATCH in cluster.verdicts

@@ -127,7 +127,9 @@ def dump_of(stock: Callable[..., Stock], path: Path, last: int) -> bytes:
     return path.read_bytes()
 
 
-def test_d1_stock_clears_journal_after_crash_between_dump_and_trim(stock, tmp_path) -> None:
+def test_d1_stock_pysyncobj_loses_entries_after_a_crash_between_snapshot_and_log_compaction(
+    stock, tmp_path
+) -> None:
     """Time 0: the dump gets its name; time 1: kill -9 before the journal is cut, at a later tick; time 2: a start."""
     path = tmp_path / "dump"
     node = stock(fullDumpFile=str(path))
@@ -146,7 +148,9 @@ def test_d1_stock_clears_journal_after_crash_between_dump_and_trim(stock, tmp_pa
     assert again.raft.applied == list(range(1, 11))
 
 
-def test_d10_stock_late_snapshot_discards_acknowledged_entries(stock, tmp_path) -> None:
+def test_d10_stock_pysyncobj_discards_acknowledged_entries_when_a_snapshot_arrives_late(
+    stock, tmp_path
+) -> None:
     """A late snapshot of entry 11 reaches a follower that has acknowledged up to 20."""
     dump = dump_of(stock, tmp_path / "leader", 9)
     node = stock("n1", ("n2", "n3"), fullDumpFile=str(tmp_path / "follower"))
@@ -158,7 +162,7 @@ def test_d10_stock_late_snapshot_discards_acknowledged_entries(stock, tmp_path) 
     assert node.last_index < 20
 
 
-def test_d11_stock_acks_unreadable_snapshot(stock, tmp_path) -> None:
+def test_d11_stock_pysyncobj_acks_unreadable_snapshot(stock, tmp_path) -> None:
     """A piece is missing; its own good dump is gone, and the leader hears of success."""
     dump = dump_of(stock, tmp_path / "leader", 9)
     own = tmp_path / "follower"
@@ -173,7 +177,9 @@ def test_d11_stock_acks_unreadable_snapshot(stock, tmp_path) -> None:
         library_pickle.load(file)
 
 
-def test_d16_stock_starts_with_an_empty_state_when_its_dump_is_damaged(stock, tmp_path) -> None:
+def test_d16_stock_pysyncobj_starts_with_an_empty_state_when_its_snapshot_is_corrupt(
+    stock, tmp_path
+) -> None:
     """... takes part as if nothing were wrong, and has lost what the dump held."""
     path = tmp_path / "dump"
     node = stock(fullDumpFile=str(path))
@@ -188,7 +194,9 @@ def test_d16_stock_starts_with_an_empty_state_when_its_dump_is_damaged(stock, tm
     assert 1 not in again.raft.applied
 
 
-def test_d31_stock_clears_journal_when_deserializer_returns_lists(stock, tmp_path) -> None:
+def test_d31_stock_pysyncobj_clears_journal_when_deserializer_returns_lists(
+    stock, tmp_path
+) -> None:
     """As every deserializer that is not pickle returns them."""
     journal = MemoryJournal()
     for index in range(1, 22):
@@ -206,7 +214,7 @@ def test_d31_stock_clears_journal_when_deserializer_returns_lists(stock, tmp_pat
     assert len(journal) < 21
 
 
-def test_d32_stock_replaces_good_dump_with_unverified_temporary_file(tmp_path) -> None:
+def test_d32_stock_pysyncobj_replaces_a_good_snapshot_with_a_stale_temporary_file(tmp_path) -> None:
     """With a serializer of one's own, the rename happens when it returns, written or not."""
     path = tmp_path / "dump"
     path.write_bytes(b"good")
@@ -223,6 +231,6 @@ def test_d32_stock_replaces_good_dump_with_unverified_temporary_file(tmp_path) -
     assert path.read_bytes() == b"stale"
 
 
-def test_d23_stock_forks_multithreaded_process_for_snapshot() -> None:
+def test_d23_stock_pysyncobj_forks_multithreaded_process_for_snapshot() -> None:
     """The default: what a thread holds at that moment stays locked in the child for ever. Ours starts a new program."""
     assert SyncObjConf().useFork is True

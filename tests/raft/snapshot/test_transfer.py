@@ -324,7 +324,7 @@ def test_d11_snapshot_with_corrupt_chunk_is_never_acked() -> None:
     assert say(life)[-1] == Ack(1, 51, True, False, 4)
 
 
-def test_snapshot_unreadable_by_host_stops_node_and_keeps_old_state() -> None:
+def test_snapshot_that_the_state_machine_cannot_load_stops_the_node_and_is_discarded() -> None:
     """It comes from a newer version of the machine. The next life is the one before."""
     life = follower()
     unreadable = b"not json"
@@ -360,7 +360,9 @@ def test_follower_answers_leader_while_loading_snapshot() -> None:
     assert (life.kernel.last_index, life.host.restored) == (50, [50])
 
 
-def test_follower_discards_a_loading_snapshot_once_appends_overtake_it() -> None:
+def test_follower_discards_a_snapshot_when_its_log_passes_the_snapshot_index_during_loading() -> (
+    None
+):
     """time 0: the host reads the snapshot of entry 50; time 1: n3 is elected, whose log reaches back, and sends all entries up to
     60, which are acknowledged. The snapshot would take the log back to 50 (D10)."""
     life = reading()

@@ -99,7 +99,9 @@ def test_truncated_or_zeroed_synced_tail_is_detected(filled) -> None:
         (lambda data: data[:20] + b"?" + data[21:], "the segment header's checksum is wrong"),
     ],
 )
-def test_a_foreign_or_newer_segment_is_refused(filled, damage, what) -> None:
+def test_segment_file_with_a_corrupt_header_or_newer_format_is_refused(
+    filled, damage, what
+) -> None:
     data = filled.disk.file_contents(filled.path, SEGMENT)
     filled.disk.corrupt_file(filled.path, SEGMENT, damage(data))
     assert what in refused(filled)
@@ -145,7 +147,7 @@ def test_corruption_in_an_older_segment_is_refused_instead_of_truncated(store) -
     assert "a later segment follows" in refused(store)
 
 
-def test_corrupt_vote_slot_is_repaired_from_other_slot(filled) -> None:
+def test_corrupt_copy_of_the_vote_is_repaired_from_the_other_copy(filled) -> None:
     """Both slots hold what was acted upon, so neither can bring back an older vote."""
     good = filled.disk.file_contents(filled.path, "vote")
     for offset in (0, 40, 511, 4096, 4140, 4607):

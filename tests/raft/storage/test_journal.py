@@ -54,7 +54,7 @@ def test_durable_index_counts_only_synced_untruncated_entries(store) -> None:
     assert store.power_cut().commands == [b"a", b"B", b"C", b"D"]
 
 
-def test_a_group_of_entries_costs_one_sync_of_one_file(big_store) -> None:
+def test_batch_of_entries_needs_one_fsync_unless_the_file_has_to_grow(big_store) -> None:
     """Group commit: 500 entries, one write, one fdatasync; a clean journal costs nothing."""
     big_store.add(b"warm up")
     big_store.journal.sync()
@@ -73,7 +73,7 @@ def test_a_group_of_entries_costs_one_sync_of_one_file(big_store) -> None:
     assert big_store.journal.sync_count == 3
 
 
-def test_observer_receives_fsync_duration(store) -> None:
+def test_journal_reports_fsync_duration_to_its_sync_callback(store) -> None:
     ticks = iter([10.0, 10.5])
     journal = Journal(
         store.again(store.disk.copy_after_process_kill()).directory, clock=lambda: next(ticks)
@@ -135,7 +135,7 @@ def test_commit_index_is_clamped_between_one_and_last_index(store) -> None:
     assert journal.getRaftCommitIndex() == 1, "the new entries are not known to be committed"
 
 
-def test_commit_index_is_persisted_with_next_entry_group(store) -> None:
+def test_commit_index_is_persisted_with_the_next_batch_of_entries(store) -> None:
     store.add(b"a", b"b")
     journal = store.journal
     journal.sync()

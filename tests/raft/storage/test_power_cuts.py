@@ -98,7 +98,9 @@ EVERY_BYTE = ("append", "vote", "truncate and append at once")
 
 @pytest.mark.slow
 @pytest.mark.parametrize("story", STORIES)
-def test_power_cut_at_any_step_leaves_old_or_new_journal_state(store, big_store, story) -> None:
+def test_log_and_vote_are_each_updated_atomically_under_a_power_cut_at_any_step(
+    store, big_store, story
+) -> None:
     """... and what the node found when it started stays, should the power fail again at once."""
     if story in EVERY_BYTE:
         store = big_store

@@ -58,12 +58,14 @@ class TestInspection:
         journal._destroy()
         assert read_verified_journal(tmp_path / "n1").entries == found.entries
 
-    def test_an_empty_journal_has_no_first_entry(self, tmp_path: Path) -> None:
+    def test_inspect_reports_index_zero_and_no_entries_for_an_empty_journal(
+        self, tmp_path: Path
+    ) -> None:
         write(tmp_path / "n1")
         found = read_verified_journal(tmp_path / "n1")
         assert (found.first_index, found.last_index, found.entries) == (0, 0, ())
 
-    def test_inspect_reports_incomplete_group_as_torn_tail(self, tmp_path: Path) -> None:
+    def test_inspect_reports_a_partly_written_batch_as_a_torn_write(self, tmp_path: Path) -> None:
         """It says how much of it there is: nobody was promised anything about it."""
         journal = write(tmp_path / "n1", b"a")
         end = journal._offset

@@ -59,7 +59,7 @@ def syncs(monkeypatch):
     return synced
 
 
-def test_d5_stock_never_fsyncs_entries_or_vote(stock, syncs, tmp_path) -> None:
+def test_d5_stock_pysyncobj_never_fsyncs_entries_or_vote(stock, syncs, tmp_path) -> None:
     """An acknowledged entry and a vote are in the page cache only; `flush` (msync) has no caller."""
     journal = stock()
     journal.add(b"acknowledged", 1, 1)
@@ -95,7 +95,9 @@ def test_d5_holdfast_keeps_acknowledged_entries_after_power_cut(store) -> None:
     assert store.power_cut().commands == [b"acknowledged"]
 
 
-def test_d6_stock_forgets_its_vote_when_the_file_is_empty(stock, tmp_path) -> None:
+def test_d6_stock_pysyncobj_forgets_its_vote_when_its_metadata_file_is_empty(
+    stock, tmp_path
+) -> None:
     """Rename without fsync leaves a file of length 0; the node then votes for n3 in term 7 as well."""
     stock().setCurrentTerm(7, "n2")
     (tmp_path / "stock.meta").write_bytes(b"")
@@ -111,7 +113,7 @@ def test_d6_holdfast_refuses_to_start_without_its_vote(store) -> None:
         store.killed()
 
 
-def test_d7_stock_accepts_commit_index_beyond_its_log(stock) -> None:
+def test_d7_stock_pysyncobj_accepts_commit_index_beyond_its_log(stock) -> None:
     """The meta file survived the power cut, pages of the log did not: 30 committed, 10 present."""
     journal = stock()
     for index in range(1, 11):
@@ -128,7 +130,9 @@ def test_d7_holdfast_clamps_commit_index_to_log_end(big_store) -> None:
     assert big_store.power_cut().journal.getRaftCommitIndex() == 10
 
 
-def test_d8_stock_loses_entries_when_compaction_is_interrupted(stock, monkeypatch) -> None:
+def test_d8_stock_pysyncobj_loses_entries_when_compaction_is_interrupted(
+    stock, monkeypatch
+) -> None:
     """The log is rewritten in place: 100 entries, killed while 60 of them are put back."""
     journal = stock()
     for index in range(1, 101):
@@ -167,7 +171,7 @@ def test_d8_holdfast_keeps_log_tail_when_compaction_is_interrupted(store) -> Non
     assert tried > 5
 
 
-def test_d9_stock_accepts_bit_flip_and_index_gap(stock, tmp_path) -> None:
+def test_d9_stock_pysyncobj_accepts_bit_flip_and_index_gap(stock, tmp_path) -> None:
     """No checksum, no check of the index, although lookups go by position."""
     journal = stock()
     journal.add(b"pay 100", 1, 1)
@@ -189,7 +193,7 @@ def test_d9_holdfast_rejects_bit_flip_and_index_gap(store) -> None:
         store.killed()
 
 
-def test_d24_stock_maps_journal_space_without_allocating_it(tmp_path) -> None:
+def test_d24_stock_pysyncobj_maps_journal_space_without_allocating_it(tmp_path) -> None:
     """Its file is longer than what is reserved for it. Writing to a mapped page that the disk has no room for is SIGBUS."""
     file = pysyncobj.journal.ResizableFile(str(tmp_path / "stock"), defaultContent=b"header")
     file.write(1 << 20, b"one entry")
@@ -212,7 +216,7 @@ def test_d24_holdfast_preallocates_space_before_writing(tmp_path) -> None:
     directory.close()
 
 
-def test_d24_stock_journal_offset_overflows_at_4_gib(stock, monkeypatch) -> None:
+def test_d24_stock_pysyncobj_journal_offset_overflows_at_4_gib(stock, monkeypatch) -> None:
     """The offset of the end has 32 bits, and is written after the entry is in memory."""
     journal = stock()
     journal.add(b"x", 1, 0)
@@ -240,7 +244,7 @@ class _Sparse:
         self._file._destroy()
 
 
-def test_d33_stock_loses_its_commit_index_when_killed_within_a_second(stock) -> None:
+def test_d33_stock_pysyncobj_loses_its_commit_index_when_killed_within_a_second(stock) -> None:
     """The first tick of a leader then walks the whole log."""
     journal = stock()
     for index in range(1, 1001):
@@ -249,7 +253,9 @@ def test_d33_stock_loses_its_commit_index_when_killed_within_a_second(stock) -> 
     assert stock().getRaftCommitIndex() == 1
 
 
-def test_d33_holdfast_persisted_commit_index_lags_at_most_one_group(big_store) -> None:
+def test_d33_holdfast_persisted_commit_index_lags_by_at_most_one_batch_of_entries(
+    big_store,
+) -> None:
     for index in range(1, 101):
         big_store.add(*[b"x"] * 10)
         big_store.journal.sync()

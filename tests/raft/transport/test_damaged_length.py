@@ -27,7 +27,9 @@ async def test_corrupt_oversized_length_prefix_closes_connection(pair: Pair, tim
     assert pair.two.rejected == {"incomplete frame": 1}
 
 
-async def test_a_large_frame_may_take_longer_than_the_idle_timeout(pair: Pair, time: Time) -> None:
+async def test_large_frame_arriving_steadily_is_delivered_even_after_the_idle_timeout(
+    pair: Pair, time: Time
+) -> None:
     pair.one.network.send_application_messages("n2", [bytes(4 * PARTIAL_FRAME_BYTES_MIN)])
     frame, events = pair.one.wire.written.pop(), len(pair.two.ears.events)
     piece = PARTIAL_FRAME_BYTES_MIN // 4

@@ -436,7 +436,7 @@ def test_frame_kind_rejects_bool_and_float(kind: Any, items: list[Any]) -> None:
 @example(2, "accepted", False)
 @example(2, "accepted", True)
 @example(2, "accepted", 1.0)
-def test_handshake_verdict_rejects_values_of_wrong_type(
+def test_handshake_result_decoder_rejects_values_of_wrong_type(
     kind: Any, code: Any, admission: Any
 ) -> None:
     """True is no index of an admission, nor is 1.0."""
@@ -595,7 +595,9 @@ def hostile_bodies() -> Iterator[tuple[str, bytes]]:
 
 
 @pytest.mark.parametrize(("what", "body"), list(hostile_bodies()))
-def test_hostile_frame_bodies_use_bounded_memory_and_time(what: str, body: bytes) -> None:
+def test_malicious_frames_are_rejected_within_bounded_memory_and_cpu_time(
+    what: str, body: bytes
+) -> None:
     """What they announce is not believed; what they contain is bounded by the frame."""
     begun = time.process_time()
     tracemalloc.start()

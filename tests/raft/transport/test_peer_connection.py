@@ -267,7 +267,9 @@ class TestTheHandshake:
 
 
 class TestAFullBuffer:
-    async def test_owner_is_notified_when_send_buffer_fills_and_drains(self, pair: Pair) -> None:
+    async def test_connection_notifies_its_listener_when_the_send_buffer_fills_and_drains(
+        self, pair: Pair
+    ) -> None:
         """Not before the peer has proved itself."""
         assert pair.one.wire.limits == {"high": SEND_BUFFER_HIGH_BYTES}
         pair.one.connection.pause_writing()

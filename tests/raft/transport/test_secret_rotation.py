@@ -17,7 +17,7 @@ def short_grace(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("dialer_first", [True, False])
-async def test_the_connection_moves_to_the_new_secret_before_the_old_one_is_dropped(
+async def test_peers_reconnect_with_the_new_secret_before_the_old_secret_is_removed(
     pair,  # noqa: F811 - the fixture
     dialer_first,
 ):

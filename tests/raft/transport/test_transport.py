@@ -337,7 +337,9 @@ async def test_replayed_handshake_proof_is_rejected(two: tuple[PeerNetwork, Ears
     first.writer.close()
 
 
-async def test_reflected_acceptor_proof_is_rejected(two: tuple[PeerNetwork, Ears]) -> None:
+async def test_handshake_rejects_a_client_that_echoes_the_servers_own_hmac(
+    two: tuple[PeerNetwork, Ears],
+) -> None:
     """Reflecting what the node itself said does not open it."""
     network, _ = two
     stranger = await Stranger.connect(network)

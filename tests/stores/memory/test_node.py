@@ -78,7 +78,7 @@ async def test_lease_expires_exactly_at_deadline_and_waiter_is_granted(
     assert (outcome.token, outcome.previous) == (2, (Previous(1, "expired"),))
 
 
-async def test_clock_jump_processes_deadlines_and_waiters_in_order(
+async def test_clock_jump_expires_waits_and_leases_in_deadline_order(
     node: MemoryNode, time: VirtualTime
 ) -> None:
     """One jump of the clock over three ends: the first waiter had given up by the time that the lock came free, the second gets it,
@@ -112,7 +112,7 @@ def test_renewal_extends_lease_unless_already_expired(node: MemoryNode, time: Vi
     assert late.code == "session_expired"
 
 
-def test_long_idle_period_costs_no_work_and_shortens_no_lease(
+def test_lease_started_after_a_year_of_idleness_is_not_shortened(
     node: MemoryNode, time: VirtualTime
 ) -> None:
     """A year in which nobody has anything costs nothing, and shortens no lease that begins behind it."""
@@ -123,7 +123,7 @@ def test_long_idle_period_costs_no_work_and_shortens_no_lease(
     assert node.query_table(lambda machine: machine.cluster_time_ms) == 9_900
 
 
-def test_node_idle_for_a_month_expires_a_result_without_applying_a_backlog_of_entries(
+def test_stored_result_expires_after_an_idle_month_without_a_backlog_of_log_entries(
     node: MemoryNode, time: VirtualTime
 ) -> None:
     """An idle process is asked again after most of it: at once, and not after millions of entries."""
@@ -144,7 +144,9 @@ def test_node_idle_for_a_month_expires_a_result_without_applying_a_backlog_of_en
     assert len(applied) == 2  # the end of the lease, and that of the result
 
 
-async def test_earlier_deadline_wakes_expiry_timer(node: MemoryNode, time: VirtualTime) -> None:
+async def test_sleeping_expiry_timer_expires_a_newly_added_shorter_lease_on_time(
+    node: MemoryNode, time: VirtualTime
+) -> None:
     """It sleeps until the first deadline that it knows of, and hears of an earlier one."""
     opened(node, 600.0)
     node.submit(ask(ONE, "long"))
@@ -194,7 +196,9 @@ async def test_cancelled_caller_leaves_no_waiter_or_grant(node: MemoryNode) -> N
     assert node.query_table(lambda machine: machine.lock("k").holders) == ()
 
 
-async def test_grant_with_request_id_survives_caller_cancellation(node: MemoryNode) -> None:
+async def test_retry_with_the_same_request_id_gets_the_grant_made_to_a_cancelled_caller(
+    node: MemoryNode,
+) -> None:
     """With a request id the grant is kept: the client asks again, or cancels."""
     opened(node, 10.0, 10.0)
     node.submit(ask(ONE, "k"))

@@ -64,7 +64,9 @@ def test_counter_file_keeps_tokens_rising_across_processes(tmp_path: Path) -> No
     assert [int(in_a_process("memory://").stdout) for _ in range(2)] == [1, 1]
 
 
-async def test_fences_start_above_the_fence_floor_given_in_the_store_url(tmp_path: Path) -> None:
+async def test_fencing_tokens_start_above_the_minimum_given_in_the_store_url(
+    tmp_path: Path,
+) -> None:
     """Another store was under the same ledger before: its highest fence is given, and may stay in the configuration."""
     for address in ("memory://floor", f"memory://{tmp_path / 'counter'}"):
         async with holdfast.connect(address) as early, early.lock("k") as first:
@@ -91,7 +93,9 @@ async def test_second_process_on_same_counter_file_is_refused(tmp_path: Path) ->
         assert "is used by another process" in other.stderr
 
 
-def test_unrelated_file_is_not_overwritten_as_counter(tmp_path: Path) -> None:
+def test_unrelated_file_given_as_token_counter_is_refused_and_not_overwritten(
+    tmp_path: Path,
+) -> None:
     """A wrong path must not destroy anything."""
     path = tmp_path / "notes.txt"
     path.write_text("remember the milk")
@@ -120,7 +124,9 @@ async def test_deleted_counter_file_is_recreated(tmp_path: Path) -> None:
     assert [each.name for each in tmp_path.glob("*")] == ["counter"]  # noqa: ASYNC240
 
 
-async def test_replaced_counter_file_ends_holds_and_refuses_acquires(tmp_path: Path) -> None:
+async def test_holder_loses_its_lock_and_acquires_fail_after_the_token_counter_file_is_replaced(
+    tmp_path: Path,
+) -> None:
     """Another process may have them: the holder learns of it at its next renewal, and the next caller is told why."""
     path, other = tmp_path / "counter", tmp_path / "other"
     async with holdfast.connect(f"memory://{path}", ttl=1.0) as client:
@@ -168,7 +174,7 @@ def test_a_forked_child_starts_with_an_empty_table() -> None:
         assert grant.remaining() > 0.0
 
 
-def test_a_waiter_on_another_loop_is_woken() -> None:
+def test_waiter_on_another_event_loop_gets_the_lock_after_release() -> None:
     """The holder is a task of one event loop, the waiter of another, on another thread."""
     waits, tokens = threading.Event(), []
 
@@ -194,7 +200,7 @@ def test_a_waiter_on_another_loop_is_woken() -> None:
     assert tokens == [1, 2]
 
 
-async def test_grant_marks_tokens_of_earlier_processes_as_outside_its_known_history(
+async def test_grant_reports_that_lock_history_from_earlier_processes_is_unknown(
     tmp_path: Path,
 ) -> None:
     """With a file there may have been holds before: None as `previous` does not say that there was none."""
@@ -205,7 +211,9 @@ async def test_grant_marks_tokens_of_earlier_processes_as_outside_its_known_hist
         assert before < grant.previous_horizon < grant.token
 
 
-async def test_counter_file_stays_ahead_of_granted_tokens(tmp_path: Path) -> None:
+async def test_value_in_the_counter_file_is_always_higher_than_every_granted_token(
+    tmp_path: Path,
+) -> None:
     """However many it is: the next process begins above them."""
     path = tmp_path / "counter"
     address = f"memory://{path}"

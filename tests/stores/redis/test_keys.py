@@ -56,7 +56,7 @@ async def client(redis_url: str) -> AsyncIterator[holdfast.AsyncClient]:
         yield made
 
 
-async def test_legacy_holds_stay_held_and_can_be_released(
+async def test_locks_taken_by_an_older_version_stay_held_and_can_be_released(
     kept: dict[str, Any], client: holdfast.AsyncClient
 ) -> None:
     """Holder, owner and queue are as they were; the session is renewed, and releases by its token."""
@@ -74,7 +74,7 @@ async def test_legacy_holds_stay_held_and_can_be_released(
         }
 
 
-async def test_legacy_waiter_keeps_queue_position(
+async def test_waiter_queued_by_an_older_version_keeps_its_position(
     kept: dict[str, Any], client: holdfast.AsyncClient
 ) -> None:
     """It asks again under its request id, after an upgrade of its own, and is granted before anybody else."""
@@ -86,7 +86,7 @@ async def test_legacy_waiter_keeps_queue_position(
     assert granted.body["previous"] == {"token": token, "ended": "released"}
 
 
-async def test_retry_gets_outcome_stored_by_earlier_version(
+async def test_acquire_retried_after_an_upgrade_gets_the_response_stored_by_the_older_version(
     kept: dict[str, Any], client: holdfast.AsyncClient
 ) -> None:
     """Its first answer was lost before the upgrade."""
@@ -98,7 +98,7 @@ async def test_retry_gets_outcome_stored_by_earlier_version(
 
 
 @pytest.mark.parametrize("ended", ["expired", "closed", "released"])
-async def test_grant_reports_the_previous_hold_and_continues_the_fences_of_an_older_version(
+async def test_grant_after_an_upgrade_reports_the_previous_holder_and_gets_the_next_token(
     kept: dict[str, Any], client: holdfast.AsyncClient, ended: str
 ) -> None:
     """The next fence is the next number: what the earlier version gave may stand in columns for small ones."""

@@ -92,7 +92,7 @@ async def test_once_commits_one_transaction_before_calling_the_function_and_one_
         assert steps == ["commit", "body", "commit"]
 
 
-async def test_once_survives_a_lost_response_to_each_commit(
+async def test_once_runs_the_function_a_single_time_when_commit_responses_are_lost(
     url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The grant and the completion both commit and then report an error. The body runs once."""
@@ -116,7 +116,7 @@ async def test_once_survives_a_lost_response_to_each_commit(
         assert steps == ["lost", "repeat", "body", "lost", "repeat", "lost"]
 
 
-def test_sweep_is_bounded_and_keeps_in_doubt_records(
+def test_cleanup_deletes_expired_results_in_bounded_batches_and_keeps_unresolved_records(
     engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each complete and each sweep deletes a limited number of expired records, and nothing else."""
@@ -146,7 +146,7 @@ def test_sweep_is_bounded_and_keeps_in_doubt_records(
         ]
 
 
-async def test_old_lock_rows_are_swept_without_new_sessions(
+async def test_old_lock_rows_are_deleted_even_when_no_new_session_is_opened(
     url: str, engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Old rows of locks are deleted although no new session is opened."""
@@ -167,7 +167,7 @@ async def test_old_lock_rows_are_swept_without_new_sessions(
 @pytest.mark.parametrize(
     "url", [pytest.param("postgres", marks=pytest.mark.needs("postgres_server"))], indirect=True
 )
-async def test_complete_is_refused_if_its_session_expires_while_it_waits_for_a_row_lock(
+async def test_storing_a_result_is_refused_if_the_session_expires_during_a_row_lock_wait(
     engine: Engine,
 ) -> None:
     """Complete starts while its session looks alive, and gets the row after another transaction has ended the session."""

@@ -99,7 +99,9 @@ def test_competing_acquire_waits_for_an_uncommitted_lease_renewal_and_is_then_re
     assert outcomes[0].code == "held"
 
 
-def test_renewal_after_takeover_finds_session_expired(postgres: Engine) -> None:
+def test_renewal_fails_as_expired_after_another_session_has_taken_the_lock(
+    postgres: Engine,
+) -> None:
     """The other way round: the lock is given away, and then the renewal finds the session ended."""
     with postgres.begin() as connection:
         session_calls.open_session(connection, HOLDER, 1_000, None)
@@ -241,7 +243,7 @@ def test_row_count_stays_bounded_after_many_locks(
     engine.dispose()
 
 
-def test_a_session_keeps_a_bounded_number_of_outcomes(tmp_path: Path) -> None:
+def test_number_of_responses_stored_for_retries_stays_bounded_per_session(tmp_path: Path) -> None:
     """However many locks one client takes and releases, settled outcomes go."""
     engine = create_engine(f"sqlite:///{tmp_path / 'locks.db'}")
     with engine.begin() as connection:

@@ -145,7 +145,7 @@ def test_restore_as_root_assigns_files_to_data_dir_owner(
     assert given == dict.fromkeys(data.rglob("*"), user)
 
 
-def test_restore_with_holds_drop_option_removes_all_locks_and_sessions(
+def test_restore_removes_all_locks_and_sessions_when_told_to_drop_held_locks(
     file: Path, config: Callable[..., Path]
 ) -> None:
     path = config()
@@ -158,7 +158,7 @@ def test_restore_with_holds_drop_option_removes_all_locks_and_sessions(
     assert dropped["sha256"] != kept["sha256"]
 
 
-def test_restore_without_backup_starts_tokens_above_those_of_earlier_incarnations(
+def test_restore_without_backup_starts_fencing_tokens_above_those_of_the_lost_cluster(
     config: Callable[..., Path],
 ) -> None:
     """Without a backup: nobody holds anything. The incarnation must have been raised for it."""
@@ -169,7 +169,7 @@ def test_restore_without_backup_starts_tokens_above_those_of_earlier_incarnation
     assert (begun["sessions"], begun["holds"]) == (0, 0)
 
 
-def test_bootstrap_is_refused_until_a_restore_when_the_config_has_a_nonzero_incarnation(
+def test_bootstrap_is_refused_if_the_config_declares_a_restore_that_has_not_been_run(
     config: Callable[..., Path], file: Path
 ) -> None:
     """`--bootstrap` on an empty directory would give out tokens of the incarnation before; on a restored one it does nothing."""
@@ -187,7 +187,9 @@ def test_bootstrap_is_refused_until_a_restore_when_the_config_has_a_nonzero_inca
     assert explain_ignored_bootstrap(load(config(0, nodes=3), {}), "n2") is None
 
 
-def test_up_refuses_when_no_data_directory_is_bootstrapped(config: Callable[..., Path]) -> None:
+def test_up_command_refuses_to_start_when_no_existing_data_directory_is_bootstrapped(
+    config: Callable[..., Path],
+) -> None:
     """time 0: `serve` without `--bootstrap` begins a directory that waits to be admitted; time 1: `up` finds no cluster that could
     do so. Where one node belongs to a cluster, the others can still be admitted."""
     loaded = load(config(0, nodes=3), {})
@@ -223,7 +225,9 @@ def test_restore_requires_either_backup_file_or_without_backup_flag(
     assert (result.exit_code, "--without-backup" in result.stderr) == (2, True)
 
 
-def test_restore_requires_holds_option(file: Path, config: Callable[..., Path]) -> None:
+def test_restore_requires_an_explicit_choice_to_keep_or_drop_held_locks(
+    file: Path, config: Callable[..., Path]
+) -> None:
     """Neither is right for everybody."""
     result = run("restore", file, "--config", config())
     assert result.exit_code == 2
@@ -231,7 +235,7 @@ def test_restore_requires_holds_option(file: Path, config: Callable[..., Path]) 
 
 
 @pytest.mark.parametrize(("before", "configured"), [(0, 0), (3, 3), (3, 1)])
-def test_restore_fails_unless_the_configured_incarnation_exceeds_that_of_the_backup(
+def test_restore_fails_unless_the_configured_cluster_generation_exceeds_the_backups(
     file: Path, config: Callable[..., Path], before: int, configured: int
 ) -> None:
     """With the line that has to stand in cluster.yml."""
@@ -290,7 +294,9 @@ def test_restore_rejects_node_missing_from_config(file: Path, config: Callable[.
     assert "there is no node 'n9'" in result.stderr
 
 
-def test_restore_refuses_state_exceeding_limits(file: Path, config: Callable[..., Path]) -> None:
+def test_restore_refuses_a_backup_with_more_held_locks_than_the_configured_limit(
+    file: Path, config: Callable[..., Path]
+) -> None:
     path = config(more="limits: {keys_held_max: 1}")
     result = run("restore", file, "--holds", "keep", "--config", path)
     assert result.exit_code == 1

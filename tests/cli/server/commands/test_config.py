@@ -60,7 +60,7 @@ def test_init_never_writes_over_a_file() -> None:
     assert Path("cluster.yml").read_text() == "mine"
 
 
-def test_init_config_matches_defaults_of_up() -> None:
+def test_init_writes_the_same_cluster_id_and_nodes_that_the_up_command_uses_by_default() -> None:
     """Who begins without a file and writes one later goes on with the same data."""
     kept = load(first_config.ensure_default_config(Path("data")), {})
     first_config.write_default_config(Path("cluster.yml"))

@@ -59,7 +59,7 @@ def test_healthy_startup_prints_one_line_per_node_and_next_steps() -> None:
     assert "HOLDFAST_ENDPOINTS" not in lines[5]
 
 
-def test_suggested_command_includes_non_default_endpoints() -> None:
+def test_command_suggested_after_startup_includes_non_default_endpoints() -> None:
     """The command would look at the default ones."""
     assert (
         "HOLDFAST_ENDPOINTS=http://127.0.0.1:7601 "
@@ -81,7 +81,7 @@ def test_supervisor_events_are_printed_as_readable_messages() -> None:
     ]
 
 
-def test_up_suggests_members_apply_for_a_node_that_the_cluster_has_not_admitted() -> None:
+def test_up_suggests_the_members_apply_command_for_a_node_that_is_not_yet_a_member() -> None:
     """`up` starts it, and it waits until the cluster admits it."""
     reporter = up.EventPrinter(NODES, NodeLogs(), lambda name: name == "n3")
     told = reporter.format_event(SupervisorEvent("waiting", nodes=("n2", "n3"))).splitlines()
@@ -90,7 +90,9 @@ def test_up_suggests_members_apply_for_a_node_that_the_cluster_has_not_admitted(
     assert "members apply" in told[1]
 
 
-def test_startup_refusal_reason_is_printed_from_node_log(tmp_path: Path) -> None:
+def test_up_prints_the_latest_error_from_the_log_of_a_node_that_refuses_to_start(
+    tmp_path: Path,
+) -> None:
     """Its sentence for people, out of its log, and not that of an earlier start."""
     logs = NodeLogs({"n1": tmp_path / "n1.log"})
     for said in (b"holdfast: an older reason\n", b'{"event": "x"}\nholdfast: not its directory\n'):

@@ -114,7 +114,7 @@ async def test_headers_trickled_byte_by_byte_time_out_connection(
     writer.close()
 
 
-async def test_header_timeout_spares_waiting_and_idle_connections(
+async def test_header_timeout_does_not_close_idle_connections_or_waiting_acquires(
     serve: Callable[..., Any], node: Any
 ) -> None:
     """The bound is of a head, not of a connection: a wait, and a pause between two renewals, are longer."""
@@ -281,7 +281,7 @@ async def test_too_many_or_too_long_header_lines_are_refused(
     assert (await caller.send("GET", "/healthz", headers=fine)).status == 200
 
 
-async def test_unread_response_times_out_connection(
+async def test_connection_times_out_when_the_client_does_not_read_its_responses(
     serve: Callable[..., Any], node: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """What is on its way to a caller that reads nothing does not stay in the memory of the node."""
@@ -427,7 +427,7 @@ async def test_non_tls_connection_frees_its_slot(
 # -- pure ------------------------------------------------------------------------------------------------------------------
 
 
-def test_connection_limiter_keeps_bounds_in_any_open_close_order() -> None:
+def test_connection_limits_are_never_exceeded_under_random_opens_and_closes() -> None:
     """Whatever comes and goes, in whatever order: never more than the bounds, and nothing is remembered of who has left."""
     chance = random.Random(1)  # noqa: S311
     refused: list[str] = []

@@ -145,14 +145,14 @@ async def test_fragmented_acquire_is_answered(caller, wire, node):
     assert (await wire.post(ACQUIRE, BODY))[0] == 503
 
 
-async def test_early_refusal_honours_connection_close(wire, node):
+async def test_fast_path_overload_response_honours_the_connection_close_header(wire, node):
     node.is_full = True
     node.answers = [overload_refusal(7)]
     status, headers, _ = await wire.post(ACQUIRE, BODY, "Connection: close")
     assert (status, headers["Connection"]) == (503, "close")
 
 
-async def test_early_refusals_are_counted_in_metrics(caller, wire, node):
+async def test_fast_path_overload_responses_are_counted_in_metrics(caller, wire, node):
     node.is_full = True
     for _ in range(3):
         await wire.post(ACQUIRE, BODY)
@@ -219,7 +219,7 @@ def _is_count_of_calls(line: str) -> bool:
     return line.startswith((*names, "holdfast_rejected_total", "holdfast_limit_reached_total"))
 
 
-async def test_fast_path_requests_create_no_task(wire, node, monkeypatch):
+async def test_fast_path_requests_bypass_the_aiohttp_request_handler(wire, node, monkeypatch):
     """Or all of this would be for nothing."""
 
     async def ordinary(*_: Any) -> None:
@@ -232,7 +232,9 @@ async def test_fast_path_requests_create_no_task(wire, node, monkeypatch):
         assert (await wire.post("/v1/locks/release", released))[0] == 200
 
 
-async def test_a_new_body_field_takes_the_general_path(serve, node, monkeypatch):
+async def test_request_that_sets_a_newly_added_body_field_bypasses_the_fast_path(
+    serve, node, monkeypatch
+):
     """The guard follows the body type: the fast path serves a request only while the new field has its default."""
     path = "/v1/sessions"
     definition = calls.CALLS[path]

@@ -233,7 +233,7 @@ async def test_tls_older_than_1_3_is_refused(
         await get(f"{url}/healthz", context)
 
 
-async def test_closing_ends_handshakes_that_are_under_way(
+async def test_server_shutdown_closes_connections_with_unfinished_tls_handshakes(
     node: Any, files: HttpsCertificateFiles
 ) -> None:
     """Whoever never says a word of TLS does not hold up the node."""
@@ -273,7 +273,7 @@ def test_unusable_server_certificate_is_refused_at_startup(
     assert refused.value.field == field
 
 
-def test_a_certificate_for_another_host_is_a_warning(
+def test_server_certificate_for_another_hostname_produces_a_warning(
     ca: trustme.CA, files: HttpsCertificateFiles
 ) -> None:
     """A load balancer's name may be the one that callers use. A key that everybody can read is one too."""

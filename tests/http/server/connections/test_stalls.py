@@ -144,7 +144,7 @@ async def test_stalled_node_still_sends_503_while_other_connections_send_nothing
         assert hang_disk(crowd) == 503
 
 
-async def test_stall_refusal_is_served_over_tls(serve, node, hang_disk, tmp_path):
+async def test_node_with_hung_disk_returns_503_over_tls(serve, node, hang_disk, tmp_path):
     ca, tls = trustme.CA(), ssl.create_default_context()
     files = HttpsCertificateFiles(tmp_path / "node.pem", tmp_path / "node.key", None, False)
     issue(ca, files, "127.0.0.1")
@@ -154,7 +154,9 @@ async def test_stall_refusal_is_served_over_tls(serve, node, hang_disk, tmp_path
         assert hang_disk(lambda: acquire(caller.port, tls))[0] == 503
 
 
-async def test_stalled_redis_port_answers_loading(caller, node, hang_disk):
+async def test_node_with_hung_disk_answers_redis_clients_with_a_loading_error(
+    caller, node, hang_disk
+):
     redis = await start_redis(node, caller.server, "127.0.0.1", 0, unix_ms=lambda: 0)
 
     def ping() -> bytes:
@@ -169,7 +171,7 @@ async def test_stalled_redis_port_answers_loading(caller, node, hang_disk):
         await redis.close()
 
 
-async def test_watchdog_still_refuses_requests_while_a_log_write_hangs(caller, monkeypatch):
+async def test_node_refuses_requests_while_a_write_to_its_logger_hangs(caller, monkeypatch):
     responses = []
 
     class HungStream(io.StringIO):
