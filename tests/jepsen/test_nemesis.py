@@ -143,6 +143,7 @@ def test_plan_draws_all_fault_kinds_unless_kinds_are_given() -> None:
     assert {each.kind for each in drawn} == set(schedule.KINDS) - {
         *schedule.MEMBERSHIP_KINDS,
         schedule.LIMIT_CHANGE,
+        schedule.ROLLBACK,
     }
     given = schedule.draw(Rng(1), begin=0, end=SECOND * 200, kinds=("kill", "pause"))
     assert {each.kind for each in given} == {"kill", "pause"}

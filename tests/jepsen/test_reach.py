@@ -19,7 +19,7 @@ from holdfast_jepsen.sim.summary import RunSummary
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_default_simulation_seeds_pass_and_reach_every_tracked_rare_situation(capsys):
-    code = main(["sim", "--seeds", str(reach.SEEDS_PER_ROUND), "--keep-going"])
+    code = main(["sim", "--seeds", str(reach.SEEDS_PER_ROUND), "--keep-going", "--jobs", "2"])
     assert code == 0, capsys.readouterr().out
 
 

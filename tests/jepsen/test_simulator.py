@@ -14,6 +14,7 @@ from holdfast_jepsen.command import main
 from holdfast_jepsen.history import History
 from holdfast_jepsen.nemesis import schedule
 from holdfast_jepsen.rng import Rng
+from holdfast_jepsen.sim.options import RunOptions
 from holdfast_jepsen.sim.run import run
 from holdfast_jepsen.sim.world import Actor, Livelock, World
 from holdfast_jepsen.units import SECOND
@@ -69,7 +70,7 @@ def test_same_seed_gives_same_trace_across_processes_and_interpreters() -> None:
 @pytest.mark.parametrize("seed", CORPUS)
 def test_regression_seeds_cause_no_violation(seed: int) -> None:
     """What was valid once, or was found and mended, stays valid."""
-    outcome = run(seed, fault_seconds=SECONDS)
+    outcome = run(seed, run_options=RunOptions(scenario=""), fault_seconds=SECONDS)
     assert outcome.verdict == "valid", outcome.reasons
 
 

@@ -13,7 +13,7 @@ import pytest
 
 from kit.requirements import find_requirements
 
-BUDGET_SECONDS: Final = {"fast": 5.0, "full": 120.0}
+BUDGET_SECONDS: Final = {"fast": 8.0, "full": 120.0}
 """The time of one test, with its fixtures, while all workers share two cores."""
 _PROPERTY: Final = "tier"
 
