@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import gc
 import hmac
 import os
 import pickle
 import random
+import socket
 import struct
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass, field
@@ -480,3 +483,20 @@ def test_frame_mac_is_keyed_and_covers_sequence_and_content() -> None:
         with pytest.raises(frames.ConnectionRejected):
             frames.verify_frame(key, sequence, changed)
     assert len(hmac.digest(b"", b"", "sha256")) == frames.PROOF_BYTES
+
+
+@pytest.mark.parametrize("iterations", range(5))
+async def test_stop_closes_a_connection_that_is_just_being_accepted(iterations):
+    ports = find_free_ports(2)
+    listening, _ = network("n2", ports)
+    await listening.start()
+    with socket.create_connection(("127.0.0.1", ports[1])) as peer:
+        peer.setblocking(False)
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        await listening.stop()
+        async with asyncio.timeout(20):
+            with contextlib.suppress(ConnectionResetError):
+                while await asyncio.get_running_loop().sock_recv(peer, 4096):
+                    pass
+    gc.collect()  # a leaked socket raises a ResourceWarning

@@ -143,6 +143,9 @@ class PeerNetwork:
         """Close the listening socket and all connections; no callback runs afterwards."""
         self._stopped = True
         if self._server is not None:
+            # asyncio leaks a socket that it has accepted but not yet wrapped when its server closes (CPython issue 109564).
+            # A task that a timer wakes runs after those wrappers, and before the next accept.
+            await asyncio.sleep(1e-6)
             self._server.close()
         dialers, self._dialers = list(self._dialers.values()), {}
         for task in dialers:
