@@ -1,6 +1,6 @@
 """Measure lock cycles as users run them: in processes, threads and tasks, each cycle under a new key.
 
-    python bench/fleet.py                                    all parts, 13 to 26 minutes
+    python bench/fleet.py                                    all parts
     python bench/fleet.py shapes --shapes processes --quick  one comparison, for a first look
     python bench/fleet.py --baseline CHECKOUT                this tree beside another checkout
 
