@@ -102,3 +102,9 @@ def test_nemesis_option_expands_groups_and_kinds_in_order() -> None:
     assert parse_kinds("none") is None
     with pytest.raises(ValueError, match="no nemesis 'storm'"):
         parse_kinds("storm")
+
+
+@pytest.mark.slow
+def test_stock_pysyncobj_is_valid_without_faults_when_the_seed_would_pause_long_entries():
+    result = run(5, run_options=stock_engine.stock_run_options(plan=()), fault_seconds=8.0)
+    assert result.verdict == "valid", result.reasons

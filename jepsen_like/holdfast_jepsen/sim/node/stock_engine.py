@@ -384,7 +384,8 @@ def stock_run_options(**more: Any) -> RunOptions:
     """Return the options for a simulation whose nodes use unmodified pysyncobj. `more` sets other fields of `RunOptions`."""
     return RunOptions(
         outage_share=0.0,
-        settings=lambda settings: replace(settings, engine_class=StockEngine),
+        # pysyncobj cannot resume an entry, so a node must never pause in the middle of one.
+        settings=lambda settings: replace(settings, engine_class=StockEngine, steps_per_turn=2**30),
         around=_patch_pysyncobj,
         # No membership changes: pysyncobj lets a new node vote at once, and these nodes have a fixed peer list.
         membership_share=0.0,
