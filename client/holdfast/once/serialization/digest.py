@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import hashlib
 import inspect
+import itertools
+import math
 import operator
 from collections.abc import Callable, Mapping, Sequence, Set
 from datetime import UTC, date, datetime, time, timedelta
@@ -15,6 +17,7 @@ from decimal import Context, Decimal
 from enum import Enum
 from functools import partial
 from pathlib import PurePath
+from types import MappingProxyType
 from typing import Any, Final
 from uuid import UUID
 
@@ -26,6 +29,31 @@ from holdfast.runtime.masking import is_secret
 DIGEST_CHARACTERS: Final = 32
 """The length of an argument digest in hexadecimal characters: 128 bits of SHA-256."""
 
+LEGACY_DIGESTS_MAX: Final = 63
+"""The number of earlier digests of one call: enough for six parameters that were renamed in any order."""
+
+NOT_RENAMED: Final[Mapping[str, str]] = MappingProxyType({})
+"""The default of `renamed`."""
+
+
+def data_parameter_names(parameters: Mapping[str, inspect.Parameter]) -> list[str]:
+    """Return the names of all parameters but a leading `self` or `cls`."""
+    return [name for at, name in enumerate(parameters) if at or name not in ("self", "cls")]
+
+
+def check_renamed(renamed: Mapping[str, str], parameters: Mapping[str, inspect.Parameter]) -> None:
+    """Raise `ValueError` unless `renamed` maps names that are no longer in use to current parameters."""
+    for old, new in renamed.items():
+        if new not in parameters:
+            raise ValueError(
+                f"renamed maps {old!r} to {new!r}, which is not an argument; choose from: {', '.join(parameters)}"
+            )
+        if old in parameters:
+            raise ValueError(
+                f"renamed maps {old!r} to {new!r}, but {old!r} is still an argument, so a stored {old!r} "
+                "could mean either; give that argument another name"
+            )
+
 
 class ArgumentHasher:
     """A callable that hashes the selected arguments of one function.
@@ -34,14 +62,19 @@ class ArgumentHasher:
     """
 
     def __init__(
-        self, function: Callable[..., object], payload: str | Sequence[str] | None
+        self,
+        function: Callable[..., object],
+        payload: str | Sequence[str] | None,
+        renamed: Mapping[str, str] = NOT_RENAMED,
     ) -> None:
-        """Choose the arguments in `payload`, or all but `self` and `cls`. Raise `ValueError` for an unknown name."""
+        """Choose the arguments in `payload`, or all but `self` and `cls`. Raise `ValueError` for an unknown name.
+
+        `renamed` maps earlier names of parameters to their current names.
+        """
         parameters = signature_of(function).parameters
+        check_renamed(renamed, parameters)
         if payload is None:
-            payload = [
-                name for at, name in enumerate(parameters) if at or name not in ("self", "cls")
-            ]
+            payload = data_parameter_names(parameters)
         self._paths: list[tuple[str, str, Callable[[Any], Any] | None, object, str | None]] = []
         for path in sorted({payload} if isinstance(payload, str) else set(payload)):
             name, _, attributes = path.partition(".")
@@ -55,10 +88,27 @@ class ArgumentHasher:
             getter = operator.attrgetter(attributes) if attributes else None
             omitted = None if attributes else _encode_parameter_default(parameter)
             self._paths.append((path, name, getter, parameter.default, omitted))
+        self.compares_nothing: bool = not self._paths
+        """Whether the payload is empty, so that all calls have the same digest."""
+        self._earlier_namings = _list_earlier_namings(renamed, {each[1] for each in self._paths})
 
     def __call__(self, arguments: Mapping[str, Any]) -> str:
         """Return the digest of bound arguments. Raise `TypeError` for a value that has no stable encoding."""
-        text = ""
+        return _hash_parts(self._encode_parts(arguments))
+
+    def legacy_digests(self, arguments: Mapping[str, Any]) -> tuple[str, ...]:
+        """Return the other digests that the same call had before some or all of its parameters were renamed."""
+        if not self._earlier_namings:
+            return ()
+        parts = self._encode_parts(arguments)
+        digests = [_hash_parts(parts)]
+        for naming in self._earlier_namings:
+            earlier = [(_rename_path(path, naming), encoded) for path, encoded in parts]
+            digests.append(_hash_parts(sorted(earlier)))
+        return tuple(dict.fromkeys(digests))[1:]
+
+    def _encode_parts(self, arguments: Mapping[str, Any]) -> list[tuple[str, str]]:
+        parts = []
         for path, name, getter, default, omitted in self._paths:
             value = arguments[name]
             if type(value) is ConvertedArgument:
@@ -73,8 +123,33 @@ class ArgumentHasher:
                     "list the arguments that identify the request in payload=(...)"
                 ) from None
             if encoded != omitted:
-                text += f"{path}={encoded}"
-        return hashlib.sha256(text.encode(errors="surrogatepass")).hexdigest()[:DIGEST_CHARACTERS]
+                parts.append((path, encoded))
+        return parts
+
+
+def _hash_parts(parts: list[tuple[str, str]]) -> str:
+    text = "".join(map("=".join, parts))
+    return hashlib.sha256(text.encode(errors="surrogatepass")).hexdigest()[:DIGEST_CHARACTERS]
+
+
+def _list_earlier_namings(renamed: Mapping[str, str], compared: set[str]) -> list[dict[str, str]]:
+    """Return each earlier combination of names, by current name. The renames may come from different deploys."""
+    choices: dict[str, list[str]] = {}
+    for old, new in renamed.items():
+        if new in compared:
+            choices.setdefault(new, [new]).append(old)
+    if (count := math.prod(map(len, choices.values())) - 1) > LEGACY_DIGESTS_MAX:
+        raise ValueError(
+            f"renamed allows {count} earlier combinations of names, and the limit is {LEGACY_DIGESTS_MAX}; "
+            "remove the names that no stored key uses any more"
+        )
+    combinations = itertools.product(*choices.values())
+    return [dict(zip(choices, names, strict=True)) for names in combinations][1:]
+
+
+def _rename_path(path: str, naming: dict[str, str]) -> str:
+    name, dot, attributes = path.partition(".")
+    return naming.get(name, name) + dot + attributes
 
 
 def _encode_parameter_default(parameter: inspect.Parameter) -> str | None:

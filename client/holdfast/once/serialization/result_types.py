@@ -28,6 +28,10 @@ _NOT_DATA: Final = (abc.Iterator, abc.AsyncIterable, abc.Awaitable, abc.Callable
 _BOTH_WAYS: Final = frozenset({"write", "read"})
 
 
+class SecretRequired(TypeError):
+    """An annotation requires a secret, which is never stored."""
+
+
 @dataclass(frozen=True)
 class Exclusions:
     """The fields that one class leaves out of its serialization."""
@@ -82,7 +86,7 @@ class ResultTypes:
             if not is_subclass and self._classes.get(name) is not kind:
                 return None
             self._search([kind], _Purpose.WRITE)
-            self._assign(name, kind, self._exclusions_of(kind))
+            self._assign(name, kind, exclusions_of(kind, self._scope))
             self._admitted[name] = kind
         return name
 
@@ -158,10 +162,6 @@ class ResultTypes:
             and (extra := annotations_of(base).get("__pydantic_extra__"))
         ]
         return []
-
-    def _exclusions_of(self, kind: type) -> Exclusions | None:
-        is_record = not issubclass(kind, Enum) and record_field_names(kind) is not None
-        return _find_exclusions(kind, _field_hints(kind, self._scope)) if is_record else None
 
     def _name_class(self, kind: type, exclusions: Exclusions | None, purpose: _Purpose) -> None:
         short_name, full_name = kind.__name__, _full_name(kind)
@@ -264,7 +264,7 @@ def _refuse_secret(hint: Any, subject: str) -> None:
         hint = typing.get_args(hint)[0]
     kind = typing.get_origin(hint) or hint
     if isinstance(kind, type) and is_secret_class(kind):
-        raise TypeError(
+        raise SecretRequired(
             f"{subject} is a secret, which is never stored, so a duplicate cannot get it (make it optional)"
         )
 
@@ -311,6 +311,12 @@ def _field_hints(kind: Any, scope: dict[str, Any]) -> list[tuple[str, Any]]:
         for each in getattr(kind, "__attrs_attrs__", ())
         if each.type is not None and each.name not in dict(hints)
     ]
+
+
+def exclusions_of(kind: type, scope: dict[str, Any]) -> Exclusions | None:
+    """Return what a record class excludes, or None if it excludes nothing or is no record class."""
+    is_record = not issubclass(kind, Enum) and record_field_names(kind) is not None
+    return _find_exclusions(kind, _field_hints(kind, scope)) if is_record else None
 
 
 def _find_exclusions(kind: Any, hints: list[tuple[str, Any]]) -> Exclusions | None:

@@ -23,7 +23,7 @@ from holdfast.once.serialization.standard_types import LITERALS
 from holdfast.once.serialization.tagged import TaggedValue, from_tagged
 
 _TAG: Final = "$holdfast"
-_TAGGED_PREFIX: Final = f'{{"{_TAG}":'
+TAGGED_PREFIX: Final = f'{{"{_TAG}":'
 
 CONVERSION_ERRORS: Final = (
     TypeError,
@@ -41,19 +41,22 @@ CONVERSION_ERRORS: Final = (
 class ResultCodec:
     """The JSON encoder and decoder for the return values of one `once` function."""
 
-    def __init__(self, annotation: Any, scope: dict[str, Any]) -> None:
-        """Create a codec for a return annotation, raising `TypeError` or `NameError` if its values cannot be restored."""
-        self._types = ResultTypes(annotation, scope)
+    def __init__(self, annotation: Any, scope: dict[str, Any], *, is_strict: bool = False) -> None:
+        """Create a codec for a return annotation, raising `TypeError` or `NameError` if its values cannot be restored.
+
+        A strict codec reads only JSON, and not the free text that an operator may store as a result.
+        """
+        self.types: ResultTypes = ResultTypes(annotation, scope)
         is_union = typing.get_origin(annotation) in (typing.Union, UnionType)
         options = typing.get_args(annotation) if is_union else (annotation,)
         self._decoders = [decoder for each in options if (decoder := _plain_json_decoder_for(each))]
-        self._accepts_text = any(each in (str, Any, object) for each in options)
+        self._accepts_text = not is_strict and any(each in (str, Any, object) for each in options)
 
     def encode(self, value: object) -> str:
         """Encode a return value as JSON text that decodes to an equal value."""
         text = self.encode_json_if_lossless(value)
         if text is None:
-            text = self._encode_tagged(value)
+            text = self.encode_tagged(value)
         if (size := len(text.encode())) > wire.RESULT_BYTES_MAX:
             raise ValueError(
                 f"the result takes {size} bytes, and the limit is {wire.RESULT_BYTES_MAX}"
@@ -62,8 +65,8 @@ class ResultCodec:
 
     def decode(self, text: str) -> Any:
         """Decode a stored result. If the function returns text, input that is not JSON is returned unchanged."""
-        if text.startswith(_TAGGED_PREFIX):
-            return _call_discreetly(from_tagged, msgspec.json.decode(text)[_TAG], self._types)
+        if text.startswith(TAGGED_PREFIX):
+            return _call_discreetly(from_tagged, msgspec.json.decode(text)[_TAG], self.types)
         reasons, values = [], []
         for decoder in self._decoders:
             try:
@@ -91,8 +94,8 @@ class ResultCodec:
                 copy = self.decode(text)
                 is_equal = repr(copy) == repr(value) if kind is dict else copy == value
                 return text if is_equal and type(copy) is kind else None
-            tagged = TaggedValue(value, self._types)
-            may_be_rejected_later = not self._types.is_validation_stable and bool(value)
+            tagged = TaggedValue(value, self.types)
+            may_be_rejected_later = not self.types.is_validation_stable and bool(value)
             if tagged.withheld or tagged.unstorable or may_be_rejected_later:
                 return None
             text = _encode(value).decode()
@@ -104,10 +107,11 @@ class ResultCodec:
     def _is_flat(self, value: Any) -> bool:
         """Return whether a dict has only literals, and nothing to withhold."""
         types = [*map(type, value), *map(type, value.values())]
-        return LITERALS.issuperset(types) and not self._types.typed_dicts
+        return LITERALS.issuperset(types) and not self.types.typed_dicts
 
-    def _encode_tagged(self, value: object) -> str:
-        tagged = _call_discreetly(TaggedValue, value, self._types)
+    def encode_tagged(self, value: object) -> str:
+        """Return `value` in the tagged form, at any size."""
+        tagged = _call_discreetly(TaggedValue, value, self.types)
         if tagged.unstorable:
             raise TypeError(
                 f"{tagged.unstorable[0].__name__} is neither plain data nor a class of the return annotation"
@@ -119,7 +123,7 @@ class ResultCodec:
         return text
 
     def _has_form(self, value: object, expected: TaggedValue) -> bool:
-        actual = TaggedValue(value, self._types)
+        actual = TaggedValue(value, self.types)
         return not actual.unstorable and _encode(actual.data) == _encode(expected.data)
 
 

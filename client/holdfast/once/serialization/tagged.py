@@ -132,7 +132,7 @@ class TaggedValue:
         self, record: object, fields: dict[str, Any], exclusions: Exclusions | None
     ) -> dict[str, Any]:
         content: dict[str, Any] = {}
-        excluded = () if exclusions is None else _excluded_names(record, fields, exclusions)
+        excluded = () if exclusions is None else excluded_names(record, fields, exclusions)
         if private := getattr(record, "__pydantic_private__", None):
             # A computed field or a serializer could write it.
             self.withheld += any(map(is_secret, private.values()))
@@ -170,13 +170,13 @@ class TaggedValue:
     def _without_excluded_keys(self, value: dict[Any, Any]) -> dict[Any, Any]:
         """Apply the exclusions of each `TypedDict` that `value` may be. A dict does not know its class."""
         for keys, exclusions in self._types.typed_dicts.values():
-            if value.keys() <= keys and (excluded := _excluded_names(value, value, exclusions)):
+            if value.keys() <= keys and (excluded := excluded_names(value, value, exclusions)):
                 self.withheld += 1
                 value = {key: None if key in excluded else each for key, each in value.items()}
         return value
 
 
-def _excluded_names(record: object, fields: dict[str, Any], exclusions: Exclusions) -> set[str]:
+def excluded_names(record: object, fields: dict[str, Any], exclusions: Exclusions) -> set[str]:
     """Return the fields to leave out. An empty value that is only sometimes omitted is kept: it is omitted for brevity."""
     sometimes = {
         name

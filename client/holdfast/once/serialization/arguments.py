@@ -1,0 +1,334 @@
+"""Conversion of the arguments that `keep=` stores with an attempt to JSON text, and back to a call.
+
+Invariant: a restored argument equals the original, with the same digest and the same text in a key; otherwise `encode` raises.
+Unlike a result, an argument never loses a secret or an excluded field, because `recover` and the body would act on wrong input.
+No error quotes a value.
+"""
+
+from __future__ import annotations
+
+import inspect
+import typing
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from types import MappingProxyType
+from typing import Any, Final, Literal
+
+import msgspec
+
+from holdfast.key_templates import ConvertedArgument
+from holdfast.once.serialization.annotations import evaluate_function_hint
+from holdfast.once.serialization.digest import NOT_RENAMED, check_renamed, data_parameter_names
+from holdfast.once.serialization.records import field_values_by_name
+from holdfast.once.serialization.result_types import SecretRequired
+from holdfast.once.serialization.results import CONVERSION_ERRORS, ResultCodec
+from holdfast.once.serialization.standard_types import LITERALS
+from holdfast.once.serialization.tagged import TaggedValue
+from holdfast.runtime.functions import function_name, signature_of
+from holdfast.runtime.masking import is_secret, is_secret_class
+
+ARGUMENTS_BYTES_MAX: Final = 4_096
+"""The size of the kept arguments of one attempt in UTF-8, as for a result."""
+
+_NOTHING_SUPPLIED: Final[Mapping[str, Any]] = MappingProxyType({})
+_LEAVE_OUT: Final = "list only the other arguments in keep=(...)"
+_BY_HAND: Final = "or settle the key by hand with `holdfast resolve`"
+_SECRET: Final = "it has a secret or an excluded field, which is never stored; pass an id instead"
+
+_split_object: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+
+
+class ArgumentKeeper:
+    """The encoder and decoder of the kept arguments of one function."""
+
+    def __init__(
+        self,
+        function: Callable[..., object],
+        keep: Literal[True] | str | Sequence[str],
+        scope: dict[str, Any],
+        *,
+        renamed: Mapping[str, str] = NOT_RENAMED,
+    ) -> None:
+        """Choose the arguments in `keep`; True means all but `self` and `cls`. Raise `ValueError` for an unknown name.
+
+        `renamed` maps earlier names of parameters to their current names, for decoding.
+        """
+        self._function = function
+        self._scope = scope
+        self._name = function_name(function)
+        self._signature = signature_of(function)
+        self._parameters = dict(self._signature.parameters)
+        check_renamed(renamed, self._parameters)
+        self._renamed = dict(renamed)
+        self.names: tuple[str, ...] = _choose_names(keep, self._parameters)
+        """The names of the kept parameters, in the order of the signature."""
+        self._codecs: dict[str, _ParameterCodec] = {}
+
+    def encode(self, arguments: Mapping[str, Any]) -> str:
+        """Return the kept ones of a call's bound arguments as one JSON object.
+
+        Raises:
+            TypeError: An argument cannot be stored, or would not come back equal. A default like that is left out instead.
+            ValueError: The text exceeds `ARGUMENTS_BYTES_MAX`.
+        """
+        members = []
+        for name in self.names:
+            codec = self._codecs.get(name) or self._build_codec(name)
+            value = arguments[name]
+            try:
+                members.append(f'"{name}":{codec.encode(value)}')
+            except _NotKeepable as reason:
+                if value is not self._parameters[name].default:
+                    raise TypeError(
+                        f"argument {name!r} of {self._name} cannot be kept: {reason}, or {_LEAVE_OUT}"
+                    ) from None
+        text = "{" + ",".join(members) + "}"
+        if (size := len(text.encode())) > ARGUMENTS_BYTES_MAX:
+            largest = max(members, key=lambda each: len(each.encode())).split('"', 2)[1]
+            raise ValueError(
+                f"the kept arguments of {self._name} take {size} bytes, and the limit is {ARGUMENTS_BYTES_MAX}; "
+                f"pass an id instead of {largest!r}, which is the largest, or {_LEAVE_OUT}"
+            )
+        return text
+
+    def decode(self, text: str) -> dict[str, Any]:
+        """Return the stored arguments by their current names. Raise `ValueError` if they no longer fit the function."""
+        try:
+            members = _split_object(msgspec.json.format(text, indent=-1))
+        except CONVERSION_ERRORS:
+            raise ValueError(
+                f"the kept arguments of {self._name} are not a JSON object; deliver the message again, {_BY_HAND}"
+            ) from None
+        arguments = {}
+        for stored_name, member in members.items():
+            name = self._renamed.get(stored_name, stored_name)
+            if name not in self._parameters:
+                raise ValueError(
+                    f"{self._name} no longer has the kept argument {name!r}; restore that parameter, "
+                    f"declare renamed={{{name!r}: 'its_new_name'}}, {_BY_HAND}"
+                )
+            if name in arguments:
+                raise ValueError(
+                    f"two kept arguments of {self._name} are now named {name!r}; correct renamed=, {_BY_HAND}"
+                )
+            codec = self._codecs.get(name) or self._build_codec(name)
+            try:
+                arguments[name] = codec.decode(bytes(member).decode())
+            except CONVERSION_ERRORS:
+                raise ValueError(
+                    f"the kept argument {name!r} no longer fits its annotation in {self._name}; let the annotation "
+                    f"accept the earlier type and give new fields a default, {_BY_HAND}"
+                ) from None
+        return arguments
+
+    def build_call(
+        self, text: str, supplied: Mapping[str, Any] = _NOTHING_SUPPLIED
+    ) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        """Return the positional and keyword arguments of the stored call.
+
+        A parameter takes its stored value, or else its value in `supplied`, or else its default.
+
+        Raises:
+            ValueError: A required parameter has no value, or the stored or supplied arguments do not fit the function.
+        """
+        if unknown := supplied.keys() - self._parameters.keys():
+            raise ValueError(
+                f"{self._name} has no argument {min(unknown)!r}; choose from: {', '.join(self._parameters)}"
+            )
+        values = {**supplied, **self._lift_named_keywords(self.decode(text))}
+        has_extra_positions = any(
+            each.kind is each.VAR_POSITIONAL and values.get(name)
+            for name, each in self._parameters.items()
+        )
+        for name, each in self._parameters.items():
+            if name in values or each.kind in (each.VAR_POSITIONAL, each.VAR_KEYWORD):
+                continue
+            if each.default is each.empty:
+                raise ValueError(
+                    f"{self._name} requires the argument {name!r}, which was not kept; give it a default, "
+                    f"deliver the message again, {_BY_HAND}"
+                )
+            if each.kind is each.POSITIONAL_ONLY or has_extra_positions:
+                values[name] = each.default  # later arguments need it to keep their positions
+        bound = self._signature.bind_partial()
+        bound.arguments.update(values)
+        return bound.args, bound.kwargs
+
+    def _lift_named_keywords(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        """Move each entry of a stored `**kwargs` that has since become a parameter to that parameter."""
+        last = next(reversed(self._parameters.values()), None)
+        if last is None or last.kind is not last.VAR_KEYWORD:
+            return arguments
+        extra = arguments.get(last.name, {})
+        for name, each in self._parameters.items():
+            if name in extra and each.kind in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY):
+                if name in arguments:
+                    raise ValueError(
+                        f"two kept arguments of {self._name} are now named {name!r}; correct renamed=, {_BY_HAND}"
+                    )
+                arguments[name] = extra.pop(name)
+        return arguments
+
+    def _build_codec(self, name: str) -> _ParameterCodec:
+        """Resolve an annotation at its first use, because it may name a class that is defined after the function."""
+        codec = _ParameterCodec(self._function, self._parameters[name], self._scope)
+        self._codecs[name] = codec
+        return codec
+
+
+class _NotKeepable(Exception):
+    """An argument cannot be kept. The message gives the reason and a remedy."""
+
+
+class _ParameterCodec:
+    """The encoding of results, applied to one parameter. An unusable annotation counts as `Any`, so plain values still work."""
+
+    def __init__(
+        self, function: Callable[..., object], parameter: inspect.Parameter, scope: dict[str, Any]
+    ) -> None:
+        self._collection = _COLLECTIONS.get(parameter.kind, object)
+        self._remedy = "name its class in the annotation, pass plain data"
+        self._requires_secret = False
+        hint: Any = Any
+        try:
+            if parameter.annotation is not parameter.empty:
+                hint = evaluate_function_hint(parameter.annotation, function, scope)
+            self._codec = ResultCodec(self._collect(hint), scope, is_strict=True)
+        except (NameError, TypeError) as error:
+            self._codec = ResultCodec(self._collect(Any), scope, is_strict=True)
+            self._requires_secret = isinstance(error, SecretRequired)
+            self._remedy = (
+                f"import the names of its annotation at run time ({error})"
+                if isinstance(error, NameError)
+                else "pass plain data or a dataclass of it"
+            )
+        self._allows_secret = _names_secret(hint)
+
+    def _collect(self, hint: Any) -> Any:
+        """Return the type of the whole argument. The annotation of `*args` or `**kwargs` describes one item."""
+        if self._collection is object:
+            return hint
+        if typing.get_origin(hint) is typing.Unpack:
+            return typing.get_args(hint)[0]
+        return tuple[hint, ...] if self._collection is tuple else dict[str, hint]
+
+    def encode(self, value: Any) -> str:
+        """Return the JSON text of an argument, or raise `_NotKeepable`."""
+        converted = None
+        if type(value) is ConvertedArgument:
+            value, converted = value.sent, value.converted
+        if self._requires_secret and value is not None:
+            raise _NotKeepable(_SECRET)
+        text = self._codec.encode_json_if_lossless(value)
+        if text is not None and type(value) in LITERALS:
+            return text
+        try:
+            return self._encode_checked(value, text, converted)
+        except _NotKeepable:
+            raise
+        except Exception as error:  # noqa: BLE001 - from the user's classes, whose messages might quote a value
+            raise _NotKeepable(
+                f"converting it raised {type(error).__name__}; {self._remedy}"
+            ) from None
+
+    def _encode_checked(self, value: object, text: str | None, converted: object) -> str:
+        has_withheld = False
+        if text is None:
+            tagged = TaggedValue(value, self._codec.types)
+            has_withheld = tagged.withheld > 0
+            if tagged.unstorable:
+                raise _NotKeepable(
+                    f"{tagged.unstorable[0].__name__} is neither plain data nor a class of its annotation; {self._remedy}"
+                )
+            if self._stands_for_secret(value, converted):
+                raise _NotKeepable(_SECRET)
+            text = self._codec.encode_tagged(value)
+        changed = _find_changed(value, self._codec.decode(text), has_withheld=has_withheld)
+        if changed is not None:
+            raise _NotKeepable(
+                _SECRET
+                if has_withheld
+                else f"its {changed.__name__} would not come back equal; {self._remedy}"
+            )
+        return text
+
+    def _stands_for_secret(self, value: object, converted: object) -> bool:
+        """Return whether plain data holds what its annotation declares secret, as a dict that a framework turns into a model may."""
+        if not isinstance(value, str | bytes | dict | list | tuple):
+            return False
+        if converted is None:
+            try:
+                converted = self._codec.decode(msgspec.json.encode(value).decode())
+            except CONVERSION_ERRORS:
+                return self._allows_secret
+        if not TaggedValue(converted, self._codec.types).withheld:
+            return False
+        copy = self._codec.decode(self._codec.encode_tagged(converted))
+        return _find_changed(converted, copy, has_withheld=True) is not None
+
+    def decode(self, text: str) -> Any:
+        """Return the argument for JSON text, or raise one of `CONVERSION_ERRORS`."""
+        value = self._codec.decode(text)
+        if not isinstance(value, self._collection):
+            raise TypeError(f"the argument is not a {self._collection.__name__}")
+        return value
+
+
+_COLLECTIONS: Final[dict[Any, type]] = {
+    inspect.Parameter.VAR_POSITIONAL: tuple,
+    inspect.Parameter.VAR_KEYWORD: dict,
+}
+
+
+def _choose_names(keep: object, parameters: Mapping[str, inspect.Parameter]) -> tuple[str, ...]:
+    if keep is True:
+        return tuple(data_parameter_names(parameters))
+    names = (keep,) if isinstance(keep, str) else keep
+    if not isinstance(names, Sequence | set | frozenset):
+        raise TypeError(f"keep takes True or names of arguments, not {keep!r}")
+    for name in names:
+        if name not in parameters:
+            raise ValueError(
+                f"keep names {name!r}, which is not an argument; choose from: {', '.join(parameters)}"
+            )
+    return tuple([name for name in parameters if name in names])
+
+
+def _names_secret(hint: Any) -> bool:
+    return is_secret_class(typing.get_origin(hint) or hint) or any(
+        map(_names_secret, typing.get_args(hint))
+    )
+
+
+def _find_changed(value: Any, copy: Any, *, has_withheld: bool) -> type | None:
+    """Return the class of the first part of `value` that differs in `copy`, or None.
+
+    The codec has compared the stored forms. They do not show withheld parts, private attributes, or that a subclass came back as
+    its base class.
+    """
+    kind = type(value)
+    if kind is not type(copy):
+        is_equal = not is_secret(value) and value == copy and str(value) == str(copy)
+        return None if is_equal else kind
+    parts, copied_parts = _list_parts(value), _list_parts(copy)
+    if parts is None or copied_parts is None:
+        return kind if has_withheld and value is not copy and value != copy else None
+    if len(parts) != len(copied_parts) or _private_state(value) != _private_state(copy):
+        return kind
+    for part, copied in zip(parts, copied_parts, strict=True):
+        if (changed := _find_changed(part, copied, has_withheld=has_withheld)) is not None:
+            return changed
+    return None
+
+
+def _list_parts(value: Any) -> list[Any] | None:
+    if type(value) in LITERALS:
+        return None
+    if isinstance(value, list | tuple | deque):
+        return list(value)
+    items = value if isinstance(value, Mapping) else field_values_by_name(value)
+    return None if items is None else [*items.keys(), *items.values()]
+
+
+def _private_state(value: object) -> object:
+    return getattr(value, "__pydantic_private__", None)

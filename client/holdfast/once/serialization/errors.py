@@ -1,0 +1,328 @@
+"""Conversion of the errors that `final=` stores as a result to JSON text, and back to an exception.
+
+The text is `{"$holdfast":["$error",name,content]}`. Invariants: a tagged result has two items and this has three, so no version of
+the result codec reads it as success, and no result has this form. Stored text can only select among the listed classes and their
+loaded subclasses: nothing is imported by name, and no constructor of an exception runs.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import itertools
+import json
+import sys
+from collections.abc import Iterator
+from enum import Enum
+from types import BuiltinFunctionType, MemberDescriptorType
+from typing import Any, Final
+
+from holdfast.once.serialization.annotations import evaluate_field_hints, evaluate_function_hint
+from holdfast.once.serialization.error_values import ValueWriter, read_value
+from holdfast.once.serialization.pydantic_models import cache_by_class
+from holdfast.once.serialization.records import default_factories
+from holdfast.once.serialization.result_types import ResultTypes
+from holdfast.once.serialization.results import TAGGED_PREFIX
+from holdfast.runtime.functions import signature_of
+from holdfast.wire import RESULT_BYTES_MAX
+
+ITEMS_MAX: Final = 100
+"""The number of attributes, and of `args`, that are stored."""
+
+BASES_MAX: Final = 6
+"""The number of an error's nearest classes that are named, besides the listed one."""
+
+NAME_BYTES_MAX: Final = 200
+"""The size of the name of a class or an attribute, and the size below which a text is dropped instead of shortened."""
+
+_PREFIX: Final = f'{TAGGED_PREFIX}["$error",'
+_MESSAGE: Final = "__stored_message__"
+_ELLIPSIS: Final = "..."
+_read_start: Final = json.JSONDecoder().raw_decode
+
+
+def stored_error_name(text: str) -> str | None:
+    """Return the class name of a stored error, or None for an ordinary result. The start of the text is enough."""
+    if not text.startswith(_PREFIX):
+        return None
+    try:
+        name, _ = _read_start(text, len(_PREFIX))
+    except (ValueError, RecursionError):
+        name = None
+    return name if type(name) is str and name else "Exception"
+
+
+class FinalErrorCodec:
+    """The encoder and decoder of the final errors of one `once` function."""
+
+    def __init__(self, classes: tuple[type[Exception], ...]) -> None:
+        self._classes = classes
+
+    def encode(self, error: Exception) -> str:
+        """Return an error as JSON text that fits in a result. This never fails: what cannot be stored is left out."""
+        kind = type(error)
+        bases = [each for each in kind.__mro__ if issubclass(each, Exception)]
+        listed = [each for each in bases if each in self._classes]
+        names = dict.fromkeys(map(_full_name, bases[:BASES_MAX] + listed[:1]))
+        content: dict[str, Any] = {"message": None, "args": [], "attributes": {}}
+        with contextlib.suppress(Exception):  # the class alone is still a final answer
+            content = _describe(error)
+        content["classes"] = list(names)
+        start = f"{_PREFIX}{_to_json(_shorten(kind.__name__, NAME_BYTES_MAX))},"
+        _shrink(content, RESULT_BYTES_MAX - len(start.encode()) - len("]}"))
+        return start + _to_json(content) + "]}"
+
+    def decode(self, text: str) -> Exception:
+        """Return a new exception for a stored error.
+
+        Raises:
+            ValueError: The text is no stored error, or its class is not among the listed classes and their subclasses.
+        """
+        try:
+            _, name, content = json.loads(text)["$holdfast"]
+            names = [each.rpartition(":")[::2] for each in content["classes"]]
+            content |= {"args": list(content["args"]), "attributes": dict(content["attributes"])}
+        except (ValueError, TypeError, LookupError, AttributeError, RecursionError):
+            raise ValueError(
+                "the result is not a stored error that this version can read; correct it with `holdfast resolve`"
+            ) from None
+        for kind in self._find_classes(names):
+            if (error := _build(kind, content)) is not None:
+                return _with_message(error, content)
+        raise ValueError(
+            f"the stored error is a {name}, which is not among the classes of final=; add that class or a base class of it"
+        )
+
+    def _find_classes(self, names: list[tuple[str, str]]) -> Iterator[type[Exception]]:
+        """Yield the known classes for the modules and names of an error's classes, nearest first."""
+        known = self._list_known_classes()
+        exact = [known.get(f"{module}:{name}") for module, name in names]
+        for at, (_, name) in enumerate(names):
+            if (kind := exact[at]) is not None:
+                yield kind
+                continue
+            # A class that moved keeps its name and its bases.
+            bases = [each for each in exact[at:] if each is not None]
+            moved = [
+                each
+                for each in known.values()
+                if each.__name__ == name.rpartition(".")[2]
+                and each not in bases
+                and all(issubclass(each, base) for base in bases)
+            ]
+            moved = [each for each in moved if each in self._classes] or moved
+            if len(moved) == 1:
+                yield moved[0]
+
+    def _list_known_classes(self) -> dict[str, type[Exception]]:
+        """Return the classes by full name. Of namesakes, a listed one wins, and then the latest: `slots=True` replaces a class."""
+        found, seen = list(self._classes), set(self._classes)
+        for kind in found:
+            new = [each for each in type.__subclasses__(kind) if each not in seen]
+            seen.update(new)
+            found += [each for each in new if _MESSAGE not in vars(each)]
+        return {_full_name(each): each for each in (*found, *self._classes)}
+
+
+def _full_name(kind: type) -> str:
+    return _shorten(f"{kind.__module__}:{kind.__qualname__}", NAME_BYTES_MAX)
+
+
+def _describe(error: Exception) -> dict[str, Any]:
+    """Return the message, `args` and attributes of an error as JSON data, at any size."""
+    kind = type(error)
+    writer = ValueWriter(_types_of(kind))
+    attributes = _read_attributes(error)
+    args = _ARGS.__get__(error)[:ITEMS_MAX]
+    for _ in range(2):  # the first pass finds the secrets, which any other value may repeat
+        content: dict[str, Any] = {
+            "message": None,
+            "args": [writer.write(each) for each in args],
+            "attributes": writer.write_fields(error, attributes),
+        }
+    message = _text_of(error)
+    rebuilt = _text_of(_build(kind, content))
+    if kind.__str__ is BaseException.__str__ and content["args"] != [None]:
+        message = rebuilt  # the original shows every one of `args`, also the withheld ones
+    if message is not None:
+        stored = writer.redact(message)
+        if (
+            rebuilt == message
+        ):  # the duplicate prints it by itself, so operators need only its start
+            stored = _shorten(stored, NAME_BYTES_MAX)
+        content |= {"message": stored, "is_exact": stored == message}
+    return content
+
+
+_ARGS: Final[Any] = vars(BaseException)["args"]
+"""The descriptor of `args`, which a subclass may hide or freeze."""
+
+
+def _slots_of(kind: type) -> dict[str, Any]:
+    """Return the descriptors of `__slots__` and of built-in attributes such as `errno`."""
+    return {
+        name: each
+        for base in reversed(kind.__mro__)
+        for name, each in vars(base).items()
+        if type(each) is MemberDescriptorType and not name.startswith("__")
+    }
+
+
+def _read_attributes(error: Exception) -> dict[str, Any]:
+    attributes = {}
+    for name, slot in _slots_of(type(error)).items():
+        with contextlib.suppress(AttributeError):  # it was never set
+            value = slot.__get__(error)
+            # A built-in attribute that is unset reads as None, but `OSError` would print a None that is set.
+            if value is not None or slot.__objclass__.__module__ != "builtins":
+                attributes[name] = value
+    attributes |= object.__getattribute__(error, "__dict__")
+    named = (
+        (name, value)
+        for name, value in attributes.items()
+        if type(name) is str and name != _MESSAGE and _size_of(name) <= NAME_BYTES_MAX
+    )
+    return dict(itertools.islice(named, ITEMS_MAX))
+
+
+@cache_by_class
+def _types_of(kind: Any) -> ResultTypes:
+    """Return the classes that an error's attributes may have: those of its annotations, and the enums of its module."""
+    hints = [hint for _, hint in evaluate_field_hints(kind, {})]
+    for base in kind.__mro__:
+        with contextlib.suppress(ValueError, TypeError, KeyError):  # no constructor in Python
+            constructor = vars(base)["__init__"]
+            for each in signature_of(constructor).parameters.values():
+                with contextlib.suppress(NameError, TypeError):  # only type checkers see the name
+                    hints.append(evaluate_function_hint(each.annotation, constructor, {}))
+    module = getattr(sys.modules.get(kind.__module__), "__dict__", {})
+    hints += [each for each in (*module.values(), *vars(kind).values()) if type(each) is type(Enum)]
+    usable = []
+    for hint in hints:
+        with contextlib.suppress(Exception):  # such a value is stored without its class
+            ResultTypes(hint, {})
+            usable.append(hint)
+    return ResultTypes(tuple[(Any, *usable)], {})  # type: ignore[misc]  # made at run time
+
+
+def _text_of(error: Exception | None) -> str | None:
+    try:
+        return None if error is None else str.__str__(str(error))
+    except Exception:  # noqa: BLE001 - from the user's `__str__`
+        return None
+
+
+def _to_json(data: object) -> str:
+    """Return compact JSON. Unlike msgspec, this escapes lone surrogates."""
+    text = json.dumps(data, ensure_ascii=False, separators=(",", ":"))
+    return text.encode(errors="backslashreplace").decode()
+
+
+def _size_of(data: object) -> int:
+    return len(_to_json(data).encode())
+
+
+def _shorten(text: str, bytes_max: int) -> str:
+    """Return `text`, or its start and an ellipsis, so that it takes at most `bytes_max` in JSON."""
+    while (size := _size_of(text)) > bytes_max:
+        text = text[: len(text) * bytes_max // size - len(_ELLIPSIS) - 1] + _ELLIPSIS
+    return text
+
+
+def _shrink(content: dict[str, Any], bytes_max: int) -> None:
+    """Shorten or drop the largest value until `content` fits. The names of its classes always fit."""
+    args, attributes = content["args"], content["attributes"]
+    while (excess := _size_of(content) - bytes_max) > 0:
+        places = [
+            (content, "message"),
+            *((args, at) for at in range(len(args))),
+            *((attributes, name) for name in attributes),
+        ]
+        size, holder, key = max(
+            ((_size_of(holder[key]), holder, key) for holder, key in places), key=lambda it: it[0]
+        )
+        if size <= NAME_BYTES_MAX and attributes:
+            del attributes[max(attributes, key=lambda it: _size_of([it, attributes[it]]))]
+        elif size <= NAME_BYTES_MAX:
+            args.pop()
+        else:
+            target = max(size - excess, size // 2, NAME_BYTES_MAX)
+            holder[key] = _shorten(holder[key], target) if type(holder[key]) is str else None
+            if holder is content:
+                content.pop("is_exact", None)
+
+
+def _build(kind: type[Exception], content: dict[str, Any]) -> Exception | None:
+    """Return an instance with the stored `args` and attributes, or None if the class cannot be allocated."""
+    types = _types_of(kind)
+    attributes = {name: read_value(each, types) for name, each in content["attributes"].items()}
+    with contextlib.suppress(Exception):  # from the user's factory for a field that is new
+        defaults = default_factories(kind)
+        attributes |= {name: defaults[name]() for name in defaults.keys() - attributes.keys()}
+    return _assemble(kind, tuple([read_value(each, types) for each in content["args"]]), attributes)
+
+
+def _assemble(kind: Any, args: tuple[Any, ...], attributes: dict[str, Any]) -> Exception | None:
+    required: tuple[Any, ...] = ()
+    if issubclass(kind, BaseExceptionGroup):
+        members = [it or Exception() for it in attributes.get("exceptions") or (None,)]
+        required = (str(attributes.get("message")), members)
+    for base in kind.__mro__:
+        if type(base.__new__) is not BuiltinFunctionType:
+            continue
+        try:
+            error: Exception = base.__new__(kind, *required)
+        except TypeError:  # another base decides the layout of an instance
+            continue
+        _ARGS.__set__(error, args)
+        slots = _slots_of(kind)
+        for name, value in attributes.items():
+            if name in slots:
+                with contextlib.suppress(AttributeError, TypeError):  # read-only, or of one type
+                    slots[name].__set__(error, value)
+            else:
+                object.__getattribute__(error, "__dict__")[name] = value
+        return error
+    return None
+
+
+def _with_message(error: Exception, content: dict[str, Any]) -> Exception:
+    """Return `error`, made to print the stored message if it does not do so by itself."""
+    kind, message, own = type(error), content.get("message"), _text_of(error)
+    is_trusted = own is not None and (
+        not content.get("is_exact") or isinstance(error, BaseExceptionGroup)
+    )
+    if type(message) is not str or own == message or is_trusted:
+        return error
+    if kind.__str__ is BaseException.__str__:
+        _ARGS.__set__(error, (message,))
+        return error
+    with contextlib.suppress(Exception):  # the class forbids subclasses
+        return (
+            _build_printing(kind, _ARGS.__get__(error), _read_attributes(error), message) or error
+        )
+    return error
+
+
+def _build_printing(
+    kind: type, args: tuple[Any, ...], attributes: dict[str, Any], message: str
+) -> Exception | None:
+    return _assemble(_printing_subclass(kind), args, attributes | {_MESSAGE: message})
+
+
+@cache_by_class
+def _printing_subclass(kind: Any) -> Any:
+    """Return a subclass with the same name, for an error whose `__str__` needs an attribute that was not stored."""
+
+    def reduce(error: Any) -> tuple[Any, ...]:
+        state = (_ARGS.__get__(error), _read_attributes(error), str(error))
+        return functools.partial(_build_printing, kind), state
+
+    namespace = {
+        _MESSAGE: "",
+        "__module__": kind.__module__,
+        "__qualname__": kind.__qualname__,
+        "__str__": lambda error: getattr(error, _MESSAGE),
+        "__reduce__": reduce,
+    }
+    return type(kind)(kind.__name__, (kind,), namespace)
