@@ -7,6 +7,7 @@ No error quotes a value.
 
 from __future__ import annotations
 
+import contextlib
 import inspect
 import typing
 from collections import deque
@@ -16,7 +17,7 @@ from typing import Any, Final, Literal
 
 import msgspec
 
-from holdfast.key_templates import ConvertedArgument
+from holdfast.key_templates import ConvertedArgument, KeyTemplates
 from holdfast.once.serialization.annotations import evaluate_function_hint
 from holdfast.once.serialization.digest import NOT_RENAMED, check_renamed, data_parameter_names
 from holdfast.once.serialization.records import field_values_by_name
@@ -33,7 +34,9 @@ ARGUMENTS_BYTES_MAX: Final = 4_096
 _NOTHING_SUPPLIED: Final[Mapping[str, Any]] = MappingProxyType({})
 _LEAVE_OUT: Final = "list only the other arguments in keep=(...)"
 _BY_HAND: Final = "or settle the key by hand with `holdfast resolve`"
-_SECRET: Final = "it has a secret or an excluded field, which is never stored; pass an id instead"
+_WITHHELD: Final = (
+    "it has a secret, or an excluded or private field, which is never stored; pass an id instead"
+)
 
 _split_object: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
@@ -48,10 +51,12 @@ class ArgumentKeeper:
         scope: dict[str, Any],
         *,
         renamed: Mapping[str, str] = NOT_RENAMED,
+        templates: Sequence[KeyTemplates] = (),
     ) -> None:
         """Choose the arguments in `keep`; True means all but `self` and `cls`. Raise `ValueError` for an unknown name.
 
-        `renamed` maps earlier names of parameters to their current names, for decoding.
+        `renamed` maps earlier names of parameters to their current names, for decoding. `encode` refuses arguments that
+        would give one of `templates` another key once they are restored.
         """
         self._function = function
         self._scope = scope
@@ -60,6 +65,7 @@ class ArgumentKeeper:
         self._parameters = dict(self._signature.parameters)
         check_renamed(renamed, self._parameters)
         self._renamed = dict(renamed)
+        self._templates = tuple(templates)
         self.names: tuple[str, ...] = _choose_names(keep, self._parameters)
         """The names of the kept parameters, in the order of the signature."""
         self._codecs: dict[str, _ParameterCodec] = {}
@@ -71,17 +77,21 @@ class ArgumentKeeper:
             TypeError: An argument cannot be stored, or would not come back equal. A default like that is left out instead.
             ValueError: The text exceeds `ARGUMENTS_BYTES_MAX`.
         """
-        members = []
+        members, composite = [], []
         for name in self.names:
             codec = self._codecs.get(name) or self._build_codec(name)
             value = arguments[name]
             try:
-                members.append(f'"{name}":{codec.encode(value)}')
+                member = codec.encode(value)
             except _NotKeepable as reason:
                 if value is not self._parameters[name].default:
                     raise TypeError(
                         f"argument {name!r} of {self._name} cannot be kept: {reason}, or {_LEAVE_OUT}"
                     ) from None
+            else:
+                members.append(f'"{name}":{member}')
+                if type(value) not in LITERALS and type(value) is not ConvertedArgument:
+                    composite.append((name, member))
         text = "{" + ",".join(members) + "}"
         if (size := len(text.encode())) > ARGUMENTS_BYTES_MAX:
             largest = max(members, key=lambda each: len(each.encode())).split('"', 2)[1]
@@ -89,7 +99,23 @@ class ArgumentKeeper:
                 f"the kept arguments of {self._name} take {size} bytes, and the limit is {ARGUMENTS_BYTES_MAX}; "
                 f"pass an id instead of {largest!r}, which is the largest, or {_LEAVE_OUT}"
             )
+        for name, member in composite if self._templates else ():
+            self._check_keys(arguments, name, member)
         return text
+
+    def _check_keys(self, arguments: Mapping[str, Any], name: str, member: str) -> None:
+        """Equal values may differ in an attribute or a repr that a key shows, such as the name of a time zone."""
+        original = dict(arguments)
+        restored = original | {name: self._codecs[name].decode(member)}
+        for each in self._templates:
+            keys = each.render_keys(original)
+            with contextlib.suppress(AttributeError, ValueError):  # it gives no key at all
+                if each.render_keys(restored) == keys:
+                    continue
+            raise TypeError(
+                f"argument {name!r} of {self._name} cannot be kept: it would give another key once it is restored; "
+                "name its class in the annotation, or use a plain id in the key"
+            )
 
     def decode(self, text: str) -> dict[str, Any]:
         """Return the stored arguments by their current names. Raise `ValueError` if they no longer fit the function."""
@@ -99,7 +125,7 @@ class ArgumentKeeper:
             raise ValueError(
                 f"the kept arguments of {self._name} are not a JSON object; deliver the message again, {_BY_HAND}"
             ) from None
-        arguments = {}
+        arguments: dict[str, Any] = {}
         for stored_name, member in members.items():
             name = self._renamed.get(stored_name, stored_name)
             if name not in self._parameters:
@@ -107,10 +133,7 @@ class ArgumentKeeper:
                     f"{self._name} no longer has the kept argument {name!r}; restore that parameter, "
                     f"declare renamed={{{name!r}: 'its_new_name'}}, {_BY_HAND}"
                 )
-            if name in arguments:
-                raise ValueError(
-                    f"two kept arguments of {self._name} are now named {name!r}; correct renamed=, {_BY_HAND}"
-                )
+            self._refuse_second_value(name, arguments)
             codec = self._codecs.get(name) or self._build_codec(name)
             try:
                 arguments[name] = codec.decode(bytes(member).decode())
@@ -162,12 +185,15 @@ class ArgumentKeeper:
         extra = arguments.get(last.name, {})
         for name, each in self._parameters.items():
             if name in extra and each.kind in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY):
-                if name in arguments:
-                    raise ValueError(
-                        f"two kept arguments of {self._name} are now named {name!r}; correct renamed=, {_BY_HAND}"
-                    )
+                self._refuse_second_value(name, arguments)
                 arguments[name] = extra.pop(name)
         return arguments
+
+    def _refuse_second_value(self, name: str, arguments: dict[str, Any]) -> None:
+        if name in arguments:
+            raise ValueError(
+                f"two kept arguments of {self._name} are now named {name!r}; correct renamed=, {_BY_HAND}"
+            )
 
     def _build_codec(self, name: str) -> _ParameterCodec:
         """Resolve an annotation at its first use, because it may name a class that is defined after the function."""
@@ -218,7 +244,7 @@ class _ParameterCodec:
         if type(value) is ConvertedArgument:
             value, converted = value.sent, value.converted
         if self._requires_secret and value is not None:
-            raise _NotKeepable(_SECRET)
+            raise _NotKeepable(_WITHHELD)
         text = self._codec.encode_json_if_lossless(value)
         if text is not None and type(value) in LITERALS:
             return text
@@ -241,19 +267,19 @@ class _ParameterCodec:
                     f"{tagged.unstorable[0].__name__} is neither plain data nor a class of its annotation; {self._remedy}"
                 )
             if self._stands_for_secret(value, converted):
-                raise _NotKeepable(_SECRET)
+                raise _NotKeepable(_WITHHELD)
             text = self._codec.encode_tagged(value)
         changed = _find_changed(value, self._codec.decode(text), has_withheld=has_withheld)
         if changed is not None:
             raise _NotKeepable(
-                _SECRET
+                _WITHHELD
                 if has_withheld
                 else f"its {changed.__name__} would not come back equal; {self._remedy}"
             )
         return text
 
     def _stands_for_secret(self, value: object, converted: object) -> bool:
-        """Return whether plain data holds what its annotation declares secret, as a dict that a framework turns into a model may."""
+        """Return whether plain data holds what its annotation declares secret, like a dict that Celery turns into a model."""
         if not isinstance(value, str | bytes | dict | list | tuple):
             return False
         if converted is None:

@@ -28,6 +28,7 @@ PARTS_MAX: Final = RESULT_BYTES_MAX // 2
 SECRET_LENGTH_MIN: Final = 6
 """The length from which a withheld text is also removed from other texts. A shorter one would match by chance."""
 
+_CHARACTERS_PER_PART: Final = 32
 _OBJECT: Final = "$object"
 _EXCEPTION: Final = "$exception"
 _IDENTIFYING_FIELDS: Final = ("id", "object", "status")
@@ -39,8 +40,8 @@ class StoredObject(Mapping[str, Any]):
     An attribute that was not stored is None, so that an error handler that works for the first call also works for a duplicate.
     """
 
-    def __init__(self, fields: dict[str, Any]) -> None:
-        vars(self)["_fields"] = fields
+    def __init__(self, fields: dict[str, Any], class_name: str = "") -> None:
+        vars(self).update(_fields=fields, _class_name=class_name)
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):
@@ -67,7 +68,10 @@ class StoredObject(Mapping[str, Any]):
         return hash(frozenset(self._fields))
 
     def __repr__(self) -> str:
-        return repr(self._fields)
+        if not self._class_name:
+            return repr(self._fields)
+        fields = ", ".join(f"{name}={each!r}" for name, each in self._fields.items())
+        return f"{self._class_name}({fields})"
 
     def to_dict(self) -> dict[str, Any]:
         """Return the fields as a dict, with dicts for nested objects."""
@@ -118,7 +122,8 @@ class ValueWriter:
 
     def _withhold(self, value: object, *, is_private: bool) -> None:
         text = value.decode(errors="replace") if isinstance(value, bytes) else value
-        if not isinstance(value, str | int):  # equal texts and numbers may be one object by chance
+        # Equal texts, numbers and empty tuples may be one object by chance.
+        if not (isinstance(value, str | int) or (type(value) is tuple and not value)):
             self._withheld[id(value)] = value
         if isinstance(text, Mapping | list | tuple | int):
             text = str(text)
@@ -138,6 +143,7 @@ class ValueWriter:
     def _write_by_type(self, value: Any, depth: int) -> Any:
         kind = type(value)
         if kind is str:
+            self._parts_left -= min(len(value), RESULT_BYTES_MAX) // _CHARACTERS_PER_PART
             return None if value in self._secrets else self.redact(value)
         if value is None or kind in (bool, int):
             return value if int(value or 0).bit_length() <= RESULT_BYTES_MAX else None
@@ -148,7 +154,8 @@ class ValueWriter:
         if isinstance(value, BaseException):
             return [_EXCEPTION, self.redact(str(value))]
         if (fields := field_values_by_name(value)) is not None:
-            return [self._types.name_of(kind) or _OBJECT, self._write_record(value, fields, depth)]
+            name = self._types.name_of(kind) or f"{_OBJECT} {kind.__qualname__}"
+            return [name, self._write_record(value, fields, depth)]
         if isinstance(value, StoredObject):
             return [_OBJECT, self._write_record(value, dict(value), depth)]
         if callable(getattr(kind, "to_dict", None)):
@@ -228,7 +235,7 @@ def _read_tagged(data: list[Any], types: ResultTypes, read: Callable[[Any], Any]
     if type(content) is not dict:
         return from_tagged(data, types)
     fields = {field: read(each) for field, each in content.items()}
-    if name != _OBJECT:
+    if not name.startswith(_OBJECT):
         with contextlib.suppress(
             Exception
         ):  # the class has changed, but its fields are still useful
@@ -236,4 +243,4 @@ def _read_tagged(data: list[Any], types: ResultTypes, read: Callable[[Any], Any]
             return (
                 from_tagged(data, types) if issubclass(kind, Enum) else build_record(kind, fields)
             )
-    return StoredObject(fields)
+    return StoredObject(fields, name.removeprefix(_OBJECT).strip())

@@ -188,12 +188,14 @@ def _read_attributes(error: Exception) -> dict[str, Any]:
 @cache_by_class
 def _types_of(kind: Any) -> ResultTypes:
     """Return the classes that an error's attributes may have: those of its annotations, and the enums of its module."""
-    hints = [hint for _, hint in evaluate_field_hints(kind, {})]
+    hints: list[Any] = []
+    with contextlib.suppress(Exception):  # an annotation is any expression
+        hints += [hint for _, hint in evaluate_field_hints(kind, {})]
     for base in kind.__mro__:
         with contextlib.suppress(ValueError, TypeError, KeyError):  # no constructor in Python
             constructor = vars(base)["__init__"]
             for each in signature_of(constructor).parameters.values():
-                with contextlib.suppress(NameError, TypeError):  # only type checkers see the name
+                with contextlib.suppress(Exception):  # only type checkers can evaluate it
                     hints.append(evaluate_function_hint(each.annotation, constructor, {}))
     module = getattr(sys.modules.get(kind.__module__), "__dict__", {})
     hints += [each for each in (*module.values(), *vars(kind).values()) if type(each) is type(Enum)]
@@ -202,7 +204,7 @@ def _types_of(kind: Any) -> ResultTypes:
         with contextlib.suppress(Exception):  # such a value is stored without its class
             ResultTypes(hint, {})
             usable.append(hint)
-    return ResultTypes(tuple[(Any, *usable)], {})  # type: ignore[misc]  # made at run time
+    return ResultTypes(tuple[(Any, *usable)], {})  # type: ignore[valid-type]  # made at run time
 
 
 def _text_of(error: Exception | None) -> str | None:
@@ -234,22 +236,21 @@ def _shrink(content: dict[str, Any], bytes_max: int) -> None:
     args, attributes = content["args"], content["attributes"]
     while (excess := _size_of(content) - bytes_max) > 0:
         places = [
-            (content, "message"),
+            *([(content, "message")] if _size_of(content["message"]) > NAME_BYTES_MAX else []),
             *((args, at) for at in range(len(args))),
             *((attributes, name) for name in attributes),
         ]
-        size, holder, key = max(
-            ((_size_of(holder[key]), holder, key) for holder, key in places), key=lambda it: it[0]
-        )
-        if size <= NAME_BYTES_MAX and attributes:
-            del attributes[max(attributes, key=lambda it: _size_of([it, attributes[it]]))]
-        elif size <= NAME_BYTES_MAX:
-            args.pop()
+        holder, key = max(places, key=lambda it: _size_of(it[0][it[1]]))
+        size = _size_of(holder[key])
+        if size > NAME_BYTES_MAX and type(holder[key]) is str:
+            holder[key] = _shorten(holder[key], max(size - excess, size // 2, NAME_BYTES_MAX))
+            content["is_exact"] = holder is not content and content.get("is_exact", False)
+        elif size > _size_of(None):
+            holder[key] = None
+        elif attributes:
+            del attributes[max(attributes, key=_size_of)]
         else:
-            target = max(size - excess, size // 2, NAME_BYTES_MAX)
-            holder[key] = _shorten(holder[key], target) if type(holder[key]) is str else None
-            if holder is content:
-                content.pop("is_exact", None)
+            args.pop()
 
 
 def _build(kind: type[Exception], content: dict[str, Any]) -> Exception | None:
@@ -287,7 +288,10 @@ def _assemble(kind: Any, args: tuple[Any, ...], attributes: dict[str, Any]) -> E
 
 
 def _with_message(error: Exception, content: dict[str, Any]) -> Exception:
-    """Return `error`, made to print the stored message if it does not do so by itself."""
+    """Return `error`, made to print the stored message if it does not do so by itself.
+
+    A message that is not exact was shortened or redacted, so it is used only if the error's own `__str__` fails.
+    """
     kind, message, own = type(error), content.get("message"), _text_of(error)
     is_trusted = own is not None and (
         not content.get("is_exact") or isinstance(error, BaseExceptionGroup)
