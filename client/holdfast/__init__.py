@@ -39,6 +39,7 @@ from holdfast.errors import (
     NotAllowed,
     NotEnoughTime,
     PayloadMismatch,
+    Pending,
     Refused,
     ResultNotReadable,
     ResultNotStorable,
@@ -70,7 +71,7 @@ if TYPE_CHECKING:
     from holdfast.election import Election, Leader, Leadership
     from holdfast.lock import Lock
     from holdfast.once import DAY, NOT_DONE, NotDone
-    from holdfast.results.closed import Blocked, Checkpoint, ClosedPage, Closure, Forced
+    from holdfast.results.closed import Blocked, Checkpoint, ClosedPage, Closure, Doubt, Forced
     from holdfast.results.explanation import Blocker, Explanation
     from holdfast.results.locks import (
         ClusterInfo,
@@ -81,6 +82,7 @@ if TYPE_CHECKING:
         Previous,
         Waiter,
     )
+    from holdfast.results.reconciliation import ReconciledKey, Reconciliation
     from holdfast.results.records import HistoryPage, LateWrite, Record, Restarted
     from holdfast.results.reports import NodeReport
     from holdfast.watch import Watch
@@ -107,6 +109,7 @@ __all__ = [
     "ClusterInfo",
     "Credentials",
     "Deadlock",
+    "Doubt",
     "Election",
     "Explanation",
     "Forced",
@@ -133,7 +136,10 @@ __all__ = [
     "NotDone",
     "NotEnoughTime",
     "PayloadMismatch",
+    "Pending",
     "Previous",
+    "ReconciledKey",
+    "Reconciliation",
     "Record",
     "Refused",
     "Restarted",
@@ -171,7 +177,7 @@ _LAZY_NAMES = {
     "election": ("Election", "Leader", "Leadership"),
     "lock": ("Lock",),
     "once": ("DAY", "NOT_DONE", "NotDone"),
-    "results.closed": ("Blocked", "Checkpoint", "ClosedPage", "Closure", "Forced"),
+    "results.closed": ("Blocked", "Checkpoint", "ClosedPage", "Closure", "Doubt", "Forced"),
     "results.explanation": ("Blocker", "Explanation"),
     "results.locks": (
         "ClusterInfo",
@@ -182,6 +188,7 @@ _LAZY_NAMES = {
         "Previous",
         "Waiter",
     ),
+    "results.reconciliation": ("ReconciledKey", "Reconciliation"),
     "results.records": ("HistoryPage", "LateWrite", "Record", "Restarted"),
     "results.reports": ("NodeReport",),
     "watch": ("Watch",),

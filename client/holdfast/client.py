@@ -27,7 +27,15 @@ from holdfast.flows import Call, run_flow
 from holdfast.key_templates import KeyTemplates
 from holdfast.keys import to_key_tuple
 from holdfast.lock import Lock
-from holdfast.once import OnceFunction, OnceKeywords, check_store_and_key
+from holdfast.once import (
+    ONCE_ATTRIBUTE,
+    OnceFunction,
+    OnceKeywords,
+    check_store_and_key,
+    find_once_function,
+)
+from holdfast.once.passes import list_open_keys, run_in_tasks
+from holdfast.once.reconcile import ReconcileKeywords, ReconcilePass
 from holdfast.options import (
     DEFAULTS,
     HoldKeywords,
@@ -53,6 +61,8 @@ if TYPE_CHECKING:
     from holdfast.connection.transport import Transport
     from holdfast.fencing import Stale
     from holdfast.grant import Grant
+    from holdfast.once import NotDone
+    from holdfast.results.reconciliation import Reconciliation
 
 __all__ = [
     "TIMEOUT_SECONDS",
@@ -328,8 +338,8 @@ class AsyncClient(ClusterCalls):
         """Decorate an `async def` so that it takes effect once for each key. Duplicate calls return the stored result.
 
         If a call ends without a result, the key is in doubt: the next call runs `recover`, or raises `InDoubt`. A call may also
-        raise `PayloadMismatch`, `ResultNotStorable`, `ResultNotReadable` and the errors of `lock`. In the body and in `recover`,
-        `holdfast.current_grant()` has the `fence` and an `idempotency_key` for the provider.
+        raise `Pending`, `PayloadMismatch`, `ResultNotStorable`, `ResultNotReadable` and the errors of `lock`. In the body and in
+        `recover`, `holdfast.current_grant()` has the `fence` and an `idempotency_key` for the provider.
 
         Args:
             key: A template such as `"payments/{payment}/collect"`, filled from the arguments.
@@ -338,8 +348,11 @@ class AsyncClient(ClusterCalls):
                 `lock`: templates of further keys to hold meanwhile. They are never completed or left in doubt.
                 `recover`: called with the same arguments after a failed attempt. It returns the result, or `holdfast.NOT_DONE`
                 to run the body again.
-                `no_effect`: exception classes that prove that the body changed nothing, so the next call may run it.
+                `final`: exception classes that are results, such as a decline. Duplicates raise them again.
+                `no_effect`: exception classes that prove that this run of the body changed nothing, so the next call may run it.
+                `keep`: True, or names of arguments, to store while the key is in doubt, for `reconcile`; at most 4 KiB.
                 `payload`: the arguments that must match between duplicates; the default is all but `self` and `cls`.
+                `renamed`: the earlier names of parameters, each mapped to its present name.
                 `wait`: seconds to wait for a concurrent call; the default is 30, and None is unlimited.
 
         Returns:
@@ -362,9 +375,68 @@ class AsyncClient(ClusterCalls):
                     result: R = await run_flow(flow, self)
                     return result
 
+            setattr(run, ONCE_ATTRIBUTE, once)
             return run
 
         return decorate
+
+    async def settle(
+        self, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> R | NotDone:
+        """Run `recover` of a `once` function under its locks, and store what it finds. The body never runs.
+
+        Call it when the provider reports news, as in a webhook. The key may be in doubt, pending, done, or not used yet. It
+        raises what the function itself would, such as a final error or `Pending`.
+
+        Args:
+            function: The decorated function.
+            *args: Its arguments.
+            **kwargs: Its keyword arguments.
+
+        Returns:
+            The stored or recovered result, or `holdfast.NOT_DONE`, which changes nothing.
+
+        Raises:
+            TypeError: The function is not a `once` function with `recover`.
+            Unsuitable: The store is Redis, or a cluster below format level 8.
+        """
+        once, leading = find_once_function(function, is_async=True)
+        with once.begin_call((*leading, *args), kwargs, is_settling=True) as flow:
+            result: R | NotDone = await run_flow(flow, self)
+            return result
+
+    async def reconcile(
+        self, *functions: Callable[..., Awaitable[object]], **keywords: Unpack[ReconcileKeywords]
+    ) -> Reconciliation:
+        """Run `recover` for each key of these `once` functions that is in doubt, or pending and due, and store what it finds.
+
+        It makes one pass, and several may run at once. The arguments come from `keep`, or from the key. A key that stays open
+        rests for a tenth of its age, and at most five times `older_than`. It needs the permission to read the keys.
+
+        Args:
+            *functions: The decorated functions.
+            **keywords: The options below.
+                `older_than`: seconds for which an attempt is left to redelivery; the default is 60.
+                `reopen_after`: seconds after which a late request is implausible, so that `NOT_DONE` reopens the key; the
+                default is one hour. A pending key is never reopened.
+                `rerun`: whether to run the body instead of reopening the key.
+                `rate`: the most lookups a second; the default is 500, and it falls to 20 while they fail.
+                `concurrency`: the number of lookups at a time; the default is 1.
+                `on_progress`: called after each key with its `ReconciledKey`, the number of keys so far, and their total.
+
+        Returns:
+            What was settled, what was reopened, and what is still open and why.
+
+        Raises:
+            TypeError: A function is not a `once` function with `recover`, or an option is unknown.
+            ValueError: An option is invalid.
+            Unreachable: No node responded in time. What the pass has settled stays settled.
+            Unsuitable: The store is Redis, or a cluster below format level 8.
+        """
+        work = ReconcilePass(functions, keywords, is_async=True)
+        work.add_keys(await list_open_keys(self, work.prefixes))
+        await run_in_tasks(work, lambda flow: run_flow(flow, self), self._ports.clock)
+        return work.finish()
 
     def acquire_lock(
         self, key: str, wait: float | None = 0.0, *, max_hold: float | None = None

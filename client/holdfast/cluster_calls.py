@@ -17,7 +17,14 @@ from holdfast.connection.error_responses import error_from_response
 from holdfast.connection.failures import unreachable_error
 from holdfast.connection.requester import ATTEMPT_SECONDS
 from holdfast.connection.transport import NoResponse, NotSent
-from holdfast.errors import ClientClosed, HoldfastError, Refused, UnknownOutcome, Unreachable
+from holdfast.errors import (
+    BadRequest,
+    ClientClosed,
+    HoldfastError,
+    Refused,
+    UnknownOutcome,
+    Unreachable,
+)
 from holdfast.export import download_event_log
 from holdfast.keys import check_key
 from holdfast.protocol import bodies
@@ -37,7 +44,7 @@ if TYPE_CHECKING:
     from holdfast.connection.requester import Requester
     from holdfast.connection.transport import Response
     from holdfast.core import ClientCore
-    from holdfast.results.closed import ClosedBy, ClosedPage
+    from holdfast.results.closed import ClosedBy, ClosedPage, Closure
     from holdfast.results.explanation import Explanation
     from holdfast.results.locks import ClusterInfo, LockInfo, LockPage
     from holdfast.results.records import HistoryPage, Record
@@ -187,11 +194,11 @@ class ClusterCalls:
         limit: int = 100,
         after: str | None = None,
     ) -> ClosedPage:
-        """List the closed keys, which cannot be acquired, sorted by key.
+        """List the closed keys, which cannot be acquired, sorted by key. A key in doubt stays listed while `recover` runs.
 
         Args:
             prefix: The prefix of the keys to list.
-            by: The kind of closure, `"delay"`, `"in_doubt"` or `"done"`. None lists all.
+            by: The kind of closure, `"delay"`, `"in_doubt"`, `"pending"` or `"done"`, which includes declined keys. None lists all.
             limit: The maximum size of the page.
             after: The `next` value of the previous page.
 
@@ -207,6 +214,39 @@ class ClusterCalls:
         return parse_closed_page(
             await self._send_read_request(bodies.ListClosedKeysBody(prefix, by, limit, after))
         )
+
+    async def all_closures(
+        self, prefix: str = "", *, by: ClosedBy | None = None
+    ) -> AsyncIterator[Closure]:
+        """Iterate over all closed keys, sorted by key. Each page is read when it is needed.
+
+        Args:
+            prefix: The prefix of the keys to list.
+            by: The kind of closure, as for `closures`.
+
+        Yields:
+            Each closed key.
+
+        Raises:
+            Refused: The request is invalid or not allowed.
+            Unreachable: No node responded in time.
+            Unsuitable: The store is Redis.
+        """
+        check_key(prefix)
+        request = bodies.ListClosedKeysBody(prefix, by, wire.LIST_LIMIT_MAX)
+        while True:
+            try:
+                page = parse_closed_page(await self._send_read_request(request))
+            except BadRequest as refusal:
+                if refusal.field != "limit" or request.limit is None:
+                    raise
+                request = msgspec.structs.replace(request, limit=None)  # the node allows fewer
+                continue
+            for closed in page.closed:
+                yield closed
+            if page.next is None:
+                return
+            request = msgspec.structs.replace(request, after=page.next)
 
     # -- history and events
 
@@ -398,6 +438,7 @@ class ClusterCalls:
         operator: str,
         result: str | None = None,
         retain: float | None = None,
+        new_idempotency_key: bool = False,
     ) -> bool:
         """Reopen a key that is in doubt, delayed or done, or mark it as done with `result`.
 
@@ -408,6 +449,8 @@ class ClusterCalls:
             operator: The operator's name to record in the history.
             result: The result to store; for a `once` function, its return value as JSON. Without it the work runs again.
             retain: Seconds to keep `result`; the default is 30 days.
+            new_idempotency_key: Give the reopened work a new `idempotency_key`, so that the provider does not replay its old
+                response. A request under the old one that is still on its way would then take effect too.
 
         Returns:
             False if the key is not closed under `token`. After a lost response, this same call may have reopened it.
@@ -422,7 +465,9 @@ class ClusterCalls:
         if result is not None:
             require_string("a result", result)
         retain_ms = None if retain is None else retention_to_ms(retain)
-        request = bodies.ResolveClosedKeyBody(key, token, reason, operator, result, retain_ms)
+        request = bodies.ResolveClosedKeyBody(
+            key, token, reason, operator, result, retain_ms, new_idempotency_key
+        )
         return bool((await self._request_or_raise(request))["resolved"])
 
     # -- requests

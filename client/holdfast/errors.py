@@ -6,12 +6,18 @@ have taken effect raises `UnknownOutcome`.
 
 from __future__ import annotations
 
+from datetime import timedelta
 from enum import StrEnum
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
+
+from holdfast.wire import CHECK_AFTER_MS_MAX, MS_PER_SECOND
 
 if TYPE_CHECKING:
     from holdfast.results.closed import Blocked, Closure
     from holdfast.results.locks import Holder
+
+CHECK_AFTER_SECONDS: Final = 3600.0
+"""The default time after which a pending key is looked up again."""
 
 
 class LossCode(StrEnum):
@@ -86,7 +92,7 @@ class AlreadyDone(NotAcquired):
 
     Attributes:
         closed: The key's done record.
-        result: The stored result.
+        result: The stored result. It is a final error of `once` if `closed.error` is set.
         remaining: Seconds until the result expires.
     """
 
@@ -247,8 +253,40 @@ class BadRequest(Refused):
 class PayloadMismatch(Refused):
     """The key of a `once` function was first used with different arguments.
 
-    The body did not run, and a retry fails again. Reject the request, or give it its own key.
+    The body did not run, and a retry fails again. If a deploy has changed the parameters, use `renamed` or `payload` of `once`:
+    under a new key, the work could happen twice.
     """
+
+
+class Pending(HoldfastError):
+    """The provider has accepted the work, and will decide later. Raise it in the body of a `once` function, or in `recover`.
+
+    The key stays closed, and duplicates run `recover` but never the body. The caller gets this exception too.
+
+    Args:
+        message: A description for the caller.
+        check_after: The time after which `reconcile` looks the key up, and it counts as in doubt; in seconds, at most a year.
+
+    Attributes:
+        check_after: That time in seconds.
+        key: The pending key, once the store has recorded it.
+
+    Raises:
+        ValueError: `check_after` is negative or too long.
+    """
+
+    def __init__(
+        self,
+        message: str = "the provider has accepted the work, and will decide later",
+        *,
+        check_after: float | timedelta = CHECK_AFTER_SECONDS,
+    ) -> None:
+        super().__init__(message)
+        seconds = check_after.total_seconds() if isinstance(check_after, timedelta) else check_after
+        if not 0 <= seconds <= CHECK_AFTER_MS_MAX / MS_PER_SECOND:
+            raise ValueError(f"check_after must be 0 seconds to a year, not {check_after!r}")
+        self.check_after: float = float(seconds)
+        self.key: str | None = None
 
 
 class ResultNotStorable(HoldfastError):

@@ -16,6 +16,7 @@ import msgspec
 from holdfast.grant import Grant, hold_of, running_grant
 from holdfast.lock import Lock
 from holdfast.options import LockOptions
+from holdfast.wire import AttemptMark
 
 if TYPE_CHECKING:
     from holdfast.lock import CoreProvider
@@ -43,7 +44,14 @@ class Complete(msgspec.Struct):
     retain_ms: int
 
 
-Step: TypeAlias = Acquire | Call | Complete
+class Mark(msgspec.Struct):
+    """The step that reports the progress of an attempt, and waits for the store to acknowledge it."""
+
+    mark: AttemptMark
+    check_after_ms: int | None = None
+
+
+Step: TypeAlias = Acquire | Call | Complete | Mark
 Flow: TypeAlias = Generator[Step, Any, Any]
 
 
@@ -100,6 +108,8 @@ async def _run_under_lock(flow: Flow, grant: Grant, user: object) -> Acquire | F
         try:
             if isinstance(step, Complete):
                 await hold.session.complete(hold, step.result, step.retain_ms)
+            elif isinstance(step, Mark):
+                await hold.session.mark(hold, step.mark, step.check_after_ms)
             else:
                 outer = running_grant.set(grant)
                 try:

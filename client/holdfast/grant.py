@@ -121,6 +121,8 @@ class Grant:
     def idempotency_key(self) -> str:
         """The UUID to send to a payment provider from a `once` function; the same in every attempt.
 
+        It changes only if an operator reopens the key with `new_idempotency_key`.
+
         Raises:
             AttributeError: The grant belongs to an ordinary lock, whose key may serve many payments.
         """
@@ -130,7 +132,8 @@ class Grant:
             raise AttributeError(
                 "only the grant of a `once` function has an idempotency_key; use holdfast.fencing.idempotency"
             )
-        return idempotency_uuid(self.key, "once")
+        generation = self._hold.response.generation
+        return idempotency_uuid(self.key, "once" if generation is None else f"once/{generation}")
 
     def mark_failed(self) -> None:
         """Record the hold as failed when it is released, as if its block had raised an exception."""

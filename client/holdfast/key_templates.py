@@ -83,6 +83,52 @@ class KeyTemplates:
             keys.append(key)
         return keys
 
+    @property
+    def prefix(self) -> str:
+        """The text with which every key of the first template starts."""
+        prefix = ""
+        for text, path in self._templates[0]:
+            prefix += text
+            if path is not None:
+                break
+        return prefix
+
+    def may_have_rendered(self, key: str) -> bool:
+        """Return whether some arguments give `key` with the first template."""
+        return self._split_key(key) is not None
+
+    def parse_key(self, key: str) -> dict[str, str] | None:
+        """Return the text of each placeholder in a key of the first template, or None if that is not certain.
+
+        A value with a slash may belong to a longer template, and one that contains the text beside it can be split in two ways.
+        """
+        if (values := self._split_key(key)) is None:
+            return None
+        template = self._templates[0]
+        paths = [path for _, path in template if path is not None]
+        between = [text for text, path in template[1:] if path is not None]
+        if any(each in value for value in values for each in ("/", *between)):
+            return None
+        return dict(zip(paths, values, strict=True))
+
+    def _split_key(self, key: str) -> list[str] | None:
+        """Return the shortest non-empty values that give `key` with the first template, in linear time, or None."""
+        texts = [""]
+        for text, path in self._templates[0]:
+            texts[-1] += text
+            texts += [] if path is None else [""]
+        if len(texts) == 1:
+            return [] if key == texts[0] else None
+        if not (key.startswith(texts[0]) and key.endswith(texts[-1])):
+            return None
+        values, start, end = [], len(texts[0]), len(key) - len(texts[-1])
+        for text in texts[1:-1]:
+            if (found := key.find(text, start + 1, end)) < 0:
+                return None
+            values.append(key[start:found])
+            start = found + len(text)
+        return [*values, key[start:end]] if start < end else None
+
     def _parse_template(self, template: str) -> list[tuple[str, str | None]]:
         """Split a template into pairs of literal text and the placeholder that follows it."""
         pieces: list[tuple[str, str | None]] = []

@@ -158,14 +158,19 @@ class AttemptOptions(LockOptions):
 
     recover: bool = False
     digest: str = ""
+    arguments: str | None = None
+    lookup: bool = False
+    any_digest: bool = False
 
     def __post_init__(self) -> None:
         """Skip the checks, which ran when the function was decorated."""
 
     def body(self) -> dict[str, Any]:
-        """Return the acquire request's fields, including the attempt's digest and recovery flag."""
+        """Return the acquire request's fields, including the attempt."""
         body = LockOptions.body(self)
-        body["attempt"] = bodies.OnceAttemptBody(self.digest, self.recover)
+        body["attempt"] = bodies.OnceAttemptBody(
+            self.digest, self.recover, self.arguments, self.lookup or None, self.any_digest or None
+        )
         return body
 
 

@@ -11,7 +11,7 @@ import functools
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from holdfast._version import __version__
-from holdfast.errors import AlreadyDone, InDoubt, NotAcquired
+from holdfast.errors import AlreadyDone, InDoubt, NotAcquired, Pending
 from holdfast.extras import install_command
 
 if TYPE_CHECKING:
@@ -122,6 +122,10 @@ class SpanRecorder:
             span.set_attribute("error.type", loss[0].value)
         elif hold.error_type is not None and issubclass(hold.error_type, _CANCELLATIONS):
             outcome = "cancelled"
+        elif (
+            hold.is_attempt and hold.error_type is not None and issubclass(hold.error_type, Pending)
+        ):
+            outcome = "pending"
         if outcome in ("failed", "lost"):
             span.set_status(self._api.StatusCode.ERROR)
         span.set_attribute("holdfast.outcome", outcome)
@@ -137,6 +141,8 @@ def _expected_outcome(error: type[BaseException], may_skip: bool) -> str | None:
     """Return the outcome for an exception that reports no fault, or None."""
     if issubclass(error, AlreadyDone):
         return "already_done"
+    if issubclass(error, Pending):
+        return "pending"
     if issubclass(error, _CANCELLATIONS):
         return "cancelled"
     is_skipped = may_skip and issubclass(error, NotAcquired) and not issubclass(error, InDoubt)

@@ -5,6 +5,8 @@ This module imports only the standard library, so every package may depend on it
 
 from __future__ import annotations
 
+import contextlib
+import json
 from enum import StrEnum
 from typing import Final, Literal
 
@@ -27,7 +29,11 @@ OWNER_BYTES_MAX: Final = 256
 CONTEXT_BYTES_MAX: Final = 128
 CHECKPOINT_BYTES_MAX: Final = 4_096
 RESULT_BYTES_MAX: Final = 4_096
+ARGUMENTS_BYTES_MAX: Final = 4_096
 DIGEST_BYTES_MAX: Final = 128
+ERROR_BYTES_MAX: Final = 200
+"""The size of the name of an error's class."""
+CHECK_AFTER_MS_MAX: Final = 366 * 24 * 3600 * 1000
 REASON_BYTES_MAX: Final = 512
 OPERATOR_BYTES_MAX: Final = 256
 LIMIT_MAX: Final = 1_000_000
@@ -46,11 +52,57 @@ INTEGER_MAX: Final = 2**53 - 1
 # Event records get no new members, because earlier versions would reject an export that has them.
 REASON_FAILED: Final = "failed"
 """The `reason` of the event that records the release of a failed hold."""
+REASON_PENDING: Final = "pending"
+"""The `reason` of the event that ends an attempt whose work the provider will decide later."""
+REASON_LOOKUP: Final = "lookup"
+"""The `reason` of the event that ends an attempt that only ran `recover`, and got no result."""
+REASON_NO_EFFECT: Final = "no_effect"
+"""The `reason` of the event that ends an attempt without effect. A colon and the error's class may follow."""
+REASON_DECLINED: Final = "declined"
+"""The `reason` of the event that stores an error as the result. A colon and the error's class follow."""
+REASON_NOT_DONE: Final = "recover found no effect"
+"""The `reason` of the `resolved` event of a key that `reconcile` has reopened."""
+CONTEXT_NEW_IDEMPOTENCY_KEY: Final = "new_idempotency_key"
+"""The `context` of the `resolved` event that reopens a key under a new provider idempotency key."""
 CONTEXT_DONE: Final = "done"
 """The `context` of the `resolved` event that marks a key as done."""
 
 ReleaseOutcome = Literal["failed", "unclean", "no_effect", "unused"]
 """How a hold ended, if its release does not mean that the work was finished."""
+
+AttemptMark = Literal["lookup", "body", "pending", "not_done"]
+"""What the holder of an attempt reports about it while it runs."""
+
+ERROR_RESULT_PREFIX: Final = '{"$holdfast":["$error",'
+"""The start of a result that is an error. The name of the error's class follows, as a JSON string."""
+
+_read_json_value: Final = json.JSONDecoder().raw_decode
+
+
+def stored_error_name(result: str) -> str | None:
+    """Return the class name of an error that is stored as a result, or None for an ordinary result."""
+    if not result.startswith(ERROR_RESULT_PREFIX):
+        return None
+    name = None
+    if result.startswith('"', len(ERROR_RESULT_PREFIX)):
+        with contextlib.suppress(ValueError):  # without a readable name it is still an error
+            name, _ = _read_json_value(result, len(ERROR_RESULT_PREFIX))
+    return to_error_label(name or "")
+
+
+def build_error_result(name: str) -> str:
+    """Return the result that marks a key as declined with an error of the class `name`."""
+    return f"{ERROR_RESULT_PREFIX}{json.dumps(name)}]}}"
+
+
+def to_error_label(name: str) -> str:
+    """Return the name of an error's class without control characters, and within `ERROR_BYTES_MAX`.
+
+    Replicas must agree on it, so it does not depend on the Unicode version of Python.
+    """
+    kept = "".join(each for each in name if " " <= each < "\x7f" or each > "\x9f")
+    encoded = kept.encode(errors="ignore")[:ERROR_BYTES_MAX]
+    return encoded.decode(errors="ignore") or "Exception"
 
 
 class Code(StrEnum):
@@ -71,6 +123,7 @@ class Code(StrEnum):
         "in_doubt"  # 409: the last hold ended uncleanly; check its work, then resolve the key
     )
     ALREADY_DONE = "already_done"  # 409: the work was completed; `closed.result` is its result
+    DECLINED = "declined"  # 409: the work ended with a final error, which `closed.result` holds
     PAYLOAD_MISMATCH = "payload_mismatch"  # 409: the key was used with another digest; do not retry
     NO_LONGER_KEPT = "no_longer_kept"  # 410: the events were compacted; read the state again
     CONFLICT = "conflict"  # 409: the same id was used with another body
@@ -99,6 +152,7 @@ HTTP_STATUS: Final[dict[Code, int]] = {
     Code.CLOSED: 409,
     Code.IN_DOUBT: 409,
     Code.ALREADY_DONE: 409,
+    Code.DECLINED: 409,
     Code.PAYLOAD_MISMATCH: 409,
     Code.NO_LONGER_KEPT: 410,
     Code.CONFLICT: 409,

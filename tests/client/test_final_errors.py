@@ -18,8 +18,9 @@ import stripe
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from holdfast.once.serialization.errors import FinalErrorCodec, stored_error_name
+from holdfast.once.serialization.errors import FinalErrorCodec
 from holdfast.once.serialization.results import CONVERSION_ERRORS, ResultCodec
+from holdfast.wire import stored_error_name
 from holdfast_ledger.errors import Duplicate, NotCaptured, RefundRefused
 from holdfast_ledger.schema import Payment
 

@@ -28,7 +28,15 @@ from holdfast.exits import is_work_failure
 from holdfast.flows import Call
 from holdfast.key_templates import KeyTemplates
 from holdfast.keys import to_key_tuple
-from holdfast.once import OnceFunction, OnceKeywords, check_store_and_key
+from holdfast.once import (
+    ONCE_ATTRIBUTE,
+    OnceFunction,
+    OnceKeywords,
+    check_store_and_key,
+    find_once_function,
+)
+from holdfast.once.passes import list_open_keys, run_in_threads
+from holdfast.once.reconcile import ReconcileKeywords, ReconcilePass
 from holdfast.options import (
     DEFAULTS,
     HoldKeywords,
@@ -57,6 +65,8 @@ if TYPE_CHECKING:
     from holdfast.connection.http import Encoding
     from holdfast.fencing import Stale
     from holdfast.grant import Grant
+    from holdfast.once import NotDone
+    from holdfast.results.reconciliation import Reconciliation
 
 log: logging.Logger = logging.getLogger("holdfast")
 
@@ -234,9 +244,29 @@ class Client(BlockingClusterCalls):
                     result: R = run_flow(flow, self)
                     return result
 
+            setattr(run, ONCE_ATTRIBUTE, once)
             return run
 
         return decorate
+
+    @share_docstring(AsyncClient.settle)
+    def settle(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R | NotDone:
+        """Run `recover` of a `once` function under its locks, and store what it finds. The body never runs."""
+        once, leading = find_once_function(function, is_async=False)
+        with once.begin_call((*leading, *args), kwargs, is_settling=True) as flow:
+            result: R | NotDone = run_flow(flow, self)
+            return result
+
+    @share_docstring(AsyncClient.reconcile)
+    def reconcile(
+        self, *functions: Callable[..., object], **keywords: Unpack[ReconcileKeywords]
+    ) -> Reconciliation:
+        """Run `recover` for each key of these `once` functions that is in doubt, or pending and due, and store what it finds."""
+        work = ReconcilePass(functions, keywords, is_async=False)
+        thread = self._ensure_loop_thread()
+        work.add_keys(thread.run_coroutine(list_open_keys(thread.client, work.prefixes)))
+        run_in_threads(work, lambda flow: run_flow(flow, self))
+        return work.finish()
 
     @share_docstring(AsyncClient.acquire_lock)
     def acquire_lock(

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     from holdfast.blocking.loop_thread import LoopThread
     from holdfast.errors import HoldfastError
-    from holdfast.results.closed import ClosedBy, ClosedPage, Forced
+    from holdfast.results.closed import ClosedBy, ClosedPage, Closure, Forced
     from holdfast.results.explanation import Explanation
     from holdfast.results.locks import ClusterInfo, LockInfo, LockPage
     from holdfast.results.records import HistoryPage, Record
@@ -140,6 +140,12 @@ class BlockingClusterCalls(ABC):
         thread = self._ensure_loop_thread()
         return thread.run_coroutine(thread.client.closures(prefix, by=by, limit=limit, after=after))
 
+    @share_docstring(ClusterCalls.all_closures)
+    def all_closures(self, prefix: str = "", *, by: ClosedBy | None = None) -> Iterator[Closure]:
+        """Iterate over all closed keys, sorted by key. Each page is read when it is needed."""
+        thread = self._ensure_loop_thread()
+        return iterate_blocking(thread, thread.client.all_closures(prefix, by=by))
+
     @share_docstring(ClusterCalls.force_release)
     def force_release(
         self, key: str, *, reason: str, operator: str, token: int | None = None
@@ -159,10 +165,17 @@ class BlockingClusterCalls(ABC):
         operator: str,
         result: str | None = None,
         retain: float | None = None,
+        new_idempotency_key: bool = False,
     ) -> bool:
         """Reopen a key that is in doubt, delayed or done, or mark it as done with `result`."""
         thread = self._ensure_loop_thread()
         work = thread.client.resolve(
-            key, token=token, reason=reason, operator=operator, result=result, retain=retain
+            key,
+            token=token,
+            reason=reason,
+            operator=operator,
+            result=result,
+            retain=retain,
+            new_idempotency_key=new_idempotency_key,
         )
         return thread.run_coroutine(work)

@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from holdfast.core import ClientCore
     from holdfast.options import LockOptions
     from holdfast.sessions.session import Session
+    from holdfast.wire import AttemptMark
 
 
 T = TypeVar("T")
@@ -194,6 +195,11 @@ class BlockingDriver:
         except BaseException:
             self._thread.call_soon(session.mark_ended, hold)
             raise
+
+    def mark(self, hold: Hold, mark: AttemptMark, check_after_ms: int | None) -> None:
+        """Report the progress of an attempt."""
+        hold.require_held()
+        self._thread.run_coroutine(hold.session.mark(hold, mark, check_after_ms))
 
     def close(self) -> None:
         """Close the direct streams."""

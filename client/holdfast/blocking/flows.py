@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from holdfast.blocking.lock import driver_and_holder
-from holdfast.flows import Acquire, Complete, Finished, resume, resume_after_error
+from holdfast.flows import Acquire, Complete, Finished, Mark, resume, resume_after_error
 from holdfast.grant import hold_of, running_grant
 from holdfast.runtime.context import call_with_value
 
@@ -69,6 +69,10 @@ class LockScope:
         """Store a result and end the hold."""
         self._driver.complete(hold_of(self.grant), result, retain_ms, None)
 
+    def mark(self, step: Mark) -> None:
+        """Report the progress of an attempt."""
+        self._driver.mark(hold_of(self.grant), step.mark, step.check_after_ms)
+
     def leave(self, error: BaseException | None) -> None:
         """Leave the lock unless it was left already."""
         if (hold := self._hold) is not None:
@@ -104,6 +108,9 @@ def _run_step(step: Step, client: LockClientProtocol, scope: LockScope) -> objec
         return scope.acquire(client, step.keys, step.options)
     if isinstance(step, Complete):
         scope.complete(step.result, step.retain_ms)
+        return None
+    if isinstance(step, Mark):
+        scope.mark(step)
         return None
     return call_with_value(running_grant, scope.grant, _call, step, scope)
 

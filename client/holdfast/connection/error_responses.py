@@ -37,7 +37,10 @@ def error_from_response(response: Response, keys: tuple[str, ...] = ()) -> error
     if code in (wire.Code.BAD_REQUEST, wire.Code.TOO_LARGE):
         return errors.BadRequest(message, **common, field=body.get("field"))
     if code == wire.Code.PAYLOAD_MISMATCH:
-        message = f"{describe_keys(keys[:1])} was first used with different arguments; a new request needs its own key"
+        message = (
+            f"{describe_keys(keys[:1])} was first used with different arguments, and its work may have happened. If a deploy has "
+            "changed the parameters, give once their earlier names in renamed=, or leave the new ones out of payload="
+        )
         return errors.PayloadMismatch(message, **common)
     if status in (401, 403):
         return errors.NotAllowed(message, **common)

@@ -1,33 +1,45 @@
-"""The flow of one call of a `once` function, without I/O. The blocking and the asynchronous client both drive it.
+"""The flows of one call of a `once` function, without I/O. The blocking and the asynchronous client both drive them.
 
-Invariant: the body runs only under an attempt that the store has made durable. The store leaves the key in doubt however the
-attempt ends, unless this flow reports a result or that there was no effect. So no failure here can cause a second run.
+Invariant: the body runs only under an attempt that the store has made durable, and never under a lookup that has not been marked
+`body`. The store leaves the key in doubt however such an attempt ends, unless this flow reports a result or that there was no
+effect. So no failure here can cause a second run.
 """
 
 from __future__ import annotations
 
+import copy
 import enum
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, TypeAlias
 
+from holdfast import wire
 from holdfast.errors import (
     AlreadyDone,
     BadRequest,
+    InDoubt,
+    PayloadMismatch,
+    Pending,
+    Refused,
     ResultNotReadable,
     ResultNotStorable,
     Unsuitable,
 )
-from holdfast.flows import Acquire, Call, Complete
+from holdfast.flows import Acquire, Call, Complete, Mark
 from holdfast.once.serialization.results import CONVERSION_ERRORS
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
     from holdfast.flows import Flow
+    from holdfast.once.serialization.errors import FinalErrorCodec
     from holdfast.once.serialization.results import ResultCodec
+    from holdfast.options import AttemptOptions
     from holdfast.sessions.hold import Hold
 
-Outcome: TypeAlias = Literal["executed", "recovered", "already_done"]
-"""The source of a call's result: the body, `recover` or the store."""
+Outcome: TypeAlias = Literal["executed", "recovered", "already_done", "not_done"]
+"""The source of a call's result: the body, `recover` or the store. `settle` may also find none."""
+
+ErrorKind: TypeAlias = Literal["final", "no_effect"]
 
 
 class NotDone(enum.Enum):
@@ -41,83 +53,253 @@ NOT_DONE: Final = NotDone.NOT_DONE
 
 
 class OnceDefinition(Protocol):
-    """A `once` function with its checked options, as its flow sees it."""
+    """A `once` function with its checked options, as its flows see it."""
 
     name: str
     retain_ms: int
-    no_effect_errors: tuple[type[BaseException], ...]
+    final_codec: FinalErrorCodec
 
     @property
     def codec(self) -> ResultCodec:
         """The codec of the function's results."""
 
+    def classify_error(self, error: Exception) -> tuple[ErrorKind | None, Exception]:
+        """Return the option that lists an error, if any, and the error to record."""
+
     def build_recover_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Call:
         """Return the call of `recover` for the arguments of the body."""
 
+    def iterate_alternatives(
+        self, options: AttemptOptions, arguments: dict[str, Any]
+    ) -> Iterator[AttemptOptions]:
+        """Yield the options with which the same call matches a key from before a change of the parameters."""
 
-def attempt_once(
-    function: OnceDefinition,
-    acquire: Acquire,
-    body: Call,
-    report: Callable[[Outcome], object],
-) -> Flow:
-    """Return the stored result of the first key of `acquire`, or get one from `recover` or the body and store it."""
-    key = acquire.keys[0]
-    try:
-        hold: Hold = yield acquire
-    except AlreadyDone as done:
-        report("already_done")
-        if done.closed.key != key:
-            raise
-        return _decode_result(function, key, done)
-    except BadRequest as refusal:
-        if refusal.field in ("attempt", "body"):
-            raise Unsuitable(
-                "once needs format level 5, and a node runs an older version; upgrade all nodes"
-            ) from refusal
-        raise
-    result: object = NOT_DONE
-    if hold.response.recovering is not None:
-        result = yield function.build_recover_call(body.args, body.kwargs)
-        # A slow `recover` may have outlived the lease, and another worker may have run the body since.
-        hold.raise_if_lost()
-        _check_recovered_result(function, key, result)
-    report("executed" if result is NOT_DONE else "recovered")
-    if result is NOT_DONE:
+
+class OnceCall:
+    """One call of a `once` function: its keys, its arguments, and the steps from which its flows are made."""
+
+    __slots__ = (
+        "_arguments",
+        "_body",
+        "_function",
+        "hold",
+        "is_declined",
+        "keys",
+        "options",
+        "user_error",
+    )
+
+    hold: Hold
+    """The attempt, once `take_key` has returned."""
+
+    def __init__(
+        self,
+        function: OnceDefinition,
+        keys: tuple[str, ...],
+        options: AttemptOptions,
+        body: Call,
+        arguments: dict[str, Any],
+    ) -> None:
+        self._function = function
+        self._body = body
+        self._arguments = arguments
+        self.keys: tuple[str, ...] = keys
+        self.options: AttemptOptions = options
+        self.user_error: Exception | None = None
+        """The exception that the body or `recover` has raised."""
+        self.is_declined: bool = False
+        """Whether that exception is now the stored result."""
+
+    def attempt(self, report: Callable[[Outcome], object]) -> Flow:
+        """Return the stored result, or get one from `recover` or the body and store it."""
         try:
-            result = yield body
-        except function.no_effect_errors:
-            hold.outcome = hold.outcome if hold.outcome == "unused" else "no_effect"
+            yield from self.take_key()
+        except AlreadyDone as error:
+            done = error
+        else:
+            return (yield from self._recover_or_run_body(report))
+        report("already_done")
+        return self._read_stored_result(done)
+
+    def settle(self, report: Callable[[Outcome], object]) -> Flow:
+        """Return the stored result, or what `recover` finds. The body never runs, and `NOT_DONE` changes nothing."""
+        self.options = replace(self.options, lookup=True)
+        try:
+            yield from self.take_key()
+        except AlreadyDone as error:
+            done = error
+        else:
+            result = yield from self.run_recover()
+            if result is not NOT_DONE:
+                report("recovered")
+                return (yield from self.store_result(result))
+            report("not_done")
+            self.hold.outcome = "unused"
+            return NOT_DONE
+        report("already_done")
+        return self._read_stored_result(done)
+
+    def _recover_or_run_body(self, report: Callable[[Outcome], object]) -> Flow:
+        response, is_lookup = self.hold.response, self.options.lookup
+        if response.recovering is not None:
+            if response.doubt_age_ms is not None and not is_lookup:
+                # A worker that dies in `recover` then leaves the doubt, and its token, as they were.
+                yield Mark("lookup")
+                is_lookup = True
+            result = yield from self.run_recover()
+            if result is not NOT_DONE:
+                report("recovered")
+                return (yield from self.store_result(result))
+            self.raise_if_pending()
+        if is_lookup:
+            yield Mark("body")
+        report("executed")
+        return (yield from self.run_body())
+
+    # -- steps
+
+    def take_key(self) -> Flow:
+        """Acquire the keys. A pending key admits only a lookup, and a key from before a deploy only its earlier digest."""
+        alternatives = None
+        while True:
+            options = self.options
+            try:
+                self.hold = yield Acquire(self.keys, options)
+            except InDoubt as error:
+                closed = error.closed
+                is_pending = closed and (closed.key, closed.by) == (self.keys[0], "pending")
+                if options.lookup or not (options.recover and is_pending):
+                    raise
+                self.options = replace(options, lookup=True)
+            except PayloadMismatch:
+                if alternatives is None:
+                    alternatives = self._function.iterate_alternatives(options, self._arguments)
+                if (other := next(alternatives, None)) is None:
+                    raise
+                self.options = other
+            except Refused as refusal:
+                if _needs_newer_cluster(refusal):
+                    raise _build_upgrade_error(options) from refusal
+                raise
+            else:
+                return
+
+    def run_recover(self) -> Flow:
+        """Return what `recover` finds."""
+        function = self._function
+        try:
+            found = yield function.build_recover_call(self._body.args, self._body.kwargs)
+        except Exception as error:
+            yield from self._record_error(error)
             raise
-    hold.raise_if_lost()
-    yield Complete(_encode_result(function, key, result), function.retain_ms)
-    return result
+        # A slow `recover` may have outlived the lease, and another worker may have run the body since.
+        self.hold.raise_if_lost()
+        if not found and function.codec.encode_json_if_lossless(found) is None:
+            raise TypeError(
+                f"recover returned {found!r}, which {function.name} cannot return, so {self.keys[0]!r} is not settled; "
+                "return holdfast.NOT_DONE if the work did not happen"
+            )
+        return found
+
+    def raise_if_pending(self) -> None:
+        """Raise `Pending` if the provider had accepted the work, although `recover` does not find it."""
+        check_after_ms = self.hold.response.doubt_check_after_ms
+        if check_after_ms is not None:
+            self.hold.outcome = "no_effect"
+            pending = Pending(
+                f"{self.keys[0]!r} is pending, but recover returned NOT_DONE; "
+                "if the work has failed, let recover raise one of the final errors, or resolve the key",
+                check_after=check_after_ms / wire.MS_PER_SECOND,
+            )
+            pending.key = self.keys[0]
+            raise pending
+
+    def run_body(self) -> Flow:
+        """Run the body, and store and return its result."""
+        hold = self.hold
+        try:
+            result = yield self._body
+        except Exception as error:
+            kind = yield from self._record_error(error)
+            # Below format level 8, the store would delete the doubt of an earlier attempt too.
+            is_safe = hold.response.recovering is None or hold.response.doubt_age_ms is not None
+            if kind == "no_effect" and is_safe and hold.outcome != "unused":
+                hold.outcome = "no_effect"
+            raise
+        return (yield from self.store_result(result))
+
+    def store_result(self, result: object) -> Flow:
+        """Store a result, which ends the attempt, and return it."""
+        function = self._function
+        self.hold.raise_if_lost()
+        try:
+            text = function.codec.encode(result)
+        except CONVERSION_ERRORS as error:
+            raise ResultNotStorable(
+                f"the result of {function.name} cannot be stored, so {self.keys[0]!r} is not settled: {error}; "
+                "return a small value of plain data or of an annotated dataclass"
+            ) from error
+        yield Complete(text, function.retain_ms)
+        return result
+
+    def _record_error(self, raised: Exception) -> Flow:
+        """Store a final error, or mark the key as pending, and return the kind of the error."""
+        function, key = self._function, self.keys[0]
+        kind, error = function.classify_error(raised)
+        self.user_error, self.hold.error_name = raised, type(error).__name__
+        if isinstance(error, Pending):
+            if error.key not in (None, key):  # from a `once` function that this one has called
+                return None
+            try:
+                yield Mark("pending", round(error.check_after * wire.MS_PER_SECOND))
+            except Refused as refusal:
+                if _needs_newer_cluster(refusal):
+                    raise Unsuitable(
+                        f"Pending needs format level 8, so {key!r} is in doubt instead; upgrade all nodes"
+                    ) from error
+                raise
+            if error is not raised:  # a framework's wrapper, which stays
+                return None
+            self.user_error = marked = copy.copy(error)  # the original may be raised for other keys
+            marked.key = key
+            raise marked.with_traceback(error.__traceback__) from error.__cause__
+        if kind == "final":
+            self.hold.raise_if_lost()
+            yield Complete(function.final_codec.encode(error), function.retain_ms)
+            self.is_declined = True
+        return kind
+
+    def _read_stored_result(self, done: AlreadyDone) -> Any:
+        """Return the stored result of the call's own key, or raise it if it is an error."""
+        function, closed = self._function, done.closed
+        if closed.key != self.keys[0]:
+            raise done
+        try:
+            if closed.error is None:
+                return function.codec.decode(done.result)
+            stored = function.final_codec.decode(done.result)
+        except CONVERSION_ERRORS as error:
+            message = (
+                f"{closed.key!r} is done, but its result does not fit the return annotation of {function.name}: {error}; "
+                f"correct it with `holdfast resolve --token {closed.token} --result`"
+                if closed.error is None
+                else f"{closed.key!r} was declined, but {function.name} cannot raise its error again: {error}"
+            )
+            raise ResultNotReadable(message, closed=closed) from error
+        raise stored
 
 
-def _check_recovered_result(function: OnceDefinition, key: str, found: object) -> None:
-    if not found and function.codec.encode_json_if_lossless(found) is None:
-        raise TypeError(
-            f"recover returned {found!r}, which {function.name} cannot return, so {key!r} stays in doubt; "
-            "return holdfast.NOT_DONE if the work did not happen"
-        )
+def _needs_newer_cluster(refusal: Refused) -> bool:
+    """Return whether a node does not know a field or a call, or the cluster's format level does not allow it yet."""
+    if isinstance(refusal, BadRequest):
+        return (refusal.field or "").partition(".")[0] in ("attempt", "body")
+    return refusal.code == wire.Code.NOT_FOUND or (
+        refusal.code == wire.Code.CONFLICT and "format level" in refusal.detail
+    )
 
 
-def _encode_result(function: OnceDefinition, key: str, result: object) -> str:
-    try:
-        return function.codec.encode(result)
-    except CONVERSION_ERRORS as error:
-        raise ResultNotStorable(
-            f"the result of {function.name} cannot be stored, so {key!r} is in doubt: {error}; "
-            "return a small value of plain data or of an annotated dataclass"
-        ) from error
-
-
-def _decode_result(function: OnceDefinition, key: str, done: AlreadyDone) -> Any:
-    try:
-        return function.codec.decode(done.result)
-    except CONVERSION_ERRORS as error:
-        raise ResultNotReadable(
-            f"{key!r} is done, but its result does not fit the return annotation of {function.name}: {error}; "
-            f"correct it with `holdfast resolve --token {done.closed.token} --result`",
-            closed=done.closed,
-        ) from error
+def _build_upgrade_error(options: AttemptOptions) -> Unsuitable:
+    need = "once needs format level 5"
+    if options.lookup or options.any_digest or options.arguments is not None:
+        need = "keep=, settle, reconcile and a change to payload=() need format level 8"
+    return Unsuitable(f"{need}, and a node runs an older version; upgrade all nodes")

@@ -5,27 +5,31 @@ from __future__ import annotations
 import functools
 import inspect
 from contextlib import nullcontext
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, TypedDict, Unpack
 
 from holdfast import tracing
 from holdfast.async_grant import retention_to_ms
-from holdfast.errors import Unsuitable
-from holdfast.flows import Acquire, Call
+from holdfast.errors import Pending, Unsuitable
+from holdfast.flows import Call
 from holdfast.key_templates import KeyTemplates, canonical_key_text
-from holdfast.once.flow import attempt_once
+from holdfast.once.flow import OnceCall
 from holdfast.once.serialization.annotations import classes_in_defining_scopes, return_type
+from holdfast.once.serialization.arguments import ArgumentKeeper
 from holdfast.once.serialization.digest import ArgumentHasher
+from holdfast.once.serialization.errors import FinalErrorCodec
 from holdfast.once.serialization.results import ResultCodec
 from holdfast.options import AttemptOptions, lock_options, option_values
 from holdfast.runtime.functions import function_name, is_coroutine_or_generator, signature_of
 from holdfast.stores.capabilities import SupportedOperations
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Iterator, Mapping, Sequence
     from contextlib import AbstractContextManager
 
     from holdfast.flows import Flow
     from holdfast.grant import Grant
+    from holdfast.once.flow import ErrorKind
     from holdfast.options import CallbackWrapper
     from holdfast.settings import Settings
 
@@ -38,6 +42,9 @@ RETAIN_SECONDS: Final = 30 * DAY
 WAIT_SECONDS: Final = 30.0
 """Default wait for a concurrent call: long enough for a provider call, or for the lease of a crashed worker to expire."""
 
+ONCE_ATTRIBUTE: Final = "__holdfast_once__"
+"""The attribute of a decorated function or task that has its `OnceFunction`. `functools.wraps` passes it on."""
+
 
 class OnceKeywords(TypedDict, total=False):
     """The options of `once`. See `AsyncClient.once`."""
@@ -46,7 +53,10 @@ class OnceKeywords(TypedDict, total=False):
     lock: str | Sequence[str] | None
     recover: Callable[..., object] | None
     no_effect: type[BaseException] | Sequence[type[BaseException]]
+    final: type[Exception] | Sequence[type[Exception]]
+    keep: bool | str | Sequence[str]
     payload: str | Sequence[str] | None
+    renamed: Mapping[str, str]
     wait: float | None
     ttl: float | None
     max_hold: float | None
@@ -88,23 +98,36 @@ class OnceFunction:
             )
         options: Any = {"wait": WAIT_SECONDS, **keywords}
         further = options.pop("lock", None) or ()
-        self._function = function
+        self.body: Callable[..., Any] = function
         self.name: str = function_name(function)
-        self._keys = KeyTemplates(function, key, canonical_key_text)
+        self.templates: KeyTemplates = KeyTemplates(function, key, canonical_key_text)
         # Rendered as by `locked`, so that both decorators exclude each other.
         self._lock_keys = KeyTemplates(function, further) if further else None
-        self._digest = ArgumentHasher(function, options.pop("payload", None))
-        self.retain_ms: int = retention_to_ms(options.pop("retain", RETAIN_SECONDS))
-        self.no_effect_errors: tuple[type[BaseException], ...] = _parse_no_effect_exceptions(
-            options.pop("no_effect", ())
+        self._scope = classes_in_defining_scopes(function)
+        payload, renamed = options.pop("payload", None), options.pop("renamed", {})
+        self._digest = ArgumentHasher(function, payload, renamed)
+        self.accepts_any_digest: bool = payload is not None and self._digest.compares_nothing
+        keep = options.pop("keep", False)
+        self._is_keeping = keep is not False and keep is not None
+        self.keeper: ArgumentKeeper = ArgumentKeeper(
+            function,
+            keep if self._is_keeping else True,  # earlier attempts may have kept theirs
+            self._scope,
+            renamed=renamed,
+            templates=[each for each in (self.templates, self._lock_keys) if each is not None],
         )
+        self.retain_ms: int = retention_to_ms(options.pop("retain", RETAIN_SECONDS))
+        final = _parse_exception_classes("final", options.pop("final", ()))
+        self._error_kinds = _assign_error_kinds(
+            final, _parse_exception_classes("no_effect", options.pop("no_effect", ()))
+        )
+        self.final_codec: FinalErrorCodec = FinalErrorCodec(final)
         self._recover: Callable[..., Any] | None = options.pop("recover", None)
         values = option_values(lock_options(options, wrap_callback))
         values.append(self._recover is not None)
-        self._options_for: Callable[[str], AttemptOptions] = functools.partial(
+        self._options_for: Callable[..., AttemptOptions] = functools.partial(
             AttemptOptions, *values
         )
-        self._scope = classes_in_defining_scopes(function)
         if is_coroutine_or_generator(function) and not inspect.iscoroutinefunction(function):
             raise TypeError(
                 f"{self.name} is a generator, so its body would run outside the lock; return a list instead"
@@ -113,28 +136,80 @@ class OnceFunction:
             _validate_recover_callback(function, self._recover)
 
     def begin_call(
-        self, args: tuple[Any, ...], kwargs: dict[str, Any]
+        self, args: tuple[Any, ...], kwargs: dict[str, Any], *, is_settling: bool = False
     ) -> AbstractContextManager[Flow]:
-        """Return the flow of one call, as a block in which to run it. A traced call has its span there.
+        """Return the flow of one call or of `settle`, as a block in which to run it. A traced call has its span there.
 
         Everything that can fail because of the arguments or annotations fails here, before the attempt begins.
         """
-        arguments = self._keys.bind_arguments(args, kwargs)
-        keys = tuple(self._keys.render_keys(arguments))
+        arguments = self.bind_arguments(args, kwargs)
+        kept = self.keeper.encode(arguments) if self._is_keeping else None
+        options = self._options_for(self._digest(arguments), kept)
+        call = self._build_call(args, kwargs, arguments, options)
+        begin = call.settle if is_settling else call.attempt
+        if (recorder := tracing.recorder) is None:
+            return nullcontext(begin(_ignore_outcome))
+        return recorder.trace_once(begin, call.keys)
+
+    def prepare_lookup(
+        self, args: tuple[Any, ...], kwargs: dict[str, Any], *, any_digest: bool
+    ) -> OnceCall:
+        """Return a call for `reconcile`, which never waits for a lock."""
+        arguments = self.bind_arguments(args, kwargs)
+        options = self._options_for("any" if any_digest else self._digest(arguments))
+        options = replace(options, wait=0.0, lookup=True, any_digest=any_digest)
+        return self._build_call(args, kwargs, arguments, options)
+
+    def bind_arguments(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
+        """Return the arguments of a call by name, as keys, digest and `keep` see them."""
+        return self.templates.bind_arguments(args, kwargs)
+
+    def _build_call(
+        self,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        arguments: dict[str, Any],
+        options: AttemptOptions,
+    ) -> OnceCall:
+        keys = tuple(self.templates.render_keys(arguments))
         if self._lock_keys is not None:
             keys = tuple(dict.fromkeys((*keys, *self._lock_keys.render_keys(arguments))))
-        acquire = Acquire(keys, self._options_for(self._digest(arguments)))
         _ = self.codec
-        body = Call(self._function, args, kwargs)
-        if (recorder := tracing.recorder) is None:
-            return nullcontext(attempt_once(self, acquire, body, _ignore_outcome))
-        return recorder.trace_once(functools.partial(attempt_once, self, acquire, body), keys)
+        return OnceCall(self, keys, options, Call(self.body, args, kwargs), arguments)
+
+    def iterate_alternatives(
+        self, options: AttemptOptions, arguments: dict[str, Any]
+    ) -> Iterator[AttemptOptions]:
+        """Yield the options with which the same call matches a key from before a change of the parameters.
+
+        They are tried only after a mismatch, so that the usual call needs nothing that an older cluster lacks.
+        """
+        if self.accepts_any_digest:
+            yield replace(options, any_digest=True)
+        for digest in self._digest.legacy_digests(arguments):
+            yield replace(options, digest=digest)
+
+    def may_identify(self, name: str) -> bool:
+        """Return whether a parameter may tell one request from another."""
+        return self.accepts_any_digest or name in self._digest.compared_names
+
+    def classify_error(self, error: Exception) -> tuple[ErrorKind | None, Exception]:
+        """Return the option that lists the nearest class of an error, if any, and the error to record."""
+        listed = [each for each in self._error_kinds if isinstance(error, each)]
+        order = {each: at for at, each in enumerate(type(error).__mro__)}
+        nearest = min(listed, key=lambda each: order.get(each, len(order)), default=None)
+        return None if nearest is None else self._error_kinds[nearest], error
+
+    @property
+    def has_recover(self) -> bool:
+        """Whether the function can look up what an attempt did."""
+        return self._recover is not None
 
     @functools.cached_property
     def codec(self) -> ResultCodec:
         """Build the codec at the first call, because the annotation may name a class that is defined after the function."""
         try:
-            return ResultCodec(return_type(self._function, self._scope), self._scope)
+            return ResultCodec(return_type(self.body, self._scope), self._scope)
         except NameError as error:
             raise TypeError(
                 f"the return annotation of {self.name} cannot be resolved: {error}; import the name at run time"
@@ -150,7 +225,7 @@ class OnceFunction:
             raise RuntimeError(
                 f"the store granted a key in doubt to {self.name}, which has no recover"
             )
-        bound = signature_of(self._function).bind(*args, **kwargs)
+        bound = signature_of(self.body).bind(*args, **kwargs)
         bound.apply_defaults()
         return Call(self._recover, *_build_recover_call_arguments(self._recover, bound))
 
@@ -159,12 +234,48 @@ def _ignore_outcome(_: str) -> None:
     pass
 
 
-def _parse_no_effect_exceptions(given: Any) -> tuple[type[BaseException], ...]:
+def find_once_function(given: Any, *, is_async: bool) -> tuple[OnceFunction, tuple[Any, ...]]:
+    """Return the `OnceFunction` of a decorated function, bound method or task, and the arguments that it is bound to.
+
+    Raises:
+        TypeError: It is no `once` function, has no `recover`, or belongs to the other kind of client.
+    """
+    inner = inspect.unwrap(given, stop=lambda each: hasattr(each, ONCE_ATTRIBUTE))
+    function = getattr(inner, ONCE_ATTRIBUTE, None)
+    if not isinstance(function, OnceFunction):
+        raise TypeError(f"{given!r} is not a `once` function; pass the decorated function itself")
+    if not function.has_recover:
+        raise TypeError(
+            f"{function.name} has no recover, so nothing can look up its work; pass recover= to once"
+        )
+    if inspect.iscoroutinefunction(function.body) != is_async:
+        kind, remedy = ("not ", "connect_sync") if is_async else ("", "connect")
+        raise TypeError(
+            f"{function.name} is {kind}an `async def`; use a client from holdfast.{remedy}"
+        )
+    return function, (inner.__self__,) if inspect.ismethod(inner) else ()
+
+
+def _parse_exception_classes(option: str, given: Any) -> tuple[type[Exception], ...]:
     classes = tuple(given) if isinstance(given, tuple | list | set | frozenset) else (given,)
     for each in classes:
         if not (isinstance(each, type) and issubclass(each, Exception)):
-            raise TypeError(f"no_effect takes subclasses of Exception, not {each!r}")
+            raise TypeError(f"{option} takes subclasses of Exception, not {each!r}")
     return classes
+
+
+def _assign_error_kinds(
+    final: tuple[type[Exception], ...], no_effect: tuple[type[Exception], ...]
+) -> dict[type[Exception], ErrorKind]:
+    for each in final:
+        if each in no_effect:
+            raise TypeError(f"{each.__name__} is in both final and no_effect; choose one")
+        if issubclass(TimeoutError, each) or issubclass(each, Pending):
+            raise TypeError(
+                f"final cannot list {each.__name__}, which includes unknown outcomes; list the provider's refusals"
+            )
+    kinds: dict[type[Exception], ErrorKind] = dict.fromkeys(no_effect, "no_effect")
+    return kinds | dict.fromkeys(final, "final")
 
 
 def _validate_recover_callback(function: Callable[..., Any], recover: Callable[..., Any]) -> None:

@@ -14,7 +14,7 @@ from typing import Final, Generic, Literal, NoReturn, TypeVar
 import msgspec
 
 from holdfast.reading.text_encoding import encoding_from_bom, looks_like_utf16
-from holdfast.wire import ReleaseOutcome
+from holdfast.wire import AttemptMark, ReleaseOutcome
 
 # These patterns parse msgspec's error messages; `tests/http` fails if their wording changes.
 _PATH = re.compile(r"^(?P<what>.*?)(?: - at `\$\.?(?P<path>.*)`)?$", re.DOTALL)
@@ -39,11 +39,14 @@ class SessionBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     session: str
 
 
-class OnceAttemptBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """The part of an acquire request that makes it a `once` attempt."""
+class OnceAttemptBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, omit_defaults=True):
+    """The part of an acquire request that makes it a `once` attempt. Defaults are omitted, because older nodes reject them."""
 
     digest: str
     recover: bool | None = None
+    arguments: str | None = None
+    lookup: bool | None = None
+    any_digest: bool | None = None
 
 
 class AcquireBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
@@ -72,6 +75,16 @@ class ReleaseBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     token: int
     session: str
     outcome: ReleaseOutcome | None = None
+    error: str | None = None
+
+
+class MarkBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """The request body for reporting the progress of an attempt."""
+
+    session: str
+    token: int
+    mark: AttemptMark
+    check_after_ms: int | None = None
 
 
 class CompleteBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
@@ -111,6 +124,7 @@ class ResolveClosedKeyBody(msgspec.Struct, forbid_unknown_fields=True, frozen=Tr
     operator: str
     result: str | None = None
     retain_ms: int | None = None
+    new_idempotency_key: bool = False
 
 
 class CancelBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
@@ -188,10 +202,10 @@ class StaleWriteReportBody(msgspec.Struct, forbid_unknown_fields=True, frozen=Tr
 
 
 class ListClosedKeysBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """The request body for listing keys that are delayed, in doubt or done."""
+    """The request body for listing keys that are delayed, in doubt, pending or done."""
 
     prefix: str | None = None
-    by: Literal["delay", "in_doubt", "done"] | None = None
+    by: Literal["delay", "in_doubt", "pending", "done"] | None = None
     limit: int | None = None
     after: str | None = None
 

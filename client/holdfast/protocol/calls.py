@@ -97,6 +97,12 @@ CALLS_BY_TYPE: Final[Mapping[type[Request], WriteCallDefinition]] = {
             lambda _: views.CheckpointWritten(written=True),
         ),
         WriteCallDefinition(
+            bodies.MarkBody,
+            _adapt_body_only_builder(operations.parse_mark_request),
+            outcomes.Marked,
+            lambda _: views.MarkedView(marked=True),
+        ),
+        WriteCallDefinition(
             bodies.CancelBody,
             _adapt_body_only_builder(operations.parse_cancel_request),
             outcomes.Cancelled,

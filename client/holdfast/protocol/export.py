@@ -14,6 +14,9 @@ In msgpack a record is the list of its members in the order of `LockEventView`, 
 last one that is present. So the line of a record determines its hashed bytes, and the check needs no second copy of the data. A
 file that continues another one continues its chain: its first `before` is the last `hash` of the other file.
 
+In a `resolved` record, `mode` is the text of a JSON array of the results before and after, because earlier versions reject new
+members.
+
 An export that spans a restore has format 2: there the revisions jump to the first of the new incarnation, and the chain continues.
 """
 
@@ -24,7 +27,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from holdfast.protocol.history_views import build_event_view
+from holdfast.protocol.history_views import build_stored_event_view
 from holdfast.protocol.problems import Problem
 from holdfast.table.event_log import NoLongerKept, decode_block
 from holdfast.table.limits import INCARNATION_BITS
@@ -154,7 +157,7 @@ def _encode_chunks(
     for block in blocks:
         records = decode_block(block)
         line = SealedBlockHeaderLine(block.first, len(records), before.hex(), block.hash.hex())
-        yield _encode_lines([line, *map(build_event_view, records)])
+        yield _encode_lines([line, *map(build_stored_event_view, records)])
         before = block.hash
         count += len(records)
-    yield _encode_lines([opening, *map(build_event_view, opened), ExportEndLine(count)])
+    yield _encode_lines([opening, *map(build_stored_event_view, opened), ExportEndLine(count)])

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from holdfast.protocol.history_search import HistorySearch, NewestEventSearch
@@ -99,7 +100,7 @@ class ClosedKeysSearch:
             name = closed.key, closed.token
             if name in self._cache.ends:
                 self.closed[self._position] = _add_hold_end(closed, self._cache.ends[name])
-            elif closed.by != "done" and self._steps_left:
+            elif closed.result is None and closed.ended_wall_ms is UNSET and self._steps_left:
                 self._advance_search(closed, event_log)
                 return False
             self._position += 1
@@ -120,7 +121,7 @@ def _describe_end(event: EventRecord) -> HoldEnd:
 
 
 def _add_hold_end(closed: ClosedKeyView, end: HoldEnd | None) -> ClosedKeyView:
-    if end is None:
+    if end is None or closed.ended_wall_ms is not UNSET:
         return closed
     return replace(closed, owner=end.owner, context=end.context, ended_wall_ms=end.wall_ms)
 

@@ -5,6 +5,7 @@ An event has the same form in every response, and omits fields that do not apply
 
 from __future__ import annotations
 
+import json
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -36,6 +37,8 @@ class LockEventView(msgspec.Struct, omit_defaults=True, frozen=True):
     ended: str | None = None
     operator: str | None = None
     reason: str | None = None
+    result_before: str | None = None
+    result_after: str | None = None
 
 
 class LateWriteView(msgspec.Struct, frozen=True):
@@ -134,6 +137,17 @@ class StreamEndEvent(msgspec.Struct, frozen=True):
 
 def build_event_view(record: EventRecord, keys: Sequence[str] | None = None) -> LockEventView:
     """Convert an event to its response form, showing only `keys` if given."""
+    view = build_stored_event_view(record, keys)
+    if record.kind != "resolved" or record.mode is None:
+        return view
+    before, after = json.loads(record.mode)
+    return msgspec.structs.replace(view, mode=None, result_before=before, result_after=after)
+
+
+def build_stored_event_view(
+    record: EventRecord, keys: Sequence[str] | None = None
+) -> LockEventView:
+    """Convert an event member by member, as an export needs it. `mode` of a `resolved` event has its results."""
     return LockEventView(
         record.revision,
         record.kind,

@@ -131,10 +131,7 @@ def parse_acquire_request(
             raise bad_request(
                 "attempt", "cannot be combined with mode shared, on_unclean or require_clean"
             )
-        if not attempt.digest:
-            raise bad_request("attempt.digest", "is empty")
-        fields.validate_label("attempt.digest", attempt.digest, wire.DIGEST_BYTES_MAX)
-        terms = Terms(attempt=Attempt(keys[0], attempt.digest, bool(attempt.recover)))
+        terms = Terms(attempt=_parse_attempt(keys[0], attempt))
     _check_request_id(body)
     return Acquire(
         keys,
@@ -147,6 +144,16 @@ def parse_acquire_request(
         fields.validate_label("context", body.context, wire.CONTEXT_BYTES_MAX),
         terms,
     )
+
+
+def _parse_attempt(key: str, body: bodies.OnceAttemptBody) -> Attempt:
+    if not body.digest:
+        raise bad_request("attempt.digest", "is empty")
+    fields.validate_label("attempt.digest", body.digest, wire.DIGEST_BYTES_MAX)
+    if body.arguments is not None:
+        fields.validate_payload_size("attempt.arguments", body.arguments, wire.ARGUMENTS_BYTES_MAX)
+    recover, lookup = bool(body.recover or body.lookup), bool(body.lookup)
+    return Attempt(key, body.digest, recover, body.arguments, lookup, bool(body.any_digest))
 
 
 def _parse_keys(body: bodies.AcquireBody, count_max: int) -> tuple[str, ...]:
@@ -193,8 +200,23 @@ def parse_release_request(body: bodies.ReleaseBody) -> Release:
     """Build a validated `Release` from a request body."""
     session, token = fields.validate_session_id(body.session), fields.validate_token(body.token)
     if body.outcome is None:
+        if body.error is not None:
+            raise bad_request("error", "requires outcome")
         return Release(session, token)
-    return operations.ReleaseWithOutcome(session, token, body.outcome)
+    if body.error is None:
+        return operations.ReleaseWithOutcome(session, token, body.outcome)
+    error = fields.validate_required_label("error", body.error, wire.ERROR_BYTES_MAX)
+    return operations.ReleaseWithError(session, token, body.outcome, error)
+
+
+def parse_mark_request(body: bodies.MarkBody) -> operations.MarkAttempt:
+    """Build a validated `MarkAttempt` from a request body."""
+    if (body.check_after_ms is None) == (body.mark == "pending"):
+        raise bad_request("check_after_ms", "must be given with mark=pending, and only then")
+    delay_ms = body.check_after_ms or 0
+    fields.validate_range("check_after_ms", delay_ms, 0, wire.CHECK_AFTER_MS_MAX)
+    session, token = fields.validate_session_id(body.session), fields.validate_token(body.token)
+    return operations.MarkAttempt(session, token, body.mark, delay_ms)
 
 
 def parse_complete_request(body: bodies.CompleteBody) -> Complete:
@@ -259,7 +281,11 @@ def parse_resolve_request(body: bodies.ResolveClosedKeyBody) -> operations.Resol
     if body.result is None:
         if body.retain_ms is not None:
             raise bad_request("retain_ms", "requires result; without a result the key is reopened")
+        if body.new_idempotency_key:
+            return operations.ResolveWithNewGeneration(key, token, reason, operator)
         return operations.Resolve(key, token, reason, operator)
+    if body.new_idempotency_key:
+        raise bad_request("new_idempotency_key", "reopens the key, so it cannot have a result")
     retain_ms = wire.RETAIN_MS_MAX if body.retain_ms is None else body.retain_ms
     _validate_result_and_retention(body.result, retain_ms)
     return operations.ResolveDone(key, token, reason, operator, body.result, retain_ms)

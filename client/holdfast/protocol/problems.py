@@ -48,6 +48,7 @@ _TITLES: Final = {
     Code.CLOSED: "The key is temporarily closed",
     Code.IN_DOUBT: "In doubt until an operator resolves it",
     Code.ALREADY_DONE: "The work was completed",
+    Code.DECLINED: "The work ended with a final error",
     Code.PAYLOAD_MISMATCH: "The key was used with different arguments",
     Code.NO_LONGER_KEPT: "Dropped from the event log",
     Code.CONFLICT: "The request conflicts with an earlier one",

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, Final, Literal, cast
+from typing import Final, Literal, cast
 from urllib.parse import parse_qsl
 
 from holdfast import wire
 from holdfast.protocol import bodies, fields
 from holdfast.protocol.problems import bad_request
-
-if TYPE_CHECKING:
-    from holdfast.table.outcomes import ClosedBy
 
 Consistency = Literal["linearizable", "local"]
 
@@ -115,11 +112,11 @@ def parse_token_check_query(values: dict[str, str]) -> tuple[str, int]:
 def parse_closed_keys_query(values: dict[str, str]) -> bodies.ListClosedKeysBody:
     """Convert the query of a closed-key listing to the equivalent request body."""
     by = values.get("by")
-    if by not in (None, "delay", "in_doubt", "done"):
-        raise bad_request("by", "must be delay, in_doubt or done")
+    if by not in (None, "delay", "in_doubt", "pending", "done"):
+        raise bad_request("by", "must be delay, in_doubt, pending or done")
     return bodies.ListClosedKeysBody(
         values.get("prefix"),
-        cast("ClosedBy | None", by),
+        cast('Literal["delay", "in_doubt", "pending", "done"] | None', by),
         parse_optional_integer(values, "limit"),
         values.get("after"),
     )

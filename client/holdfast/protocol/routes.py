@@ -15,6 +15,7 @@ PATHS: Final[dict[type[requests.Request], str]] = {
     bodies.ReleaseBody: f"{API_PREFIX}/locks/release",
     bodies.CompleteBody: f"{API_PREFIX}/locks/complete",
     bodies.CheckpointBody: f"{API_PREFIX}/locks/checkpoint",
+    bodies.MarkBody: f"{API_PREFIX}/locks/mark",
     bodies.CancelBody: f"{API_PREFIX}/locks/cancel",
     bodies.ForceReleaseBody: f"{API_PREFIX}/locks/force-release",
     bodies.ResolveClosedKeyBody: f"{API_PREFIX}/locks/resolve",

@@ -97,10 +97,16 @@ class ShortReleaseEntry(RequestEntry, tag=stream_wire.RELEASE):
     token: int
 
 
-class ReleaseEntry(ShortReleaseEntry):
+class ReleaseWithOutcomeEntry(ShortReleaseEntry):
     """A release that may report another outcome of the work."""
 
     outcome: ReleaseOutcome | None = None
+
+
+class ReleaseEntry(ReleaseWithOutcomeEntry):
+    """A release that may name the class of the error that ended the work."""
+
+    error: str | None = None
 
 
 class CancelEntry(RequestEntry, tag=stream_wire.CANCEL):
@@ -248,10 +254,19 @@ class GrantWithCheckpointsEntry(ShortGrantEntry):
     checkpoints: tuple[CheckpointItem | None, ...] = ()
 
 
-class GrantEntry(GrantWithCheckpointsEntry):
+class RecoveringGrantEntry(GrantWithCheckpointsEntry):
     """A grant that may take over the attempt in doubt with the token `recovering`."""
 
     recovering: int | None = None
+
+
+class GrantEntry(RecoveringGrantEntry):
+    """A grant of an attempt that may have the generation of its key, and the details of the doubt that it takes over."""
+
+    generation: int | None = None
+    doubt_age_ms: int | None = None
+    doubt_later_attempts: int = 0
+    doubt_check_after_ms: int | None = None
 
 
 class ReleasedEntry(Entry, tag=stream_wire.RELEASE):

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 
+from holdfast.table.outcomes import DoubtView
 from holdfast.table.redis_keys import SESSION_PREFIX as REDIS_SESSION_PREFIX
 
 if TYPE_CHECKING:
@@ -70,7 +71,8 @@ class CheckpointView(msgspec.Struct, frozen=True):
 class ClosedKeyView(msgspec.Struct, frozen=True):
     """A delayed, in-doubt or done key in an API response. `remaining_ms` is null if it stays closed until resolved.
 
-    The last three fields describe the hold that closed the key. Only listings and explanations look them up in the history.
+    `owner`, `context` and `ended_wall_ms` describe the first hold that closed the key. For a done key, and one that was closed
+    below format level 8, only listings and explanations look them up in the history. A refusal has neither them nor `doubt`.
     """
 
     key: str
@@ -82,6 +84,7 @@ class ClosedKeyView(msgspec.Struct, frozen=True):
     owner: str | msgspec.UnsetType | None = msgspec.UNSET
     context: str | msgspec.UnsetType | None = msgspec.UNSET
     ended_wall_ms: int | msgspec.UnsetType = msgspec.UNSET
+    doubt: DoubtView | msgspec.UnsetType = msgspec.UNSET
 
 
 class DeadlockEdgeView(msgspec.Struct, frozen=True):
@@ -176,6 +179,10 @@ class GrantView(msgspec.Struct, frozen=True):
     checkpoint: CheckpointView | dict[str, CheckpointView | None] | None
     limit: int | msgspec.UnsetType = msgspec.UNSET
     recovering: int | msgspec.UnsetType = msgspec.UNSET
+    generation: int | msgspec.UnsetType = msgspec.UNSET
+    doubt_age_ms: int | msgspec.UnsetType = msgspec.UNSET
+    doubt_later_attempts: int | msgspec.UnsetType = msgspec.UNSET
+    doubt_check_after_ms: int | msgspec.UnsetType = msgspec.UNSET
 
 
 class ReleasedView(msgspec.Struct, frozen=True):
@@ -195,6 +202,12 @@ class CheckpointWritten(msgspec.Struct, frozen=True):
     """The response to storing a checkpoint."""
 
     written: bool
+
+
+class MarkedView(msgspec.Struct, frozen=True):
+    """The response to marking an attempt."""
+
+    marked: bool
 
 
 class ForceReleasedView(msgspec.Struct, frozen=True):
@@ -340,9 +353,15 @@ def checkpoint_view(note: outcomes.StoredCheckpoint | None) -> CheckpointView | 
 
 def build_closed_key_view(closed: outcomes.ClosedView) -> ClosedKeyView:
     """Convert a closed key to its response form."""
-    return ClosedKeyView(
-        closed.key, closed.by, closed.token, closed.ended, closed.remaining_ms, closed.result
-    )
+    head = (closed.key, closed.by, closed.token, closed.ended, closed.remaining_ms, closed.result)
+    doubt = _omit_none(closed.doubt)
+    if closed.ended_wall_ms is None:
+        return ClosedKeyView(*head, doubt=doubt)
+    return ClosedKeyView(*head, closed.owner, closed.context, closed.ended_wall_ms, doubt)
+
+
+def _omit_none(value: T | None) -> T | msgspec.UnsetType:
+    return msgspec.UNSET if value is None else value
 
 
 def deadlock_edge_view(
@@ -381,7 +400,7 @@ def grant_view(granted: outcomes.Granted) -> GrantView:
     fence = granted.fence
     # The table omits the checkpoints if no key has one.
     checkpoints = granted.checkpoints or (None,) * len(keys)
-    return GrantView(
+    view = GrantView(
         granted.token,
         dict(zip(keys, fence, strict=True)) if isinstance(fence, tuple) else fence,
         list(keys),
@@ -392,7 +411,17 @@ def grant_view(granted: outcomes.Granted) -> GrantView:
         granted.previous_horizon,
         _one_value_or_by_key(keys, [checkpoint_view(each) for each in checkpoints]),
         msgspec.UNSET if granted.limit is None else granted.limit,
-        msgspec.UNSET if granted.recovering is None else granted.recovering,
+    )
+    if granted.recovering is None and granted.generation is None:
+        return view
+    has_details = granted.doubt_age_ms is not None
+    return msgspec.structs.replace(
+        view,
+        recovering=_omit_none(granted.recovering),
+        generation=_omit_none(granted.generation),
+        doubt_age_ms=_omit_none(granted.doubt_age_ms),
+        doubt_later_attempts=granted.doubt_later_attempts if has_details else msgspec.UNSET,
+        doubt_check_after_ms=_omit_none(granted.doubt_check_after_ms),
     )
 
 

@@ -10,10 +10,37 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Literal, TypeAlias
 
-from holdfast.results.records import parse_optional_time
-from holdfast.wire import MS_PER_SECOND
+from holdfast.results.records import ms_to_seconds, parse_optional_time
+from holdfast.wire import MS_PER_SECOND, stored_error_name
 
-ClosedBy: TypeAlias = Literal["delay", "in_doubt", "done"]
+ClosedBy: TypeAlias = Literal["delay", "in_doubt", "pending", "done"]
+
+
+@dataclass(frozen=True, slots=True)
+class Doubt:
+    """The details of a key that is in doubt, pending or delayed.
+
+    Attributes:
+        age: Seconds since the end of the last attempt that may have had an effect, by the store's clock.
+        error: The class of the error that ended the first attempt. None if its worker reported none, as after a crash.
+        arguments: The kept arguments, as a JSON object.
+        check_after: Seconds until a pending key is due for a lookup: 0 if it is overdue, and None if it is not pending.
+        later_attempts: The number of attempts and lookups that have ended since the first.
+        later_age: Seconds since the last of them ended.
+        later_at: When it ended.
+        later_error: The class of its error, or `expired` or `forced`.
+        recovering: Whether a call holds the key right now.
+    """
+
+    age: float
+    error: str | None = None
+    arguments: str | None = field(default=None, repr=False)
+    check_after: float | None = None
+    later_attempts: int = 0
+    later_age: float | None = None
+    later_at: datetime | None = None
+    later_error: str | None = None
+    recovering: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,14 +49,16 @@ class Closure:
 
     Attributes:
         key: The closed key.
-        by: `delay` (temporarily, after an unclean end), `in_doubt` (until resolved) or `done` (its work is completed).
-        token: The token of the hold that closed the key.
+        by: `delay` (temporarily, after an unclean end), `in_doubt` (until settled or resolved), `pending` (the provider will
+            decide; in doubt again when overdue), `done` (its work is completed) or `declined` (with a final error).
+        token: The token of the hold that closed the key. A later attempt replaces it only if it may have run the body.
         ended: How that hold ended: `released`, `completed`, `expired` or `forced`.
         remaining: Seconds until the key reopens, or None if it stays closed until resolved.
         result: The stored result of a done key.
-        owner: The owner name of the hold that closed the key, if `ended_at` is known.
+        owner: The owner name of the first hold that closed the key, if `ended_at` is known.
         context: The name of that hold's task or thread, if `ended_at` is known.
-        ended_at: When that hold ended. `explain` looks it up in the history, and `closures` does for keys that are not done.
+        ended_at: When that hold ended. For a done key, only `explain` looks it up in the history.
+        doubt: The details of a key without a result. None in an exception, and below format level 8.
     """
 
     key: str
@@ -41,6 +70,14 @@ class Closure:
     owner: str | None = field(default=None, compare=False)
     context: str | None = field(default=None, compare=False)
     ended_at: datetime | None = field(default=None, compare=False)
+    doubt: Doubt | None = field(default=None, compare=False)
+
+    @property
+    def error(self) -> str | None:
+        """The class of the final error of a declined key, or of the error that began a doubt."""
+        if self.result is not None:
+            return stored_error_name(self.result)
+        return None if self.doubt is None else self.doubt.error
 
     @property
     def failed(self) -> bool:
@@ -112,17 +149,33 @@ def parse_closed_key(raw: object) -> Closure | None:
     """Parse the `closed` field of a lock or error response."""
     if not isinstance(raw, Mapping):
         return None
-    remaining_ms = raw.get("remaining_ms")
     return Closure(
         key=str(raw["key"]),
         by=str(raw["by"]),
         token=int(raw["token"]),
         ended=str(raw["ended"]),
-        remaining=None if remaining_ms is None else int(remaining_ms) / MS_PER_SECOND,
+        remaining=ms_to_seconds(raw.get("remaining_ms")),
         result=raw.get("result"),
         owner=raw.get("owner"),
         context=raw.get("context"),
         ended_at=parse_optional_time(raw.get("ended_wall_ms")),
+        doubt=_parse_doubt(raw.get("doubt")),
+    )
+
+
+def _parse_doubt(raw: object) -> Doubt | None:
+    if not isinstance(raw, Mapping):
+        return None
+    return Doubt(
+        age=int(raw["age_ms"]) / MS_PER_SECOND,
+        error=raw.get("error"),
+        arguments=raw.get("arguments"),
+        check_after=ms_to_seconds(raw.get("check_after_ms")),
+        later_attempts=int(raw.get("later_attempts") or 0),
+        later_age=ms_to_seconds(raw.get("later_age_ms")),
+        later_at=parse_optional_time(raw.get("later_wall_ms")),
+        later_error=raw.get("later_error"),
+        recovering=bool(raw.get("recovering")),
     )
 
 

@@ -39,6 +39,10 @@ class GrantResponse(NamedTuple):
     checkpoint_by_key: Mapping[str, Checkpoint | None]
     limit: int | None
     recovering: int | None = None
+    generation: int | None = None
+    doubt_age_ms: int | None = None
+    doubt_later_attempts: int = 0
+    doubt_check_after_ms: int | None = None
 
 
 _new_tuple: Final = tuple.__new__  # skips the Python-level constructor
@@ -73,7 +77,8 @@ def build_grant_response(
         }
     parts = (
         sent_at, grant.remaining_ms / MS_PER_SECOND, grant.token, fences, keys, mode,
-        previous, grant.previous_horizon, checkpoints, limit, grant.recovering,
+        previous, grant.previous_horizon, checkpoints, limit, grant.recovering, grant.generation,
+        grant.doubt_age_ms, grant.doubt_later_attempts, grant.doubt_check_after_ms,
     )  # fmt: skip
     return _new_tuple(GrantResponse, parts)
 
@@ -137,4 +142,8 @@ def parse_grant_body(sent_at: float, body: Mapping[str, Any]) -> GrantResponse:
         parse_checkpoints_by_key(keys, body.get("checkpoint")),
         body.get("limit"),
         body.get("recovering"),
+        body.get("generation"),
+        body.get("doubt_age_ms"),
+        body.get("doubt_later_attempts") or 0,
+        body.get("doubt_check_after_ms"),
     )

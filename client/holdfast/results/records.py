@@ -32,8 +32,11 @@ class Record:
         held: Seconds that the hold lasted.
         ended: How the hold ended: `released`, `completed`, `expired` or `forced`.
         operator: The operator who forced or resolved the hold.
-        reason: The reason that the operator gave.
+        reason: The reason that the operator gave. For a hold that its holder ended, `failed`; for an attempt of `once` also
+            `pending`, `lookup`, `no_effect` or `declined`, the last two with a colon and the error's class.
         raw: The decoded event.
+        result_before: The result that an operator has replaced or deleted.
+        result_after: The result that an operator has stored.
     """
 
     revision: int
@@ -52,6 +55,8 @@ class Record:
     operator: str | None
     reason: str | None
     raw: Mapping[str, Any] = field(repr=False, compare=False)
+    result_before: str | None = None
+    result_after: str | None = None
 
     @property
     def failed(self) -> bool:
@@ -132,12 +137,14 @@ def parse_event_record(raw: Mapping[str, Any]) -> Record:
         context=raw.get("context"),
         mode=raw.get("mode"),
         limit=raw.get("limit"),
-        waited=_ms_to_seconds(raw.get("waited_ms")),
-        held=_ms_to_seconds(raw.get("held_ms")),
+        waited=ms_to_seconds(raw.get("waited_ms")),
+        held=ms_to_seconds(raw.get("held_ms")),
         ended=raw.get("ended"),
         operator=raw.get("operator"),
         reason=raw.get("reason"),
         raw=raw,
+        result_before=raw.get("result_before"),
+        result_after=raw.get("result_after"),
     )
 
 
@@ -194,5 +201,6 @@ def _to_datetime(wall_ms: int) -> datetime:
     return datetime.fromtimestamp(int(wall_ms) / MS_PER_SECOND, UTC)
 
 
-def _ms_to_seconds(milliseconds: int | None) -> float | None:
+def ms_to_seconds(milliseconds: int | None) -> float | None:
+    """Convert an optional duration of a response to seconds."""
     return None if milliseconds is None else milliseconds / MS_PER_SECOND

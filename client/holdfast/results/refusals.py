@@ -11,7 +11,7 @@ from holdfast.results.closed import parse_closed_key, parse_deadlock_cycle
 from holdfast.results.locks import Holder, parse_holders
 from holdfast.wire import Code
 
-CLOSED_CODES: Final = frozenset({Code.CLOSED, Code.IN_DOUBT, Code.ALREADY_DONE})
+CLOSED_CODES: Final = frozenset({Code.CLOSED, Code.IN_DOUBT, Code.ALREADY_DONE, Code.DECLINED})
 HELD_CODES: Final = frozenset({Code.HELD, Code.WAIT_TIMEOUT})
 
 
@@ -40,11 +40,17 @@ def build_acquire_error(
         if closed is not None:
             ended = "failed" if closed.failed else closed.ended
             message = f"{closed.key!r} is in doubt: its last hold (token {closed.token}) {ended}"
+            if closed.by == "pending":
+                message = f"{closed.key!r} is pending at the provider (token {closed.token})"
         return InDoubt(message, keys=keys, closed=closed)
     if closed is None:  # the node gave no details
         return NotAcquired(f"{describe_keys(keys)} was not acquired: {code}", keys=keys, code=code)
     if code == Code.ALREADY_DONE:
         return AlreadyDone(f"{closed.key!r} is done already", keys=keys, closed=closed)
+    if code == Code.DECLINED:
+        return AlreadyDone(
+            f"{closed.key!r} was declined with {closed.error}", keys=keys, closed=closed
+        )
     left = closed.remaining or 0.0
     return KeyClosed(
         f"{closed.key!r} stays closed for another {left:.1f} s after an unclean end",

@@ -36,10 +36,21 @@ def build_cleanup_request(hold: Hold) -> Request | None:
     if state == "withdrawn" and hold.request_id:
         return bodies.CancelBody(session, hold.request_id)
     if state == "released":
-        return bodies.ReleaseBody(hold.token, session, hold.outcome)
+        return build_release(hold)
     if state == "given back" or (state == "lost" and hold.outcome == "unused"):
         return bodies.ReleaseBody(hold.token, session, "unused")
     return None
+
+
+def build_release(hold: Hold) -> bodies.ReleaseBody:
+    """Return the release of a hold. One that may leave its key in doubt names the class of its error."""
+    error = None
+    is_reported = hold.outcome == "unclean" or (
+        hold.is_attempt and hold.outcome not in (None, "unused")
+    )
+    if is_reported and hold.error_type is not None:
+        error = wire.to_error_label(hold.error_name or hold.error_type.__name__)
+    return bodies.ReleaseBody(hold.token, hold.session.id, hold.outcome, error)
 
 
 def is_clean_release(request: Request) -> bool:
@@ -54,13 +65,16 @@ async def send_with_fallback(
     ended: asyncio.Future[str] | None = None,
     first: FirstAttempt | None = None,
 ) -> Response:
-    """Send a request; if a cluster below format level 5 rejects a release's `outcome`, release without it."""
+    """Send a request; if an older cluster rejects the `error` or the `outcome` of a release, release without it."""
     response = (
         await requester.send_and_retry(request, give_up_at=give_up_at, ended=ended, first=first)
     ).response
     is_rejected = response.code in (wire.Code.BAD_REQUEST, wire.Code.CONFLICT)
     if not (is_rejected and isinstance(request, bodies.ReleaseBody) and request.outcome):
         return response
+    if request.error is not None:
+        unnamed = bodies.ReleaseBody(request.token, request.session, request.outcome)
+        return await send_with_fallback(requester, unnamed, give_up_at, ended)
     log.log(
         logging.WARNING if request.outcome == "unclean" else logging.INFO,
         "token %d is released as a clean end, because the cluster cannot record failed holds; upgrade all nodes",

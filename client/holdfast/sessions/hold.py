@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from holdfast.runtime.clock import Clock
     from holdfast.sessions.lease import HoldTimeLimit, Lease
     from holdfast.table.operations import ReleaseOutcome
+    from holdfast.wire import AttemptMark
 
 log: logging.Logger = logging.getLogger("holdfast")
 
@@ -89,6 +90,9 @@ class HoldSession(Protocol):
     async def checkpoint(self, hold: Hold, value: str) -> None:
         """Store a checkpoint."""
 
+    async def mark(self, hold: Hold, mark: AttemptMark, check_after_ms: int | None) -> None:
+        """Report the progress of an attempt."""
+
     async def complete(
         self,
         hold: Hold,
@@ -112,6 +116,7 @@ class Hold(Handover):
         "_has_worked",
         "_loss",
         "checkpoint_number",
+        "error_name",
         "error_type",
         "grant",
         "holder",
@@ -155,6 +160,8 @@ class Hold(Handover):
         """What the release reports; None is a clean end."""
         self.error_type: type[BaseException] | None = None
         """The class of the exception that ended the outermost block."""
+        self.error_name: str | None = None
+        """The class name that the release of an attempt reports, where a framework has wrapped the exception."""
         self.checkpoint_number: int = 0
         self.on_end: Callable[[Hold], None] | None = None
         """The function that ends the span of a traced hold."""

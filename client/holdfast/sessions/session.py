@@ -393,7 +393,7 @@ class Session:
                             self.end_if_retired_and_idle()
                         return True
                     first = sent.decode_outcome(result)
-            request = bodies.ReleaseBody(hold.token, self.id, hold.outcome)
+            request = cleanup.build_release(hold)
             give_up_at = self._now() + self._request_timeout
             response = await cleanup.send_with_fallback(
                 self._requester, request, give_up_at, self.ended, first
@@ -420,7 +420,7 @@ class Session:
             self.clean_up(hold)
         return response.code is None
 
-    # -- checkpoints and results
+    # -- checkpoints, marks and results
 
     async def checkpoint(self, hold: Hold, value: str) -> None:
         """Store a checkpoint. It is safe to repeat after `UnknownOutcome`."""
@@ -429,6 +429,14 @@ class Session:
         self._requester.bind_loop()
         request = bodies.CheckpointBody(self.id, hold.token, value, hold.checkpoint_number)
         await self._request_for_hold(hold, request)
+
+    async def mark(self, hold: Hold, mark: wire.AttemptMark, check_after_ms: int | None) -> None:
+        """Report the progress of an attempt. It is safe to repeat."""
+        hold.require_held()
+        self._requester.bind_loop()
+        await self._request_for_hold(
+            hold, bodies.MarkBody(self.id, hold.token, mark, check_after_ms)
+        )
 
     async def complete(
         self,
@@ -554,7 +562,7 @@ class Session:
         kept = set(select_kept(lost))
         for hold in lost:
             if hold not in kept:
-                requests.append(bodies.ReleaseBody(hold.token, self.id, hold.outcome))
+                requests.append(cleanup.build_release(hold))
         await self._clean_up_at_cluster(requests, seconds, may_close=not kept)
 
     def _end_locally(self, reason: str, code: LossCode) -> tuple[list[Hold], list[Request]]:

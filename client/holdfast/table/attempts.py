@@ -6,13 +6,23 @@ have had no effect. While held, it also reserves the bytes of the largest result
 
 from __future__ import annotations
 
+from typing import Final
+
+from msgspec.structs import replace
+
 from holdfast import wire
-from holdfast.table.closed_views import build_closed_key_view
+from holdfast.table.closed_views import build_doubt_view, build_refusal_view
+from holdfast.table.doubts import read_attempt_digest
+from holdfast.table.generations import find_generation
 from holdfast.table.operations import Attempt, Terms
-from holdfast.table.outcomes import Refused
+from holdfast.table.outcomes import Granted, Refused
 from holdfast.table.records import Closure, Hold
 from holdfast.table.refusals import closed_key_refusal, limit_reached, payload_mismatch
 from holdfast.table.state import State
+
+KEPT_BYTES_PER_KEY: Final = 256
+KEPT_BYTES_MIN: Final = 1 << 20
+"""Kept arguments are in memory. Together they may take this much for each key of `in_doubt_max`, and at least the minimum."""
 
 
 def may_take_over_in_doubt_key(closure: Closure, terms: Terms) -> bool:
@@ -22,7 +32,10 @@ def may_take_over_in_doubt_key(closure: Closure, terms: Terms) -> bool:
         attempt is not None
         and attempt.recover
         and closure.by == "in_doubt"
-        and (closure.key, closure.digest) == (attempt.key, attempt.digest)
+        and closure.key == attempt.key
+        and closure.digest is not None
+        and attempt.matches(closure.digest)
+        and (attempt.lookup or not closure.is_pending)
     )
 
 
@@ -31,24 +44,46 @@ def check_closed_key_refusal(state: State, closure: Closure, terms: Terms) -> Re
     if closure.by == "delay" or may_take_over_in_doubt_key(closure, terms):
         return None
     attempt = terms.attempt
-    if attempt and attempt.key == closure.key and closure.digest not in (None, attempt.digest):
+    if attempt and attempt.key == closure.key and not attempt.matches(closure.digest):
         return payload_mismatch()
-    return closed_key_refusal(build_closed_key_view(state, closure))
+    return closed_key_refusal(build_refusal_view(state, closure))
 
 
 def check_holder_digest_matches(state: State, attempt: Attempt) -> Refused | None:
-    """Refuse an attempt whose key is held by an attempt with a different digest."""
+    """Refuse an attempt whose key is held by an attempt with a different digest. A lookup of an unused key claims none."""
     hold = state.occupants.get(attempt.key)
-    running = hold.terms.attempt if type(hold) is Hold else None
-    if running is not None and running.key == attempt.key and running.digest != attempt.digest:
-        return payload_mismatch()
-    return None
+    if type(hold) is not Hold or hold.keys[0] != attempt.key:
+        return None
+    is_undecided = hold.stage == "lookup" and hold.doubt is None
+    return (
+        None if is_undecided or attempt.matches(read_attempt_digest(hold)) else payload_mismatch()
+    )
 
 
 def check_room_for_attempt_result(state: State, attempt: Attempt) -> Refused | None:
-    """Refuse a grantable attempt whose result might not fit. A key in doubt already has its record."""
-    return check_result_capacity(
-        state, int(attempt.key not in state.closures), wire.RESULT_BYTES_MAX
+    """Refuse a grantable attempt whose arguments or result might not fit. A key in doubt already has its record."""
+    is_new = attempt.key not in state.closures
+    if is_new and attempt.arguments is not None:
+        bytes_max = max(KEPT_BYTES_MIN, KEPT_BYTES_PER_KEY * state.limits.in_doubt_max)
+        if state.tally.kept_bytes >= bytes_max:
+            return limit_reached("in_doubt_max", bytes_max, "bytes of kept arguments")
+    return check_result_capacity(state, int(is_new), wire.RESULT_BYTES_MAX)
+
+
+def add_attempt_fields(state: State, hold: Hold, granted: Granted) -> Granted:
+    """Add to the grant of an attempt the generation of its key and the doubt that it has inherited."""
+    doubt, generation = hold.doubt, find_generation(state, hold.keys[0])
+    if doubt is None:
+        return granted if generation is None else replace(granted, generation=generation)
+    granted = replace(granted, recovering=doubt.token, generation=generation)
+    if doubt.details is None:
+        return granted
+    view = build_doubt_view(state, doubt.key, doubt.details)
+    return replace(
+        granted,
+        doubt_age_ms=view.age_ms,
+        doubt_later_attempts=view.later_attempts,
+        doubt_check_after_ms=view.check_after_ms,
     )
 
 

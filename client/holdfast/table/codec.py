@@ -78,7 +78,7 @@ def encode_operation(operation: Operation) -> EncodedOperation:
     if type(operation) is Acquire and (values := astuple(operation))[-1] is operation.terms:
         fields = (_ACQUIRE_TAG, *values[:-1])
         if (terms := operation.terms) is not DEFAULT_TERMS and terms != DEFAULT_TERMS:
-            fields += (terms if astuple(terms)[-1] else encode_lock_options(terms),)
+            fields += (encode_lock_options(terms),)
     try:
         return EncodedOperation(_encode(fields))
     except UnicodeEncodeError:
@@ -86,7 +86,7 @@ def encode_operation(operation: Operation) -> EncodedOperation:
 
 
 _ACQUIRE_TAG: Final = Acquire.__struct_config__.tag
-_LEVEL_1_TERMS_FIELDS: Final = 5
+_LEVEL_5_ATTEMPT_FIELDS: Final = 3
 
 
 def decode_operation(encoded: EncodedOperation | bytes) -> Operation:
@@ -123,13 +123,11 @@ def _operation_from_primitives(raw: Any) -> Operation:
 
 def encode_lock_options(terms: Terms) -> list[Any]:
     """Return the fields of `terms`, omitting trailing defaults that earlier format levels cannot decode."""
-    primitives: list[Any] = msgspec.to_builtins(terms)
-    defaults = terms.__struct_defaults__
-    while (
-        len(primitives) > _LEVEL_1_TERMS_FIELDS and primitives[-1] == defaults[len(primitives) - 1]
-    ):
-        primitives.pop()
-    return primitives
+    *fields, attempt = astuple(terms)
+    if attempt is not None:
+        values = astuple(attempt)
+        fields.append(list(values if attempt.is_extended else values[:_LEVEL_5_ATTEMPT_FIELDS]))
+    return fields
 
 
 def decode_lock_options(raw: object) -> Terms:

@@ -6,6 +6,7 @@ A failed hold is recorded as `released` with a flag, because clients of earlier 
 from __future__ import annotations
 
 from holdfast.table.checkpoints import drop_checkpoint, keep_checkpoint_for_next_holder
+from holdfast.table.doubts import leaves_key_as_found
 from holdfast.table.operations import ReleaseOutcome
 from holdfast.table.outcomes import UNCLEAN, Ended, Previous
 from holdfast.table.records import Hold
@@ -38,6 +39,11 @@ def record_hold_end(
     history, keys = state.history, hold.keys
     is_unfinished = ending.failed or ending.ended in UNCLEAN
     by_key: dict[str, Previous] | None = None
+    is_key_kept = (
+        hold.terms.attempt is not None
+        and not completed
+        and leaves_key_as_found(state, hold, outcome)
+    )
     if outcome == "unused":
         by_key = {key: ending for key in keys if not history.is_unfinished(key)}
     elif is_unfinished:
@@ -47,8 +53,16 @@ def record_hold_end(
     elif completed and len(completed) < len(keys):
         released = Previous(hold.token, "released")
         by_key = {key: ending if key in completed else released for key in keys}
+    if is_key_kept:
+        by_key = dict.fromkeys(keys, ending) if by_key is None else by_key
+        by_key.pop(keys[0], None)
     history.record_hold_end(hold.token, hold.session, keys, ending.ended, ending.floor, by_key)
-    if state.checkpoints and hold.terms.mode == "exclusive" and outcome != "unused":
+    if (
+        state.checkpoints
+        and hold.terms.mode == "exclusive"
+        and outcome != "unused"
+        and not is_key_kept
+    ):
         for key in keys_receiving_result(hold):
             if is_unfinished:
                 keep_checkpoint_for_next_holder(state, key, evictable=ending.failed)

@@ -1,15 +1,18 @@
-"""Handlers for the `checkpoint` and `complete` operations of a lock holder.
+"""Handlers for the operations of a lock holder: `checkpoint`, `complete`, and the marks of an attempt.
 
-The contract of `rules.py` applies. Both need an exclusive hold: one of several holders cannot declare the work done.
+The contract of `rules.py` applies. All need an exclusive hold: one of several holders cannot declare the work done.
 """
 
 from __future__ import annotations
 
+from holdfast import wire
+from holdfast.table import doubts
 from holdfast.table.attempts import check_result_capacity
 from holdfast.table.checkpoints import store_checkpoint
 from holdfast.table.endings import keys_receiving_result
-from holdfast.table.operations import Checkpoint, Complete, CompleteKeys, Origin
-from holdfast.table.outcomes import Checkpointed, Completed, Refused, StoredCheckpoint
+from holdfast.table.operations import Checkpoint, Complete, CompleteKeys, MarkAttempt, Origin
+from holdfast.table.operator_rules import record_reopening
+from holdfast.table.outcomes import Checkpointed, Completed, Marked, Refused, StoredCheckpoint
 from holdfast.table.records import Closure, Hold
 from holdfast.table.refusals import field_conflict_refusal, not_held
 from holdfast.table.rules import remove_session
@@ -21,7 +24,7 @@ from holdfast.table.table import (
     refuse_waiters_of_closed_key,
     register_closed_key,
 )
-from holdfast.table.validation import check_checkpoint, check_result_and_retention
+from holdfast.table.validation import check_checkpoint, check_mark, check_result_and_retention
 
 
 def complete(state: State, origin: Origin, operation: Complete, out: OutcomeList) -> Steps | None:
@@ -50,12 +53,14 @@ def complete(state: State, origin: Origin, operation: Complete, out: OutcomeList
         out.append((origin, refusal))
         return None
     session = state.sessions[hold.session]
+    result, digest = operation.result, doubts.read_attempt_digest(hold)
+    hold.error = wire.stored_error_name(result)
     end_hold(state, session, hold, "completed", completed=keys)
+    doubts.erase_kept_arguments(state, hold)
     if session.implicit:
         remove_session(state, session, "completed")
     out.append((origin, Completed(hold.token, operation.retain_ms)))
     deadline_ms = state.cluster_time_ms + operation.retain_ms
-    result, digest = operation.result, None if attempt is None else attempt.digest
     closures = [
         Closure(key, "done", hold.token, "completed", deadline_ms, result, digest) for key in keys
     ]
@@ -76,6 +81,40 @@ def _send_result_and_grant_waiters(
     for closure in closures:
         yield from refuse_waiters_of_closed_key(state, closure, changed, out)
     yield from grant_unblocked_waiters(state, changed, out) or ()
+
+
+def mark_attempt(state: State, origin: Origin, operation: MarkAttempt, out: OutcomeList) -> None:
+    """Record what the holder of an attempt reports. A `lookup` mark that arrives after the `body` mark changes nothing."""
+    hold = _find_hold_owned_by_session(state, operation.session, operation.token)
+    refusal = check_mark(operation) or (
+        _refuse_ended_hold(state, operation) if hold is None else _check_mark_fits(hold, operation)
+    )
+    out.append((origin, refusal or Marked(operation.token)))
+    if refusal is not None or hold is None:
+        return
+    if operation.mark == "pending":
+        hold.check_at_ms = state.cluster_time_ms + operation.check_after_ms
+    elif operation.mark != "not_done":
+        hold.stage = "body" if hold.stage == "body" else operation.mark
+    elif (doubt := hold.doubt) is not None:
+        hold.doubt = None
+        del state.recoveries[doubt.key]
+        record_reopening(state, doubt, hold.owner)
+
+
+def _check_mark_fits(hold: Hold, operation: MarkAttempt) -> Refused | None:
+    if hold.terms.attempt is None:
+        return field_conflict_refusal(
+            "token", "only an attempt can be marked, and this hold is none"
+        )
+    is_pending = hold.check_at_ms is not None or (hold.doubt is not None and hold.doubt.is_pending)
+    if is_pending and operation.mark in ("body", "not_done"):
+        return field_conflict_refusal(
+            "mark", "the work is pending, so only a result or an operator can end it"
+        )
+    if operation.mark == "not_done" and hold.stage != "lookup":
+        return field_conflict_refusal("mark", "not_done needs a lookup whose body has not begun")
+    return None
 
 
 def checkpoint(state: State, origin: Origin, operation: Checkpoint, out: OutcomeList) -> None:
@@ -115,7 +154,7 @@ def _find_hold_owned_by_session(state: State, session: str, token: int) -> Hold 
     return hold if hold is not None and hold.session == session else None
 
 
-def _refuse_ended_hold(state: State, operation: Complete | Checkpoint) -> Refused:
+def _refuse_ended_hold(state: State, operation: Complete | Checkpoint | MarkAttempt) -> Refused:
     session, ended = state.history.endings.get(operation.token, (None, None))
     return not_held(ended if session == operation.session else None)
 

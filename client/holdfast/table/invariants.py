@@ -351,6 +351,10 @@ def _check_usage_counts(state: State) -> None:
     _assert_invariant(tally.attempts_held == held, "wrong count of held attempts")
     doubts = sum(each.by != "done" and each.digest is not None for each in state.closures.values())
     _assert_invariant(tally.attempts_in_doubt == doubts, "wrong count of attempts in doubt")
+    kept = sum(each.kept_bytes for each in state.closures.values())
+    _assert_invariant(tally.kept_bytes == kept, "wrong size of kept arguments")
+    inherited = {hold.doubt.key: hold.doubt for hold in state.holds.values() if hold.doubt}
+    _assert_invariant(state.recoveries == inherited, "the index of inherited doubts is wrong")
     results = (closure.result or "" for closure in state.closures.values())
     _assert_invariant(
         tally.done_bytes == sum(len(each.encode()) for each in results), "wrong size of results"

@@ -13,6 +13,8 @@ also in their snapshots; and a version that does not know a level never reads da
     5      attempts (`once`); releases with an outcome; completing some keys of a hold; resolving a key as done
     6      Redis keys are records without a session (`redis_migration.py`); Redis transactions, scripts and databases
     7      done records and unclean ends are in a store (`stored_records.py`); the limits are state and change in the log
+    8      a doubt has details and outlives later attempts (`doubts.py`); kept arguments, lookups, pending and declined keys,
+           new idempotency keys (`generations.py`); the history has the results that an operator changes
 
 An entry of a higher level raises the state to it, before anything else in the entry. The leader's node decides when to write such
 an entry (`peer_levels.py`); docs/operations/upgrading.md gives the release of each level.
@@ -34,7 +36,7 @@ if TYPE_CHECKING:
 LOWEST_LEVEL: Final = 1
 """The oldest format level that this version supports."""
 
-HIGHEST_LEVEL: Final = 7
+HIGHEST_LEVEL: Final = 8
 """The newest format level that this version supports."""
 
 LEVEL_MAX: Final = 100
@@ -55,6 +57,9 @@ REDIS_KEYS_LEVEL: Final = 6
 STORED_RECORDS_LEVEL: Final = 7
 """The format level from which done records and unclean ends are in a store, and the limits are replicated."""
 
+DOUBT_DETAILS_LEVEL: Final = 8
+"""The format level from which closed keys have details, and attempts can be marked."""
+
 OPERATION_LEVELS: Final[Mapping[type[Operation], int]] = {
     operations.ForceReleaseWithin: 3,
     operations.SetLease: 3,
@@ -67,6 +72,9 @@ OPERATION_LEVELS: Final[Mapping[type[Operation], int]] = {
     operations.FlushRedisScripts: REDIS_KEYS_LEVEL,
     operations.SetRedisDatabases: REDIS_KEYS_LEVEL,
     operations.SetLimits: STORED_RECORDS_LEVEL,
+    operations.ReleaseWithError: DOUBT_DETAILS_LEVEL,
+    operations.MarkAttempt: DOUBT_DETAILS_LEVEL,
+    operations.ResolveWithNewGeneration: DOUBT_DETAILS_LEVEL,
 }
 """The minimum format level of each operation type that was added after level 1."""
 
@@ -107,6 +115,6 @@ SUPPORTED_LEVELS: Final = FormatLevelRange()
 
 def required_level(operation: Operation) -> int:
     """Return the minimum format level that supports an operation."""
-    if type(operation) is Acquire and operation.terms.attempt is not None:
-        return ATTEMPTS_LEVEL
+    if type(operation) is Acquire and (attempt := operation.terms.attempt) is not None:
+        return DOUBT_DETAILS_LEVEL if attempt.is_extended else ATTEMPTS_LEVEL
     return OPERATION_LEVELS.get(type(operation), LOWEST_LEVEL)

@@ -13,7 +13,8 @@ The order of work within one entry is:
    one.
 5. **Expiries** of sessions, waits, closures and Redis keys, by deadline, then id. After step 3, everything past its
    deadline ends in this entry. A closure that an expiry of this step makes counts from now, so it outlives the entry. From
-   format level 7 on, done records follow the others, a bounded number in each entry (`done_records.py`).
+   format level 7 on, done records follow the others, a bounded number in each entry (`done_records.py`),
+   and then generations (`generations.py`).
 6. **Everything else**, in order.
 
 So a renewal acts before operations that stand ahead of it in the entry, also before those of its own node. That is safe: no
@@ -34,6 +35,8 @@ from typing import Any, Final
 
 from holdfast.table import (
     done_records,
+    doubts,
+    generations,
     holder_rules,
     lease_rules,
     levels,
@@ -64,6 +67,8 @@ HANDLERS: Final[dict[type, Callable[[State, Origin, Any, OutcomeList], Steps | N
     operations.Acquire: rules.acquire,
     operations.Release: rules.release,
     operations.ReleaseWithOutcome: rules.release,
+    operations.ReleaseWithError: rules.release,
+    operations.MarkAttempt: holder_rules.mark_attempt,
     operations.Complete: holder_rules.complete,
     operations.CompleteKeys: holder_rules.complete,
     operations.Checkpoint: holder_rules.checkpoint,
@@ -71,6 +76,7 @@ HANDLERS: Final[dict[type, Callable[[State, Origin, Any, OutcomeList], Steps | N
     operations.ForceReleaseWithin: operator_rules.force_release,
     operations.Resolve: operator_rules.resolve,
     operations.ResolveDone: operator_rules.resolve_done,
+    operations.ResolveWithNewGeneration: operator_rules.resolve,
     operations.SetLease: lease_rules.set_lease,
     operations.ReplaceHold: lease_rules.replace_hold,
     operations.RedisTransaction: redis_rules.apply_transaction,
@@ -145,6 +151,8 @@ class Machine:
                 yield from redis_migration.migrate_legacy_holds(state)
             if state.level < levels.STORED_RECORDS_LEVEL <= entry.level:
                 yield from done_records.migrate_to_stored_records(state)
+            if state.level < levels.DOUBT_DETAILS_LEVEL <= entry.level:
+                yield from doubts.add_details_to_closed_keys(state)
             state.level = entry.level
         before_ms = state.cluster_time_ms
         self._advance_time(entry)
@@ -158,6 +166,8 @@ class Machine:
         if state.records.counts[DONE]:
             elapsed_ms = state.cluster_time_ms - before_ms
             yield from done_records.forget_expired_records(state, len(entry.operations), elapsed_ms)
+        if state.generations:
+            generations.forget_expired_generations(state)
         for origin, operation in rest:
             if (
                 state.level < levels.HIGHEST_LEVEL
@@ -233,7 +243,10 @@ class Machine:
     def has_deadlines(self) -> bool:
         """Whether a session, waiter, closed key or Redis key exists, so that cluster time must keep advancing."""
         state, closed = self.state, self.state.tally.closed
-        return bool(state.sessions or closed["delay"] or state.done_count or state.redis.count)
+        has_ages = closed["in_doubt"] and state.level >= levels.DOUBT_DETAILS_LEVEL
+        return bool(
+            state.sessions or closed["delay"] or has_ages or state.done_count or state.redis.count
+        )
 
     @property
     def next_deadline_ms(self) -> int | None:
@@ -292,8 +305,8 @@ class Machine:
         return scan
 
     def closure(self, key: str) -> ClosedView:
-        """Return the view of a closed key."""
-        if (closure := self.state.find_closure(key)) is None:
+        """Return the view of a key that a list of closed keys has."""
+        if (closure := self.state.find_listed_closure(key)) is None:
             raise KeyError(key)
         return build_closed_key_view(self.state, closure)
 

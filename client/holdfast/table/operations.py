@@ -13,6 +13,7 @@ from typing import Annotated, Final, Literal, NamedTuple
 from msgspec import Meta, Struct
 
 from holdfast.table.values import ImmutableRecord
+from holdfast.wire import AttemptMark
 from holdfast.wire import ReleaseOutcome as ReleaseOutcome
 
 INTEGER_64_MAX: Final = 2**63 - 1
@@ -45,14 +46,32 @@ class _ArrayEncodedStruct(
 class Attempt(_ArrayEncodedStruct, frozen=True):
     """The marker of a hold that makes a `once` attempt at the work of `key`, the hold's first key.
 
-    An attempt that ends without a result leaves `key` in doubt.
+    An attempt that ends without a result leaves `key` in doubt, unless it is a lookup.
 
-    `digest` identifies the arguments of the work. `recover` lets the request take over a key that an attempt left in doubt.
+    Attributes:
+        key: The key of the work.
+        digest: Identifies the arguments of the work.
+        recover: Lets the request take over a key that an attempt left in doubt.
+        arguments: Text to keep while the key is in doubt.
+        lookup: The holder only runs `recover`, until it marks the start of the body. Only a lookup takes over a pending key.
+        any_digest: Whatever digest the key already has counts as equal, and stays.
     """
 
     key: str
     digest: str
     recover: bool = False
+    arguments: str | None = None
+    lookup: bool = False
+    any_digest: bool = False
+
+    @property
+    def is_extended(self) -> bool:
+        """Whether the attempt sets a field that format level 8 has added."""
+        return self.arguments is not None or self.lookup or self.any_digest
+
+    def matches(self, digest: str | None) -> bool:
+        """Return whether a key's digest, if it has one, admits this attempt."""
+        return self.any_digest or digest in (None, self.digest)
 
 
 class Terms(_ArrayEncodedStruct, frozen=True):
@@ -137,11 +156,30 @@ class ReleaseWithOutcome(Release, tag=17, frozen=True):
     """A release that also reports the outcome of the work done under the lock.
 
     `failed`: the work is unfinished, so the checkpoint stays. `unclean`: the same, and `on_unclean` and `require_clean` apply.
-    `no_effect`: a clean end, which also deletes an attempt and the doubt that it inherited. `unused`: the work never started, so
-    the keys stay as the hold found them.
+    `no_effect`: a clean end, which deletes an attempt; from format level 8 on, a doubt that it inherited stays. `unused`: the work
+    never started, so the keys stay as the hold found them.
     """
 
     outcome: ReleaseOutcome
+
+
+class ReleaseWithError(ReleaseWithOutcome, tag=25, frozen=True):
+    """A release that also names the class of the error that ended the work."""
+
+    error: str
+
+
+class MarkAttempt(_ArrayEncodedStruct, tag=26, frozen=True):
+    """An operation by which the holder of an attempt reports what it does, or what it has learnt.
+
+    `lookup`: the body has not begun, and will not before a `body` mark. `pending`: the provider will decide the work later, so
+    look it up after `check_after_ms`. `not_done`: a lookup has shown that the inherited doubt had no effect.
+    """
+
+    session: str
+    token: Integer
+    mark: AttemptMark
+    check_after_ms: Integer = 0
 
 
 class Complete(_ArrayEncodedStruct, tag=10, frozen=True):
@@ -204,6 +242,10 @@ class ResolveDone(Resolve, tag=19, frozen=True):
 
     result: str
     retain_ms: Integer
+
+
+class ResolveWithNewGeneration(Resolve, tag=27, frozen=True):
+    """An operator's request to reopen a key, and to give its later attempts a new provider idempotency key."""
 
 
 class SetLease(_ArrayEncodedStruct, tag=15, frozen=True):
@@ -342,6 +384,8 @@ Operation = (
     | Acquire
     | Release
     | ReleaseWithOutcome
+    | ReleaseWithError
+    | MarkAttempt
     | Complete
     | CompleteKeys
     | Checkpoint
@@ -349,6 +393,7 @@ Operation = (
     | ForceReleaseWithin
     | Resolve
     | ResolveDone
+    | ResolveWithNewGeneration
     | SetLease
     | ReplaceHold
     | RedisTransaction

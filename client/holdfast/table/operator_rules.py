@@ -6,12 +6,22 @@ The contract of `rules.py` applies. The event log records the operator and the r
 
 from __future__ import annotations
 
+import json
+
 from holdfast import wire
-from holdfast.table import done_records
+from holdfast.table import done_records, generations
 from holdfast.table.attempts import check_result_capacity
 from holdfast.table.checkpoints import drop_checkpoint, keep_checkpoint_for_next_holder
+from holdfast.table.levels import DOUBT_DETAILS_LEVEL
 from holdfast.table.limits import REPORTED_FORCED_TOKENS_MAX
-from holdfast.table.operations import ForceRelease, ForceReleaseWithin, Origin, Resolve, ResolveDone
+from holdfast.table.operations import (
+    ForceRelease,
+    ForceReleaseWithin,
+    Origin,
+    Resolve,
+    ResolveDone,
+    ResolveWithNewGeneration,
+)
 from holdfast.table.outcomes import Ended, ForceReleased, Refused, Resolved
 from holdfast.table.records import Closure, Hold, RedisKey, Session
 from holdfast.table.redis_rules import end_key
@@ -117,17 +127,18 @@ def _record_forced_token(session: Session, hold: Hold) -> None:
 
 def resolve(state: State, origin: Origin, operation: Resolve, out: OutcomeList) -> Steps | None:
     """Reopen a closed key and mark its last hold as resolved by an operator."""
+    key, token = operation.key, operation.token
+    is_renewed = type(operation) is ResolveWithNewGeneration
     refusal = check_operator_request(operation)
+    if refusal is None and is_renewed:
+        refusal = generations.check_room_for_generation(state, key)
     if refusal is not None:
         out.append((origin, refusal))
         return None
-    key, token = operation.key, operation.token
     closure = state.find_closure(key)
     is_closed = closure is not None and closure.token == token
-    hold = state.occupants.get(key)
     # The doubt belongs to the attempt that is recovering it, and returns if that attempt fails.
-    is_recovering = type(hold) is Hold and hold.doubt is not None and hold.doubt.key == key
-    was_unclean = not is_recovering and state.history.resolve(key, token)
+    was_unclean = key not in state.recoveries and state.history.resolve(key, token)
     out.append((origin, Resolved(is_closed or was_unclean)))
     if closure is not None and is_closed:
         reopen_key(state, closure)
@@ -135,8 +146,24 @@ def resolve(state: State, origin: Origin, operation: Resolve, out: OutcomeList) 
             keep_checkpoint_for_next_holder(state, key, evictable=True)
     if not is_closed and not was_unclean:
         return None
-    _append_resolved_event(state, operation, None if closure is None else closure.ended, None)
+    if is_closed or key not in state.occupants:  # a running attempt keeps its idempotency key
+        generation = token if is_renewed else generations.find_generation(state, key)
+        generations.keep_generation(state, key, generation)
+    context = wire.CONTEXT_NEW_IDEMPOTENCY_KEY if is_renewed else None
+    before = closure.result if closure is not None and is_closed else None
+    ended = None if closure is None else closure.ended
+    _append_resolved_event(state, operation, ended, context, before)
     return grant_unblocked_waiters(state, (key,), out)
+
+
+def record_reopening(state: State, doubt: Closure, owner: str | None) -> None:
+    """Record that a lookup has ended a doubt, as if its owner had resolved the key."""
+    key = doubt.key
+    state.history.resolve(key, doubt.token)
+    keep_checkpoint_for_next_holder(state, key, evictable=doubt.ended == "released")
+    generations.keep_generation(state, key, generations.find_generation(state, key))
+    operation = Resolve(key, doubt.token, wire.REASON_NOT_DONE, owner or "reconcile")
+    _append_resolved_event(state, operation, doubt.ended)
 
 
 def resolve_done(
@@ -163,7 +190,9 @@ def resolve_done(
         reopen_key(state, closure)
     state.history.resolve(key, token)
     drop_checkpoint(state, key)
-    _append_resolved_event(state, operation, ended, wire.CONTEXT_DONE)
+    _append_resolved_event(
+        state, operation, ended, wire.CONTEXT_DONE, closure and closure.result, result
+    )
     deadline_ms = state.cluster_time_ms + operation.retain_ms
     digest = None if closure is None else closure.digest
     state.last_token += 1
@@ -199,8 +228,17 @@ def _close_key_as_done(state: State, done: Closure, out: OutcomeList) -> Steps:
 
 
 def _append_resolved_event(
-    state: State, operation: Resolve, ended: Ended | None, context: str | None
+    state: State,
+    operation: Resolve,
+    ended: Ended | None,
+    context: str | None = None,
+    before: str | None = None,
+    after: str | None = None,
 ) -> None:
+    """Append a `resolved` event. Events get no new members, so `mode` has the results before and after, as a JSON array."""
+    results = None
+    if state.level >= DOUBT_DETAILS_LEVEL and (before, after) != (None, None):
+        results = json.dumps([before, after], ensure_ascii=False)
     head = ("resolved", state.cluster_time_ms, state.wall_ms, operation.token, (operation.key,))
-    details = (None, context, None, None, None, None, ended, operation.operator, operation.reason)
-    state.event_log.append(head + details, 1)
+    details = (None, context, results, None, None, None, ended)
+    state.event_log.append((*head, *details, operation.operator, operation.reason), 1)

@@ -15,7 +15,9 @@ Ended = Literal["released", "completed", "expired", "forced"]
 
 UNCLEAN: Final[frozenset[Ended]] = frozenset({"expired", "forced"})
 
-ClosedBy = Literal["delay", "in_doubt", "done"]
+StoredClosedBy = Literal["delay", "in_doubt", "done"]
+ClosedBy = Literal["delay", "in_doubt", "pending", "done", "declined"]
+"""Why a key is closed, in views. `pending` is stored as `in_doubt`, and `declined` as `done`."""
 
 
 class Previous(ImmutableRecord, frozen=True, gc=False):
@@ -41,10 +43,37 @@ class StoredCheckpoint(ImmutableRecord, frozen=True, gc=False):
     number: int = 0
 
 
+class DoubtView(ImmutableRecord, frozen=True, gc=False):
+    """The details of a key that is delayed, in doubt or pending. Responses contain it as it is.
+
+    Attributes:
+        age_ms: The time since the end of the last hold that may have had an effect.
+        error: The class of the error that ended the first attempt, if its holder reported one.
+        arguments: The kept arguments.
+        check_after_ms: The time until a pending key is due for a lookup: 0 if it is overdue, and None if it is not pending.
+        later_attempts: The number of attempts that have ended since the first.
+        later_age_ms: The time since the last of them ended.
+        later_wall_ms: The wall time at which it ended.
+        later_error: The class of its error, or `expired` or `forced`.
+        recovering: Whether an attempt holds the key now.
+    """
+
+    age_ms: int
+    error: str | None = None
+    arguments: str | None = None
+    check_after_ms: int | None = None
+    later_attempts: int = 0
+    later_age_ms: int | None = None
+    later_wall_ms: int | None = None
+    later_error: str | None = None
+    recovering: bool = False
+
+
 class ClosedView(ImmutableRecord, frozen=True, gc=False):
     """A view of a key that is not held but cannot be granted, because it is delayed, in doubt or done.
 
-    `remaining_ms` is None if the key stays closed until resolved. `result` is set for a done key.
+    `remaining_ms` is None if the key stays closed until resolved. `result` is set for a done key. The fields after it describe
+    the first hold that closed any other key; a refusal does not have them.
     """
 
     key: str
@@ -53,6 +82,10 @@ class ClosedView(ImmutableRecord, frozen=True, gc=False):
     ended: Ended
     remaining_ms: int | None
     result: str | None = None
+    owner: str | None = None
+    context: str | None = None
+    ended_wall_ms: int | None = None
+    doubt: DoubtView | None = None
 
 
 class DeadlockEdge(ImmutableRecord, frozen=True, gc=False):
@@ -159,7 +192,8 @@ class Granted(ImmutableRecord, frozen=True, gc=False):
     `fence` is the token itself for an exclusive hold, the token that opened each key's shared phase for a shared hold, and None
     for a semaphore. `previous` and `checkpoints` are parallel to `keys`; `checkpoints` is empty if no key has one. Previous
     holds up to the token `previous_horizon` may have been evicted. `recovering` is the token of the in-doubt attempt taken
-    over.
+    over; from format level 8 on, the `doubt_` fields describe it as `DoubtView` does. `generation` is set if an operator has given
+    the key of an attempt a new idempotency key.
     """
 
     token: int
@@ -173,6 +207,10 @@ class Granted(ImmutableRecord, frozen=True, gc=False):
     checkpoints: tuple[StoredCheckpoint | None, ...] = ()
     limit: int | None = None
     recovering: int | None = None
+    generation: int | None = None
+    doubt_age_ms: int | None = None
+    doubt_later_attempts: int = 0
+    doubt_check_after_ms: int | None = None
 
 
 class Queued(ImmutableRecord, frozen=True, gc=False):
@@ -196,6 +234,12 @@ class Completed(ImmutableRecord, frozen=True, gc=False):
 
 class Checkpointed(ImmutableRecord, frozen=True, gc=False):
     """The outcome of storing a checkpoint."""
+
+    token: int
+
+
+class Marked(ImmutableRecord, frozen=True, gc=False):
+    """The outcome of marking an attempt."""
 
     token: int
 
@@ -273,6 +317,7 @@ Outcome = (
     | Released
     | Completed
     | Checkpointed
+    | Marked
     | ForceReleased
     | Resolved
     | Cancelled

@@ -11,12 +11,20 @@ msgspec's structs, which costs a third of a microsecond if the answer is no, sev
 from __future__ import annotations
 
 from collections import OrderedDict
-from typing import final
+from typing import Literal, final
 
 from msgspec import Struct
 
 from holdfast.table.operations import Origin, RedisKind, Terms
-from holdfast.table.outcomes import ClosedBy, Ended, Granted, Previous, Refused, StoredCheckpoint
+from holdfast.table.outcomes import (
+    Ended,
+    Granted,
+    Previous,
+    Refused,
+    StoredCheckpoint,
+    StoredClosedBy,
+)
+from holdfast.table.values import ImmutableRecord
 
 Fingerprint = tuple[tuple[str, ...], int | None, str | None, str | None, Terms]
 RequestId = int | str
@@ -27,7 +35,8 @@ class Hold(Struct, eq=False, gc=False):
     """A granted lock on one or more keys.
 
     `ended` is None while the hold is active; afterwards only its stored request refers to it. `doubt` is the in-doubt closure
-    that a recovering attempt has taken over.
+    that a recovering attempt has taken over. `stage` and `check_at_ms` follow the marks of an attempt; without a stage, the body
+    may have begun. `error` is set only while the hold ends.
     """
 
     token: int
@@ -39,6 +48,9 @@ class Hold(Struct, eq=False, gc=False):
     granted_ms: int
     ended: Ended | None = None
     doubt: Closure | None = None
+    stage: Literal["lookup", "body"] | None = None
+    check_at_ms: int | None = None
+    error: str | None = None
 
 
 @final
@@ -53,21 +65,49 @@ class SharedHoldGroup(Struct, eq=False):
     holds: dict[int, Hold] = {}
 
 
+class DoubtDetails(ImmutableRecord, frozen=True, gc=False):
+    """The stored form of `DoubtView`, in cluster time. A key that was closed below format level 8 has no `ended_wall_ms`."""
+
+    body_ended_ms: int
+    owner: str | None = None
+    context: str | None = None
+    ended_wall_ms: int | None = None
+    error: str | None = None
+    arguments: str | None = None
+    check_at_ms: int | None = None
+    later_attempts: int = 0
+    later_ms: int | None = None
+    later_wall_ms: int | None = None
+    later_error: str | None = None
+
+
 @final
 class Closure(Struct, eq=False, gc=False):
     """The record of a key that is not held but cannot be granted, because it is delayed, in doubt or done.
 
-    `deadline_ms` is None if the key stays closed until resolved. `digest` is set if an attempt closed it.
+    `deadline_ms` is None if the key stays closed until resolved. `digest` is set if an attempt closed it. From format
+    level 8 on, a key that is not done has `details`.
     """
 
     key: str
-    by: ClosedBy
+    by: StoredClosedBy
     token: int
     ended: Ended
     deadline_ms: int | None
     result: str | None = None
     digest: str | None = None
     scheduled_ms: int = 0
+    details: DoubtDetails | None = None
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether the provider has accepted the work, so that the body must not run again."""
+        return self.details is not None and self.details.check_at_ms is not None
+
+    @property
+    def kept_bytes(self) -> int:
+        """The size of the kept arguments."""
+        return 0 if self.details is None else len((self.details.arguments or "").encode())
 
 
 @final

@@ -48,7 +48,7 @@ def forbidden_prefix_refusal() -> Refused:
 
 
 def closed_key_refusal(view: ClosedView) -> Refused:
-    """Build the refusal for a closed key, with a different error code for delayed, in doubt and done."""
+    """Build the refusal for a closed key, with a different error code for delayed, in doubt, declined and done."""
     ended = "failed" if view.ended == "released" else view.ended
     match view.by:
         case "delay":
@@ -59,6 +59,11 @@ def closed_key_refusal(view: ClosedView) -> Refused:
                 f"the last hold of the key ended uncleanly ({ended}); look into it, then resolve it"
             )
             return Refused(Code.IN_DOUBT, detail, closed=view)
+        case "pending":
+            detail = "the provider will decide this work later; only a lookup can take the key"
+            return Refused(Code.IN_DOUBT, detail, closed=view)
+        case "declined":
+            return Refused(Code.DECLINED, "this work ended with a final error", closed=view)
         case "done":
             return Refused(Code.ALREADY_DONE, "this work was completed", closed=view)
 

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
 
+from holdfast.table.attempts import add_attempt_fields
+from holdfast.table.doubts import without_kept_arguments
 from holdfast.table.operations import Acquire, Origin
 from holdfast.table.outcomes import Detached, Granted, Queued, Refused
 from holdfast.table.records import (
@@ -37,8 +39,11 @@ from holdfast.table.table import (
 
 
 def acquire_retry_fingerprint(operation: Acquire) -> Fingerprint:
-    """Return the fields of an acquire that must match in a retry, which excludes `wait_ms` and `settled`."""
-    return (operation.keys, operation.ttl_ms, operation.owner, operation.context, operation.terms)
+    """Return the fields of an acquire that must match in a retry, which excludes `wait_ms`, `settled` and kept arguments."""
+    terms = operation.terms
+    if terms.attempt is not None:
+        terms = without_kept_arguments(terms)
+    return (operation.keys, operation.ttl_ms, operation.owner, operation.context, terms)
 
 
 def store_request_outcome(
@@ -164,8 +169,9 @@ def replay_outcome(
             request.previous_horizon,
             request.checkpoints,
             hold.terms.limit,
-            None if hold.doubt is None else hold.doubt.token,
         )
+        if hold.terms.attempt is not None:
+            granted = add_attempt_fields(state, hold, granted)
         out.append((origin, granted))
     elif request.refused is not None:
         out.append((origin, request.refused))

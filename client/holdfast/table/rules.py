@@ -7,9 +7,11 @@ return remaining `Steps` for the caller to run. `machine.py` decides the order o
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import cast
 
-from holdfast.table import attempts, done_records, outcomes, quotas, redis_rules, refusals
-from holdfast.table.closed_views import build_closed_key_view
+from holdfast import wire
+from holdfast.table import attempts, done_records, doubts, outcomes, quotas, redis_rules, refusals
+from holdfast.table.closed_views import build_refusal_view
 from holdfast.table.deadlines import Expiring
 from holdfast.table.deadlocks import find_deadlock_cycle
 from holdfast.table.levels import ATTEMPTS_LEVEL, BOUNDED_REFUSALS_LEVEL, REDIS_KEYS_LEVEL
@@ -24,6 +26,7 @@ from holdfast.table.operations import (
     Origin,
     Release,
     ReleaseOutcome,
+    ReleaseWithError,
     ReleaseWithOutcome,
     RenewSession,
     Withdraw,
@@ -177,11 +180,10 @@ def close_keys_after_hold(
     """
     changed.update(dict.fromkeys(hold.keys))
     terms = hold.terms
-    if (attempt := terms.attempt) is not None:
-        doubt = hold.doubt
-        if outcome != "unused":
-            doubt = Closure(attempt.key, "in_doubt", hold.token, ended, None, None, attempt.digest)
-        if doubt is not None and outcome != "no_effect":
+    if terms.attempt is not None:
+        doubt = doubts.find_doubt_after_attempt(state, hold, ended, outcome)
+        doubts.erase_kept_arguments(state, hold)
+        if doubt is not None:
             yield from close_key(state, doubt, changed, out)
         return
     if (ended not in UNCLEAN and outcome != "unclean") or terms.on_unclean == "grant":
@@ -192,6 +194,7 @@ def close_keys_after_hold(
             closure = Closure(key, "delay", hold.token, ended, deadline_ms)
         else:
             closure = Closure(key, "in_doubt", hold.token, ended, None)
+        closure.details = doubts.describe_hold_end(state, hold)
         yield from close_key(state, closure, changed, out)
 
 
@@ -384,7 +387,7 @@ def _check_can_wait(
         found, more = list_holders(state, keys, REPORTED_HOLDERS_MAX if is_bounded else None)
         state.effort += len(found)
         if delay is not None and not found:
-            return refusals.closed_key_refusal(build_closed_key_view(state, delay))
+            return refusals.closed_key_refusal(build_refusal_view(state, delay))
         return refusals.key_held_refusal(found, longest_queue_length(state, keys), more)
     if session is not None and (cycle := find_deadlock_cycle(state, session, operation, owner)):
         state.totals.deadlocks += 1
@@ -426,8 +429,11 @@ def release(state: State, origin: Origin, operation: Release, out: OutcomeList) 
     hold = state.holds.get(token)
     if hold is not None and hold.session == operation.session:
         out.append((origin, Released(token)))
-        outcome = operation.outcome if type(operation) is ReleaseWithOutcome else None
-        return _release_hold(state, hold, out, outcome)
+        if type(operation) is Release:
+            return _release_hold(state, hold, out)
+        if type(operation) is ReleaseWithError:
+            hold.error = wire.to_error_label(operation.error)
+        return _release_hold(state, hold, out, cast("ReleaseWithOutcome", operation).outcome)
     session, ended = state.history.endings.get(token, (None, None))
     if _acknowledge_forced_token(state, operation.session, token):
         out.append((origin, refusals.not_held("forced")))

@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from itertools import islice
 from typing import Final, NamedTuple
 
+from holdfast.table.closed_views import classify_closed_key
 from holdfast.table.event_log import NoLongerKept
 from holdfast.table.outcomes import ClosedBy
 from holdfast.table.record_store import DONE, read_record_kind
@@ -50,15 +51,20 @@ IN_USE: Final = KeyFilter(lambda state: state.occupants, is_key_held_or_awaited)
 
 
 def closed_key_filter(by: ClosedBy | None) -> KeyFilter:
-    """Return the listing filter for keys closed `by` the given cause, or by any cause if None."""
+    """Return the listing filter for keys closed `by` the given cause, or by any cause if None. `done` includes `declined`."""
 
     def has(state: State, key: str) -> bool:
-        closure = state.find_closure(key)
-        return closure is not None and by in (None, closure.by)
+        closure = state.find_listed_closure(key)
+        if closure is None:
+            return False
+        return by in (None, classify_closed_key(state, closure)) or by == closure.by == "done"
+
+    def list_unsettled(state: State) -> list[str]:
+        return [*state.closures, *state.recoveries]
 
     if by not in (None, "done"):
-        return KeyFilter(lambda state: state.closures, has)
-    return KeyFilter(lambda state: [*state.closures, *state.records.changed_keys()], has, True)
+        return KeyFilter(list_unsettled, has)
+    return KeyFilter(lambda state: list_unsettled(state) + state.records.changed_keys(), has, True)
 
 
 class KeyPageScan:

@@ -24,6 +24,7 @@ from holdfast.table.codec import decode_lock_options, encode_lock_options
 from holdfast.table.event_log import SealedEventBlock
 from holdfast.table.history import HoldAndSessionEndHistory
 from holdfast.table.levels import (
+    DOUBT_DETAILS_LEVEL,
     LEVEL_MAX,
     REDIS_KEYS_LEVEL,
     STORED_RECORDS_LEVEL,
@@ -51,6 +52,9 @@ VERSION: Final = 3
 
 STEP_ITEMS: Final = 1_000
 """Records decoded per step of loading a snapshot, which takes about three milliseconds."""
+
+_CLOSURE_FIELDS: Final = 7  # those before the details
+_REFUSAL_VIEW_FIELDS: Final = 6
 
 
 StoredPart = Literal["all", "changes", "checksum"]
@@ -109,6 +113,7 @@ def encode_state(state: State, stored: StoredPart = "all") -> bytes:
             event_log.open,
             *(_encode_redis_sections(state) if state.level >= REDIS_KEYS_LEVEL else ()),
             *(_encode_record_sections(state.records, stored) if has_store else ()),
+            *((_encode_generations(state),) if state.level >= DOUBT_DETAILS_LEVEL else ()),
         ]
     )
 
@@ -189,6 +194,7 @@ def _decode_sections_in_steps(
     counted.forced_holds, counted.deadlocks = totals[5:]
     readers = _READERS + (_REDIS_READERS if state.level >= REDIS_KEYS_LEVEL else ())
     readers += _RECORD_READERS if has_store else ()
+    readers += (_restore_generation,) if level >= DOUBT_DETAILS_LEVEL else ()
     if sections.count != 3 + has_store + len(readers):
         raise ValueError(f"unexpected number of snapshot sections: {sections.count}")
     for read in readers:
@@ -294,7 +300,7 @@ def _restore_ended_session(state: State, session: str, ended: outcomes.Ended) ->
 
 
 def _restore_closed_key(state: State, *fields: Any) -> None:
-    register_closed_key(state, records.Closure(*fields))
+    register_closed_key(state, _decode_closed_key(*fields))
 
 
 def _restore_checkpoint(
@@ -399,6 +405,14 @@ _RECORD_READERS: Final = (_restore_record_totals, _restore_record)
 """The decoders of the sections that format level 7 appends."""
 
 
+def _encode_generations(state: State) -> list[Any]:
+    return [[key, *fields] for key, fields in state.generations.items()]
+
+
+def _restore_generation(state: State, key: str, generation: int, deadline_ms: int) -> None:
+    state.generations[key] = (generation, deadline_ms)
+
+
 def _encode_hold_end_record(history: HoldAndSessionEndHistory, token: int) -> list[Any]:
     more = history.forced.get(token) or history.completed.get(token, ())
     return [token, *history.endings[token], *more]
@@ -416,6 +430,9 @@ def _encode_session(session: records.Session) -> list[Any]:
 
 
 def _encode_hold(hold: records.Hold) -> list[Any]:
+    later: list[Any] = [hold.doubt and _encode_closed_key(hold.doubt), hold.stage, hold.check_at_ms]
+    while later and later[-1] is None:
+        later.pop()
     return [
         hold.token,
         hold.session,
@@ -424,7 +441,7 @@ def _encode_hold(hold: records.Hold) -> list[Any]:
         _encode_nondefault_lock_options(hold.terms),
         hold.context,
         hold.granted_ms,
-        *(() if hold.doubt is None else (_encode_closed_key(hold.doubt),)),
+        *later,
     ]
 
 
@@ -442,25 +459,30 @@ def _decode_hold(
     context: str | None,
     granted_ms: int,
     doubt: list[Any] | None = None,
+    stage: Literal["lookup", "body"] | None = None,
+    check_at_ms: int | None = None,
 ) -> records.Hold:
     hold = records.Hold(
         token, session, tuple(keys), owner, decode_lock_options(terms), context, granted_ms
     )
-    if doubt is not None:
-        hold.doubt = records.Closure(*doubt)
+    hold.doubt = None if doubt is None else _decode_closed_key(*doubt)
+    hold.stage, hold.check_at_ms = stage, check_at_ms
     return hold
 
 
 def _encode_closed_key(closure: records.Closure) -> list[Any]:
-    return [
-        closure.key,
-        closure.by,
-        closure.token,
-        closure.ended,
-        closure.deadline_ms,
-        closure.result,
-        *(() if closure.digest is None else (closure.digest,)),
-    ]
+    fields: list[Any] = [closure.key, closure.by, closure.token, closure.ended]
+    fields += (closure.deadline_ms, closure.result)
+    if closure.details is not None:
+        return [*fields, closure.digest, astuple(closure.details)]
+    return fields if closure.digest is None else [*fields, closure.digest]
+
+
+def _decode_closed_key(*fields: Any) -> records.Closure:
+    closure = records.Closure(*fields[:_CLOSURE_FIELDS])
+    for details in fields[_CLOSURE_FIELDS:]:
+        closure.details = records.DoubtDetails(*details)
+    return closure
 
 
 def _encode_nondefault_lock_options(terms: Terms) -> list[Any] | None:
@@ -542,7 +564,7 @@ def _encode_refused(refused: outcomes.Refused) -> list[Any]:
         refused.ended,
         holders,
         refused.queue_length,
-        None if refused.closed is None else astuple(refused.closed),
+        None if refused.closed is None else astuple(refused.closed)[:_REFUSAL_VIEW_FIELDS],
         [astuple(step) for step in refused.cycle],
         *((refused.more_holders,) if refused.more_holders else ()),
     ]

@@ -18,7 +18,7 @@ from holdfast.table.levels import LOWEST_LEVEL
 from holdfast.table.limits import Limits
 from holdfast.table.operations import Origin
 from holdfast.table.origins import OriginDeduplicator
-from holdfast.table.outcomes import ClosedBy, Outcome, StoredCheckpoint
+from holdfast.table.outcomes import Outcome, StoredCheckpoint, StoredClosedBy
 from holdfast.table.record_store import DONE
 from holdfast.table.records import Closure, Hold, Occupant, Queue, Session, Waiter
 from holdfast.table.redis_keys import RedisKeyspace
@@ -46,12 +46,13 @@ class UsageCounts:
 
     keys_waited: int = 0
     waiters_of_several: int = 0
-    closed: dict[ClosedBy, int] = field(
+    closed: dict[StoredClosedBy, int] = field(
         default_factory=lambda: {"delay": 0, "in_doubt": 0, "done": 0}
     )
     done_bytes: int = 0
     attempts_held: int = 0
     attempts_in_doubt: int = 0
+    kept_bytes: int = 0
     checkpoint_bytes: int = 0
     quota_sessions: list[int] = field(default_factory=list)
     quota_holds: list[int] = field(default_factory=list)
@@ -75,6 +76,7 @@ class State:
         "effort",
         "event_log",
         "evictable",
+        "generations",
         "history",
         "holds",
         "last_term",
@@ -87,6 +89,7 @@ class State:
         "origins",
         "queues",
         "records",
+        "recoveries",
         "redis",
         "sessions",
         "tally",
@@ -110,6 +113,8 @@ class State:
         self.occupants: MutableMapping[str, Occupant] = {}
         self.redis = RedisKeyspace()
         self.closures: dict[str, Closure] = {}
+        self.recoveries: dict[str, Closure] = {}  # the doubts that running attempts have inherited
+        self.generations: OrderedDict[str, tuple[int, int]] = OrderedDict()  # with their deadlines
         self.records = StoredRecords()
         # The remaining done keys of each completed hold, by token; empty from format level 7 on.
         self.done: dict[int, tuple[Closure, ...]] = {}
@@ -167,6 +172,10 @@ class State:
     def find_closure(self, key: str) -> Closure | None:
         """Return the record of a key that is delayed, in doubt or done, or None."""
         return self.closures.get(key) or self._find_unexpired_done_record(key)
+
+    def find_listed_closure(self, key: str) -> Closure | None:
+        """Return the record that a list of closed keys shows. A doubt stays listed while an attempt recovers it."""
+        return self.recoveries.get(key) or self.find_closure(key)
 
     def find_occupant(self, key: str) -> Occupant | None:
         """Return the record that makes a key unavailable, or None."""

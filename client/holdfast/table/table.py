@@ -20,7 +20,9 @@ from holdfast import wire
 from holdfast.table import attempts, quotas
 from holdfast.table.checkpoints import keep_checkpoint_for_next_holder
 from holdfast.table.closed_views import in_doubt_view_of_unclean_key
+from holdfast.table.doubts import describe_attempt_end
 from holdfast.table.endings import has_holder_abandoned_work, record_hold_end
+from holdfast.table.levels import DOUBT_DETAILS_LEVEL
 from holdfast.table.limits import INCARNATION_TOKENS_MAX
 from holdfast.table.operations import DEFAULT_TERMS, Acquire, Origin, ReleaseOutcome, Terms
 from holdfast.table.outcomes import (
@@ -170,16 +172,16 @@ def grant(
         state.deadlines.schedule_session_expiry(session)
     keys, terms, context = request.keys, request.terms, request.context
     hold = Hold(token, session.id, keys, owner, terms, context, now_ms)
-    recovering = None
-    if terms.attempt is not None and (doubt := state.closures.get(keys[0])) is not None:
-        reopen_key(state, doubt)
-        hold.doubt, recovering = doubt, doubt.token
+    if (attempt := terms.attempt) is not None:
+        hold.doubt, hold.stage = state.closures.get(keys[0]), "lookup" if attempt.lookup else None
+        if hold.doubt is not None:
+            reopen_key(state, hold.doubt)
     index_hold(state, session, hold)
     mode, limit = terms.mode, terms.limit
     record = ("granted", now_ms, state.wall_ms, token, keys, owner, context, mode, limit, waited_ms)
     state.event_log.append(record, len(keys))
     history, checkpoints = state.history, state.checkpoints
-    return hold, Granted(
+    granted = Granted(
         token,
         token if mode == "exclusive" else fence_of(state, hold),
         keys,
@@ -190,8 +192,8 @@ def grant(
         history.horizon,
         _checkpoints_of(checkpoints, keys) if checkpoints else (),
         limit,
-        recovering,
     )
+    return hold, granted if attempt is None else attempts.add_attempt_fields(state, hold, granted)
 
 
 def _checkpoints_of(
@@ -239,6 +241,8 @@ def index_hold(state: State, session: Session, hold: Hold) -> None:
             phase.holds[token] = hold
     if hold.terms.attempt is not None:
         state.tally.attempts_held += 1
+        if hold.doubt is not None:
+            state.recoveries[hold.doubt.key] = hold.doubt
     if state.limits.quotas:
         quotas.adjust_hold_usage(state, hold, 1)
 
@@ -281,11 +285,15 @@ def end_hold(
         quotas.adjust_hold_usage(state, hold, -1)
     if terms.attempt is not None:
         state.tally.attempts_held -= 1
+        state.recoveries.pop(keys[0], None)
     hold.ended = ended
     count_hold_end(state, ended)
     failed = has_holder_abandoned_work(hold, ended, outcome)
     record_hold_end(state, hold, Previous(token, ended, floor, False, failed), outcome, completed)
-    if failed:
+    if terms.attempt is not None and not attribution and state.level >= DOUBT_DETAILS_LEVEL:
+        reason = describe_attempt_end(hold, outcome, failed=failed)
+        attribution = () if reason is None else (None, reason)
+    elif failed:
         attribution = (None, wire.REASON_FAILED)
     now_ms = state.cluster_time_ms
     record: tuple[Any, ...] = (
@@ -539,6 +547,7 @@ def register_closed_key(state: State, closure: Closure) -> None:
         state.done[closure.token] = (*state.done.get(closure.token, ()), closure)
     elif closure.digest is not None:
         state.tally.attempts_in_doubt += 1
+        state.tally.kept_bytes += closure.kept_bytes
 
 
 def reopen_key(state: State, closure: Closure) -> None:
@@ -558,3 +567,4 @@ def reopen_key(state: State, closure: Closure) -> None:
             del state.done[closure.token]
     elif closure.digest is not None:
         state.tally.attempts_in_doubt -= 1
+        state.tally.kept_bytes -= closure.kept_bytes

@@ -91,7 +91,11 @@ def _check_lock_options(terms: Terms, first_key: str) -> Refused | None:
                 "attempt",
                 "an attempt must name the first key and a digest, and allows no other lock options",
             )
-        return _check_text("attempt", attempt.digest, wire.DIGEST_BYTES_MAX)
+        return _check_text("attempt", attempt.digest, wire.DIGEST_BYTES_MAX) or (
+            _check_result_or_checkpoint_text(
+                "attempt", attempt.arguments or "", wire.ARGUMENTS_BYTES_MAX
+            )
+        )
     if terms.limit is not None:
         if terms.mode != "shared":
             return bad_request("limit", "limit requires mode=shared")
@@ -125,6 +129,17 @@ def check_checkpoint(operation: operations.Checkpoint) -> Refused | None:
     if number is not None and not 1 <= number <= wire.INTEGER_MAX:
         return bad_request("number", f"number must be 1 to {wire.INTEGER_MAX}, not {number}")
     return _check_result_or_checkpoint_text("value", operation.value, wire.CHECKPOINT_BYTES_MAX)
+
+
+def check_mark(operation: operations.MarkAttempt) -> Refused | None:
+    """Return a refusal if the delay of a mark is invalid, or None."""
+    delay_ms = operation.check_after_ms
+    delay_ms_max = wire.CHECK_AFTER_MS_MAX if operation.mark == "pending" else 0
+    if 0 <= delay_ms <= delay_ms_max:
+        return None
+    return bad_request(
+        "check_after_ms", f"check_after_ms must be 0 to {delay_ms_max}, not {delay_ms}"
+    )
 
 
 def check_operator_request(

@@ -21,7 +21,16 @@ if TYPE_CHECKING:
     from holdfast.testing.clock import VirtualClock
 
 CallName = Literal[
-    "open", "renew", "close", "acquire", "release", "cancel", "complete", "checkpoint", "read"
+    "open",
+    "renew",
+    "close",
+    "acquire",
+    "release",
+    "cancel",
+    "complete",
+    "checkpoint",
+    "mark",
+    "read",
 ]
 
 LossDirection = Literal["request", "reply"]
@@ -35,6 +44,7 @@ REQUEST_TYPES: Final[dict[CallName, type[Request]]] = {
     "cancel": bodies.CancelBody,
     "complete": bodies.CompleteBody,
     "checkpoint": bodies.CheckpointBody,
+    "mark": bodies.MarkBody,
     "read": bodies.ReadLocksBody,
 }
 

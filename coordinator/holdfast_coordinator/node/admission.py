@@ -25,6 +25,7 @@ from holdfast.table.operations import (
     Cancel,
     CloseSession,
     Complete,
+    MarkAttempt,
     Operation,
     RedisTransaction,
     Release,
@@ -93,7 +94,15 @@ RETRY_AFTER_MS_MAX: Final = 7_500
 A shorter delay adds rejections without serving any caller sooner.
 """
 
-PRIORITY_OPERATIONS: Final = (RenewSession, CloseSession, Release, Complete, Cancel, Withdraw)
+PRIORITY_OPERATIONS: Final = (
+    RenewSession,
+    CloseSession,
+    Release,
+    Complete,
+    MarkAttempt,
+    Cancel,
+    Withdraw,
+)
 
 
 def _has_priority(operation: Operation) -> bool:

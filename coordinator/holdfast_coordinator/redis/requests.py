@@ -53,6 +53,7 @@ _CONFLICT_CODES: Final = frozenset(
         Code.CLOSED,
         Code.IN_DOUBT,
         Code.ALREADY_DONE,
+        Code.DECLINED,
         Code.NO_SUCH_SESSION,
         Code.SESSION_EXPIRED,
     }

@@ -27,9 +27,7 @@ from holdfast.once.serialization.standard_types import LITERALS
 from holdfast.once.serialization.tagged import TaggedValue
 from holdfast.runtime.functions import function_name, signature_of
 from holdfast.runtime.masking import is_secret, is_secret_class
-
-ARGUMENTS_BYTES_MAX: Final = 4_096
-"""The size of the kept arguments of one attempt in UTF-8, as for a result."""
+from holdfast.wire import ARGUMENTS_BYTES_MAX
 
 _NOTHING_SUPPLIED: Final[Mapping[str, Any]] = MappingProxyType({})
 _LEAVE_OUT: Final = "list only the other arguments in keep=(...)"

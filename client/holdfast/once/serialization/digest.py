@@ -90,7 +90,8 @@ class ArgumentHasher:
             self._paths.append((path, name, getter, parameter.default, omitted))
         self.compares_nothing: bool = not self._paths
         """Whether the payload is empty, so that all calls have the same digest."""
-        self._earlier_namings = _list_earlier_namings(renamed, {each[1] for each in self._paths})
+        self.compared_names: set[str] = {each[1] for each in self._paths}
+        self._earlier_namings = _list_earlier_namings(renamed, self.compared_names)
 
     def __call__(self, arguments: Mapping[str, Any]) -> str:
         """Return the digest of bound arguments. Raise `TypeError` for a value that has no stable encoding."""

@@ -22,9 +22,8 @@ from holdfast.once.serialization.error_values import ValueWriter, read_value
 from holdfast.once.serialization.pydantic_models import cache_by_class
 from holdfast.once.serialization.records import default_factories
 from holdfast.once.serialization.result_types import ResultTypes
-from holdfast.once.serialization.results import TAGGED_PREFIX
 from holdfast.runtime.functions import signature_of
-from holdfast.wire import RESULT_BYTES_MAX
+from holdfast.wire import ERROR_RESULT_PREFIX, RESULT_BYTES_MAX
 
 ITEMS_MAX: Final = 100
 """The number of attributes, and of `args`, that are stored."""
@@ -35,21 +34,8 @@ BASES_MAX: Final = 6
 NAME_BYTES_MAX: Final = 200
 """The size of the name of a class or an attribute, and the size below which a text is dropped instead of shortened."""
 
-_PREFIX: Final = f'{TAGGED_PREFIX}["$error",'
 _MESSAGE: Final = "__stored_message__"
 _ELLIPSIS: Final = "..."
-_read_start: Final = json.JSONDecoder().raw_decode
-
-
-def stored_error_name(text: str) -> str | None:
-    """Return the class name of a stored error, or None for an ordinary result. The start of the text is enough."""
-    if not text.startswith(_PREFIX):
-        return None
-    try:
-        name, _ = _read_start(text, len(_PREFIX))
-    except (ValueError, RecursionError):
-        name = None
-    return name if type(name) is str and name else "Exception"
 
 
 class FinalErrorCodec:
@@ -68,7 +54,7 @@ class FinalErrorCodec:
         with contextlib.suppress(Exception):  # the class alone is still a final answer
             content = _describe(error)
         content["classes"] = list(names)
-        start = f"{_PREFIX}{_to_json(_shorten(kind.__name__, NAME_BYTES_MAX))},"
+        start = f"{ERROR_RESULT_PREFIX}{_to_json(_shorten(kind.__name__, NAME_BYTES_MAX))},"
         _shrink(content, RESULT_BYTES_MAX - len(start.encode()) - len("]}"))
         return start + _to_json(content) + "]}"
 
@@ -79,7 +65,10 @@ class FinalErrorCodec:
             ValueError: The text is no stored error, or its class is not among the listed classes and their subclasses.
         """
         try:
-            _, name, content = json.loads(text)["$holdfast"]
+            _, name, *given = json.loads(text)["$holdfast"]
+            # An operator, or a program in another language, gives only the name and perhaps a message.
+            content = {"classes": [name], "attributes": {}, **(given[0] if given else {})}
+            content.setdefault("args", [content.get("message") or name])
             names = [each.rpartition(":")[::2] for each in content["classes"]]
             content |= {"args": list(content["args"]), "attributes": dict(content["attributes"])}
         except (ValueError, TypeError, LookupError, AttributeError, RecursionError):

@@ -265,6 +265,8 @@ class MemoryNode:
             state.cluster_time_ms += until_due_ms - 1
             self._apply_entry(1)
             left_ms -= until_due_ms
+        if self._machine.has_deadlines:  # a key in doubt has an age, but no deadline
+            state.cluster_time_ms += left_ms
 
     def _next_deadline_ms(self) -> int | None:
         """Return the next deadline in table time, or None. Table time stands still without deadlines."""

@@ -31,6 +31,7 @@ _SESSION_OPERATION_TYPES: Final = (
     operations.Checkpoint,
     operations.CloseSession,
     operations.Complete,
+    operations.MarkAttempt,
     operations.OpenSession,
     operations.Release,
     operations.RenewSession,

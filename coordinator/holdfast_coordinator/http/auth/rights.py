@@ -66,6 +66,7 @@ ROUTE_ACCESS_RULES: Final[dict[str, AccessRule]] = {
     "POST /v1/locks/release": _OWN_SESSION_RULE,
     "POST /v1/locks/complete": _OWN_SESSION_RULE,
     "POST /v1/locks/checkpoint": _OWN_SESSION_RULE,
+    "POST /v1/locks/mark": _OWN_SESSION_RULE,
     "POST /v1/locks/cancel": _OWN_SESSION_RULE,
     "POST /v1/locks/late-write": AccessRule(AccessScope.KEYS, Right.ACQUIRE),
     "POST /v1/locks/force-release": _FORCE_RELEASE_RULE,

@@ -30,12 +30,13 @@ SESSION_AND_HOLD_PATHS: Final = (
     "/locks/release",
     "/locks/complete",
     "/locks/checkpoint",
+    "/locks/mark",
     "/locks/cancel",
 )
 
 
 class SessionAndHoldHandlers:
-    """HTTP handlers that open, renew and close sessions, and release, complete, checkpoint and cancel locks."""
+    """HTTP handlers that open, renew and close sessions, and release, complete, checkpoint, mark and cancel locks."""
 
     def __init__(self, context: HandlerContext) -> None:
         self._context = context

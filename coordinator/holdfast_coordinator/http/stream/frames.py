@@ -239,17 +239,21 @@ def build_success_response(call: int, outcome: Outcome | Unknown) -> Entry | Non
     grant = ShortGrantEntry(
         call, outcome.token, outcome.remaining_ms, outcome.fence, outcome.previous_horizon, previous
     )
-    if not (outcome.checkpoints or outcome.recovering):
+    if not (outcome.checkpoints or outcome.recovering or outcome.generation):
         return grant
     checkpoints = tuple(
         None if each is None else entries.CheckpointItem(each.token, each.value)
         for each in outcome.checkpoints or (None,) * len(previous)
     )
     fields: tuple[Any, ...] = (*msgspec.structs.astuple(grant), checkpoints)
-    if outcome.recovering:
-        fields += (outcome.recovering,)
-        return entries.GrantEntry(*fields)
-    return entries.GrantWithCheckpointsEntry(*fields)
+    if not (outcome.recovering or outcome.generation):
+        return entries.GrantWithCheckpointsEntry(*fields)
+    fields += (outcome.recovering,)
+    if outcome.generation is None and outcome.doubt_age_ms is None:
+        return entries.RecoveringGrantEntry(*fields)
+    fields += (outcome.generation, outcome.doubt_age_ms)
+    fields += (outcome.doubt_later_attempts, outcome.doubt_check_after_ms)
+    return entries.GrantEntry(*fields)
 
 
 def build_error_entry(call: int, problem: Problem) -> Entry:

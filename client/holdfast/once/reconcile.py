@@ -1,0 +1,284 @@
+"""One pass of `reconcile`, without I/O: which keys it looks up, the flow for each, and the pauses between them.
+
+Invariant: a list only nominates a key. Whether it is reopened or run again is decided under its lock, from the age that the grant
+reports, which is the store's time and precedes the lookup. So any number of passes may run at once.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass, fields
+from typing import TYPE_CHECKING, Final, TypedDict
+
+from holdfast.errors import (
+    AlreadyDone,
+    ClientClosed,
+    NotAcquired,
+    PayloadMismatch,
+    Pending,
+    Unreachable,
+    Unsuitable,
+)
+from holdfast.flows import Mark
+from holdfast.once.flow import NOT_DONE
+from holdfast.once.function import find_once_function
+from holdfast.once.restoring import ArgumentsUnavailable, restore_calls
+from holdfast.options import is_number
+from holdfast.results.reconciliation import ReconciledKey, Reconciliation
+from holdfast.wire import MS_PER_SECOND
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from holdfast.flows import Flow
+    from holdfast.once.flow import OnceCall
+    from holdfast.once.restoring import RestoredCall
+    from holdfast.results.closed import Closure, Doubt
+    from holdfast.results.reconciliation import KeyOutcome
+
+log: Final = logging.getLogger("holdfast")
+
+BACKOFF_FRACTION: Final = 0.1
+BACKOFF_FACTOR_MAX: Final = 5
+"""After a lookup without a result, a key rests for this fraction of its age, and at most this many times `older_than`."""
+
+FAILING_INTERVAL_SECONDS: Final = 0.05
+"""The time between lookups to which a pass slows down while they fail."""
+
+CONCURRENCY_MAX: Final = 256
+DETAIL_CHARACTERS_MAX: Final = 500
+
+UPGRADE_MESSAGE: Final = (
+    "reconcile needs format level 8, and a node runs an older version; upgrade all nodes"
+)
+
+ProgressCallback = Callable[[ReconciledKey, int, int], object]
+
+
+class ReconcileKeywords(TypedDict, total=False):
+    """The options of `reconcile`. See `AsyncClient.reconcile`."""
+
+    older_than: float
+    reopen_after: float
+    rerun: bool
+    rate: float
+    concurrency: int
+    on_progress: ProgressCallback | None
+
+
+@dataclass(frozen=True, slots=True)
+class ReconcileOptions:
+    """The validated options of `reconcile`. An invalid value raises `ValueError`."""
+
+    older_than: float = 60.0
+    reopen_after: float = 3600.0
+    rerun: bool = False
+    rate: float = 500.0
+    concurrency: int = 1
+    on_progress: ProgressCallback | None = None
+
+    def __post_init__(self) -> None:
+        for name in ("older_than", "reopen_after"):
+            if not (is_number(seconds := getattr(self, name)) and seconds >= 0):
+                raise ValueError(f"{name} must be a number of seconds, 0 or more, not {seconds!r}")
+        if not (is_number(self.rate) and self.rate > 0):
+            raise ValueError(f"rate must be a positive number of keys a second, not {self.rate!r}")
+        if type(self.concurrency) is not int or not 1 <= self.concurrency <= CONCURRENCY_MAX:
+            raise ValueError(
+                f"concurrency must be 1 to {CONCURRENCY_MAX}, not {self.concurrency!r}"
+            )
+        if type(self.rerun) is not bool:
+            raise ValueError(f"rerun must be True or False, not {self.rerun!r}")
+
+
+class KeyLookup:
+    """The work of a pass on one key."""
+
+    def __init__(
+        self, closed: Closure, calls: Sequence[RestoredCall], options: ReconcileOptions
+    ) -> None:
+        self._closed = closed
+        self._calls = calls
+        self._call: OnceCall = calls[0].call
+        self._options = options
+
+    def run(self) -> Flow:
+        """Look the key up under its locks, act on the answer, and return a `ReconciledKey`."""
+        for restored in self._calls:
+            self._call = call = restored.call
+            try:
+                yield from call.take_key()
+                break
+            except PayloadMismatch:
+                if restored is self._calls[-1]:
+                    detail = "the arguments in the key are not those of the attempt; deliver the message again"
+                    return self._report("no_arguments", detail)
+        hold, listed = call.hold, self._closed
+        response = hold.response
+        checks = 0 if listed.doubt is None else listed.doubt.later_attempts
+        if (response.recovering, response.doubt_later_attempts) != (listed.token, checks):
+            hold.outcome = "unused"
+            if response.recovering is None:
+                return self._report("changed", "it has been reopened meanwhile")
+            return self._report("busy", "another call has just tried it")
+        result = yield from call.run_recover()
+        if result is not NOT_DONE:
+            yield from call.store_result(result)
+            return self._report("settled")
+        call.raise_if_pending()
+        return (yield from self._reopen_or_rerun(restored))
+
+    def _reopen_or_rerun(self, restored: RestoredCall) -> Flow:
+        call, options = restored.call, self._options
+        left = options.reopen_after - (call.hold.response.doubt_age_ms or 0) / MS_PER_SECOND
+        if left <= 0 and options.rerun and restored.is_complete:
+            yield Mark("body")
+            yield from call.run_body()
+            return self._report("settled", "the body ran again")
+        call.hold.outcome = "no_effect"
+        if left > 0:
+            wait = f"for another {math.ceil(left)} s" if math.isfinite(left) else "at any time"
+            return self._report("not_done", f"not found, but a late request may arrive {wait}")
+        if options.rerun:
+            detail = "not found, but the body needs arguments that were not kept; deliver the message again"
+            return self._report("no_arguments", detail)
+        yield Mark("not_done")
+        return self._report("reopened")
+
+    def report_error(self, error: Exception) -> ReconciledKey:
+        """Return what an exception of `run` means for the key, or raise it if it would fail every other key too."""
+        call, text = self._call, f"{type(error).__name__}: {error}"
+        if call.is_declined:
+            return self._report("declined", type(error).__name__)
+        if isinstance(error, Pending) and error.key == self._closed.key:
+            return self._report("pending", str(error))
+        if isinstance(error, ArgumentsUnavailable):
+            return self._report("no_arguments", str(error))
+        if error is not call.user_error:
+            if isinstance(error, Unreachable | Unsuitable | ClientClosed):
+                raise error
+            if isinstance(error, AlreadyDone) and error.closed.key == self._closed.key:
+                return self._report("changed", "it has been settled meanwhile")
+            if type(error) is NotAcquired:
+                return self._report("busy", str(error))
+        return self._report("failed", text)
+
+    def _report(self, outcome: KeyOutcome, detail: str = "") -> ReconciledKey:
+        return ReconciledKey(self._closed.key, outcome, detail[:DETAIL_CHARACTERS_MAX])
+
+
+class ReconcilePass:
+    """The state of one pass. Its workers, threads or tasks, call `take_key`, `plan_lookup` and `record` until no key is left."""
+
+    def __init__(
+        self, functions: Sequence[object], keywords: ReconcileKeywords, *, is_async: bool
+    ) -> None:
+        """Check the functions and options. Raise `TypeError` or `ValueError` if they are unusable."""
+        names = [each.name for each in fields(ReconcileOptions)]
+        if unknown := keywords.keys() - names:
+            raise TypeError(
+                f"reconcile has no option {min(unknown)!r}; its options are {', '.join(names)}"
+            )
+        if not functions:
+            raise TypeError("reconcile needs at least one `once` function")
+        self.options: ReconcileOptions = ReconcileOptions(**keywords)
+        self._functions = [find_once_function(each, is_async=is_async) for each in functions]
+        self._mutex = threading.Lock()
+        self._listed: deque[Closure] = deque()
+        self._total = 0
+        self._reports: list[ReconciledKey] = []
+        self._logged_errors: set[type] = set()
+        self._interval = 1 / self.options.rate
+
+    @property
+    def prefixes(self) -> list[str]:
+        """The prefixes whose keys must be listed. None of them starts with another."""
+        found = {function.templates.prefix for function, _ in self._functions}
+        return sorted(each for each in found if not each.startswith(tuple(found - {each})))
+
+    def add_keys(self, listed: Iterable[Closure]) -> None:
+        """Take the keys in doubt and the pending keys below `prefixes`, before the workers start."""
+        templates = [function.templates for function, _ in self._functions]
+        by_key = {
+            each.key: each
+            for each in listed
+            if any(template.may_have_rendered(each.key) for template in templates)
+        }
+        self._listed.extend(by_key[key] for key in sorted(by_key))
+        self._total = len(by_key)
+
+    def take_key(self) -> Closure | None:
+        """Return the next key of the pass, or None at its end."""
+        with self._mutex:
+            return self._listed.popleft() if self._listed else None
+
+    def plan_lookup(self, closed: Closure) -> KeyLookup | None:
+        """Return the lookup of a key, or record why it gets none in this pass."""
+        if closed.doubt is None:
+            raise Unsuitable(UPGRADE_MESSAGE)
+        key, report = closed.key, None
+        for function, leading in self._functions:
+            try:
+                calls = restore_calls(function, leading, key, closed.doubt.arguments)
+            except ArgumentsUnavailable as error:
+                report = report or ReconciledKey(key, "no_arguments", str(error))
+                continue
+            if calls:
+                report = self._find_reason_to_wait(key, closed.doubt)
+                if report is None:
+                    return KeyLookup(closed, calls, self.options)
+                break
+        if report is not None:
+            self._add_report(report)
+        else:
+            with self._mutex:
+                self._total -= 1
+        return None
+
+    def _find_reason_to_wait(self, key: str, doubt: Doubt) -> ReconciledKey | None:
+        older_than = self.options.older_than
+        if doubt.recovering:
+            return ReconciledKey(key, "busy", "another call is recovering it")
+        if doubt.check_after:
+            return ReconciledKey(key, "pending", f"due in {math.ceil(doubt.check_after)} s")
+        if doubt.age < older_than:
+            return ReconciledKey(key, "young", f"its last attempt ended {doubt.age:.0f} s ago")
+        rest = min(BACKOFF_FRACTION * doubt.age, BACKOFF_FACTOR_MAX * older_than)
+        if doubt.later_age is None or doubt.later_age >= rest:
+            return None
+        if doubt.check_after is not None and doubt.later_error == Pending.__name__:
+            return None  # `recover` has set the time of this lookup
+        return ReconciledKey(key, "backoff", f"it was looked up {doubt.later_age:.0f} s ago")
+
+    def record(self, report: ReconciledKey, seconds: float, error: Exception | None) -> float:
+        """Record a lookup that took `seconds`, and return how long its worker must pause before the next one."""
+        shortest = 1 / self.options.rate
+        with self._mutex:
+            if report.outcome != "failed":
+                self._interval = max(shortest, self._interval / 2)
+            else:
+                self._interval = max(shortest, min(FAILING_INTERVAL_SECONDS, self._interval * 2))
+                if type(error) not in self._logged_errors:
+                    self._logged_errors.add(type(error))
+                    log.warning("reconcile has left a key in doubt", exc_info=error)
+        self._add_report(report)
+        return max(0.0, self._interval * self.options.concurrency - seconds)
+
+    def _add_report(self, report: ReconciledKey) -> None:
+        with self._mutex:  # so that the callback needs no lock of its own
+            self._reports.append(report)
+            if self.options.on_progress is not None:
+                self.options.on_progress(report, len(self._reports), self._total)
+
+    def stop(self) -> None:
+        """Let the workers end after their current keys."""
+        with self._mutex:
+            self._listed.clear()
+
+    def finish(self) -> Reconciliation:
+        """Return the result of the pass."""
+        return Reconciliation(tuple(sorted(self._reports, key=lambda each: each.key)))

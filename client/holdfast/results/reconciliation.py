@@ -1,0 +1,66 @@
+"""The result of one pass of `reconcile`."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final, Literal, TypeAlias
+
+KeyOutcome: TypeAlias = Literal[
+    "settled", "declined", "reopened", "changed",
+    "young", "backoff", "pending", "busy", "not_done", "failed", "no_arguments",
+]  # fmt: skip
+
+FINISHED_OUTCOMES: Final = frozenset({"settled", "declined", "reopened", "changed"})
+
+
+@dataclass(frozen=True, slots=True)
+class ReconciledKey:
+    """What one pass did with one key.
+
+    Attributes:
+        key: The key that was in doubt or pending.
+        outcome: `settled` or `declined` (a result or a final error is stored), `reopened`, or `changed` (somebody else has
+            settled or reopened it). Any other value says why the key is still open: `young` (below `older_than`), `backoff`
+            (looked up recently), `pending`, `busy` (held by another call), `not_done` (below `reopen_after`), `failed` or
+            `no_arguments`.
+        detail: The reason in words.
+    """
+
+    key: str
+    outcome: KeyOutcome
+    detail: str = ""
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the key is still in doubt or pending."""
+        return self.outcome not in FINISHED_OUTCOMES
+
+
+@dataclass(frozen=True, slots=True, repr=False)
+class Reconciliation:
+    """The result of one pass of `reconcile`.
+
+    Attributes:
+        keys: Every key of the functions that was in doubt or pending when the pass began, sorted.
+    """
+
+    keys: tuple[ReconciledKey, ...]
+
+    @property
+    def settled(self) -> list[str]:
+        """The keys for which this pass has stored a result or a final error."""
+        return [each.key for each in self.keys if each.outcome in ("settled", "declined")]
+
+    @property
+    def reopened(self) -> list[str]:
+        """The keys that this pass has reopened, because their work did not happen."""
+        return [each.key for each in self.keys if each.outcome == "reopened"]
+
+    @property
+    def open(self) -> dict[str, ReconciledKey]:
+        """The keys that are still in doubt or pending, with the reason for each."""
+        return {each.key: each for each in self.keys if each.is_open}
+
+    def __repr__(self) -> str:
+        counts = f"settled={len(self.settled)} reopened={len(self.reopened)} open={len(self.open)}"
+        return f"<Reconciliation {counts}>"

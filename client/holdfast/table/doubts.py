@@ -1,0 +1,137 @@
+"""What the end of a hold leaves in doubt, and the details that format level 8 keeps of it.
+
+Invariants from that level on:
+* Only a result, an operator or a `not_done` mark ends a doubt. `no_effect` speaks for its own attempt alone:
+
+      time 0   the first request times out, and waits in the provider's queue
+      time 1   the second attempt is refused by the provider's rate limit
+      time 2   the provider executes the first request
+
+* A doubt keeps the owner, time and error of the attempt that began it. Its token changes only if the body may have run again.
+* Kept arguments exist only in a waiter, a running hold or a doubt.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from holdfast import wire
+from holdfast.table.levels import DOUBT_DETAILS_LEVEL
+from holdfast.table.operations import ReleaseOutcome, Terms
+from holdfast.table.outcomes import Ended
+from holdfast.table.records import Closure, DoubtDetails, Hold
+from holdfast.table.state import State
+from holdfast.table.steps import Steps
+
+
+def read_attempt_digest(hold: Hold) -> str | None:
+    """Return the digest under which an attempt closes its key, which is that of an inherited doubt. None for other holds."""
+    if hold.doubt is not None:
+        return hold.doubt.digest
+    return None if hold.terms.attempt is None else hold.terms.attempt.digest
+
+
+def begins_doubt(hold: Hold, outcome: ReleaseOutcome | None) -> bool:
+    """Return whether an attempt that ends without a result leaves its key in doubt under its own token."""
+    if hold.doubt is None and hold.check_at_ms is not None:
+        return True
+    return hold.stage != "lookup" and outcome not in ("no_effect", "unused")
+
+
+def leaves_key_as_found(state: State, hold: Hold, outcome: ReleaseOutcome | None) -> bool:
+    """Return whether an attempt without a result keeps the last hold and the checkpoint of its key."""
+    has_looked_up = hold.stage == "lookup" or hold.doubt is not None
+    return has_looked_up and state.level >= DOUBT_DETAILS_LEVEL and not begins_doubt(hold, outcome)
+
+
+def find_doubt_after_attempt(
+    state: State, hold: Hold, ended: Ended, outcome: ReleaseOutcome | None
+) -> Closure | None:
+    """Return the doubt in which an attempt without a result leaves its key, or None if the key is free."""
+    inherited, is_new = hold.doubt, begins_doubt(hold, outcome)
+    if is_new:
+        doubt = Closure(hold.keys[0], "in_doubt", hold.token, ended, None)
+        doubt.digest = read_attempt_digest(hold)
+    elif inherited is None or (outcome == "no_effect" and state.level < DOUBT_DETAILS_LEVEL):
+        return None
+    elif outcome == "unused" and hold.check_at_ms is None:
+        return inherited
+    else:
+        doubt = replace(inherited)
+    if inherited is None or inherited.details is None:
+        doubt.details = describe_hold_end(state, hold)
+    else:
+        doubt.details = _add_later_attempt(state, hold, ended, inherited.details, is_new=is_new)
+    return doubt
+
+
+def describe_hold_end(state: State, hold: Hold) -> DoubtDetails | None:
+    """Return the details of a key that `hold` is closing now, or None below format level 8."""
+    if state.level < DOUBT_DETAILS_LEVEL:
+        return None
+    attempt = hold.terms.attempt
+    return DoubtDetails(
+        state.cluster_time_ms,
+        hold.owner,
+        hold.context,
+        state.wall_ms,
+        hold.error,
+        None if attempt is None else attempt.arguments,
+        hold.check_at_ms,
+    )
+
+
+def _add_later_attempt(
+    state: State, hold: Hold, ended: Ended, details: DoubtDetails, *, is_new: bool
+) -> DoubtDetails:
+    attempt, now_ms = hold.terms.attempt, state.cluster_time_ms
+    offered = None if attempt is None or attempt.any_digest else attempt.arguments
+    return replace(
+        details,
+        body_ended_ms=now_ms if is_new else details.body_ended_ms,
+        arguments=offered or details.arguments,
+        check_at_ms=details.check_at_ms if hold.check_at_ms is None else hold.check_at_ms,
+        later_attempts=details.later_attempts + 1,
+        later_ms=now_ms,
+        later_wall_ms=state.wall_ms,
+        later_error=hold.error if ended == "released" else ended,
+    )
+
+
+def describe_attempt_end(hold: Hold, outcome: ReleaseOutcome | None, *, failed: bool) -> str | None:
+    """Return the `reason` of the event that records the end of an attempt, from format level 8 on."""
+    if hold.ended == "completed":
+        return hold.error and f"{wire.REASON_DECLINED}: {hold.error}"
+    if hold.check_at_ms is not None:
+        return wire.REASON_PENDING
+    if failed:
+        return wire.REASON_FAILED
+    if hold.stage == "lookup":
+        return wire.REASON_LOOKUP
+    if outcome != "no_effect":
+        return None
+    return wire.REASON_NO_EFFECT if hold.error is None else f"{wire.REASON_NO_EFFECT}: {hold.error}"
+
+
+def without_kept_arguments(terms: Terms) -> Terms:
+    """Return the terms of a request without the arguments that its attempt keeps."""
+    attempt = terms.attempt
+    if attempt is None or attempt.arguments is None:
+        return terms
+    return replace(terms, attempt=replace(attempt, arguments=None))
+
+
+def erase_kept_arguments(state: State, hold: Hold) -> None:
+    """Erase the arguments from an ended attempt, which its session stores until the request is acknowledged."""
+    if state.level >= DOUBT_DETAILS_LEVEL:
+        hold.terms, hold.doubt = without_kept_arguments(hold.terms), None
+
+
+def add_details_to_closed_keys(state: State) -> Steps:
+    """Give the delayed and in-doubt keys their details when a cluster reaches format level 8. Their age counts from now."""
+    details = DoubtDetails(state.cluster_time_ms)
+    for closure in list(state.closures.values()):
+        closure.details = details
+        yield
+    for doubt in state.recoveries.values():
+        doubt.details = details
