@@ -5,8 +5,9 @@
 
     with Ledger(Path("ledger.db")) as ledger:                  # or Ledger("postgresql+psycopg://...")
         ledger.raise_floor(grant)                              # before any outside call
-        ledger.capture(grant, payment="p-1", customer="1234", amount=1999, currency="EUR")
+        ledger.capture(grant, payment="p-1", customer="1234", amount=1999, currency="EUR", reference="ch_1")
         ledger.refund(grant, payment="p-1", refund_id="r-1", customer="1234", amount=500, currency="EUR")
+        ledger.reverse_refund(grant, payment="p-1", refund_id="r-1")  # the refund failed
 
 With asyncio: `async with AsyncLedger(...) as ledger:` and `await` before each call.
 
@@ -18,9 +19,12 @@ from __future__ import annotations
 from holdfast.fencing.idempotency import idempotency_key
 from holdfast_ledger.asynchronous import AsyncLedger
 from holdfast_ledger.errors import (
+    CaptureRefused,
     CommitUnknown,
     Duplicate,
+    NotBooked,
     NotCaptured,
+    NotYetRefundable,
     RefundRefused,
     Unbalanced,
     UnsafeFile,
@@ -33,10 +37,13 @@ __all__ = [
     "REFUND",
     "AsyncLedger",
     "Books",
+    "CaptureRefused",
     "CommitUnknown",
     "Duplicate",
     "Ledger",
+    "NotBooked",
     "NotCaptured",
+    "NotYetRefundable",
     "Payment",
     "RefundRefused",
     "Unbalanced",

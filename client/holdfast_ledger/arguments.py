@@ -47,7 +47,7 @@ def id_text(value: str | UUID) -> str:
 
 
 def validate_id(field: str, value: str | UUID) -> str:
-    """Return the text of a payment, refund or customer id that the ledger can store."""
+    """Return the text of an id or a reference that the ledger can store."""
     text = id_text(value)
     if not isinstance(text, str):
         raise TypeError(f"{field}: a string or a UUID is needed, not {value!r}")
@@ -62,9 +62,18 @@ def validate_id(field: str, value: str | UUID) -> str:
     return text
 
 
-def validate_refund_id(value: str | UUID | None) -> str | None:
-    """Return the text of an optional refund id."""
-    return None if value is None else validate_id("refund_id", value)
+def validate_optional_id(field: str, value: str | UUID | None) -> str | None:
+    """Return the text of a capture id, refund id or reference, or None if there is none."""
+    return None if value is None else validate_id(field, value)
+
+
+def validate_limit(limit: int) -> int:
+    """Return `limit` if it is a positive page size; SQLite would read a negative one as unlimited."""
+    if isinstance(limit, bool) or not isinstance(limit, int):
+        raise TypeError(f"limit: an integer is needed, not {limit!r}")
+    if limit < 1:
+        raise ValueError(f"limit: at least 1 is needed, not {limit}")
+    return limit
 
 
 def validate_amount(amount: int) -> int:

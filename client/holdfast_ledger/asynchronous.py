@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Self
 
 from holdfast.runtime.forks import ProcessLocal
 from holdfast_ledger.database import LOCK_WAIT_MS
-from holdfast_ledger.ledger import Ledger
+from holdfast_ledger.ledger import PAGE_SIZE, Ledger
 from holdfast_ledger.schema import CAPTURE
 
 if TYPE_CHECKING:
@@ -80,9 +80,11 @@ class AsyncLedger:
         amount: int,
         currency: str,
         fence: int | None = None,
+        capture_id: str | UUID | None = None,
+        reference: str | UUID | None = None,
         exist_ok: bool = False,
     ) -> Payment:
-        """Book the capture of a payment, as `Ledger.capture` does."""
+        """Book a full or partial capture, as `Ledger.capture` does."""
         return await asyncio.to_thread(
             lambda: self._get_or_open_ledger().capture(
                 key,
@@ -91,6 +93,8 @@ class AsyncLedger:
                 amount=amount,
                 currency=currency,
                 fence=fence,
+                capture_id=capture_id,
+                reference=reference,
                 exist_ok=exist_ok,
             )
         )
@@ -105,6 +109,7 @@ class AsyncLedger:
         currency: str,
         fence: int | None = None,
         refund_id: str | UUID | None = None,
+        reference: str | UUID | None = None,
         exist_ok: bool = False,
     ) -> Payment:
         """Book a full or partial refund, as `Ledger.refund` does."""
@@ -117,17 +122,73 @@ class AsyncLedger:
                 currency=currency,
                 fence=fence,
                 refund_id=refund_id,
+                reference=reference,
+                exist_ok=exist_ok,
+            )
+        )
+
+    async def reverse_capture(
+        self,
+        key: str | Sequence[str] | FencedGrant,
+        *,
+        payment: str | UUID,
+        fence: int | None = None,
+        capture_id: str | UUID | None = None,
+        reference: str | UUID | None = None,
+        exist_ok: bool = False,
+    ) -> Payment:
+        """Undo a capture, as `Ledger.reverse_capture` does."""
+        return await asyncio.to_thread(
+            lambda: self._get_or_open_ledger().reverse_capture(
+                key,
+                payment=payment,
+                fence=fence,
+                capture_id=capture_id,
+                reference=reference,
+                exist_ok=exist_ok,
+            )
+        )
+
+    async def reverse_refund(
+        self,
+        key: str | Sequence[str] | FencedGrant,
+        *,
+        payment: str | UUID,
+        fence: int | None = None,
+        refund_id: str | UUID | None = None,
+        reference: str | UUID | None = None,
+        exist_ok: bool = False,
+    ) -> Payment:
+        """Undo a refund, as `Ledger.reverse_refund` does."""
+        return await asyncio.to_thread(
+            lambda: self._get_or_open_ledger().reverse_refund(
+                key,
+                payment=payment,
+                fence=fence,
+                refund_id=refund_id,
+                reference=reference,
                 exist_ok=exist_ok,
             )
         )
 
     async def payment(
-        self, payment: str | UUID, action: str = CAPTURE, *, refund_id: str | UUID | None = None
+        self,
+        payment: str | UUID,
+        action: str = CAPTURE,
+        *,
+        refund_id: str | UUID | None = None,
+        capture_id: str | UUID | None = None,
     ) -> Payment | None:
         """Look up one capture or refund, as `Ledger.payment` does."""
         return await asyncio.to_thread(
-            lambda: self._get_or_open_ledger().payment(payment, action, refund_id=refund_id)
+            lambda: self._get_or_open_ledger().payment(
+                payment, action, refund_id=refund_id, capture_id=capture_id
+            )
         )
+
+    async def captures(self, payment: str | UUID) -> tuple[Payment, ...]:
+        """List the captures of a payment, as `Ledger.captures` does."""
+        return await asyncio.to_thread(lambda: self._get_or_open_ledger().captures(payment))
 
     async def refunds(self, payment: str | UUID) -> tuple[Payment, ...]:
         """List the refunds of a payment, as `Ledger.refunds` does."""
@@ -136,6 +197,18 @@ class AsyncLedger:
     async def refundable(self, payment: str | UUID) -> int:
         """Return how much of a payment is left to refund, as `Ledger.refundable` does."""
         return await asyncio.to_thread(lambda: self._get_or_open_ledger().refundable(payment))
+
+    async def net_amount(self, payment: str | UUID) -> int:
+        """Return what was paid after refunds and reversals, as `Ledger.net_amount` does."""
+        return await asyncio.to_thread(lambda: self._get_or_open_ledger().net_amount(payment))
+
+    async def bookings(
+        self, *, after: Payment | None = None, limit: int = PAGE_SIZE
+    ) -> tuple[Payment, ...]:
+        """List one page of all captures and refunds, as `Ledger.bookings` does."""
+        return await asyncio.to_thread(
+            lambda: self._get_or_open_ledger().bookings(after=after, limit=limit)
+        )
 
     async def orders(self) -> frozenset[tuple[str, str]]:
         """Return every booked `(payment, action)` pair, as `Ledger.orders` does."""

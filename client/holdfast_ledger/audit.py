@@ -4,50 +4,67 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from sqlalchemy import and_, case, func, select
+from sqlalchemy import and_, case, false, func, select, true
 
 from holdfast_ledger.errors import Unbalanced
-from holdfast_ledger.schema import CAPTURE, REFUND, Books, entries, payments
+from holdfast_ledger.schema import CAPTURE, REFUND, REVENUE, Books, entries, payments, reversals
 
 if TYPE_CHECKING:
-    from sqlalchemy import Connection
+    from sqlalchemy import Connection, FromClause
 
 REPORTED_PAYMENTS_MAX: Final = 5
 """Maximum payments listed in an audit error, so that it fits a log line."""
 
+_IS_REVERSED: Final = reversals.c.fence.is_not(None)
+
 
 def check_books(connection: Connection) -> Books:
     """Return the totals of the books, or raise `Unbalanced`."""
-    _check_entry_pairs_balance(connection)
+    _check_entry_pairs_balance(connection, of_reversals=False)
+    _check_entry_pairs_balance(connection, of_reversals=True)
     _check_refund_totals(connection)
     by_action = select(payments.c.action, func.count()).group_by(payments.c.action)
-    turnover = select(payments.c.currency, func.sum(payments.c.amount)).group_by(
-        payments.c.currency
+    moved = case((_IS_REVERSED, 2 * payments.c.amount), else_=payments.c.amount)
+    turnover = (
+        select(payments.c.currency, func.sum(moved))
+        .select_from(payments.outerjoin(reversals))
+        .group_by(payments.c.currency)
     )
     counts = {action: int(count) for action, count in connection.execute(by_action)}
-    number = int(connection.execute(select(func.count()).select_from(entries)).scalar_one())
+    number, undone = _count_rows(connection, entries), _count_rows(connection, reversals)
     totals = {currency: int(total) for currency, total in connection.execute(turnover)}
     captures, refunds = counts.get(CAPTURE, 0), counts.get(REFUND, 0)
-    if number != 2 * (captures + refunds):
+    if number != 2 * (captures + refunds + undone):
         raise Unbalanced(
-            f"the ledger has {number} entries for {captures + refunds} payments; expected two each"
+            f"the ledger has {number} entries for {captures + refunds} payments and {undone} reversals; expected two each"
         )
-    return Books(captures, refunds, number, totals)
+    return Books(captures, refunds, number, totals, undone)
 
 
-def _check_entry_pairs_balance(connection: Connection) -> None:
+def _count_rows(connection: Connection, table: FromClause) -> int:
+    return int(connection.execute(select(func.count()).select_from(table)).scalar_one())
+
+
+def _check_entry_pairs_balance(connection: Connection, *, of_reversals: bool) -> None:
     identity = tuple(payments.primary_key)
-    joined = and_(*(entries.c[column.name] == column for column in identity))
+    posted = payments.join(reversals) if of_reversals else payments
+    joined = and_(
+        *(entries.c[column.key] == column for column in identity),
+        entries.c.is_reversal == (true() if of_reversals else false()),
+    )
+    revenue = func.sum(case((entries.c.account == REVENUE, entries.c.amount), else_=0))
+    credited = payments.c.action == (REFUND if of_reversals else CAPTURE)
     sound = and_(
         func.count(entries.c.entry) == 2,
         func.sum(entries.c.amount) == 0,
         func.max(entries.c.amount) == payments.c.amount,
+        revenue == case((credited, payments.c.amount), else_=-payments.c.amount),
         func.min(entries.c.currency) == payments.c.currency,
         func.max(entries.c.currency) == payments.c.currency,
     )
     unsound = (
-        select(payments.c.action, payments.c.payment, payments.c.refund_id)
-        .select_from(payments.outerjoin(entries, joined))
+        select(payments.c.action, payments.c.payment, payments.c.booking_id)
+        .select_from(posted.outerjoin(entries, joined))
         .group_by(*identity, payments.c.amount, payments.c.currency)
         .having(func.coalesce(~sound, True))
         .order_by(*identity)
@@ -55,13 +72,20 @@ def _check_entry_pairs_balance(connection: Connection) -> None:
     )
     wrong = [" ".join(filter(None, row)) for row in connection.execute(unsound)]
     if wrong:
-        raise Unbalanced(f"the entries do not add up: {', '.join(wrong)}")
+        subject = "the entries of reversals" if of_reversals else "the entries"
+        raise Unbalanced(f"{subject} do not add up: {', '.join(wrong)}")
 
 
 def _check_refund_totals(connection: Connection) -> None:
-    signed = case((payments.c.action == CAPTURE, payments.c.amount), else_=-payments.c.amount)
+    """Compare the standing refunds with all captures: one that is reversed now may have covered a refund before."""
+    signed = case(
+        (payments.c.action == CAPTURE, payments.c.amount),
+        (_IS_REVERSED, 0),
+        else_=-payments.c.amount,
+    )
     overdrawn = (
         select(payments.c.payment)
+        .select_from(payments.outerjoin(reversals))
         .group_by(payments.c.payment)
         .having(func.sum(signed) < 0)
         .order_by(payments.c.payment)

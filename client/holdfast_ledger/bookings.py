@@ -1,137 +1,202 @@
-"""The statements that book and read captures and refunds, within the caller's transaction. Rows are only ever inserted."""
+"""The statements that book, reverse and read captures and refunds, within the caller's transaction. Rows are only ever inserted."""
 
 from __future__ import annotations
 
-from dataclasses import asdict
-from typing import TYPE_CHECKING
+import json
+import logging
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Final
 
-from sqlalchemy import func, insert, select
+from sqlalchemy import insert, select, tuple_
 
 from holdfast.fencing.sql import insert_into
-from holdfast_ledger.errors import Duplicate, NotCaptured, RefundRefused
-from holdfast_ledger.refund_cap import lock_refunds
+from holdfast_ledger.errors import Duplicate, NotBooked
+from holdfast_ledger.rules import check_capture, check_refund, find_booking, list_differences
 from holdfast_ledger.schema import (
     CAPTURE,
     CUSTOMERS,
-    NO_REFUND_ID,
-    REFUND,
+    NO_BOOKING_ID,
     REVENUE,
     Payment,
     accounts,
     entries,
     payments,
+    references,
+    reversals,
 )
+from holdfast_ledger.triggers import lock_payment
 
 if TYPE_CHECKING:
-    from sqlalchemy import ColumnElement, Connection
+    from collections.abc import Sequence
+
+    from sqlalchemy import Connection, Select
+
+log: Final = logging.getLogger("holdfast")
+
+_BOOKINGS: Final = select(
+    payments, references.c.reference, reversals.c.fence.label("reversal_fence")
+).select_from(payments.outerjoin(references).outerjoin(reversals))
 
 
-def post_booking(connection: Connection, row: Payment, *, exist_ok: bool) -> Payment:
+def post_booking(
+    connection: Connection, row: Payment, keys: Sequence[str], *, exist_ok: bool
+) -> Payment:
     """Insert `row` with its two entries and return it. With `exist_ok`, return an equal earlier booking instead."""
-    if row.action == REFUND:
-        lock_refunds(connection, row.payment)
-        if find_booking(connection, row.payment, REFUND, row.refund_id) is None:
-            _check_refund(connection, row)
-    if _insert_booking(connection, row):
-        _insert_debit_and_credit(connection, row)
-        return row
-    earlier = find_booking(connection, row.payment, row.action, row.refund_id)
-    assert earlier is not None, "a payment conflicted with a row that is not there"  # noqa: S101 - rows are never deleted
-    fields = ("customer", "amount", "currency")
-    differences = tuple(name for name in fields if getattr(earlier, name) != getattr(row, name))
-    if differences or not exist_ok:
-        raise Duplicate(earlier, differences)
-    return earlier
+    lock_payment(connection, row.payment)
+    booked = read_bookings(connection, row.payment)
+    earlier = find_booking(booked, row.action, row.booking_id)
+    if earlier is not None:
+        differences = list_differences(earlier, row)
+        if differences or not exist_ok:
+            raise Duplicate(earlier, differences)
+        if row.booking_id is None and None in (earlier.reference, row.reference):
+            _warn_if_booked_under_other_keys(connection, earlier, keys)
+        return _adopt_reference(connection, earlier, row.reference)
+    values = {name: getattr(row, name) for name in ("customer", "amount", "currency", "fence")}
+    connection.execute(insert(payments), _identify(row) | values | {"lock_keys": json.dumps(keys)})
+    # Before the cap, so that a refund repeated under another id is a duplicate. A refusal rolls both rows back.
+    _insert_reference(connection, row)
+    (check_capture if row.action == CAPTURE else check_refund)(booked, row)
+    _insert_debit_and_credit(connection, row)
+    return row
 
 
-def find_booking(
-    connection: Connection, payment: str, action: str, refund_id: str | None = None
-) -> Payment | None:
-    """Return one booking, or None."""
-    found = find_bookings(
-        connection, payment, action, payments.c.refund_id == (refund_id or NO_REFUND_ID)
+def post_reversal(
+    connection: Connection,
+    payment: str,
+    action: str,
+    *,
+    booking_id: str | None,
+    reference: str | None,
+    fence: int,
+    exist_ok: bool,
+) -> Payment:
+    """Insert the reversal of a booking with its two entries, and return the reversed booking."""
+    lock_payment(connection, payment)
+    booked = read_bookings(connection, payment)
+    owner = None if reference is None else _read_by_reference(connection, action, reference)
+    if booking_id is None and owner is not None:
+        booking_id = owner.booking_id
+    found = find_booking(booked, action, booking_id)
+    is_other_transfer = (
+        found is not None
+        and reference not in (None, found.reference)
+        and (found.reference is not None or owner is not None)
     )
-    return found[0] if found else None
+    if found is None or is_other_transfer:
+        raise NotBooked(
+            f"the payment has no {action} to reverse with {action}_id={booking_id!r} and reference={reference!r}; "
+            f"retry after the {action} is booked"
+        )
+    if found.reversed and not exist_ok:
+        raise Duplicate(found, ())
+    found = _adopt_reference(connection, found, reference)
+    if not found.reversed:
+        found = replace(found, reversed=True)
+        connection.execute(insert(reversals), _identify(found) | {"fence": fence})
+        _insert_debit_and_credit(connection, found)
+    return found
 
 
-def find_bookings(
-    connection: Connection, payment: str, action: str, *conditions: ColumnElement[bool]
-) -> tuple[Payment, ...]:
-    """Return the bookings of `payment` with `action`, ordered by fence."""
-    statement = (
-        select(payments)
-        .where(payments.c.payment == payment, payments.c.action == action, *conditions)
-        .order_by(payments.c.fence, payments.c.refund_id)
-    )
+def read_bookings(connection: Connection, payment: str) -> tuple[Payment, ...]:
+    """Return the captures and refunds of `payment`, ordered by fence."""
+    statement = _BOOKINGS.where(payments.c.payment == payment)
+    return _read(connection, statement.order_by(payments.c.fence, payments.c.booking_id))
+
+
+def read_page(connection: Connection, after: Payment | None, limit: int) -> tuple[Payment, ...]:
+    """Return up to `limit` bookings that follow `after` in the order of the primary key."""
+    statement = _BOOKINGS.order_by(*payments.primary_key).limit(limit)
+    if after is not None:
+        position = tuple(_identify(after).values())
+        statement = statement.where(tuple_(*payments.primary_key) > position)
+    return _read(connection, statement)
+
+
+def _read_by_reference(connection: Connection, action: str, reference: str) -> Payment | None:
+    statement = _BOOKINGS.where(references.c.action == action, references.c.reference == reference)
+    return next(iter(_read(connection, statement)), None)
+
+
+def _read(connection: Connection, statement: Select[Any]) -> tuple[Payment, ...]:
     return tuple(
-        Payment(**{**row, "refund_id": row["refund_id"] or None})
-        for row in connection.execute(statement).mappings()
+        Payment(
+            row.payment,
+            row.action,
+            row.customer,
+            row.amount,
+            row.currency,
+            row.fence,
+            refund_id=None if row.action == CAPTURE else row.booking_id or None,
+            capture_id=row.booking_id or None if row.action == CAPTURE else None,
+            reference=row.reference,
+            reversed=row.reversal_fence is not None,
+        )
+        for row in connection.execute(statement)
     )
 
 
-def refundable_amount(connection: Connection, payment: str) -> int:
-    """Return the captured amount of `payment` less its refunds."""
-    return _require_capture(connection, payment).amount - _sum_refunds(connection, payment)
+def _identify(row: Payment) -> dict[str, str]:
+    """Return the primary key of a booking, by column."""
+    return {
+        "payment": row.payment,
+        "action": row.action,
+        "booking_id": row.booking_id or NO_BOOKING_ID,
+    }
 
 
-def _require_capture(connection: Connection, payment: str) -> Payment:
-    captured = find_booking(connection, payment, CAPTURE)
-    if captured is None:
-        raise NotCaptured("the payment to refund has not been captured; capture it first")
-    return captured
+def _warn_if_booked_under_other_keys(
+    connection: Connection, earlier: Payment, keys: Sequence[str]
+) -> None:
+    """Report a possible second transfer. It is not an error, because a webhook may repeat a booking under a key of its own."""
+    stored = connection.scalar(select(payments.c.lock_keys).filter_by(**_identify(earlier)))
+    if stored is not None and set(keys).isdisjoint(json.loads(stored)):
+        log.warning(
+            "the %s of payment %r under the keys %s was taken for a repeat of the one under %s, and was not booked; "
+            "pass reference= or %s_id=, so that the ledger can tell a second %s from a repeat",
+            earlier.action,
+            earlier.payment,
+            json.dumps(keys),
+            stored,
+            earlier.action,
+            earlier.action,
+        )
 
 
-def _sum_refunds(connection: Connection, payment: str) -> int:
-    total = select(func.sum(payments.c.amount)).where(
-        payments.c.payment == payment, payments.c.action == REFUND
-    )
-    return int(connection.scalar(total) or 0)
+def _adopt_reference(connection: Connection, earlier: Payment, reference: str | None) -> Payment:
+    """Return `earlier`, after storing `reference` if the booking has none."""
+    if earlier.reference is not None:
+        return earlier
+    adopted = replace(earlier, reference=reference)
+    _insert_reference(connection, adopted)
+    return adopted
 
 
-def _insert_booking(connection: Connection, row: Payment) -> bool:
-    """Insert `row`, and return whether it is new. The primary key decides between concurrent writers."""
+def _insert_reference(connection: Connection, row: Payment) -> None:
+    """Store the reference of `row`, if any. The unique constraint decides between writers of different payments."""
+    if row.reference is None:
+        return
     statement = (
-        insert_into(connection, payments)
-        .values(asdict(row) | {"refund_id": row.refund_id or NO_REFUND_ID})
+        insert_into(connection, references)
+        .values(_identify(row) | {"reference": row.reference})
         .on_conflict_do_nothing()
-        .returning(payments.c.payment)
+        .returning(references.c.reference)
     )
-    return connection.execute(statement).first() is not None
-
-
-def _check_refund(connection: Connection, row: Payment) -> None:
-    captured = _require_capture(connection, row.payment)
-    if captured.customer != row.customer:
-        raise RefundRefused("the payment to refund was captured from another customer")
-    if captured.currency != row.currency:
-        raise RefundRefused(
-            f"the payment to refund was captured in {captured.currency}, not in {row.currency}"
-        )
-    left = captured.amount - _sum_refunds(connection, row.payment)
-    if row.amount > left:
-        raise RefundRefused(
-            f"{row.amount} cannot be refunded of the {captured.amount} that were captured: {left} are left to refund"
-        )
+    if connection.execute(statement).first() is None:
+        owner = _read_by_reference(connection, row.action, row.reference)
+        assert owner is not None, "a reference conflicted with a row that is not there"  # noqa: S101 - rows are never deleted
+        raise Duplicate(owner, list_differences(owner, row))
 
 
 def _insert_debit_and_credit(connection: Connection, row: Payment) -> None:
-    """Insert the debit and credit entries of a booking, creating accounts in sorted order to avoid deadlocks."""
-    sign = 1 if row.action == CAPTURE else -1
-    sides = {CUSTOMERS + row.customer: -sign * row.amount, REVENUE: sign * row.amount}
+    """Insert the two entries of a booking or of its reversal, creating accounts in sorted order to avoid deadlocks."""
+    revenue = row.amount if (row.action == CAPTURE) != row.reversed else -row.amount
+    sides = {CUSTOMERS + row.customer: -revenue, REVENUE: revenue}
     for account in sorted(sides):
         opening = insert_into(connection, accounts).values(account=account, currency=row.currency)
         connection.execute(opening.on_conflict_do_nothing())
+    shared = _identify(row) | {"currency": row.currency, "is_reversal": row.reversed}
     connection.execute(
         insert(entries),
-        [
-            {
-                "payment": row.payment,
-                "action": row.action,
-                "refund_id": row.refund_id or NO_REFUND_ID,
-                "account": account,
-                "currency": row.currency,
-                "amount": amount,
-            }
-            for account, amount in sorted(sides.items())
-        ],
+        [shared | {"account": account, "amount": sides[account]} for account in sorted(sides)],
     )

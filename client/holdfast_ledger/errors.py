@@ -9,16 +9,16 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from holdfast.errors import HoldfastError, UnknownOutcome
-from holdfast_ledger.schema import REFUND
 
 if TYPE_CHECKING:
     from holdfast_ledger.schema import Payment
 
 
 class Duplicate(HoldfastError):
-    """The capture, or the refund with this id, is already booked, usually by an earlier delivery of the message.
+    """The capture, refund or reversal is already booked, usually by an earlier delivery of the message.
 
-    Treat the message as done, unless `differences` shows that it reused the id for a different request.
+    Treat the message as done, unless `differences` shows that it reused the id or the reference for a different request. A
+    different `reference` means that the provider has moved money twice: book the second transfer under an id of its own.
 
     Attributes:
         recorded: The existing booking.
@@ -27,8 +27,16 @@ class Duplicate(HoldfastError):
 
     def __init__(self, recorded: Payment, differences: tuple[str, ...]) -> None:
         mismatch = f"; the request differs in {', '.join(differences)}" if differences else ""
-        hint = "; a further refund needs its own refund_id" if recorded.action == REFUND else ""
-        super().__init__(f"{recorded.action} of this payment is already recorded{mismatch}{hint}")
+        state = "recorded and reversed" if recorded.reversed else "recorded"
+        action = recorded.action
+        if {"payment", f"{action}_id"}.isdisjoint(differences):
+            message = f"{action} of this payment is already {state}{mismatch}; a further {action} needs its own {action}_id"
+        else:
+            message = (
+                f"the reference {recorded.reference!r} is already {state} for payment {recorded.payment!r} with "
+                f"{action}_id={recorded.booking_id!r}{mismatch}; a further {action} needs its own reference"
+            )
+        super().__init__(message)
         self.recorded = recorded
         self.differences = differences
 
@@ -41,17 +49,32 @@ class NotCaptured(HoldfastError):
     """The payment to refund has not been captured; retry after the capture, or report the message."""
 
 
+class NotBooked(NotCaptured):
+    """The capture or refund to reverse has not been booked; retry after the booking, or report the message."""
+
+
+class CaptureRefused(HoldfastError):
+    """The customer or currency differs from an earlier capture of the payment; a retry fails in the same way."""
+
+
 class RefundRefused(HoldfastError):
     """The refund exceeds the refundable amount, or its customer or currency differs from the capture.
 
-    Report the message; a retry fails in the same way.
+    Report the message; a retry fails in the same way, unless the error is a `NotYetRefundable` or another refund is reversed.
+    """
+
+
+class NotYetRefundable(NotCaptured, RefundRefused):
+    """The refund exceeds the captures so far, and may have overtaken a further one; retry a limited number of times.
+
+    It is raised only if a capture of the payment has an id or was reversed. Handle `NotCaptured` before `RefundRefused`.
     """
 
 
 class CommitUnknown(UnknownOutcome):
     """The response to a commit was lost, so the transaction may or may not have taken effect.
 
-    Retry with the same arguments while you hold the lock. If the first call took effect, a capture or refund raises
+    Retry with the same arguments while you hold the lock. If the first call took effect, a booking or reversal raises
     `Duplicate` without `differences`, and `raise_floor` succeeds again. Do not respond to the customer before you know the
     outcome.
     """

@@ -1,4 +1,4 @@
-"""The blocking payment ledger, which books each capture and refund at most once.
+"""The blocking payment ledger, which books each capture, refund and reversal at most once.
 
 A booking is one transaction that (1) checks and records the fence of each key, or raises `Stale`; (2) inserts the payment
 under its unique id, or raises `Duplicate`; (3) posts entries that sum to zero. The fence comes first, so a worker that has
@@ -10,6 +10,7 @@ The ledger needs no connection to the cluster and stores no timestamps.
 from __future__ import annotations
 
 import logging
+from functools import partial
 from typing import TYPE_CHECKING, Final, Self
 
 from sqlalchemy import func, select
@@ -21,13 +22,15 @@ from holdfast_ledger.arguments import (
     validate_amount,
     validate_currency,
     validate_id,
-    validate_refund_id,
+    validate_limit,
+    validate_optional_id,
 )
 from holdfast_ledger.audit import check_books
-from holdfast_ledger.bookings import find_booking, find_bookings, post_booking, refundable_amount
+from holdfast_ledger.bookings import post_booking, post_reversal, read_bookings, read_page
 from holdfast_ledger.currencies import ISO_4217
 from holdfast_ledger.database import LOCK_WAIT_MS, Database
 from holdfast_ledger.migration import prepare_tables
+from holdfast_ledger.rules import find_booking, refundable_amount
 from holdfast_ledger.schema import CAPTURE, REFUND, Books, Payment, entries, fences, payments
 
 if TYPE_CHECKING:
@@ -41,6 +44,9 @@ if TYPE_CHECKING:
     from holdfast_ledger.arguments import FencedGrant
 
 log: Final = logging.getLogger("holdfast")
+
+PAGE_SIZE: Final = 1000
+"""Default number of bookings per page, which keeps each read transaction short."""
 
 
 class Ledger:
@@ -111,9 +117,11 @@ class Ledger:
         amount: int,
         currency: str,
         fence: int | None = None,
+        capture_id: str | UUID | None = None,
+        reference: str | UUID | None = None,
         exist_ok: bool = False,
     ) -> Payment:
-        """Book the capture of a payment, at most once.
+        """Book a full or partial capture, at most once for each `capture_id` of the payment.
 
         Args:
             key: A grant; or the locked key or keys, together with `fence`.
@@ -122,14 +130,18 @@ class Ledger:
             amount: The amount in minor units, such as cents.
             currency: Three capital letters. A code outside ISO 4217 is booked, and logs a warning.
             fence: The fence of `key`. Omit it with a grant.
-            exist_ok: Return an earlier booking with the same customer, amount and currency instead of raising `Duplicate`.
+            capture_id: The id of this capture, the same in every delivery. A payment can have one capture without an id.
+            reference: The provider's id of this capture, unique among the ledger's captures.
+            exist_ok: Return an equal earlier booking, even a reversed one, instead of raising `Duplicate`. Customer, amount and
+                currency must match, and the reference if both have one. A booking that has no reference adopts this one.
 
         Returns:
             The booking.
 
         Raises:
             Stale: A later holder has raised the floor. This is checked first.
-            Duplicate: The payment is already captured.
+            Duplicate: The payment already has a capture with this id, or another capture has this reference.
+            CaptureRefused: The customer or currency differs from an earlier capture of the payment.
             CommitUnknown: The response to the commit was lost. Repeat the call. After any other error nothing has changed.
             TypeError, ValueError: An argument is invalid.
         """
@@ -141,6 +153,8 @@ class Ledger:
             validate_amount(amount),
             validate_currency(currency),
             fence,
+            capture_id=validate_optional_id("capture_id", capture_id),
+            reference=validate_optional_id("reference", reference),
         )
         return self._book(keys, row, exist_ok=exist_ok)
 
@@ -154,11 +168,13 @@ class Ledger:
         currency: str,
         fence: int | None = None,
         refund_id: str | UUID | None = None,
+        reference: str | UUID | None = None,
         exist_ok: bool = False,
     ) -> Payment:
         """Book a full or partial refund, at most once for each `refund_id` of the payment.
 
-        The sum of the refunds never exceeds the capture, even if concurrent refunds hold different keys.
+        A refund never exceeds the captures less the other refunds, even if concurrent refunds hold different keys. Reversed
+        captures and refunds do not count.
 
         Args:
             key: A grant; or the locked key or keys, together with `fence`.
@@ -168,15 +184,18 @@ class Ledger:
             currency: The currency of the capture.
             fence: The fence of `key`. Omit it with a grant.
             refund_id: The id of this refund, the same in every delivery. A payment can have one refund without an id.
-            exist_ok: Return an earlier booking with the same customer, amount and currency instead of raising `Duplicate`.
+            reference: The provider's id of this refund, unique among the ledger's refunds.
+            exist_ok: Return an equal earlier booking, even a reversed one, instead of raising `Duplicate`. Customer, amount and
+                currency must match, and the reference if both have one. A booking that has no reference adopts this one.
 
         Returns:
             The booking.
 
         Raises:
             Stale: A later holder has raised the floor. This is checked first.
-            Duplicate: The payment already has a refund with this id. This is checked second.
+            Duplicate: The payment already has a refund with this id, or another refund has this reference. This is checked second.
             NotCaptured: The payment has no capture.
+            NotYetRefundable: The amount exceeds what is left, but a further capture may follow.
             RefundRefused: The amount exceeds what is left, or the customer or currency differs from the capture.
             CommitUnknown: The response to the commit was lost. Repeat the call. After any other error nothing has changed.
             TypeError, ValueError: An argument is invalid.
@@ -189,14 +208,111 @@ class Ledger:
             validate_amount(amount),
             validate_currency(currency),
             fence,
-            validate_refund_id(refund_id),
+            refund_id=validate_optional_id("refund_id", refund_id),
+            reference=validate_optional_id("reference", reference),
         )
         return self._book(keys, row, exist_ok=exist_ok)
+
+    def reverse_capture(
+        self,
+        key: str | Sequence[str] | FencedGrant,
+        *,
+        payment: str | UUID,
+        fence: int | None = None,
+        capture_id: str | UUID | None = None,
+        reference: str | UUID | None = None,
+        exist_ok: bool = False,
+    ) -> Payment:
+        """Undo a whole capture, such as a debit that bounced, by posting the opposite entries.
+
+        Its refunds stay booked, so the customer may then owe money. Charge the payment again under a new `capture_id`.
+
+        Args:
+            key: A grant; or the locked key or keys, together with `fence`.
+            payment: The id of the payment.
+            fence: The fence of `key`. Omit it with a grant.
+            capture_id: The id of the capture. None means the one with `reference`, or else the one without an id.
+            reference: The provider's id of the capture, not of its reversal. A capture that has none adopts it.
+            exist_ok: Return a capture that is already reversed instead of raising `Duplicate`.
+
+        Returns:
+            The capture, with `reversed` set.
+
+        Raises:
+            Stale: A later holder has raised the floor. This is checked first.
+            NotBooked: The payment has no such capture yet.
+            Duplicate: The capture is already reversed.
+            CommitUnknown: The response to the commit was lost. Repeat the call. After any other error nothing has changed.
+            TypeError, ValueError: An argument is invalid.
+        """
+        return self._reverse(key, fence, payment, CAPTURE, capture_id, reference, exist_ok=exist_ok)
+
+    def reverse_refund(
+        self,
+        key: str | Sequence[str] | FencedGrant,
+        *,
+        payment: str | UUID,
+        fence: int | None = None,
+        refund_id: str | UUID | None = None,
+        reference: str | UUID | None = None,
+        exist_ok: bool = False,
+    ) -> Payment:
+        """Undo a whole refund that failed, by posting the opposite entries.
+
+        Its amount becomes refundable again, under a new `refund_id`.
+
+        Args:
+            key: A grant; or the locked key or keys, together with `fence`.
+            payment: The id of the payment.
+            fence: The fence of `key`. Omit it with a grant.
+            refund_id: The id of the refund. None means the one with `reference`, or else the one without an id.
+            reference: The provider's id of the refund, not of its reversal. A refund that has none adopts it.
+            exist_ok: Return a refund that is already reversed instead of raising `Duplicate`.
+
+        Returns:
+            The refund, with `reversed` set.
+
+        Raises:
+            Stale: A later holder has raised the floor. This is checked first.
+            NotBooked: The payment has no such refund yet.
+            Duplicate: The refund is already reversed.
+            CommitUnknown: The response to the commit was lost. Repeat the call. After any other error nothing has changed.
+            TypeError, ValueError: An argument is invalid.
+        """
+        return self._reverse(key, fence, payment, REFUND, refund_id, reference, exist_ok=exist_ok)
+
+    def _reverse(
+        self,
+        key: str | Sequence[str] | FencedGrant,
+        fence: int | None,
+        payment: str | UUID,
+        action: str,
+        booking_id: str | UUID | None,
+        reference: str | UUID | None,
+        *,
+        exist_ok: bool,
+    ) -> Payment:
+        keys, floor = resolve_keys_and_fence(key, fence)
+        post = partial(
+            post_reversal,
+            payment=validate_id("payment", payment),
+            action=action,
+            booking_id=validate_optional_id(f"{action}_id", booking_id),
+            reference=validate_optional_id("reference", reference),
+            fence=floor,
+            exist_ok=exist_ok,
+        )
+
+        def work(connection: Connection) -> Payment:
+            self._guard.raise_floor(connection, keys, floor)
+            return post(connection)
+
+        return self._database.write_txn(work)
 
     def _book(self, keys: Sequence[str], row: Payment, *, exist_ok: bool) -> Payment:
         def work(connection: Connection) -> Payment:
             self._guard.raise_floor(connection, keys, row.fence)
-            return post_booking(connection, row, exist_ok=exist_ok)
+            return post_booking(connection, row, keys, exist_ok=exist_ok)
 
         # Logged, because a filter can turn `warnings.warn` into an exception, and the provider has already charged.
         if row.currency not in ISO_4217 and row.currency not in self._warned_currencies:
@@ -210,7 +326,12 @@ class Ledger:
     # -- reading ---------------------------------------------------------------------------------------------------------
 
     def payment(
-        self, payment: str | UUID, action: str = CAPTURE, *, refund_id: str | UUID | None = None
+        self,
+        payment: str | UUID,
+        action: str = CAPTURE,
+        *,
+        refund_id: str | UUID | None = None,
+        capture_id: str | UUID | None = None,
     ) -> Payment | None:
         """Look up one capture or refund.
 
@@ -218,19 +339,33 @@ class Ledger:
             payment: The id of the payment.
             action: `CAPTURE` or `REFUND`.
             refund_id: With `REFUND`, the id of the refund. None finds only a refund that was booked without an id.
+            capture_id: With `CAPTURE`, the id of the capture. None finds only a capture that was booked without an id.
 
         Returns:
-            The booking, or None.
+            The booking, even a reversed one, or None.
 
         Raises:
-            ValueError: `refund_id` is invalid, or is given for a capture.
+            ValueError: An id is invalid, or belongs to the other action.
         """
-        refund = validate_refund_id(refund_id)
-        if refund is not None and action != REFUND:
-            raise ValueError(f"refund_id: needs action={REFUND!r}, not {action!r}")
-        return self._database.read_txn(
-            lambda connection: find_booking(connection, id_text(payment), action, refund)
-        )
+        ids = {
+            CAPTURE: validate_optional_id("capture_id", capture_id),
+            REFUND: validate_optional_id("refund_id", refund_id),
+        }
+        for kind, given in ids.items():
+            if given is not None and action != kind:
+                raise ValueError(f"{kind}_id: needs action={kind!r}, not {action!r}")
+        return find_booking(self._read_bookings(payment), action, ids.get(action))
+
+    def captures(self, payment: str | UUID) -> tuple[Payment, ...]:
+        """List the captures of a payment.
+
+        Args:
+            payment: The id of the payment.
+
+        Returns:
+            The captures, including reversed ones, ordered by fence. An unknown payment has none.
+        """
+        return tuple(each for each in self._read_bookings(payment) if each.action == CAPTURE)
 
     def refunds(self, payment: str | UUID) -> tuple[Payment, ...]:
         """List the refunds of a payment.
@@ -239,11 +374,9 @@ class Ledger:
             payment: The id of the payment.
 
         Returns:
-            The refunds, ordered by fence. An unknown payment has none.
+            The refunds, including reversed ones, ordered by fence. An unknown payment has none.
         """
-        return self._database.read_txn(
-            lambda connection: find_bookings(connection, id_text(payment), REFUND)
-        )
+        return tuple(each for each in self._read_bookings(payment) if each.action == REFUND)
 
     def refundable(self, payment: str | UUID) -> int:
         """Return how much of a payment is left to refund. This reserves nothing; only `refund` enforces the cap.
@@ -252,15 +385,47 @@ class Ledger:
             payment: The id of the payment.
 
         Returns:
-            The captured amount less the booked refunds, in minor units.
+            The `net_amount` of the payment, or zero if that is negative.
 
         Raises:
             NotCaptured: The payment has no capture.
         """
-        return self._database.read_txn(lambda db: refundable_amount(db, id_text(payment)))
+        return refundable_amount(self._read_bookings(payment))
+
+    def net_amount(self, payment: str | UUID) -> int:
+        """Return how much the customer has paid for a payment, after refunds and reversals.
+
+        Args:
+            payment: The id of the payment.
+
+        Returns:
+            The amount in minor units: zero for an unknown payment, and negative if a refunded capture was reversed.
+        """
+        return sum(each.net_amount for each in self._read_bookings(payment))
+
+    def _read_bookings(self, payment: str | UUID) -> tuple[Payment, ...]:
+        return self._database.read_txn(lambda db: read_bookings(db, id_text(payment)))
+
+    def bookings(
+        self, *, after: Payment | None = None, limit: int = PAGE_SIZE
+    ) -> tuple[Payment, ...]:
+        """List one page of all captures and refunds, for a comparison with the provider. Each page is a snapshot of its own.
+
+        Args:
+            after: The last booking of the previous page.
+            limit: The maximum number of bookings.
+
+        Returns:
+            The bookings, including reversed ones, ordered by payment, action and id. The page after the last is empty.
+
+        Raises:
+            TypeError, ValueError: `limit` is not a positive integer.
+        """
+        validate_limit(limit)
+        return self._database.read_txn(lambda db: read_page(db, after, limit))
 
     def orders(self) -> frozenset[tuple[str, str]]:
-        """List all bookings; this reads the whole table, so it suits only small ledgers.
+        """List all bookings, including reversed ones; this reads the whole table, so it suits only small ledgers.
 
         Returns:
             The distinct `(payment, action)` pairs.
@@ -297,8 +462,8 @@ class Ledger:
     def check_balanced(self) -> Books:
         """Verify that the ledger balances.
 
-        Each booking must have exactly two opposite entries of its amount and currency, and the refunds of a payment must
-        not exceed its capture.
+        Each booking and reversal must have exactly two opposite entries of its amount and currency. The refunds of a payment
+        that were not reversed must not exceed all that was ever captured.
 
         Returns:
             The counts and turnover of the ledger.

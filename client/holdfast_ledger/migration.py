@@ -1,21 +1,22 @@
-"""Creation of the ledger's tables, and migration of tables that have no refund ids.
+"""Creation of the ledger's tables, and migration of those of earlier releases.
 
 Everything here runs in one transaction, and both databases roll DDL back: an interrupted migration leaves the old tables. The
-columns show the version. The new column has a default, so workers of the earlier release can still insert.
+columns show the version. Every new column has a default, so workers of earlier releases can still insert.
 """
 
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
-from sqlalchemy import func, inspect, select
+from sqlalchemy import func, inspect, select, text
+from sqlalchemy.schema import CreateColumn
 
-from holdfast_ledger.refund_cap import create_refund_cap_trigger
-from holdfast_ledger.schema import NAME_BYTES_MAX, metadata
+from holdfast_ledger.schema import entries, metadata, payments, references, reversals
+from holdfast_ledger.triggers import create_triggers
 
 if TYPE_CHECKING:
-    from sqlalchemy import Connection
+    from sqlalchemy import Column, Connection
 
 _CREATE_LOCK: Final = 0x686F6C64
 """The advisory lock under which PostgreSQL creates the tables ("hold"), since CREATE TABLE IF NOT EXISTS races with itself."""
@@ -23,9 +24,22 @@ _CREATE_LOCK: Final = 0x686F6C64
 _MIGRATED_TABLES: Final = ("payments", "entries")
 """The tables to migrate, in the order in which writers lock them, to avoid a deadlock."""
 
-_NEW_COLUMN: Final = f"refund_id VARCHAR({NAME_BYTES_MAX}) DEFAULT '' NOT NULL"
+_REFUND_ID_COLUMNS: Final = (payments.c.booking_id, entries.c.booking_id)
+"""The columns of the first migration, which also extends the key of `payments`."""
+
+_REVERSAL_COLUMNS: Final = (payments.c.lock_keys, entries.c.is_reversal)
+"""The columns of the second migration, which also adds the tables of references and reversals. It rewrites no row."""
+
 _NEW_KEY: Final = "(payment, action, refund_id)"
 _OLD_KEY: Final = re.compile(r'\(\s*"?payment"?,\s*"?action"?\s*\)')
+
+_USE_LEDGER_SCHEMA: Final = text(
+    "SELECT set_config('search_path', relnamespace::regnamespace::text, true) FROM pg_class WHERE oid = 'payments'::regclass"
+)
+_PRIVILEGES: Final = text(
+    "SELECT privilege_type, CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END "
+    "FROM pg_class, aclexplode(coalesce(relacl, acldefault('r', relowner))) WHERE oid = 'payments'::regclass"
+)
 
 
 def prepare_tables(connection: Connection) -> None:
@@ -35,14 +49,14 @@ def prepare_tables(connection: Connection) -> None:
     found = inspect(connection).get_multi_columns(filter_names=tuple(metadata.tables))
     columns = {name: {each["name"] for each in listed} for (_, name), listed in found.items()}
     _reject_table_name_conflicts(columns)
-    metadata.create_all(connection)
     if "payments" not in columns:
-        create_refund_cap_trigger(connection)
-    elif (
-        "refund_id" not in inspect(connection).get_pk_constraint("payments")["constrained_columns"]
-    ):
+        metadata.create_all(connection)
+        create_triggers(connection)
+    elif payments.c.lock_keys.name in columns["payments"]:
+        metadata.create_all(connection)
+    else:
         try:
-            _add_refund_id_columns(connection)
+            _migrate_tables(connection)
         except Exception as error:
             error.add_note(
                 "The ledger was not migrated and is unchanged: see docs/guide/ledger.md, 'Upgrading'."
@@ -52,8 +66,10 @@ def prepare_tables(connection: Connection) -> None:
 
 def _reject_table_name_conflicts(columns: dict[str, set[str]]) -> None:
     """Refuse an application's own table `payments` now; otherwise the first capture would fail, after the provider was called."""
+    added = {(each.table.name, each.name) for each in _REFUND_ID_COLUMNS + _REVERSAL_COLUMNS}
     for name, present in columns.items():
-        missing = set(metadata.tables[name].columns.keys()) - present - {"refund_id"}
+        required = {each.name for each in metadata.tables[name].c if (name, each.name) not in added}
+        missing = required - present
         if missing:
             raise ValueError(
                 f"the table {name!r} of this database is not the ledger's (it has no column {min(missing)!r}): give the ledger "
@@ -61,14 +77,34 @@ def _reject_table_name_conflicts(columns: dict[str, set[str]]) -> None:
             )
 
 
-def _add_refund_id_columns(connection: Connection) -> None:
-    for table in _MIGRATED_TABLES:
-        connection.exec_driver_sql(f"ALTER TABLE {table} ADD COLUMN {_NEW_COLUMN}")
-    if connection.dialect.name == "postgresql":
-        _replace_postgresql_keys(connection)
-    else:
-        _rebuild_sqlite_tables(connection)
-    create_refund_cap_trigger(connection)
+def _migrate_tables(connection: Connection) -> None:
+    is_postgresql = connection.dialect.name == "postgresql"
+    if "refund_id" not in inspect(connection).get_pk_constraint("payments")["constrained_columns"]:
+        _add_columns(connection, _REFUND_ID_COLUMNS)
+        (_replace_postgresql_keys if is_postgresql else _rebuild_sqlite_tables)(connection)
+    _add_columns(connection, _REVERSAL_COLUMNS)
+    if is_postgresql:
+        # The new tables belong beside the old ones, even if this role's search path begins with another schema.
+        connection.execute(_USE_LEDGER_SCHEMA)
+    metadata.create_all(connection, tables=(references, reversals))
+    if is_postgresql:
+        _copy_postgresql_privileges(connection)
+    create_triggers(connection)
+
+
+def _add_columns(connection: Connection, columns: tuple[Column[Any], ...]) -> None:
+    for column in columns:
+        definition = CreateColumn(column).compile(connection)
+        connection.exec_driver_sql(f"ALTER TABLE {column.table.name} ADD COLUMN {definition}")
+
+
+def _copy_postgresql_privileges(connection: Connection) -> None:
+    """Give each role its privileges on `payments` for the new tables too; without them its workers could no longer book."""
+    for privilege, role in connection.execute(_PRIVILEGES).all():
+        connection.exec_driver_sql(
+            f"GRANT {privilege} ON {references.name}, {reversals.name} TO {role}",
+            execution_options={"no_parameters": True},
+        )
 
 
 def _reject_incoming_foreign_keys(connection: Connection, tables: tuple[str, ...]) -> None:

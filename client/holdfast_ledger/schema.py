@@ -1,8 +1,8 @@
 """The table definitions and record types of the ledger.
 
-The database itself enforces: one row per payment, action and refund id; amounts are positive integers of the minor unit (cents);
-an entry belongs to a payment and to an account of its own currency.
-`Ledger.check_balanced` verifies what a constraint cannot express.
+The database itself enforces: one row per payment, action and id; at most one reversal and one reference per booking, and one
+booking per reference and action; amounts are positive integers of the minor unit (cents); an entry belongs to a payment and
+to an account of its own currency. `Ledger.check_balanced` verifies what a constraint cannot express.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from typing import Final
 
 from sqlalchemy import (
     BigInteger,
+    Boolean,
     CheckConstraint,
     Column,
     ForeignKeyConstraint,
@@ -19,6 +20,9 @@ from sqlalchemy import (
     MetaData,
     String,
     Table,
+    Text,
+    UniqueConstraint,
+    false,
 )
 
 from holdfast.fencing.sql import fences_table
@@ -27,7 +31,7 @@ AMOUNT_MINOR_MAX: Final = 10**12
 """Maximum amount in minor units; nine million such amounts still sum within 64 bits."""
 
 NAME_BYTES_MAX: Final = 256
-"""Maximum size of a payment, refund or customer id, short enough to index."""
+"""Maximum size of an id or a provider's reference, short enough to index."""
 
 CURRENCY_CHARACTERS: Final = 3
 """The length of an ISO 4217 currency code, such as EUR."""
@@ -35,12 +39,30 @@ CURRENCY_CHARACTERS: Final = 3
 CAPTURE: Final = "capture"
 REFUND: Final = "refund"
 
-NO_REFUND_ID: Final = ""
-"""The stored `refund_id` of a capture, and of a refund without an id. A column of a primary key cannot be NULL."""
+NO_BOOKING_ID: Final = ""
+"""The stored id of a capture or refund without one. A column of a primary key cannot be NULL."""
 
 REVENUE: Final = "revenue"
 CUSTOMERS: Final = "customers/"
 """The prefix of customer accounts; a capture moves money from `customers/<id>` to `revenue`, and a refund back."""
+
+
+def _booking_id_column(*, primary_key: bool) -> Column[str]:
+    """Declare the column for a capture id or refund id. Earlier releases and applications' joins know it as `refund_id`."""
+    return Column(
+        "refund_id",
+        String(NAME_BYTES_MAX),
+        key="booking_id",
+        primary_key=primary_key,
+        nullable=False,
+        server_default=NO_BOOKING_ID,
+    )
+
+
+def _booking_foreign_key() -> ForeignKeyConstraint:
+    names = ("payment", "action", "booking_id")
+    return ForeignKeyConstraint(names, [f"payments.{name}" for name in names])
+
 
 metadata: Final = MetaData()
 
@@ -57,7 +79,31 @@ payments: Final[Table] = Table(
     Column("amount", BigInteger, CheckConstraint("amount > 0"), nullable=False),
     Column("currency", String(CURRENCY_CHARACTERS), nullable=False),
     Column("fence", BigInteger, nullable=False),
-    Column("refund_id", String(NAME_BYTES_MAX), primary_key=True, server_default=NO_REFUND_ID),
+    _booking_id_column(primary_key=True),
+    # The writer's keys as a JSON array; NULL in the rows of earlier releases.
+    Column("lock_keys", Text),
+)
+
+# References and reversals can arrive after their booking. They have tables of their own, so that no row is ever updated.
+references: Final[Table] = Table(
+    "payment_references",
+    metadata,
+    Column("payment", String(NAME_BYTES_MAX), primary_key=True),
+    Column("action", String(16), primary_key=True),
+    _booking_id_column(primary_key=True),
+    Column("reference", String(NAME_BYTES_MAX), nullable=False),
+    UniqueConstraint("reference", "action"),
+    _booking_foreign_key(),
+)
+
+reversals: Final[Table] = Table(
+    "payment_reversals",
+    metadata,
+    Column("payment", String(NAME_BYTES_MAX), primary_key=True),
+    Column("action", String(16), primary_key=True),
+    _booking_id_column(primary_key=True),
+    Column("fence", BigInteger, nullable=False),
+    _booking_foreign_key(),
 )
 
 accounts: Final[Table] = Table(
@@ -77,11 +123,9 @@ entries: Final[Table] = Table(
     Column("account", String(NAME_BYTES_MAX + len(CUSTOMERS)), nullable=False),
     Column("currency", String(CURRENCY_CHARACTERS), nullable=False),
     Column("amount", BigInteger, CheckConstraint("amount <> 0"), nullable=False),
-    Column("refund_id", String(NAME_BYTES_MAX), nullable=False, server_default=NO_REFUND_ID),
-    ForeignKeyConstraint(
-        ["payment", "action", "refund_id"],
-        ["payments.payment", "payments.action", "payments.refund_id"],
-    ),
+    _booking_id_column(primary_key=False),
+    Column("is_reversal", Boolean, nullable=False, server_default=false()),
+    _booking_foreign_key(),
     ForeignKeyConstraint(["account", "currency"], ["accounts.account", "accounts.currency"]),
 )
 
@@ -90,8 +134,8 @@ entries: Final[Table] = Table(
 class Payment:
     """One booked capture or refund.
 
-    `amount` is in minor units, and `fence` is the fence of the writer. `refund_id` is None for a capture, and for a refund that
-    was booked without an id.
+    `amount` is in minor units, and `fence` is the fence of the writer. A capture may have a `capture_id`, and a refund a
+    `refund_id`. `reference` is the provider's id of the transfer, if known. `reversed` means that the booking was undone.
     """
 
     payment: str
@@ -101,13 +145,32 @@ class Payment:
     currency: str
     fence: int
     refund_id: str | None = None
+    capture_id: str | None = None
+    reference: str | None = None
+    reversed: bool = False
+
+    @property
+    def booking_id(self) -> str | None:
+        """The `capture_id` of a capture, or the `refund_id` of a refund."""
+        return self.capture_id if self.action == CAPTURE else self.refund_id
+
+    @property
+    def net_amount(self) -> int:
+        """The effect on revenue in minor units: positive for a capture, negative for a refund, and zero once reversed."""
+        if self.reversed:
+            return 0
+        return self.amount if self.action == CAPTURE else -self.amount
 
 
 @dataclass(frozen=True)
 class Books:
-    """The totals of a ledger: counts of captures, refunds and entries, and turnover per currency in minor units."""
+    """The totals of a ledger: its counts, and its turnover per currency in minor units.
+
+    `captures` and `refunds` include reversed ones. `turnover` adds up every capture, refund and reversal.
+    """
 
     captures: int
     refunds: int
     entries: int
     turnover: dict[str, int]
+    reversals: int = 0

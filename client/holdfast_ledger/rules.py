@@ -1,0 +1,71 @@
+"""The rules for a new booking, as pure functions of the bookings that its payment already has."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from holdfast_ledger.errors import CaptureRefused, NotCaptured, NotYetRefundable, RefundRefused
+from holdfast_ledger.schema import CAPTURE
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from holdfast_ledger.schema import Payment
+
+_COMPARED_FIELDS: Final = ("payment", "capture_id", "refund_id", "customer", "amount", "currency")
+
+
+def find_booking(booked: Sequence[Payment], action: str, booking_id: str | None) -> Payment | None:
+    """Return the capture or refund with this id, or None."""
+    matches = (each for each in booked if (each.action, each.booking_id) == (action, booking_id))
+    return next(matches, None)
+
+
+def list_differences(earlier: Payment, row: Payment) -> tuple[str, ...]:
+    """Return the fields in which `row` contradicts `earlier`. A missing reference contradicts nothing."""
+    fields: tuple[str, ...] = _COMPARED_FIELDS
+    if None not in (earlier.reference, row.reference):
+        fields += ("reference",)
+    return tuple(name for name in fields if getattr(earlier, name) != getattr(row, name))
+
+
+def refundable_amount(booked: Sequence[Payment]) -> int:
+    """Return what is left to refund: zero if a capture was reversed after its refund."""
+    _require_captures(booked)
+    return max(0, sum(each.net_amount for each in booked))
+
+
+def check_capture(booked: Sequence[Payment], row: Payment) -> None:
+    """Refuse a further capture from another customer or in another currency."""
+    if booked and (mismatch := _describe_mismatch(booked[0], row)):
+        raise CaptureRefused(f"the payment was captured {mismatch}; use another payment id")
+
+
+def check_refund(booked: Sequence[Payment], row: Payment) -> None:
+    """Refuse a refund that does not match the captures, or exceeds what is left of them."""
+    captures = _require_captures(booked)
+    if mismatch := _describe_mismatch(captures[0], row):
+        raise RefundRefused(f"the payment to refund was captured {mismatch}")
+    left = refundable_amount(booked)
+    if row.amount <= left:
+        return
+    captured = sum(each.net_amount for each in captures)
+    excess = f"{row.amount} cannot be refunded of the {captured} that were captured: {left} are left to refund"
+    if any(each.capture_id is not None or each.reversed for each in captures):
+        raise NotYetRefundable(f"{excess}; retry if a further capture is expected")
+    raise RefundRefused(excess)
+
+
+def _require_captures(booked: Sequence[Payment]) -> list[Payment]:
+    captures = [each for each in booked if each.action == CAPTURE]
+    if not captures:
+        raise NotCaptured("the payment to refund has not been captured; capture it first")
+    return captures
+
+
+def _describe_mismatch(earlier: Payment, row: Payment) -> str | None:
+    if earlier.customer != row.customer:
+        return "from another customer"
+    if earlier.currency != row.currency:
+        return f"in {earlier.currency}, not in {row.currency}"
+    return None
