@@ -11,7 +11,13 @@ from sqlalchemy import insert, select, tuple_
 
 from holdfast.fencing.sql import insert_into
 from holdfast_ledger.errors import Duplicate, NotBooked
-from holdfast_ledger.rules import check_capture, check_refund, find_booking, list_differences
+from holdfast_ledger.rules import (
+    check_capture,
+    check_refund,
+    find_booking,
+    find_booking_to_reverse,
+    list_differences,
+)
 from holdfast_ledger.schema import (
     CAPTURE,
     CUSTOMERS,
@@ -58,6 +64,7 @@ def post_booking(
     _insert_reference(connection, row)
     (check_capture if row.action == CAPTURE else check_refund)(booked, row)
     _insert_debit_and_credit(connection, row)
+    _warn_if_only_the_id_is_new(booked, row)
     return row
 
 
@@ -75,15 +82,8 @@ def post_reversal(
     lock_payment(connection, payment)
     booked = read_bookings(connection, payment)
     owner = None if reference is None else _read_by_reference(connection, action, reference)
-    if booking_id is None and owner is not None:
-        booking_id = owner.booking_id
-    found = find_booking(booked, action, booking_id)
-    is_other_transfer = (
-        found is not None
-        and reference not in (None, found.reference)
-        and (found.reference is not None or owner is not None)
-    )
-    if found is None or is_other_transfer:
+    found = find_booking_to_reverse(booked, action, booking_id, reference, owner)
+    if found is None:
         raise NotBooked(
             f"the payment has no {action} to reverse with {action}_id={booking_id!r} and reference={reference!r}; "
             f"retry after the {action} is booked"
@@ -160,6 +160,18 @@ def _warn_if_booked_under_other_keys(
             stored,
             earlier.action,
             earlier.action,
+        )
+
+
+def _warn_if_only_the_id_is_new(booked: Sequence[Payment], row: Payment) -> None:
+    """Report a possible repeat of a capture from before the application passed ids. It may be an equal second part instead."""
+    twin = find_booking(booked, CAPTURE, None)
+    if twin and twin.net_amount == row.net_amount and None in (twin.reference, row.reference):
+        log.warning(
+            "capture %r of payment %r was booked beside an equal capture without an id; if the provider charged only once, "
+            "undo it with reverse_capture",
+            row.capture_id,
+            row.payment,
         )
 
 

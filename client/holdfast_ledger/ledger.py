@@ -231,8 +231,9 @@ class Ledger:
             key: A grant; or the locked key or keys, together with `fence`.
             payment: The id of the payment.
             fence: The fence of `key`. Omit it with a grant.
-            capture_id: The id of the capture. None means the one with `reference`, or else the one without an id.
-            reference: The provider's id of the capture, not of its reversal. A capture that has none adopts it.
+            capture_id: The id of the capture. None means the one without an id, or the one that has `reference`.
+            reference: The provider's id of the capture, not of its reversal. A capture that has none adopts it, if
+                `capture_id` names it or it is the payment's only one.
             exist_ok: Return a capture that is already reversed instead of raising `Duplicate`.
 
         Returns:
@@ -265,8 +266,9 @@ class Ledger:
             key: A grant; or the locked key or keys, together with `fence`.
             payment: The id of the payment.
             fence: The fence of `key`. Omit it with a grant.
-            refund_id: The id of the refund. None means the one with `reference`, or else the one without an id.
-            reference: The provider's id of the refund, not of its reversal. A refund that has none adopts it.
+            refund_id: The id of the refund. None means the one without an id, or the one that has `reference`.
+            reference: The provider's id of the refund, not of its reversal. A refund that has none adopts it, if
+                `refund_id` names it or it is the payment's only one.
             exist_ok: Return a refund that is already reversed instead of raising `Duplicate`.
 
         Returns:

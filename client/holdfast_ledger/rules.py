@@ -21,6 +21,24 @@ def find_booking(booked: Sequence[Payment], action: str, booking_id: str | None)
     return next(matches, None)
 
 
+def find_booking_to_reverse(
+    booked: Sequence[Payment],
+    action: str,
+    booking_id: str | None,
+    reference: str | None,
+    owner: Payment | None,
+) -> Payment | None:
+    """Return the booking that a reversal names, or None. `owner` is the booking that has `reference`, in any payment."""
+    if owner is not None:
+        return owner if owner in booked and booking_id in (None, owner.booking_id) else None
+    found = find_booking(booked, action, booking_id)
+    if found is None or reference is None:
+        return found
+    # An unknown reference without an id could belong to any of several bookings.
+    is_named = booking_id is not None or sum(each.action == action for each in booked) == 1
+    return found if is_named and found.reference is None else None
+
+
 def list_differences(earlier: Payment, row: Payment) -> tuple[str, ...]:
     """Return the fields in which `row` contradicts `earlier`. A missing reference contradicts nothing."""
     fields: tuple[str, ...] = _COMPARED_FIELDS
