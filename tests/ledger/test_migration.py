@@ -1,9 +1,13 @@
-"""Ledgers written by releases without refund ids (tests/fixtures/sql): `first` by b3ce5fc, `second` by 4c5322a."""
+"""Ledgers that tools/sql_fixtures.py wrote with earlier releases.
+
+`first` (b3ce5fc) and `second` (4c5322a) have no refund ids, and `third` (cc0b7a0) has no reversals.
+"""
 
 from __future__ import annotations
 
 import gzip
 import os
+import secrets
 import signal
 import subprocess
 import sys
@@ -24,14 +28,16 @@ if TYPE_CHECKING:
 
     from sqlalchemy import Connection
 
-FIXTURES = Path(__file__).parents[1] / "fixtures" / "sql"
+FIXTURES = Path(__file__).parents[1] / "fixtures"
+RELEASES = {"first": "sql/first", "second": "sql/second", "third": "ledger/third"}
 ORDER: dict[str, Any] = {"customer": "größe", "currency": "EUR", "fence": 20}
+BOTH_SCHEMAS = pytest.mark.parametrize("old", ["second", "third"], indirect=True)
 
 
 @pytest.fixture
 def old(request: pytest.FixtureRequest, target: str) -> Iterator[Engine]:
     """Restore a ledger at `target`: p-1 and p-2 captured with 1999 each, and 999 of p-1 refunded."""
-    release = FIXTURES / getattr(request, "param", "second")
+    release = FIXTURES / RELEASES[getattr(request, "param", "second")]
     engine = create_engine(target)
     if engine.dialect.name == "sqlite":
         Path(str(make_url(target).database)).write_bytes(
@@ -57,8 +63,16 @@ def contents(engine: Engine) -> dict[str, set[tuple[Any, ...]]]:
         return {name: set(map(tuple, query(f"SELECT * FROM {name}"))) for name in names}  # noqa: S608
 
 
-def with_refund_ids(before: dict[str, set[tuple[Any, ...]]]) -> dict[str, set[tuple[Any, ...]]]:
-    return before | {name: {(*row, "") for row in before[name]} for name in ("payments", "entries")}
+def after_migration(before: dict[str, set[tuple[Any, ...]]]) -> dict[str, set[tuple[Any, ...]]]:
+    """Add the new tables, and the defaults of the new columns."""
+    has_refund_ids = all("" in row for row in before["entries"])
+    added = () if has_refund_ids else ("",)
+    return before | {
+        "payments": {(*row, *added, None) for row in before["payments"]},
+        "entries": {(*row, *added, False) for row in before["entries"]},
+        "payment_references": set(),
+        "payment_reversals": set(),
+    }
 
 
 def structure(engine: Engine) -> str:
@@ -69,21 +83,24 @@ def structure(engine: Engine) -> str:
     return repr([checks, *(read(table) for table in metadata.tables for read in readers)])
 
 
-def insert_old_refund(connection: Connection, payment: str, amount: int) -> bool:
-    """Send the statement with which both earlier releases insert a refund, and return whether the row is new."""
+def insert_old_booking(
+    connection: Connection, payment: str, amount: int, action: str = "refund", **refund_id: str
+) -> bool:
+    """Send the statement with which earlier releases insert a booking, and return whether the row is new."""
+    values = ORDER | refund_id | {"payment": payment, "amount": amount, "action": action}
     statement = text(
-        "INSERT INTO payments (payment, action, customer, amount, currency, fence) "
-        "VALUES (:payment, 'refund', :customer, :amount, :currency, :fence) ON CONFLICT DO NOTHING RETURNING payment"
+        f"INSERT INTO payments ({', '.join(values)}) VALUES (:{', :'.join(values)}) "  # noqa: S608
+        "ON CONFLICT DO NOTHING RETURNING payment"
     )
-    return bool(connection.execute(statement, ORDER | {"payment": payment, "amount": amount}).all())
+    return bool(connection.execute(statement, values).all())
 
 
-@pytest.mark.parametrize("old", ["first", "second"], indirect=True)
+@pytest.mark.parametrize("old", RELEASES, indirect=True)
 def test_migration_keeps_all_rows_and_allows_further_refunds(old: Engine, target: str) -> None:
     """Every row stays, the old refund counts towards the cap, and the tables equal newly created ones."""
     before = contents(old)
     with Ledger(target) as ledger:
-        assert contents(old) == with_refund_ids(before)
+        assert contents(old) == after_migration(before)
         assert ledger.refunds("p-1") == (Payment("p-1", "refund", "größe", 999, "EUR", 10),)
         with pytest.raises(Duplicate):
             ledger.refund("k", **ORDER, payment="p-1", amount=999)
@@ -97,19 +114,32 @@ def test_migration_keeps_all_rows_and_allows_further_refunds(old: Engine, target
     assert structure(old) == migrated
 
 
+@BOTH_SCHEMAS
+def test_migrated_bookings_adopt_references_and_can_be_reversed(old: Engine, target: str) -> None:
+    """The old capture bounces after its partial refund, and the payment is collected again."""
+    with Ledger(target) as ledger:
+        ledger.capture("k", **ORDER, payment="p-1", amount=1999, reference="ch_1", exist_ok=True)
+        assert ledger.reverse_capture("k", payment="p-1", reference="ch_1", fence=20).fence == 7
+        ledger.capture("k", **ORDER, payment="p-1", amount=1999, capture_id="again")
+        ledger.reverse_refund("k", payment="p-1", fence=20)
+        assert (ledger.refundable("p-1"), ledger.check_balanced().reversals) == (1999, 2)
+
+
+@BOTH_SCHEMAS
 def test_failed_migration_leaves_old_ledger_intact(old: Engine, target: str) -> None:
     """Each opening gets one write further than the last, until the migration succeeds."""
     before = contents(old)
     failed: set[str] = set()
 
     def fail_once(_connection: object, _cursor: object, statement: str, *_: object) -> None:
-        if statement.startswith(("ALTER", "CREATE", "DROP", "INSERT")) and statement not in failed:
+        is_write = statement.lstrip().startswith(("ALTER", "CREATE", "DROP", "INSERT", "GRANT"))
+        if is_write and statement not in failed:
             failed.add(statement)
             raise KeyboardInterrupt
 
     event.listen(Engine, "after_cursor_execute", fail_once)
     try:
-        for _ in range(30):
+        for _ in range(50):
             try:
                 Ledger(target).close()
                 break
@@ -118,9 +148,10 @@ def test_failed_migration_leaves_old_ledger_intact(old: Engine, target: str) -> 
     finally:
         event.remove(Engine, "after_cursor_execute", fail_once)
     assert len(failed) >= 7
-    assert contents(old) == with_refund_ids(before)
+    assert contents(old) == after_migration(before)
 
 
+@BOTH_SCHEMAS
 def test_concurrent_workers_can_open_and_use_the_ledger_after_a_migration_was_killed(
     old: Engine, target: str
 ) -> None:
@@ -142,6 +173,7 @@ def test_concurrent_workers_can_open_and_use_the_ledger_after_a_migration_was_ki
         assert (ledger.refundable("p-1"), ledger.check_balanced().refunds) == (0, 5)
 
 
+@BOTH_SCHEMAS
 def test_worker_of_an_older_version_cannot_refund_more_than_the_captured_amount(
     old: Engine, target: str
 ) -> None:
@@ -153,17 +185,72 @@ def test_worker_of_an_older_version_cannot_refund_more_than_the_captured_amount(
     ):
         for payment in ("p-1", "p-2"):
             ledger.refund("k", **ORDER, payment=payment, amount=1000, refund_id="a")
-        assert not insert_old_refund(worker, "p-1", 999)
+        assert not insert_old_booking(worker, "p-1", 999)
         with pytest.raises(IntegrityError, match="would exceed its capture"):
-            insert_old_refund(worker, "p-2", 1000)
+            insert_old_booking(worker, "p-2", 1000)
         worker.rollback()
-        assert insert_old_refund(worker, "p-2", 999)
+        assert insert_old_booking(worker, "p-2", 999)
         with pytest.raises(OperationalError, match="lock"):
             impatient.refund("k", **ORDER, payment="p-2", amount=1, refund_id="b")
         worker.commit()
         assert ledger.refundable("p-2") == 0
 
 
+@BOTH_SCHEMAS
+def test_older_worker_cannot_refund_a_reversed_capture_or_repeat_a_capture_that_has_an_id(
+    old: Engine, target: str
+) -> None:
+    """It sees neither, and still books other payments. Its open capture blocks a new worker's."""
+    with (
+        old.connect() as worker,
+        Ledger(target) as ledger,
+        Ledger(target, lock_wait_ms=100) as impatient,
+    ):
+        ledger.reverse_capture("k", payment="p-2", fence=20)
+        ledger.capture("k", **ORDER, payment="p-3", amount=5, capture_id="a")
+        for refund_id in ({}, {"refund_id": "r"}):
+            with pytest.raises(IntegrityError, match="would exceed its capture"):
+                insert_old_booking(worker, "p-2", 1, "refund", **refund_id)
+            worker.rollback()
+        with pytest.raises(IntegrityError, match="have ids"):
+            insert_old_booking(worker, "p-3", 5, "capture")
+        worker.rollback()
+        assert not insert_old_booking(worker, "p-2", 1999, "capture")
+        assert insert_old_booking(worker, "p-1", 1000, refund_id="r")
+        assert insert_old_booking(worker, "p-4", 5, "capture")
+        with pytest.raises(OperationalError, match="lock"):
+            impatient.capture("k", **ORDER, payment="p-4", amount=5, capture_id="a")
+
+
+@BOTH_SCHEMAS
+@pytest.mark.parametrize(
+    "target",
+    [pytest.param("postgresql", marks=pytest.mark.needs("postgres_server"))],
+    indirect=True,
+)
+def test_append_only_role_can_book_and_reverse_after_the_owner_migrated(
+    old: Engine, target: str
+) -> None:
+    """The new tables get the privileges and the schema of `payments`, although the owner's search path begins elsewhere."""
+    role = f"Worker-{secrets.token_hex(4)}"
+    execute(
+        old,
+        f"""CREATE ROLE "{role}" LOGIN PASSWORD 'test'; GRANT USAGE ON SCHEMA public TO "{role}";
+        GRANT SELECT, INSERT ON ALL TABLES IN SCHEMA public TO "{role}"; GRANT UPDATE ON fences TO "{role}";
+        GRANT USAGE ON ALL SEQUENCES IN SCHEMA public TO "{role}"; CREATE SCHEMA AUTHORIZATION CURRENT_USER""",
+    )
+    restricted = make_url(target).set(username=role, password="test")  # noqa: S106 - of this test's role
+    try:
+        Ledger(target).close()
+        with Ledger(restricted.render_as_string(hide_password=False)) as ledger:
+            ledger.capture("k", **ORDER, payment="p-2", amount=1999, reference="ch", exist_ok=True)
+            ledger.reverse_capture("k", payment="p-2", fence=20)
+            assert ledger.check_balanced().reversals == 1
+    finally:
+        execute(old, f'DROP OWNED BY "{role}"; DROP ROLE "{role}"')
+
+
+@BOTH_SCHEMAS
 def test_migration_preserves_application_columns_indexes_and_triggers(
     old: Engine, target: str
 ) -> None:
@@ -184,7 +271,7 @@ def test_migration_preserves_application_columns_indexes_and_triggers(
         )
     before = contents(old)
     with Ledger(target) as ledger:
-        assert contents(old) == with_refund_ids(before)
+        assert contents(old) == after_migration(before)
         ledger.capture("k", **ORDER, payment="p-3", amount=1)
     assert contents(old)["outbox"] == ({("p-3",)} if is_sqlite else set())
     assert [each["name"] for each in inspect(old).get_indexes("entries")] == ["by_account"]
@@ -201,6 +288,22 @@ def test_a_foreign_key_of_the_application_stops_the_migration(old: Engine, targe
     with pytest.raises(ValueError, match="'notes' has a foreign key to 'payments'"):
         Ledger(target)
     assert contents(old) == before
+
+
+@pytest.mark.parametrize("old", ["third"], indirect=True)
+def test_ledger_with_refund_ids_migrates_despite_a_foreign_key_of_the_application(
+    old: Engine, target: str
+) -> None:
+    """The key of `payments` does not change."""
+    execute(
+        old,
+        "CREATE TABLE notes (p TEXT, a TEXT, r TEXT, "
+        "FOREIGN KEY (p, a, r) REFERENCES payments (payment, action, refund_id) ON DELETE CASCADE)",
+        "INSERT INTO notes VALUES ('p-1', 'capture', '')",
+    )
+    before = contents(old)
+    Ledger(target).close()
+    assert contents(old) == after_migration(before)
 
 
 if __name__ == "__main__":  # the process that is killed
