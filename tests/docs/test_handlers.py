@@ -214,7 +214,7 @@ def test_payment_example_without_the_once_decorator_charges_twice_after_a_failur
     ("right", "wrong", "finding"),
     [
         ("no_effect=(CardDeclined,)", "no_effect=(TimeoutError,)", "paid twice"),
-        ("NOT_DONE\n    book(payment, customer, amount)", "NOT_DONE", "not booked"),
+        ("NOT_DONE\n    book(payment, customer, amount, charge)", "NOT_DONE", "not booked"),
         ("return holdfast.NOT_DONE", "return {}", "never paid"),
     ],
 )
