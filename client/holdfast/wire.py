@@ -92,7 +92,7 @@ def stored_error_name(result: str) -> str | None:
 
 def build_error_result(name: str) -> str:
     """Return the result that marks a key as declined with an error of the class `name`."""
-    return f"{ERROR_RESULT_PREFIX}{json.dumps(name)}]}}"
+    return f"{ERROR_RESULT_PREFIX}{json.dumps(name)},{{}}]}}"
 
 
 def to_error_label(name: str) -> str:

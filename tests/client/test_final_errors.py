@@ -20,7 +20,7 @@ from hypothesis import strategies as st
 
 from holdfast.once.serialization.errors import FinalErrorCodec
 from holdfast.once.serialization.results import CONVERSION_ERRORS, ResultCodec
-from holdfast.wire import stored_error_name
+from holdfast.wire import build_error_result, stored_error_name
 from holdfast_ledger.errors import Duplicate, NotCaptured, RefundRefused
 from holdfast_ledger.schema import Payment
 
@@ -268,13 +268,18 @@ def test_class_that_moved_to_another_module_is_found():
     assert type(FinalErrorCodec((new,)).decode(text)) is new
 
 
+def test_error_that_an_operator_gives_by_name_is_raised_as_the_listed_class():
+    error = FinalErrorCodec((Declined,)).decode(build_error_result("Declined"))
+    assert (type(error), str(error)) == (Declined, "Declined")
+
+
 def test_class_that_is_no_longer_listed_is_not_built():
     text = FinalErrorCodec((Declined,)).encode(Declined("no"))
     with pytest.raises(ValueError, match="Declined, which is not among the classes of final="):
         FinalErrorCodec((Required,)).decode(text)
 
 
-@pytest.mark.parametrize("rest", ["", '"A"]}', '"A",{}]}', '"A",{"classes":[1]}]}', "5,[]]}"])
+@pytest.mark.parametrize("rest", ["", '"A"]}', '"A",{"classes":[1]}]}', "5,[]]}"])
 def test_damaged_error_is_neither_decoded_nor_taken_for_a_result(rest):
     text = '{"$holdfast":["$error",' + rest
     assert stored_error_name(text) is not None

@@ -205,7 +205,7 @@ class OnceCall:
         """Raise `Pending` if the provider had accepted the work, although `recover` does not find it."""
         check_after_ms = self.hold.response.doubt_check_after_ms
         if check_after_ms is not None:
-            self.hold.outcome = "no_effect"
+            self.hold.outcome, self.hold.error_name = "no_effect", NotDone.__name__
             pending = Pending(
                 f"{self.keys[0]!r} is pending, but recover returned NOT_DONE; "
                 "if the work has failed, let recover raise one of the final errors, or resolve the key",

@@ -143,9 +143,12 @@ class OnceFunction:
         Everything that can fail because of the arguments or annotations fails here, before the attempt begins.
         """
         arguments = self.bind_arguments(args, kwargs)
-        kept = self.keeper.encode(arguments) if self._is_keeping else None
-        options = self._options_for(self._digest(arguments), kept)
-        call = self._build_call(args, kwargs, arguments, options)
+        keys, digest = self._render_keys(arguments), self._digest(arguments)
+        options = self._options_for(
+            digest, self.keeper.encode(arguments) if self._is_keeping else None
+        )
+        _ = self.codec
+        call = OnceCall(self, keys, options, Call(self.body, args, kwargs), arguments)
         begin = call.settle if is_settling else call.attempt
         if (recorder := tracing.recorder) is None:
             return nullcontext(begin(_ignore_outcome))
@@ -154,28 +157,23 @@ class OnceFunction:
     def prepare_lookup(
         self, args: tuple[Any, ...], kwargs: dict[str, Any], *, any_digest: bool
     ) -> OnceCall:
-        """Return a call for `reconcile`, which never waits for a lock."""
+        """Return a call for `reconcile`."""
         arguments = self.bind_arguments(args, kwargs)
+        keys = self._render_keys(arguments)
         options = self._options_for("any" if any_digest else self._digest(arguments))
-        options = replace(options, wait=0.0, lookup=True, any_digest=any_digest)
-        return self._build_call(args, kwargs, arguments, options)
+        options = replace(options, lookup=True, any_digest=any_digest)
+        _ = self.codec
+        return OnceCall(self, keys, options, Call(self.body, args, kwargs), arguments)
 
     def bind_arguments(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
         """Return the arguments of a call by name, as keys, digest and `keep` see them."""
         return self.templates.bind_arguments(args, kwargs)
 
-    def _build_call(
-        self,
-        args: tuple[Any, ...],
-        kwargs: dict[str, Any],
-        arguments: dict[str, Any],
-        options: AttemptOptions,
-    ) -> OnceCall:
+    def _render_keys(self, arguments: dict[str, Any]) -> tuple[str, ...]:
         keys = tuple(self.templates.render_keys(arguments))
-        if self._lock_keys is not None:
-            keys = tuple(dict.fromkeys((*keys, *self._lock_keys.render_keys(arguments))))
-        _ = self.codec
-        return OnceCall(self, keys, options, Call(self.body, args, kwargs), arguments)
+        if self._lock_keys is None:
+            return keys
+        return tuple(dict.fromkeys((*keys, *self._lock_keys.render_keys(arguments))))
 
     def iterate_alternatives(
         self, options: AttemptOptions, arguments: dict[str, Any]

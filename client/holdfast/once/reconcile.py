@@ -11,7 +11,7 @@ import math
 import threading
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from typing import TYPE_CHECKING, Final, TypedDict
 
 from holdfast.errors import (
@@ -48,6 +48,9 @@ BACKOFF_FACTOR_MAX: Final = 5
 
 FAILING_INTERVAL_SECONDS: Final = 0.05
 """The time between lookups to which a pass slows down while they fail."""
+
+CONCURRENT_WAIT_SECONDS: Final = 5.0
+"""The wait for a lock in a pass with several workers, which may meet at a customer's key. A single worker does not wait."""
 
 CONCURRENCY_MAX: Final = 256
 DETAIL_CHARACTERS_MAX: Final = 500
@@ -108,8 +111,10 @@ class KeyLookup:
 
     def run(self) -> Flow:
         """Look the key up under its locks, act on the answer, and return a `ReconciledKey`."""
+        wait = 0.0 if self._options.concurrency == 1 else CONCURRENT_WAIT_SECONDS
         for restored in self._calls:
             self._call = call = restored.call
+            call.options = replace(call.options, wait=wait)
             try:
                 yield from call.take_key()
                 break

@@ -65,9 +65,9 @@ class FinalErrorCodec:
             ValueError: The text is no stored error, or its class is not among the listed classes and their subclasses.
         """
         try:
-            _, name, *given = json.loads(text)["$holdfast"]
+            _, name, given = json.loads(text)["$holdfast"]
             # An operator, or a program in another language, gives only the name and perhaps a message.
-            content = {"classes": [name], "attributes": {}, **(given[0] if given else {})}
+            content = {"classes": [name], "attributes": {}, **given}
             content.setdefault("args", [content.get("message") or name])
             names = [each.rpartition(":")[::2] for each in content["classes"]]
             content |= {"args": list(content["args"]), "attributes": dict(content["attributes"])}
