@@ -431,6 +431,7 @@ class AsyncClient(ClusterCalls):
             TypeError: A function is not a `once` function with `recover`, or an option is unknown.
             ValueError: An option is invalid.
             Unreachable: No node responded in time. What the pass has settled stays settled.
+            UnknownOutcome: The same, and the last key may have been settled.
             Unsuitable: The store is Redis, or a cluster below format level 8.
         """
         work = ReconcilePass(functions, keywords, is_async=True)

@@ -21,6 +21,8 @@ from holdfast_jepsen.raw_calls import RawResponse, raw_call
 from kit.cluster import ClusterFactory, run_in_background
 from kit.waiting import until
 
+from .sites import STYLES, Site
+
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
     from pathlib import Path
@@ -110,6 +112,17 @@ async def clients(address: str, store: str) -> AsyncIterator[Callable[..., holdf
 
     yield client
     await asyncio.gather(*(each.aclose() for each in made))
+
+
+@pytest.fixture
+async def site(store: str, address: str) -> AsyncIterator[Site]:
+    async with Site(store, address) as made:
+        yield made
+
+
+@pytest.fixture(params=STYLES)
+def style(request: pytest.FixtureRequest) -> str:
+    return str(request.param)
 
 
 @dataclass

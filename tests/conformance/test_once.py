@@ -6,9 +6,7 @@
 from __future__ import annotations
 
 import asyncio
-import concurrent.futures
 import contextlib
-import functools
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
@@ -22,14 +20,12 @@ from holdfast.stores.memory import node as memory_node
 from holdfast.table import Limits
 from kit.waiting import until
 
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Coroutine
+from .sites import STYLES, Site, Stall
 
-    Handler = Callable[..., Coroutine[Any, Any, Any]]
+if TYPE_CHECKING:
+    pass
 
 STORES = ("memory", "testing", "sqlite", "postgres", "cluster")
-STYLES = ("blocking", "async")
-PATIENCE_SECONDS = 20.0
 OPERATOR: dict[str, Any] = {"operator": "on-call", "reason": "checked with the provider"}
 
 pytestmark = pytest.mark.timeout(120)
@@ -63,102 +59,6 @@ class Provider:
     def find(self, payment: str, amount: int) -> Receipt | holdfast.NotDone:
         self.searches.append((payment, amount))
         return self.charges[-1] if self.charges else holdfast.NOT_DONE
-
-
-class Stall:
-    """Keeps a function from returning or raising until the test resumes it."""
-
-    def __init__(self) -> None:
-        self.reached: concurrent.futures.Future[None] = concurrent.futures.Future()
-        self.resumed: concurrent.futures.Future[None] = concurrent.futures.Future()
-
-    async def start(self, call: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
-        task = asyncio.create_task(call)
-        await asyncio.wait_for(asyncio.wrap_future(self.reached), PATIENCE_SECONDS)
-        return task
-
-    def resume(self) -> None:
-        if not self.resumed.cancelled():
-            self.resumed.set_result(None)
-
-
-def in_style(style: str, function: Callable[..., Any], stall: Stall | None) -> Callable[..., Any]:
-    """Return `function` as a blocking or async function with the same signature."""
-
-    @functools.wraps(function)
-    def blocking(*args: Any, **kwargs: Any) -> Any:
-        try:
-            return function(*args, **kwargs)
-        finally:
-            if stall is not None:
-                stall.reached.set_result(None)
-                stall.resumed.result(PATIENCE_SECONDS)
-
-    @functools.wraps(function)
-    async def asynchronous(*args: Any, **kwargs: Any) -> Any:
-        try:
-            return function(*args, **kwargs)
-        finally:
-            if stall is not None:
-                stall.reached.set_result(None)
-                await asyncio.wrap_future(stall.resumed)
-
-    return asynchronous if style == "async" else blocking
-
-
-class Site(contextlib.AsyncExitStack):
-    """A store and its clients. `hf` is the operator's client."""
-
-    def __init__(self, store: str, address: str) -> None:
-        super().__init__()
-        self.address = address
-        self.simulated = holdfast.testing.Cluster() if store == "testing" else None
-        self.hf: holdfast.AsyncClient = self.connect("async")
-        self.workers = {style: self.connect(style) for style in STYLES}
-
-    def connect(self, style: str) -> Any:
-        name = "connect" if style == "async" else "connect_sync"
-        settings = {"timeout": PATIENCE_SECONDS, "ttl": 60.0}
-        if self.simulated is not None:
-            client = getattr(self.simulated, name)(**settings)
-        else:
-            client = getattr(holdfast, name)(self.address, **settings)
-        if style == "async":
-            self.push_async_callback(client.aclose)
-        else:
-            self.push_async_callback(asyncio.to_thread, client.close)
-        return client
-
-    def once(
-        self, style: str, body: Callable[..., Any], stall: Stall | None = None, **options: Any
-    ) -> Handler:
-        """Decorate `body` in the given style. The test awaits the result in either style."""
-        if "recover" in options:
-            options["recover"] = in_style(style, options["recover"], None)
-        decorate = self.workers[style].once("{payment}", **options)
-        handler: Handler = decorate(in_style(style, body, stall))
-        return handler if style == "async" else functools.partial(asyncio.to_thread, handler)
-
-    async def elapse(self, seconds: float) -> None:
-        """Advance simulated time. On real stores the test then waits for the effect."""
-        if self.simulated is not None:
-            await self.simulated.advance(seconds)
-
-    async def closure(self, key: str) -> holdfast.Closure:
-        closed = (await self.hf.read_lock(key)).closed
-        assert closed is not None
-        return closed
-
-
-@pytest.fixture
-async def site(store: str, address: str) -> AsyncIterator[Site]:
-    async with Site(store, address) as made:
-        yield made
-
-
-@pytest.fixture(params=STYLES)
-def style(request: pytest.FixtureRequest) -> str:
-    return str(request.param)
 
 
 async def test_once_holds_its_locks_while_the_function_runs_and_then_stores_the_result(

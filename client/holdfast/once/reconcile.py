@@ -20,6 +20,7 @@ from holdfast.errors import (
     NotAcquired,
     PayloadMismatch,
     Pending,
+    UnknownOutcome,
     Unreachable,
     Unsuitable,
 )
@@ -164,7 +165,7 @@ class KeyLookup:
         if isinstance(error, ArgumentsUnavailable):
             return self._report("no_arguments", str(error))
         if error is not call.user_error:
-            if isinstance(error, Unreachable | Unsuitable | ClientClosed):
+            if isinstance(error, Unreachable | UnknownOutcome | Unsuitable | ClientClosed):
                 raise error
             if isinstance(error, AlreadyDone) and error.closed.key == self._closed.key:
                 return self._report("changed", "it has been settled meanwhile")
