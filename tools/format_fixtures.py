@@ -65,6 +65,7 @@ from holdfast.table import (
 )
 from holdfast.table.levels import (
     ATTEMPTS_LEVEL,
+    DOUBT_DETAILS_LEVEL,
     HIGHEST_LEVEL,
     MEMBERSHIP_CHANGES_LEVEL,
     REDIS_KEYS_LEVEL,
@@ -74,12 +75,16 @@ from holdfast.table.limit_rules import build_set_limits
 from holdfast.table.operations import (
     FlushRedisScripts,
     LoadRedisScript,
+    MarkAttempt,
     RedisListing,
     RedisRead,
     RedisTransaction,
     RedisWrite,
+    ReleaseWithError,
+    ResolveWithNewGeneration,
     SetRedisDatabases,
 )
+from holdfast.wire import build_error_result
 from holdfast_coordinator.local_cluster import LocalCluster
 from holdfast_coordinator.raft.core import messages
 from holdfast_coordinator.raft.membership.configuration import Configuration, Member
@@ -164,6 +169,38 @@ def attempt_operations(last_token: int) -> list[Operation]:
     ]
 
 
+def doubt_operations(last_token: int) -> list[Operation]:
+    """Return the operations of level 8, which leave every new kind of record in the state."""
+    session = "h" * 32
+
+    def attempt(key: str, **fields: Any) -> Acquire:
+        terms = Terms(attempt=Attempt(key, "digest", True, '{"amount":5}', **fields))
+        return Acquire((key,), session, request_id=f"{key} {fields}", terms=terms)
+
+    return [
+        OpenSession(session, 60_000, "worker-h"),
+        attempt("doubts/looked-up"),
+        ReleaseWithError(session, last_token + 1, "failed", "TimeoutError"),
+        attempt("doubts/looked-up", lookup=True),
+        ReleaseWithError(session, last_token + 2, "failed", "ConnectionError"),
+        attempt("doubts/looked-up", lookup=True, any_digest=True),
+        MarkAttempt(session, last_token + 3, "body"),
+        MarkAttempt(session, last_token + 3, "pending", DAY_MS),
+        attempt("doubts/pending"),
+        MarkAttempt(session, last_token + 4, "pending", DAY_MS),
+        Release(session, last_token + 4),
+        attempt("doubts/declined"),
+        Complete(session, last_token + 5, build_error_result("CardDeclined"), DAY_MS),
+        attempt("doubts/renewed"),
+        Complete(session, last_token + 6, '{"refund":1}', DAY_MS),
+        ResolveWithNewGeneration("doubts/renewed", last_token + 6, "it bounced", "on-call"),
+        attempt("doubts/reopened"),
+        Release(session, last_token + 7),
+        attempt("doubts/reopened", lookup=True),
+        MarkAttempt(session, last_token + 8, "not_done"),
+    ]
+
+
 def redis_operations() -> list[Operation]:
     """Return the operations of level 6, which leave every new kind of record in the state."""
     writes = (
@@ -204,7 +241,11 @@ def entries(level: int) -> list[bytes]:
             addressed.append((Origin("n1", 1, sequence), operation))
         made.append(encode_entry(_entry(level, 7, 25, tuple(addressed), 1_700_000_000_000 + begin)))
     if level >= ATTEMPTS_LEVEL:
-        later = attempt_operations(machine_after(made).last_token)
+        last_token, later = machine_after(made).last_token, []
+        if level >= DOUBT_DETAILS_LEVEL:
+            later = doubt_operations(last_token)
+            last_token += sum(type(each) is Acquire for each in later)
+        later += attempt_operations(last_token)
         later += redis_operations() if level >= REDIS_KEYS_LEVEL else []
         later += limit_operations() if level >= STORED_RECORDS_LEVEL else []
         further = enumerate(later, sequence + 1)
@@ -327,6 +368,8 @@ async def data_directories(directory: Path, level: int) -> dict[str, Any]:
             for call, fields in (("complete", done), ("release", {"outcome": "failed"})):
                 grant = await post("locks/acquire", {"key": f"once/{call}", **attempt})
                 await post(f"locks/{call}", {"session": session, "token": grant["token"], **fields})
+        if level >= DOUBT_DETAILS_LEVEL:
+            await _leave_pending_key(post, session)
         if level >= REDIS_KEYS_LEVEL:
             async with redis.asyncio.from_url(f"redis://{cluster.redis['n1']}/2") as client:
                 await client.set("kept", b"\xff", nx=True)
@@ -354,6 +397,16 @@ async def _leave_records(
     ):
         grant = await post("locks/acquire", {"key": f"{prefix}/{name}", "session": session})
         await post(f"locks/{call}", {"session": session, "token": grant["token"], **fields})
+
+
+async def _leave_pending_key(post: Callable[..., Awaitable[dict[str, Any]]], session: str) -> None:
+    attempt = {"digest": "digest", "arguments": '{"amount":5}'}
+    grant = await post(
+        "locks/acquire", {"key": "once/pending", "session": session, "attempt": attempt}
+    )
+    hold = {"session": session, "token": grant["token"]}
+    await post("locks/mark", {**hold, "mark": "pending", "check_after_ms": DAY_MS})
+    await post("locks/release", {**hold, "outcome": "failed", "error": "Pending"})
 
 
 async def _leave_and_join(cluster: LocalCluster, name: str) -> None:

@@ -11,6 +11,7 @@ import kept
 import msgpack
 import pytest
 from click.testing import CliRunner
+from msgspec.structs import replace
 
 from holdfast.cli.app import command
 from holdfast.table import (
@@ -24,9 +25,16 @@ from holdfast.table import (
     peek_format_level,
 )
 from holdfast.table.codec import EMPTY_ENTRY
-from holdfast.table.levels import ATTEMPTS_LEVEL, HIGHEST_LEVEL, LOWEST_LEVEL, STORED_RECORDS_LEVEL
+from holdfast.table.levels import (
+    ATTEMPTS_LEVEL,
+    DOUBT_DETAILS_LEVEL,
+    HIGHEST_LEVEL,
+    LOWEST_LEVEL,
+    STORED_RECORDS_LEVEL,
+)
 from holdfast.table.limits import LIMITS_ADDED_LATER, hash_limits, with_former_defaults
 from holdfast.table.operations import Malformed
+from holdfast.table.outcomes import DoubtView
 from holdfast_coordinator import backups, config
 from holdfast_coordinator.node import compaction
 from holdfast_coordinator.node.forwarding import MESSAGE_VERSION
@@ -146,6 +154,10 @@ def check_kept_state(machine: Machine, level: int, prefixes: tuple[str, ...]) ->
     if level >= ATTEMPTS_LEVEL:
         assert machine.closure("once/complete").result == "1"
         assert machine.closure("once/release").by == "in_doubt"
+    if level >= DOUBT_DETAILS_LEVEL:
+        pending = machine.closure("once/pending")
+        assert (pending.by, pending.owner) == ("pending", "keeper")
+        assert (pending.doubt.arguments, pending.doubt.error) == ('{"amount":5}', "Pending")
     for prefix in prefixes if level >= STORED_RECORDS_LEVEL else ():
         assert machine.closure(f"{prefix}/done").result == f"result of {prefix}"
         assert machine.state.history.has_unresolved_unclean_end(f"{prefix}/unclean")
@@ -224,7 +236,12 @@ def test_first_snapshot_after_an_upgrade_moves_records_to_the_disk_store(
         check_invariants(machine)
         assert machine.state.records.change_count == 0
         assert sum(machine.state.records.counts) > 0
-        assert [machine.lock(key) for key in keys] == [before.lock(key) for key in keys]
+        for key in keys:
+            lock = machine.lock(key)
+            if level < DOUBT_DETAILS_LEVEL and lock.closed and lock.closed.result is None:
+                assert lock.closed.doubt == DoubtView(age_ms=0)
+                lock = replace(lock, closed=replace(lock.closed, doubt=None))
+            assert lock == before.lock(key)
 
 
 def test_hash_of_the_default_limits_is_unchanged_since_the_first_release(level: int) -> None:

@@ -187,6 +187,63 @@ async def test_cluster_upgraded_from_format_4_under_load_serves_run_once_calls(
         await check_held(cluster, http, told)
 
 
+async def test_doubts_of_format_7_are_finished_after_a_rolling_upgrade(
+    new_cluster: ClusterFactory,
+) -> None:
+    """At level 7, `once` and `final` work, no doubt is erased, and the other new calls are refused before any work."""
+    cluster = new_cluster(settings="format_level_max: 7")
+    raised = f'"format_level": {HIGHEST_LEVEL}'
+    responses: list[Exception] = []
+    found: dict[str, str] = {}
+
+    async def find(payment: str) -> str | holdfast.NotDone:
+        return found.get(payment, holdfast.NOT_DONE)
+
+    async def charge(payment: str) -> str:
+        raise responses.pop()
+
+    async def expect(call: Any, payment: str, response: Exception, error: type[Exception]) -> None:
+        responses[:] = [response]
+        with pytest.raises(error):
+            await call(payment)
+
+    async with (
+        cluster,
+        aiohttp.ClientSession() as http,
+        holdfast.connect(cluster.endpoints, ttl=30.0, owner="worker") as client,
+    ):
+        options = {"recover": find, "final": KeyError, "no_effect": IndexError}
+        collect = client.once("payments/{payment}", **options)(charge)
+        keeping = client.once("payments/{payment}", keep=True, **options)(charge)
+        await until(lambda: all('"format_level": 7' in cluster.log(name) for name in cluster.names))
+        await expect(collect, "late", TimeoutError(), TimeoutError)
+        await expect(collect, "late", IndexError(), IndexError)
+        await expect(collect, "debit", holdfast.Pending(), holdfast.Unsuitable)
+        await expect(collect, "declined", KeyError(), KeyError)
+        await expect(collect, "declined", TimeoutError(), KeyError)
+        await expect(keeping, "kept", TimeoutError(), holdfast.Unsuitable)
+        for call in (client.settle(collect, "late"), client.reconcile(collect)):
+            with pytest.raises(holdfast.Unsuitable, match="format level 8"):
+                await call
+
+        work = Work(client)
+        working = asyncio.ensure_future(work.go_on())
+        hold_at(cluster, None)
+        await restart_each(cluster, http, work)
+        await until(lambda: all(raised in cluster.log(name) for name in cluster.names))
+        await expect(keeping, "kept", holdfast.Pending(check_after=0), holdfast.Pending)
+        await restart_each(cluster, http, work)
+        working.cancel()
+        await asyncio.gather(working, return_exceptions=True)
+
+        listed = [(each.by, each.owner) async for each in client.all_closures("payments/")]
+        assert listed == [("in_doubt", "worker"), ("declined", None), *[("in_doubt", "worker")] * 2]
+        found |= dict.fromkeys(("debit", "kept", "late"), "paid")
+        result = await client.reconcile(keeping, older_than=0)
+        assert result.settled == [f"payments/{each}" for each in found]
+        await expect(collect, "declined", TimeoutError(), KeyError)
+
+
 async def leave_records(cluster: LocalCluster, http: aiohttp.ClientSession) -> dict[str, int]:
     """Leave a done record, a key in doubt and an unclean end, and return their tokens."""
 

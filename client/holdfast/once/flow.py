@@ -41,6 +41,8 @@ Outcome: TypeAlias = Literal["executed", "recovered", "already_done", "not_done"
 
 ErrorKind: TypeAlias = Literal["final", "no_effect"]
 
+_UPGRADE: Final = "and a node runs an older version; upgrade all nodes"
+
 
 class NotDone(enum.Enum):
     """The type of `NOT_DONE`, for the return annotation of a `recover` function."""
@@ -178,8 +180,12 @@ class OnceCall:
                     raise
                 self.options = other
             except Refused as refusal:
-                if _needs_newer_cluster(refusal):
-                    raise _build_upgrade_error(options) from refusal
+                is_extended = options.lookup or options.any_digest or options.arguments is not None
+                if is_extended and _needs_newer_cluster(refusal):
+                    need = "keep=, settle, reconcile and a change to payload=() need format level 8"
+                    raise Unsuitable(f"{need}, {_UPGRADE}") from refusal
+                if isinstance(refusal, BadRequest) and _needs_newer_cluster(refusal):
+                    raise Unsuitable(f"once needs format level 5, {_UPGRADE}") from refusal
                 raise
             else:
                 return
@@ -296,10 +302,3 @@ def _needs_newer_cluster(refusal: Refused) -> bool:
     return refusal.code == wire.Code.NOT_FOUND or (
         refusal.code == wire.Code.CONFLICT and "format level" in refusal.detail
     )
-
-
-def _build_upgrade_error(options: AttemptOptions) -> Unsuitable:
-    need = "once needs format level 5"
-    if options.lookup or options.any_digest or options.arguments is not None:
-        need = "keep=, settle, reconcile and a change to payload=() need format level 8"
-    return Unsuitable(f"{need}, and a node runs an older version; upgrade all nodes")
