@@ -213,7 +213,7 @@ def test_payment_example_without_the_once_decorator_charges_twice_after_a_failur
 @pytest.mark.parametrize(
     ("right", "wrong", "finding"),
     [
-        ("no_effect=(CardDeclined,)", "no_effect=(TimeoutError,)", "paid twice"),
+        ("final=(CardDeclined,)", "no_effect=(TimeoutError,)", "paid twice"),
         ("NOT_DONE\n    book(payment, customer, amount, charge)", "NOT_DONE", "not booked"),
         ("return holdfast.NOT_DONE", "return {}", "never paid"),
     ],
