@@ -28,6 +28,7 @@ from holdfast.key_templates import KeyTemplates
 from holdfast.keys import to_key_tuple
 from holdfast.lock import Lock
 from holdfast.once import (
+    CLIENT_ATTRIBUTE,
     ONCE_ATTRIBUTE,
     OnceFunction,
     OnceKeywords,
@@ -376,6 +377,7 @@ class AsyncClient(ClusterCalls):
                     return result
 
             setattr(run, ONCE_ATTRIBUTE, once)
+            setattr(run, CLIENT_ATTRIBUTE, self)
             return run
 
         return decorate

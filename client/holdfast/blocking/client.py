@@ -29,6 +29,7 @@ from holdfast.flows import Call
 from holdfast.key_templates import KeyTemplates
 from holdfast.keys import to_key_tuple
 from holdfast.once import (
+    CLIENT_ATTRIBUTE,
     ONCE_ATTRIBUTE,
     OnceFunction,
     OnceKeywords,
@@ -245,6 +246,7 @@ class Client(BlockingClusterCalls):
                     return result
 
             setattr(run, ONCE_ATTRIBUTE, once)
+            setattr(run, CLIENT_ATTRIBUTE, self)
             return run
 
         return decorate

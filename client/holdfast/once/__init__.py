@@ -7,6 +7,7 @@ calls, and `passes.py` runs it.
 
 from holdfast.once.flow import NOT_DONE, NotDone
 from holdfast.once.function import (
+    CLIENT_ATTRIBUTE,
     DAY,
     ONCE_ATTRIBUTE,
     RETAIN_SECONDS,
@@ -18,6 +19,7 @@ from holdfast.once.function import (
 )
 
 __all__ = [
+    "CLIENT_ATTRIBUTE",
     "DAY",
     "NOT_DONE",
     "ONCE_ATTRIBUTE",

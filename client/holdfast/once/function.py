@@ -45,6 +45,9 @@ WAIT_SECONDS: Final = 30.0
 ONCE_ATTRIBUTE: Final = "__holdfast_once__"
 """The attribute of a decorated function or task that has its `OnceFunction`. `functools.wraps` passes it on."""
 
+CLIENT_ATTRIBUTE: Final = "__holdfast_client__"
+"""The attribute beside it that has the client, for `holdfast reconcile`."""
+
 
 class OnceKeywords(TypedDict, total=False):
     """The options of `once`. See `AsyncClient.once`."""
@@ -100,6 +103,7 @@ class OnceFunction:
         further = options.pop("lock", None) or ()
         self.body: Callable[..., Any] = function
         self.name: str = function_name(function)
+        self.key_template: str = key
         self.templates: KeyTemplates = KeyTemplates(function, key, canonical_key_text)
         # Rendered as by `locked`, so that both decorators exclude each other.
         self._lock_keys = KeyTemplates(function, further) if further else None
@@ -108,10 +112,10 @@ class OnceFunction:
         self._digest = ArgumentHasher(function, payload, renamed)
         self.accepts_any_digest: bool = payload is not None and self._digest.compares_nothing
         keep = options.pop("keep", False)
-        self._is_keeping = keep is not False and keep is not None
+        self.is_keeping: bool = keep is not False and keep is not None
         self.keeper: ArgumentKeeper = ArgumentKeeper(
             function,
-            keep if self._is_keeping else True,  # earlier attempts may have kept theirs
+            keep if self.is_keeping else True,  # earlier attempts may have kept theirs
             self._scope,
             renamed=renamed,
             templates=[each for each in (self.templates, self._lock_keys) if each is not None],
@@ -145,7 +149,7 @@ class OnceFunction:
         arguments = self.bind_arguments(args, kwargs)
         keys, digest = self._render_keys(arguments), self._digest(arguments)
         options = self._options_for(
-            digest, self.keeper.encode(arguments) if self._is_keeping else None
+            digest, self.keeper.encode(arguments) if self.is_keeping else None
         )
         _ = self.codec
         call = OnceCall(self, keys, options, Call(self.body, args, kwargs), arguments)
@@ -232,13 +236,18 @@ def _ignore_outcome(_: str) -> None:
     pass
 
 
+def unwrap_once(given: Any) -> Any:
+    """Return what `once` has returned, from below any further decorators; or the innermost function if there is none."""
+    return inspect.unwrap(given, stop=lambda each: hasattr(each, ONCE_ATTRIBUTE))
+
+
 def find_once_function(given: Any, *, is_async: bool) -> tuple[OnceFunction, tuple[Any, ...]]:
     """Return the `OnceFunction` of a decorated function, bound method or task, and the arguments that it is bound to.
 
     Raises:
         TypeError: It is no `once` function, has no `recover`, or belongs to the other kind of client.
     """
-    inner = inspect.unwrap(given, stop=lambda each: hasattr(each, ONCE_ATTRIBUTE))
+    inner = unwrap_once(given)
     function = getattr(inner, ONCE_ATTRIBUTE, None)
     if not isinstance(function, OnceFunction):
         raise TypeError(f"{given!r} is not a `once` function; pass the decorated function itself")
