@@ -36,6 +36,7 @@ _HELP = """Distributed locks you can trust: run commands under a lock, inspect l
   holdfast explain payments/1234    show what blocks each waiter
   holdfast ui                       open the web console
   holdfast history payments/1234    show a lock's past holders
+  holdfast reconcile shop.payments  finish the payments in doubt
   holdfast capabilities URL         show a store's guarantees
   holdfast demo                     run payments under injected faults
 

@@ -22,10 +22,13 @@ import threading
 from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any, Final, Literal
 
+import django
+from asgiref.sync import sync_to_async
+from django.apps import apps
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError, OutputWrapper
-from django.db import connections
+from django.db import close_old_connections, connections
 
 import holdfast
 from holdfast.cli import exit_codes
@@ -259,3 +262,23 @@ class _LockLossInterrupter:
     def _interrupt_if_lost(self, _signal: int, _frame: object) -> None:
         if self._has_interrupted:
             raise KeyboardInterrupt
+
+
+class ProcessHooks:
+    """What Django needs from a long-running process that serves no requests, such as `holdfast reconcile`."""
+
+    @staticmethod
+    def set_up() -> None:
+        """Load the settings and the models, unless that has been done."""
+        if not apps.ready:
+            django.setup()
+
+    @staticmethod
+    def close_old_connections() -> None:
+        """Close this thread's broken and expired database connections, as Django does between requests."""
+        close_old_connections()
+
+    @staticmethod
+    async def aclose_old_connections() -> None:
+        """Close those of the thread that runs the queries of asynchronous code."""
+        await sync_to_async(close_old_connections)()

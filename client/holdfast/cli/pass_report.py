@@ -1,0 +1,110 @@
+"""The output of `holdfast reconcile`: progress during a pass, and afterwards what has changed."""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Final
+
+from holdfast.cli.formatting import format_time
+from holdfast.cli.output import print_json, print_line, print_notice
+from holdfast.once import NOT_DONE
+from holdfast.runtime.boot_clock import boot_seconds
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from holdfast.results.reconciliation import ReconciledKey
+
+PROGRESS_SECONDS: Final = 2.0
+OPEN_KEYS_SHOWN_MAX: Final = 20
+"""The most open keys that one pass prints as text for each reason."""
+
+_WAITING_OUTCOMES: Final = frozenset({"young", "backoff", "busy"})
+"""Outcomes without a lookup. They are no news about a key that has been reported."""
+
+
+def is_in_doubt(key: ReconciledKey) -> bool:
+    """Return whether a key is open for another reason than that the provider has yet to decide."""
+    # A pending key that `recover` does not find stays overdue.
+    return key.is_open and (key.outcome != "pending" or NOT_DONE.name in key.detail)
+
+
+class PassReporter:
+    """Prints the first pass in full, and of each later one only the keys whose outcome has changed."""
+
+    def __init__(self, *, as_json: bool) -> None:
+        self._as_json = as_json
+        self._reported: dict[str, str] | None = None
+        self._progress_at = 0.0
+
+    def begin_pass(self) -> None:
+        """Start the time after which a pass shows its progress."""
+        self._progress_at = boot_seconds() + PROGRESS_SECONDS
+
+    def print_progress(self, count: int, total: int) -> None:
+        """Print the progress of a long pass, if it is time to."""
+        if boot_seconds() >= self._progress_at and count < total:
+            print_notice(f"{count:,} of {total:,} keys")
+            self.begin_pass()
+
+    def print_pass(self, keys: Sequence[ReconciledKey], *, is_complete: bool) -> None:
+        """Print the result of a pass, unless it has no news."""
+        is_first, before = self._reported is None, self._reported or {}
+        news = [
+            each
+            for each in keys
+            if before.get(each.key) != each.outcome
+            and not (each.key in before and each.outcome in _WAITING_OUTCOMES)
+        ]
+        latest = before | {each.key: each.outcome for each in news}
+        finished = {each.key for each in keys if not each.is_open}
+        remaining = {each.key for each in keys} if is_complete else latest.keys()
+        self._reported = {key: latest[key] for key in remaining - finished}
+        has_changed = self._reported != before or (is_first and is_complete)
+        if not (news or has_changed):
+            return
+        now = format_time(datetime.now(UTC))
+        counts = {
+            "settled": sum(each.outcome in ("settled", "declined") for each in keys),
+            "reopened": sum(each.outcome == "reopened" for each in keys),
+            "pending": sum(each.is_open and not is_in_doubt(each) for each in keys),
+            "in_doubt": sum(map(is_in_doubt, keys)),
+        }
+        if self._as_json:
+            rows = [{"key": it.key, "outcome": it.outcome, "detail": it.detail} for it in keys]
+            rows.sort(key=lambda row: row["key"])
+            print_json({"at": now, "complete": is_complete, **counts, "keys": rows})
+            return
+        _print_keys(news)
+        summary = ", ".join(f"{count:,} {name.replace('_', ' ')}" for name, count in counts.items())
+        print_line(f"{now}  {summary}{'' if is_complete else '; the pass is incomplete'}")
+
+
+def _print_keys(keys: Sequence[ReconciledKey]) -> None:
+    counts: Counter[str] = Counter()
+    for each in sorted(keys, key=lambda each: (each.is_open, each.outcome, each.key)):
+        counts[each.outcome] += each.is_open
+        if counts[each.outcome] <= OPEN_KEYS_SHOWN_MAX:
+            print_line(f"{each.outcome:<12}  {each.key}  {each.detail}".rstrip())
+    for outcome, count in counts.items():
+        if count > OPEN_KEYS_SHOWN_MAX:
+            print_line(f"{outcome:<12}  {count - OPEN_KEYS_SHOWN_MAX:,} more; --json lists all")
+
+
+class NoticeHandler(logging.Handler):
+    """Prints the library's warnings for an application that has not set up logging, and each kind of traceback once."""
+
+    def __init__(self) -> None:
+        super().__init__(logging.WARNING)
+        self._printed_errors: set[type | None] = set()
+
+    def emit(self, record: logging.LogRecord) -> None:
+        """Print a record to standard error, escaping control characters."""
+        if record.exc_info:
+            if record.exc_info[0] in self._printed_errors:
+                return
+            self._printed_errors.add(record.exc_info[0])
+        for line in self.format(record).split("\n"):
+            print_notice(line)

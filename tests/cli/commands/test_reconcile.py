@@ -1,0 +1,298 @@
+"""`holdfast reconcile`, on modules that leave keys in doubt while they are imported."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import signal
+import subprocess
+import sys
+import textwrap
+import uuid
+
+import pytest
+from click.testing import CliRunner
+
+import holdfast
+from holdfast.cli import pass_report
+from holdfast.cli.app import command
+
+SHOP = """
+import contextlib, functools, signal
+import holdfast
+
+hf = holdfast.connect_sync(ADDRESS)
+answers, asked, charged = {}, [], []
+
+def find(payment: str, amount: int):
+    asked.append(payment)
+    answer = answers.get(payment, amount)
+    if isinstance(answer, Exception):
+        raise answer
+    return answer() if callable(answer) else answer
+
+def logged(function):
+    return functools.wraps(function)(lambda *args: function(*args))
+
+@logged
+@hf.once("payments/{payment}", recover=find, keep=True)
+def collect(payment: str, amount: int) -> int:
+    charged.append(payment)
+    if charged.count(payment) == 1:
+        raise TimeoutError
+    return amount
+
+for payment in "123":
+    with contextlib.suppress(TimeoutError):
+        collect(payment, 500)
+"""
+
+
+class Project:
+    """A module in the current directory."""
+
+    def __init__(self, folder):
+        self.folder = folder
+        self.name = f"shop_{uuid.uuid4().hex}"
+
+    def write(self, *parts):
+        source = "\n".join(map(textwrap.dedent, parts))
+        (self.folder / f"{self.name}.py").write_text(f"ADDRESS = 'memory://{self.name}'\n{source}")
+
+    def run(self, *options, suffix=""):
+        words = ["reconcile", self.name + suffix, "--older-than", "0", *options]
+        return CliRunner().invoke(command, words, catch_exceptions=False)
+
+    @property
+    def module(self):
+        return sys.modules[self.name]
+
+
+@pytest.fixture
+def project(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    monkeypatch.delenv("DJANGO_SETTINGS_MODULE", raising=False)
+    made = Project(tmp_path)
+    yield made
+    sys.modules.pop(made.name, None)
+
+
+@pytest.mark.parametrize("suffix", ["", ":collect"])
+def test_single_pass_settles_a_decorated_function_and_exits_0(project, suffix):
+    project.write(SHOP, "alias = collect")
+    result = project.run("--once", suffix=suffix)
+    assert result.exit_code == 0
+    assert "3 settled, 0 reopened, 0 pending, 0 in doubt" in result.stdout
+    assert project.module.asked == project.module.charged == ["1", "2", "3"]
+
+
+def test_open_keys_are_listed_with_escaped_reasons_and_exit_1(project):
+    project.write(SHOP, r"answers.update({'1': OSError('\x1b[2J\nx'), '2': holdfast.NOT_DONE})")
+    result = project.run("--once")
+    assert result.exit_code == 1
+    assert "failed        payments/1  OSError: " in result.stdout
+    assert "not_done      payments/2  not found" in result.stdout
+    assert "\x1b" not in result.output
+    assert len(result.stdout.splitlines()) == 4
+
+
+def test_json_has_every_key_and_a_pending_one_is_not_in_doubt(project):
+    project.write(SHOP, "answers.update({'1': holdfast.Pending(), '2': holdfast.NOT_DONE})")
+    result = project.run("--once", "--json", "--reopen-after", "0", "--concurrency", "2")
+    report = json.loads(result.stdout)
+    assert [each["outcome"] for each in report["keys"]] == ["pending", "reopened", "settled"]
+    assert (result.exit_code, report["in_doubt"], report["complete"]) == (0, 0, True)
+
+
+def test_rerun_runs_the_body_of_a_key_that_is_not_done(project):
+    project.write(SHOP, "answers['2'] = holdfast.NOT_DONE")
+    assert project.run("--once", "--rerun", "--reopen-after", "0").exit_code == 0
+    assert project.module.charged == ["1", "2", "3", "2"]
+
+
+def test_async_method_is_reconciled_on_its_own_client_beside_a_blocking_function(project):
+    project.write(
+        SHOP,
+        """
+        other = holdfast.connect(ADDRESS + "-refunds")
+
+        class Service:
+            async def find(self, refund: str):
+                return self.answer
+
+            @other.once("refunds/{refund}", recover=find)
+            async def refund(self, refund: str) -> int: ...
+
+        service = Service()
+        service.answer = 7
+
+        with holdfast.connect_sync(ADDRESS + "-refunds") as earlier, contextlib.suppress(OSError):
+            @earlier.once("refunds/{refund}")
+            def fail(refund: str):
+                raise OSError
+            fail("9")
+        del fail
+        """,
+    )
+    result = project.run("--once")
+    assert "settled       refunds/9" in result.stdout
+    assert (result.exit_code, len(result.stderr.splitlines())) == (0, 1)
+
+
+@pytest.mark.parametrize(("options", "exit_code"), [((), 0), (("--once",), 128 + signal.SIGTERM)])
+def test_signal_lets_the_running_lookup_finish_and_starts_no_other(project, options, exit_code):
+    project.write(SHOP, "answers['1'] = lambda: signal.raise_signal(signal.SIGTERM) or 5")
+    result = project.run(*options)
+    assert (result.exit_code, project.module.asked) == (exit_code, ["1"])
+    assert "1 settled, 0 reopened, 0 pending, 0 in doubt; the pass is incomplete" in result.stdout
+
+
+def test_second_signal_interrupts_the_lookup(project):
+    project.write(SHOP, "answers['1'] = lambda: [signal.raise_signal(2) for _ in 'ab']")
+    assert (project.run().exit_code, project.module.asked) == (130, ["1"])
+
+
+@pytest.fixture
+def pauses(monkeypatch):
+    """The pauses between passes, which take no time. The fifth gets a Ctrl-C."""
+    seen, wait_for = [], asyncio.wait_for
+
+    async def record(waiting, seconds):
+        seen.append(seconds)
+        if len(seen) == 5:
+            signal.raise_signal(signal.SIGINT)
+        await wait_for(waiting, 50 if len(seen) == 5 else 0)
+
+    monkeypatch.setattr(asyncio, "wait_for", record)
+    return seen
+
+
+def test_repeated_passes_without_news_print_nothing(project, pauses):
+    project.write(SHOP, "answers['1'] = holdfast.NOT_DONE")
+    result = project.run()
+    assert (result.exit_code, pauses, project.module.asked.count("1")) == (0, [10] * 5, 5)
+    assert len(result.stdout.splitlines()) == 4
+
+
+def test_unreachable_store_is_retried_with_backoff(project, pauses, monkeypatch):
+    errors, reconcile = [holdfast.Unreachable("no node")] * 4, holdfast.Client.reconcile
+
+    def fail_at_first(*args, **options):
+        if errors:
+            raise errors.pop()
+        return reconcile(*args, **options)
+
+    monkeypatch.setattr(holdfast.Client, "reconcile", fail_at_first)
+    project.write(SHOP)
+    result = project.run()
+    assert (result.exit_code, pauses) == (0, [10, 20, 40, 60, 10])
+    assert "answers again" in result.stderr
+    assert "3 settled" in result.stdout
+
+
+@pytest.mark.parametrize(
+    ("error", "options", "exit_code"),
+    [(holdfast.Unreachable("why"), ["--once"], 69), (holdfast.Unsuitable("why"), [], 1)],
+)
+def test_store_error_that_is_not_retried_ends_the_command(
+    project, monkeypatch, error, options, exit_code
+):
+    def fail(*_, **__):
+        raise error
+
+    monkeypatch.setattr(holdfast.Client, "reconcile", fail)
+    project.write(SHOP)
+    result = project.run(*options)
+    assert (result.exit_code, result.stdout) == (exit_code, "")
+    assert "why" in result.stderr
+
+
+def test_long_pass_shows_progress_and_bounds_its_list(project, monkeypatch):
+    monkeypatch.setattr(pass_report, "PROGRESS_SECONDS", 0)
+    monkeypatch.setattr(pass_report, "OPEN_KEYS_SHOWN_MAX", 1)
+    project.write(SHOP)
+    result = project.run("--once", "--older-than", "60")
+    assert "2 of 3 keys" in result.stderr
+    assert "young         2 more" in result.stdout
+
+
+def test_functions_that_cannot_be_reconciled_are_named(project):
+    project.write(
+        SHOP,
+        """
+        @hf.once("a/{payment}", recover=find)
+        def unkept(payment: str, amount: int): ...
+
+        @hf.once("b/{payment}/{amount}", recover=find)
+        def in_key(payment: str, amount: int): ...
+
+        @hf.once("c/{payment}")
+        def blind(payment: str): ...
+        """,
+    )
+    notices = project.run("--once").stderr
+    assert "unkept keeps no arguments" in notices
+    assert "blind is skipped: it has no recover" in notices
+    assert "in_key keeps" not in notices
+
+
+@pytest.mark.parametrize(
+    ("source", "suffix", "message"),
+    [
+        ("", "", "nothing to reconcile"),
+        ("", "_absent", "run this in the project's directory"),
+        ("", ".py", "not a module name"),
+        ("", ":collect", "has no attribute 'collect'"),
+        ("collect = len", ":collect", "is not a `once` function"),
+        ("import absent_dependency", "", "line 2, in <module>"),
+        ("raise SystemExit(0)", "", "cannot import"),
+    ],
+)
+def test_unusable_target_exits_2_with_the_reason(project, source, suffix, message):
+    project.write(source)
+    result = project.run("--once", suffix=suffix)
+    assert (result.exit_code, result.stdout) == (2, "")
+    assert message in result.stderr
+
+
+@pytest.mark.slow
+def test_django_is_set_up_and_expired_connections_are_closed_before_a_pass(project):
+    (project.folder / "settings.py").write_text(
+        "INSTALLED_APPS = ['django.contrib.contenttypes']\n"
+        "DATABASES = {'default': {'ENGINE': 'django.db.backends.sqlite3', 'NAME': 'db'}}\n"
+    )
+    project.write(
+        SHOP,
+        """
+        from django.contrib.contenttypes.models import ContentType
+        from django.db import connection
+
+        connection.ensure_connection()
+        answers["1"] = lambda: 5 if connection.connection is None else holdfast.NOT_DONE
+        """,
+    )
+    ended = subprocess.run(  # noqa: S603 - this interpreter
+        [sys.executable, "-m", "holdfast", "reconcile", project.name, "--once", "--older-than=0"],
+        env={**os.environ, "DJANGO_SETTINGS_MODULE": "settings"},
+        capture_output=True,
+        text=True,
+        timeout=50,
+        check=False,
+    )
+    assert (ended.returncode, "3 settled" in ended.stdout) == (0, True), ended.stderr
+
+
+def test_overdue_key_that_recover_does_not_find_counts_as_in_doubt(project):
+    project.write(
+        SHOP,
+        """
+        answers["1"] = holdfast.Pending(check_after=0)
+        with contextlib.suppress(holdfast.Pending):
+            collect("1", 500)
+        answers["1"] = holdfast.NOT_DONE
+        """,
+    )
+    result = project.run("--once")
+    assert (result.exit_code, "0 pending, 1 in doubt" in result.stdout) == (1, True)
