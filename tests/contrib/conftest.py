@@ -64,6 +64,15 @@ class Locks:
         with self.client() as client, client.lock(key) as grant:
             grant.complete(result, retain=3600)
 
+    def decline(self, key: str) -> None:
+        """Store a `PermissionError` as the final error of `key`."""
+
+        def refuse() -> None:
+            raise PermissionError
+
+        with self.client() as client, pytest.raises(PermissionError):
+            client.once(key, final=PermissionError)(refuse)()
+
     def fail_uncleanly(self, key: str, on_unclean: Any = "refuse", **options: Any) -> int:
         """Close `key` by an unclean hold, and return the token of that hold."""
         with (

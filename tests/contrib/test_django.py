@@ -234,6 +234,14 @@ def test_command_is_skipped_if_already_completed_and_fails_if_an_earlier_outcome
         call_command(command(never, lock_when_held=when_held))
 
 
+@pytest.mark.parametrize("when_held", ["fail", "skip"])
+def test_declined_key_fails_the_command(locks: Locks, when_held: str) -> None:
+    locks.decline("declined")
+    with pytest.raises(CommandError, match="declined with PermissionError") as raised:
+        call_command(command(never, lock="declined", lock_when_held=when_held))
+    assert raised.value.returncode == 1
+
+
 @pytest.mark.parametrize("order", [1, -1])
 @pytest.mark.parametrize("uses_super", [True, False])
 @pytest.mark.parametrize("fails", [True, False])

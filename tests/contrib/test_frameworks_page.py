@@ -55,13 +55,14 @@ def programs(locks: Locks) -> Iterator[dict[str, dict[str, Any]]]:
 def test_documented_payment_task_recovers_after_timeout(
     programs: dict[str, dict[str, Any]],
 ) -> None:
-    """A decline is not retried. A timeout is retried, and the retry finds the charge."""
+    """A decline is stored, and not retried. A timeout is retried, and the retry finds the charge."""
     page = programs["Celery"]
     provider = page["provider"] = Mock()
     provider.charge.side_effect = [CardDeclined, TimeoutError]
     provider.find.return_value = {"id": "ch-1"}
-    with pytest.raises(CardDeclined):
-        page["collect"].apply(("p-1", "1234", 500)).get()
+    for _ in range(2):
+        with pytest.raises(CardDeclined):
+            page["collect"].apply(("p-0", "1234", 500)).get()
     for _ in range(2):
         assert page["collect"].apply(("p-1", "1234", 500)).get() == {"id": "ch-1"}
     assert (provider.charge.call_count, provider.find.call_count) == (2, 1)

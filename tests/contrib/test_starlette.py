@@ -286,6 +286,18 @@ async def test_leader_election_stops_without_running_the_work_if_the_key_is_alre
     work.assert_not_called()
 
 
+async def test_declined_key_ends_the_campaign_with_an_error(
+    locks: Locks, caplog: pytest.LogCaptureFixture
+) -> None:
+    await asyncio.to_thread(locks.decline, KEY)
+    work = AsyncMock()
+    async with holdfast.connect(locks.address) as client:
+        await lead(client, KEY, work, Leadership())
+    work.assert_not_called()
+    (error,) = [each.getMessage() for each in caplog.records if each.levelname == "ERROR"]
+    assert "declined with PermissionError" in error
+
+
 async def test_election_blocked_by_an_unresolved_failure_logs_once_and_resumes_when_resolved(
     locks: Locks, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -6,38 +6,91 @@ neither mark the key as done nor repeat the effect.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+import functools
+import inspect
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any, Final, Unpack
 
 from celery.exceptions import Retry
 
+from holdfast.errors import Pending
+from holdfast.flows import Call
 from holdfast.grant import hold_of, running_grant
-from holdfast.once import NOT_DONE
+from holdfast.once import NOT_DONE, OnceFunction
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from holdfast.contrib._celery_pydantic import TaskModels
     from holdfast.errors import LockLost
+    from holdfast.once import OnceKeywords
+    from holdfast.once.flow import ErrorKind
+
+    _Args = tuple[Any, ...]
+    _Kwargs = dict[str, Any]
+    _Step = Callable[["TaskAttempt"], Any]
+
+CAUSES_MAX: Final = 20
+"""The depth to which wrapped exceptions are searched; their causes may form a cycle."""
+
+_failed_attempt: Final[ContextVar[TaskAttempt | None]] = ContextVar("holdfast step", default=None)
+"""The attempt whose step has just raised, until the flow asks what the error means."""
 
 
-class NoEffect(Exception):
-    """Carries an error out of an attempt whose body certainly had no effect."""
+class TaskFunction(OnceFunction):
+    """The `once` function of a task, for its messages, `settle` and `reconcile`. It takes arguments as a message has them."""
 
-    def __init__(self, error: Exception) -> None:
-        super().__init__(str(error))
-        self.error = error
+    def __init__(
+        self,
+        run: Callable[..., Any],
+        key: str,
+        models: TaskModels,
+        run_step: Callable[[_Step, _Args, _Kwargs], Any],
+        /,
+        **keywords: Unpack[OnceKeywords],
+    ) -> None:
+        """`run_step` calls a step with the attempt of the task for these arguments."""
+        self._models = models
+        self._run_step = run_step
+
+        @functools.wraps(run)
+        def body(*args: Any, **kwargs: Any) -> Any:
+            return run_step(TaskAttempt.call_body, args, kwargs)
+
+        models.declare_result(body)
+        super().__init__(body, key, **keywords)
+
+    def bind_arguments(self, args: _Args, kwargs: _Kwargs) -> dict[str, Any]:
+        """Return the arguments by name, with the models that dotted names read."""
+        return super().bind_arguments(*self._models.prepare_arguments(args, kwargs))
+
+    def build_recover_call(self, args: _Args, kwargs: _Kwargs) -> Call:
+        """Return the call of `recover` inside the task's layers."""
+        inner = super().build_recover_call(args, kwargs)
+        recover = functools.partial(inner.function, *inner.args, **inner.kwargs)
+        return Call(self._run_step, (lambda it: it.call_recover(recover), args, kwargs), {})
+
+    def classify_error(self, error: Exception) -> tuple[ErrorKind | None, Exception]:
+        """Classify an error by what the body or `recover` did, and not by what the layers have made of it."""
+        attempt = _failed_attempt.get()
+        _failed_attempt.set(None)
+        return (None, error) if attempt is None else attempt.classify_failure(error)
+
+    def find_listing_option(self, error: BaseException | None) -> ErrorKind | None:
+        """Return the option that lists the class of an error, if any."""
+        return super().classify_error(error)[0] if isinstance(error, Exception) else None
 
 
 class TaskAttempt:
     """One call of a `OnceTask`. `call_task` calls the layers, which reach `run` in place of the task's function."""
 
-    def __init__(
-        self, call_task: Callable[[], Any], no_effect: tuple[type[Exception], ...]
-    ) -> None:
+    def __init__(self, call_task: Callable[[], Any], function: TaskFunction) -> None:
         self._call_task = call_task
-        self._no_effect_errors = no_effect
+        self._function = function
         self._recover: Callable[[], Any] | None = None
         self._has_started = self._is_not_done = False
         self._refusal: LockLost | None = None
+        self.is_in_layers = False
         self.is_running = False
         self.body_error: BaseException | None = None
         """The exception of the body or of `recover`, before any layer saw it."""
@@ -45,13 +98,8 @@ class TaskAttempt:
         """The exception that left the outermost layer."""
 
     def call_body(self) -> Any:
-        """Run the body inside the layers. Raise `NoEffect` for a failure that leaves no doubt."""
-        try:
-            return self._call_task_through_wrappers(None)
-        except Exception as error:
-            if error is self._refusal or self._may_have_had_effect():
-                raise
-            raise NoEffect(error) from error
+        """Run the body inside the layers."""
+        return self._call_task_through_wrappers(None)
 
     def call_recover(self, recover: Callable[[], Any]) -> Any:
         """Run `recover` inside the same layers, so that it has the body's application context, commit and retry policy."""
@@ -80,16 +128,49 @@ class TaskAttempt:
         self._is_not_done = result is NOT_DONE
         return result
 
+    def find_answer(self, error: BaseException | None) -> Exception | None:
+        """Return the final error or `Pending` of the body or `recover`, if `error` is it or wraps it.
+
+        An error that merely happened while it was being handled, such as a failed commit, does not stand for it.
+        """
+        own = _unwrap_retry(error if self.is_running else self.body_error)
+        if not isinstance(own, Exception):
+            return None
+        is_pending = isinstance(own, Pending) and own.key is None  # else from a nested `once`
+        is_answer = is_pending or self._function.find_listing_option(own) == "final"
+        return own if is_answer and _is_wrapped_in(own, error) else None
+
+    def classify_failure(self, raised: Exception) -> tuple[ErrorKind | None, Exception]:
+        """Return what the exception of a step means for the key, and the error to record."""
+        if raised is self._refusal:
+            return None, raised
+        if self.find_answer(raised) is raised:
+            return self._function.find_listing_option(raised), raised
+        own = _unwrap_retry(self.body_error)
+        if own is None or self._function.find_listing_option(own) == "final":
+            own = _unwrap_retry(raised)  # a layer has failed
+        if isinstance(own, Retry):  # without `exc`
+            own = own.__context__ or own
+        kind: ErrorKind | None = None if self._may_have_had_effect() else "no_effect"
+        return kind, own if isinstance(own, Exception) else raised
+
     def _call_task_through_wrappers(self, recover: Callable[[], Any] | None) -> Any:
         self._recover = recover
         self._has_started = self._is_not_done = False
+        self.is_in_layers = True
         try:
             result = self._call_task()
             self._raise_if_body_failed_or_skipped()
-        except BaseException as error:
-            self.task_error = None if error is self._refusal else error
-            raise
-        return result
+        except Exception as error:  # noqa: BLE001 - raised below, where it gets no new context
+            # Duplicates skip the layers, and must fail with the same class.
+            failure = self.find_answer(error) or error
+        else:
+            return result
+        finally:
+            self.is_in_layers = False
+        self.task_error = None if failure is self._refusal else failure
+        _failed_attempt.set(self)
+        raise failure
 
     def _raise_if_body_failed_or_skipped(self) -> None:
         if self.body_error is not None:
@@ -102,6 +183,42 @@ class TaskAttempt:
             )
 
     def _may_have_had_effect(self) -> bool:
-        error = self.body_error
-        cause = error.exc if isinstance(error, Retry) else error
-        return self._has_started and not isinstance(cause, self._no_effect_errors)
+        kind = self._function.find_listing_option(_unwrap_retry(self.body_error))
+        return self._has_started and kind != "no_effect"
+
+
+def _unwrap_retry(error: BaseException | None) -> BaseException | None:
+    cause = error.exc if isinstance(error, Retry) else None
+    return cause if isinstance(cause, BaseException) else error
+
+
+def _is_wrapped_in(inner: BaseException, outer: BaseException | None) -> bool:
+    """Return whether `outer` is `inner`, has it as an argument, or was raised in its place with `from`."""
+    for _ in range(CAUSES_MAX):
+        if (outer := _unwrap_retry(outer)) is None:
+            break
+        if outer is inner or any(each is inner for each in outer.args):
+            return True
+        outer = outer.__cause__ or (outer.__context__ if outer.__suppress_context__ else None)
+    return False
+
+
+def complete_error_args(error: Exception) -> None:
+    """Give an error the `args` that its constructor requires, from its attributes of the same names.
+
+    Celery rebuilds a task's error as `cls(*args)`, and reports another class if that fails, as for Stripe's `CardError`.
+    """
+    constructor = type(error).__init__
+    if not inspect.isfunction(constructor):
+        return
+    required = [
+        each.name
+        for each in list(inspect.signature(constructor).parameters.values())[1:]
+        if each.default is each.empty and each.kind <= each.POSITIONAL_OR_KEYWORD
+    ]
+    if len(error.args) >= len(required):
+        return
+    given = dict(zip(required, error.args, strict=False))
+    values = [getattr(error, name, given.get(name, ...)) for name in required]
+    if all(isinstance(each, str | int | float | None) for each in values):
+        BaseException.__init__(error, *values)

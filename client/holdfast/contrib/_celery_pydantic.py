@@ -80,13 +80,12 @@ class TaskModels:
             body.__signature__ = signature_of(self._run).replace(return_annotation=dumped)
 
     def adapt_recover(self, recover: Callable[..., Any]) -> Callable[..., Any]:
-        """Return `recover` with the conversions of the body. It takes the arguments of `prepare_arguments`."""
+        """Return `recover` with the conversions of the body. It takes arguments as a message has them."""
         if self._wrapper is None:
             return recover
 
         @functools.wraps(recover)
         def adapted(*args: Any, **kwargs: Any) -> Any:
-            args, kwargs = tuple(map(_as_sent, args)), {k: _as_sent(v) for k, v in kwargs.items()}
             positional = list(signature_of(self._run).parameters)[: len(args)]
             own = signature_of(recover).parameters
             parameters = dict(own) | dict(zip(positional, own.values(), strict=False))
@@ -172,10 +171,6 @@ def _names_model(hint: Any) -> bool:
 
 def _as_list(names: _Names) -> list[str]:
     return [names] if isinstance(names, str) else list(names or ())
-
-
-def _as_sent(value: Any) -> Any:
-    return value.sent if type(value) is ConvertedArgument else value
 
 
 def _copy_data(value: Any) -> Any:

@@ -19,20 +19,23 @@ from __future__ import annotations
 import functools
 import inspect
 import logging
+import math
 import re
+import sys
 import weakref
 from contextvars import ContextVar
-from types import MethodType
+from types import MappingProxyType, MethodType
 from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn, cast
 
 from celery import Task
+from celery.app.task import Context
 from celery.exceptions import Ignore, ImproperlyConfigured, Reject, Retry, SoftTimeLimitExceeded
 from celery.utils.time import get_exponential_backoff_interval
 
 import holdfast
 from holdfast.blocking.flows import LockScope, run_flow
 from holdfast.contrib import process_owner
-from holdfast.contrib._celery_attempt import NoEffect, TaskAttempt
+from holdfast.contrib._celery_attempt import TaskAttempt, TaskFunction, complete_error_args
 from holdfast.contrib._celery_pydantic import TaskModels
 from holdfast.contrib._intercept import intercept_method
 from holdfast.exits import is_work_failure
@@ -44,7 +47,7 @@ from holdfast.runtime.context import call_with_value
 from holdfast.runtime.functions import is_coroutine_or_generator
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from celery import Celery
 
@@ -56,7 +59,7 @@ if TYPE_CHECKING:
 else:
     _Task = Task
 
-__all__ = ["LockedTask", "OnceTask", "client_of"]
+__all__ = ["PENDING_STATE", "LockedTask", "OnceTask", "client_of"]
 
 log: Final = logging.getLogger("holdfast")
 
@@ -72,6 +75,16 @@ DOUBLINGS_MAX: Final = 6
 
 ATTEMPTS_HEADER: Final = "holdfast_attempts"
 """The message header that counts how often a task was requeued."""
+
+PENDING_STATE: Final = "PROVIDER_PENDING"
+"""The state of a task that has left its pending key to `settle` and `reconcile`. Celery's own `PENDING` means unknown."""
+
+CHECKS_HEADER: Final = "holdfast_checks"
+"""The message header that counts how often a task has found its key pending."""
+CHECK_SECONDS_MAX: Final = 900
+"""Maximum delay of a task whose key is pending. By default, RabbitMQ lets a worker hold a message for half an hour."""
+CHECKS_MAX: Final = 3000
+"""Limit on the requeues of a task whose key is pending: about a month."""
 
 _BROKER_HEADERS: Final = ("x-death", "x-first-death-", "x-last-death-", "x-delivery-count")
 """Prefixes of RabbitMQ's own headers. RabbitMQ 3 drops a delayed message with a copied `x-death` as a dead-letter cycle."""
@@ -186,10 +199,15 @@ class _GuardedTask(_Task):
     def _is_direct_call(self) -> bool:
         return self.request.called_directly or len(self._call_states()) > 1
 
+    def _has_message(self) -> bool:
+        return not (self._is_direct_call() or self.request.is_eager)
+
+    def _stores_result(self) -> bool:
+        return not (self.ignore_result or self.request.ignore_result)
+
     def _can_requeue(self, error: Exception) -> bool:
-        has_message = not (self._is_direct_call() or self.request.is_eager)
         return (
-            has_message
+            self._has_message()
             and isinstance(error, _TRANSIENT_ERRORS)
             and not isinstance(error, _FINAL_ERRORS)
         )
@@ -211,9 +229,8 @@ class _GuardedTask(_Task):
         return names[0] if len(names) == 1 else None
 
     def _requeue(self, error: Exception) -> NoReturn:
-        """Requeue the task under the same id. `Task.retry` would count this as one of the task's own retries."""
-        request = self.request
-        attempts = int(request.get(ATTEMPTS_HEADER) or 0)
+        """Requeue the task after a backoff, or raise `error` if that has been done too often."""
+        attempts = int(self.request.get(ATTEMPTS_HEADER) or 0)
         if attempts >= self.lock_attempts_max:
             raise error
         seconds = get_exponential_backoff_interval(
@@ -222,6 +239,11 @@ class _GuardedTask(_Task):
             maximum=RETRY_SECONDS_MAX,
             full_jitter=True,
         )
+        self._publish_again(error, seconds, {ATTEMPTS_HEADER: attempts + 1})
+
+    def _publish_again(self, error: Exception, seconds: int, counts: dict[str, int]) -> NoReturn:
+        """Requeue the task under the same id. `Task.retry` would count this as one of the task's own retries."""
+        request = self.request
         headers = {
             name: value
             for name, value in (request.headers or {}).items()
@@ -232,7 +254,7 @@ class _GuardedTask(_Task):
             queue=self._queue_for_topic_routing_key(),
             countdown=seconds,
             retries=request.retries,
-            headers={**headers, ATTEMPTS_HEADER: attempts + 1},
+            headers=headers | counts,
         )
         log.info("task %s goes back to the queue for %d s: %s", request.id, seconds, error)
         try:
@@ -336,6 +358,7 @@ class LockedTask(_GuardedTask):
         # Among several keys the done one may be shared, such as a customer's, and hold the result of other work.
         if (
             isinstance(error, holdfast.AlreadyDone)
+            and error.closed.error is None
             and len(keys) == 1
             and not self._is_direct_call()
         ):
@@ -354,7 +377,7 @@ class LockedTask(_GuardedTask):
             self.request.id or "",
             "its lock is held",
             request=self.request,
-            store_result=not (self.ignore_result or self.request.ignore_result),
+            store_result=self._stores_result(),
         )
         raise Ignore(str(error)) from error
 
@@ -363,7 +386,8 @@ class OnceTask(_GuardedTask):
     """The base of a task that runs once for each key. Its attributes are options of `@app.task(base=OnceTask, ...)`.
 
     The rules are those of `Client.once`; `lock` names further keys. Other base classes may come before or after this one. Their
-    `__call__` runs inside the attempt, so the result is stored only after they have returned.
+    `__call__` runs inside the attempt, so the result is stored only after they have returned. `Client.settle` and
+    `Client.reconcile` take the task itself, and run `once_recover` inside the same layers.
     """
 
     once: str | None = None
@@ -374,6 +398,12 @@ class OnceTask(_GuardedTask):
     """Returns the result of an attempt in doubt, or `NOT_DONE`. It has the parameters of the task, including a bound `self`."""
     once_no_effect: type[Exception] | Sequence[type[Exception]] = ()
     """Exceptions after which the body certainly had no effect, also as `self.retry(exc=...)`."""
+    once_final: type[Exception] | Sequence[type[Exception]] = ()
+    """Exceptions of the body or `once_recover` that are results, such as a decline. They are stored, and never retried."""
+    once_keep: bool | str | Sequence[str] = False
+    """True, or names of arguments, to store while the key is in doubt or pending, for `reconcile`."""
+    once_renamed: Mapping[str, str] = MappingProxyType({})
+    """The earlier names of parameters, each mapped to its present name."""
     once_payload: str | Sequence[str] | None = None
     """The arguments that must be equal in duplicates; None: all."""
 
@@ -387,26 +417,41 @@ class OnceTask(_GuardedTask):
 
         Raises:
             ImproperlyConfigured: The task has no `once` key.
-            TypeError: The function, `once_recover` or `once_no_effect` is unusable.
+            TypeError: The function, `once_recover`, `once_final` or `once_no_effect` is unusable.
             ValueError: A template or another option is invalid.
         """
         super().on_bound(app)
         _ = cls.__new__(cls)._once_function  # noqa: SLF001 - Celery passes no instance, and `run` must be bound
 
-    def retry(self, *args: Any, **kwargs: Any) -> Any:
-        """Retry as `Task.retry` does. With `throw=False`, keep the body's return value from being stored as the result."""
-        retry = super().retry(*args, **kwargs)
-        for attempt in self._call_states()[-1:]:
+    def retry(
+        self, args: Any = None, kwargs: Any = None, exc: Any = None, *more: Any, **options: Any
+    ) -> Any:
+        """Retry as `Task.retry` does, but raise a final error or `Pending` instead, which no retry can change.
+
+        With `throw=False`, the body's return value is not stored as the result.
+        """
+        attempts = self._call_states()[-1:]
+        for attempt in attempts:
+            handled = None if attempt.is_running else sys.exception() or attempt.body_error
+            if (answer := attempt.find_answer(handled if exc is None else exc)) is not None:
+                raise answer
+        retry = super().retry(args, kwargs, exc, *more, **options)
+        for attempt in attempts:
             attempt.body_error = retry
         return retry
 
-    @functools.cached_property
-    def _no_effect_errors(self) -> tuple[type[Exception], ...]:
-        given = self.once_no_effect
-        return (given,) if isinstance(given, type) else tuple(given)
+    @property
+    def __holdfast_once__(self) -> OnceFunction:
+        """The task's function, as `settle` and `reconcile` look for it."""
+        return self._once_function
+
+    @property
+    def __holdfast_client__(self) -> holdfast.Client:
+        """The task's client, as `holdfast reconcile` looks for it."""
+        return client_of(self.app)
 
     @functools.cached_property
-    def _once_function(self) -> OnceFunction:
+    def _once_function(self) -> TaskFunction:
         if not isinstance(self.once, str):
             raise ImproperlyConfigured(
                 f'the task {self.name} has once={self.once!r}; set one key template, such as once="payments/{{payment}}"'
@@ -417,57 +462,87 @@ class OnceTask(_GuardedTask):
         ):
             recover = MethodType(recover, self)
         # Check the user's own values; the wrappers below would hide their faults.
-        OnceFunction(self.run, self.once, recover=recover, no_effect=self._no_effect_errors)
-
-        @functools.wraps(self.run)
-        def body(*_args: Any, **_kwargs: Any) -> Any:
-            return self._call_states()[-1].call_body()
-
-        self._models.declare_result(body)
-        recover = None if recover is None else self._models.adapt_recover(recover)
-        return OnceFunction(
-            body,
+        OnceFunction(self.run, self.once, recover=recover)
+        return TaskFunction(
+            self.run,
             self.once,
+            self._models,
+            self._run_step,
             retain=self.once_retain,
             lock=self.lock,
-            recover=None if recover is None else self._wrap_recover(recover),
-            no_effect=NoEffect,
+            recover=None if recover is None else self._models.adapt_recover(recover),
+            no_effect=self.once_no_effect,
+            final=self.once_final,
+            keep=self.once_keep,
             payload=self.once_payload,
+            renamed=self.once_renamed,
             wait=self.lock_wait,
             ttl=self.lock_ttl,
             max_hold=self.lock_max_hold,
         )
 
-    def _wrap_recover(self, recover: Callable[..., Any]) -> Callable[..., Any]:
-        @functools.wraps(recover)
-        def wrapper(*args: Any, **kwargs: Any) -> Any:
-            return self._call_states()[-1].call_recover(lambda: recover(*args, **kwargs))
-
-        return wrapper
+    def _run_step(self, step: Callable[[TaskAttempt], Any], args: _Args, kwargs: _Kwargs) -> Any:
+        """Run the body or `recover` for the current call of the task, or as a direct call for `settle` and `reconcile`."""
+        attempts = self._call_states()
+        if attempts and not attempts[-1].is_in_layers:
+            return step(attempts[-1])
+        self._install_hooks()
+        call = functools.partial(type(self).__call__, self, *args, **kwargs)  # without the hook
+        attempt = TaskAttempt(call, self._once_function)
+        # `push_request` would inherit the request of a calling task, whose message a retry would then send.
+        self.request_stack.push(Context(args=args, kwargs=kwargs))
+        try:
+            return self._call_with_state(attempt, lambda: step(attempt))
+        finally:
+            self.pop_request()
 
     def _around_call(self, call: Callable[..., Any], args: _Args, kwargs: _Kwargs) -> Any:
         self._install_hooks()  # instrumentation may have replaced `run`, and a recovery must not reach the body
         client = client_of(self.app)
         check_store_and_key(client._settings, self.once)  # noqa: SLF001 - as `Client.once` does
-        attempt = TaskAttempt(lambda: call(*args, **kwargs), self._no_effect_errors)
+        attempt = TaskAttempt(lambda: call(*args, **kwargs), self._once_function)
         return self._call_with_state(attempt, lambda: self._attempt(client, attempt, args, kwargs))
 
     def _attempt(
         self, client: holdfast.Client, attempt: TaskAttempt, args: _Args, kwargs: _Kwargs
     ) -> Any:
         try:
-            prepared = self._models.prepare_arguments(args, kwargs)
-            with self._once_function.begin_call(*prepared) as flow:
+            with self._once_function.begin_call(args, kwargs) as flow:
                 result = run_flow(flow, client)
             return self._models.dump_result(result, args, kwargs)
-        except NoEffect as wrapper:
-            failure = wrapper.error
-        except _TRANSIENT_ERRORS as error:
-            if error is attempt.task_error or not self._can_requeue(error):
-                raise
-            # This is safe after the body too: the next delivery finds the key done or in doubt.
-            self._requeue(error)
-        raise failure
+        except Exception as error:
+            if self._once_function.find_listing_option(error) == "final":
+                if not self._is_direct_call():
+                    complete_error_args(error)
+            elif error is not attempt.task_error and self._has_message():
+                if isinstance(error, holdfast.Pending):
+                    self._follow_pending_key(error)
+                if self._can_requeue(error):
+                    # This is safe after the body too: the next delivery finds the key done or in doubt.
+                    self._requeue(error)
+            raise
+
+    def _follow_pending_key(self, pending: holdfast.Pending) -> NoReturn:
+        """Leave a pending key to `reconcile`, or keep the message if its arguments or its workflow would be lost."""
+        request, function = self.request, self._once_function
+        checks = int(request.get(CHECKS_HEADER) or 0)
+        if not function.has_recover or checks >= CHECKS_MAX:
+            raise pending
+        workflow = (
+            request.chain,
+            request.chord,
+            request.group,
+            request.callbacks,
+            request.errbacks,
+        )
+        if any(workflow) or not function.is_keeping:
+            seconds = min(CHECK_SECONDS_MAX, max(math.ceil(pending.check_after), 2**checks))
+            self._publish_again(pending, seconds, {CHECKS_HEADER: checks + 1, ATTEMPTS_HEADER: 0})
+        log.info("task %s leaves the pending key %r to reconcile", request.id, pending.key)
+        if self._stores_result():
+            meta = {"key": pending.key, "check_after": pending.check_after}
+            self.update_state(state=PENDING_STATE, meta=meta)
+        raise Ignore(str(pending)) from pending
 
     def _around_run(self, run: Callable[..., Any], args: _Args, kwargs: _Kwargs) -> Any:
         attempts = self._call_states()

@@ -10,7 +10,7 @@
 lost, the command is interrupted (`KeyboardInterrupt` in the main thread, which rolls back its transactions) and ends with an
 error. Only the fence can refuse what it has already sent.
 
-Exit codes: 0 already done, 1 held or in doubt, 2 refused, 69 unreachable, 75 lost.
+Exit codes: 0 already done, 1 held, in doubt or declined, 2 refused, 69 unreachable, 75 lost.
 """
 
 from __future__ import annotations
@@ -173,6 +173,9 @@ class LockedCommand(BaseCommand):
             message = f"{error}; check what the last run did, then run `holdfast resolve`"
             raise CommandError(message, returncode=exit_codes.CONFLICT) from error
         except holdfast.NotAcquired as error:
+            if isinstance(error, holdfast.AlreadyDone) and error.closed.error is not None:
+                message = f"{key!r} was declined with {error.closed.error}; `holdfast resolve` can reopen it"
+                raise CommandError(message, returncode=exit_codes.CONFLICT) from error
             # A scheduler would retry a failure until the done record has expired, and so repeat the work.
             if self.lock_when_held == "skip" or isinstance(error, holdfast.AlreadyDone):
                 self._write_stderr(f"skipped: {error}", options)

@@ -70,7 +70,7 @@ async def lead(
     """Campaign for `key`, and run `work(grant)` whenever it is granted, until this is cancelled.
 
     If the work returns, this process stays the leader, so that no other one repeats the work. If the work raises or is cancelled,
-    the hold is recorded as failed. The campaign ends if the key is done, and is suspended while the key is in doubt.
+    the hold is recorded as failed. The campaign ends if the key is done or declined, and is suspended while the key is in doubt.
 
     Args:
         client: The client that holds the lock.
@@ -101,7 +101,10 @@ async def lead(
         except LockLost as error:
             log.warning("leadership lost (%s); campaigning again", error.reason)
         except AlreadyDone as error:
-            log.info("this process has stopped campaigning: %s", error)
+            if (name := error.closed.error) is None:
+                log.info("this process has stopped campaigning: %s", error)
+            else:
+                log.error("%r was declined with %s, so no process leads", key, name)  # noqa: TRY400 - no traceback helps
             return
         except InDoubt as error:
             if not is_doubt_reported:

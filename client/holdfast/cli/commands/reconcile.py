@@ -197,7 +197,7 @@ class _PassLoop:
         self._reporter.print_pass(self._keys, is_complete=not errors and self._signal is None)
         return errors
 
-    def _reconcile(self, client: Any, functions: list[object]) -> None:
+    def _reconcile(self, client: Any, functions: list[Any]) -> None:
         options = {**self._options, "on_progress": self._record_key}
         if isinstance(client, holdfast.AsyncClient):
             if self._django is not None:
