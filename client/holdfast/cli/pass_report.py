@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import traceback
 from collections import Counter
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final
@@ -18,6 +19,8 @@ if TYPE_CHECKING:
     from holdfast.results.reconciliation import ReconciledKey
 
 PROGRESS_SECONDS: Final = 2.0
+FRAMES_SHOWN_MAX: Final = 6
+"""The innermost frames of a traceback that are printed; the outer ones are the library's."""
 OPEN_KEYS_SHOWN_MAX: Final = 20
 """The most open keys that one pass prints as text for each reason."""
 
@@ -98,13 +101,15 @@ class NoticeHandler(logging.Handler):
 
     def __init__(self) -> None:
         super().__init__(logging.WARNING)
-        self._printed_errors: set[type | None] = set()
+        self._printed_errors: set[type] = set()
 
     def emit(self, record: logging.LogRecord) -> None:
         """Print a record to standard error, escaping control characters."""
-        if record.exc_info:
-            if record.exc_info[0] in self._printed_errors:
+        text = record.getMessage()
+        if record.exc_info and (error := record.exc_info[1]) is not None:
+            if type(error) in self._printed_errors:
                 return
-            self._printed_errors.add(record.exc_info[0])
-        for line in self.format(record).split("\n"):
+            self._printed_errors.add(type(error))
+            text += "\n" + "".join(traceback.format_exception(error, limit=-FRAMES_SHOWN_MAX))
+        for line in text.rstrip().split("\n"):
             print_notice(line)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import logging
 import os
 import signal
 import subprocess
@@ -296,3 +297,11 @@ def test_overdue_key_that_recover_does_not_find_counts_as_in_doubt(project):
     )
     result = project.run("--once")
     assert (result.exit_code, "0 pending, 1 in doubt" in result.stdout) == (1, True)
+
+
+def test_failing_recover_prints_one_escaped_traceback_in_all_passes(project, pauses, monkeypatch):
+    monkeypatch.setattr(logging.getLogger("holdfast"), "hasHandlers", lambda: False)
+    project.write(SHOP, r"answers['1'] = OSError('\x1b[2J')")
+    result = project.run()
+    assert (project.module.asked.count("1"), result.stderr.count("Traceback")) == (len(pauses), 1)
+    assert r"OSError: \x1b[2J" in result.stderr

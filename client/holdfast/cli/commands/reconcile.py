@@ -164,8 +164,8 @@ class _PassLoop:
                 return max(map(print_error_and_get_exit_code, refusals))
             is_repeated = was_failing and bool(errors)
             pause = max(every, min(2 * pause, RETRY_SECONDS_MAX)) if is_repeated else every
-            for error in errors:
-                print_notice(f"{error}; trying again in {pause:g} s")
+            for message in dict.fromkeys(map(str, errors)):  # clients may share a store
+                print_notice(f"{message}; trying again in {pause:g} s")
             if was_failing and not errors:
                 print_notice("the store answers again")
             was_failing = bool(errors)
