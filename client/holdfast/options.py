@@ -161,6 +161,8 @@ class AttemptOptions(LockOptions):
     arguments: str | None = None
     lookup: bool = False
     any_digest: bool = False
+    is_rebuilt: bool = False
+    """Whether `reconcile` has rebuilt the arguments, so that only their own digest confirms them."""
 
     def __post_init__(self) -> None:
         """Skip the checks, which ran when the function was decorated."""

@@ -286,7 +286,7 @@ async def test_overdue_work_is_in_doubt_and_looked_up_but_never_reopened(
     (overdue,) = (await site.hf.closures(key, by="in_doubt")).closed
     assert (overdue.by, overdue.doubt.check_after) == ("in_doubt", 0)
     for rerun in (False, True):
-        assert outcomes(await collect.reconcile(**NOW, reopen_after=0, rerun=rerun)) == ["pending"]
+        assert outcomes(await collect.reconcile(**NOW, reopen_after=0, rerun=rerun)) == ["missing"]
     provider.found = Declined("bounced", amount=5)
     result = await collect.reconcile(**NOW)
     assert (outcomes(result), result.settled) == (["declined"], [overdue.key])
@@ -462,3 +462,10 @@ async def test_key_from_before_a_renamed_parameter_is_recovered(
     deployed = site.once(style, collect, **options, **way_out)
     assert await deployed("p", AMOUNT) == await deployed("p", AMOUNT) == PAID
     assert await handler()("p", AMOUNT) == PAID  # a worker from before the deploy
+
+
+async def test_key_that_was_started_without_a_payload_accepts_other_arguments_later(
+    handler, provider: Provider
+) -> None:
+    provider.responses = [PAID]
+    assert await handler(payload=())("p", AMOUNT) == await handler()("p", AMOUNT + 1) == PAID

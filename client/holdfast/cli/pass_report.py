@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Final
 
 from holdfast.cli.formatting import format_time
 from holdfast.cli.output import print_json, print_line, print_notice
-from holdfast.once import NOT_DONE
 from holdfast.runtime.boot_clock import boot_seconds
 
 if TYPE_CHECKING:
@@ -30,8 +29,7 @@ _WAITING_OUTCOMES: Final = frozenset({"young", "backoff", "busy"})
 
 def is_in_doubt(key: ReconciledKey) -> bool:
     """Return whether a key is open for another reason than that the provider has yet to decide."""
-    # A pending key that `recover` does not find stays overdue.
-    return key.is_open and (key.outcome != "pending" or NOT_DONE.name in key.detail)
+    return key.is_open and key.outcome != "pending"
 
 
 class PassReporter:

@@ -41,6 +41,10 @@ Outcome: TypeAlias = Literal["executed", "recovered", "already_done", "not_done"
 
 ErrorKind: TypeAlias = Literal["final", "no_effect"]
 
+PENDING_NOT_FOUND_MESSAGE: Final = (
+    "the work is pending, but recover returned NOT_DONE; "
+    "if it has failed, let recover raise one of the final errors, or resolve the key"
+)
 _UPGRADE: Final = "and a node runs an older version; upgrade all nodes"
 
 
@@ -152,7 +156,7 @@ class OnceCall:
             if result is not NOT_DONE:
                 report("recovered")
                 return (yield from self.store_result(result))
-            self.raise_if_pending()
+            self._raise_if_pending()
         if is_lookup:
             yield Mark("body")
         report("executed")
@@ -207,14 +211,13 @@ class OnceCall:
             )
         return found
 
-    def raise_if_pending(self) -> None:
+    def _raise_if_pending(self) -> None:
         """Raise `Pending` if the provider had accepted the work, although `recover` does not find it."""
         check_after_ms = self.hold.response.doubt_check_after_ms
         if check_after_ms is not None:
             self.hold.outcome, self.hold.error_name = "no_effect", NotDone.__name__
             pending = Pending(
-                f"{self.keys[0]!r} is pending, but recover returned NOT_DONE; "
-                "if the work has failed, let recover raise one of the final errors, or resolve the key",
+                f"{self.keys[0]!r}: {PENDING_NOT_FOUND_MESSAGE}",
                 check_after=check_after_ms / wire.MS_PER_SECOND,
             )
             pending.key = self.keys[0]

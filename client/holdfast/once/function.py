@@ -16,7 +16,7 @@ from holdfast.key_templates import KeyTemplates, canonical_key_text
 from holdfast.once.flow import OnceCall
 from holdfast.once.serialization.annotations import classes_in_defining_scopes, return_type
 from holdfast.once.serialization.arguments import ArgumentKeeper
-from holdfast.once.serialization.digest import ArgumentHasher
+from holdfast.once.serialization.digest import EMPTY_DIGEST, ArgumentHasher
 from holdfast.once.serialization.errors import FinalErrorCodec
 from holdfast.once.serialization.results import ResultCodec
 from holdfast.options import AttemptOptions, lock_options, option_values
@@ -165,7 +165,7 @@ class OnceFunction:
         arguments = self.bind_arguments(args, kwargs)
         keys = self._render_keys(arguments)
         options = self._options_for("any" if any_digest else self._digest(arguments))
-        options = replace(options, lookup=True, any_digest=any_digest)
+        options = replace(options, lookup=True, any_digest=any_digest, is_rebuilt=True)
         _ = self.codec
         return OnceCall(self, keys, options, Call(self.body, args, kwargs), arguments)
 
@@ -190,6 +190,9 @@ class OnceFunction:
             yield replace(options, any_digest=True)
         for digest in self._digest.legacy_digests(arguments):
             yield replace(options, digest=digest)
+        if self._digest.has_required_part and not options.is_rebuilt:
+            # No call of this function has that digest, so the key was started under `payload=()`.
+            yield replace(options, digest=EMPTY_DIGEST)
 
     def may_identify(self, name: str) -> bool:
         """Return whether a parameter may tell one request from another."""

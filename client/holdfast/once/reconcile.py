@@ -25,7 +25,7 @@ from holdfast.errors import (
     Unsuitable,
 )
 from holdfast.flows import Mark
-from holdfast.once.flow import NOT_DONE
+from holdfast.once.flow import NOT_DONE, PENDING_NOT_FOUND_MESSAGE
 from holdfast.once.function import find_once_function
 from holdfast.once.restoring import ArgumentsUnavailable, restore_calls
 from holdfast.options import is_number
@@ -135,7 +135,9 @@ class KeyLookup:
         if result is not NOT_DONE:
             yield from call.store_result(result)
             return self._report("settled")
-        call.raise_if_pending()
+        if response.doubt_check_after_ms is not None:
+            hold.outcome = "no_effect"
+            return self._report("missing", PENDING_NOT_FOUND_MESSAGE)
         return (yield from self._reopen_or_rerun(restored))
 
     def _reopen_or_rerun(self, restored: RestoredCall) -> Flow:

@@ -7,7 +7,7 @@ from typing import Final, Literal, TypeAlias
 
 KeyOutcome: TypeAlias = Literal[
     "settled", "declined", "reopened", "changed",
-    "young", "backoff", "pending", "busy", "not_done", "failed", "no_arguments",
+    "young", "backoff", "pending", "missing", "busy", "not_done", "failed", "no_arguments",
 ]  # fmt: skip
 
 FINISHED_OUTCOMES: Final = frozenset({"settled", "declined", "reopened", "changed"})
@@ -21,8 +21,8 @@ class ReconciledKey:
         key: The key that was in doubt or pending.
         outcome: `settled` or `declined` (a result or a final error is stored), `reopened`, or `changed` (somebody else has
             settled or reopened it). Any other value says why the key is still open: `young` (below `older_than`), `backoff`
-            (looked up recently), `pending`, `busy` (held by another call), `not_done` (below `reopen_after`), `failed` or
-            `no_arguments`.
+            (looked up recently), `pending`, `missing` (pending, but `recover` does not find it), `busy` (held by another call),
+            `not_done` (below `reopen_after`), `failed` or `no_arguments`.
         detail: The reason in words.
     """
 

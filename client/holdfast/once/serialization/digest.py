@@ -90,6 +90,11 @@ class ArgumentHasher:
             self._paths.append((path, name, getter, parameter.default, omitted))
         self.compares_nothing: bool = not self._paths
         """Whether the payload is empty, so that all calls have the same digest."""
+        self.has_required_part: bool = any(
+            default is inspect.Parameter.empty and omitted is None
+            for *_, default, omitted in self._paths
+        )
+        """Whether some argument always counts, so that no call has `EMPTY_DIGEST`."""
         self.compared_names: set[str] = {each[1] for each in self._paths}
         self._earlier_namings = _list_earlier_namings(renamed, self.compared_names)
 
@@ -131,6 +136,10 @@ class ArgumentHasher:
 def _hash_parts(parts: list[tuple[str, str]]) -> str:
     text = "".join(map("=".join, parts))
     return hashlib.sha256(text.encode(errors="surrogatepass")).hexdigest()[:DIGEST_CHARACTERS]
+
+
+EMPTY_DIGEST: Final = _hash_parts([])
+"""The digest of a call in which no argument counts."""
 
 
 def _list_earlier_namings(renamed: Mapping[str, str], compared: set[str]) -> list[dict[str, str]]:
