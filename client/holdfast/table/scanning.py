@@ -146,7 +146,8 @@ class KeyPageScan:
         candidates = filter(self._matches_cursor_and_prefixes, keys)
         if len(self._found) > self._limit:
             candidates = filter(self._found[-1].__gt__, candidates)
-        found = islice((key for key in sorted(candidates) if has(state, key)), self._limit + 1)
+        ordered = sorted(set(candidates))  # a key in doubt may also have a changed stored record
+        found = islice((key for key in ordered if has(state, key)), self._limit + 1)
         self._found = sorted({*self._found, *found})[: self._limit + 1]
 
     def _matches_cursor_and_prefixes(self, key: str) -> bool:
