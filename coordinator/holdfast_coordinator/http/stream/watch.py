@@ -30,12 +30,21 @@ if TYPE_CHECKING:
 EVENTS_PER_ENTRY_MAX: Final = 32
 """Maximum events sent between two checks for backpressure on the connection."""
 
+RESULT_CHARACTERS_PER_ENTRY: Final = 16 * 1024
+"""Size of the results in events at which they are sent at once, in a frame of their own.
+
+Backpressure counts only written bytes. A whole window of events with two results each would make one frame of 8 MiB.
+"""
+
 
 class WatchConnection(Protocol):
     """The connection through which a watch sends events to its client."""
 
     def queue_entry(self, entry: Entry) -> None:
         """Append an entry to the next outgoing frame."""
+
+    def flush(self) -> None:
+        """Send the queued entries now."""
 
     def queue_error(self, call: int, problem: Problem) -> None:
         """Queue an error response for request number `call`."""
@@ -76,6 +85,7 @@ class EventWatch:
         self._connection = connection
         self._heartbeat_seconds = heartbeat_seconds
         self._next_heartbeat_at = 0.0
+        self._result_characters = 0
 
     def add_credit(self, count: int) -> None:
         """Allow `count` more events to be sent, raising `Problem` if that exceeds the maximum window."""
@@ -112,12 +122,15 @@ class EventWatch:
             for record in records:
                 keys = [key for key in record.keys if key.startswith(self._prefixes)]
                 if keys:
-                    if self._credit == 0 or len(events) == EVENTS_PER_ENTRY_MAX:
+                    is_large = self._result_characters >= RESULT_CHARACTERS_PER_ENTRY
+                    if self._credit == 0 or len(events) == EVENTS_PER_ENTRY_MAX or is_large:
                         if not await self._send_events(events, after):
                             return "slow_reader"
                         events = []
                     events.append(build_event_view(record, keys))
                     self._credit -= 1
+                    if record.kind == "resolved":
+                        self._result_characters += len(record.mode or "")
                 after = record.revision
             if not await self._send_events(events, after):
                 return "slow_reader"
@@ -131,6 +144,10 @@ class EventWatch:
         """Send a batch of events or a due heartbeat, then wait for credit; return False if the connection was aborted."""
         if events or asyncio.get_running_loop().time() >= self._next_heartbeat_at:
             self._queue_entry_and_reset_heartbeat(EventsEntry(self.call, events, revision))
+            if self._result_characters >= RESULT_CHARACTERS_PER_ENTRY:
+                self._result_characters = 0
+                self._connection.flush()
+                await asyncio.sleep(0)  # a fast reader causes no other pause
             if not await self._connection.wait_until_writable():
                 return False
         while self._credit == 0:
