@@ -208,3 +208,44 @@ tests:
               summary: The data disk of n1 is 80% full.
               remedy: free up disk space or enlarge the disk
               runbook: docs/operations/runbook.md#holdfastdiskfilling
+
+  - name: pending keys that are checked in time raise no alert, although some are always due
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_closed_keys{instance="n1", cluster="c", by="pending"}', values: 5000x60}
+      - {series: 'holdfast_closed_keys{instance="n1", cluster="c", by="in_doubt"}', values: 40x60}
+      - {series: 'holdfast_oldest_doubt_age_seconds{instance="n1", cluster="c"}', values: 300x60}
+    alert_rule_test:
+      - {eval_time: 20m, alertname: HoldfastKeysInDoubt, exp_alerts: []}
+      - {eval_time: 55m, alertname: HoldfastKeysInDoubt, exp_alerts: []}
+
+  - name: a forgotten doubt raises the alert after 15 minutes, until it is settled
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_closed_keys{instance="n1", cluster="c", by="in_doubt"}', values: 2x30 0x10}
+      - {series: 'holdfast_oldest_doubt_age_seconds{instance="n1", cluster="c"}', values: 0+60x30 0x10}
+    alert_rule_test:
+      - {eval_time: 14m, alertname: HoldfastKeysInDoubt, exp_alerts: []}
+      - eval_time: 16m
+        alertname: HoldfastKeysInDoubt
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: c}
+            exp_annotations:
+              summary: 2 keys of c wait for somebody to decide what became of their work.
+              runbook: docs/operations/runbook.md#holdfastkeysindoubt
+      - {eval_time: 32m, alertname: HoldfastKeysInDoubt, exp_alerts: []}
+
+  - name: without an age, the count of doubts raises the alert after 15 minutes
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_closed_keys{instance="n1", cluster="c", by="in_doubt"}', values: 3x30}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: HoldfastKeysInDoubt, exp_alerts: []}
+      - {eval_time: 14m, alertname: HoldfastKeysInDoubt, exp_alerts: []}
+      - eval_time: 16m
+        alertname: HoldfastKeysInDoubt
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: c}
+            exp_annotations:
+              summary: 3 keys of c wait for somebody to decide what became of their work.
+              runbook: docs/operations/runbook.md#holdfastkeysindoubt

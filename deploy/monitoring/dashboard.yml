@@ -60,10 +60,15 @@ rows:
           - {legend: 'Redis keys', expr: 'max(holdfast_redis_keys{$C})'}
       - title: Keys that are closed
         unit: none
-        text: 'In doubt: somebody has to decide. Done: remembered results.'
+        text: 'In doubt: the outcome is unknown or overdue. Pending: the provider will decide. Done: remembered results.'
         queries:
           - {legend: '{{by}}', expr: 'max by (by) (holdfast_closed_keys{$C})'}
           - {legend: 'with a checkpoint', expr: 'max(holdfast_checkpoints{$C})'}
+      - title: Oldest doubt
+        unit: s
+        text: 'Since its first attempt, or since a pending key was due. If it keeps growing, check that `holdfast reconcile` runs.'
+        queries:
+          - {legend: 'age', expr: 'max(holdfast_oldest_doubt_age_seconds{$C})'}
   - title: Capacity
     panels:
       - title: Replicated limits and quotas

@@ -30,6 +30,8 @@ info:
 
     **Format level 5** is required for `attempt`, `outcome` of a release, `keys` of a complete and `result` of a resolve. Until all nodes
     are upgraded, such a request is refused with `conflict` (`no_leader` if the level may be about to rise), or by an older node with `bad_request`.
+    **Format level 8** is required in the same way for `arguments`, `lookup` and `any_digest` of an attempt, `error` of a release,
+    `new_idempotency_key`, and `/v1/locks/mark`, which an older node answers with `not_found`.
 
     **Authentication.** If `access` is set in cluster.yml, a call without `Authorization: Bearer ...` or a client certificate gets a 401.
     An identity has the rights `acquire`, `read`, `force` or `admin` for key prefixes. A missing right is a 403, whether or not the key
@@ -164,8 +166,8 @@ paths:
 
         With `attempt`, the hold is an attempt at work that must happen once. The first key names the work; further keys are only locked.
         The grant reserves room for the result, or is refused with `limit_reached`. Every end of the hold leaves the first key in doubt,
-        except `complete`, `cancel`, and a release as `no_effect` or `unused`. If that key is held, in doubt or done under another
-        digest, the response is `payload_mismatch`.
+        except `complete`, `cancel`, a release as `no_effect` or `unused`, and the end of a lookup. An inherited doubt ends only with
+        `complete` or the mark `not_done`. If that key is held, in doubt or done under another digest, the response is `payload_mismatch`.
       requestBody: {$ref: "#/components/requestBodies/Acquire"}
       responses:
         "200":
@@ -221,6 +223,9 @@ paths:
         For `retain_ms` an acquire of its keys gets `already_done` with the result. Exclusive holds only. A repeat with the same result gets the
         same response, with the remaining time; 0 if the result has been dropped. A result is never dropped early: if no more can be stored, the
         call is refused (`limit_reached`), and the hold continues. An attempt has reserved its room, and completes only its first key.
+
+        A result that begins with `{"$holdfast":["$error",` is a final error, such as `{"$holdfast":["$error","CardDeclined",{}]}`. An acquire
+        then gets `declined` instead of `already_done`.
       requestBody: {$ref: "#/components/requestBodies/Complete"}
       responses:
         "200":
@@ -267,6 +272,38 @@ paths:
         "503": {$ref: "#/components/responses/Unavailable"}
         "504": {$ref: "#/components/responses/UnknownOutcome"}
 
+  /v1/locks/mark:
+    post:
+      tags: [locks]
+      operationId: mark
+      summary: Report the stage of an attempt.
+      description: |
+        The hold continues. A mark that does not fit the hold is a `conflict`. Retries are safe.
+
+        * `lookup`: the holder only asks the provider. Unless `body` follows, the end of the hold begins no doubt, and an inherited one
+          keeps its token. After `body`, this mark has no effect.
+        * `body`: the holder of a lookup is about to do the work. Wait for the response first.
+        * `pending`: the provider has accepted the work and will decide later. When the hold ends without a result, the key is pending, and
+          overdue `check_after_ms` after this mark. Only a lookup can take such a key, and it cannot mark `body` or `not_done`.
+        * `not_done`: the lookup has shown that no earlier attempt had an effect, or can still have one. This ends the inherited doubt.
+      requestBody: {$ref: "#/components/requestBodies/Mark"}
+      responses:
+        "200":
+          description: The mark is stored.
+          content:
+            application/json: {schema: {$ref: "#/components/schemas/Marked"}}
+            application/msgpack: {schema: {$ref: "#/components/schemas/Marked"}}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "409": {$ref: "#/components/responses/NotHeld"}
+        "413": {$ref: "#/components/responses/TooLarge"}
+        "415": {$ref: "#/components/responses/UnsupportedMediaType"}
+        "429": {$ref: "#/components/responses/LimitReached"}
+        "500": {$ref: "#/components/responses/Internal"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+        "504": {$ref: "#/components/responses/UnknownOutcome"}
+
   /v1/locks/force-release:
     post:
       tags: [operators]
@@ -301,8 +338,8 @@ paths:
       summary: Reopen a key that the hold of this token closed, or mark it as done.
       description: |
         Without `result` the key is reopened, and the next request runs the work again.
-        It may be closed for any reason: `in_doubt`, `delay`, or `done` (whose result is then deleted). An unclean end that has not closed the key counts
-        as resolved from then on, for those who `require_clean`. `resolved` is false if there is no such closure.
+        It may be closed for any reason; a stored result is deleted. An unclean end that has not closed the key counts as resolved from then on,
+        for those who `require_clean`. `resolved` is false if there is no such closure, and while an attempt recovers the key.
 
         With `result` the key is done: for `retain_ms` an acquire gets `already_done`. This also corrects the result of a done key, and
         closes a free key whose last hold has this token and failed, expired or was forced. The digest of an attempt is kept. A repeat
@@ -533,12 +570,13 @@ paths:
     get:
       tags: [locks]
       operationId: listClosed
-      summary: List the keys that are delayed, in doubt or done.
+      summary: List the keys that are delayed, in doubt, pending or done.
       description: |
-        A closed key has no holder but cannot be acquired. Keys are sorted by their bytes; pass `next` as `after` for the next page.
+        A closed key has no holder but cannot be acquired. A doubt also stays listed while an attempt recovers it. Keys are sorted by their
+        bytes; pass `next` as `after` for the next page. A page may be shorter than `limit` without being the last.
       parameters:
         - {name: prefix, in: query, required: false, description: Only keys with this prefix., schema: {$ref: "#/components/schemas/Prefix"}}
-        - {name: by, in: query, required: false, schema: {$ref: "#/components/schemas/ClosedBy"}}
+        - {name: by, in: query, required: false, description: "`done` includes `declined`.", schema: {type: string, enum: [delay, in_doubt, pending, done]}}
         - {name: limit, in: query, required: false, schema: {type: integer, minimum: 1, maximum: 1000, default: 100}}
         - {name: after, in: query, required: false, schema: {$ref: "#/components/schemas/Key"}}
         - {$ref: "#/components/parameters/consistency"}
@@ -583,6 +621,7 @@ paths:
       description: |
         The responding node's history starts at `first_revision` and `first_wall_ms`. `from_ms` and `to_ms` filter by `wall_ms`, both
         inclusive. Pass `next` as `after` for the next page. With `before`, the order is newest first, and `next` is the next `before`.
+        A page may be shorter than `limit` without being the last.
       parameters:
         - {name: key, in: query, required: true, schema: {$ref: "#/components/schemas/Key"}}
         - {name: from_ms, in: query, required: false, description: "Unix milliseconds.", schema: {$ref: "#/components/schemas/Count"}}
@@ -636,6 +675,7 @@ paths:
         `hash` = BLAKE2b-256 over: `before`, the hash of the block before it; `first`, its first revision, in 8 bytes big-endian; and its
         records in msgpack: a list of lists, each with the members of `Record` in the order described there, without `revision`, up to
         the last one that is there (null where one between is absent). `holdfast history verify FILE` does it.
+        Instead of `result_before` and `result_after`, a `resolved` record of an export has in `mode` the text of a JSON array of the two.
 
         Whole blocks are sent: with `after` the file begins with the block that has the revision after it. A file continues another one
         if its first `before` is the other one's last `hash`.
@@ -759,8 +799,8 @@ paths:
       operationId: findings
       summary: List the problems that this node detects, with remedies.
       description: |
-        Detects a quorum at risk, a lagging node, a slow or full disk, expiring certificates, an outdated cluster.yml, and limits that are 80 %
-        used. `holdfast doctor` also compares clocks, settings and versions across nodes.
+        Detects a quorum at risk, a lagging node, a slow or full disk, expiring certificates, an outdated cluster.yml, keys in doubt, and
+        limits that are 80 % used. `holdfast doctor` also compares clocks, settings and versions across nodes.
       responses:
         "200":
           description: The findings, most severe first.
@@ -1154,6 +1194,13 @@ components:
           schema: {$ref: "#/components/schemas/CheckpointRequest"}
           example: {session: 5b0c3c60f1c949e29a3a9a1f3f0a5c11, token: 17, value: "psp_called ref=77"}
         application/msgpack: {schema: {$ref: "#/components/schemas/CheckpointRequest"}}
+    Mark:
+      required: true
+      content:
+        application/json:
+          schema: {$ref: "#/components/schemas/MarkRequest"}
+          example: {session: 5b0c3c60f1c949e29a3a9a1f3f0a5c11, token: 17, mark: pending, check_after_ms: 3600000}
+        application/msgpack: {schema: {$ref: "#/components/schemas/MarkRequest"}}
     ForceRelease:
       required: true
       content:
@@ -1303,10 +1350,12 @@ components:
     Ended: {type: string, enum: [released, completed, expired, forced], description: How a hold ended. A failed hold is `released`.}
     ClosedBy:
       type: string
-      enum: [delay, in_doubt, done]
+      enum: [delay, in_doubt, pending, done, declined]
       description: |
-        Why a key is closed. `delay`: until `delay_ms` has passed. `in_doubt`: until it is resolved or recovered. `done`: until the stored
-        result expires.
+        Why a key is closed. `delay`: until `delay_ms` has passed. `in_doubt`: until it is resolved or recovered. `pending`: the provider will
+        decide later; once overdue, the key is `in_doubt` in reads, and still `pending` in refusals. `done`: until the stored result
+        expires. `declined`: the same, and the result is a final error.
+    ErrorClass: {type: [string, "null"], maxLength: 200, description: The name of an error's class.}
     Value: {type: string, maxLength: 4096, description: "Application data, at most 4096 bytes of UTF-8."}
     Reason: {type: string, minLength: 1, maxLength: 512, pattern: "^[^\\u0000-\\u001f\\u007f-\\u009f]*[^\\s\\u0000-\\u001f\\u007f-\\u009f][^\\u0000-\\u001f\\u007f-\\u009f]*$", description: "The reason for the intervention, recorded in the history. Not blank."}
     Operator: {type: string, minLength: 1, maxLength: 256, pattern: "^[^\\u0000-\\u001f\\u007f-\\u009f]*[^\\s\\u0000-\\u001f\\u007f-\\u009f][^\\u0000-\\u001f\\u007f-\\u009f]*$", description: "The operator's name, recorded in the history. Not blank."}
@@ -1361,6 +1410,18 @@ components:
           pattern: "^[^\\u0000-\\u001f\\u007f-\\u009f]+$"
         recover:
           description: Accept a key that an earlier attempt left in doubt, instead of `in_doubt`. The grant then has `recovering`.
+          type: [boolean, "null"]
+        arguments:
+          description: |
+            Kept while the key is in doubt or pending, and shown as `doubt.arguments` to identities that may read the key. At most 4096 bytes
+            of UTF-8. The Python client's `reconcile` reads them as a JSON object by parameter name.
+          type: [string, "null"]
+          maxLength: 4096
+        lookup:
+          description: Begin with the mark `lookup`. This implies `recover`, and is the only way to take a pending key.
+          type: [boolean, "null"]
+        any_digest:
+          description: Do not compare the digest. A key in doubt keeps its own digest and arguments.
           type: [boolean, "null"]
     AcquireRequest:
       description: |
@@ -1431,10 +1492,31 @@ components:
 
             * `failed`: the work is unfinished. The checkpoint stays, and the next grant has `previous.failed`.
             * `unclean`: as `failed`, and it triggers `on_unclean` and `require_clean`.
-            * `no_effect`: a clean end that deletes the attempt and the doubt that it was recovering.
+            * `no_effect`: this attempt had no effect. An inherited doubt stays; below format level 8 it is deleted.
             * `unused`: the caller did nothing under the grant. Checkpoint, doubt and a failed or unclean `previous` stay as they were.
           type: [string, "null"]
           enum: [failed, unclean, no_effect, unused, null]
+        error:
+          description: The class of the error that ended the work, never its message. Only with `outcome`. At most 200 bytes; not blank.
+          type: [string, "null"]
+          minLength: 1
+          maxLength: 200
+          pattern: "^[^\\u0000-\\u001f\\u007f-\\u009f]*[^\\s\\u0000-\\u001f\\u007f-\\u009f][^\\u0000-\\u001f\\u007f-\\u009f]*$"
+      anyOf:
+        - {properties: {error: {type: "null"}}}
+        - {required: [outcome], properties: {outcome: {type: string}}}
+    MarkRequest:
+      type: object
+      additionalProperties: false
+      required: [session, token, mark]
+      properties:
+        session: {$ref: "#/components/schemas/SessionId"}
+        token: {$ref: "#/components/schemas/Token"}
+        mark: {type: string, enum: [lookup, body, pending, not_done]}
+        check_after_ms: {type: [integer, "null"], minimum: 0, maximum: 31622400000, description: "Required with `pending`, and only then."}
+      anyOf:
+        - {properties: {mark: {enum: [lookup, body, not_done]}, check_after_ms: {type: "null"}}}
+        - {required: [check_after_ms], properties: {mark: {const: pending}, check_after_ms: {type: integer}}}
     CompleteRequest:
       type: object
       additionalProperties: false
@@ -1487,9 +1569,12 @@ components:
           type: [string, "null"]
           maxLength: 4096
         retain_ms: {type: [integer, "null"], minimum: 1000, maximum: 2592000000, description: Only with `result`; 30 days if absent.}
+        new_idempotency_key:
+          description: Give later attempts a new `generation`, so that the provider does not replay its old response. Not with `result`.
+          type: [boolean, "null"]
       anyOf:
-        - {properties: {retain_ms: {type: "null"}}}
-        - {required: [result], properties: {result: {type: string}}}
+        - {properties: {result: {type: "null"}, retain_ms: {type: "null"}}}
+        - {required: [result], properties: {result: {type: string}, new_idempotency_key: {enum: [false, null]}}}
     LateWriteRequest:
       type: object
       additionalProperties: false
@@ -1509,7 +1594,7 @@ components:
       additionalProperties: false
       properties:
         prefix: {$ref: "#/components/schemas/OptionalPrefix"}
-        by: {type: [string, "null"], enum: [delay, in_doubt, done, null]}
+        by: {type: [string, "null"], enum: [delay, in_doubt, pending, done, null]}
         limit: {type: [integer, "null"], minimum: 1, maximum: 1000, description: 100 if absent.}
         after: {$ref: "#/components/schemas/OptionalKey"}
     ReadHistoryRequest:
@@ -1680,14 +1765,30 @@ components:
         token: {$ref: "#/components/schemas/Token"}
         ended: {$ref: "#/components/schemas/Ended"}
         remaining_ms: {oneOf: [{$ref: "#/components/schemas/Milliseconds"}, {type: "null"}], description: "Null: until it is resolved."}
-        result: {oneOf: [{$ref: "#/components/schemas/Value"}, {type: "null"}], description: "With `done`, else null."}
+        result: {oneOf: [{$ref: "#/components/schemas/Value"}, {type: "null"}], description: "With `done` and `declined`, else null."}
         owner: {oneOf: [{$ref: "#/components/schemas/Owner"}, {type: "null"}], description: Present with `ended_wall_ms`.}
         context: {type: [string, "null"], description: Present with `ended_wall_ms`.}
         ended_wall_ms:
           $ref: "#/components/schemas/Count"
           description: |
-            When the hold that closed the key ended, in Unix milliseconds. Present in explanations, and for the delayed and in-doubt keys
-            of listings, if the history has that event. A listing searches for about a second; repeat it to fill in the rest.
+            When the first hold that closed the key ended, in Unix milliseconds. Absent in refusals. For a done key, explanations look it
+            up in the history. For a key that was closed below format level 8, listings do so too, for about a second each.
+        doubt: {$ref: "#/components/schemas/Doubt"}
+    Doubt:
+      description: The details of a key that is delayed, in doubt or pending. Absent in refusals, and below format level 8.
+      type: object
+      additionalProperties: false
+      required: [age_ms, error, arguments, check_after_ms, later_attempts, later_age_ms, later_wall_ms, later_error, recovering]
+      properties:
+        age_ms: {$ref: "#/components/schemas/Milliseconds", description: The time since the end of the last hold that may have had an effect.}
+        error: {$ref: "#/components/schemas/ErrorClass", description: The `error` of the first attempt's release.}
+        arguments: {oneOf: [{$ref: "#/components/schemas/Value"}, {type: "null"}], description: The kept arguments.}
+        check_after_ms: {$ref: "#/components/schemas/OptionalCount", description: "The time until a pending key is due; 0 if it is overdue, null if it is not pending."}
+        later_attempts: {$ref: "#/components/schemas/Count", description: The attempts and lookups that have ended since the first.}
+        later_age_ms: {$ref: "#/components/schemas/OptionalCount", description: The time since the last of them ended.}
+        later_wall_ms: {$ref: "#/components/schemas/OptionalCount", description: "When it ended, in Unix milliseconds."}
+        later_error: {$ref: "#/components/schemas/ErrorClass", description: "Its `error`, or `expired` or `forced`."}
+        recovering: {type: boolean, description: Whether an attempt holds the key now.}
     ClosedPage:
       type: object
       additionalProperties: false
@@ -1721,6 +1822,11 @@ components:
       additionalProperties: false
       required: [written]
       properties: {written: {type: boolean, const: true}}
+    Marked:
+      type: object
+      additionalProperties: false
+      required: [marked]
+      properties: {marked: {type: boolean, const: true}}
     ForceReleased:
       type: object
       additionalProperties: false
@@ -1790,6 +1896,12 @@ components:
         recovering:
           $ref: "#/components/schemas/Token"
           description: Only if this attempt took over a key in doubt; the token of the earlier attempt. Find out what that did before doing the work.
+        generation:
+          $ref: "#/components/schemas/Token"
+          description: Only for an attempt at a key that was reopened with `new_idempotency_key`. Include it in the provider's idempotency key.
+        doubt_age_ms: {$ref: "#/components/schemas/Milliseconds", description: "With `recovering`, from format level 8 on: `age_ms` of the `Doubt`."}
+        doubt_later_attempts: {$ref: "#/components/schemas/Count", description: With `doubt_age_ms`.}
+        doubt_check_after_ms: {$ref: "#/components/schemas/Milliseconds", description: Only if the key is pending; 0 if it is overdue.}
     Released:
       type: object
       required: [released]
@@ -1925,7 +2037,10 @@ components:
         closed. `forgotten`: a stored result expired. Fields that do not apply to the kind are absent.
 
         The end of a failed hold has `ended` "released" and `reason` "failed". A `resolved` record with `context` "done" marked the key as
-        done instead of opening it.
+        done instead of opening it; one with "new_idempotency_key" started a generation. The mark `not_done` also writes a `resolved` record.
+
+        The `reason` of an attempt's end is "failed", "pending", "lookup", "no_effect" or "declined", and absent after an ordinary result.
+        A colon and the error's class may follow the last two.
       type: object
       additionalProperties: false
       required: [revision, kind, cluster_ms, wall_ms, token, keys]
@@ -1945,6 +2060,8 @@ components:
         ended: {$ref: "#/components/schemas/Ended"}
         operator: {$ref: "#/components/schemas/Operator"}
         reason: {$ref: "#/components/schemas/Reason"}
+        result_before: {$ref: "#/components/schemas/Value", description: The result that a `resolved` event deleted or replaced.}
+        result_after: {$ref: "#/components/schemas/Value", description: The result that a `resolved` event stored.}
     HistoryPage:
       type: object
       additionalProperties: false
@@ -2230,6 +2347,7 @@ components:
         - certificates
         - settings
         - locks
+        - doubts
         - limits
         - redis_databases
         - usage
@@ -2337,12 +2455,23 @@ components:
             expired_total: {$ref: "#/components/schemas/Count"}
             forced_total: {$ref: "#/components/schemas/Count"}
             delayed: {$ref: "#/components/schemas/Count", description: Keys closed for a delay.}
-            in_doubt: {$ref: "#/components/schemas/Count"}
+            in_doubt: {$ref: "#/components/schemas/Count", description: As in `doubts`.}
             done: {$ref: "#/components/schemas/Count"}
-            attempts: {$ref: "#/components/schemas/Count", description: Held or in doubt. They count towards `done_max` together with `done`.}
+            attempts: {$ref: "#/components/schemas/Count", description: Held or in doubt or pending. They count towards `done_max` together with `done`.}
             done_bytes: {$ref: "#/components/schemas/Count", description: "The size of stored results, plus the space that held attempts reserve."}
             redis_keys: {$ref: "#/components/schemas/Count", description: "Keys of the Redis port. `holds` and `keys` include them."}
             redis_bytes: {$ref: "#/components/schemas/Count", description: The size of their names and values.}
+        doubts:
+          description: The keys that wait for an outcome. With more than 5,000 of them, the figures may be 20 s old.
+          type: object
+          required: [in_doubt, overdue, pending, oldest_age_ms]
+          properties:
+            in_doubt: {$ref: "#/components/schemas/Count", description: Includes overdue keys and those that an attempt is recovering.}
+            overdue: {$ref: "#/components/schemas/Count", description: Pending keys whose lookup is due.}
+            pending: {$ref: "#/components/schemas/Count", description: Pending keys that are not yet due.}
+            oldest_age_ms:
+              $ref: "#/components/schemas/OptionalCount"
+              description: The age of the oldest doubt, since its first attempt ended or since it was due. 0 without one; null below format level 8.
         limits:
           description: Four of the replicated limits; `usage` has all that can fill up.
           type: object
@@ -2425,6 +2554,7 @@ components:
             - closed
             - in_doubt
             - already_done
+            - declined
             - payload_mismatch
             - no_longer_kept
             - conflict
@@ -2443,7 +2573,7 @@ components:
         holders: {type: array, items: {$ref: "#/components/schemas/Holder"}, description: "With `held`: at most 100."}
         holder_count: {$ref: "#/components/schemas/Count", description: "With `held`: the total number of holders, if `holders` is truncated."}
         queue_length: {$ref: "#/components/schemas/Count", description: "With `held`."}
-        closed: {$ref: "#/components/schemas/Closure", description: "With `closed`, `in_doubt` and `already_done`."}
+        closed: {$ref: "#/components/schemas/Closure", description: "With `closed`, `in_doubt`, `already_done` and `declined`."}
         cycle:
           description: "With `deadlock`: the cycle, starting at this request; at most 100 steps."
           type: array
@@ -2479,7 +2609,7 @@ components:
         `held`: a key is held or waited for (`holders`, `queue_length`). `wait_timeout`: the wait ended without a grant. `not_held`: this
         `request_id` was granted earlier and the hold has ended (`ended`). `conflict`: the `request_id` is settled or was used with another
         body, or the key is in use with another `limit`. `deadlock`: waiting would complete a cycle (`cycle`). `closed`, `in_doubt`,
-        `already_done`: the key is closed (`closed`). `payload_mismatch`: the attempt's key was used with another digest; do not retry.
+        `already_done`, `declined`: the key is closed (`closed`). `payload_mismatch`: the attempt's key was used with another digest; do not retry.
       content: *problem
     Conflict:
       description: |

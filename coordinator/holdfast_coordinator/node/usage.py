@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from holdfast import wire
+from holdfast.table.attempts import KEPT_BYTES_MIN, KEPT_BYTES_PER_KEY
 from holdfast.table.levels import STORED_RECORDS_LEVEL
 from holdfast.table.limits import LIMIT_NAMES
 from holdfast_coordinator.node.report import HistoryUsage
@@ -72,10 +73,15 @@ def hide_tenant(limit: str, labels: Mapping[str, str]) -> str:
 def measure_table_usage(machine: Machine) -> dict[str, int]:
     """Return the usage of the replicated limits, and of all three kinds of each quota, by name.
 
-    Bounds on a single request, such as `ttl_ms_max`, have no usage.
+    Bounds on a single request, such as `ttl_ms_max`, have no usage. `in_doubt_max` also bounds the bytes of kept arguments, and
+    its usage is the fuller of the two, in keys.
     """
     state = machine.state
     usage, tally = machine.usage() | machine.cache_usage(), state.tally
+    if "in_doubt_max" in usage:
+        keys_max = state.limits.in_doubt_max
+        bytes_max = max(KEPT_BYTES_MIN, KEPT_BYTES_PER_KEY * keys_max)
+        usage["in_doubt_max"] = max(usage["in_doubt_max"], tally.kept_bytes * keys_max // bytes_max)
     counts = (tally.quota_sessions, tally.quota_holds, tally.quota_waiters)
     for kind, used_by_quota in zip(QUOTA_KINDS, counts, strict=True):
         for quota, used in zip(state.limits.quotas, used_by_quota, strict=True):

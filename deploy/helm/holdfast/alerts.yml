@@ -105,8 +105,18 @@ groups:
           summary: "{{ $labels.cluster }} refuses requests for its limit {{ $labels.limit }}."
           runbook: docs/operations/runbook.md#holdfastlimitreached
       - alert: HoldfastKeysInDoubt
-        expr: max by (cluster) (holdfast_closed_keys{by="in_doubt"}) > 0
-        for: 15m
+        # The age decides, because a busy cluster always has a few young doubts. Below format level 8 there is no age, and the alert
+        # fires when the count has been above zero for as long.
+        expr: >-
+          max by (cluster) (holdfast_closed_keys{by="in_doubt"}) > 0
+          and (
+            max by (cluster) (holdfast_oldest_doubt_age_seconds) >= 840
+            or (
+              max by (cluster) (min_over_time(holdfast_closed_keys{by="in_doubt"}[14m]) and holdfast_closed_keys offset 14m) > 0
+              unless max by (cluster) (holdfast_oldest_doubt_age_seconds)
+            )
+          )
+        for: 1m
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} keys of {{ $labels.cluster }} wait for somebody to decide what became of their work."

@@ -132,6 +132,7 @@ class ClusterHandlers:
 
     async def get_metrics(self, request: web.Request) -> web.Response:
         """Respond with the node's Prometheus metrics."""
+        self._context.metrics.doubts = await self._context.doubts.read_summary()
         await self._context.node.readable_table()  # the collectors read the lock table
         accept = request.headers.get(hdrs.ACCEPT, "")
         body, content_type = self._context.metrics.render(accept)
@@ -140,7 +141,8 @@ class ClusterHandlers:
 
 async def read_node_report(context: HandlerContext) -> NodeReportView:
     """Return this node's diagnostic report, read while no log entry is partly applied."""
-    return build_node_report_view(context, await context.node.readable_table())
+    doubts = await context.doubts.read_summary()
+    return build_node_report_view(context, await context.node.readable_table(), doubts)
 
 
 def _compute_state_hash(machine: Machine) -> bytes:

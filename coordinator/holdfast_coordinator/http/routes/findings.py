@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 SINGLE_NODE_CHECKS: Final = frozenset(
     {
         *("majority", "data directory", "members", "lag", "disk", "certificates", "cluster.yml"),
-        *("disk space", "limits", "done records", "redis keys", "history", "timeouts"),
+        *("disk space", "limits", "done records", "redis keys", "history", "timeouts", "doubts"),
     }
 )
 """Names of the health checks that need only one node's report."""

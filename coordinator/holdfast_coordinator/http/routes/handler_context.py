@@ -32,13 +32,14 @@ from holdfast_coordinator.http.auth.rights import build_forbidden_error
 from holdfast_coordinator.http.auth.visibility import redact_deadlock_cycle
 from holdfast_coordinator.http.routes.late_writes import RejectedStaleWriteLog
 from holdfast_coordinator.http.server import media, problem_responses
+from holdfast_coordinator.http.server.doubt_monitor import DoubtMonitor
 from holdfast_coordinator.http.server.time_slices import TimeSliceScheduler
 from holdfast_coordinator.node.submissions import FutureSubmission
 from holdfast_coordinator.node.types import NodePort, Unknown
 from holdfast_coordinator.node.usage import label_quotas
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping
+    from collections.abc import Awaitable, Callable, Iterable, Mapping
 
     from holdfast.table import Machine
     from holdfast.table.operations import Operation
@@ -51,6 +52,9 @@ if TYPE_CHECKING:
 
 BODY_READ_SECONDS_MAX: Final = 10.0
 """Timeout for receiving a request body; a client that needs longer for 64 KiB is stuck or malicious."""
+
+PAGE_BYTES_MAX: Final = 5 << 20
+"""Size in JSON at which a page is cut short. It fits 1,000 keys with 4 KiB of data each; clients accept 16 MiB."""
 
 _JSON_HEADERS: Final = {"Content-Type": wire.MEDIA_JSON, "Cache-Control": "no-store"}
 _MSGPACK_HEADERS: Final = {"Content-Type": wire.MEDIA_MSGPACK, "Cache-Control": "no-store"}
@@ -86,8 +90,12 @@ class HandlerContext:
     """The function that reloads cluster.yml, or None to reload only the node's addresses."""
     time_slices: TimeSliceScheduler = field(default_factory=TimeSliceScheduler)
     late_writes: RejectedStaleWriteLog = field(default_factory=RejectedStaleWriteLog)
+    doubts: DoubtMonitor = field(init=False)
     _can_limits_change: bool = field(default=False, init=False)
     _configured_labels: Mapping[str, str] = field(default_factory=dict, init=False)
+
+    def __post_init__(self) -> None:
+        self.doubts = DoubtMonitor(self.node, self.time_slices, self.metrics.now)
 
     def follow_limits(self) -> None:
         """Copy the limits from the lock table; call it after each applied entry."""
@@ -241,6 +249,17 @@ def build_response(request: web.BaseRequest, body: Any, status: int = 200) -> we
     if media.wants_msgpack(request.headers.get(hdrs.ACCEPT)):
         return web.Response(body=_encode_msgpack(body), status=status, headers=_MSGPACK_HEADERS)
     return web.Response(body=_encode_json(body), status=status, headers=_JSON_HEADERS)
+
+
+def fit_page(items: Iterable[S]) -> list[S]:
+    """Return the first items, up to the one that fills `PAGE_BYTES_MAX`. JSON makes control characters six times as long."""
+    page, size = [], 0
+    for item in items:
+        page.append(item)
+        size += len(_encode_json(item))
+        if size >= PAGE_BYTES_MAX:
+            break
+    return page
 
 
 async def read_body_rejecting_query(request: web.Request, decode: Callable[..., B]) -> B:

@@ -20,6 +20,7 @@ from holdfast_coordinator.http.routes.handler_context import (
     HandlerContext,
     build_response,
     define_post_route,
+    fit_page,
     parse_query,
     read_query_or_body,
 )
@@ -95,14 +96,15 @@ class HistoryHandlers:
             await context.wait_for_linearizable_read()
         search = HistorySearch.for_request(read)
         event_log = await run_history_search(context, search)
-        records = [
+        records = fit_page(
             history_views.build_event_view(each, filter_readable_keys(identity, each.keys))
             for each in search.found
-        ]
+        )
+        following = records[-1].revision if len(records) < len(search.found) else search.following
         late = context.late_writes.find_recent(
             lambda each: each.key == read.key and read.includes_time(each.wall_ms)
         )
-        page = history_views.build_history_page(read.key, records, search.following, event_log)
+        page = history_views.build_history_page(read.key, records, following, event_log)
         page = replace(page, late_writes=late)
         return build_response(request, context.add_lag_if_local_read(page, consistency))
 

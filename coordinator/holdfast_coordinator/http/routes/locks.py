@@ -28,6 +28,7 @@ from holdfast_coordinator.http.routes.handler_context import (
     HandlerContext,
     build_response,
     define_post_route,
+    fit_page,
     parse_query,
     read_body_rejecting_query,
     read_query_or_body,
@@ -194,7 +195,7 @@ class LockHandlers:
         )
 
     async def list_closed_keys(self, request: web.Request) -> web.Response:
-        """Return a page of the keys that are done, in doubt or delayed."""
+        """Return a page of the keys that are done, in doubt, pending or delayed."""
         body, consistency = await read_query_or_body(
             request,
             queries.CLOSED_PARAMETERS,
@@ -206,8 +207,9 @@ class LockHandlers:
         prefixes = get_readable_prefixes(get_identity(request), read.prefix)
 
         def page(machine: Machine, scan: KeyPageScan) -> views.ClosedPage:
-            closed = [views.build_closed_key_view(machine.closure(key)) for key in scan.keys]
-            return views.ClosedPage(closed, scan.following)
+            closed = fit_page(views.build_closed_key_view(machine.closure(k)) for k in scan.keys)
+            is_cut = len(closed) < len(scan.keys)
+            return views.ClosedPage(closed, closed[-1].key if is_cut else scan.following)
 
         scan = KeyPageScan(closed_key_filter(read.by), prefixes, read.after, read.limit)
         found = await context.scan_in_slices(scan, consistency, page)

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from holdfast.protocol.views import ClusterView, MemberView
+from holdfast.table.doubt_summary import DoubtSummary
 from holdfast.table.limits import hash_limits
 from holdfast_coordinator.node import usage
 from holdfast_coordinator.node.report import (
@@ -112,6 +113,7 @@ class NodeReportView(msgspec.Struct, frozen=True):
     certificates: list[CertificateReport]
     settings: dict[str, str]
     locks: LockCountsView
+    doubts: DoubtSummary
     limits: LimitsView
     redis_databases: RedisDatabasesView
     usage: list[LimitUsage]
@@ -121,13 +123,16 @@ class NodeReportView(msgspec.Struct, frozen=True):
     refused_directories: dict[str, str]
 
 
-def build_node_report_view(context: HandlerContext, machine: Machine) -> NodeReportView:
+def build_node_report_view(
+    context: HandlerContext, machine: Machine, doubts: DoubtSummary
+) -> NodeReportView:
     """Combine a node's Raft status, health data and lock counts into its diagnostic report."""
     node, metrics = context.node, context.metrics
     status, report = node.status(), node.diagnostic_report()
     vitals, counts, limits = report.vitals, machine.counts(), machine.state.limits
     storage, outdated = status.storage, list(vitals.find_outdated_limits(machine))
     levels = (report.format_level, report.format_level_min, report.format_level_max)
+    locks = LockCountsView(*(getattr(counts, name) for name in LockCountsView.__struct_fields__))
     return NodeReportView(
         cluster=status.cluster,
         node=status.node,
@@ -156,7 +161,8 @@ def build_node_report_view(context: HandlerContext, machine: Machine) -> NodeRep
         ),
         certificates=list(vitals.certificates),
         settings={"limits": hash_limits(limits).hex(), **vitals.settings},
-        locks=LockCountsView(*(getattr(counts, name) for name in LockCountsView.__struct_fields__)),
+        locks=msgspec.structs.replace(locks, in_doubt=doubts.in_doubt),
+        doubts=doubts,
         limits=LimitsView(
             limits.done_max,
             limits.done_bytes_max,

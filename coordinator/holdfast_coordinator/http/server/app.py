@@ -164,7 +164,11 @@ def create_app(
         watchers.stop()
         await streams.stop()
 
+    async def stop_counting(app: web.Application) -> None:
+        await context.doubts.stop()
+
     app.on_shutdown.append(stop_watching)
+    app.on_cleanup.append(stop_counting)
     return app
 
 

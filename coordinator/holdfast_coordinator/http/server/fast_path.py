@@ -21,7 +21,7 @@ from aiohttp.http import SERVER_SOFTWARE
 from aiohttp.http_parser import RawRequestMessage
 
 from holdfast import wire
-from holdfast.protocol.bodies import Decoder
+from holdfast.protocol.bodies import Decoder, OnceAttemptBody
 from holdfast.protocol.calls import CALLS
 from holdfast.protocol.calls import WriteCallDefinition as Definition
 from holdfast.protocol.problems import Problem
@@ -66,9 +66,10 @@ SUPPORTED_FIELDS: Final = frozenset(
         *("session", "ttl_ms", "owner", "context", "request_id", "settled", "key", "keys"),
         *("mode", "limit", "on_unclean", "delay_ms", "require_clean", "attempt"),
         *("token", "outcome", "result", "retain_ms", "value", "number"),
+        *("digest", "recover"),
     }
 )
-"""Request body fields that the fast path accepts.
+"""Fields of a request body, and of its `attempt`, that the fast path accepts.
 
 A request that sets any other field of its body type, such as `wait_ms` or a newly added field, takes the general path.
 """
@@ -104,14 +105,28 @@ class _FastPathRoute(NamedTuple):
     """Name and default value of each body field outside `SUPPORTED_FIELDS`."""
 
 
+def _list_unsupported_defaults(body: type[msgspec.Struct]) -> tuple[tuple[str, object], ...]:
+    fields = msgspec.structs.fields(body)
+    return tuple((each.name, each.default) for each in fields if each.name not in SUPPORTED_FIELDS)
+
+
+_UNSUPPORTED_ATTEMPT_DEFAULTS: Final = _list_unsupported_defaults(OnceAttemptBody)
+
+
+def _sets_unsupported_field(route: _FastPathRoute, body: object) -> bool:
+    for name, default in route.unsupported_defaults:
+        if getattr(body, name) != default:
+            return True
+    attempt = getattr(body, "attempt", None)
+    return attempt is not None and any(
+        getattr(attempt, name) != default for name, default in _UNSUPPORTED_ATTEMPT_DEFAULTS
+    )
+
+
 def _build_route(path: str) -> _FastPathRoute:
     """Derive a route's decoder and fast-path guard from its request body type."""
     definition = CALLS[path]
-    unsupported = tuple(
-        (field.name, field.default)
-        for field in msgspec.structs.fields(definition.body)
-        if field.name not in SUPPORTED_FIELDS
-    )
+    unsupported = _list_unsupported_defaults(definition.body)
     return _FastPathRoute(
         path, f"POST {path}", definition, Decoder(definition.body).decode, unsupported
     )
@@ -198,9 +213,8 @@ class HttpFastPath:
                 if after_ms is not None:
                     return self._reject_as_overloaded(after_ms, chunks[0], is_msgpack=is_msgpack)
             decoded = route.decode(chunks[0], msgpack=is_msgpack)
-            for name, default in route.unsupported_defaults:
-                if getattr(decoded, name) != default:
-                    return None
+            if _sets_unsupported_field(route, decoded):
+                return None
             operation = route.definition.operation(
                 decoded, self.context.new_session, self.context.machine_limits
             )

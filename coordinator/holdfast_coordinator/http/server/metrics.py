@@ -19,6 +19,7 @@ from prometheus_client.registry import Collector
 
 from holdfast import wire
 from holdfast._version import __version__
+from holdfast.table.doubt_summary import DoubtSummary
 from holdfast_coordinator.http.server.histogram import DurationHistogram
 from holdfast_coordinator.node import usage
 from holdfast_coordinator.node.report import LimitUsage
@@ -71,6 +72,8 @@ class Metrics:
         """The metric label for each quota name."""
         self.usage_sources: list[Callable[[], Mapping[str, tuple[int, int]]]] = []
         """Callbacks that return the usage and the maximum of this node's own limits, by limit name."""
+        self.doubts = DoubtSummary(0, 0, 0, 0)
+        """The summary of doubts, which is set before each scrape because counting may take several time slices."""
         self.registry = CollectorRegistry(auto_describe=False)
         ProcessCollector(registry=self.registry)
         counter = partial(Counter, registry=self.registry)
@@ -146,7 +149,7 @@ class Metrics:
 
     def register_node(self, node: NodePort) -> None:
         """Include the state of `node` in every metrics scrape; call once per node."""
-        self.registry.register(_NodeMetricsCollector(node))
+        self.registry.register(_NodeMetricsCollector(self, node))
         self.registry.register(_UsageCollector(self, node))
 
     def count_dropped_connection(self, reason: str) -> None:
@@ -207,7 +210,8 @@ class Metrics:
 class _NodeMetricsCollector(Collector):
     """A Prometheus collector that reads the node's state at scrape time."""
 
-    def __init__(self, node: NodePort) -> None:
+    def __init__(self, metrics: Metrics, node: NodePort) -> None:
+        self._metrics = metrics
         self._node = node
 
     def collect(self) -> Iterator[Metric]:
@@ -281,9 +285,7 @@ class _NodeMetricsCollector(Collector):
         for name, text, value in gauges:
             yield GaugeMetricFamily(f"holdfast_{name}", text, value=value)
         yield from _collect_health_metrics(report.vitals)
-        closed_by = {"delay": counts.delayed, "in_doubt": counts.in_doubt, "done": counts.done}
-        text = "Unheld keys that cannot be acquired, by reason."
-        yield _build_labelled(GaugeMetricFamily, "closed_keys", text, "by", closed_by.items())
+        yield from _collect_closed_key_metrics(counts.delayed, counts.done, self._metrics.doubts)
         counters = (
             ("raft_leader_changes", "Leader changes observed by this node.", status.leader_changes),
             (
@@ -335,6 +337,19 @@ def _has_leader(status: ClusterStatus, report: NodeReport) -> bool:
     """
     reachable = {status.node, *(peer.name for peer in report.peers if peer.connected)}
     return status.leader in reachable
+
+
+def _collect_closed_key_metrics(delayed: int, done: int, doubts: DoubtSummary) -> Iterator[Metric]:
+    """Yield the numbers of closed keys and, if the format level records it, the age of the oldest doubt."""
+    by = {"delay": delayed, "in_doubt": doubts.in_doubt, "pending": doubts.pending, "done": done}
+    text = "Closed keys, by reason. A pending key is in doubt once it is overdue."
+    yield _build_labelled(GaugeMetricFamily, "closed_keys", text, "by", by.items())
+    if doubts.oldest_age_ms is not None:
+        text = (
+            "Age of the oldest doubt since its first attempt, or since it was due; 0 without one."
+        )
+        seconds = doubts.oldest_age_ms / 1000
+        yield GaugeMetricFamily("holdfast_oldest_doubt_age_seconds", text, value=seconds)
 
 
 def _collect_health_metrics(vitals: ProcessHealth) -> Iterator[Metric]:

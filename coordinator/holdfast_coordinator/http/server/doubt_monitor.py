@@ -1,0 +1,79 @@
+"""The summary of doubts that metrics, node reports and findings share.
+
+A small table is counted for each request. A large one is counted in time slices, by one scan at a time, and its summary is reused,
+so that any number of scrapers and consoles cost about one percent of the event loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final
+
+from holdfast.table import doubt_summary
+from holdfast.table.doubt_summary import DoubtScan, DoubtSummary
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from holdfast_coordinator.http.server.time_slices import TimeSliceScheduler
+    from holdfast_coordinator.node.types import NodePort
+
+REFRESH_SECONDS_PER_KEY: Final = 1e-5
+"""A summary is renewed after this time for each key, about a hundred times as long as its scan: 10 s for a million."""
+
+AGE_SECONDS_MAX: Final = 20.0
+"""The age up to which a summary is returned while the next is computed. Waiting would disturb the clock check of `doctor`."""
+
+
+class DoubtMonitor:
+    """The source of a node's summary of doubts. `now` returns monotonic seconds."""
+
+    def __init__(
+        self, node: NodePort, time_slices: TimeSliceScheduler, now: Callable[[], float]
+    ) -> None:
+        self._node = node
+        self._time_slices = time_slices
+        self._now = now
+        self._last: tuple[float, DoubtSummary] | None = None
+        self._task: asyncio.Task[DoubtSummary] | None = None
+
+    async def read_summary(self) -> DoubtSummary:
+        """Return the summary of doubts, which for a large table may be `AGE_SECONDS_MAX` old."""
+        state = (await self._node.readable_table()).state
+        count = len(state.closures) + len(state.recoveries)
+        if count <= doubt_summary.KEYS_PER_STEP and (summary := DoubtScan(state).step()):
+            self._last = None
+            return summary
+        if self._last is not None:
+            scanned_at, summary = self._last
+            age_seconds = self._now() - scanned_at
+            if age_seconds < AGE_SECONDS_MAX:
+                if age_seconds >= count * REFRESH_SECONDS_PER_KEY:
+                    self._start_scan()
+                return summary
+        return await asyncio.shield(self._start_scan())  # other requests share the scan
+
+    def _start_scan(self) -> asyncio.Task[DoubtSummary]:
+        if self._task is None or self._task.done():
+            self._task = asyncio.create_task(self._scan_in_slices(), name="count doubts")
+        return self._task
+
+    async def _scan_in_slices(self) -> DoubtSummary:
+        scan, summary = None, None
+        while summary is None:
+            await self._time_slices.wait_for_slice()
+            state = (await self._node.readable_table()).state
+            began = self._now()
+            if scan is None:
+                scan = DoubtScan(state)
+            else:
+                summary = scan.step()
+            self._time_slices.charge_time(self._now() - began)
+        self._last = (self._now(), summary)
+        return summary
+
+    async def stop(self) -> None:
+        """Cancel a running scan."""
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.wait({self._task})
