@@ -41,7 +41,7 @@ _EFFECT_BY_LIMIT: Final = {
 _ALTERNATIVE_BY_LIMIT: Final = {
     "done_max": "shorten retain",
     "done_bytes_max": "shorten retain or store smaller results",
-    "in_doubt_max": "resolve keys in doubt",
+    "in_doubt_max": "resolve keys in doubt or keep fewer arguments",
     "redis_keys_max": "shorten the TTLs",
     "redis_bytes_max": "shorten the TTLs",
 }

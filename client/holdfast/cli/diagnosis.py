@@ -22,6 +22,7 @@ from holdfast.cli.cluster_poll import (
     find_non_members,
     find_refused_nodes,
 )
+from holdfast.cli.doubts import check_doubts
 from holdfast.cli.finding import Finding, Severity
 from holdfast.cli.slow_disks import explain_slow_disks
 from holdfast.errors import HoldfastError, NotAllowed, Refused
@@ -396,6 +397,7 @@ _CHECKS: Final[Sequence[Callable[[ClusterPoll], list[Finding]]]] = (
     _check_disks,
     check_disk_space,
     check_limits,
+    check_doubts,
     check_history_budget,
     _check_redis_port,
     _check_settings_match,

@@ -18,6 +18,7 @@ from rich.text import Text
 import holdfast
 from holdfast.cli.cluster_poll import collect_reports, has_quorum
 from holdfast.cli.connection import connect_cluster
+from holdfast.cli.doubts import count_reported_doubts, format_counts
 from holdfast.cli.output import create_console, create_table, print_json, print_line
 
 ReportsByUrl = dict[str, "holdfast.NodeReport | holdfast.HoldfastError"]
@@ -91,6 +92,9 @@ def format_summary(before: ReportsByUrl, now: ReportsByUrl) -> str:
         f"leader {informed.leader}, term {informed.raw['term']}",
         f"{locks['sessions']} sessions, {locks['holds']} holds, {locks['waiters']} waiters",
     ]
+    doubts = count_reported_doubts(collect_reports(now))
+    if doubts is not None and doubts.in_doubt + doubts.pending:
+        parts.append(format_counts(doubts))
     rates = [
         f"{per_second:.1f} {what}/s"
         for name, what in (("grants_total", "grants"), ("expired_total", "expired"))

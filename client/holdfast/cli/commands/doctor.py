@@ -13,7 +13,7 @@ from typing import Final
 import click
 
 import holdfast
-from holdfast.cli import diagnosis, exit_codes
+from holdfast.cli import diagnosis, doubts, exit_codes
 from holdfast.cli.address_probe import find_http_faults
 from holdfast.cli.arguments import EXISTING_DIRECTORY, SecondsRange
 from holdfast.cli.cluster_poll import (
@@ -34,6 +34,8 @@ from holdfast.runtime.clock import BootClock
 
 POLL_INTERVAL_SECONDS_DEFAULT: Final = 3.0
 """Default time between the two polls; enough to measure clock drift to 0.1 % on a local network."""
+QUICKLY_COUNTED_KEYS_MAX: Final = 20_000
+"""With more unsettled keys, a node's first report is too slow for measuring its clock. The next one reuses the count."""
 PROBE_SYNCS: Final = 50
 PROBE_BYTES: Final = 4096
 """Size of each write in the disk latency test, about one small batch of journal records."""
@@ -62,7 +64,7 @@ def doctor(seconds: float, data_dir: Path | None, endpoints: str, as_json: bool)
 
     The checks cover reachability, members and their addresses, refused data directories, leadership,
     replication lag, quorum, disk latency and space, clock drift, versions and format levels, certificate expiry,
-    differing settings, and every limit that is 80 % used.
+    differing settings, keys in doubt, and every limit that is 80 % used.
 
     \b
     Exit codes:
@@ -70,11 +72,12 @@ def doctor(seconds: float, data_dir: Path | None, endpoints: str, as_json: bool)
       1   a critical problem was found
       69  no node responded
     """
-    findings = run_coroutine_or_exit(_poll_and_diagnose(endpoints, seconds))
+    findings, unsettled = run_coroutine_or_exit(_poll_and_diagnose(endpoints, seconds))
     if data_dir is not None:
         findings.append(measure_fsync_latency(data_dir))
     if as_json:
-        print_json({"findings": [diagnosis.finding_to_json(each) for each in findings]})
+        listed = [diagnosis.finding_to_json(each) for each in findings]
+        print_json({"findings": listed, "doubts": unsettled and unsettled.to_json()})
     else:
         for finding in findings:
             _print_finding(finding)
@@ -91,15 +94,24 @@ def _print_finding(finding: Finding) -> None:
         print_line(f"{'':8}  -> {finding.advice}")
 
 
-async def _poll_and_diagnose(endpoints: str, seconds: float) -> list[Finding]:
+async def _poll_and_diagnose(
+    endpoints: str, seconds: float
+) -> tuple[list[Finding], doubts.Doubts | None]:
     async with connect_cluster(endpoints) as client:
         first = await _poll(client)
+        counted = doubts.count_reported_doubts(first)
+        if counted is not None and counted.in_doubt + counted.pending > QUICKLY_COUNTED_KEYS_MAX:
+            first = await _poll(client)
         await asyncio.sleep(seconds)
         second = await _poll(client)
+        unsettled = await doubts.read_cluster_doubts(client, second)
     now = datetime.now(UTC)  # certificate expiry is in wall-clock time
     findings = diagnosis.diagnose(first, second, now_ms=int(now.timestamp() * 1000))
-    findings = explain_stalls(findings, second)
-    return diagnosis.sort_by_severity([*findings, *await _check_http_addresses(second)])
+    if unsettled is not None:
+        named = doubts.build_finding(unsettled)
+        findings = [named if each.check == doubts.CHECK else each for each in findings]
+    findings = [*explain_stalls(findings, second), *await _check_http_addresses(second)]
+    return diagnosis.sort_by_severity(findings), unsettled
 
 
 async def _poll(client: holdfast.AsyncClient) -> ClusterPoll:

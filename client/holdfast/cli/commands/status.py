@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
 import click
 
 import holdfast
-from holdfast.cli import exit_codes
+from holdfast.cli import doubts, exit_codes
 from holdfast.cli.arguments import SecondsRange
+from holdfast.cli.cluster_poll import collect_reports
 from holdfast.cli.connection import ENDPOINTS_DEFAULT, call_client_or_exit, endpoints_option
 from holdfast.cli.errors import run_coroutine_or_exit
 from holdfast.cli.options import json_option
 from holdfast.cli.output import create_console, create_table, print_json, print_line, print_notice
+from holdfast.stores.address import parse_store_address
 
 
 @click.command(short_help="Show the leader and the state of each node.")
@@ -28,7 +31,7 @@ from holdfast.cli.output import create_console, create_table, print_json, print_
 @endpoints_option
 @json_option
 def status(watch: bool, seconds: float, rounds: int | None, endpoints: str, as_json: bool) -> None:
-    """Show the cluster's leader and each node's state and log position.
+    """Show the cluster's leader, each node's state and log position, and the keys in doubt.
 
     \b
     Exit codes:
@@ -43,7 +46,7 @@ def status(watch: bool, seconds: float, rounds: int | None, endpoints: str, as_j
         ):
             raise click.exceptions.Exit(exit_codes.UNREACHABLE)
         return
-    views = call_client_or_exit(endpoints, lambda client: client.statuses())
+    views, unsettled = call_client_or_exit(endpoints, lambda client: _read(client, endpoints))
     responses = {url: view for url, view in views.items() if isinstance(view, holdfast.ClusterInfo)}
     best = max(
         responses.values(),
@@ -51,9 +54,10 @@ def status(watch: bool, seconds: float, rounds: int | None, endpoints: str, as_j
         default=None,
     )
     if as_json:
-        print_json(_status_json(views, best))
+        print_json(_status_json(views, best) | {"doubts": unsettled and unsettled.to_json()})
     else:
         _print_status(views, best)
+        _print_doubts(unsettled)
     if best is None or best.leader is None:
         to_do = "; `holdfast up` starts a cluster" if endpoints == ENDPOINTS_DEFAULT else ""
         print_notice(
@@ -65,6 +69,27 @@ def status(watch: bool, seconds: float, rounds: int | None, endpoints: str, as_j
 
 
 StatusByUrl = dict[str, "holdfast.ClusterInfo | holdfast.HoldfastError"]
+
+
+async def _read(
+    client: holdfast.AsyncClient, endpoints: str
+) -> tuple[StatusByUrl, doubts.Doubts | None]:
+    if parse_store_address(endpoints) is None:
+        # Together, so that a node that hangs costs one timeout.
+        views, reports = await asyncio.gather(client.statuses(), client.reports())
+        return views, await doubts.read_cluster_doubts(client, collect_reports(reports))
+    views = await client.statuses()
+    is_up = any(isinstance(view, holdfast.ClusterInfo) for view in views.values())
+    return views, await doubts.read_store_doubts(client) if is_up else None
+
+
+def _print_doubts(unsettled: doubts.Doubts | None) -> None:
+    if unsettled is None or unsettled == doubts.Doubts():
+        return
+    finding = doubts.build_finding(unsettled)
+    print_line(finding.seen)
+    if finding.advice:
+        print_line(f"  -> {finding.advice}")
 
 
 def _status_json(views: StatusByUrl, best: holdfast.ClusterInfo | None) -> dict[str, Any]:
