@@ -80,6 +80,7 @@ class FakeNode:
         self._streamed: dict[Origin, Submission] = {}
         self._told: list[Callable[[], None]] = []
         self.wall_ms = 1_700_000_000_000
+        self.level = HIGHEST_LEVEL
 
     def overload_retry_after_ms(self, tenant: str = "") -> int | None:
         return 1_234 if self.is_full and tenant not in self.with_room else None
@@ -254,7 +255,7 @@ class FakeNode:
         self, operations: tuple[tuple[Origin, Operation], ...], elapsed_ms: int = 0
     ) -> dict[Origin, Outcome]:
         outcomes = dict(
-            self.machine.apply(Entry(1, elapsed_ms, operations, self.wall_ms, HIGHEST_LEVEL))
+            self.machine.apply(Entry(1, elapsed_ms, operations, self.wall_ms, self.level))
         )
         for origin, outcome in outcomes.items():
             waiting = self._waiting.get(origin)

@@ -12,6 +12,7 @@ from structlog.testing import capture_logs
 from holdfast.protocol import stream_wire as numbers
 from holdfast.protocol.stream_entries import AcquireEntry
 from holdfast.table import Limits
+from holdfast.wire import build_error_result
 from holdfast_coordinator.http.server import connections
 from holdfast_coordinator.http.stream import frames
 
@@ -76,6 +77,7 @@ class Worker:
         if answered != numbers.ACQUIRE:
             return {}
         names = ("token", "remaining", "fence", "horizon", "previous", "checkpoints", "recovering")
+        names += ("generation", "doubt_age_ms", "doubt_later_attempts", "doubt_check_after_ms")
         body = dict(zip(names, rest, strict=False))
         ending = ("token", "ended", "floor", "resolved", "failed")
         previous = zip(ending, body["previous"][0] or (), strict=False)
@@ -118,7 +120,7 @@ async def test_completing_a_retried_job_stores_the_result_only_for_its_idempoten
 
 
 @pytest.mark.parametrize(
-    ("outcome", "doubt"), [("failed", 2), ("unclean", 2), ("unused", 1), ("no_effect", None)]
+    ("outcome", "doubt"), [("failed", 2), ("unclean", 2), ("unused", 1), ("no_effect", 1)]
 )
 async def test_outcome_reported_by_a_retried_job_decides_if_its_key_still_needs_recovery(
     worker, outcome, doubt
@@ -130,6 +132,59 @@ async def test_outcome_reported_by_a_retried_job_decides_if_its_key_still_needs_
         assert "code" not in await worker.call("release", token=2, outcome=outcome)
     granted = await worker.acquire("pay", attempt=RECOVER)
     assert (granted["token"], granted.get("recovering")) == (3, doubt)
+
+
+async def test_pending_key_admits_only_a_lookup_and_ends_as_declined(worker, node):
+    await worker.acquire("pay", attempt=FIRST | {"arguments": '{"amount":5}'})
+    mark = {"session": SESSION, "token": 1, "mark": "pending", "check_after_ms": 5_000}
+    validator("Marked").validate(await worker.post("locks/mark", mark))
+    await worker.call("release", token=1, outcome="failed", error="Pending")
+    node.advance(1_000)
+    doubt = (await worker.read("pay"))["closed"]["doubt"]
+    assert (doubt["arguments"], doubt["error"]) == ('{"amount":5}', "Pending")
+    refused = await worker.acquire("pay", attempt=RECOVER)
+    assert (refused["code"], refused["closed"]["by"]) == ("in_doubt", "pending")
+    lookup = {"digest": "other", "lookup": True, "any_digest": True}
+    granted = await worker.acquire("pay", attempt=lookup)
+    expected = {"recovering": 1, "doubt_age_ms": 1_000, "doubt_check_after_ms": 4_000}
+    assert granted.items() >= expected.items()
+    body = {"session": SESSION, "token": 2, "mark": "body"}
+    assert (await worker.post("locks/mark", body))["code"] == "conflict"
+    await worker.call("complete", token=2, result=build_error_result("Bounced"), retain_ms=9_000)
+    assert (await worker.acquire("pay", attempt=RECOVER))["code"] == "declined"
+    assert (await worker.read("pay"))["closed"]["by"] == "declined"
+
+
+async def test_key_reopened_with_a_new_idempotency_key_is_granted_with_a_generation(worker):
+    await worker.acquire("pay", attempt=FIRST)
+    await worker.call("release", token=1)
+    await worker.post("locks/resolve", RESOLVE | {"new_idempotency_key": True}, "chief")
+    granted = await worker.acquire("pay", attempt=FIRST)
+    assert (granted["generation"], granted.get("recovering")) == (1, None)
+
+
+async def test_kept_arguments_are_in_no_grant_refusal_or_log_line(worker, node):
+    kept = {"arguments": '{"iban":"DE89"}'}
+    with capture_logs() as logs:
+        responses = [await worker.acquire("pay", attempt=FIRST | kept) for _ in range(2)]
+        await worker.call("release", token=1)
+        attempts = (
+            FIRST | kept,
+            {"digest": "other"} | kept,
+            FIRST | {"arguments": "DE89" * 2_000},
+            FIRST | {"arguments": ["DE89"]},
+            RECOVER,
+        )
+        responses += [await worker.acquire("pay", attempt=each) for each in attempts]
+        node.answers = [RuntimeError("a fault of the node")]
+        body = {"key": "pay/2", "ttl_ms": 1_000, "attempt": FIRST | kept}
+        responses.append(await worker.post("locks/acquire", body))
+    assert [each.get("code") for each in responses] == [
+        *(None, "held", "in_doubt", "payload_mismatch", "bad_request", "bad_request"),
+        *(None, "internal"),
+    ]
+    assert "DE89" not in str((responses, logs))
+    assert "DE89" in str(await worker.post("closed/read", {}))
 
 
 async def test_release_as_failed_keeps_saved_progress_and_release_as_unclean_blocks_the_key(worker):
@@ -169,6 +224,10 @@ async def test_bad_input_is_refused_with_its_field_and_never_submitted(worker, n
         ({"attempt": {"digest": "é" * 65}}, "attempt.digest"),
         ({"attempt": {"digest": "d\n"}}, "attempt.digest"),
         ({"attempt": FIRST | {"recover": "yes"}}, "attempt.recover"),
+        ({"attempt": FIRST | {"arguments": {"amount": 5}}}, "attempt.arguments"),
+        ({"attempt": FIRST | {"arguments": "é" * 2_049}}, "attempt.arguments"),
+        ({"attempt": FIRST | {"lookup": 1}}, "attempt.lookup"),
+        ({"attempt": FIRST | {"any_digest": "yes"}}, "attempt.any_digest"),
         ({"attempt": FIRST | {"key": "other"}}, "attempt.key"),
         ({"attempt": FIRST, "mode": "shared"}, "attempt"),
         ({"attempt": FIRST, "on_unclean": "refuse"}, "attempt"),
@@ -178,6 +237,10 @@ async def test_bad_input_is_refused_with_its_field_and_never_submitted(worker, n
         assert (refused["code"], refused["field"]) == ("bad_request", field), fields
     for outcome in ("done", "", True):
         assert (await worker.call("release", token=1, outcome=outcome))["field"] == "outcome"
+    for error in ("", " ", "a\nb", "é" * 101, 7):
+        refused = await worker.call("release", token=1, outcome="failed", error=error)
+        assert refused["field"] == "error", error
+    assert (await worker.call("release", token=1, error="Timeout"))["field"] == "error"
     for keys in ([], "pay", ["pay", "pay"], [""], [7]):
         refused = await worker.call("complete", token=1, keys=keys, **RESULT)
         assert (refused["code"], refused["field"].partition("[")[0]) == ("bad_request", "keys")
@@ -213,6 +276,8 @@ async def test_resolving_a_key_as_done_needs_permission_and_is_audited_without_t
         ({"retain_ms": 60_000}, "retain_ms"),
         ({"result": "r", "retain_ms": 0}, "retain_ms"),
         ({"result": {"charge": 1}}, "result"),
+        ({"result": "r", "new_idempotency_key": True}, "new_idempotency_key"),
+        ({"new_idempotency_key": "yes"}, "new_idempotency_key"),
         ({"result": "é" * 2_049}, "result"),
     ],
 )

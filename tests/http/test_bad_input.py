@@ -20,6 +20,7 @@ LONG = "x" * 513
 
 COMPLETE = {"session": SESSION, "token": 1, "result": "r", "retain_ms": 1_000}
 CHECKPOINT = {"session": SESSION, "token": 1, "value": "v"}
+MARK = {"session": SESSION, "token": 1, "mark": "pending", "check_after_ms": 0}
 FORCE = {"key": "k", "reason": "r", "operator": "o"}
 RESOLVE = FORCE | {"token": 1}
 
@@ -128,6 +129,16 @@ async def test_invalid_acquire_field_returns_400_naming_the_field(
         ("/v1/locks/complete", "retain_ms", COMPLETE | {"retain_ms": 999}),
         ("/v1/locks/complete", "retain_ms", COMPLETE | {"retain_ms": 2_592_000_001}),
         ("/v1/locks/complete", "value", COMPLETE | {"value": "v"}),
+        ("/v1/locks/mark", "session", MARK | {"session": "s"}),
+        ("/v1/locks/mark", "token", MARK | {"token": 0}),
+        ("/v1/locks/mark", "mark", MARK | {"mark": "done"}),
+        ("/v1/locks/mark", "mark", {"session": SESSION, "token": 1}),
+        ("/v1/locks/mark", "check_after_ms", MARK | {"mark": "body"}),
+        ("/v1/locks/mark", "check_after_ms", MARK | {"check_after_ms": None}),
+        ("/v1/locks/mark", "check_after_ms", MARK | {"check_after_ms": -1}),
+        ("/v1/locks/mark", "check_after_ms", MARK | {"check_after_ms": 1.5}),
+        ("/v1/locks/mark", "check_after_ms", MARK | {"check_after_ms": 2**53}),
+        ("/v1/closed/read", "by", {"by": "overdue"}),
         ("/v1/locks/checkpoint", "session", CHECKPOINT | {"session": "s"}),
         ("/v1/locks/checkpoint", "token", CHECKPOINT | {"token": "1"}),
         ("/v1/locks/checkpoint", "value", {"session": SESSION, "token": 1}),

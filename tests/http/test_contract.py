@@ -66,6 +66,7 @@ async def test_openapi_document_lists_exactly_the_routes_of_the_server(node):
         ("ReleaseRequest", bodies.ReleaseBody),
         ("CompleteRequest", bodies.CompleteBody),
         ("CheckpointRequest", bodies.CheckpointBody),
+        ("MarkRequest", bodies.MarkBody),
         ("ForceReleaseRequest", bodies.ForceReleaseBody),
         ("ResolveRequest", bodies.ResolveClosedKeyBody),
         ("LateWriteRequest", bodies.StaleWriteReportBody),
@@ -108,6 +109,10 @@ def test_openapi_bounds_match_default_limits():
     assert SCHEMAS["Reason"]["maxLength"] == wire.REASON_BYTES_MAX
     assert SCHEMAS["Operator"]["maxLength"] == wire.OPERATOR_BYTES_MAX
     assert SCHEMAS["Attempt"]["properties"]["digest"]["maxLength"] == wire.DIGEST_BYTES_MAX
+    assert SCHEMAS["Attempt"]["properties"]["arguments"]["maxLength"] == wire.ARGUMENTS_BYTES_MAX
+    assert SCHEMAS["ReleaseRequest"]["properties"]["error"]["maxLength"] == wire.ERROR_BYTES_MAX
+    check_after = SCHEMAS["MarkRequest"]["properties"]["check_after_ms"]
+    assert check_after["maximum"] == wire.CHECK_AFTER_MS_MAX
     for name in ("CompleteRequest", "ResolveRequest"):
         retain = SCHEMAS[name]["properties"]["retain_ms"]
         assert (retain["minimum"], retain["maximum"]) == (wire.RETAIN_MS_MIN, wire.RETAIN_MS_MAX)
@@ -127,12 +132,14 @@ def test_openapi_enums_match_state_machine():
     assert set(SCHEMAS["ClosedBy"]["enum"]) == set(get_args(ClosedBy))
     assert set(SCHEMAS["Mode"]["enum"]) == set(get_args(Mode))
     assert set(SCHEMAS["OnUnclean"]["enum"]) == set(get_args(OnUnclean))
+    assert SCHEMAS["MarkRequest"]["properties"]["mark"]["enum"] == list(get_args(wire.AttemptMark))
     outcomes = SCHEMAS["ReleaseRequest"]["properties"]["outcome"]["enum"]
     assert set(outcomes) == {*get_args(ReleaseOutcome), None}
     assert set(SCHEMAS["Record"]["properties"]["kind"]["enum"]) == set(get_args(Kind))
     assert list(SCHEMAS["Record"]["properties"]) == [
         *("revision", "kind", "cluster_ms", "wall_ms", "token", "keys"),
         *EventRecord._fields[6:],
+        *("result_before", "result_after"),
     ]
     assert set(SCHEMAS["Event"]["properties"]["event"]["enum"]) == {*get_args(Kind), "at", "gone"}
 

@@ -24,6 +24,7 @@ REQUIRED = {
     "retain_ms": 1000,
     "request_id": 1,
     "fence": 1,
+    "mark": "body",
     "highest": 2,
 }
 

@@ -59,6 +59,7 @@ WHO: dict[str, tuple[Any, dict[str, Any]]] = {
     "POST /v1/locks/release": ({"worker"}, {"json": HOLD}),
     "POST /v1/locks/complete": ({"worker"}, {"json": HOLD | {"result": "r", "retain_ms": 1_000}}),
     "POST /v1/locks/checkpoint": ({"worker"}, {"json": HOLD | {"value": "v"}}),
+    "POST /v1/locks/mark": ({"worker"}, {"json": HOLD | {"mark": "body"}}),
     "POST /v1/locks/cancel": ({"worker"}, {"json": {"session": SESSION, "request_id": 1}}),
     "POST /v1/locks/late-write": (
         {"worker", "everything"},
@@ -115,7 +116,7 @@ UPGRADE = {
     "Sec-WebSocket-Key": "AAAAAAAAAAAAAAAAAAAAAA==",
 }
 NOT_ITS_OWN = {"POST /v1/sessions/renew", "POST /v1/sessions/close", "POST /v1/locks/release"} | {
-    f"POST /v1/locks/{what}" for what in ("complete", "checkpoint", "cancel")
+    f"POST /v1/locks/{what}" for what in ("complete", "checkpoint", "mark", "cancel")
 }
 """Calls that name a session: 404 and the like for another who may lock, never a success."""
 
@@ -125,7 +126,7 @@ async def guarded(serve: Callable[..., Any], node: Any) -> Caller:
     """The worker has a session that holds mine/held with token 1."""
     caller: Caller = await serve(node, access=ACCESS)
     await send(caller, "POST", "/v1/sessions", "worker", json={"session": SESSION, "ttl_ms": 9_000})
-    body = LOCK | {"session": SESSION, "request_id": 1}
+    body = LOCK | {"session": SESSION, "request_id": 1, "attempt": {"digest": "d"}}
     granted = await send(caller, "POST", "/v1/locks/acquire", "worker", json=body)
     assert granted.body["token"] == 1
     assert granted.body["session"] == SESSION

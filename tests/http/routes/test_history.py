@@ -206,8 +206,13 @@ async def test_lock_explain_route_reports_the_revision_and_time_its_statistics_s
 
 
 async def test_listing_of_blocked_keys_spreads_lookups_of_last_owners_over_several_requests(
-    worker, monkeypatch
+    serve, make_node, monkeypatch
 ):
+    """Only a key that was closed below format level 8 needs the history for that."""
+    node = make_node()
+    node.level = 7
+    worker = await serve(node)
+    await worker.open(ALICE)
     monkeypatch.setattr("holdfast.protocol.history_details.CLOSED_PAGE_STEPS_MAX", 1)
     await _leave_in_doubt(worker, "a", "anna")
     await _leave_in_doubt(worker, "b", "bert")

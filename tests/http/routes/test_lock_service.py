@@ -104,7 +104,9 @@ async def test_key_refuses_acquires_for_the_requested_delay_after_its_lease_expi
         "remaining_ms": closed["remaining_ms"],
         "result": None,
     }
-    assert (await workers.get("/v1/locks", key="k")).body["closed"] == closed
+    read = (await workers.get("/v1/locks", key="k")).body["closed"]
+    assert read.items() >= closed.items()
+    assert read.keys() - closed.keys() == {"owner", "context", "ended_wall_ms", "doubt"}
     await _expire(node, workers, BOB)  # 15 s each
     for _ in range(4):
         await _expire(node, workers, BOB)

@@ -251,6 +251,30 @@ async def test_request_that_sets_a_newly_added_body_field_bypasses_the_fast_path
     wire.writer.close()
 
 
+@pytest.mark.parametrize(
+    ("path", "fields", "is_general"),
+    [
+        (ACQUIRE, {"attempt": {"digest": "d", "recover": True}}, False),
+        (ACQUIRE, {"attempt": {"digest": "d", "arguments": ""}}, True),
+        (ACQUIRE, {"attempt": {"digest": "d", "lookup": True}}, True),
+        (ACQUIRE, {"attempt": {"digest": "d", "any_digest": True}}, True),
+        ("/v1/locks/release", {"outcome": "failed"}, False),
+        ("/v1/locks/release", {"outcome": "failed", "error": "Timeout"}, True),
+        ("/v1/locks/mark", {"mark": "body"}, True),
+    ],
+)
+async def test_details_of_an_attempt_take_the_general_path(
+    wire, monkeypatch, path, fields, is_general
+):
+    general = []
+    monkeypatch.setattr(
+        connections.HttpConnection, "on_request_started", lambda _: general.append(path)
+    )
+    body = BODY if path == ACQUIRE else {"session": SESSION, "token": 1}
+    assert (await wire.post(path, body | fields))[0] != 400
+    assert bool(general) == is_general
+
+
 class _Pensive:
     """A node that decides when the test says so. Everything else is that of the usual fake."""
 
