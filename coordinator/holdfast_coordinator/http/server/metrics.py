@@ -344,11 +344,11 @@ def _collect_closed_key_metrics(delayed: int, done: int, doubts: DoubtSummary) -
     by = {"delay": delayed, "in_doubt": doubts.in_doubt, "pending": doubts.pending, "done": done}
     text = "Closed keys, by reason. A pending key is in doubt once it is overdue."
     yield _build_labelled(GaugeMetricFamily, "closed_keys", text, "by", by.items())
-    if doubts.oldest_age_ms is not None:
+    if doubts.oldest_age_ms is not None or not doubts.in_doubt:
         text = (
             "Age of the oldest doubt since its first attempt, or since it was due; 0 without one."
         )
-        seconds = doubts.oldest_age_ms / 1000
+        seconds = (doubts.oldest_age_ms or 0) / 1000
         yield GaugeMetricFamily("holdfast_oldest_doubt_age_seconds", text, value=seconds)
 
 
