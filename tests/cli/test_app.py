@@ -126,6 +126,9 @@ class FakeClient:
     async def __aexit__(self, *_: object) -> None:
         return None
 
+    async def reports(self) -> dict[str, Any]:
+        return {}
+
     async def statuses(self) -> Any:
         return self.answers["statuses"]
 
