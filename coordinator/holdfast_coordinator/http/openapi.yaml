@@ -1502,9 +1502,10 @@ components:
           minLength: 1
           maxLength: 200
           pattern: "^[^\\u0000-\\u001f\\u007f-\\u009f]*[^\\s\\u0000-\\u001f\\u007f-\\u009f][^\\u0000-\\u001f\\u007f-\\u009f]*$"
-      anyOf:
-        - {properties: {error: {type: "null"}}}
-        - {required: [outcome], properties: {outcome: {type: string}}}
+      allOf:
+        - anyOf:
+            - {properties: {error: {type: "null"}}}
+            - {required: [outcome], properties: {outcome: {type: string}}}
     MarkRequest:
       type: object
       additionalProperties: false
@@ -1514,9 +1515,10 @@ components:
         token: {$ref: "#/components/schemas/Token"}
         mark: {type: string, enum: [lookup, body, pending, not_done]}
         check_after_ms: {type: [integer, "null"], minimum: 0, maximum: 31622400000, description: "Required with `pending`, and only then."}
-      anyOf:
-        - {properties: {mark: {enum: [lookup, body, not_done]}, check_after_ms: {type: "null"}}}
-        - {required: [check_after_ms], properties: {mark: {const: pending}, check_after_ms: {type: integer}}}
+      allOf:
+        - anyOf:
+            - {properties: {mark: {enum: [lookup, body, not_done]}, check_after_ms: {type: "null"}}}
+            - {required: [check_after_ms], properties: {mark: {const: pending}, check_after_ms: {type: integer}}}
     CompleteRequest:
       type: object
       additionalProperties: false
