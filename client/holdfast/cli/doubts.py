@@ -98,8 +98,8 @@ async def read_cluster_doubts(client: AsyncClient, poll: ClusterPoll) -> Doubts 
     note = None
     if listed.in_doubt < counted.in_doubt:
         note = f"{listed.in_doubt:,} of them could be listed"
-    age = counted.oldest_age_seconds
-    age = listed.oldest_age_seconds if age is None else age
+    ages = (counted.oldest_age_seconds, listed.oldest_age_seconds)  # the listing is more recent
+    age = max((each for each in ages if each is not None), default=None)
     return replace(counted, oldest_age_seconds=age, oldest=listed.oldest, note=note)
 
 
