@@ -14,14 +14,14 @@ from holdfast.table.event_log import EventQuery
 
 if TYPE_CHECKING:
     from holdfast.protocol.history_views import ExplanationView
-    from holdfast.protocol.views import ClosedKeyView
+    from holdfast.protocol.views import ClosedKeyView, ClosedPage
     from holdfast.table.event_log import EventLog, EventRecord
 
 EVENTS_EXPLAINED_MAX: Final = 400
 """The number of a key's newest events that an explanation summarizes."""
 
 CLOSED_PAGE_STEPS_MAX: Final = 500
-"""The search steps spent on one page of closed keys: about a second. The next request continues with the remaining keys."""
+"""The search steps spent on one page of closed keys: about a second. The page then ends early, with a cursor."""
 
 HOLD_ENDS_CACHED_MAX: Final = 4_096
 
@@ -94,18 +94,27 @@ class ClosedKeysSearch:
         self._steps_left = CLOSED_PAGE_STEPS_MAX
 
     def scan_blocks(self, event_log: EventLog) -> bool:
-        """Search the next few blocks and return whether `closed` is complete."""
+        """Search the next few blocks and return whether the search has ended."""
         while self._position < len(self.closed):
             closed = self.closed[self._position]
             name = closed.key, closed.token
             if name in self._cache.ends:
                 self.closed[self._position] = _add_hold_end(closed, self._cache.ends[name])
-            elif closed.result is None and closed.ended_wall_ms is UNSET and self._steps_left:
+            elif closed.result is None and closed.ended_wall_ms is UNSET:
+                # The first key is searched to the end, so that every page advances the cursor.
+                if self._steps_left <= 0 and self._position > 0:
+                    return True
                 self._advance_search(closed, event_log)
                 return False
             self._position += 1
             self._search = None
         return True
+
+    def complete_page(self, page: ClosedPage) -> ClosedPage:
+        """Return `page` with the details found. It ends before the first key that the search did not reach."""
+        reached = self.closed[: self._position]
+        is_whole = len(reached) == len(self.closed)
+        return replace(page, closed=reached, next=page.next if is_whole else reached[-1].key)
 
     def _advance_search(self, closed: ClosedKeyView, event_log: EventLog) -> None:
         self._steps_left -= 1
