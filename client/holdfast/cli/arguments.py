@@ -8,11 +8,25 @@ from __future__ import annotations
 
 import math
 import os
+import re
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
 
 import click
 from click.types import FloatRange, StringParamType
+
+from holdfast.reading.spelling import normalize_text
+
+DATE_DIGITS: Final = 8
+SECOND_DIGITS: Final = (9, 10)
+"""Digit counts of a Unix timestamp in seconds, for the years 1973 to 2286."""
+MILLISECOND_DIGITS: Final = 13
+"""Digit count of a Unix timestamp in milliseconds, for the years 2001 to 2286."""
+
+_UNIT_SECONDS: Final = {"s": 1, "m": 60, "h": 3_600, "d": 86_400, "w": 604_800}
+_DURATION_PART: Final = r"([0-9]+(?:\.[0-9]+)?) ?(s|m|h|d|w)(?:(?<=m)in)?"
+_DURATION: Final = re.compile(rf"(?:{_DURATION_PART} ?)+(?:ago)?")
 
 
 class Utf8Text(StringParamType):
@@ -56,6 +70,48 @@ class SecondsRange(FloatRange):
         if math.isnan(seconds):
             self.fail(f"{value!r} is not a number of seconds, such as 30 or 0.5", param, ctx)
         return float(super().convert(seconds, param, ctx))
+
+
+class TimestampType(click.ParamType[datetime]):
+    """A time argument: ISO 8601 (UTC unless it names a zone), Unix seconds or milliseconds, or a duration before now."""
+
+    name = "time"
+
+    def convert(
+        self, value: str | datetime, param: click.Parameter | None, ctx: click.Context | None
+    ) -> datetime:
+        """Parse the argument into a timezone-aware datetime, or raise a usage error."""
+        if isinstance(value, datetime):
+            return value
+        moment = _parse_timestamp(normalize_text(value))
+        if moment is None:
+            self.fail(
+                f"{value!r} is not a valid time; use 2026-11-24, 2026-11-24T09:30 (UTC), 2026-11-24T09:30+01:00, Unix "
+                "seconds, or a duration before now such as 90m, 2h or 3d"
+            )
+        return moment if moment.tzinfo is not None else moment.replace(tzinfo=UTC)
+
+
+def _parse_timestamp(text: str) -> datetime | None:
+    """Parse an ISO 8601 or Unix timestamp, or a duration before now, or return None if it is invalid.
+
+    The digit count decides what a number means: 20261124 is a date, not a second in 1970.
+    """
+    whole = text.partition(".")[0]
+    try:
+        if _DURATION.fullmatch(text):
+            parts = re.findall(_DURATION_PART, text)
+            seconds = sum(float(number) * _UNIT_SECONDS[unit] for number, unit in parts)
+            now = datetime.now(UTC).timestamp()
+            return datetime.fromtimestamp(max(0.0, now - seconds), UTC)
+        if text.replace(".", "", 1).isdecimal() and len(whole) != DATE_DIGITS:
+            if len(whole) == MILLISECOND_DIGITS:
+                return datetime.fromtimestamp(int(text) / 1000, UTC)
+            is_seconds = len(whole) in SECOND_DIGITS or text == "0"
+            return datetime.fromtimestamp(float(text), UTC) if is_seconds else None
+        return datetime.fromisoformat(text)
+    except (ValueError, OverflowError, OSError):
+        return None
 
 
 class DefaultCommandGroup(click.Group):

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from datetime import datetime
 
 import holdfast
+from holdfast import wire
 
 
 def format_owner(owner: str | None, session_ref: str | None, context: str | None = None) -> str:
@@ -27,6 +28,7 @@ def format_lock(lock: holdfast.LockInfo) -> Iterator[str]:
     """Yield lines that describe a key's holders, waiters, checkpoint and previous holder."""
     if lock.closed is not None:
         yield f"{lock.key}: {format_closed_key_reason(lock.closed)}"
+        yield from format_doubt_details(lock.closed)
     elif not lock.holders:
         yield f"{lock.key}: nobody holds it"
     for holder in lock.holders:
@@ -66,24 +68,74 @@ def format_resolve_command(key: str, token: int | None) -> str:
 
 def format_in_doubt_advice(closed: holdfast.Closure) -> Iterator[str]:
     """Yield instructions for resolving a key whose last holder may or may not have finished its work."""
+    if closed.by == "pending":
+        yield "Nothing is wrong yet: a webhook settles the key, or `holdfast reconcile MODULE` when it is due."
+        return
     command = format_resolve_command(closed.key, closed.token)
-    yield "If the key belongs to a `once` function with `recover`, the next call settles it: redeliver the message."
+    yield "If the key belongs to a `once` function with `recover`, run `holdfast reconcile MODULE`, or redeliver the message."
     yield "Otherwise, check whether the work was done, and resolve the key:"
     yield f"  done, store its result:  {command} --result TEXT  (JSON for `once`)"
+    yield f"  declined, store the error:  {command} --declined CLASS"
     yield f"  not done, run it again:  {command}"
 
 
+def describe_state(closed: holdfast.Closure) -> str:
+    """Return `closed.by`, or `overdue` for a pending key that is due for a lookup."""
+    was_pending = closed.doubt is not None and closed.doubt.check_after is not None
+    return "overdue" if was_pending and closed.by == "in_doubt" else closed.by
+
+
+def format_count(count: int, noun: str) -> str:
+    """Format a number with a noun that has a regular plural."""
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"
+
+
+def format_result(result: str) -> str:
+    """Format a stored result, or name the class of a stored error."""
+    error = wire.stored_error_name(result)
+    return result if error is None else f"declined with {error}"
+
+
 def format_closed_key_reason(closed: holdfast.Closure) -> str:
-    """Describe why a key cannot be acquired: its work is done or in doubt, or a delay applies."""
+    """Describe why a key cannot be acquired: its work is done, declined, pending or in doubt, or a delay applies."""
     left = "" if closed.remaining is None else f" for another {closed.remaining:.1f} s"
-    if closed.by == "done":
-        return f"done (token {closed.token}), remembered{left}: {closed.result}"
-    cause = f"its last hold (token {closed.token}) {describe_ending(closed)}"
+    if closed.result is not None:
+        state = "done" if closed.error is None else format_result(closed.result)
+        return f"{state} (token {closed.token}), remembered{left}: {closed.result}"
+    since = ""
     if closed.ended_at is not None:
-        cause += f"; left by {format_holder(closed.owner, closed.context)} at {format_time(closed.ended_at)}"
+        since = f"; left by {format_holder(closed.owner, closed.context)} at {format_time(closed.ended_at)}"
+    if describe_state(closed) == "overdue":
+        return f"in doubt: pending at the provider (token {closed.token}), and overdue{since}"
+    if closed.by == "pending":
+        check_after = None if closed.doubt is None else closed.doubt.check_after
+        due = "" if check_after is None else f"; due for a lookup in {check_after:.0f} s"
+        return f"pending at the provider (token {closed.token}){since}{due}"
+    cause = f"its last hold (token {closed.token}) {describe_ending(closed)}{since}"
     if closed.by == "in_doubt":
         return f"in doubt: {cause}; closed until it is recovered or resolved"
     return f"closed{left}: {cause}"
+
+
+def format_doubt_details(closed: holdfast.Closure) -> Iterator[str]:
+    """Yield lines with the error, the later attempts and the kept arguments of a key without a result."""
+    if (doubt := closed.doubt) is None:
+        return
+    if doubt.error is not None:
+        yield f"  error: {doubt.error}"
+    if doubt.later_attempts:
+        yield f"  later attempts: {format_later_attempts(doubt)}"
+    if doubt.arguments is not None:
+        yield f"  kept arguments: {doubt.arguments}"
+    if doubt.recovering:
+        yield "  a call is recovering it now"
+
+
+def format_later_attempts(doubt: holdfast.Doubt) -> str:
+    """Format the number of attempts after the first, with the time and error of the last."""
+    when = "" if doubt.later_at is None else f", last at {format_time(doubt.later_at)}"
+    error = "" if doubt.later_error is None else f" ({doubt.later_error})"
+    return f"{doubt.later_attempts}{when}{error}"
 
 
 def format_previous_hold(previous: holdfast.Previous) -> str:
@@ -106,9 +158,23 @@ def format_holder(owner: str | None, context: str | None) -> str:
 
 def format_last_hold(end: holdfast.Record) -> str:
     """Describe who held a key last, from the event that ended the hold."""
-    how = f"{describe_ending(end)} at {format_time(end.at)} after {end.held or 0.0:.3f} s"
+    how = f"{_describe_ending_with_reason(end)} at {format_time(end.at)} after {end.held or 0.0:.3f} s"
     by = "" if end.operator is None else f", operator {end.operator}: {end.reason}"
     return f"last held by {format_holder(end.owner, end.context)}, token {end.token}: {how}{by}"
+
+
+def _describe_ending_with_reason(end: holdfast.Record) -> str:
+    """Describe how a hold ended, with the outcome of an attempt of `once`, such as `declined: CardError`."""
+    has_outcome = end.operator is None and end.reason is not None and not end.failed
+    return f"{describe_ending(end)} ({end.reason})" if has_outcome else describe_ending(end)
+
+
+def _describe_resolution(record: holdfast.Record) -> str:
+    if record.marked_done:
+        is_declined = wire.stored_error_name(record.result_after or "") is not None
+        return "marked declined" if is_declined else "marked done"
+    is_renewed = record.context == wire.CONTEXT_NEW_IDEMPOTENCY_KEY
+    return "reopened with a new idempotency key" if is_renewed else "reopened"
 
 
 def format_history_event(record: holdfast.Record) -> str:
@@ -122,13 +188,17 @@ def format_history_event(record: holdfast.Record) -> str:
         words += [kind] if kind else []
         words.append(f"after {record.waited or 0.0:.3f} s")
     if record.kind == "resolved":
-        words.append("marked done" if record.marked_done else "reopened")
+        words.append(_describe_resolution(record))
     elif record.ended is not None:
-        words.append(describe_ending(record))
+        words.append(_describe_ending_with_reason(record))
     if record.held is not None:
         words.append(f"after {record.held:.3f} s")
     if record.operator is not None:
         words.append(f"operator {record.operator}: {record.reason}")
+    if record.result_before is not None:
+        words.append(f"result before: {format_result(record.result_before)}")
+    if record.result_after is not None:
+        words.append(f"result after: {format_result(record.result_after)}")
     return "  ".join(words)
 
 

@@ -157,9 +157,11 @@ async def _acquire_and_run(
             else exit_codes.NOT_EXECUTABLE
         )
     except holdfast.NotAcquired as error:
-        if not request.quiet or isinstance(error, holdfast.InDoubt):
+        is_declined = _is_declined(error)
+        if not request.quiet or is_declined or isinstance(error, holdfast.InDoubt):
             print_notice(_describe_conflict(request.key, error))
-        return request.conflict_exit_code
+        # With -E 0, a script takes a conflict for work that another process does or has done.
+        return exit_codes.FAILED if is_declined else request.conflict_exit_code
     except holdfast.HoldfastError as error:
         code = _avoid_conflict_exit_code(error, print_error_and_get_exit_code(error))
         # Only a lost lock replaces the command's own exit code. A release without response does not undo its work.
@@ -212,14 +214,25 @@ def _build_child_environment(key: str, grant: holdfast.Grant) -> Mapping[str, st
     }
 
 
+def _is_declined(error: holdfast.NotAcquired) -> bool:
+    return isinstance(error, holdfast.AlreadyDone) and error.closed.error is not None
+
+
 def _describe_conflict(key: str, error: holdfast.NotAcquired) -> str:
+    if isinstance(error, holdfast.AlreadyDone) and _is_declined(error):
+        return f"{error.closed.key!r} was declined with {error.closed.error}; its work was not done"
     if isinstance(error, holdfast.AlreadyDone):
         return f"{error}: {error.result}"
     if isinstance(error, holdfast.InDoubt):
+        if error.closed is not None and error.closed.by == "pending":
+            return f"{error}; a webhook or `holdfast reconcile` settles it"
         command_line = format_resolve_command(
             key, None if error.closed is None else error.closed.token
         )
-        return f"{error}. To run the work again: {command_line} (if it was done, add --result TEXT)"
+        return (
+            f"{error}. `holdfast explain` gives the cause, and `holdfast reconcile` settles the keys of `once`. "
+            f"To run the work again: {command_line} (if it was done, add --result TEXT)"
+        )
     if isinstance(error, holdfast.KeyClosed):
         return str(error)
     if not error.holders:

@@ -17,11 +17,14 @@ json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON i
 """A decorator that adds the `--json` option."""
 
 
+after_option = click.option(
+    "--after", metavar="KEY", help="Start after this key, to get the next page."
+)
+"""A decorator that adds the `--after` option."""
+
+
 def pagination_options(command: CommandFunction) -> CommandFunction:
-    """Add `--limit` and `--after` to a command that lists keys."""
-    after = click.option(
-        "--after", metavar="KEY", help="Start after this key, to get the next page."
-    )
+    """Add `--limit` and `--after` to a command that lists one page of keys."""
     limit = click.option(
         "--limit",
         type=click.IntRange(1, wire.LIST_LIMIT_MAX),
@@ -29,7 +32,7 @@ def pagination_options(command: CommandFunction) -> CommandFunction:
         show_default=True,
         help="Maximum number of keys to list.",
     )
-    return limit(after(command))
+    return limit(after_option(command))
 
 
 operator_option = click.option(

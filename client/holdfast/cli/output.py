@@ -14,6 +14,7 @@ from holdfast.reading.escaping import (
     escape_unprintable,
     escape_unprintable_in_json,
 )
+from holdfast.runtime.boot_clock import boot_seconds
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
@@ -25,6 +26,27 @@ if TYPE_CHECKING:
 
 UNLIMITED_WIDTH: Final = 10_000
 """A console width so large that table rows are never wrapped."""
+
+PROGRESS_SECONDS: Final = 2.0
+"""The time before the first report of progress, and between reports."""
+
+
+class Progress:
+    """Reports the progress of long work on standard error. Short work reports nothing."""
+
+    def __init__(self) -> None:
+        self._reported_at = boot_seconds()
+
+    def report(self, message: str) -> None:
+        """Print `message` if the last report is `PROGRESS_SECONDS` old."""
+        if (now := boot_seconds()) - self._reported_at >= PROGRESS_SECONDS:
+            self._reported_at = now
+            print_notice(message)
+
+
+def has_terminal() -> bool:
+    """Return whether a person can answer a question on standard input."""
+    return sys.stdin is not None and sys.stdin.isatty()
 
 
 def print_notice(message: str) -> None:
@@ -63,7 +85,12 @@ def fail(message: str, exit_code: int) -> NoReturn:
 
 def print_json(value: object) -> None:
     """Print a value as one line of JSON."""
-    click.echo(escape_unprintable_in_json(json.dumps(value, ensure_ascii=False)))
+    click.echo(format_json(value))
+
+
+def format_json(value: object) -> str:
+    """Format a value as one line of JSON that is safe to print in a terminal."""
+    return escape_unprintable_in_json(json.dumps(value, ensure_ascii=False))
 
 
 def print_fields(fields: Mapping[str, object]) -> None:

@@ -225,11 +225,12 @@ def test_closed_command_filters_and_pages_the_keys_that_can_no_longer_be_locked(
     client: FakeClient,
 ) -> None:
     """By reason if wanted; and says how to go on."""
-    result = run("closed", "pay/", "--by", "in_doubt")
+    result = run("closed", "pay/", "--by", "in_doubt", "--limit", "1")
     assert "until resolved" in result.stdout
     assert "--after k\n" in result.stderr
-    assert client.asked == {"prefix": "pay/", "by": "in_doubt", "limit": 100, "after": None}
-    assert json.loads(run("closed", "--json").stdout)["closed"] == [CLOSED]
+    assert client.asked == {"prefix": "pay/", "by": "in_doubt", "limit": 1, "after": None}
+    page = json.loads(run("closed", "--json", "--limit", "1").stdout)
+    assert page == {"closed": [CLOSED], "next": "k", "total": 1}
 
 
 def test_history_filters_key_by_time_range(client: FakeClient) -> None:

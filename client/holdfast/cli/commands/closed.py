@@ -2,60 +2,226 @@
 
 from __future__ import annotations
 
+import asyncio
+import dataclasses
 import shlex
-from typing import Literal
+from collections import Counter
+from datetime import datetime
+from typing import Final, Literal
 
 import click
 
+import holdfast
+from holdfast import wire
+from holdfast.cli.arguments import TimestampType
+from holdfast.cli.closed_writers import CsvWriter, JsonWriter, ListedKey, ListWriter, TableWriter
 from holdfast.cli.connection import call_client_or_exit, endpoints_option
-from holdfast.cli.formatting import describe_ending, format_holder, format_time
-from holdfast.cli.options import json_option, pagination_options
-from holdfast.cli.output import create_console, create_table, print_json, print_notice
-from holdfast.reading.escaping import escape_unprintable
+from holdfast.cli.formatting import describe_state, format_count, format_time
+from holdfast.cli.key_history import CONCURRENT_REQUESTS, KeyHistory
+from holdfast.cli.options import after_option, json_option
+from holdfast.cli.output import Progress, print_notice
+from holdfast.results.records import to_unix_ms
+
+CLOSING_EVENTS_MAX: Final = 4
+"""The newest events of a done key that are searched for the one that closed it. A done key gets no further grants."""
 
 
-@click.command(short_help="List keys that are done, in doubt or delayed.")
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Query:
+    """The keys to list. With `needs_done_times`, the holder and time of done keys are looked up in the history."""
+
+    prefix: str
+    by: Literal["delay", "in_doubt", "pending", "done", "declined"] | None
+    since: datetime | None
+    until: datetime | None
+    limit: int | None
+    after: str | None
+    needs_done_times: bool
+
+    @property
+    def has_time_range(self) -> bool:
+        return self.since is not None or self.until is not None
+
+    def may_include(self, moment: datetime | None) -> bool:
+        """Return whether a time is in the range, or unknown."""
+        return moment is None or (self.since or moment) <= moment <= (self.until or moment)
+
+
+@click.command(short_help="List keys that are in doubt, pending, done or delayed.")
 @click.argument("prefix", default="")
 @click.option(
     "--by",
-    type=click.Choice(["delay", "in_doubt", "done"]),
-    help="List only the keys that are closed for this reason.",
+    type=click.Choice(["delay", "in_doubt", "pending", "done", "declined"]),
+    help="List only the keys that are closed for this reason. in_doubt includes overdue keys, and done includes declined ones.",
 )
-@pagination_options
+@click.option(
+    "--since",
+    type=TimestampType(),
+    help="Omit keys closed before this time (UTC unless a zone is given), or longer ago than a duration such as 2h.",
+)
+@click.option("--until", type=TimestampType(), help="Omit keys closed after this time.")
+@click.option(
+    "--limit", type=click.IntRange(1), help="Maximum number of keys to list (default: all)."
+)
+@after_option
+@click.option(
+    "--csv",
+    "as_csv",
+    is_flag=True,
+    help="Print CSV for a spreadsheet, which `holdfast resolve --from` takes back.",
+)
 @endpoints_option
 @json_option
 def closed(
     prefix: str,
-    by: Literal["delay", "in_doubt", "done"] | None,
-    limit: int,
+    by: Literal["delay", "in_doubt", "pending", "done", "declined"] | None,
+    since: datetime | None,
+    until: datetime | None,
+    limit: int | None,
     after: str | None,
+    as_csv: bool,
     endpoints: str,
     as_json: bool,
 ) -> None:
-    """List the keys under PREFIX that cannot be acquired: done, in doubt, or delayed after a holder died.
+    """List all keys under PREFIX that cannot be acquired: in doubt, pending, done, declined, or delayed after a holder died.
 
-    A key stays in doubt until the `recover` of its `once` function settles it, or until `holdfast resolve` reopens it or
-    marks it done. HOLDER and SINCE tell who left a key in doubt or delayed, and when, if the history still has it.
+    A key stays in doubt until the `recover` of its `once` function settles it (see `holdfast reconcile`), or until `holdfast
+    resolve` reopens it or marks it done. Standard error gives the total.
+
+    HOLDER and SINCE tell who closed a key, and when. For done keys they take a request each, and are looked up only with --csv,
+    --since, --until or --by declined. A key whose time is unknown passes every time filter.
+
+    \b
+      holdfast closed payments/ --by in_doubt --since 12h --csv > doubt.csv
+
+    \b
+    Exit codes:
+      0   the list is complete, or was cut by --limit
+      1   the request was rejected
+      2   invalid arguments
+      69  no node responded; a list that broke off is marked as incomplete
     """
-    page = call_client_or_exit(
-        endpoints, lambda client: client.closures(prefix, by=by, limit=limit, after=after)
-    )
-    if as_json:
-        print_json(page.raw)
-        return
-    more = ("HOLDER", "SINCE") if any(each.ended_at for each in page.closed) else ()
-    table = create_table(
-        "KEY", "BY", "TOKEN", "ENDED", "LEFT", "RESULT", *more, right_aligned={"LEFT"}
-    )
-    for each in page.closed:
-        left = "until resolved" if each.remaining is None else f"{each.remaining:.1f} s"
-        result = "-" if each.result is None else escape_unprintable(each.result)
-        details = ["-"] * len(more)
-        if each.ended_at is not None:
-            holder = escape_unprintable(format_holder(each.owner, each.context))
-            details = [holder, format_time(each.ended_at)]
-        key, ended = escape_unprintable(each.key), describe_ending(each)
-        table.add_row(key, each.by, str(each.token), ended, left, result, *details)
-    create_console().print(table)
-    if page.next is not None:
-        print_notice(f"more keys are available; continue with --after {shlex.quote(page.next)}")
+    if as_csv and as_json:
+        raise click.UsageError("--csv and --json cannot be combined")
+    if since is not None and until is not None and since > until:
+        raise click.UsageError(
+            f"--since ({format_time(since)}) is after --until ({format_time(until)}); swap them"
+        )
+    needs_done_times = as_csv or by == "declined" or since is not None or until is not None
+    query = _Query(prefix, by, since, until, limit, after, needs_done_times)
+    writer: ListWriter = TableWriter(has_done_times=needs_done_times)
+    if as_csv or as_json:
+        writer = CsvWriter() if as_csv else JsonWriter()
+    listing = _Listing(query, writer)
+    try:
+        following = call_client_or_exit(endpoints, listing.print_pages)
+    except (click.exceptions.Exit, KeyboardInterrupt):
+        if listing.states:
+            writer.break_off()
+            listed = format_count(listing.states.total(), "key")
+            print_notice(f"the list is INCOMPLETE: it broke off after {listed}; list them again")
+        raise
+    writer.finish(listing.states.total(), following)
+    if not as_json:
+        print_notice(_format_total(listing.states, is_cut=following is not None))
+    if listing.undated_count:
+        kept = "; they are listed regardless of --since and --until" if query.has_time_range else ""
+        undated = format_count(listing.undated_count, "key")
+        print_notice(f"the store has no record of who closed {undated}, or when{kept}")
+    if following is not None and not as_json:
+        print_notice(f"more keys are available; continue with --after {shlex.quote(following)}")
+
+
+class _Listing:
+    """One pass over the pages of a query, which counts what it prints."""
+
+    def __init__(self, query: _Query, writer: ListWriter) -> None:
+        self._query = query
+        self._writer = writer
+        self._page_size = wire.LIST_LIMIT_MAX
+        self._progress = Progress()
+        self._read_count = 0
+        self.states: Counter[str] = Counter()
+        self.undated_count = 0
+
+    async def print_pages(self, client: holdfast.AsyncClient) -> str | None:
+        """Print the keys, and return the cursor at which the limit has cut the list, if it has."""
+        query, history, after = self._query, KeyHistory(client), self._query.after
+        while True:
+            room = None if query.limit is None else query.limit - self.states.total()
+            is_filtered = query.has_time_range or query.by == "declined"
+            page = await self._read_page(client, after, None if is_filtered else room)
+            rows = list(map(ListedKey, page.closed, page.raw.get("closed") or ()))
+            if query.by == "declined":
+                rows = [each for each in rows if each.closed.error is not None]
+            if query.needs_done_times:
+                rows = await self._add_done_times(history, rows)
+            rows = [each for each in rows if query.may_include(each.closed.ended_at)]
+            self._print(rows[:room])
+            if room is not None and len(rows) >= room:
+                return page.next if len(rows) == room else rows[room - 1].closed.key
+            if page.next is None:
+                return None
+            after = page.next
+            self._read_count += len(page.closed)
+            self._report_progress()
+
+    async def _read_page(
+        self, client: holdfast.AsyncClient, after: str | None, room: int | None
+    ) -> holdfast.ClosedPage:
+        by = "done" if self._query.by == "declined" else self._query.by
+        while True:
+            size = min(self._page_size, room or self._page_size)
+            try:
+                return await client.closures(self._query.prefix, by=by, limit=size, after=after)
+            except holdfast.BadRequest as refusal:
+                if refusal.field != "limit" or size == 1:
+                    raise
+                self._page_size = size // 2  # the node allows fewer
+
+    async def _add_done_times(self, history: KeyHistory, rows: list[ListedKey]) -> list[ListedKey]:
+        dated: list[ListedKey] = []
+        for start in range(0, len(rows), CONCURRENT_REQUESTS):
+            batch = rows[start : start + CONCURRENT_REQUESTS]
+            dated += await asyncio.gather(*(_add_done_time(history, each) for each in batch))
+            self._report_progress(len(dated))
+        return dated
+
+    def _print(self, rows: list[ListedKey]) -> None:
+        if rows:
+            self._writer.write(rows)
+        for each, _ in rows:
+            self.states[describe_state(each)] += 1
+            is_time_expected = each.result is None or self._query.needs_done_times
+            self.undated_count += is_time_expected and each.ended_at is None
+
+    def _report_progress(self, more: int = 0) -> None:
+        self._progress.report(f"read {format_count(self._read_count + more, 'key')} so far")
+
+
+async def _add_done_time(history: KeyHistory, row: ListedKey) -> ListedKey:
+    """Add who stored a key's result, and when, if the history still has it."""
+    closed = row.closed
+    if closed.result is None or closed.ended_at is not None:
+        return row
+    for event in await history.read_newest(closed.key, CLOSING_EVENTS_MAX):
+        if event.marked_done or (event.kind == "ended" and event.token == closed.token):
+            owner, context = (
+                (event.operator, None) if event.marked_done else (event.owner, event.context)
+            )
+            return ListedKey(
+                dataclasses.replace(closed, owner=owner, context=context, ended_at=event.at),
+                {
+                    **row.raw,
+                    "owner": owner,
+                    "context": context,
+                    "ended_wall_ms": to_unix_ms(event.at),
+                },
+            )
+    return row
+
+
+def _format_total(states: Counter[str], *, is_cut: bool) -> str:
+    total = f"{format_count(states.total(), 'key')} {'listed' if is_cut else 'in total'}"
+    parts = ", ".join(f"{count:,} {state}" for state, count in states.most_common())
+    return f"{total}: {parts}" if parts else total

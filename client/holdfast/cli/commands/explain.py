@@ -39,7 +39,7 @@ def explain(key: str, endpoints: str, as_json: bool) -> None:
     for late in explanation.late_writes:
         print_line(f"  {formatting.format_late_write(late)}")
     closed = explanation.lock.closed
-    if closed is not None and closed.by == "in_doubt":
+    if closed is not None and closed.by in ("in_doubt", "pending"):
         for line in formatting.format_in_doubt_advice(closed):
             print_line(line)
 

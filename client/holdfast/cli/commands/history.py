@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from datetime import UTC, datetime
+from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -11,14 +11,13 @@ import click
 
 from holdfast import wire
 from holdfast.cli import exit_codes
-from holdfast.cli.arguments import EXISTING_FILE, FILE_PATH, DefaultCommandGroup
+from holdfast.cli.arguments import EXISTING_FILE, FILE_PATH, DefaultCommandGroup, TimestampType
 from holdfast.cli.connection import connect, endpoints_option
 from holdfast.cli.errors import run_coroutine_or_exit
 from holdfast.cli.formatting import format_history_event, format_late_write, format_time
 from holdfast.cli.options import json_option
 from holdfast.cli.output import fail, print_json, print_line, print_notice, print_verified
 from holdfast.reading.small_files import open_text_file
-from holdfast.reading.spelling import normalize_text
 from holdfast.reading.text_encoding import NotText
 from holdfast.verifying import Tampered, verify
 
@@ -29,48 +28,6 @@ if TYPE_CHECKING:
 
 TICK_SECONDS: Final = 0.001
 """The resolution of event times."""
-DATE_DIGITS: Final = 8
-SECOND_DIGITS: Final = (9, 10)
-"""Digit counts of a Unix timestamp in seconds, for the years 1973 to 2286."""
-MILLISECOND_DIGITS: Final = 13
-"""Digit count of a Unix timestamp in milliseconds, for the years 2001 to 2286."""
-
-
-class TimestampType(click.ParamType[datetime]):
-    """A timestamp argument in ISO 8601, Unix seconds or Unix milliseconds; UTC unless it names a zone."""
-
-    name = "time"
-
-    def convert(
-        self, value: str | datetime, param: click.Parameter | None, ctx: click.Context | None
-    ) -> datetime:
-        """Parse the argument into a timezone-aware datetime, or raise a usage error."""
-        if isinstance(value, datetime):
-            return value
-        moment = _parse_timestamp(normalize_text(value))
-        if moment is None:
-            self.fail(
-                f"{value!r} is not a valid time; use 2026-11-24, 2026-11-24T09:30 (UTC), 2026-11-24T09:30+01:00, or Unix "
-                "seconds"
-            )
-        return moment if moment.tzinfo is not None else moment.replace(tzinfo=UTC)
-
-
-def _parse_timestamp(text: str) -> datetime | None:
-    """Parse an ISO 8601 or Unix timestamp, or return None if it is invalid.
-
-    The digit count decides what a number means: 20261124 is a date, not a second in 1970.
-    """
-    whole = text.partition(".")[0]
-    try:
-        if text.replace(".", "", 1).isdecimal() and len(whole) != DATE_DIGITS:
-            if len(whole) == MILLISECOND_DIGITS:
-                return datetime.fromtimestamp(int(text) / 1000, UTC)
-            is_seconds = len(whole) in SECOND_DIGITS or text == "0"
-            return datetime.fromtimestamp(float(text), UTC) if is_seconds else None
-        return datetime.fromisoformat(text)
-    except (ValueError, OverflowError, OSError):
-        return None
 
 
 @click.group(
@@ -93,7 +50,7 @@ def history() -> None:
 @click.option(
     "--since",
     type=TimestampType(),
-    help="Omit events before this time (UTC unless a zone is given).",
+    help="Omit events before this time (UTC unless a zone is given), or older than a duration such as 2h.",
 )
 @click.option("--until", type=TimestampType(), help="Omit events after this time.")
 @endpoints_option

@@ -1,103 +1,250 @@
-"""The `holdfast resolve` command, which reopens a blocked key or marks its work as done."""
+"""The `holdfast resolve` command, which reopens closed keys or marks their work as done or declined."""
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
 import click
-import msgspec
 
+import holdfast
 from holdfast import wire
-from holdfast.cli import exit_codes
-from holdfast.cli.arguments import SecondsRange
+from holdfast.cli import decisions, exit_codes
+from holdfast.cli.arguments import EXISTING_FILE, SecondsRange
 from holdfast.cli.connection import call_client_or_exit, endpoints_option
+from holdfast.cli.formatting import format_closed_key_reason, format_result
 from holdfast.cli.options import json_option, operator_option, reason_option
-from holdfast.cli.output import fail, print_json, print_line, print_notice
+from holdfast.cli.output import fail, has_terminal, print_json, print_line, print_notice
+from holdfast.cli.resolve_file import FileRequest, list_risks_of_reopening, resolve_file
+from holdfast.table.operations import Resolve
+from holdfast.table.validation import check_operator_request
 
 
-@click.command(short_help="Reopen a closed key, or mark its work as done.")
-@click.argument("key")
+class TokenType(click.IntRange):
+    """A token, which may have the `t` that a CSV list puts before it."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """Parse the token, or raise a usage error."""
+        value = value.removeprefix("t") if isinstance(value, str) else value
+        return super().convert(value, param, ctx)
+
+
+@click.command(short_help="Reopen closed keys, or mark their work as done.")
+@click.argument("key", required=False)
 @click.option(
     "--token",
-    type=click.IntRange(1),
-    required=True,
-    help="Token of the hold that closed KEY (see `holdfast show KEY`); protects newer holds from being changed.",
+    type=TokenType(1),
+    help="Token of the hold that closed KEY (see `holdfast show KEY`); protects newer holds from being changed. Required with KEY.",
 )
 @click.option(
     "--result",
     metavar="TEXT",
-    help="Mark the work as done with this result. For a `once` key, give the return value as JSON (null for None).",
+    help="Mark the work as done with this result. For a `once` key, give the return value as JSON (null for None). With "
+    "--from: the result of `done` rows that have none.",
+)
+@click.option(
+    "--declined",
+    metavar="CLASS",
+    help="Mark the work as declined with this error class from the function's final=. With --from: the class of `declined` "
+    "rows that have none.",
+)
+@click.option(
+    "--new-idempotency-key",
+    is_flag=True,
+    help="Reopen KEY under a new idempotency key, so that the provider does not replay its old response.",
 )
 @click.option(
     "--retain",
     type=SecondsRange(wire.RETAIN_MS_MIN / 1000, wire.RETAIN_MS_MAX / 1000),
     metavar="SEC",
-    help="How long --result is kept (30 days by default). After that, the work can run again.",
+    help="How long a result is kept (30 days by default). After that, the work can run again.",
 )
+@click.option(
+    "--from",
+    "file",
+    type=EXISTING_FILE,
+    help="Apply the decisions in a list from `holdfast closed --csv`, instead of resolving KEY.",
+)
+@click.option(
+    "--text",
+    "is_text",
+    is_flag=True,
+    help="With --from: results are plain text, not JSON; for a function that returns str.",
+)
+@click.option(
+    "--result-field",
+    metavar="NAME",
+    help='With --from: store a result such as ch_1 as {"NAME": "ch_1"}.',
+)
+@click.option(
+    "--encoding",
+    metavar="NAME",
+    help="With --from: the file's code page, such as cp1250, if it is neither Unicode nor Windows-1252.",
+)
+@click.option("--dry-run", is_flag=True, help="With --from: show the preview, and change nothing.")
+@click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
 @reason_option
 @operator_option
 @endpoints_option
 @json_option
 def resolve(
-    key: str,
-    token: int,
+    key: str | None,
+    token: int | None,
     result: str | None,
+    declined: str | None,
+    new_idempotency_key: bool,
     retain: float | None,
+    file: Path | None,
+    is_text: bool,
+    result_field: str | None,
+    encoding: str | None,
+    dry_run: bool,
+    yes: bool,
     reason: str,
     operator: str,
     endpoints: str,
     as_json: bool,
 ) -> None:
-    """Reopen KEY, or mark its work as done, after a holder left it in doubt, delayed or done.
+    """Reopen KEY, or mark its work as done or declined, after a holder left it in doubt, pending, delayed or done.
 
     First check whether the holder with that --token did its work.
 
     If it did not, omit --result: KEY is reopened, and the next request RUNS THE WORK AGAIN. A `once` function does so without
-    calling `recover`.
+    calling `recover`, and under its old idempotency key unless you pass --new-idempotency-key.
 
     If it did, give --result: KEY is marked done, and requests get that result instead of running the work. This also corrects the
     result of a done key, and closes a free key whose last hold failed, expired or was forced.
+
+    At a terminal, the command asks before it deletes or replaces a result, or reopens a pending key.
 
     \b
       holdfast resolve pay/1 --token 17 --reason "no charge" --operator ops
       holdfast resolve pay/1 --token 17 --reason charged --operator ops \\
         --result '{"charge": "ch_1"}'
+      holdfast resolve --from doubt.csv --reason outage --operator ops
+
+    In the list of --from, the column `decision` is done, declined, reopen, reopen-new-key or empty. `result` has the result or the
+    error class, and `note` is added to the reason. The command checks every row, shows a preview, and needs a confirmation or
+    --yes. It skips keys that have changed since the export, never replaces a result, and is safe to repeat.
 
     \b
     Exit codes:
-      0   the key was resolved
-      1   nothing to resolve under that token, or the request was rejected
-      2   invalid arguments
-      69  no node responded
+      0   the key was resolved, or every decision is in effect
+      1   nothing to resolve under that token, rejected, not confirmed,
+          or a row was skipped
+      2   invalid arguments or file; nothing was changed
+      69  no node responded, or an outcome is unknown; repeat the command
     """
+    declined_result = None if declined is None else _build_declined_result(declined)
+    if file is not None:
+        for_one_key = {"KEY": key, "--token": token, "--new-idempotency-key": new_idempotency_key}
+        _refuse_options(for_one_key, "cannot be combined with --from, whose rows decide")
+        options = decisions.ReadOptions(reason, result, declined, is_text, result_field, encoding)
+        _check_file_options(options, operator)
+        resolve_file(FileRequest(file, options, operator, retain, endpoints, yes, dry_run, as_json))
+        return
+    if key is None or token is None:
+        raise click.UsageError("give KEY and --token, or --from FILE")
+    for_file = {
+        "--text": is_text,
+        "--result-field": result_field,
+        "--encoding": encoding,
+        "--dry-run": dry_run,
+    }
+    _refuse_options(for_file, "needs --from")
+    if (result is not None) + (declined is not None) + new_idempotency_key > 1:
+        raise click.UsageError("give only one of --result, --declined and --new-idempotency-key")
+    result = declined_result or result
     if retain is not None and result is None:
-        raise click.UsageError("--retain needs --result; omit both to reopen the key")
-
+        raise click.UsageError("--retain needs --result or --declined; omit it to reopen the key")
+    if not yes and has_terminal():
+        lock = call_client_or_exit(endpoints, lambda client: client.read_lock(key))
+        if lock.closed is not None and lock.closed.token == token:
+            _confirm_or_exit(lock.closed, result, is_renewed=new_idempotency_key)
+    renewal = {"new_idempotency_key": True} if new_idempotency_key else {}
     resolved = call_client_or_exit(
         endpoints,
         lambda client: client.resolve(
-            key, token=token, reason=reason, operator=operator, result=result, retain=retain
+            key,
+            token=token,
+            reason=reason,
+            operator=operator,
+            result=result,
+            retain=retain,
+            **renewal,
         ),
     )
     if as_json:
         print_json({"resolved": resolved})
-    elif resolved and result is None:
-        print_line(f"{key} is open: the next request runs the work again")
     elif resolved:
-        print_line(f"{key} is done: requests get the result instead of running the work")
+        print_line(f"{key} is {_describe_outcome(result, is_renewed=new_idempotency_key)}")
     if not resolved:
         fail(
-            f"{key!r}: nothing to resolve under token {token}; check the key's current state with `holdfast show`",
+            f"{key!r}: nothing to resolve under token {token}, or a call is recovering the key; check its current state with "
+            "`holdfast show`",
             exit_codes.FAILED,
         )
-    if result is not None and not _is_json(result):
+    if result is not None and not decisions.is_json(result):
         print_notice(
             "the result is not JSON: a `once` function can read it only if it returns str; "
             "to correct it, resolve the key again with its new token from `holdfast show`"
         )
 
 
-def _is_json(text: str) -> bool:
+def _build_declined_result(name: str) -> str:
     try:
-        msgspec.json.decode(text)
-    except (msgspec.DecodeError, RecursionError):
-        return False
-    return True
+        return decisions.build_declined_result(name)
+    except decisions.InvalidCell as error:
+        raise click.UsageError(f"--declined: {error}") from None
+
+
+def _refuse_options(values: Mapping[str, object], complaint: str) -> None:
+    for name, value in values.items():
+        if value is not None and value is not False:
+            raise click.UsageError(f"{name} {complaint}")
+
+
+def _check_file_options(options: decisions.ReadOptions, operator: str) -> None:
+    """Raise a usage error for an option that would fail in every row."""
+    if refusal := check_operator_request(Resolve("key", 1, options.reason, operator)):
+        raise click.UsageError(f"--{refusal.detail}")
+    if options.is_text and options.result_field is not None:
+        raise click.UsageError("--text and --result-field cannot be combined")
+    if options.result is not None and not (options.is_text or decisions.is_json(options.result)):
+        raise click.UsageError(
+            f"--result {options.result!r} is not JSON; write null for None, or pass --text if the function returns str"
+        )
+    try:
+        "a".encode(options.encoding or "utf-8")
+    except LookupError:
+        raise click.UsageError(
+            f"--encoding {options.encoding!r} is unknown; give a name such as cp1250 or shift_jis"
+        ) from None
+
+
+def _confirm_or_exit(closed: holdfast.Closure, result: str | None, *, is_renewed: bool) -> None:
+    """Ask before a change that loses a result or may repeat work that the provider has accepted."""
+    risks = list_risks_of_reopening(closed, is_renewed) if result is None else []
+    if result is not None and closed.result not in (None, result):
+        risks = ["the stored result is replaced"]
+    if not risks:
+        return
+    after = _describe_outcome(result, is_renewed=is_renewed)
+    if result is not None and wire.stored_error_name(result) is None:
+        after = f"done: {result}"
+    print_notice(f"before: {format_closed_key_reason(closed)}")
+    print_notice(f"after:  {after}")
+    for risk in risks:
+        print_notice(f"warning: {risk}")
+    if not click.confirm("Resolve the key?", err=True):
+        fail("nothing was changed", exit_codes.FAILED)
+
+
+def _describe_outcome(result: str | None, *, is_renewed: bool) -> str:
+    if result is None:
+        renewal = ", under a new idempotency key" if is_renewed else ""
+        return f"open: the next request runs the work again{renewal}"
+    if wire.stored_error_name(result) is not None:
+        return f"{format_result(result)}: requests get that error instead of running the work"
+    return "done: requests get the result instead of running the work"

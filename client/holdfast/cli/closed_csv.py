@@ -1,0 +1,86 @@
+"""The CSV list of closed keys, which `holdfast closed --csv` and the console write and `holdfast resolve --from` reads back.
+
+Invariant: a spreadsheet takes no text of a user for a formula, a number or a date, and rounds no token.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from datetime import datetime
+from typing import Final
+
+import holdfast
+from holdfast.cli.formatting import describe_state
+from holdfast.reading.escaping import escape_keeping_newlines
+
+COLUMNS: Final = (
+    *("key", "token", "state", "since", "owner", "context", "error"),
+    *("later_attempts", "last_attempt", "last_error", "arguments", "stored_result"),
+    *("decision", "result", "note"),
+)
+BYTE_ORDER_MARK: Final = "\ufeff"
+"""Without it, Excel reads the file in the computer's code page."""
+
+UNKNOWN: Final = "unknown"
+"""Stands for a holder or time that the store no longer has."""
+
+INCOMPLETE: Final = "INCOMPLETE: the list broke off here"
+"""The last row of a list that could not be read to its end."""
+
+_MONTH: Final = re.compile(
+    r"jan|jän|ene|gen|f[eé]b|f[eé]v|m[aä]r|maa|a[pbv]r|ma[iyjg]|ju[nli]|giu|lug|aug|ago|ao[uû]|se[pt]|o[cktu]t|nov|d[eéi][cz]",
+    re.IGNORECASE,
+)
+"""The start of a month's name in the larger European languages, which makes `March/12` a date."""
+
+_FIRST_SEGMENT: Final = re.compile(r"[^\W\d_]{4,}/")
+_NEEDS_QUOTES: Final = re.compile(r'[",;\t\r\n]')
+"""Spreadsheets also split at semicolons and tabs."""
+
+
+def build_cells(closed: holdfast.Closure) -> list[str]:
+    """Return the cells of a closed key, in the order of `COLUMNS`."""
+    doubt = closed.doubt
+    cells = {
+        "key": protect_text(closed.key),
+        "token": f"t{closed.token}",
+        "state": describe_state(closed),
+        "since": UNKNOWN if closed.ended_at is None else _format_time(closed.ended_at),
+    }
+    texts = {
+        "owner": UNKNOWN if closed.ended_at is None and not closed.owner else closed.owner,
+        "context": closed.context,
+        "error": closed.error,
+        "stored_result": closed.result,
+    }
+    if doubt is not None:
+        cells["later_attempts"] = str(doubt.later_attempts)
+        cells["last_attempt"] = "" if doubt.later_at is None else _format_time(doubt.later_at)
+        texts |= {"last_error": doubt.later_error, "arguments": doubt.arguments}
+    for name, text in texts.items():
+        cells[name] = protect_text(escape_keeping_newlines(text or ""))
+    return [cells.get(name, "") for name in COLUMNS]
+
+
+def protect_text(text: str) -> str:
+    """Put an apostrophe before a text, unless every spreadsheet leaves it as it is."""
+    if not text or text.startswith("{"):
+        return text
+    is_word = text[0].isalpha() and not any(map(str.isdigit, text))
+    is_path = _FIRST_SEGMENT.match(text) is not None and _MONTH.match(text) is None
+    is_safe = (is_word or is_path) and text.strip().upper() not in ("TRUE", "FALSE")
+    return text if is_safe else f"'{text}"
+
+
+def format_row(cells: Iterable[str]) -> str:
+    """Format one row as in RFC 4180, with its line end."""
+    return ",".join(map(_quote, cells)) + "\r\n"
+
+
+def _quote(cell: str) -> str:
+    return '"' + cell.replace('"', '""') + '"' if _NEEDS_QUOTES.search(cell) else cell
+
+
+def _format_time(moment: datetime) -> str:
+    return moment.strftime("%Y-%m-%dT%H:%M:%SZ")

@@ -1,0 +1,121 @@
+"""Reads a table from a text file as spreadsheets save it: in any of their encodings, separators and line ends."""
+
+from __future__ import annotations
+
+import csv
+import io
+import itertools
+import re
+from collections.abc import Collection, Iterator
+from typing import Final, NamedTuple
+
+from holdfast.reading import text_encoding
+from holdfast.reading.spelling import normalize_text
+
+HEADER_ROW_MAX: Final = 50
+"""The last row in which the header is looked for, below titles and empty rows."""
+
+ASSUMED_ENCODING: Final = "cp1252"
+"""The code page of Excel's plain CSV format in Western Europe and the Americas."""
+
+SAVE_AS_CSV: Final = 'save it as "CSV UTF-8"'
+
+_SEPARATORS: Final = ",;\t|"
+_SEPARATOR_LINE: Final = re.compile(r'"?sep=(.)"?[,;\t ]*(?:\r\n|\r|\n)', re.IGNORECASE)
+_WORKBOOKS: Final = {
+    b"PK\x03\x04": "a workbook (.xlsx, .ods or .numbers)",
+    b"\xd0\xcf\x11\xe0": "a workbook (.xls)",
+}
+
+
+class UnreadableTable(ValueError):
+    """A file is no table with the required columns. The message gives the cause and remedy, as a phrase to follow its name."""
+
+
+class Row(NamedTuple):
+    """A row with its number as a spreadsheet shows it. `has_excess` tells that it has more cells than the header."""
+
+    number: int
+    cells: dict[str, str]
+    has_excess: bool
+
+
+def decode_table(data: bytes, encoding: str | None) -> tuple[str, bool]:
+    """Return the text of a file, and whether its encoding is only assumed. A byte-order mark overrides `encoding`."""
+    for signature, kind in _WORKBOOKS.items():
+        if data.startswith(signature):
+            raise UnreadableTable(f"is {kind}, not a CSV file; open it and {SAVE_AS_CSV}")
+    is_marked = text_encoding.encoding_from_bom(data) is not None
+    if encoding is not None and not is_marked:
+        try:
+            return data.decode(encoding), False
+        except UnicodeError:
+            raise UnreadableTable(
+                f"is not {encoding} text; correct --encoding, or {SAVE_AS_CSV}"
+            ) from None
+    try:
+        return text_encoding.decode_text(data), False
+    except text_encoding.NotText as error:
+        if is_marked or text_encoding.looks_like_utf16(data):
+            raise UnreadableTable(str(error)) from None
+    return data.decode(ASSUMED_ENCODING, errors="replace"), True
+
+
+def read_rows(text: str, required: Collection[str], optional: Collection[str]) -> Iterator[Row]:
+    """Yield the rows below the header, with the cells of the named columns. An absent cell is empty.
+
+    Raises:
+        UnreadableTable: The header is missing or ambiguous, or a quoted cell does not end.
+    """
+    separators = _SEPARATORS
+    if declared := _SEPARATOR_LINE.match(text):  # a spreadsheet does not show this line as a row
+        separators, text = declared[1].strip('"') + separators, text[declared.end() :]
+    separator, header_number, header = _find_header(text, separators, required)
+    names = [*required, *optional]
+    for name in names:
+        if header.count(name) > 1:
+            raise UnreadableTable(f"has two columns named {name!r}; rename or delete one")
+    places = {name: header.index(name) for name in names if name in header}
+    number = 0
+    try:
+        for number, cells in enumerate(_parse(text, separator, is_strict=True), start=1):
+            if number <= header_number:
+                continue
+            named = dict.fromkeys(names, "")
+            named |= {name: cells[at] for name, at in places.items() if at < len(cells)}
+            # Two lists that were pasted together repeat the header.
+            if any(_normalize_title(named[name]) != name for name in required):
+                yield Row(number, named, any(map(str.strip, cells[len(header) :])))
+    except csv.Error as error:
+        raise UnreadableTable(
+            f"has a misplaced quotation mark in row {number + 1} ({error}); inside a quoted cell, write it twice"
+        ) from None
+
+
+def _parse(text: str, separator: str, *, is_strict: bool) -> Iterator[list[str]]:
+    lines = io.StringIO(text, newline="")
+    return csv.reader(lines, delimiter=separator, skipinitialspace=True, strict=is_strict)
+
+
+def _find_header(
+    text: str, separators: str, required: Collection[str]
+) -> tuple[str, int, list[str]]:
+    """Return the separator, and the number and titles of the first row that has all required columns."""
+    missing = list(required)
+    head = text[: csv.field_size_limit()]  # a wrong separator may make one cell of the rest
+    for separator in separators:
+        rows = itertools.islice(_parse(head, separator, is_strict=False), HEADER_ROW_MAX)
+        for number, cells in enumerate(rows, start=1):
+            titles = list(map(_normalize_title, cells))
+            absent = [name for name in required if name not in titles]
+            if not absent:
+                return separator, number, titles
+            missing = min(missing, absent, key=len)
+    raise UnreadableTable(
+        f"has no column named {' or '.join(map(repr, missing))}; keep the header of `holdfast closed --csv`. If the "
+        "spreadsheet shows each row in one cell, import the list with the comma as its separator"
+    )
+
+
+def _normalize_title(cell: str) -> str:
+    return normalize_text(cell).casefold()

@@ -1,0 +1,152 @@
+"""The CSV list of closed keys: what is written, and how it is read back after a spreadsheet has saved it."""
+
+from __future__ import annotations
+
+import csv
+import io
+
+import pytest
+
+from holdfast import wire
+from holdfast.cli import closed_csv
+from holdfast.cli.decisions import ReadOptions, read_decisions
+from holdfast.cli.spreadsheet import UnreadableTable
+
+ROWS = [
+    ["key", "token", "state", "decision", "result", "note"],
+    ["payments/1", "t7", "in_doubt", "done", '{"id": "ch_1", "to": "Müller; AG"}', "geprüft"],
+    ["'007", "t8", "in_doubt", "reopen-new-key", "", ""],
+    ["payments/3", "t9", "pending", "declined", "CardError", ""],
+    ["payments/4", "t10", "in_doubt", "", "", "later"],
+]
+EXPECTED = [
+    ("payments/1", 7, "done", '{"id": "ch_1", "to": "Müller; AG"}', "outage: geprüft"),
+    ("007", 8, "reopen-new-key", None, "outage"),
+    ("payments/3", 9, "declined", wire.build_error_result("CardError"), "outage"),
+]
+
+
+def save(rows, encoding="utf-8", start="", **dialect):
+    text = io.StringIO()
+    csv.writer(text, **dialect).writerows(rows)
+    return (start + text.getvalue()).encode(encoding)
+
+
+def read(data, **options):
+    return read_decisions(data, ReadOptions("outage", **options))
+
+
+def read_row(options=None, **cells):
+    row = {"key": "payments/1", "token": "t7", "decision": "done", "result": "null"} | cells
+    return read(save([row, row.values()]), **options or {})
+
+
+SAVED = {
+    "utf-8 with mark": save(ROWS, "utf-8-sig"),
+    "ansi with semicolons": save(ROWS, "cp1252", delimiter=";"),
+    "unicode text": save(ROWS, "utf-16", delimiter="\t"),
+    "separator line": save(ROWS, "utf-8-sig", "sep=;\r\n", delimiter=";"),
+    "carriage returns": save(ROWS, lineterminator="\r"),
+    "all quoted": save(ROWS, quoting=csv.QUOTE_ALL),
+    "reordered and extra columns": save([["amount", *row[::-1]] for row in ROWS]),
+    "retyped header": save([[f" {each.title()}\u00a0" for each in ROWS[0]], *ROWS[1:]]),
+    "title, empty rows and total": save([["Outage"], [], *ROWS, [""] * 6, ["Total", "", "4"]]),
+    "pasted twice": save(ROWS, "utf-8-sig") + save(ROWS[:-1], "utf-8-sig"),
+}
+
+
+@pytest.mark.parametrize("form", SAVED)
+def test_list_reads_the_same_however_it_was_saved(form):
+    found = read(SAVED[form])
+    seen = [(it.key, it.token, it.action, it.result, it.reason) for it in found.decisions]
+    assert (seen, found.problems, found.undecided_count) == (EXPECTED, [], 1)
+    assert bool(found.warnings) == form.startswith("ansi")
+
+
+@pytest.mark.parametrize(
+    ("typed", "options", "stored"),
+    [
+        ("{\u201cid\u201d:\u00a0\u201cch_1\u201d}", {}, '{"id": "ch_1"}'),
+        ('{"id": "a\u00a0\u201cb\u201d"}', {}, '{"id": "a\u00a0\u201cb\u201d"}'),
+        ("TRUE", {}, "true"),
+        ("'12345678901234500", {}, "12345678901234500"),
+        (" ch_1\u00a0", {"is_text": True}, "ch_1"),
+        ("'007", {"result_field": "id"}, '{"id":"007"}'),
+        ('{"other": 1}', {"result_field": "id"}, '{"other": 1}'),
+        ("", {"result": "null"}, "null"),
+    ],
+)
+def test_typed_result_is_stored_as_meant(typed, options, stored):
+    assert [each.result for each in read_row(options, result=typed).decisions] == [stored]
+
+
+@pytest.mark.parametrize(
+    ("cells", "complaint"),
+    [
+        ({"result": "ch_1"}, "--result-field"),
+        ({"result": ""}, "done needs"),
+        ({"result": "1.23457E+15"}, "rounded number"),
+        ({"result": "12345678901234500"}, "rounded number"),
+        ({"result": "#N/A"}, "failed formula"),
+        ({"result": f'"{"é" * 2_048}"'}, "4098 bytes"),
+        ({"result": wire.build_error_result("CardError")}, "write declined"),
+        ({"decision": "reopen"}, "runs the work again"),
+        ({"decision": ""}, "no decision"),
+        ({"decision": "paid"}, "not a decision"),
+        ({"decision": "declined", "result": ""}, "--declined"),
+        ({"decision": "declined", "result": "no funds"}, "error class"),
+        ({"token": "1,09951E+12"}, "not a token"),
+        ({"token": ""}, "not a token"),
+        ({"key": "1.23457E+15"}, "turned the key"),
+        ({"key": ""}, "not a valid key"),
+        ({"note": "x" * 600}, "too long"),
+    ],
+)
+def test_invalid_row_is_reported_with_its_number(cells, complaint):
+    found = read_row(**cells)
+    (problem,) = found.problems
+    assert (problem[:7], complaint in problem, found.decisions) == ("row 2: ", True, [])
+
+
+def test_duplicate_rows_with_different_decisions_conflict():
+    (problem,) = read(save([*ROWS, ["007", "t8", "", "Reopen", "", ""]])).problems
+    assert problem.startswith("row 6: '007' is also in row 3")
+
+
+def test_unquoted_separator_in_a_cell_is_not_cut_off():
+    (problem,) = read(b"key,token,decision,result\nk,t1,done,12,50\n").problems
+    assert "more cells than the header" in problem
+
+
+def test_other_code_page_needs_its_name():
+    data = save([ROWS[0], ["k", "t1", "", "done", '"оплачено"', ""]], "cp1251")
+    assert "--encoding" in read(data).problems[0]
+    assert read(data, encoding="cp1251").decisions[0].result == '"оплачено"'
+
+
+@pytest.mark.parametrize(
+    ("data", "complaint"),
+    [
+        (b"PK\x03\x04\x14\x00", "workbook"),
+        (b"", "no column named"),
+        (b"key;decision\nk;done\n", "no column named 'token';"),
+        (b"key,token,decision,Decision\n", "two columns"),
+        (b'key,token,decision,note\nk,t1,reopen,"open\nj,t2,reopen,\n', "mark in row 2"),
+    ],
+)
+def test_file_that_is_no_list_is_refused(data, complaint):
+    with pytest.raises(UnreadableTable, match=complaint):
+        read(data)
+
+
+@pytest.mark.parametrize(
+    "key", ["=1+1", "+1", "-1", "@a", "007", "1/2", "March/12", "Juni/3", "true", "'a", " a", "E5"]
+)
+def test_key_that_a_spreadsheet_would_convert_is_protected_and_read_back(key):
+    cell = closed_csv.protect_text(key)
+    assert (cell, read_row(key=cell).decisions[0].key) == (f"'{key}", key)
+
+
+def test_plain_text_is_not_protected_and_every_separator_is_quoted():
+    cells = map(closed_csv.protect_text, ["payments/12", '{"a":1}', "", "a;=b()"])
+    assert closed_csv.format_row(cells) == 'payments/12,"{""a"":1}",,"a;=b()"\r\n'
