@@ -128,7 +128,8 @@ def test_other_code_page_needs_its_name():
     ("data", "complaint"),
     [
         (b"PK\x03\x04\x14\x00", "workbook"),
-        (b"", "no column named"),
+        (b"", "is empty"),
+        (b"a,b\n", "no column named"),
         (b"key;decision\nk;done\n", "no column named 'token';"),
         (b"key,token,decision,Decision\n", "two columns"),
         (b'key,token,decision,note\nk,t1,reopen,"open\nj,t2,reopen,\n', "mark in row 2"),

@@ -67,6 +67,8 @@ def read_rows(text: str, required: Collection[str], optional: Collection[str]) -
     Raises:
         UnreadableTable: The header is missing or ambiguous, or a quoted cell does not end.
     """
+    if not text.strip():
+        raise UnreadableTable("is empty; export the list again with `holdfast closed --csv`")
     separators = _SEPARATORS
     if declared := _SEPARATOR_LINE.match(text):  # a spreadsheet does not show this line as a row
         separators, text = declared[1].strip('"') + separators, text[declared.end() :]
