@@ -141,7 +141,7 @@ def test_file_that_is_no_list_is_refused(data, complaint):
 
 
 @pytest.mark.parametrize(
-    "key", ["=1+1", "+1", "-1", "@a", "007", "1/2", "March/12", "Juni/3", "true", "'a", " a", "E5"]
+    "key", ["=1+1", "+1", "-1", "@a", "007", "1/2", "March/12", "März/3", "true", "'a", " a", "E5"]
 )
 def test_key_that_a_spreadsheet_would_convert_is_protected_and_read_back(key):
     cell = closed_csv.protect_text(key)
