@@ -216,9 +216,9 @@ async def test_listing_of_blocked_keys_spreads_lookups_of_last_owners_over_sever
     monkeypatch.setattr("holdfast.protocol.history_details.CLOSED_PAGE_STEPS_MAX", 1)
     await _leave_in_doubt(worker, "a", "anna")
     await _leave_in_doubt(worker, "b", "bert")
-    for owners in (["anna", None], ["anna", "bert"]):
-        closed = (await worker.get("/v1/closed")).body["closed"]
-        assert [each.get("owner") for each in closed] == owners
+    for owners, cursor in ((["anna"], "a"), (["anna", "bert"], None)):
+        page = (await worker.get("/v1/closed")).body
+        assert ([each.get("owner") for each in page["closed"]], page["next"]) == (owners, cursor)
 
 
 async def test_export_includes_pre_restore_history_only_for_clients_that_can_verify_it(

@@ -118,6 +118,7 @@ def lock(
     \b
     Exit codes: that of COMMAND (128+n if signal n killed it), or:
       1 (or -E)  KEY is held (or -w timed out), closed, in doubt or already done; COMMAND was not run
+      1          KEY was declined, whatever -E says; COMMAND was not run
       2          invalid arguments, or no permission for KEY; COMMAND was not run
       69         the cluster is unavailable, or a limit is reached; COMMAND was not run
       75         the lock was lost; COMMAND was stopped (SIGTERM, then SIGKILL after --grace)

@@ -150,7 +150,7 @@ class MemoryTransport:
         if isinstance(found, views.ClosedPage):
             search = ClosedKeysSearch(found.closed, self._hold_ends)
             await self._run_search(search)
-            return msgspec.structs.replace(found, closed=search.closed)
+            return search.complete_page(found)
         return found
 
     async def _read_history(self, body: bodies.HistoryBody) -> HistoryPage:

@@ -215,4 +215,4 @@ class LockHandlers:
         found = await context.scan_in_slices(scan, consistency, page)
         search = ClosedKeysSearch(found.closed, self._hold_ends)
         await run_history_search(context, search)
-        return build_response(request, replace(found, closed=search.closed))
+        return build_response(request, search.complete_page(found))
