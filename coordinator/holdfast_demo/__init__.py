@@ -7,8 +7,9 @@
     books                               the ledger, and the plain table of `without_fence`
     messages, sample, message_queue     the message file and the at-least-once queue
     worker, worker_process, link        a worker process and its connection to the director
-    faults, injection                   when handlers fail, and how
+    faults, injection                   when handlers fail and messages are lost, and how
     runner, director                    start the processes and cause the faults
+    follow_up                           queues webhooks and reconcile, and finds the end of the run
     state, display                      the state of the run and its live display
     reconciliation, summary, report     compare the books, decide the verdict, print it
 """
@@ -31,6 +32,7 @@ def run_demo(
     seed: int | None = None,
     ui: bool = False,
     without_once: bool = False,
+    without_reconciler: bool = False,
 ) -> int:
     """Run the demo and return its exit code.
 
@@ -42,6 +44,7 @@ def run_demo(
         seed: Fixes the fault schedule, but not the order in which processes run.
         ui: Run slowly, and keep the cluster for the console until Ctrl-C.
         without_once: Use handlers built from `lock` and `complete`.
+        without_reconciler: Never run `reconcile`, so that only messages and webhooks finish payments.
 
     Returns:
         0 if every check passed, 1 if one failed or the demo could not continue, 2 for invalid arguments or an unusable file,
@@ -57,4 +60,5 @@ def run_demo(
         seed=seed,
         ui=ui,
         without_once=without_once,
+        without_reconciler=without_reconciler,
     )

@@ -6,10 +6,10 @@ import sqlite3
 from contextlib import closing
 from dataclasses import astuple
 from functools import partial
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
-from holdfast_demo.message_store import Message
-from holdfast_ledger import CAPTURE, Ledger, Unbalanced
+from holdfast_demo.message_store import Entry, Message
+from holdfast_ledger import CAPTURE, Ledger, Payment, Unbalanced
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -22,16 +22,19 @@ if TYPE_CHECKING:
 class Books(Protocol):
     """The merchant's payment records, which workers write and the reconciliation reads."""
 
-    def is_captured(self, payment: str) -> bool:
-        """Return whether the payment's charge is booked."""
+    def find_charge(self, payment: str) -> Entry | None:
+        """Return the payment's charge, or None if it is not booked."""
 
     def book(
-        self, grant: Grant, row: Message, before_write: Callable[[], object], *, exist_ok: bool
+        self, grant: Grant, entry: Entry, before_write: Callable[[], object], *, exist_ok: bool
     ) -> None:
         """Book a charge or refund. `before_write` is called at the last moment before the transaction."""
 
-    def charges_and_refunds(self) -> list[Message]:
-        """Return every booked charge and refund."""
+    def reverse(self, grant: Grant, action: str, **booking: Any) -> None:
+        """Undo a charge or refund. `booking` has the keywords of the ledger's call."""
+
+    def charges_and_refunds(self) -> list[Entry]:
+        """Return every booked charge, and every refund that was not reversed."""
 
     def is_balanced(self) -> bool:
         """Return whether debits equal credits."""
@@ -46,14 +49,16 @@ class FencedBooks:
     def __init__(self, path: Path, on_refused: Callable[[Stale], object] | None = None) -> None:
         self._ledger = Ledger(path, on_refused=on_refused)
 
-    def is_captured(self, payment: str) -> bool:
-        """Return whether the ledger has a capture of the payment."""
-        return self._ledger.payment(payment) is not None
+    def find_charge(self, payment: str) -> Entry | None:
+        """Return the ledger's capture of the payment, or None."""
+        row = self._ledger.payment(payment)
+        return None if row is None else _convert_booking(row)
 
     def book(
-        self, grant: Grant, row: Message, before_write: Callable[[], object], *, exist_ok: bool
+        self, grant: Grant, entry: Entry, before_write: Callable[[], object], *, exist_ok: bool
     ) -> None:
         """Call `before_write`, then book a charge or refund under the grant's fence."""
+        row = entry.message
         refund = partial(self._ledger.refund, refund_id=row.refund_id)
         record = self._ledger.capture if row.action == "collect" else refund
         before_write()
@@ -63,28 +68,26 @@ class FencedBooks:
             customer=row.customer,
             amount=row.amount,
             currency=row.currency,
+            reference=entry.reference,
             exist_ok=exist_ok,
         )
 
-    def charges_and_refunds(self) -> list[Message]:
-        """Return every charge and refund in the ledger."""
-        return [
-            Message(
-                payment,
-                row.customer,
-                "collect" if action == CAPTURE else "refund",
-                row.amount,
-                row.currency,
-                row.refund_id or "",
-            )
-            for payment, action in sorted(self._ledger.orders())
-            for row in (
-                [self._ledger.payment(payment)]
-                if action == CAPTURE
-                else self._ledger.refunds(payment)
-            )
-            if row is not None
-        ]
+    def reverse(self, grant: Grant, action: str, **booking: Any) -> None:
+        """Post the reversal of a charge or refund under the grant's fence."""
+        if action == "collect":
+            self._ledger.reverse_capture(grant, **booking)
+        else:
+            self._ledger.reverse_refund(grant, **booking)
+
+    def charges_and_refunds(self) -> list[Entry]:
+        """Return every charge in the ledger, and every refund that was not reversed."""
+        entries: list[Entry] = []
+        page = self._ledger.bookings()
+        while page:
+            kept = (row for row in page if row.action == CAPTURE or not row.reversed)
+            entries += map(_convert_booking, kept)
+            page = self._ledger.bookings(after=page[-1])
+        return entries
 
     def is_balanced(self) -> bool:
         """Return whether the ledger's debits equal its credits."""
@@ -99,6 +102,14 @@ class FencedBooks:
         self._ledger.close()
 
 
+def _convert_booking(row: Payment) -> Entry:
+    action = "collect" if row.action == CAPTURE else "refund"
+    message = Message(
+        row.payment, row.customer, action, row.amount, row.currency, row.refund_id or ""
+    )
+    return Entry(message, row.reference, row.reversed)
+
+
 class NaiveBooks:
     """Deliberately unsafe payment records that check and then insert, without a fence.
 
@@ -110,25 +121,36 @@ class NaiveBooks:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._execute(
-            "CREATE TABLE IF NOT EXISTS bookings (payment, customer, action, amount, currency, refund_id)"
+            "CREATE TABLE IF NOT EXISTS bookings (payment, customer, action, amount, currency, refund_id, reference, reversed)"
         )
         self._execute("CREATE INDEX IF NOT EXISTS by_payment ON bookings (payment)")
 
-    def is_captured(self, payment: str) -> bool:
-        """Return whether the table has a charge for the payment."""
-        return any(row.action == "collect" for row in self._select_payment_rows(payment))
+    def find_charge(self, payment: str) -> Entry | None:
+        """Return the table's first charge for the payment, or None."""
+        rows = self._select_payment_rows(payment)
+        return next((each for each in rows if each.message.action == "collect"), None)
 
     def book(
-        self, grant: Grant, row: Message, before_write: Callable[[], object], *, exist_ok: bool
+        self, grant: Grant, entry: Entry, before_write: Callable[[], object], *, exist_ok: bool
     ) -> None:
         """Insert a charge or refund unless it is already present, ignoring the fence."""
-        if row not in self._select_payment_rows(row.payment):
+        row = entry.message
+        if all(each.message != row for each in self._select_payment_rows(row.payment)):
             before_write()
-            self._execute("INSERT INTO bookings VALUES (?, ?, ?, ?, ?, ?)", *astuple(row))
+            values = (*astuple(row), entry.reference)
+            self._execute("INSERT INTO bookings VALUES (?, ?, ?, ?, ?, ?, ?, 0)", *values)
+        elif entry.reference is not None:
+            statement = "UPDATE bookings SET reference = ? WHERE payment = ? AND refund_id = ?"
+            self._execute(statement, entry.reference, row.payment, row.refund_id)
 
-    def charges_and_refunds(self) -> list[Message]:
-        """Return every charge and refund in the table."""
-        return self._execute("SELECT * FROM bookings")
+    def reverse(self, grant: Grant, action: str, **booking: Any) -> None:
+        """Mark a charge or refund as reversed, ignoring the fence."""
+        statement = "UPDATE bookings SET reversed = 1 WHERE payment = ? AND refund_id = ?"
+        self._execute(statement, booking["payment"], booking.get("refund_id", ""))
+
+    def charges_and_refunds(self) -> list[Entry]:
+        """Return every charge in the table, and every refund that was not reversed."""
+        return self._execute("SELECT * FROM bookings WHERE action = 'collect' OR NOT reversed")
 
     def is_balanced(self) -> bool:
         """Return False: a single table has no second side to balance."""
@@ -137,9 +159,12 @@ class NaiveBooks:
     def close(self) -> None:
         """Do nothing: each statement has its own connection."""
 
-    def _select_payment_rows(self, payment: str) -> list[Message]:
+    def _select_payment_rows(self, payment: str) -> list[Entry]:
         return self._execute("SELECT * FROM bookings WHERE payment = ?", payment)
 
-    def _execute(self, statement: str, *values: object) -> list[Message]:
+    def _execute(self, statement: str, *values: object) -> list[Entry]:
         with closing(sqlite3.connect(self._path, timeout=30)) as connection, connection:
-            return [Message(*row) for row in connection.execute(statement, values)]
+            return [
+                Entry(Message(*row), reference, bool(is_reversed))
+                for *row, reference, is_reversed in connection.execute(statement, values)
+            ]

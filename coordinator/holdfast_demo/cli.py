@@ -39,6 +39,11 @@ DEMO_WORKERS_MAX: Final = 64
     is_flag=True,
     help="Disable fencing tokens and the unique payment key, to see a payment booked twice.",
 )
+@click.option(
+    "--without-reconciler",
+    is_flag=True,
+    help="Never run reconcile, and see payments stay in doubt when their message or webhook is lost.",
+)
 @click.option("--seed", type=int, help="Random seed for the fault schedule.")
 @click.option(
     "--ui",
@@ -52,6 +57,7 @@ def demo(
     workers: int,
     without_once: bool,
     without_fence: bool,
+    without_reconciler: bool,
     seed: int | None,
     ui: bool,
     as_json: bool,
@@ -59,13 +65,14 @@ def demo(
     """Process payments and refunds under injected faults, and compare the provider's records with the ledger.
 
     Starts three nodes, a simulated payment provider and workers in a temporary folder. The provider times out after
-    charging, declines, and forgets idempotency keys. Handlers raise, are cancelled and get SIGTERM at every step.
-    The leader is killed, and one worker is frozen past its lease.
+    charging, declines, forgets idempotency keys, and leaves charges pending or bounces them. Webhooks and messages get
+    lost. Handlers raise, are cancelled and get SIGTERM at every step. The leader is killed, and one worker is frozen
+    past its lease.
 
     \b
     Exit codes:
-      0  the records agree, and each order happened once, was declined, or is listed as in doubt
-      1  a check failed (expected with --without-once and --without-fence)
+      0  no key stays in doubt, the records agree, and each order happened once or was refused
+      1  a check failed (expected with each --without option)
       2  invalid arguments
     """
     import holdfast_ledger  # noqa: F401 - report a missing extra before any process starts
@@ -80,5 +87,6 @@ def demo(
             seed=seed,
             ui=ui,
             without_once=without_once,
+            without_reconciler=without_reconciler,
         )
     )

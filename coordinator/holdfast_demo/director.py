@@ -3,6 +3,7 @@
     * Handlers raise, are cancelled and get SIGTERM at the steps that `faults` schedules.
     * The leader of the cluster is killed (SIGKILL) at a random moment, and restarted.
     * One worker is stopped (SIGSTOP) between its charge and its ledger write, until another worker has booked the payment.
+    * Some messages never return after a crash, and webhooks are lost or repeated.
 
 No wall clock decides anything, and every process that was started is ended by its id, also on Ctrl-C.
 """
@@ -22,11 +23,21 @@ import holdfast
 from holdfast.errors import HoldfastError
 from holdfast_coordinator.local_cluster import LocalClusterError
 from holdfast_demo import link
-from holdfast_demo.faults import BODY_STEPS, RECOVERY_STEPS, Fault, FaultSchedule, Step
+from holdfast_demo.faults import (
+    BODY_STEPS,
+    RECOVERY_STEPS,
+    Fault,
+    FaultSchedule,
+    LossSchedule,
+    Step,
+)
+from holdfast_demo.follow_up import FollowUpScheduler
+from holdfast_demo.injection import Position
 from holdfast_demo.link import DeliveryOutcome, DeliveryReport
-from holdfast_demo.message_queue import Delivery, MessageQueue
+from holdfast_demo.message_queue import RETRY_DELAY_SECONDS, Delivery, MessageQueue, ReconcileJob
 from holdfast_demo.message_store import Message, Order
-from holdfast_demo.provider import TEST_CUSTOMERS
+from holdfast_demo.provider import FAILING_CUSTOMERS, TEST_CUSTOMERS, Webhook
+from holdfast_demo.provider_client import NoResponse, ProviderClient
 from holdfast_demo.state import DemoState, FrozenWorker, NodeRow, WorkerRow
 from holdfast_demo.worker_process import WorkerProcess
 
@@ -48,11 +59,8 @@ UI_TIMEOUT_FACTOR: Final = 5
 UI_LATENCY_FACTOR: Final = 8
 """Factor on the provider's latency with `--ui`, so that work is still running when the frozen worker resumes."""
 
-RETRY_DELAY_SECONDS: Final = 0.3
-"""How long a message waits after a failed delivery."""
-
 LOOKUP_FAILURES_MAX: Final = 3
-"""Failed provider lookups after which an order's messages are dead-lettered and the order stays in doubt."""
+"""Failed provider lookups after which an order's messages are dead-lettered and the order is left to `reconcile`."""
 
 WORK_SECONDS: Final = 6.0
 PROVIDER_SECONDS_MAX: Final = 0.15
@@ -73,6 +81,9 @@ STATUS_TIMEOUT_SECONDS: Final = 1.0
 
 STALL_SECONDS_MAX: Final = 60.0
 """Time without a settled message after which the demo fails instead of hanging."""
+
+FOLLOW_UP_SECONDS_MAX: Final = 45.0
+"""Time without progress after the last message, after which the keys that are still open fail the verdict."""
 
 WORKER_DEATHS_MAX: Final = 10
 """Maximum unexpected worker exits before the demo stops restarting workers and fails."""
@@ -100,6 +111,17 @@ class DemoPlan:
     seed: int
     has_ui: bool = False
     without_once: bool = False
+    without_reconciler: bool = False
+
+    @property
+    def is_control(self) -> bool:
+        """Whether a safeguard is switched off, so that the run is expected to fail."""
+        return self.without_once or self.without_fence or self.without_reconciler
+
+    @property
+    def has_reconciler(self) -> bool:
+        """Whether the workers run `reconcile`."""
+        return not (self.without_once or self.without_reconciler)
 
     @property
     def timeout_factor(self) -> int:
@@ -140,8 +162,16 @@ class DemoDirector:
         self._schedule = FaultSchedule(counts, steps, self._rng)
         self._freeze_at = int(self._rng.uniform(*FREEZE_PROGRESS_RANGE) * counts["collect"])
         self._kill_at = int(self._rng.uniform(*LEADER_KILL_PROGRESS_RANGE) * len(plan.messages))
+        self._losses = LossSchedule(() if plan.without_once else orders, self._rng)
+        self._collectable = {
+            each.payment
+            for each in plan.messages
+            if each.action == "collect" and each.customer not in FAILING_CUSTOMERS
+        }
+        self._waiting_refunds: set[Order] = set()
         self._workers: dict[str, WorkerProcess] = {}
-        self._deliveries: dict[int, Delivery] = {}
+        self._deliveries: dict[str, Delivery] = {}
+        """What each worker is processing, even if the queue has handed it to another one since."""
         self._written: set[Order] = set()
         self._done: dict[str, set[Order]] = {"collect": set(), "refund": set()}
         self._lookup_failures: Counter[Order] = Counter()
@@ -156,10 +186,15 @@ class DemoDirector:
             {name: WorkerRow() for name in names},
             len(plan.messages),
         )
+        self._follow_ups = FollowUpScheduler(
+            self._queue, self._deliveries.values(), self._losses, self.state.webhooks
+        )
 
     async def run(self) -> None:
-        """Run until every message is settled and the leader kill and the worker freeze are over, or raise `DemoError`."""
+        """Run until every order is finished and the leader kill and the worker freeze are over, or raise `DemoError`."""
         self._last_progress = self._now()
+        if self._plan.has_reconciler:
+            self._follow_ups.start_reconciler(self._plan.timeout_factor)
         failure = None
         try:
             async with asyncio.TaskGroup() as group:
@@ -168,7 +203,8 @@ class DemoDirector:
                     group.create_task(self._supervise_worker(name)) for name in self.state.workers
                 ]
                 leader = group.create_task(self._kill_and_restart_the_leader())
-                await self._wait_until(lambda: self._queue.is_done)
+                await self._relay_webhooks_until_finished()
+                self._last_progress = self._now()
                 await leader
                 await self._wait_until(
                     lambda: self.state.frozen is None or self.state.frozen.late_write is not None
@@ -177,7 +213,7 @@ class DemoDirector:
                 self._notify_queue_changed()
                 await asyncio.gather(*worker_tasks)
                 observer.cancel()
-        except* (DemoError, LocalClusterError) as faults:
+        except* (DemoError, LocalClusterError, NoResponse) as faults:
             failure = _first_error_message(faults)
         finally:
             for worker in list(self._workers.values()):
@@ -185,6 +221,16 @@ class DemoDirector:
             self._on_change(self.state)
         if failure is not None:
             raise DemoError(failure)  # inside `except*`, Python 3.11.2 would wrap it in a group
+
+    async def _relay_webhooks_until_finished(self) -> None:
+        provider = ProviderClient(self._provider_url)
+        async with self._create_status_client() as client:
+            while not await self._follow_ups.relay_webhooks(provider, client):
+                if self._queue.has_webhooks:
+                    self._notify_queue_changed()
+                idle_seconds = self._now() - self._last_progress
+                if self._queue.is_done and idle_seconds > FOLLOW_UP_SECONDS_MAX:
+                    return
 
     # -- the workers -----------------------------------------------------------------------------------------------------
 
@@ -224,19 +270,30 @@ class DemoDirector:
             if delivery is None:
                 await worker.send({"end": True})
                 return
+            task = delivery.message
+            field = link.TASK_FIELDS[type(task)]
             line.state = "working"
-            line.activity = f"{delivery.message.action} {delivery.message.payment}"
-            await worker.send({"delivery": delivery.number, "message": delivery.message})
+            line.activity = f"{task.action} {task.payment}" if isinstance(task, Message) else field
+            await worker.send({"delivery": delivery.number, field: task})
             report = msgspec.convert(await worker.receive(), DeliveryReport)
+            del self._deliveries[worker.name]
             self._record_late_write(worker.name, report)
-            self._ack_reject_or_requeue(worker.name, report)
+            if isinstance(task, Message):
+                self._ack_reject_or_requeue(worker.name, task.order, report)
+            elif self._follow_ups.ack_or_repeat(task, report, self._now()):
+                self._last_progress = self._now()
+            self._record_queue_change()
 
     async def _wait_for_next_delivery(self, name: str) -> Delivery | None:
         while not self._ended:
             now = self._now()
             delivery = self._queue.take_next_delivery(name, now)
+            if delivery is not None and self._is_lost(delivery):
+                self._queue.ack(delivery.number, now)
+                self._record_queue_change()
+                continue
             if delivery is not None:
-                self._deliveries[delivery.number] = delivery
+                self._deliveries[name] = delivery
                 self.state.redelivered = self._queue.redelivered
                 return delivery
             at = self._queue.next_timer_expiry()
@@ -247,45 +304,70 @@ class DemoDirector:
                 continue  # a delayed or expired message is now ready
         return None
 
-    def _ack_reject_or_requeue(self, name: str, report: DeliveryReport) -> None:
-        """Acknowledge, dead-letter or requeue a delivery."""
-        order = self._deliveries.pop(report.delivery).message.order
+    def _is_lost(self, delivery: Delivery) -> bool:
+        task = delivery.message
+        return isinstance(task, Message) and (
+            task.order in self.state.lost
+            or self._losses.is_lost_duplicate(task.order, delivery.index)
+        )
+
+    def _ack_reject_or_requeue(self, name: str, order: Order, report: DeliveryReport) -> None:
+        """Acknowledge, dead-letter or requeue the delivery of a message."""
         state, now = self.state, self._now()
         state.already_done += report.outcome is DeliveryOutcome.ALREADY_DONE
         state.conflicting += report.outcome is DeliveryOutcome.MISMATCH
         if report.outcome is DeliveryOutcome.LOOKUP_FAILED:
             self._lookup_failures[order] += 1
+        self._waiting_refunds.discard(order)
         if report.outcome in (DeliveryOutcome.DONE, DeliveryOutcome.ALREADY_DONE):
-            if order in self._done[order.action]:
-                state.duplicates += 1
-            else:
-                self._done[order.action].add(order)
-                state.captured += 1
-                state.workers[name].captured += 1
+            state.duplicates += not self._record_done(name, order)
+            self._queue.ack(report.delivery, now)
+        elif report.outcome is DeliveryOutcome.PENDING:
             self._queue.ack(report.delivery, now)
         elif self._is_permanent_failure(order, report.outcome):
             state.rejected += self._queue.dead_letter(report.delivery, now, report.detail)
         else:
+            if report.outcome is DeliveryOutcome.NOT_COLLECTED:
+                self._waiting_refunds.add(order)
+                state.early_refunds.add(order)
             self._last_failure = report.detail
             self._queue.requeue_with_delay(report.delivery, now, RETRY_DELAY_SECONDS)
-        if self._queue.settled > state.settled:
-            state.settled, self._last_progress = self._queue.settled, now
-        self._notify_queue_changed()
 
     def _is_permanent_failure(self, order: Order, outcome: DeliveryOutcome) -> bool:
-        """Return whether it is useless to deliver a failed message again."""
+        """Return whether it is useless to deliver a failed message again. A real queue would give up after some days."""
         if outcome is DeliveryOutcome.NOT_COLLECTED:
             collect = Order(order.payment, "collect")
-            return collect not in self._done["collect"] and not self._queue.count_unsettled(collect)
+            may_be_booked = (
+                self._follow_ups.may_book_more
+                or collect in self._done["collect"]
+                or self._queue.count_unsettled(collect)
+            )
+            return order.payment not in self._collectable or not may_be_booked
         if outcome is DeliveryOutcome.LOOKUP_FAILED:
             return self._lookup_failures[order] >= LOOKUP_FAILURES_MAX
         return outcome in (DeliveryOutcome.DECLINED, DeliveryOutcome.MISMATCH)
 
+    def _record_done(self, name: str, order: Order) -> bool:
+        """Count an order as done by a worker, and return False if it was done before."""
+        if order in self._done[order.action]:
+            return False
+        self._done[order.action].add(order)
+        self.state.captured += 1
+        self.state.workers[name].captured += 1
+        self._last_progress = self._now()
+        return True
+
+    def _record_queue_change(self) -> None:
+        if self._queue.settled > self.state.settled:
+            self.state.settled, self._last_progress = self._queue.settled, self._now()
+        self._notify_queue_changed()
+
     def _handle_worker_exit(self, worker: WorkerProcess) -> None:
         name = worker.name
         self.state.workers[name].state = "dead"
+        self._deliveries.pop(name, None)
         returned = self._queue.requeue_from_worker(name, self._now())
-        self._notify_queue_changed()
+        self._record_queue_change()
         if worker.terminated:
             return
         self.state.workers_died += 1
@@ -303,23 +385,38 @@ class DemoDirector:
         try:
             while True:
                 waiting = await worker.receive_step()
-                # None: the handler lost its lock and has reported, but its thread still reaches the gate.
-                delivery = self._deliveries.get(waiting["delivery"])
-                step = Step(waiting["step"])
-                if delivery is None:
+                number, order = msgspec.convert(waiting["position"], Position)
+                delivery, step = self._deliveries.get(worker.name), Step(waiting["step"])
+                if delivery is None or delivery.number != number:
+                    # The handler lost its lock and has reported, but its thread still reaches the gate.
                     await worker.continue_or_inject_fault()
+                elif isinstance(delivery.message, Message) and order in self._losses.crash_steps:
+                    await self._crash_and_lose_message(worker, delivery, order, step)
                 elif step is Step.IN_WRITE:
-                    await self._allow_or_freeze_write(worker, delivery)
+                    await self._allow_or_freeze_write(worker, delivery, order)
                 else:
-                    self._record_handler_step(worker.name, delivery, step)
-                    await self._inject_due_fault(worker, delivery, step)
+                    self._record_handler_step(worker.name, delivery, order, step)
+                    await self._inject_due_fault(worker, delivery, order, step)
         except link.LinkClosed:
             return  # the worker has ended, which the task that serves its link notices too
 
-    async def _inject_due_fault(
-        self, worker: WorkerProcess, delivery: Delivery, step: Step
+    async def _crash_and_lose_message(
+        self, worker: WorkerProcess, delivery: Delivery, order: Order, step: Step
     ) -> None:
-        order, frozen = delivery.message.order, self.state.frozen
+        """Remove a message from the queue once its attempt has begun, and fail its handler at the chosen step."""
+        crash_step = self._losses.crash_steps[order]
+        if step is Step.BEFORE_PROVIDER:
+            if not self.state.lost:
+                self.state.log_event(f"{worker.name}: first LOST message, {crash_step} ({order})")
+            self.state.lost[order] = crash_step
+            self._queue.ack(delivery.number, self._now())
+        self._record_handler_step(worker.name, delivery, order, step)
+        await worker.continue_or_inject_fault(Fault.EXCEPTION if step is crash_step else None)
+
+    async def _inject_due_fault(
+        self, worker: WorkerProcess, delivery: Delivery, order: Order, step: Step
+    ) -> None:
+        frozen = self.state.frozen
         fault = None
         if frozen is None or frozen.delivery != delivery.number:  # the frozen worker must survive
             fault = self._schedule.take_due_fault(order.action, step, len(self._done[order.action]))
@@ -332,23 +429,24 @@ class DemoDirector:
         if fault is Fault.SIGTERM:
             await worker.terminate()
 
-    async def _allow_or_freeze_write(self, worker: WorkerProcess, delivery: Delivery) -> None:
+    async def _allow_or_freeze_write(
+        self, worker: WorkerProcess, delivery: Delivery, order: Order
+    ) -> None:
         """Allow a ledger write, or freeze the worker if this is the write chosen for the freeze."""
-        order = delivery.message.order
         if self.state.frozen is None and order.action == "collect":
             self._written.add(order)
             if len(self._written) > self._freeze_at:
-                await self._freeze_worker_past_lease(worker, delivery)
+                await self._freeze_worker_past_lease(worker, delivery, order)
                 return
         await worker.continue_or_inject_fault()
 
-    async def _freeze_worker_past_lease(self, worker: WorkerProcess, delivery: Delivery) -> None:
+    async def _freeze_worker_past_lease(
+        self, worker: WorkerProcess, delivery: Delivery, order: Order
+    ) -> None:
         """Stop a worker until its lease has ended and another worker has booked its payment."""
-        message = delivery.message
         worker.freeze()
-        self.state.frozen = FrozenWorker(
-            worker.name, delivery.number, message.order, message.lock_key
-        )
+        message = next(each for each in self._plan.messages if each.payment == order.payment)
+        self.state.frozen = FrozenWorker(worker.name, delivery.number, order, message.lock_key)
         line = self.state.workers[worker.name]
         line.state = "frozen"
         self.state.log_event(
@@ -356,7 +454,7 @@ class DemoDirector:
         )
         if self._plan.has_ui:
             # The ledger reports a stale write under the first of the held keys in sorted order.
-            key = message.order.key if self._plan.without_once else message.lock_key
+            key = order.key if self._plan.without_once else message.lock_key
             console = f"{self._cluster.url(self._cluster.names[0])}/ui/"
             self.state.log_event(f"see its lock: {console}#/lock/{quote(key, safe='')}")
         await self._frozen_overtaken.wait()
@@ -365,15 +463,19 @@ class DemoDirector:
         line.state = "working"
         self.state.log_event(f"{worker.name}: woken up (SIGCONT), in the middle of its write")
 
-    def _record_handler_step(self, name: str, delivery: Delivery, step: Step) -> None:
-        order, frozen = delivery.message.order, self.state.frozen
+    def _record_handler_step(self, name: str, delivery: Delivery, order: Order, step: Step) -> None:
+        frozen, task = self.state.frozen, delivery.message
         if step in (Step.BEFORE_PROVIDER, Step.BEFORE_LOOKUP):
             self.state.gaps.record_grant(self._now())
         if step is Step.AFTER_RECOVERY_WRITE:
             self.state.recovered.add(order)
+        is_booked = step in (Step.AFTER_WRITE, Step.AFTER_RECOVERY_WRITE)
+        if is_booked and not isinstance(task, Message) and self._record_done(name, order):
+            self.state.booked_by_webhook += isinstance(task, Webhook)
+            self.state.booked_by_reconcile += isinstance(task, ReconcileJob)
         if frozen is None or frozen.order != order or frozen.overtaken_by is not None:
             return
-        if step in (Step.AFTER_WRITE, Step.AFTER_RECOVERY_WRITE):
+        if is_booked:
             frozen.overtaken_by = name
             how = "charged it AGAIN" if step is Step.AFTER_WRITE else "found the charge"
             self.state.log_event(
@@ -391,7 +493,7 @@ class DemoDirector:
         frozen = self.state.frozen
         if frozen is None or frozen.delivery != report.delivery:
             return
-        if report.booked:
+        if report.booked and not report.stale:  # a pass of `reconcile` may book other orders too
             frozen.late_write = "captured"
             self.state.log_event(
                 f"{name}: late write ACCEPTED: {frozen.order.payment} is booked twice"
@@ -438,7 +540,10 @@ class DemoDirector:
                     self._update_node_status(name, statuses.get(self._cluster.url(name)))
                 frozen = self.state.frozen
                 key = frozen.lock_key if frozen is not None and frozen.late_write is None else None
-                self.state.gaps.set_work_pending(self._queue.has_other_lock_keys(key), self._now())
+                waiting = sum(map(self._queue.count_unsettled, self._waiting_refunds))
+                needs_grant = self.state.settled + waiting < self.state.messages
+                is_pending = needs_grant and self._queue.has_other_lock_keys(key)
+                self.state.gaps.set_work_pending(is_pending, self._now())
                 self._on_change(self.state)
                 if self._now() - self._last_progress > STALL_SECONDS_MAX:
                     raise DemoError(

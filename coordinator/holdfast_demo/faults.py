@@ -1,17 +1,29 @@
-"""The steps of a handler, the faults that interrupt it, and the schedule that pairs them."""
+"""The steps of a handler, the faults that interrupt it, the schedule that pairs them, and what the queue loses."""
 
 from __future__ import annotations
 
+import math
+from collections import Counter
 from enum import StrEnum
-from itertools import product
+from itertools import cycle, product
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     import random
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Collection, Mapping, Sequence
+
+    from holdfast_demo.message_store import Order
+    from holdfast_demo.provider import Webhook
 
 LAST_DUE_SHARE: Final = 0.5
 """Fraction of the orders by which every fault is due, leaving the remaining orders to trigger it."""
+
+LOST_ORDERS_MAX: Final = 4
+LOST_ORDERS_SHARE: Final = 0.25
+"""The messages of this many orders of each action are lost, but of no more than this share, rounded up."""
+
+WEBHOOK_COPIES: Final = (0, 2, 1)
+"""How often consecutive webhooks of one type are delivered."""
 
 
 class Step(StrEnum):
@@ -62,3 +74,34 @@ class FaultSchedule:
                 del self._due[action, step, fault]
                 return fault
         return None
+
+
+class LossSchedule:
+    """Chooses the webhooks that are lost or repeated, and the orders whose message never returns after a crash.
+
+    Such an order gets neither duplicates nor webhooks, so that only `reconcile` can finish it, whatever the timing.
+    """
+
+    def __init__(self, orders: Collection[Order], rng: random.Random) -> None:
+        """Draw the lost orders from `orders`."""
+        self.crash_steps: dict[Order, Step] = {}
+        """The step at which the handler of each lost order crashes."""
+        for action in ("collect", "refund"):
+            candidates = sorted(each for each in orders if each.action == action)
+            count = min(LOST_ORDERS_MAX, math.ceil(LOST_ORDERS_SHARE * len(candidates)))
+            steps = cycle((Step.AFTER_PROVIDER, Step.BEFORE_PROVIDER))
+            self.crash_steps.update(zip(rng.sample(candidates, count), steps, strict=False))
+        self._first_indexes: dict[Order, int] = {}
+        self._webhooks: Counter[str] = Counter()
+
+    def is_lost_duplicate(self, order: Order, index: int) -> bool:
+        """Return whether the message at `index` belongs to a lost order, and is not the first one that was delivered."""
+        return order in self.crash_steps and self._first_indexes.setdefault(order, index) != index
+
+    def draw_webhook_copies(self, webhook: Webhook) -> int:
+        """Return how often a webhook is delivered."""
+        if webhook.charge.order in self.crash_steps:
+            return 0
+        number = self._webhooks[webhook.type]
+        self._webhooks[webhook.type] += 1
+        return WEBHOOK_COPIES[number % len(WEBHOOK_COPIES)]

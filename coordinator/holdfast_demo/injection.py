@@ -6,17 +6,25 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from holdfast_demo.faults import Fault, Step
-from holdfast_demo.message_store import Message, Order
-from holdfast_demo.provider_client import ProviderClient
+from holdfast_demo.message_store import Entry, Message, Order
+from holdfast_demo.provider_client import ProviderClient, Transfer
 
 if TYPE_CHECKING:
     from holdfast import Grant
     from holdfast_demo.books import Books
 
-Gate: TypeAlias = Callable[[int, Step], Fault | None]
+
+class Position(NamedTuple):
+    """A delivery, and the order that its handler is working on. A reconcile pass works on several."""
+
+    delivery: int
+    order: Order
+
+
+Gate: TypeAlias = Callable[[Position, Step], Fault | None]
 """Reports that a delivery has reached a step, and returns the fault to inject. Blocks, so it runs in a thread."""
 
 
@@ -26,11 +34,11 @@ class InjectedError(Exception):
 
 @dataclass
 class DeliveryTrace:
-    """The steps that a handler reached for one delivery, and its ledger write."""
+    """The steps that a handler reached for one delivery, and its ledger writes."""
 
     delivery: int = 0
-    steps: set[Step] = field(default_factory=set)
-    write: asyncio.Task[None] | None = None
+    steps: list[Step] = field(default_factory=list)
+    writes: list[asyncio.Task[None]] = field(default_factory=list)
 
 
 class FaultInjector:
@@ -40,10 +48,10 @@ class FaultInjector:
         self.gate = gate
         self.trace = DeliveryTrace()
 
-    async def reach_step(self, step: Step) -> None:
+    async def reach_step(self, order: Order, step: Step) -> None:
         """Report `step`, and fail if a fault is due there."""
-        self.trace.steps.add(step)
-        fault = await asyncio.to_thread(self.gate, self.trace.delivery, step)
+        self.trace.steps.append(step)
+        fault = await asyncio.to_thread(self.gate, Position(self.trace.delivery, order), step)
         if fault is None:
             return
         if fault is Fault.EXCEPTION:
@@ -61,45 +69,59 @@ class FaultInjectingProviderClient(ProviderClient):
         super().__init__(url, timeout_seconds)
         self._injector = injector
 
-    async def _execute_order(self, request: Message, idempotency_key: str) -> str:
-        await self._injector.reach_step(Step.BEFORE_PROVIDER)
-        reference = await super()._execute_order(request, idempotency_key)
-        await self._injector.reach_step(Step.AFTER_PROVIDER)
-        return reference
+    async def _execute_order(self, request: Message, idempotency_key: str) -> Transfer:
+        await self._injector.reach_step(request.order, Step.BEFORE_PROVIDER)
+        transfer = await super()._execute_order(request, idempotency_key)
+        await self._injector.reach_step(request.order, Step.AFTER_PROVIDER)
+        return transfer
 
-    async def _find_reference(self, order: Order) -> str | None:
-        await self._injector.reach_step(Step.BEFORE_LOOKUP)
-        reference = await super()._find_reference(order)
-        await self._injector.reach_step(Step.AFTER_LOOKUP)
-        return reference
+    async def _find_transfer(self, order: Order) -> Transfer | None:
+        await self._injector.reach_step(order, Step.BEFORE_LOOKUP)
+        transfer = await super()._find_transfer(order)
+        await self._injector.reach_step(order, Step.AFTER_LOOKUP)
+        return transfer
 
 
 class FaultInjectingLedger:
-    """The calls of `AsyncLedger` that the handlers use, with a step inside and after each write."""
+    """The calls of `AsyncLedger` that the handlers use, with a step inside and after each booking."""
 
     def __init__(self, books: Books, injector: FaultInjector) -> None:
         self._books = books
         self._injector = injector
 
-    async def payment(self, payment: str) -> str | None:
-        """Return `payment` if it is captured, else None."""
-        return payment if await asyncio.to_thread(self._books.is_captured, payment) else None
+    async def payment(self, payment: str) -> Entry | None:
+        """Return the payment's charge, or None if it is not booked."""
+        return await asyncio.to_thread(self._books.find_charge, payment)
 
-    async def capture(self, grant: Grant, *, exist_ok: bool = False, **row: Any) -> None:
+    async def capture(self, grant: Grant, **row: Any) -> None:
         """Book a charge."""
-        await self._book(grant, Message(action="collect", **row), exist_ok)
+        await self._book(grant, action="collect", **row)
 
-    async def refund(self, grant: Grant, *, exist_ok: bool = False, **row: Any) -> None:
+    async def refund(self, grant: Grant, **row: Any) -> None:
         """Book a refund."""
-        await self._book(grant, Message(action="refund", **row), exist_ok)
+        await self._book(grant, action="refund", **row)
 
-    async def _book(self, grant: Grant, row: Message, exist_ok: bool) -> None:
-        trace = self._injector.trace
-        gate = partial(self._injector.gate, trace.delivery, Step.IN_WRITE)
+    async def reverse_capture(self, grant: Grant, **booking: Any) -> None:
+        """Undo a charge."""
+        await asyncio.to_thread(self._books.reverse, grant, "collect", **booking)
+
+    async def reverse_refund(self, grant: Grant, **booking: Any) -> None:
+        """Undo a refund."""
+        await asyncio.to_thread(self._books.reverse, grant, "refund", **booking)
+
+    async def _book(
+        self, grant: Grant, *, reference: str | None, exist_ok: bool = False, **row: Any
+    ) -> None:
+        trace, entry = self._injector.trace, Entry(Message(**row), reference)
+        order = entry.message.order
+        gate = partial(self._injector.gate, Position(trace.delivery, order), Step.IN_WRITE)
         # A thread outlives the cancellation of its caller. The shield keeps its outcome for the worker's report.
-        trace.write = asyncio.create_task(
-            asyncio.to_thread(self._books.book, grant, row, gate, exist_ok=exist_ok)
+        write = asyncio.create_task(
+            asyncio.to_thread(self._books.book, grant, entry, gate, exist_ok=exist_ok)
         )
-        await asyncio.shield(trace.write)
-        in_body = Step.AFTER_PROVIDER in trace.steps
-        await self._injector.reach_step(Step.AFTER_WRITE if in_body else Step.AFTER_RECOVERY_WRITE)
+        trace.writes.append(write)
+        await asyncio.shield(write)
+        if reference is not None:  # else the step before the provider call follows
+            in_body = trace.steps[-1] is Step.AFTER_PROVIDER
+            step = Step.AFTER_WRITE if in_body else Step.AFTER_RECOVERY_WRITE
+            await self._injector.reach_step(order, step)

@@ -4,8 +4,9 @@ There is no port, so no other process can connect. If either process ends, the o
 
     link   director: {"settings": {...}}                 worker: {"ready": true}
            director: {"delivery": 7, "message": {...}}   worker: a `DeliveryReport`
+                     (or "webhook", or "reconcile")
            director: {"end": true}
-    gate   worker: {"delivery": 7, "step": ...}          director: {"fault": ...}
+    gate   worker: {"position": [...], "step": ...}      director: {"fault": ...}
 
 The gate is a second, blocking pair, so that the thread of a ledger write can use it too.
 """
@@ -21,13 +22,21 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from holdfast_demo.faults import Fault, Step
+from holdfast_demo.message_queue import ReconcileJob
+from holdfast_demo.message_store import Message
+from holdfast_demo.provider import Webhook
 
 if TYPE_CHECKING:
     import asyncio
     import socket
 
+    from holdfast_demo.injection import Position
+
 LINE_BYTES_MAX: Final = 16 * 1024
 """Maximum line length between director and worker: an escaped 8 KiB message plus its envelope."""
+
+TASK_FIELDS: Final = {Message: "message", Webhook: "webhook", ReconcileJob: "reconcile"}
+"""The field in which the director sends each kind of task."""
 
 
 @dataclass(frozen=True)
@@ -49,6 +58,7 @@ class DeliveryOutcome(StrEnum):
 
     DONE = auto()
     ALREADY_DONE = auto()
+    PENDING = auto()
     DECLINED = auto()
     MISMATCH = auto()
     NOT_COLLECTED = auto()
@@ -103,9 +113,9 @@ class FaultInjectionClient:
         self._socket = gate
         self._lock = threading.Lock()  # the thread of a cancelled handler may still be waiting
 
-    def request_fault(self, delivery: int, step: Step) -> Fault | None:
+    def request_fault(self, position: Position, step: Step) -> Fault | None:
         """Report a step, and block until the director answers with a fault or None. Raises `LinkClosed`."""
-        request = msgspec.json.encode({"delivery": delivery, "step": step})
+        request = msgspec.json.encode({"position": position, "step": step})
         try:
             with self._lock:
                 self._socket.sendall(request + b"\n")

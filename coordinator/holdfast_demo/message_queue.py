@@ -2,7 +2,7 @@
 
 A message is ready, delayed, leased or settled. Only an ack or a rejection of its current delivery settles it. No message is
 lost, but two workers may process the same one; the lock and the fence handle that case. `now` is in seconds of any
-monotonic clock.
+monotonic clock. Webhooks and the reconcile job use the same queue, but are not counted as messages.
 """
 
 from __future__ import annotations
@@ -10,12 +10,27 @@ from __future__ import annotations
 import heapq
 from collections import Counter, deque
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final, TypeAlias
+
+from holdfast_demo.message_store import Message, Order
+from holdfast_demo.provider import Webhook
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from holdfast_demo.message_store import Message, Order
+RETRY_DELAY_SECONDS: Final = 0.3
+"""How long a message or webhook waits after a failed delivery."""
+
+
+@dataclass(frozen=True)
+class ReconcileJob:
+    """The periodic job that asks a worker for one pass of `reconcile`, with these options in seconds."""
+
+    older_than: float
+    reopen_after: float
+
+
+Task: TypeAlias = Message | Webhook | ReconcileJob
 
 
 @dataclass(frozen=True)
@@ -24,7 +39,7 @@ class Delivery:
 
     number: int
     index: int
-    message: Message
+    message: Task
     attempt: int
 
 
@@ -42,11 +57,14 @@ class MessageQueue:
         """Queue all messages; a delivered one is hidden from other workers for `visibility_seconds`."""
         self._messages = messages
         self._visibility_seconds = visibility_seconds
+        self._added: dict[int, Webhook | ReconcileJob] = {}
+        self._next_index = len(messages)
         self._ready = deque(range(len(self._messages)))
         self._delayed: list[tuple[float, int]] = []
         self._leases: dict[int, _InFlightDelivery] = {}
         self._attempts: Counter[int] = Counter()
-        self._deliveries = 0
+        self.deliveries = 0
+        """The number of the latest delivery."""
         self._unsettled_by_key = Counter(message.lock_key for message in self._messages)
         self._open_orders = Counter(message.order for message in self._messages)
         self.settled = 0
@@ -60,6 +78,17 @@ class MessageQueue:
         """Whether every message has been acknowledged or rejected."""
         return self.settled == len(self._messages)
 
+    @property
+    def has_webhooks(self) -> bool:
+        """Whether a webhook has not been acknowledged yet."""
+        return any(isinstance(each, Webhook) for each in self._added.values())
+
+    def add(self, task: Webhook | ReconcileJob) -> None:
+        """Put a task at the front of the queue."""
+        self._added[self._next_index] = task
+        self._ready.appendleft(self._next_index)
+        self._next_index += 1
+
     def take_next_delivery(self, worker: str, now: float) -> Delivery | None:
         """Hand out the next message, or None if none is ready."""
         self._requeue_expired(now)
@@ -67,10 +96,11 @@ class MessageQueue:
             return None
         index = self._ready.popleft()
         self._attempts[index] += 1
-        self._deliveries += 1
+        self.deliveries += 1
         attempt = self._attempts[index]
-        self.redelivered += attempt > 1
-        delivery = Delivery(self._deliveries, index, self._messages[index], attempt)
+        task = self._added.get(index) or self._messages[index]
+        self.redelivered += attempt > 1 and isinstance(task, Message)
+        delivery = Delivery(self.deliveries, index, task, attempt)
         self._leases[delivery.number] = _InFlightDelivery(
             delivery, worker, now + self._visibility_seconds
         )
@@ -82,9 +112,13 @@ class MessageQueue:
         lease = self._leases.pop(number, None)
         if lease is None:
             return False
-        self.settled += 1
-        self._unsettled_by_key[lease.delivery.message.lock_key] -= 1
-        self._open_orders[lease.delivery.message.order] -= 1
+        task = lease.delivery.message
+        if isinstance(task, Message):
+            self.settled += 1
+            self._unsettled_by_key[task.lock_key] -= 1
+            self._open_orders[task.order] -= 1
+        else:
+            del self._added[lease.delivery.index]
         return True
 
     def dead_letter(self, number: int, now: float, reason: str) -> bool:

@@ -75,6 +75,15 @@ class Message:
         return f"{self.amount} {self.currency} of customer {self.customer!r}"
 
 
+@dataclass(slots=True)
+class Entry:
+    """A charge or refund in the books of the provider or the merchant. A charge is `reversed` if it has bounced."""
+
+    message: Message
+    reference: str | None
+    reversed: bool = False
+
+
 class PackedMessages(Sequence[Message]):
     """A sequence of payment messages, packed into about 50 bytes each and decoded on access."""
 

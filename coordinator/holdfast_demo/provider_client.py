@@ -9,8 +9,9 @@ import aiohttp
 import msgspec
 
 from holdfast_demo.message_store import Message, Order
-from holdfast_demo.provider import Declined as Declined
-from holdfast_demo.provider import LookupFailed, ProviderStatement
+from holdfast_demo.provider import LookupFailed, ProviderStatement, WebhookPage
+from holdfast_demo.provider import Transfer as Transfer
+from holdfast_demo.provider import Webhook as Webhook
 
 STATEMENT_TIMEOUT_SECONDS: Final = 60.0
 """Timeout for fetching the provider's statement: covers process startup, or listing a million movements."""
@@ -29,8 +30,8 @@ class ProviderClient:
 
     async def charge(
         self, payment: str, customer: str, amount: int, currency: str, idempotency_key: str
-    ) -> str:
-        """Charge a customer and return the reference. Raises `Declined`."""
+    ) -> Transfer:
+        """Charge a customer. The transfer may be pending, or have failed."""
         request = Message(payment, customer, "collect", amount, currency)
         return await self._execute_order(request, idempotency_key)
 
@@ -42,32 +43,41 @@ class ProviderClient:
         amount: int,
         currency: str,
         idempotency_key: str,
-    ) -> str:
-        """Refund all or part of a charge and return the reference. Raises `Declined`."""
+    ) -> Transfer:
+        """Refund all or part of a charge. The transfer may have failed."""
         request = Message(payment, customer, "refund", amount, currency, refund_id)
         return await self._execute_order(request, idempotency_key)
 
-    async def find_charge(self, payment: str) -> str | None:
-        """Return the reference of a payment's charge, or None. Raises `LookupFailed`."""
-        return await self._find_reference(Order(payment, "collect"))
+    async def find_charge(self, payment: str) -> Transfer | None:
+        """Return a payment's charge, or None. Raises `LookupFailed`."""
+        return await self._find_transfer(Order(payment, "collect"))
 
-    async def find_refund(self, payment: str, refund_id: str) -> str | None:
-        """Return the reference of a refund, or None. Raises `LookupFailed`."""
-        return await self._find_reference(Order(payment, "refund", refund_id))
+    async def find_refund(self, payment: str, refund_id: str) -> Transfer | None:
+        """Return a refund, or None. Raises `LookupFailed`."""
+        return await self._find_transfer(Order(payment, "refund", refund_id))
+
+    async def list_bounces(self) -> list[Webhook]:
+        """Return the webhooks about bounced charges. A real provider would be asked for the last few days."""
+        return msgspec.json.decode(await self._request("GET", "/bounces"), type=list[Webhook])
+
+    async def fetch_webhooks(self, after: int) -> WebhookPage:
+        """Fetch the webhooks that follow the first `after`, waiting briefly if there are none."""
+        body = await self._request("GET", f"/webhooks?after={after}")
+        return msgspec.json.decode(body, type=WebhookPage)
 
     async def fetch_statement(self) -> ProviderStatement:
         """Fetch the provider's books."""
         return msgspec.json.decode(await self._request("GET", "/statement"), type=ProviderStatement)
 
-    async def _execute_order(self, request: Message, idempotency_key: str) -> str:
+    async def _execute_order(self, request: Message, idempotency_key: str) -> Transfer:
         headers = {"Idempotency-Key": idempotency_key}
         body = await self._request("POST", "/execute", msgspec.json.encode(request), headers)
-        return msgspec.json.decode(body, type=str)
+        return msgspec.json.decode(body, type=Transfer)
 
-    async def _find_reference(self, order: Order) -> str | None:
+    async def _find_transfer(self, order: Order) -> Transfer | None:
         body = await self._request("POST", "/find", msgspec.json.encode(order))
-        reference: str | None = msgspec.json.decode(body)
-        return reference
+        transfer: Transfer | None = msgspec.json.decode(body, type=Transfer | None)
+        return transfer
 
     async def _request(
         self,
@@ -81,8 +91,6 @@ class ProviderClient:
             async with aiohttp.request(
                 method, url, data=body, headers=headers, timeout=self._timeout
             ) as response:
-                if response.status == HTTPStatus.PAYMENT_REQUIRED:
-                    raise Declined(await response.text())
                 if response.status == HTTPStatus.SERVICE_UNAVAILABLE:
                     raise LookupFailed(await response.text())
                 response.raise_for_status()

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import TYPE_CHECKING
 
-from holdfast_demo.message_store import Message, Order
+from holdfast_demo.message_store import Entry, Message, Order
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
+    from collections.abc import Collection, Iterable, Iterator
 
     from holdfast_demo.provider import ProviderStatement
 
@@ -19,9 +19,10 @@ class Status(StrEnum):
     """The reconciliation result of an order; the value is shown to the user."""
 
     ONCE = "happened once"
+    BOUNCED = "happened once, bounced, was reversed"
     DECLINED = "declined by the provider"
     NOTHING_TO_REFUND = "refused: nothing to refund"
-    IN_DOUBT = "listed as in doubt"
+    IN_DOUBT = "STILL IN DOUBT OR PENDING"
     REPEATED = "HAPPENED MORE THAN ONCE"
     MISMATCH = "BOOKS DO NOT MATCH THE ORDER"
     LOST = "LOST"
@@ -38,40 +39,55 @@ class ReconciledOrder:
 
     message: Message
     status: Status
-    provider: list[Message]
-    ledger: list[Message]
+    provider: list[Entry]
+    ledger: list[Entry]
 
 
 def reconcile(
     messages: Iterable[Message],
     statement: ProviderStatement,
-    booked: Iterable[Message],
+    booked: Iterable[Entry],
     keys_in_doubt: Collection[str],
 ) -> list[ReconciledOrder]:
     """Return a finding for each order that appears in the messages or in either set of books."""
     ordered = {each.order: replace(each, refund_id=each.order.refund_id) for each in messages}
     at_provider, in_ledger = _group_by_order(statement.movements), _group_by_order(booked)
     declined = {each.order for each in statement.declined}
+    refundable: Counter[str] = Counter()
+    for entries in in_ledger.values():
+        for entry in entries:
+            sign = 1 if entry.message.action == "collect" else -1
+            refundable[entry.message.payment] += (
+                0 if entry.reversed else sign * entry.message.amount
+            )
     findings = []
     for order in sorted({*ordered, *at_provider, *in_ledger}):
         message = ordered.get(order)
         provider, ledger = at_provider.get(order, []), in_ledger.get(order, [])
+        # A refund is booked before the provider is called, and gets its reference afterwards.
+        confirmed = [each for each in ledger if each.reference is not None]
         if len(provider) > 1 or len(ledger) > 1:
             status = Status.REPEATED
-        elif len(ledger) > len(provider) or any(each != message for each in provider + ledger):
+        elif (
+            message is None
+            or len(confirmed) > len(provider)
+            or any(each.message != message for each in provider + ledger)
+        ):
             status = Status.MISMATCH
         elif order.key in keys_in_doubt:
             status = Status.IN_DOUBT
+        elif provider != ledger:
+            status = Status.MISMATCH
         elif provider:
-            status = Status.ONCE if ledger else Status.MISMATCH
+            status = Status.BOUNCED if provider[0].reversed else Status.ONCE
         elif order in declined:
             status = Status.DECLINED
-        elif order.action == "refund" and Order(order.payment, "collect") not in in_ledger:
+        elif order.action == "refund" and message.amount > refundable[order.payment]:
             status = Status.NOTHING_TO_REFUND
         else:
             status = Status.LOST
         findings.append(
-            ReconciledOrder(message or (provider + ledger)[0], status, provider, ledger)
+            ReconciledOrder(message or (provider + ledger)[0].message, status, provider, ledger)
         )
     return findings
 
@@ -91,7 +107,7 @@ class CountAndAmount:
 
 @dataclass(frozen=True, slots=True)
 class ProviderAndLedgerTotals:
-    """The provider and ledger totals for one action and currency.
+    """The provider and ledger totals for one currency and action: `collect`, `refund` or `bounce`.
 
     `in_doubt` sums the entries that the provider has, the ledger lacks, and Holdfast lists as in doubt.
     """
@@ -112,25 +128,26 @@ def compute_totals(findings: Iterable[ReconciledOrder]) -> list[ProviderAndLedge
     """Sum both sets of books by action and currency."""
     totals: dict[tuple[str, str], ProviderAndLedgerTotals] = {}
 
-    def total_of(entry: Message) -> ProviderAndLedgerTotals:
-        group = (entry.action, entry.currency)
-        return totals.setdefault(
-            group,
-            ProviderAndLedgerTotals(*group, CountAndAmount(), CountAndAmount(), CountAndAmount()),
-        )
+    def totals_of(entry: Entry) -> Iterator[ProviderAndLedgerTotals]:
+        for action in (entry.message.action, *(("bounce",) if entry.reversed else ())):
+            group = (action, entry.message.currency)
+            empty = (CountAndAmount(), CountAndAmount(), CountAndAmount())
+            yield totals.setdefault(group, ProviderAndLedgerTotals(*group, *empty))
 
     for finding in findings:
         for entry in finding.provider:
-            total_of(entry).provider.add(entry)
-            if finding.status is Status.IN_DOUBT and not finding.ledger:
-                total_of(entry).in_doubt.add(entry)
+            for total in totals_of(entry):
+                total.provider.add(entry.message)
+                if finding.status is Status.IN_DOUBT and not finding.ledger:
+                    total.in_doubt.add(entry.message)
         for entry in finding.ledger:
-            total_of(entry).ledger.add(entry)
-    return [totals[group] for group in sorted(totals)]
+            for total in totals_of(entry):
+                total.ledger.add(entry.message)
+    return [totals[group] for group in sorted(totals, key=lambda it: (it[0] == "bounce", it))]
 
 
-def _group_by_order(entries: Iterable[Message]) -> dict[Order, list[Message]]:
+def _group_by_order(entries: Iterable[Entry]) -> dict[Order, list[Entry]]:
     grouped = defaultdict(list)
     for entry in entries:
-        grouped[entry.order].append(entry)
+        grouped[entry.message.order].append(entry)
     return grouped

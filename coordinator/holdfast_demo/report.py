@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 LISTED_ORDERS_MAX: Final = 8
 """Maximum orders printed per list of the report; `--json` includes all."""
 
+_TOTAL_LABELS: Final = {"collect": "charges", "refund": "refunds", "bounce": "bounces"}
+
 
 def show_summary(console: Console, summary: Summary) -> None:
     """Print the final report of the demo."""
@@ -34,7 +36,7 @@ def show_summary(console: Console, summary: Summary) -> None:
         "Equal partial refunds of one payment, for example": _render_order_details(
             _find_refunds_equal_except_id(summary)
         ),
-        "In doubt: blocked until recover succeeds or an operator runs `holdfast resolve`": _render_order_details(
+        "Still in doubt or pending: nothing has finished these orders": _render_order_details(
             summary.in_doubt
         ),
         "Violations": _render_order_details(summary.violations),
@@ -51,16 +53,30 @@ def show_summary(console: Console, summary: Summary) -> None:
 
 
 def _render_faults(summary: Summary) -> Iterator[RenderableType]:
-    state = summary.state
+    state, statement, webhooks = summary.state, summary.statement, summary.state.webhooks
     counts = {step: [state.faults[step, fault] for fault in Fault] for step in Step}
     rows = [(step, *row) for step, row in counts.items() if any(row)]
     yield _render_table(("handler interrupted", *Fault), rows)
     yield Text(
-        f"provider: {summary.provider_timeouts} timeouts after moving money; idempotency keys last {IDEMPOTENCY_KEY_TTL_SECONDS} s"
+        f"provider: {statement.timeouts} timeouts after acting; idempotency keys last {IDEMPOTENCY_KEY_TTL_SECONDS} s"
     )
+    if pending := statement.pending_succeeded + statement.pending_failed:
+        yield Text(
+            f"          {pending} charges were pending, of which {statement.pending_failed} failed"
+        )
+    if webhooks.sent:
+        yield Text(
+            f"webhooks: {webhooks.sent} sent; {webhooks.raced} raced the call, "
+            f"{webhooks.repeated} came twice, {webhooks.lost} were lost"
+        )
     yield Text(
         f"queue:    {state.messages} messages for {len(summary.findings)} orders, and {state.redelivered} redeliveries"
     )
+    if state.lost:
+        before, after = summary.lost_messages.values()
+        yield Text(
+            f"          lost in a crash: {before} orders before the provider call, {after} after it"
+        )
     yield Text(
         f"cluster:  leader {state.leader_killed} killed; longest time without a grant {state.gaps.longest_seconds:.1f} s"
     )
@@ -76,7 +92,7 @@ def _render_totals(summary: Summary) -> Table:
 
     rows = [
         (
-            f"{'charges' if total.action == 'collect' else 'refunds'} {total.currency}",
+            f"{_TOTAL_LABELS[total.action]} {total.currency}",
             *map(cell, (total.provider, total.ledger, total.in_doubt)),
             total.unexplained_amount,
         )
@@ -89,9 +105,15 @@ def _render_order_status_counts(summary: Summary) -> Iterator[RenderableType]:
     counts = Counter((each.status, each.message.action) for each in summary.findings)
     rows = [(status, counts[status, "collect"], counts[status, "refund"]) for status in Status]
     yield _render_table(("", "collects", "refunds"), [row for row in rows if any(row[1:])])
-    if recovered := len(summary.state.recovered):
-        yield Text(f"interrupted orders that recover found at the provider: {recovered}")
-    yield Text(f"repeated messages answered with the stored result: {summary.state.already_done}")
+    state = summary.state
+    details = {
+        "orders that recover found at the provider": len(state.recovered),
+        "orders booked by a webhook": state.booked_by_webhook,
+        "orders booked by reconcile": state.booked_by_reconcile,
+        "refunds that overtook their charge and were paid later": summary.early_refunds_paid,
+        "repeated messages answered with the stored result": state.already_done,
+    }
+    yield from (Text(f"{text}: {count}") for text, count in details.items() if count)
 
 
 def _find_refunds_equal_except_id(summary: Summary) -> list[ReconciledOrder]:
@@ -110,11 +132,21 @@ def _render_order_details(findings: Sequence[ReconciledOrder]) -> Iterator[Text]
         message = each.message
         yield Text(
             f"{message.order} (amount {message.amount}, {message.currency}): "
-            f"{len(each.provider)} at the provider, {len(each.ledger)} in the ledger",
+            f"{len(each.provider)} at the provider, {len(each.ledger)} in the ledger{_describe_difference(each)}",
             "bold red" if each.status.is_violation else "",
         )
     if len(findings) > LISTED_ORDERS_MAX:
         yield Text(f"and {len(findings) - LISTED_ORDERS_MAX} more; --json lists all")
+
+
+def _describe_difference(finding: ReconciledOrder) -> str:
+    """Return what differs between one entry in each set of books, if their counts do not show it."""
+    for at_provider, in_ledger in zip(finding.provider[:1], finding.ledger, strict=False):
+        if at_provider.reversed != in_ledger.reversed:
+            return "; bounced, not reversed" if at_provider.reversed else "; reversed in error"
+        if finding.status is Status.MISMATCH and at_provider.reference != in_ledger.reference:
+            return "; the references differ"
+    return ""
 
 
 def _render_table(headings: Sequence[str], rows: Iterable[Sequence[object]]) -> Table:

@@ -26,6 +26,7 @@ from holdfast_demo import handler
 from holdfast_demo.books import FencedBooks, NaiveBooks
 from holdfast_demo.director import DemoDirector, DemoError, DemoPlan
 from holdfast_demo.display import ProgressDisplay, print_malformed_lines
+from holdfast_demo.follow_up import list_open_keys
 from holdfast_demo.messages import MESSAGES_MAX, MessageFileError, ParsedMessageFile, read_messages
 from holdfast_demo.provider import TEST_CUSTOMERS
 from holdfast_demo.provider_client import NoResponse, ProviderClient
@@ -77,6 +78,7 @@ def run(
     seed: int | None,
     ui: bool = False,
     without_once: bool = False,
+    without_reconciler: bool = False,
 ) -> int:
     """Validate the arguments of `run_demo`, run the demo, print its report and return the exit code."""
     out, err = _PipeAwareConsole(), Console(stderr=True)
@@ -102,7 +104,13 @@ def run(
         return 2
     chosen = secrets.randbits(32) if seed is None else seed
     plan = DemoPlan(
-        parsed.messages, workers, without_fence, chosen, has_ui=ui, without_once=without_once
+        parsed.messages,
+        workers,
+        without_fence,
+        chosen,
+        has_ui=ui,
+        without_once=without_once,
+        without_reconciler=without_reconciler,
     )
     directory = Path(tempfile.mkdtemp(prefix="holdfast-demo-"))
     try:
@@ -122,7 +130,7 @@ def run(
     else:
         show_summary(out, summary)
         view.print_line(_report_footer(plan))
-    if summary.ok or without_fence or without_once:
+    if summary.ok or plan.is_control:
         shutil.rmtree(directory, ignore_errors=True)
     else:
         print_error(f"the process logs are in {directory}")
@@ -130,11 +138,12 @@ def run(
 
 
 def _report_footer(plan: DemoPlan) -> str:
-    if plan.without_once or plan.without_fence:
+    if plan.is_control:
         return "\nThis run is a control and is expected to fail. Compare with: holdfast demo"
     return (
         f"\nThe handlers: {handler.__file__}\n"
-        "See a plain lock charge twice under these faults: holdfast demo --without-once"
+        "See a plain lock charge twice under these faults: holdfast demo --without-once\n"
+        "See payments stay in doubt: holdfast demo --without-reconciler"
     )
 
 
@@ -206,7 +215,9 @@ async def _run_scenario(
         limits = f"limits: {{done_max: {MESSAGES_MAX}}}"  # `once` needs a record for every order
         async with (
             run_provider_subprocess(
-                plan.provider_seconds, directory / "provider.log"
+                plan.provider_seconds,
+                directory / "provider.log",
+                has_webhooks=not plan.without_once,
             ) as provider_url,
             LocalCluster(directory / "cluster", settings=limits) as cluster,
         ):
@@ -218,28 +229,19 @@ async def _run_scenario(
             with view:
                 await director.run()
             statement = await provider.fetch_statement()
-            in_doubt = await _list_keys_in_doubt(cluster.endpoints)
+            async with holdfast.connect(cluster.endpoints) as client:
+                open_keys = await list_open_keys(client)
             if plan.has_ui:
                 view.print_line(
                     "the cluster keeps running for the console; Ctrl-C ends it and shows the report"
                 )
                 await _wait_until_cancelled()
-        findings = reconcile(plan.messages, statement, books.charges_and_refunds(), in_doubt)
+        findings = reconcile(plan.messages, statement, books.charges_and_refunds(), open_keys)
         return Summary(
             director.state,
             findings,
             books.is_balanced(),
-            statement.timeouts,
+            statement,
             parsed.malformed_count,
+            len(open_keys),
         )
-
-
-async def _list_keys_in_doubt(endpoints: str) -> set[str]:
-    keys: set[str] = set()
-    after = None
-    async with holdfast.connect(endpoints) as client:
-        while True:
-            page = await client.closures(by="in_doubt", after=after)
-            keys.update(each.key for each in page.closed)
-            if (after := page.next) is None:
-                return keys

@@ -12,7 +12,13 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from holdfast_demo.provider import DECLINED_CUSTOMER, IN_DOUBT_CUSTOMER
+from holdfast_demo.provider import (
+    BOUNCED_CUSTOMER,
+    DECLINED_CUSTOMER,
+    IN_DOUBT_CUSTOMER,
+    PENDING_CUSTOMER,
+    PENDING_FAILS_CUSTOMER,
+)
 
 SAMPLE_FILE: Final = Path(__file__).parent / "sample_messages.jsonl"
 
@@ -21,8 +27,12 @@ _CUSTOMERS: Final = 60
 _PAYMENTS: Final = 120
 _REFUNDS: Final = ((200, 200), (), (), (), (250,), (), (), (), (100, 300), (), (), ())
 """The partial refunds of consecutive payments, repeating."""
-_TEST_CUSTOMERS: Final = dict.fromkeys((7, 24, 51, 83, 110), DECLINED_CUSTOMER) | {
-    42: IN_DOUBT_CUSTOMER
+_TEST_CUSTOMERS: Final = {
+    **dict.fromkeys((7, 24, 51, 83, 110), DECLINED_CUSTOMER),
+    **dict.fromkeys((13, 29), PENDING_CUSTOMER),
+    **dict.fromkeys((18, 64), PENDING_FAILS_CUSTOMER),
+    **dict.fromkeys((34, 76), BOUNCED_CUSTOMER),
+    42: IN_DOUBT_CUSTOMER,
 }
 
 
@@ -42,7 +52,9 @@ def generate_sample() -> list[dict[str, object]]:
         orders.append((place, collect))
         for index, amount in enumerate(_REFUNDS[(number - 1) % len(_REFUNDS)], 1):
             refund = collect | {"action": "refund", "amount": amount, "refund_id": f"r{index}"}
-            orders.append((place + rng.random() * 0.2, refund))
+            # These refunds overtake their charge, and come again while it is pending.
+            spread = -0.02 if collect["customer"] == PENDING_CUSTOMER else 0.2
+            orders.append((place + rng.random() * spread, refund))
     orders += [(place + rng.random() * 0.1, order) for place, order in orders]
     return [order for _, order in sorted(orders, key=lambda placed: placed[0])]
 

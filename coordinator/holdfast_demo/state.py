@@ -80,6 +80,16 @@ class FrozenWorker:
 
 
 @dataclass
+class WebhookCounts:
+    """What became of the provider's webhooks. `raced` counts those that arrived during a call for the same payment."""
+
+    sent: int = 0
+    raced: int = 0
+    repeated: int = 0
+    lost: int = 0
+
+
+@dataclass
 class DemoState:
     """The progress of a demo run, from which the live display and the summary are rendered."""
 
@@ -98,6 +108,13 @@ class DemoState:
     faults: Counter[tuple[Step, Fault]] = field(default_factory=Counter)
     recovered: set[Order] = field(default_factory=set)
     """Orders that `recover` found at the provider."""
+    webhooks: WebhookCounts = field(default_factory=WebhookCounts)
+    lost: dict[Order, Step] = field(default_factory=dict)
+    """Orders whose message never returned, and the step at which their handler crashed."""
+    booked_by_webhook: int = 0
+    booked_by_reconcile: int = 0
+    early_refunds: set[Order] = field(default_factory=set)
+    """Refunds that arrived before their charge was booked."""
     conflicting: int = 0
     """Duplicates that asked for another amount, currency or customer than the one that was recorded."""
     workers_died: int = 0

@@ -6,10 +6,11 @@ from collections import Counter
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any
 
-from holdfast_demo.provider import IN_DOUBT_CUSTOMER
+from holdfast_demo.faults import Step
 from holdfast_demo.reconciliation import Status, compute_totals
 
 if TYPE_CHECKING:
+    from holdfast_demo.provider import ProviderStatement
     from holdfast_demo.reconciliation import ReconciledOrder
     from holdfast_demo.state import DemoState
 
@@ -21,8 +22,10 @@ class Summary:
     state: DemoState
     findings: list[ReconciledOrder]
     ledger_balanced: bool
-    provider_timeouts: int
+    statement: ProviderStatement
     malformed_lines: int
+    open_keys: int
+    """The number of keys that the cluster lists as in doubt or pending."""
 
     @property
     def violations(self) -> list[ReconciledOrder]:
@@ -31,24 +34,36 @@ class Summary:
 
     @property
     def in_doubt(self) -> list[ReconciledOrder]:
-        """The orders whose outcome is still in doubt."""
+        """The orders whose outcome is still in doubt or pending."""
         return [each for each in self.findings if each.status is Status.IN_DOUBT]
+
+    @property
+    def lost_messages(self) -> dict[str, int]:
+        """The number of orders whose message never returned, by the moment of the crash."""
+        counts = Counter(self.state.lost.values())
+        return {
+            each.name.lower(): counts[each] for each in (Step.BEFORE_PROVIDER, Step.AFTER_PROVIDER)
+        }
+
+    @property
+    def early_refunds_paid(self) -> int:
+        """The number of refunds that overtook their charge, and were paid later."""
+        return sum(
+            each.status is Status.ONCE and each.message.order in self.state.early_refunds
+            for each in self.findings
+        )
 
     @property
     def checks(self) -> dict[str, bool]:
         """The pass or fail result of each demo check, keyed by its description."""
         state, frozen = self.state, self.state.frozen
-        agree = all(
-            each.provider == each.ledger or each.status is Status.IN_DOUBT for each in self.findings
-        )
-        # Without this check, a `recover` that never works would pass by leaving every interrupted order in doubt.
-        recovered = all(each.message.customer == IN_DOUBT_CUSTOMER for each in self.in_doubt)
+        agree = all(each.provider == each.ledger for each in self.findings)
         overtaken = frozen is not None and frozen.overtaken_by is not None
         refused = frozen is not None and frozen.late_write == "stale"
         return {
-            "provider and ledger agree on every order that is not in doubt": agree,
-            "each order happened once, was declined, or is listed as in doubt": not self.violations,
-            "an order is in doubt only if the provider cannot look it up": recovered,
+            "no key stays in doubt or pending": not self.open_keys,
+            "provider and ledger agree to the cent": agree,
+            "each order happened once or was refused": not (self.violations or self.in_doubt),
             "no message is left over": state.settled == state.messages,
             "the leader was killed, and came back": state.leader_back,
             "a frozen worker was overtaken": overtaken,
@@ -65,8 +80,9 @@ class Summary:
         """Return the result as one object for scripts."""
         state, frozen = self.state, self.state.frozen
         counts = Counter(each.status for each in self.findings)
+        happened = (Status.ONCE, Status.BOUNCED)
         due = [
-            each for each in self.findings if each.status is Status.ONCE or each.status.is_violation
+            each for each in self.findings if each.status in happened or each.status.is_violation
         ]
         return {
             "ok": self.ok,
@@ -74,7 +90,7 @@ class Summary:
             "malformed_lines": self.malformed_lines,
             "orders": len(self.findings),
             "payments": len(due),
-            "captured_once": counts[Status.ONCE],
+            "captured_once": counts[Status.ONCE] + counts[Status.BOUNCED],
             "captured_more_than_once": counts[Status.REPEATED],
             "not_captured": sum(not each.ledger for each in due),
             "declined": counts[Status.DECLINED] + counts[Status.NOTHING_TO_REFUND],
@@ -90,7 +106,18 @@ class Summary:
             "leader_killed": state.leader_killed,
             "longest_without_grant_seconds": round(state.gaps.longest_seconds, 2),
             "ledger_balanced": self.ledger_balanced,
-            "provider_timeouts": self.provider_timeouts,
+            "provider_timeouts": self.statement.timeouts,
+            "pending": {
+                "succeeded": self.statement.pending_succeeded,
+                "failed": self.statement.pending_failed,
+            },
+            "bounced_and_reversed": counts[Status.BOUNCED],
+            "webhooks": asdict(state.webhooks),
+            "lost_messages": self.lost_messages,
+            "booked_by_webhook": state.booked_by_webhook,
+            "booked_by_reconcile": state.booked_by_reconcile,
+            "early_refunds_paid": self.early_refunds_paid,
+            "open_keys": self.open_keys,
             "faults": [
                 {"step": step.name.lower(), "fault": fault.name.lower(), "times": times}
                 for (step, fault), times in sorted(state.faults.items())

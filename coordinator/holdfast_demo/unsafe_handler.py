@@ -5,19 +5,32 @@ They have a lock, a done record, a stable idempotency key and a fenced ledger, b
     time 0  worker A charges, and fails before `complete`
     time 1  the provider forgets the idempotency key
     time 2  worker B finds the lock free and charges again; the ledger shows one payment
+
+They cannot follow up a payment, so their run has no pending charges, bounces or lost messages.
 """
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from holdfast import DAY, AlreadyDone, AsyncClient
 from holdfast.fencing.idempotency import idempotency_uuid
-from holdfast_demo.handler import Handlers, PaymentNotYetCollected
-from holdfast_ledger import AsyncLedger
+from holdfast_demo.handler import Declined, Handlers, PaymentNotYetCollected
+from holdfast_ledger import AsyncLedger, Duplicate
 
 if TYPE_CHECKING:
-    from holdfast_demo.provider_client import ProviderClient
+    from holdfast_demo.provider_client import ProviderClient, Transfer
+
+
+def _read_reference(transfer: Transfer) -> str:
+    if transfer.status == "failed":
+        raise Declined(transfer.reason)
+    return transfer.reference
+
+
+async def _refuse_follow_up(*_: object) -> None:
+    raise TypeError("webhooks and reconcile need `once`; run the demo without --without-once")
 
 
 def create_handlers(hf: AsyncClient, provider: ProviderClient, ledger: AsyncLedger) -> Handlers:
@@ -27,15 +40,17 @@ def create_handlers(hf: AsyncClient, provider: ProviderClient, ledger: AsyncLedg
         try:
             async with hf.lock(f"payments/{payment}/collect", wait=5) as grant:
                 key = idempotency_uuid(payment, "collect")
-                reference = await provider.charge(payment, customer, amount, currency, key)
-                await ledger.capture(
-                    grant,
-                    payment=payment,
-                    customer=customer,
-                    amount=amount,
-                    currency=currency,
-                    exist_ok=True,
-                )
+                charge = await provider.charge(payment, customer, amount, currency, key)
+                reference = _read_reference(charge)
+                with suppress(Duplicate):  # hides the second charge
+                    await ledger.capture(
+                        grant,
+                        payment=payment,
+                        customer=customer,
+                        amount=amount,
+                        currency=currency,
+                        reference=reference,
+                    )
                 await grant.complete(reference, retain=DAY)
                 return reference
         except AlreadyDone as done:
@@ -49,21 +64,21 @@ def create_handlers(hf: AsyncClient, provider: ProviderClient, ledger: AsyncLedg
                 if await ledger.payment(payment) is None:
                     raise PaymentNotYetCollected(f"payment {payment} has not been collected")
                 key = idempotency_uuid(payment, f"refund {refund_id}")
-                reference = await provider.refund(
-                    payment, refund_id, customer, amount, currency, key
-                )
-                await ledger.refund(
-                    grant,
-                    payment=payment,
-                    refund_id=refund_id,
-                    customer=customer,
-                    amount=amount,
-                    currency=currency,
-                    exist_ok=True,
-                )
+                paid = await provider.refund(payment, refund_id, customer, amount, currency, key)
+                reference = _read_reference(paid)
+                with suppress(Duplicate):
+                    await ledger.refund(
+                        grant,
+                        payment=payment,
+                        refund_id=refund_id,
+                        customer=customer,
+                        amount=amount,
+                        currency=currency,
+                        reference=reference,
+                    )
                 await grant.complete(reference, retain=DAY)
                 return reference
         except AlreadyDone as done:
             return done.result
 
-    return Handlers(collect, refund)
+    return Handlers(collect, refund, _refuse_follow_up, _refuse_follow_up)

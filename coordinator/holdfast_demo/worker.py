@@ -9,6 +9,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, cast
 
+import msgspec
 from sqlalchemy.exc import OperationalError
 
 import holdfast
@@ -17,9 +18,11 @@ from holdfast_demo import handler, injection, link, unsafe_handler
 from holdfast_demo.books import FencedBooks, NaiveBooks
 from holdfast_demo.faults import Step
 from holdfast_demo.link import DeliveryOutcome, DeliveryReport
+from holdfast_demo.message_queue import ReconcileJob, Task
 from holdfast_demo.message_store import Message
-from holdfast_demo.provider import Declined, LookupFailed
+from holdfast_demo.provider import LookupFailed, Webhook
 from holdfast_demo.provider_client import NoResponse
+from holdfast_ledger import RefundRefused
 
 if TYPE_CHECKING:
     from holdfast_demo.books import Books
@@ -49,16 +52,16 @@ class Worker:
         module = unsafe_handler if settings.without_once else handler
         self._handlers: handler.Handlers = module.create_handlers(client, provider, ledger)
 
-    async def process_message(self, delivery: int, message: Message) -> DeliveryReport:
-        """Run the handler of a message in a task of its own, and return the outcome."""
+    async def process_message(self, delivery: int, message: Task) -> DeliveryReport:
+        """Run the handler of a message, webhook or job in an asyncio task of its own, and return the outcome."""
         trace = self._injector.trace = injection.DeliveryTrace(delivery)
         task = asyncio.create_task(self._call_handler(message))
         # Unlike `await task`, this raises only if the worker itself is cancelled.
         await asyncio.wait([task])
         report = DeliveryReport(delivery, *_classify_outcome(task, trace))
-        if trace.write is not None:
+        for write in trace.writes:
             try:
-                await trace.write
+                await write
             except Stale as stale:
                 report.stale = (stale.fence, stale.highest)
             except (OperationalError, holdfast.HoldfastError) as error:
@@ -67,14 +70,22 @@ class Worker:
                 report.booked = True
         return report
 
-    async def _call_handler(self, message: Message) -> None:
+    async def _call_handler(self, task: Task) -> None:
+        if isinstance(task, ReconcileJob):
+            await self._handlers.reconcile(task.older_than, task.reopen_after)
+        elif isinstance(task, Webhook):
+            await self._handlers.webhook(task)
+        else:
+            await self._call_message_handler(task)
+
+    async def _call_message_handler(self, message: Message) -> None:
         terms = (message.customer, message.amount, message.currency)
         if message.action == "collect":
             await self._handlers.collect(message.payment, *terms)
         else:
             await self._handlers.refund(message.payment, message.order.refund_id, *terms)
         if self._injector.trace.steps:
-            await self._injector.reach_step(Step.BEFORE_ACK)
+            await self._injector.reach_step(message.order, Step.BEFORE_ACK)
 
 
 def _classify_outcome(
@@ -83,7 +94,9 @@ def _classify_outcome(
     """Classify the end of a handler. An unexpected exception passes, and ends the worker."""
     try:
         task.result()
-    except Declined as error:
+    except holdfast.Pending as error:
+        return DeliveryOutcome.PENDING, str(error)
+    except (handler.Declined, RefundRefused) as error:
         return DeliveryOutcome.DECLINED, str(error)
     except handler.PaymentNotYetCollected as error:
         return DeliveryOutcome.NOT_COLLECTED, str(error)
@@ -116,9 +129,12 @@ async def run_worker(link_socket: socket.socket, gate_socket: socket.socket) -> 
                 )
                 await link.send(writer, {"ready": True})
                 while "end" not in (task := await link.receive(reader)):
-                    report = await worker.process_message(
-                        task["delivery"], Message(**task["message"])
+                    (message,) = (
+                        msgspec.convert(task[name], kind)
+                        for kind, name in link.TASK_FIELDS.items()
+                        if name in task
                     )
+                    report = await worker.process_message(task["delivery"], cast("Task", message))
                     await link.send(writer, report)
 
 

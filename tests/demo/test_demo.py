@@ -1,4 +1,4 @@
-"""The whole demo with real processes, its two controls, and its cleanup."""
+"""The whole demo with real processes, its three controls, and its cleanup."""
 
 from __future__ import annotations
 
@@ -115,10 +115,17 @@ async def test_provider_and_ledger_agree_under_every_fault(tmp_path: Path) -> No
         r"provider: [1-9]\d timeouts",
         r"charges EUR .* 0 *\n",
         r"refunds EUR +(\d+ \(\d+\)) +\1 +- +0",
-        r"happened once +114 +50",
-        r"declined by the provider +5 +0",
+        r"bounces EUR +14899 \(2\) +14899 \(2\) +- +0",
+        r"\d+ charges were pending, of which 2 failed",
+        r"webhooks: \d+ sent; \d+ raced the call, [1-9]\d* came twice, [1-9]\d* were lost",
+        r"lost in a crash: 4 orders before the provider call, 4 after it",
+        r"happened once +111 +50",
+        r"bounced, was reversed +2 +0",
+        r"declined by the provider +7 +0",
+        r"orders booked by reconcile: [1-9]",
+        r"overtook their charge and were paid later: [1-9]",
         r"refund r2 of pay-0001 .*: 1 at the provider, 1 in the ledger",
-        r"In doubt.*\n +collect pay-0042 .*: 1 at the provider, 0 in the ledger",
+        r"kept +no key stays in doubt",
     ):
         assert re.search(what, story), f"{what!r} is not in:\n{story}"
     if HAS_PROC:
@@ -153,6 +160,26 @@ async def test_demo_reports_duplicate_payments_when_deduplication_or_fencing_is_
         1,
     )
     assert processes_of(tmp_path) == []
+    assert names_in(tmp_path) == ["m.jsonl"]
+
+
+@pytest.mark.usefixtures("node_processes")
+async def test_demo_fails_without_the_reconciler_because_lost_messages_stay_in_doubt(tmp_path):
+    """Of five collects, one loses its message after the charge and one before it."""
+    write_messages(tmp_path / "m.jsonl", 5)
+    demo = await start(tmp_path, *SMALL, "--json", "--without-reconciler")
+    printed, _ = await demo.communicate()
+    assert demo.returncode == 1, printed
+    result = json.loads(printed)
+    collects = [each for each in result["in_doubt"] if each["key"].endswith("/collect")]
+    assert sorted((each["at_provider"], each["in_ledger"]) for each in collects) == [(0, 0), (1, 0)]
+    assert result["open_keys"] == len(result["in_doubt"]) == sum(result["lost_messages"].values())
+    assert [each["promise"] for each in result["promises"] if not each["kept"]] == [
+        "no key stays in doubt or pending",
+        "provider and ledger agree to the cent",
+        "each order happened once or was refused",
+    ]
+    assert (result["booked_by_reconcile"], result["violations"]) == (0, [])
     assert names_in(tmp_path) == ["m.jsonl"]
 
 

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from holdfast_demo.message_queue import MessageQueue
 from holdfast_demo.messages import Message
+from holdfast_demo.provider import Webhook
 
 
 def message(number: int, customer: str = "c") -> Message:
@@ -137,3 +138,13 @@ def test_every_message_is_acked_exactly_once_under_random_worker_faults(
             queue.requeue_from_worker(rng.choice("ab"), now)
     assert queue.is_done
     assert sorted(settled) == list(range(size))
+
+
+def test_webhook_is_delivered_first_and_again_but_not_counted_as_a_message(queue):
+    webhook = Webhook("succeeded", message(1), "psp-1")
+    queue.add(webhook)
+    assert queue.take_next_delivery("frozen", 0.0).message == webhook
+    again = queue.take_next_delivery("w", 5.0)
+    assert (again.message, queue.has_webhooks) == (webhook, True)
+    assert queue.ack(again.number, 5.0)
+    assert (queue.has_webhooks, queue.settled, queue.redelivered) == (False, 0, 0)

@@ -9,24 +9,30 @@ from dataclasses import replace
 import pytest
 from rich.console import Console
 
-from holdfast_demo.message_store import Message
-from holdfast_demo.provider import IN_DOUBT_CUSTOMER, ProviderStatement
+from holdfast_demo.message_store import Entry, Message
+from holdfast_demo.provider import ProviderStatement
 from holdfast_demo.reconciliation import Status, reconcile
 from holdfast_demo.report import show_summary
 from holdfast_demo.state import DemoState, FrozenWorker
 from holdfast_demo.summary import Summary
 
-ONE = Message("[b]p-1", IN_DOUBT_CUSTOMER, "collect", 500, "EUR")
+ONE = Message("[b]p-1", "1", "collect", 500, "EUR")
 WRONG = replace(ONE, amount=501)
 REFUND = replace(ONE, action="refund", amount=200, refund_id="r1")
 FROZEN = FrozenWorker("w1", 1, ONE.order, ONE.lock_key, overtaken_by="w2", late_write="stale")
+BOUNCED = Entry(ONE, "psp-1", reversed=True)
+
+
+def as_entries(rows):
+    return [each if isinstance(each, Entry) else Entry(each, "psp-1") for each in rows]
 
 
 def judge(messages, provider, ledger, in_doubt=(), declined=(), **changes):
     keys = {each.order.key for each in in_doubt}
-    findings = reconcile(messages, ProviderStatement(provider, list(declined)), ledger, keys)
+    statement = ProviderStatement(as_entries(provider), list(declined))
+    findings = reconcile(messages, statement, as_entries(ledger), keys)
     state = DemoState({}, {}, 1, settled=1, leader_killed="n1", leader_back=True, frozen=FROZEN)
-    return Summary(replace(state, **changes), findings, True, 0, 0)
+    return Summary(replace(state, **changes), findings, True, statement, 0, len(keys))
 
 
 @pytest.mark.parametrize(
@@ -34,7 +40,15 @@ def judge(messages, provider, ledger, in_doubt=(), declined=(), **changes):
     [
         ([ONE], [ONE], [], [], Status.ONCE, True),
         ([], [], [], [ONE], Status.DECLINED, True),
-        ([ONE], [], [ONE], [], Status.IN_DOUBT, True),
+        ([ONE], [], [ONE], [], Status.IN_DOUBT, False),
+        ([], [], [ONE], [], Status.IN_DOUBT, False),
+        ([ONE], [ONE], [ONE], [], Status.IN_DOUBT, False),
+        ([BOUNCED], [BOUNCED], [], [], Status.BOUNCED, True),
+        ([BOUNCED], [ONE], [], [], Status.MISMATCH, False),
+        ([ONE], [BOUNCED], [], [], Status.MISMATCH, False),
+        ([ONE], [Entry(ONE, "psp-2")], [], [], Status.MISMATCH, False),
+        ([ONE], [Entry(ONE, None)], [], [], Status.MISMATCH, False),
+        ([], [Entry(ONE, None)], [], [ONE], Status.MISMATCH, False),
         ([], [], [], [], Status.LOST, False),
         ([ONE, ONE], [ONE], [], [], Status.REPEATED, False),
         ([ONE], [ONE, ONE], [], [], Status.REPEATED, False),
@@ -58,8 +72,11 @@ def test_money_movement_without_order_is_violation():
     assert not judge([ONE], [ONE, REFUND], [ONE, REFUND]).ok
 
 
-def test_unprocessed_refund_passes_reconciliation_only_if_its_payment_was_never_charged():
+def test_unprocessed_refund_passes_reconciliation_only_if_too_little_is_left_to_refund():
     assert judge([REFUND], [], []).ok
+    assert judge([ONE, REFUND], [BOUNCED], [BOUNCED]).ok
+    assert judge([ONE, replace(REFUND, amount=501)], [ONE], [ONE]).ok
+    assert not judge([ONE, replace(REFUND, amount=500)], [ONE], [ONE]).ok
     assert not judge([ONE, REFUND], [ONE], [ONE]).ok
 
 
@@ -69,8 +86,14 @@ def test_second_refund_of_the_same_amount_missing_from_the_ledger_is_a_violation
 
 
 def test_demo_fails_if_a_recoverable_order_ends_with_an_unknown_outcome():
-    ordinary = replace(ONE, customer="1")
-    assert not judge([ordinary], [ordinary], [], [ordinary]).ok
+    assert not judge([ONE], [ONE], [], [ONE]).ok
+
+
+def test_demo_fails_if_a_key_that_belongs_to_no_order_stays_in_doubt():
+    checks = judge([ONE], [ONE], [ONE], [REFUND]).checks
+    assert [text for text, kept in checks.items() if not kept] == [
+        "no key stays in doubt or pending"
+    ]
 
 
 @pytest.mark.parametrize(
@@ -100,3 +123,11 @@ def test_report_shows_provider_and_ledger_totals_and_names_each_difference():
     assert "collect [b]p-1 (amount 500, EUR): 2 at the provider, 1 in the ledger" in text
     assert "collect p-2 (amount 30, EUR): 1 at the provider, 0 in the ledger" in text
     assert "BROKEN provider and ledger agree" in text
+
+
+def test_report_shows_a_bounce_that_the_ledger_lacks():
+    out = io.StringIO()
+    show_summary(Console(file=out, width=120), judge([ONE], [BOUNCED], [ONE]))
+    text = re.sub(" +", " ", out.getvalue())
+    assert "bounces EUR 500 (1) - - 500" in text
+    assert "1 in the ledger; bounced, not reversed" in text

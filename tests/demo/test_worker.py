@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from contextlib import closing
 from dataclasses import replace
 
@@ -10,9 +11,11 @@ import pytest
 
 import holdfast
 from holdfast_demo import link, provider, provider_server
-from holdfast_demo.books import FencedBooks
+from holdfast_demo.books import FencedBooks, NaiveBooks
 from holdfast_demo.faults import BODY_STEPS, RECOVERY_STEPS, Fault, Step
+from holdfast_demo.follow_up import list_open_keys
 from holdfast_demo.link import DeliveryOutcome
+from holdfast_demo.message_queue import ReconcileJob
 from holdfast_demo.message_store import Message
 from holdfast_demo.worker import Worker
 
@@ -20,13 +23,14 @@ COLLECT = Message("p-1", "1234", "collect", 500, "EUR")
 REFUND = Message("p-1", "1234", "refund", 200, "EUR", "r1")
 EQUAL_REFUND = replace(REFUND, refund_id="r2")
 ORDERS = [COLLECT, REFUND, EQUAL_REFUND]
+RECONCILE = ReconcileJob(older_than=0, reopen_after=0)
 
 
 class Shop:
     """Delivers messages to workers, and exposes both sets of books."""
 
-    def __init__(self, client, books, statement, url):
-        self.client, self.books, self.statement = client, books, statement
+    def __init__(self, client, books, simulated, url):
+        self.client, self.books, self.provider = client, books, simulated
         self._settings = link.WorkerSettings("w1", "", "", False, 30.0, url, 30.0, False)
 
     def worker(self, gate, **settings):
@@ -37,20 +41,35 @@ class Shop:
         return (await worker.process_message(1, message)).outcome
 
     async def in_doubt(self):
-        return [each.key for each in (await self.client.closures(by="in_doubt")).closed]
+        return sorted(await list_open_keys(self.client))
+
+    def moved(self):
+        return [each.message for each in self.provider.statement.movements]
+
+    def agreed(self):
+        """Return the orders in the books, which must be the provider's, with its references and bounces."""
+        assert self.books.charges_and_refunds() == self.provider.statement.movements
+        return self.moved()
+
+    def decide(self):
+        """Let the provider decide or bounce a charge, and return its webhook."""
+        self.provider.advance(math.inf)
+        return self.provider.webhooks[-1]
 
 
 @pytest.fixture
-async def shop(tmp_path, monkeypatch):
+async def shop(request, tmp_path, monkeypatch):
+    kind = getattr(request, "param", FencedBooks)
+    monkeypatch.setattr(provider, "DECISION_SECONDS", -1.0)  # a pending key is due at once
     monkeypatch.setattr(provider, "IDEMPOTENCY_KEY_TTL_SECONDS", 0.0)
     simulated = provider.Provider()
     listener, url = provider_server.open_loopback_listener()
-    with listener, closing(FencedBooks(tmp_path / "books.db")) as books:
+    with listener, closing(kind(tmp_path / "books.db")) as books:
         async with (
             provider_server.serve(simulated, listener, 0.0),
             holdfast.connect(f"memory://{tmp_path}/tokens") as client,
         ):
-            yield Shop(client, books, simulated.statement, url)
+            yield Shop(client, books, simulated, url)
 
 
 @pytest.mark.parametrize("fault", [Fault.EXCEPTION, Fault.CANCELLATION])
@@ -64,7 +83,7 @@ async def test_each_order_moves_money_exactly_once_after_a_fault_at_any_step(sho
         assert await shop.in_doubt() == ([] if step is Step.BEFORE_ACK else [message.order.key])
         await shop.deliver(message)
         assert await shop.deliver(message) is DeliveryOutcome.ALREADY_DONE
-    assert shop.statement.movements == shop.books.charges_and_refunds() == ORDERS
+    assert shop.agreed() == ORDERS
 
 
 @pytest.mark.parametrize("step", [Step.AFTER_PROVIDER, Step.AFTER_WRITE])
@@ -72,8 +91,8 @@ async def test_retry_without_deduplication_charges_twice_although_the_ledger_bal
     for message in (COLLECT, REFUND):
         assert await shop.deliver(message, step, without_once=True) is DeliveryOutcome.RETRY
         assert await shop.deliver(message, without_once=True) is DeliveryOutcome.DONE
-    assert shop.statement.movements == [COLLECT, COLLECT, REFUND, REFUND]
-    assert shop.books.charges_and_refunds() == [COLLECT, REFUND]
+    assert shop.moved() == [COLLECT, COLLECT, REFUND, REFUND]
+    assert [each.message for each in shop.books.charges_and_refunds()] == [COLLECT, REFUND]
     assert shop.books.is_balanced()
 
 
@@ -85,12 +104,13 @@ async def test_provider_idempotency_keys_prevent_double_charges_when_worker_dedu
         await shop.deliver(message, Step.AFTER_PROVIDER, without_once=True)
         await shop.deliver(message, without_once=True)
         assert await shop.deliver(message, without_once=True) is DeliveryOutcome.ALREADY_DONE
-    assert shop.statement.movements == shop.books.charges_and_refunds() == ORDERS
+    assert shop.agreed() == ORDERS
 
 
 async def test_refused_orders_move_no_money_and_leave_no_payment_with_an_unknown_outcome(shop):
     declined = replace(COLLECT, payment="p-2", customer=provider.DECLINED_CUSTOMER)
     for message, outcome in (
+        (declined, DeliveryOutcome.DECLINED),
         (declined, DeliveryOutcome.DECLINED),
         (REFUND, DeliveryOutcome.NOT_COLLECTED),
         (COLLECT, DeliveryOutcome.DONE),
@@ -100,7 +120,8 @@ async def test_refused_orders_move_no_money_and_leave_no_payment_with_an_unknown
     ):
         assert await shop.deliver(message) is outcome
         assert await shop.in_doubt() == []
-    assert shop.statement.movements == shop.books.charges_and_refunds() == [COLLECT, REFUND]
+    assert shop.provider.statement.declined == [declined]
+    assert shop.agreed() == [COLLECT, REFUND]
 
 
 async def test_ledger_write_is_rejected_as_stale_after_another_worker_takes_over_the_lock(shop):
@@ -110,7 +131,7 @@ async def test_ledger_write_is_rejected_as_stale_after_another_worker_takes_over
         await shop.client.force_release(COLLECT.order.key, reason="stalled", operator="test")
         return await shop.deliver(COLLECT)
 
-    def gate(_delivery, step):
+    def gate(_position, step):
         if step is Step.IN_WRITE:
             assert (
                 asyncio.run_coroutine_threadsafe(overtake(), loop).result(30)
@@ -121,4 +142,72 @@ async def test_ledger_write_is_rejected_as_stale_after_another_worker_takes_over
     assert (report.outcome, report.booked) == (DeliveryOutcome.RETRY, False)
     fence, highest = report.stale
     assert fence < highest
-    assert shop.statement.movements == shop.books.charges_and_refunds() == [COLLECT]
+    assert shop.agreed() == [COLLECT]
+
+
+@pytest.mark.parametrize("step", [Step.BEFORE_PROVIDER, Step.AFTER_PROVIDER])
+async def test_reconcile_finishes_orders_whose_message_never_returns(shop, step):
+    for message in (COLLECT, REFUND):
+        await shop.deliver(message, step)
+        assert await shop.in_doubt() == [message.order.key]
+        await shop.deliver(RECONCILE)
+        assert await shop.in_doubt() == []
+    assert shop.agreed() == [COLLECT, REFUND]
+
+
+@pytest.mark.parametrize("has_webhook", [True, False])
+async def test_refund_that_overtakes_a_pending_charge_is_paid_once_the_charge_succeeds(
+    shop, has_webhook
+):
+    charge, refund = (replace(each, customer=provider.PENDING_CUSTOMER) for each in ORDERS[:2])
+    for _ in range(2):
+        assert await shop.deliver(charge) is DeliveryOutcome.PENDING
+        assert await shop.deliver(refund) is DeliveryOutcome.NOT_COLLECTED
+    assert (shop.agreed(), await shop.in_doubt()) == ([], [charge.order.key])
+    webhook = shop.decide()
+    for _ in range(2):
+        await shop.deliver(webhook if has_webhook else RECONCILE)
+    assert await shop.deliver(refund) is DeliveryOutcome.DONE
+    assert (shop.agreed(), await shop.in_doubt()) == ([charge, refund], [])
+
+
+async def test_pending_charge_that_fails_is_declined_and_never_booked(shop):
+    charge = replace(COLLECT, customer=provider.PENDING_FAILS_CUSTOMER)
+    assert await shop.deliver(charge) is DeliveryOutcome.PENDING
+    assert await shop.deliver(shop.decide()) is DeliveryOutcome.DONE
+    assert (shop.agreed(), await shop.in_doubt()) == ([], [])
+    assert await shop.deliver(charge) is DeliveryOutcome.DECLINED
+    assert shop.provider.statement.declined == [charge]
+
+
+async def test_webhook_about_an_unknown_charge_moves_no_money(shop):
+    await shop.deliver(provider.Webhook("succeeded", COLLECT, "psp-1"))
+    assert (shop.agreed(), await shop.in_doubt()) == ([], [])
+
+
+@pytest.mark.parametrize(
+    ("crash", "has_webhook"), [(None, True), (None, False), (Step.AFTER_PROVIDER, True)]
+)
+async def test_bounce_is_reversed_once_even_if_its_webhook_is_lost_or_precedes_the_booking(
+    shop, crash, has_webhook
+):
+    charge, refund = (replace(each, customer=provider.BOUNCED_CUSTOMER) for each in ORDERS[:2])
+    await shop.deliver(charge, crash)
+    webhook = shop.decide()
+    for _ in range(2):
+        await shop.deliver(webhook if has_webhook else RECONCILE)
+    assert await shop.deliver(refund) is DeliveryOutcome.DECLINED
+    assert (shop.agreed(), await shop.in_doubt()) == ([charge], [])
+    assert shop.books.find_charge(charge.payment).reversed
+
+
+@pytest.mark.parametrize("shop", [FencedBooks, NaiveBooks], indirect=True)
+async def test_booked_refund_is_reversed_if_the_provider_declines_it_after_a_bounce(shop):
+    charge, paid, late = (replace(each, customer=provider.BOUNCED_CUSTOMER) for each in ORDERS)
+    await shop.deliver(charge)
+    await shop.deliver(paid, Step.AFTER_PROVIDER)
+    shop.decide()
+    await shop.deliver(late, Step.AFTER_PROVIDER)
+    await shop.deliver(RECONCILE)
+    assert (shop.agreed(), await shop.in_doubt()) == ([charge, paid], [])
+    assert shop.provider.statement.declined == [late]

@@ -1,0 +1,118 @@
+"""The work that follows the messages: it queues the provider's webhooks and the reconcile job, and finds out when they are finished.
+
+The run ends on what the provider and the cluster report, not after a fixed time, so a slow machine gets the same verdict.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from holdfast.errors import HoldfastError
+from holdfast_demo.link import DeliveryOutcome
+from holdfast_demo.message_queue import RETRY_DELAY_SECONDS, ReconcileJob
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+
+    from holdfast import AsyncClient
+    from holdfast_demo.faults import LossSchedule
+    from holdfast_demo.link import DeliveryReport
+    from holdfast_demo.message_queue import Delivery, MessageQueue
+    from holdfast_demo.provider import Webhook
+    from holdfast_demo.provider_client import ProviderClient
+    from holdfast_demo.state import WebhookCounts
+
+RECONCILE_PAUSE_SECONDS: Final = 0.5
+OLDER_THAN_SECONDS: Final = 1.0
+REOPEN_AFTER_SECONDS: Final = 2.0
+"""The pause between passes of `reconcile`, and its options. The last exceeds the provider's timeout. Production needs far more."""
+
+
+async def list_open_keys(client: AsyncClient) -> set[str]:
+    """Return the keys that are pending or in doubt. In this order, one that becomes overdue meanwhile is not missed."""
+    return {each.key for by in ("pending", "in_doubt") async for each in client.all_closures(by=by)}
+
+
+class FollowUpScheduler:
+    """Puts webhooks and the reconcile job in the queue, and repeats them as needed."""
+
+    def __init__(
+        self,
+        queue: MessageQueue,
+        running: Collection[Delivery],
+        losses: LossSchedule,
+        counts: WebhookCounts,
+    ) -> None:
+        """`running` is a live view of the deliveries that workers are processing."""
+        self._queue = queue
+        self._running = running
+        self._losses = losses
+        self._counts = counts
+        self._has_reconciler = False
+        self._is_provider_busy = False
+        self._last_delivery_before_quiet = 0
+        self._last_complete_pass = 0
+
+    @property
+    def may_book_more(self) -> bool:
+        """Whether a charge may still be booked without a message."""
+        return self._has_reconciler or self._is_provider_busy or self._queue.has_webhooks
+
+    def start_reconciler(self, timeout_factor: int) -> None:
+        """Queue the reconcile job."""
+        self._has_reconciler = True
+        self._queue.add(
+            ReconcileJob(OLDER_THAN_SECONDS * timeout_factor, REOPEN_AFTER_SECONDS * timeout_factor)
+        )
+
+    async def relay_webhooks(self, provider: ProviderClient, client: AsyncClient) -> bool:
+        """Wait briefly for webhooks and queue them. Return True once nothing is left that could change either set of books."""
+        # Read before the provider is asked, so that its answer covers every call of a message.
+        was_drained = self._is_queue_drained()
+        page = await provider.fetch_webhooks(after=self._counts.sent)
+        for webhook in page.webhooks:
+            self._queue_or_lose(webhook)
+        self._is_provider_busy = bool(page.webhooks or page.undecided)
+        if self._is_provider_busy:
+            self._last_delivery_before_quiet = self._queue.deliveries
+            return False
+        return was_drained and (not self._has_reconciler or await self._is_reconciled(client))
+
+    def ack_or_repeat(
+        self, task: Webhook | ReconcileJob, report: DeliveryReport, now: float
+    ) -> bool:
+        """Acknowledge or requeue a task, and return whether it was acknowledged. The reconcile job always returns."""
+        has_ended = report.outcome in (DeliveryOutcome.DONE, DeliveryOutcome.ALREADY_DONE)
+        if isinstance(task, ReconcileJob):
+            if has_ended:
+                self._last_complete_pass = max(self._last_complete_pass, report.delivery)
+            self._queue.requeue_with_delay(report.delivery, now, RECONCILE_PAUSE_SECONDS)
+        elif has_ended:
+            return self._queue.ack(report.delivery, now)
+        else:
+            self._queue.requeue_with_delay(report.delivery, now, RETRY_DELAY_SECONDS)
+        return False
+
+    def _queue_or_lose(self, webhook: Webhook) -> None:
+        counts, copies = self._counts, self._losses.draw_webhook_copies(webhook)
+        counts.sent += 1
+        counts.lost += copies == 0
+        counts.repeated += copies > 1
+        counts.raced += copies > 0 and any(each.message == webhook.charge for each in self._running)
+        for _ in range(copies):
+            self._queue.add(webhook)
+
+    def _is_queue_drained(self) -> bool:
+        is_working = any(not isinstance(each.message, ReconcileJob) for each in self._running)
+        return self._queue.is_done and not (self._queue.has_webhooks or is_working)
+
+    async def _is_reconciled(self, client: AsyncClient) -> bool:
+        """Return whether a pass has seen the provider's last news, and no key is left for another one."""
+        if self._last_complete_pass <= self._last_delivery_before_quiet:
+            return False
+        try:
+            # The attempt of a killed worker is not in doubt until its lease ends, so look for held keys first.
+            held = await client.list_locks("payments/", limit=1)
+            return not held.locks and not await list_open_keys(client)
+        except HoldfastError:
+            return False  # as during an election; the caller asks again
