@@ -327,11 +327,15 @@ class DemoDirector:
         elif self._is_permanent_failure(order, report.outcome):
             state.rejected += self._queue.dead_letter(report.delivery, now, report.detail)
         else:
-            if report.outcome is DeliveryOutcome.NOT_COLLECTED:
+            is_early = report.outcome is DeliveryOutcome.NOT_COLLECTED
+            if is_early:
                 self._waiting_refunds.add(order)
                 state.early_refunds.add(order)
             self._last_failure = report.detail
-            self._queue.requeue_with_delay(report.delivery, now, RETRY_DELAY_SECONDS)
+            # At the front, many early refunds would keep their charges from ever being delivered.
+            self._queue.requeue_with_delay(
+                report.delivery, now, RETRY_DELAY_SECONDS, to_back=is_early
+            )
 
     def _is_permanent_failure(self, order: Order, outcome: DeliveryOutcome) -> bool:
         """Return whether it is useless to deliver a failed message again. A real queue would give up after some days."""

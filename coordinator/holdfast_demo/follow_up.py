@@ -1,4 +1,4 @@
-"""The work that follows the messages: it queues the provider's webhooks and the reconcile job, and finds out when they are finished.
+"""Queues the provider's webhooks and the reconcile job, and finds out when they have nothing left to do.
 
 The run ends on what the provider and the cluster report, not after a fixed time, so a slow machine gets the same verdict.
 """
@@ -43,7 +43,7 @@ class FollowUpScheduler:
         losses: LossSchedule,
         counts: WebhookCounts,
     ) -> None:
-        """`running` is a live view of the deliveries that workers are processing."""
+        """Use `queue`; `running` is a live view of the deliveries that workers are processing."""
         self._queue = queue
         self._running = running
         self._losses = losses

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from holdfast_demo.faults import Fault, Step
-from holdfast_demo.message_queue import ReconcileJob
+from holdfast_demo.message_queue import ReconcileJob, Task
 from holdfast_demo.message_store import Message
 from holdfast_demo.provider import Webhook
 
@@ -35,7 +35,11 @@ if TYPE_CHECKING:
 LINE_BYTES_MAX: Final = 16 * 1024
 """Maximum line length between director and worker: an escaped 8 KiB message plus its envelope."""
 
-TASK_FIELDS: Final = {Message: "message", Webhook: "webhook", ReconcileJob: "reconcile"}
+TASK_FIELDS: Final[dict[type[Task], str]] = {
+    Message: "message",
+    Webhook: "webhook",
+    ReconcileJob: "reconcile",
+}
 """The field in which the director sends each kind of task."""
 
 
@@ -77,6 +81,12 @@ class DeliveryReport:
     """Whether the books accepted a write."""
     stale: tuple[int, int] | None = None
     """The fence of a refused write, and the highest fence that the ledger had seen."""
+
+
+def parse_task(body: dict[str, Any]) -> Task:
+    """Return the task of a delivery that the director has sent."""
+    kind, name = next(each for each in TASK_FIELDS.items() if each[1] in body)
+    return msgspec.convert(body[name], kind)
 
 
 class LinkClosed(Exception):

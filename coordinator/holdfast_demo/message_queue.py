@@ -60,7 +60,7 @@ class MessageQueue:
         self._added: dict[int, Webhook | ReconcileJob] = {}
         self._next_index = len(messages)
         self._ready = deque(range(len(self._messages)))
-        self._delayed: list[tuple[float, int]] = []
+        self._delayed: list[tuple[float, int, bool]] = []
         self._leases: dict[int, _InFlightDelivery] = {}
         self._attempts: Counter[int] = Counter()
         self.deliveries = 0
@@ -129,13 +129,15 @@ class MessageQueue:
         self.rejected[lease.delivery.index] = reason
         return True
 
-    def requeue_with_delay(self, number: int, now: float, delay_seconds: float) -> bool:
+    def requeue_with_delay(
+        self, number: int, now: float, delay_seconds: float, *, to_back: bool = False
+    ) -> bool:
         """Requeue a delivery's message after a delay; return False if the delivery had already ended."""
         self._requeue_expired(now)
         lease = self._leases.pop(number, None)
         if lease is None:
             return False
-        heapq.heappush(self._delayed, (now + delay_seconds, lease.delivery.index))
+        heapq.heappush(self._delayed, (now + delay_seconds, lease.delivery.index, to_back))
         return True
 
     def requeue_from_worker(self, worker: str, now: float) -> int:
@@ -161,10 +163,11 @@ class MessageQueue:
         return len(self._messages) - self.settled > self._unsettled_by_key[lock_key or ""]
 
     def _requeue_expired(self, now: float) -> None:
-        """Move messages whose delay or visibility timeout has expired to the front of the queue."""
+        """Move messages whose delay or visibility timeout has expired to the front of the queue, unless sent to its back."""
         for number, lease in list(self._leases.items()):
             if lease.expires_at <= now:
                 del self._leases[number]
                 self._ready.appendleft(lease.delivery.index)
         while self._delayed and self._delayed[0][0] <= now:
-            self._ready.appendleft(heapq.heappop(self._delayed)[1])
+            _, index, to_back = heapq.heappop(self._delayed)
+            (self._ready.append if to_back else self._ready.appendleft)(index)

@@ -99,17 +99,17 @@ class CountAndAmount:
     count: int = 0
     amount: int = 0
 
-    def add(self, entry: Message) -> None:
+    def add(self, entry: Message, sign: int = 1) -> None:
         """Add a charge or refund to the count and the amount."""
         self.count += 1
-        self.amount += entry.amount
+        self.amount += sign * entry.amount
 
 
 @dataclass(frozen=True, slots=True)
 class ProviderAndLedgerTotals:
     """The provider and ledger totals for one currency and action: `collect`, `refund` or `bounce`.
 
-    `in_doubt` sums the entries that the provider has, the ledger lacks, and Holdfast lists as in doubt.
+    `in_doubt` sums the entries of orders in doubt that only one side has: positive at the provider, negative in the ledger.
     """
 
     action: str
@@ -143,6 +143,8 @@ def compute_totals(findings: Iterable[ReconciledOrder]) -> list[ProviderAndLedge
         for entry in finding.ledger:
             for total in totals_of(entry):
                 total.ledger.add(entry.message)
+                if finding.status is Status.IN_DOUBT and not finding.provider:
+                    total.in_doubt.add(entry.message, -1)
     return [totals[group] for group in sorted(totals, key=lambda it: (it[0] == "bounce", it))]
 
 

@@ -9,7 +9,6 @@ from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, cast
 
-import msgspec
 from sqlalchemy.exc import OperationalError
 
 import holdfast
@@ -129,12 +128,7 @@ async def run_worker(link_socket: socket.socket, gate_socket: socket.socket) -> 
                 )
                 await link.send(writer, {"ready": True})
                 while "end" not in (task := await link.receive(reader)):
-                    (message,) = (
-                        msgspec.convert(task[name], kind)
-                        for kind, name in link.TASK_FIELDS.items()
-                        if name in task
-                    )
-                    report = await worker.process_message(task["delivery"], cast("Task", message))
+                    report = await worker.process_message(task["delivery"], link.parse_task(task))
                     await link.send(writer, report)
 
 

@@ -148,3 +148,9 @@ def test_webhook_is_delivered_first_and_again_but_not_counted_as_a_message(queue
     assert (again.message, queue.has_webhooks) == (webhook, True)
     assert queue.ack(again.number, 5.0)
     assert (queue.has_webhooks, queue.settled, queue.redelivered) == (False, 0, 0)
+
+
+@pytest.mark.parametrize(("to_back", "first"), [(False, 1), (True, 2)])
+def test_requeued_message_precedes_new_ones_unless_it_is_sent_to_the_back(queue, to_back, first):
+    queue.requeue_with_delay(queue.take_next_delivery("w", 0.0).number, 0.0, 1.0, to_back=to_back)
+    assert queue.take_next_delivery("w", 1.0).message == message(first)

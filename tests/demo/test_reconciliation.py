@@ -11,7 +11,7 @@ from rich.console import Console
 
 from holdfast_demo.message_store import Entry, Message
 from holdfast_demo.provider import ProviderStatement
-from holdfast_demo.reconciliation import Status, reconcile
+from holdfast_demo.reconciliation import Status, compute_totals, reconcile
 from holdfast_demo.report import show_summary
 from holdfast_demo.state import DemoState, FrozenWorker
 from holdfast_demo.summary import Summary
@@ -131,3 +131,9 @@ def test_report_shows_a_bounce_that_the_ledger_lacks():
     text = re.sub(" +", " ", out.getvalue())
     assert "bounces EUR 500 (1) - - 500" in text
     assert "1 in the ledger; bounced, not reversed" in text
+
+
+def test_refund_in_doubt_that_is_booked_but_not_yet_paid_is_not_unexplained():
+    summary = judge([ONE, REFUND], [ONE], [ONE, Entry(REFUND, None)], [REFUND])
+    assert [each.unexplained_amount for each in compute_totals(summary.findings)] == [0, 0]
+    assert (summary.ok, summary.violations) == (False, [])
