@@ -302,6 +302,7 @@ def test_demo_forwards_options_and_returns_exit_code(
         "workers": 3,
         "without_fence": True,
         "without_once": False,
+        "without_reconciler": False,
         "seed": 7,
         "json_output": True,
         "ui": True,
