@@ -1,6 +1,6 @@
 // The dialog that explains an operator action, asks for a reason and a name, runs the action and shows the result.
 import { Component, createRef, h } from "./preact.mjs";
-import { ApiError, NoResponseError } from "./api.js";
+import { ApiError, NoResponseError, isOutcomeUnknown } from "./api.js";
 import { button, dialog, div, form, h2, input, label, li, p, small, textarea, ul } from "./elements.js";
 
 const REASON_CHARS_MAX = 200;
@@ -25,39 +25,54 @@ class ActionDialog extends Component {
     event.preventDefault();
     const { reason, operator: name, ...values } = Object.fromEntries(new FormData(event.target));
     operator = name.trim();
+    this.stopper = new AbortController();
     this.setState({ isRunning: true, problem: null });
     try {
-      const results = await this.props.action.run(reason.trim(), operator, (progress) => this.setState({ progress }), values);
+      const results = await this.props.action.run(reason.trim(), operator, (progress) => this.setState({ progress }), values, this.stopper.signal);
       this.setState({ results, isRunning: false });
     } catch (problem) {
       this.setState({ problem, isRunning: false });
       if (!(problem instanceof ApiError || problem instanceof NoResponseError)) throw problem;
     }
+    this.props.action.done?.();
     this.props.done();
+  }
+
+  // An action that can stop keeps its dialog open, to report how far it got.
+  cancel(event) {
+    event.preventDefault();
+    if (this.state.isRunning && this.props.action.canStop) this.stopper.abort();
+    else this.frame.current.close();
+  }
+
+  componentWillUnmount() {
+    this.stopper?.abort();
   }
 
   render({ action, close }, { results }) {
     return dialog(
-      { ref: this.frame, onClose: close, "aria-labelledby": "what" },
+      { ref: this.frame, onClose: close, onCancel: (event) => this.cancel(event), "aria-labelledby": "what" },
       h2({ id: "what" }, action.heading),
       results === null ? this.question(action) : this.outcome(results),
     );
   }
 
-  question({ will, cannot, verb, fields = [], example = "its machine is gone" }) {
+  question({ will, cannot, verb, preview, canStop, fields = [], example = "its machine is gone" }) {
     const { isRunning, progress, problem } = this.state;
+    const firstText = fields.findIndex(({ type }) => type !== "checkbox");
     return form(
       { onSubmit: (event) => this.run(event) },
       ul({ class: "will" }, will.map((sentence) => li({ key: sentence }, sentence))),
       ul({ class: "cannot" }, cannot.map((sentence) => li({ key: sentence }, sentence))),
-      fields.map(({ name, words, ...more }, place) => field(name, words, { autofocus: place === 0, ...more })),
-      field("reason", "Reason", { required: true, pattern: ".*\\S.*", maxlength: REASON_CHARS_MAX, autofocus: fields.length === 0, placeholder: example }),
+      preview,
+      fields.map(({ name, words, ...more }, place) => field(name, words, { autofocus: place === firstText, ...more })),
+      field("reason", "Reason", { required: true, pattern: ".*\\S.*", maxlength: REASON_CHARS_MAX, autofocus: firstText === -1, placeholder: example }),
       field("operator", "Your name", { required: true, pattern: ".*\\S.*", maxlength: OPERATOR_CHARS_MAX, defaultValue: operator, autocomplete: "name" }),
       p({ class: "faint" }, "The history and the audit log record the reason and your name."),
-      p({ class: "problem", role: "alert" }, problem ? describeError(problem) : progress),
+      p({ class: problem ? "problem" : "progress", role: problem ? "alert" : "status" }, problem ? describeError(problem) : progress),
       div(
         { class: "buttons" },
-        button({ type: "button", onClick: () => this.frame.current.close() }, "Cancel"),
+        button({ type: "button", onClick: (event) => this.cancel(event) }, isRunning && canStop ? "Stop" : "Cancel"),
         button({ type: "submit", class: "danger", disabled: isRunning }, problem ? `${verb} (again)` : verb),
       ),
     );
@@ -66,22 +81,21 @@ class ActionDialog extends Component {
   outcome = (results) =>
     div(
       { role: "status" },
-      results.map((sentence, number) => p({ key: number }, sentence)),
+      results.map((sentence, number) => div({ key: number }, sentence)),
       div({ class: "buttons" }, button({ type: "button", onClick: () => this.frame.current.close() }, "Close")),
     );
 }
 
 const field = (name, words, { hint, ...more }) =>
   div(
-    { class: "field", key: name },
+    { class: more.type === "checkbox" ? "field check" : "field", key: name },
     label({ for: name }, words),
     (more.rows ? textarea : input)({ id: name, name, "aria-describedby": hint && `${name}-hint`, ...more }),
     hint ? small({ id: `${name}-hint`, class: "faint" }, hint) : null,
   );
 
 function describeError(problem) {
-  const isUnknown = problem instanceof NoResponseError || ["unknown_outcome", "internal"].includes(problem.code);
-  if (isUnknown) return "The outcome is unknown. It is safe to retry: the action never applies twice or to the next holder.";
+  if (isOutcomeUnknown(problem)) return "The outcome is unknown. It is safe to retry: the action never applies twice or to the next holder.";
   if (problem.code === "forbidden") return "Permission denied. Nothing was changed.";
   if (problem.code === "not_held") return "That hold has ended already. Nothing was changed.";
   return `Nothing was changed: ${problem.message}.`;

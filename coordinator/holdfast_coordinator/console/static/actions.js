@@ -1,15 +1,16 @@
 // Operator actions, with the texts of their confirmation dialogs. Each action identifies a hold by its token,
 // so a retry never affects the next holder.
 import { callApi } from "./api.js";
-import { code, p } from "./elements.js";
+import { code } from "./elements.js";
 import { key } from "./components.js";
 import { pluralize, formatOwner } from "./format.js";
 
 const STALE_WRITES_WARNING =
   "This does not stop the old holder's writes. Only the system that it writes to can, by rejecting stale fencing tokens. If yours does not check them, stop the old process first.";
 
-// An action is { heading, will: [effects], cannot: [caveats], verb, run(reason, operator, report, values) => [results] }.
-// Optional: `label` of the button that opens it, further `fields` whose `values` go to `run`, and an `example` of a reason.
+// An action is { heading, will: [effects], cannot: [caveats], verb, run(reason, operator, report, values, signal) => [results] }.
+// Optional: `label` of the button that opens it, further `fields` whose `values` go to `run`, an `example` of a reason,
+// a `preview` of what it changes, `canStop` if `run` obeys `signal`, and `done()`, which is called after `run`.
 export function forceRelease(lock, holder) {
   const name = formatOwner(holder);
   const next = lock.waiters[0];
@@ -78,60 +79,6 @@ async function forceReleaseHold(body) {
     throw problem;
   }
 }
-
-const REOPEN_EFFECTS = {
-  in_doubt: "The next request gets the lock and runs the work again; a once() function does so without calling recover. If the work was done, it happens twice.",
-  delay: "The key opens now and the next request runs the work again, although late writes of the last holder may still arrive.",
-  done: "The result is deleted. The next request gets the lock and runs the work again.",
-};
-const UNCHANGED = "The key was resolved or acquired in the meantime. Nothing was changed.";
-const RETAIN_DAYS_MAX = 30;
-const DAY_MS = 86_400_000;
-
-const reopen = (closed) => ({
-  label: "Resolve as not done…",
-  heading: ["Resolve ", key(closed.key), " as not done"],
-  will: [REOPEN_EFFECTS[closed.by]],
-  cannot: ["It does not undo or finish anything that the last holder has begun."],
-  example: "the provider has no charge",
-  verb: "Resolve and reopen",
-  run: async (reason, operator) => {
-    const { resolved } = await callApi("locks/resolve", { key: closed.key, token: closed.token, reason, operator });
-    return [resolved ? "The key is open. The next request runs the work again." : UNCHANGED];
-  },
-});
-
-// `hold`: a closure, or the key and token of the last hold of a free key.
-export const markDone = (hold) => ({
-  label: hold.by === "done" ? "Correct the result…" : "Resolve as done…",
-  heading: hold.by === "done" ? ["Correct the result of ", key(hold.key)] : ["Resolve ", key(hold.key), " as done"],
-  will: ["The work does not run again: requests get this result instead of the lock, for as long as it is kept."],
-  cannot: ["It does not finish any step. Check that all of them happened, for example both the charge and its ledger entry."],
-  fields: [
-    { name: "result", words: "Result", hint: 'For a key of once(), enter the return value as JSON: {"charge": "ch_1"}, or null for None.', rows: 3, required: true, spellcheck: false, autocapitalize: "off", defaultValue: hold.result ?? "" },
-    { name: "days", words: "Days to keep it", type: "number", required: true, min: 1, max: RETAIN_DAYS_MAX, defaultValue: RETAIN_DAYS_MAX },
-  ],
-  example: "the provider has the charge",
-  verb: "Store the result",
-  run: async (reason, operator, _, { result, days }) => {
-    const { resolved } = await callApi("locks/resolve", { key: hold.key, token: hold.token, reason, operator, result, retain_ms: days * DAY_MS });
-    if (!resolved) return [UNCHANGED];
-    const done = "The key is done. Requests get the result instead of running the work.";
-    return isJson(result) ? [done] : [done, "The result is not JSON: a once() function can read it only if it returns str. Otherwise, correct the result."];
-  },
-});
-
-function isJson(text) {
-  try {
-    JSON.parse(text);
-    return true;
-  } catch {
-    return false;
-  }
-}
-
-// The two ways to resolve a closed key.
-export const resolutions = (closed) => [reopen(closed), markDone(closed)];
 
 export const stepDown = (cluster) => ({
   heading: "Transfer the leadership",

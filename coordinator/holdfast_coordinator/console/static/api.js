@@ -22,6 +22,9 @@ export class ApiError extends Error {
 // A request that got no response, so its outcome is unknown.
 export class NoResponseError extends Error {}
 
+// Whether a request that failed with `problem` may have taken effect. An error without a code comes from a proxy.
+export const isOutcomeUnknown = (problem) => problem instanceof NoResponseError || ["unknown_outcome", "internal", ""].includes(problem.code);
+
 // Send a GET request, or a POST if there is a body, and return the decoded response.
 export async function callApi(path, body) {
   const headers = { Accept: "application/json" };

@@ -1,5 +1,6 @@
 // UI components shared by several screens.
 import { a, button, code, div, form, input, label, p, pre, section, span, h2 } from "./elements.js";
+import { STATES, getState, parseErrorResult } from "./closed_keys.js";
 import { assessLease } from "./leases.js";
 import { buildHash } from "./routes.js";
 import { duration, formatOwner } from "./format.js";
@@ -65,6 +66,20 @@ export const empty = (...words) => p({ class: "empty" }, ...words);
 
 // Client-supplied text, such as a checkpoint or a result.
 export const clientText = (words) => pre({ class: "theirs", dir: "auto", tabindex: 0 }, words);
+
+// Client-supplied text in a row. The style sheet cuts it after a few lines, and the title has all of it.
+export const excerpt = (words) => code({ class: "excerpt", dir: "auto", title: words }, words);
+
+// A stored result as it is, or the class and message of a stored error.
+export function describeResult(result) {
+  const error = parseErrorResult(result);
+  return error === null ? result : [error.name, error.message].filter(Boolean).join(": ");
+}
+
+export function stateBadge(closed) {
+  const [words, tone] = STATES[getState(closed)];
+  return badge(tone, words);
+}
 
 export const notice = (tone, ...content) => div({ class: `notice ${tone}` }, ...content);
 

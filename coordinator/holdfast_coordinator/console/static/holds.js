@@ -2,6 +2,7 @@
 import { readLocal } from "./api.js";
 
 const RECORDS_MAX = 200;
+const ATTEMPT_ENDING = /^(failed|declined|pending|no_effect|lookup)(?:: (.*))?$/s; // the `reason` of an event, with the class of its error
 const END = Number.MAX_SAFE_INTEGER;
 
 // Return { records, last, horizon, hasOlder, late } with the newest records, continuing from the previous result `before`.
@@ -20,28 +21,22 @@ export async function loadPast(key, bound) {
   const later = await readLocal("history/read", { key, after: page.records[0]?.revision ?? 0, limit: RECORDS_MAX });
   const began = new Set(later.records.filter((each) => each.kind === "granted").map((each) => each.token));
   const tokens = new Set(page.records.map((each) => each.token));
-  const endings = later.records.filter((each) => tokens.has(each.token) && !began.has(each.token));
+  const endings = later.records.filter((each) => each.kind === "ended" && tokens.has(each.token) && !began.has(each.token));
   return { bound, records: [...page.records.reverse(), ...endings], hasOlder: page.next !== null, late: later.late_writes };
 }
 
-// Newest first: { token, revision, owner, context, began, ended, end, held, waited, operator, reason, late }; `began` and `end` in Unix
+// Newest first: { token, revision, owner, context, began, ended, error, end, held, waited, operator, reason, late }; `began` and `end` in Unix
 // milliseconds; `late` is the holder's rejected late write.
 export function extractHolds({ records, late }) {
   const holds = new Map();
-  let markedDone; // An operator's result has a token without a hold. What happens to it is shown with the hold that it settled.
-  for (const record of records) {
+  for (const record of records.filter((each) => each.kind !== "resolved")) {
     const { token, wall_ms: at } = record;
-    if (record.kind === "resolved") {
-      const [settled, isDone] = [holds.get(token) ?? markedDone, record.context === "done"];
-      settled?.resolutions.push({ operator: record.operator, reason: record.reason, isDone });
-      markedDone = isDone ? settled : undefined;
-      continue;
-    }
-    const hold = holds.get(token) ?? { token, revision: record.revision, began: null, end: null, ended: null, held: null, waited: null, resolutions: [] };
+    const hold = holds.get(token) ?? { token, revision: record.revision, began: null, end: null, ended: null, held: null, waited: null };
     if (record.kind === "granted") Object.assign(hold, { began: at, waited: record.waited_ms ?? 0 });
     if (record.kind === "ended") {
-      const ended = record.ended === "released" && record.reason === "failed" ? "failed" : record.ended;
-      Object.assign(hold, { end: at, ended, held: record.held_ms ?? 0, operator: record.operator, reason: record.reason });
+      const isByHolder = ["released", "completed"].includes(record.ended);
+      const [, ended = record.ended, error] = (isByHolder && ATTEMPT_ENDING.exec(record.reason ?? "")) || [];
+      Object.assign(hold, { end: at, ended, error, held: record.held_ms ?? 0, operator: record.operator, reason: record.reason });
       hold.began ??= at - hold.held;
     }
     hold.owner ??= record.owner;

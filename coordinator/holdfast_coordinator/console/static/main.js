@@ -37,11 +37,12 @@ const page = {
     route = { ...route, find: typed }; // immediately, because the next render overwrites the input
     clearTimeout(page.typing);
     page.typing = setTimeout(() => {
-      history.replaceState(null, "", buildHash(route.screen, typed));
+      history.replaceState(null, "", buildHash(route.screen, typed, route.kind));
       navigate();
     }, TYPING_MS);
   },
   refreshAll,
+  draw,
   // Whether the data may be stale; screens then offer no action that needs a leader.
   isStale: () => isSilent(status) || isSilent(feed) || stalenessMs() > STALE_MS,
 };

@@ -2,18 +2,19 @@
 // so lock keys stay out of server logs.
 const SCREENS = ["locks", "lock", "sessions", "session", "closed", "cluster"];
 
-// { screen, name, find }: `name` is the key of a lock or the reference of a session, `find` what is searched for.
+// { screen, name, find, kind }: `name` is the key of a lock or the reference of a session, `find` what is searched for,
+// and `kind` the filter of the closed keys.
 export function parseRoute(hash) {
-  const [, screen = "", rest = ""] = /^#\/([a-z]*)\/?(.*)$/s.exec(hash) ?? [];
+  const [, screen = "", rest = "", kind = ""] = /^#\/([a-z]*)\/?(.*?)(?:\?kind=(\w+))?$/s.exec(hash) ?? [];
   if (!SCREENS.includes(screen)) return { screen: "locks", name: "", find: "" };
   const value = decoded(rest);
   return ["lock", "session"].includes(screen)
     ? { screen, name: value, find: "" }
-    : { screen, name: "", find: value };
+    : { screen, name: "", find: value, kind };
 }
 
-export const buildHash = (screen, value = "") =>
-  value === "" ? `#/${screen}` : `#/${screen}/${encodeURIComponent(value)}`;
+export const buildHash = (screen, value = "", kind = "") =>
+  `#/${screen}${value && `/${encodeURIComponent(value)}`}${kind && `?kind=${kind}`}`;
 
 function decoded(text) {
   try {

@@ -1,9 +1,13 @@
 // The screen for one lock: holders, their liveness, waiters, suggested actions and history.
-import { callApi, readLocal } from "./api.js";
-import { forceRelease, markDone, resolutions } from "./actions.js";
-import { a, button, code, dd, div, dl, dt, form, h1, input, label, li, ol, p, span, strong, table, tbody, td, th, thead, tr } from "./elements.js";
+import { readLocal } from "./api.js";
+import { forceRelease } from "./actions.js";
+import { getState, hasResult, parseErrorResult } from "./closed_keys.js";
+import { describeAge, describeDueTime, describeError, describeLaterAttempts } from "./closed_table.js";
+import { describeRecordsBelow, loadRecordsBelow, recordsBelow } from "./records_below.js";
+import { markDone, resolutions } from "./resolutions.js";
+import { a, button, code, dd, details, div, dl, dt, form, h1, input, label, li, ol, p, span, strong, summary, table, tbody, td, th, thead, tr } from "./elements.js";
 import { loadHistory, loadPast, extractHolds } from "./holds.js";
-import { badge, empty, isRecent, key, leaseBadge, lockLink, notice, person, titledSection, sessionLink, task, clientText } from "./components.js";
+import { badge, empty, isRecent, key, leaseBadge, lockLink, notice, person, titledSection, sessionLink, task, clientText, describeResult } from "./components.js";
 import { buildHash } from "./routes.js";
 import { ENDINGS, timeline } from "./timeline.js";
 import { medianHoldMs, diagnoseLock, describeStaleLock } from "./verdicts.js";
@@ -12,7 +16,7 @@ import { count, duration, formatDateTime, formatTime, formatOwner } from "./form
 const HOLDS_LISTED = 15;
 const TIMELINE_HOLDS_MIN = 3;
 const MINUTE_MS = 60_000;
-const TONES = { released: "quiet", completed: "good", failed: "wait", expired: "wait", forced: "bad" };
+const TONES = { released: "quiet", completed: "good", failed: "wait", expired: "wait", forced: "bad", declined: "quiet", pending: "wait", no_effect: "quiet", lookup: "quiet" };
 
 export const name = (route) => route.name;
 export const everyMs = 2000;
@@ -24,31 +28,40 @@ let chosen = { key: null, bound: null };
 export async function load(route, before) {
   if (chosen.key !== route.name) chosen = { key: route.name, bound: null };
   const { bound } = chosen;
-  const [lock, chain, history, past] = await Promise.all([
+  const [lock, chain, history, past, below] = await Promise.all([
     readLocal("locks/read", { key: route.name }),
     readLocal("locks/wait-chain", { key: route.name }),
     loadHistory(route.name, before?.history),
     bound && (before?.past?.bound === bound ? before.past : loadPast(route.name, bound)),
+    loadRecordsBelow(route.name),
   ]);
-  return { lock, chain, history, past, age_ms: lock.age_ms };
+  return { lock, chain, history, past, below, age_ms: lock.age_ms };
 }
 
 export function view({ value, age, page }) {
-  const { lock, chain, history } = value;
+  const { lock, chain, history, below } = value;
   const holds = extractHolds(history);
-  const verdict = page.isStale() ? describeStaleLock(lock) : diagnoseLock(lock, chain, medianHoldMs(holds), age);
+  const own = page.isStale() ? describeStaleLock(lock) : diagnoseLock(lock, chain, medianHoldMs(holds), age);
+  const verdict = own.isFree && below.length > 0 ? describeRecordsBelow(below, own) : own;
   return div(
     h1({ class: "name" }, key(lock.key)),
     verdictPanel(verdict, value, holds, age, page),
     lateWriteNotice(history.late, holds),
+    recordsBelow(below, age),
     chain.links.length > 1 || chain.cycle ? titledSection("Who waits for whom", links(chain, age, page.isStale())) : null,
     lock.holders.length > 1 ? titledSection(`Holders: ${count(lock.holder_count ?? lock.holders.length)}`, holders(lock, age, page)) : null,
     titledSection(lock.queue_length > 0 ? `Queue: ${count(lock.queue_length)} waiting` : "Queue", queue(lock, age)),
     lock.checkpoint ? titledSection("Last checkpoint", clientText(lock.checkpoint.value), p({ class: "faint" }, `written by the hold with token ${lock.checkpoint.token}`)) : null,
-    lock.closed?.result ? titledSection("Result", clientText(lock.closed.result)) : null,
+    lock.closed?.doubt?.arguments ? titledSection("Kept arguments", clientText(lock.closed.doubt.arguments)) : null,
+    lock.closed?.result ? resultSection(lock.closed) : null,
     titledSection("What happened", historySection(value, holds, page)),
   );
 }
+
+const resultSection = ({ by, result }) =>
+  by === "declined"
+    ? titledSection("Final error", clientText(describeResult(result)), details(summary({ class: "faint" }, "As stored"), clientText(result)))
+    : titledSection("Result", clientText(result));
 
 // Show the most recent write that was rejected for a stale fencing token, if it is recent.
 function lateWriteNotice(late, holds) {
@@ -75,7 +88,7 @@ function verdictPanel(verdict, { lock, chain }, holds, age, page) {
     p({ class: "headline" }, headline),
     // Screen readers announce this text, so it omits the ticking durations.
     p({ class: "unseen", role: "status" }, lock.holders.length > 0 ? `Held by ${formatOwner(lock.holders[0])}` : headline.split(/[.:]/)[0]),
-    lock.closed && lock.closed.by !== "done" ? closedBy(holds.find((hold) => hold.token === lock.closed.token)) : null,
+    lock.closed && !hasResult(lock.closed) ? closureFacts(lock.closed, holds, age) : null,
     lock.holders.length === 1 && tone !== "quiet" ? facts(lock, chain, holds, age) : null,
     ...advice.map((sentence) => p({ key: sentence.slice(0, 9) }, sentence)),
     div(
@@ -86,14 +99,19 @@ function verdictPanel(verdict, { lock, chain }, holds, age, page) {
   );
 }
 
-const closedBy = (hold) =>
-  hold?.end
-    ? dl(
-        { class: "facts" },
-        fact("Left by", person(hold.owner ?? "an unnamed holder"), " ", task(hold.context)),
-        fact("Since", strong(formatTime(hold.end)), span({ class: "faint" }, ` ${duration(Date.now() - hold.end)} ago`)),
-      )
-    : null;
+// A key that was closed before an upgrade has no details of its own, so they come from the history.
+function closureFacts(closed, holds, age) {
+  const { owner, context, end } = closed.ended_wall_ms === undefined ? (holds.find((hold) => hold.token === closed.token) ?? {}) : { ...closed, end: closed.ended_wall_ms };
+  const later = describeLaterAttempts(closed.doubt);
+  return dl(
+    { class: "facts" },
+    end ? fact("Left by", person(owner ?? "an unnamed holder"), " ", task(context)) : null,
+    end ? fact("Since", strong(formatTime(end)), span({ class: "faint" }, ` ${describeAge(end)}`)) : null,
+    fact("Error", describeError(closed)),
+    getState(closed) === "pending" ? fact("Due", describeDueTime(closed.doubt, age)) : null,
+    later ? fact("Since then", later) : null,
+  );
+}
 
 function facts(lock, chain, holds, age) {
   const [holder] = lock.holders;
@@ -180,24 +198,26 @@ function queue(lock, age) {
 
 function historySection({ lock, history, past }, newest, page) {
   const holds = past ? extractHolds(past) : newest;
-  const listed = holds.slice(0, HOLDS_LISTED);
+  const changes = (past ?? history).records.filter((record) => record.kind === "resolved");
+  const rows = [...holds, ...changes].sort((one, other) => other.revision - one.revision);
+  const listed = rows.slice(0, HOLDS_LISTED);
   const choose = (bound) => {
     chosen = { key: lock.key, bound };
     page.refreshAll();
   };
   const showOlder = () => choose({ before: listed.at(-1).revision });
-  const hasOlder = listed.length > 0 && (holds.length > HOLDS_LISTED || (past ?? history).hasOlder);
+  const hasOlder = listed.length > 0 && (rows.length > HOLDS_LISTED || (past ?? history).hasOlder);
   // The past is not refreshed, so only the lock's state tells whether one of its holds goes on.
   const isOver = (hold) => past && !lock.holders.some((holder) => holder.token === hold.token);
   return [
-    holds.length === 0 ? empty(`The history has no holds of this lock${past ? " up to then" : ""}.`) : null,
+    rows.length === 0 ? empty(`The history has no holds of this lock${past ? " up to then" : ""}.`) : null,
     past || holds.length < TIMELINE_HOLDS_MIN ? null : timeline(holds, Date.now()),
-    holds.length === 0
+    rows.length === 0
       ? null
       : table(
           { class: "rows" },
           thead(tr(th("Began"), th("Who"), th({ class: "figure" }, "Waited"), th({ class: "figure" }, "Held"), th("Ended"), th({ class: "figure" }, "Token"))),
-          tbody(listed.map((each) => hold(each, isOver(each) ? "ended later" : page.isStale() ? "held at last update" : null))),
+          tbody(listed.map((each) => (each.kind === "resolved" ? resolution(each) : hold(each, isOver(each) ? "ended later" : page.isStale() ? "held at last update" : null)))),
         ),
     div(
       { class: "pager" },
@@ -231,8 +251,22 @@ const hold = (each, doubt) =>
     td({ "data-label": "Who", class: "main" }, each.owner ? person(each.owner) : "", " ", task(each.context)),
     td({ "data-label": "Waited", class: "figure" }, each.waited ? duration(each.waited) : ""),
     td({ "data-label": "Held", class: "figure" }, each.held !== null ? duration(each.held) : doubt ? "" : duration(Date.now() - each.began)),
-    td({ "data-label": "Ended" }, each.ended ? badge(TONES[each.ended], ENDINGS[each.ended]) : doubt ? badge("quiet", doubt) : badge("good", "still held"), operatorNote(each), each.resolutions.map((resolution) => div(resolution.isDone ? "marked done" : "reopened", operatorNote(resolution))), each.late ? span({ class: "late" }, `late write refused ${formatTime(each.late.wall_ms)}`) : null),
+    td({ "data-label": "Ended" }, each.ended ? badge(TONES[each.ended], ENDINGS[each.ended]) : doubt ? badge("quiet", doubt) : badge("good", "still held"), each.error ? span({ dir: "auto" }, ` ${each.error}`) : null, operatorNote(each), each.late ? span({ class: "late" }, `late write refused ${formatTime(each.late.wall_ms)}`) : null),
     td({ "data-label": "Token", class: "figure" }, each.token),
   );
+
+// A change by an operator or by reconcile, with the result before and after it.
+function resolution(record) {
+  const { revision, wall_ms: at, token, context, result_before: before, result_after: after } = record;
+  const marked = parseErrorResult(after) ? "marked declined" : "marked done";
+  const what = context === "done" ? marked : context === "new_idempotency_key" ? "reopened with a new idempotency key" : "reopened";
+  const side = (words, result) => fact(words, result === undefined ? span({ class: "faint" }, "no result") : code({ dir: "auto" }, describeResult(result)));
+  return tr(
+    { key: `resolved ${revision}` },
+    td({ "data-label": "At" }, formatTime(at)),
+    td({ class: "main", colspan: 4 }, what, operatorNote(record), (before ?? after) === undefined ? null : dl({ class: "change" }, side("Before", before), side("After", after))),
+    td({ "data-label": "Token", class: "figure" }, token),
+  );
+}
 
 const operatorNote = ({ operator, reason }) => (operator ? span({ class: "faint", dir: "auto" }, ` by ${operator}: ${reason}`) : null);

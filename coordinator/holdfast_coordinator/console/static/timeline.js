@@ -6,7 +6,10 @@ const WIDTH = 1000;
 const HEIGHT = 16;
 const NARROWEST = 3; // minimum bar width, so that short holds stay visible
 
-export const ENDINGS = { released: "released", completed: "completed", failed: "failed", expired: "expired", forced: "ended by force" };
+export const ENDINGS = {
+  released: "released", completed: "completed", failed: "failed", expired: "expired", forced: "ended by force",
+  declined: "declined", pending: "left pending", no_effect: "had no effect", lookup: "looked up, no result",
+};
 
 // Current holds extend to `now`, in Unix milliseconds.
 export function timeline(holds, now) {

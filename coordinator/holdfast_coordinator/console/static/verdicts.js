@@ -1,4 +1,5 @@
 // Diagnoses a lock's state in plain language and suggests a safe action.
+import { getErrorClass, getState } from "./closed_keys.js";
 import { getClosureCause } from "./holds.js";
 import { assessLease } from "./leases.js";
 import { ENDINGS } from "./timeline.js";
@@ -7,6 +8,7 @@ import { pluralize, duration, list, formatOwner } from "./format.js";
 const MUCH_LONGER = 10; // times the usual hold
 const USUAL_HOLDS_MIN = 3;
 const LONG_MS = 5000;
+const RECONCILE = "holdfast reconcile, run with the module of the key's once() function,";
 
 // Return { tone, headline, advice: [sentences], action, cause }. The optional `action` selects a button,
 // and the optional `cause` is the key of another lock that blocks this one.
@@ -32,13 +34,34 @@ export function describeStaleLock({ holders: [holder] }) {
 
 function describeClosed(closed, lock, passed) {
   const left = closed.remaining_ms === null ? null : duration(closed.remaining_ms - passed);
+  if (closed.by === "pending")
+    return {
+      tone: "wait",
+      headline: "Pending: the provider has accepted the work, and will decide later.",
+      advice: [`Nothing has to be done yet: duplicates only ask the provider. A webhook can settle the key, and ${RECONCILE} looks it up once it is due.`],
+      action: "resolve",
+    };
+  if (getState(closed) === "overdue")
+    return {
+      tone: "bad",
+      headline: "Overdue: the provider accepted the work, and its decision is not known yet.",
+      advice: [`The key is due for a lookup: ${RECONCILE} asks the provider and stores its answer. Otherwise, check with the provider and resolve the key.`],
+      action: "resolve",
+    };
+  if (closed.by === "declined")
+    return {
+      tone: "quiet",
+      headline: `Declined: ${getErrorClass(closed)}. Requests get this error instead of the lock.`,
+      advice: [`The error is remembered for another ${left}. To try again, resolve the key as not done, with a new idempotency key.`],
+      action: "resolve",
+    };
   if (closed.by === "in_doubt")
     return {
       tone: "bad",
       headline: "In doubt: its work may or may not have been done.",
       advice: [
-        `Its last hold (token ${closed.token}) ${ENDINGS[getClosureCause(closed)]}. If the key belongs to a once() function with recover, the next call settles it: redeliver the message.`,
-        `Otherwise, check the system that the holder wrote to${lock.checkpoint ? "; its last checkpoint is below" : ""}. Then resolve the key as done (requests get your result) or as not done (the work runs again).`,
+        `Its last hold (token ${closed.token}) ${ENDINGS[getClosureCause(closed)]}. If the key belongs to a once() function with recover, holdfast reconcile settles it, and so does the next delivery of its message.`,
+        `Otherwise, check the system that the holder wrote to${lock.checkpoint ? "; its last checkpoint is below" : ""}. Then resolve the key as done (requests get your result), as declined (they get an error) or as not done (the work runs again).`,
       ],
       action: "resolve",
     };
@@ -64,11 +87,12 @@ const describeUnfinished = ({ token, ended, failed }) => ({
   headline: `Free. Its last hold (token ${token}) ${ENDINGS[failed ? "failed" : ended]}.`,
   advice: ["The next holder is told so. If the key stands for one job that did finish, resolve it as done. Never do that to a key that is used repeatedly, such as a customer's."],
   action: "markDone",
+  isFree: true,
 });
 
 const describeFree = ({ queue_length: waiting }) =>
   waiting === 0
-    ? { tone: "good", headline: "Free. Nobody holds it, and nobody waits for it.", advice: [] }
+    ? { tone: "good", headline: "Free. Nobody holds it, and nobody waits for it.", advice: [], isFree: true }
     : {
         tone: "wait",
         headline: `Nobody holds it, and ${pluralize(waiting, "request waits", "requests wait")}.`,
