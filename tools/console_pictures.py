@@ -17,7 +17,9 @@ from typing import TYPE_CHECKING, Final
 ROOT: Final = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT / "tests"))
 
+import holdfast  # noqa: E402
 from console.browsing import chromium  # noqa: E402
+from console.payments import OWNER, leave_one_of_each  # noqa: E402
 from console.scene import HOSTILE, Scene  # noqa: E402
 from holdfast_coordinator.local_cluster import LocalCluster  # noqa: E402
 
@@ -35,6 +37,9 @@ SCREENS: Final = {
     "deadlock": "#/lock/stock%2Fblue",
     "in-doubt": "#/lock/refunds%2Fin-doubt",
     "done": "#/lock/refunds%2Fdone",
+    "declined": "#/lock/payments%2F1236%2Fcollect",
+    "pending": "#/lock/payments%2F12345%2Fcollect",
+    "below": "#/lock/payments%2F1234",
     "free": "#/lock/free",
     "late-write": "#/lock/payments%2F2290",
     "sessions": "#/sessions",
@@ -45,6 +50,7 @@ DOCUMENTED: Final = {
     "console-locks": ("locks", (1000, 440), "light"),
     "console-lock": ("slow", (1000, 620), "light"),
     "console-late-write": ("late-write", (1000, 600), "light"),
+    "console-closed": ("closed", (1120, 720), "light"),
 }
 """File in docs/, screen, size and scheme."""
 
@@ -60,6 +66,8 @@ async def trouble(scene: Scene) -> None:
     report.wait_for("payments/2291", context="sum up")
     await scene.deadlock("stock/blue", "stock/red")
     await scene.closed_keys("refunds")
+    async with holdfast.connect(scene.url, owner=OWNER) as hf:
+        await leave_one_of_each(hf, "payments")
     await scene.late_write("payments/2290")
     for number in range(12):
         mail = await scene.program(f"mail worker {number}")
@@ -100,6 +108,8 @@ async def documented(browser: Browser, url: str) -> None:
     for name, (screen, size, scheme) in DOCUMENTED.items():
         page = await opened(browser, url, size, scheme)
         await show(page, screen)
+        if screen == "closed":
+            await page.get_by_label("Select payments/1234/refund").check()
         await page.screenshot(path=ROOT / "docs" / "operations" / f"{name}.png")
         await page.close()
 

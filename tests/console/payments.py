@@ -35,7 +35,13 @@ async def attempt(
     async def recover(customer: str, amount: int) -> object:
         return give(lookup)
 
-    @hf.once(key.replace("{", "{{").replace("}", "}}"), recover=recover, keep=True, final=(CardDeclined,), no_effect=(RateLimited,))
+    @hf.once(
+        key.replace("{", "{{").replace("}", "}}"),
+        recover=recover,
+        keep=True,
+        final=(CardDeclined,),
+        no_effect=(RateLimited,),
+    )
     async def collect(customer: str, amount: int) -> object:
         return give(outcome)
 

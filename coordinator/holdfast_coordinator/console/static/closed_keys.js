@@ -1,6 +1,6 @@
 // The states of closed keys, their stored errors, and how to read a list of any length.
 import { ApiError, NoResponseError, callApi } from "./api.js";
-import { count, list } from "./format.js";
+import { count } from "./format.js";
 
 const PAGE_ROWS = 1000;
 const PAGE_TRIES = 4; // outlasts a leader election
@@ -25,10 +25,10 @@ export const hasResult = (closed) => typeof closed.result === "string";
 // Whether `now` is still the record that an operator saw. A lookup can make a key pending without changing its token.
 export const isSameRecord = (seen, now) => seen.token === now.token && getState(seen) === getState(now);
 
-// "2 in doubt and 1 done"
-export function summarizeStates(keys) {
+// ["2 in doubt", "1 done"]
+export function countStates(keys) {
   const counts = Object.entries(STATES).map(([state, [words]]) => [keys.filter((each) => getState(each) === state).length, words]);
-  return list(counts.filter(([number]) => number > 0).map(([number, words]) => `${count(number)} ${words}`));
+  return counts.filter(([number]) => number > 0).map(([number, words]) => `${count(number)} ${words}`);
 }
 
 export const buildErrorResult = (name) => `${ERROR_RESULT_PREFIX}${JSON.stringify(name)},{}]}`;

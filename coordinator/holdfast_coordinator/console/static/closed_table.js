@@ -1,22 +1,21 @@
 // The table of closed keys, and the parts of a row that the page of a key also shows.
-import { getErrorClass, getState, hasResult } from "./closed_keys.js";
+import { getErrorClass, hasResult } from "./closed_keys.js";
 import { describeResult, excerpt, lockLink, person, stateBadge, task } from "./components.js";
 import { div, span, table, tbody, td, th, thead, tr } from "./elements.js";
 import { duration, formatTime, pluralize } from "./format.js";
 
-const ENDINGS_WITHOUT_ERROR = { expired: "lease expired", forced: "ended by force", released: "failed" };
+const ENDINGS_WITHOUT_ERROR = { expired: "lease expired", forced: "ended by force", released: "not reported" };
 
 // `checkbox(keys, words)`, if given, returns the control that selects `keys`.
 export function closedTable(keys, age, checkbox) {
-  const [hasDoubts, hasResults] = [!keys.every(hasResult), keys.some(hasResult)];
+  const hasDoubts = !keys.every(hasResult);
   const row = (closed) =>
     tr(
       { key: closed.key },
       checkbox ? td({ class: "pick" }, checkbox([closed], `Select ${closed.key}`)) : null,
       td({ class: "main" }, lockLink(closed.key), closed.doubt?.arguments ? div(excerpt(closed.doubt.arguments)) : null),
       td({ class: "brief" }, stateBadge(closed), remark(describeNextStep(closed, age))),
-      hasDoubts ? (hasResult(closed) ? [td(), td(), td()] : doubtCells(closed)) : null,
-      hasResults ? td(hasResult(closed) ? excerpt(describeResult(closed.result)) : null) : null,
+      hasResult(closed) ? td({ colspan: hasDoubts ? 3 : 1 }, excerpt(describeResult(closed.result))) : doubtCells(closed),
     );
   return table(
     { class: "rows closed" },
@@ -24,8 +23,7 @@ export function closedTable(keys, age, checkbox) {
       tr(
         checkbox ? th({ class: "pick" }, checkbox(keys, "Select this page")) : null,
         th(hasDoubts ? "Key and kept arguments" : "Key"), th("State"),
-        hasDoubts ? [th("Since"), th("Left by"), th("Error")] : null,
-        hasResults ? th("Result") : null,
+        hasDoubts ? [th("Since"), th("Left by"), th("Error")] : th("Result"),
       ),
     ),
     tbody(keys.map(row)),
@@ -43,12 +41,11 @@ const doubtCells = (closed) => [
 
 export const describeAge = (unixMs) => `${duration(Date.now() - unixMs)} ago`;
 
-// The class of the first attempt's error, or how that attempt ended without one.
+// The class of the first attempt's error, or how that attempt ended without one. holdfast.Pending is no failure.
 export function describeError(closed) {
   const name = getErrorClass(closed);
-  if (name !== "") return span({ dir: "auto" }, name);
-  const isAccepted = closed.ended === "released" && ["pending", "overdue"].includes(getState(closed));
-  return span({ class: "faint" }, isAccepted ? "none" : ENDINGS_WITHOUT_ERROR[closed.ended]);
+  if (name === "Pending") return span({ class: "faint" }, "none");
+  return name === "" ? span({ class: "faint" }, ENDINGS_WITHOUT_ERROR[closed.ended]) : span({ dir: "auto" }, name);
 }
 
 // "2 later attempts, the last at 09:30:12: TimeoutError", or null if there were none.

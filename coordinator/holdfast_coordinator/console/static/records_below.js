@@ -1,11 +1,11 @@
 // The closed and held keys below a key, such as payments/1234/collect below payments/1234.
 import { readLocal } from "./api.js";
-import { STATES, getState, summarizeStates } from "./closed_keys.js";
+import { STATES, countStates, getState } from "./closed_keys.js";
 import { closedTable } from "./closed_table.js";
 import { key, lockLink, sessionLink, titledSection } from "./components.js";
 import { a, li, p, ul } from "./elements.js";
 import { buildHash } from "./routes.js";
-import { count, duration } from "./format.js";
+import { count, duration, list } from "./format.js";
 
 const ROWS_MAX = 20;
 const KEY_BYTES_MAX = 512;
@@ -29,12 +29,12 @@ async function loadGroup(name, prefix) {
 // The verdict for a free key with records below it. What `own` says about an unfinished hold of the key itself is kept.
 export function describeRecordsBelow(groups, own) {
   const [closed, held] = [groups.flatMap((group) => group.closed), groups.flatMap((group) => group.held)];
-  const found = [summarizeStates(closed), held.length > 0 ? `${count(held.length)} held` : ""].filter(Boolean);
+  const found = [...countStates(closed), ...(held.length > 0 ? [`${count(held.length)} held`] : [])];
   const hasMore = groups.some((group) => group.hasMore);
   const tones = closed.map((each) => STATES[getState(each)][1]);
   return {
     tone: ["bad", "wait"].find((tone) => tones.includes(tone)) ?? "quiet",
-    headline: `Its records are below it: ${found.join(", ")}${hasMore ? ", and more" : ""}.`,
+    headline: `Its records are below it: ${list(hasMore ? [...found, "more"] : found)}.`,
     advice: own.action ? [`This exact key: ${own.headline}`, ...own.advice] : ["Nobody holds this exact key, and it has no result of its own."],
     action: own.action,
   };

@@ -1,9 +1,9 @@
 // The actions that resolve one closed key, or a selection of them. `actions.js` describes the form of an action.
 import { ApiError, NoResponseError, callApi, isOutcomeUnknown } from "./api.js";
-import { STATES, buildErrorResult, getState, hasResult, isSameRecord, parseJson, summarizeStates } from "./closed_keys.js";
+import { STATES, buildErrorResult, countStates, getState, hasResult, isSameRecord, parseJson } from "./closed_keys.js";
 import { clientText, describeResult, excerpt, key, stateBadge } from "./components.js";
 import { div, li, p, ul } from "./elements.js";
-import { count, pluralize } from "./format.js";
+import { count, list, pluralize } from "./format.js";
 
 const RETAIN_DAYS_MAX = 30;
 const DAY_MS = 86_400_000;
@@ -108,8 +108,8 @@ function resolveSelection(decision, selection) {
     heading: `Resolve ${pluralize(keys.length, "key")} as ${decision.as}`,
     fields: lost.length > 0 ? [...described.fields, consent] : described.fields,
     preview: div(
-      p(`Selected: ${summarizeStates(keys)}. A key that has changed since you selected it is skipped.`),
-      keyList(keys.slice(0, PREVIEW_ROWS_MAX).map((each) => [each, [stateBadge(each), hasResult(each) ? [` ${decision.loss}: `, excerpt(describeResult(each.result))] : null]])),
+      p(`Selected: ${list(countStates(keys))}. A key that has changed since you selected it is skipped.`),
+      keyList(keys.slice(0, PREVIEW_ROWS_MAX).map((each) => [each, [stateBadge(each), hasResult(each) ? excerpt(`${decision.loss}: ${describeResult(each.result)}`) : null]])),
       keys.length > PREVIEW_ROWS_MAX ? p({ class: "faint" }, `and ${count(keys.length - PREVIEW_ROWS_MAX)} more; export the selection to see them all`) : null,
     ),
     canStop: true,
@@ -156,7 +156,6 @@ async function resolveIfUnchanged(closed, body) {
 
 function describeChange(seen, { closed, holders, previous }, { result }) {
   const isReopened = !closed && previous?.token === seen.token && previous.resolved;
-  // A reopened key does not tell which idempotency key it has, so it is always reported.
   if (result !== undefined && closed?.result === result) return { kind: "already" };
   if (holders.length > 0) return { kind: "changed", why: "a call holds it now" };
   if (!closed) return { kind: "changed", why: isReopened ? "it has been reopened already" : "it is open now" };

@@ -7,7 +7,7 @@ import { button, div, h1, input, p, span } from "./elements.js";
 import { empty, keySearch, titledSection } from "./components.js";
 import { selectionResolutions } from "./resolutions.js";
 import { buildHash } from "./routes.js";
-import { count, pluralize } from "./format.js";
+import { count, formatTime, pluralize } from "./format.js";
 
 const ROWS_MAX = 50;
 const READS_PER_PAGE_MAX = 5; // declined keys are picked from the done ones, of which there may be millions
@@ -49,7 +49,7 @@ async function loadPage(list) {
     if (page.closed.length >= ROWS_MAX || ++reads === READS_PER_PAGE_MAX) break;
   }
   if (page.closed.length > ROWS_MAX) Object.assign(page, { closed: page.closed.slice(0, ROWS_MAX), next: page.closed[ROWS_MAX - 1].key });
-  const isDue = list.total === null || (!list.total.isAsked && performance.now() - list.total.at > RECOUNT_MS);
+  const isDue = list.total === null || (!list.total.askedAt && performance.now() - list.total.at > RECOUNT_MS);
   if (!isWholeList(page) && isDue) countKeys(list, KINDS[kind].countedMax);
   return page;
 }
@@ -57,10 +57,10 @@ async function loadPage(list) {
 const isWholeList = ({ cursors, next }) => cursors.length === 0 && next === null;
 const isExpected = (problem) => problem instanceof ApiError || problem instanceof NoResponseError;
 
-// Count in the background. A recount replaces the shown total only when it ends.
+// Count in the background. A recount replaces the shown total only when it ends. A count that was asked for is not repeated.
 async function countKeys(list, keysMax) {
-  const total = { count: 0, isComplete: false, isRunning: true, isAsked: keysMax === Infinity, at: Infinity };
-  if (list.total === null || total.isAsked) list.total = total;
+  const total = { count: 0, isComplete: false, isRunning: true, askedAt: keysMax === Infinity && Date.now(), at: Infinity };
+  if (list.total === null || total.askedAt) list.total = total;
   const shown = Object.assign(list.total, { at: Infinity });
   const isWanted = () => lists.includes(list) && list.total === shown;
   let read = 0;
@@ -199,7 +199,7 @@ function pager(shown, page) {
   );
 }
 
-function describeTotal({ count: keys, isComplete, isRunning }) {
-  if (isComplete) return `${pluralize(keys, "key")} in all`;
+function describeTotal({ count: keys, isComplete, isRunning, askedAt }) {
+  if (isComplete) return `${pluralize(keys, "key")} in all${askedAt ? ` at ${formatTime(askedAt)}` : ""}`;
   return isRunning ? `counting: ${count(keys)}…` : `at least ${pluralize(keys, "key")}`;
 }

@@ -60,7 +60,7 @@ function describeClosed(closed, lock, passed) {
       tone: "bad",
       headline: "In doubt: its work may or may not have been done.",
       advice: [
-        `Its last hold (token ${closed.token}) ${ENDINGS[getClosureCause(closed)]}. If the key belongs to a once() function with recover, holdfast reconcile settles it, and so does the next delivery of its message.`,
+        `The hold with token ${closed.token} ${ENDINGS[getClosureCause(closed)]}. If the key belongs to a once() function with recover, holdfast reconcile settles it, and so does the next delivery of its message.`,
         `Otherwise, check the system that the holder wrote to${lock.checkpoint ? "; its last checkpoint is below" : ""}. Then resolve the key as done (requests get your result), as declined (they get an error) or as not done (the work runs again).`,
       ],
       action: "resolve",
