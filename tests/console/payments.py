@@ -14,11 +14,11 @@ if TYPE_CHECKING:
 OWNER = "payments worker 2"
 
 
-class CardDeclined(Exception):  # noqa: N818 - the name that the console shows
+class CardDeclined(Exception):
     """The provider's final answer."""
 
 
-class RateLimited(Exception):  # noqa: N818 - the name that the console shows
+class RateLimited(Exception):
     """The provider has refused a request without acting."""
 
 

@@ -180,7 +180,7 @@ async def test_export_reads_every_page_and_saves_no_file_if_one_fails(cluster, h
             await route.continue_(post_data=body | {"limit": 2})
 
     await page.route(LISTING, serve_small_pages)
-    page.on("download", lambda download: downloads.append(download))
+    page.on("download", lambda download: downloads.append(download.url))
     await page.goto(f"{cluster.url('n1')}/ui/#/closed/export%2F")
     await button(page, "Export the list").click()
     await expect(page.get_by_text("No file was saved: no longer allowed.")).to_be_visible()

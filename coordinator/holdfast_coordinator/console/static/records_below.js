@@ -9,14 +9,17 @@ import { count, duration, list } from "./format.js";
 
 const ROWS_MAX = 20;
 const KEY_BYTES_MAX = 512;
+const RELOAD_MS = 10_000; // the node looks at all of its keys for these lists
 
-// Return { prefix, closed, held, hasMore } for each prefix with records. A prefix ends with a separator, so that
-// payments/12345/collect is not below payments/1234.
-export async function loadRecordsBelow(name) {
+// Return { groups, at }, or the previous result `before` if it is recent. A group is { prefix, closed, held, hasMore }.
+// A prefix ends with a separator, so that payments/12345/collect is not below payments/1234.
+export async function loadRecordsBelow(name, before) {
+  const at = performance.now();
+  if (before && at - before.at < RELOAD_MS) return before;
   const separators = name.includes(":") ? ["/", ":"] : ["/"];
   const prefixes = /[/:]$/.test(name) ? [name] : separators.map((separator) => name + separator);
   const groups = await Promise.all(prefixes.filter((prefix) => new Blob([prefix]).size <= KEY_BYTES_MAX).map((prefix) => loadGroup(name, prefix)));
-  return groups.filter(({ closed, held }) => closed.length + held.length > 0);
+  return { groups: groups.filter(({ closed, held }) => closed.length + held.length > 0), at };
 }
 
 async function loadGroup(name, prefix) {
@@ -27,7 +30,7 @@ async function loadGroup(name, prefix) {
 }
 
 // The verdict for a free key with records below it. What `own` says about an unfinished hold of the key itself is kept.
-export function describeRecordsBelow(groups, own) {
+export function describeRecordsBelow({ groups }, own) {
   const [closed, held] = [groups.flatMap((group) => group.closed), groups.flatMap((group) => group.held)];
   const found = [...countStates(closed), ...(held.length > 0 ? [`${count(held.length)} held`] : [])];
   const hasMore = groups.some((group) => group.hasMore);
@@ -40,12 +43,12 @@ export function describeRecordsBelow(groups, own) {
   };
 }
 
-export const recordsBelow = (groups, age) =>
+export const recordsBelow = ({ groups, at }) =>
   groups.map(({ prefix, closed, held, hasMore }) =>
     titledSection(
       ["Records below ", key(prefix)],
-      closed.length > 0 ? closedTable(closed, age) : null,
-      held.length > 0 ? ul({ class: "chain" }, held.map((lock) => heldKey(lock, age))) : null,
+      closed.length > 0 ? closedTable(closed, performance.now() - at) : null,
+      held.length > 0 ? ul({ class: "chain" }, held.map((lock) => heldKey(lock, performance.now() - at))) : null,
       p(
         { class: "faint" },
         hasMore ? "These are the first. " : "", "All ", a({ href: buildHash("closed", prefix) }, "closed keys"),

@@ -33,7 +33,7 @@ export async function load(route, before) {
     readLocal("locks/wait-chain", { key: route.name }),
     loadHistory(route.name, before?.history),
     bound && (before?.past?.bound === bound ? before.past : loadPast(route.name, bound)),
-    loadRecordsBelow(route.name),
+    loadRecordsBelow(route.name, before?.below),
   ]);
   return { lock, chain, history, past, below, age_ms: lock.age_ms };
 }
@@ -42,12 +42,12 @@ export function view({ value, age, page }) {
   const { lock, chain, history, below } = value;
   const holds = extractHolds(history);
   const own = page.isStale() ? describeStaleLock(lock) : diagnoseLock(lock, chain, medianHoldMs(holds), age);
-  const verdict = own.isFree && below.length > 0 ? describeRecordsBelow(below, own) : own;
+  const verdict = own.isFree && below.groups.length > 0 ? describeRecordsBelow(below, own) : own;
   return div(
     h1({ class: "name" }, key(lock.key)),
     verdictPanel(verdict, value, holds, age, page),
     lateWriteNotice(history.late, holds),
-    recordsBelow(below, age),
+    recordsBelow(below),
     chain.links.length > 1 || chain.cycle ? titledSection("Who waits for whom", links(chain, age, page.isStale())) : null,
     lock.holders.length > 1 ? titledSection(`Holders: ${count(lock.holder_count ?? lock.holders.length)}`, holders(lock, age, page)) : null,
     titledSection(lock.queue_length > 0 ? `Queue: ${count(lock.queue_length)} waiting` : "Queue", queue(lock, age)),
