@@ -14,6 +14,7 @@ from holdfast import wire
 from holdfast.table.closed_views import build_doubt_view, build_refusal_view
 from holdfast.table.doubts import read_attempt_digest
 from holdfast.table.generations import find_generation
+from holdfast.table.moment import Moment
 from holdfast.table.operations import Attempt, Terms
 from holdfast.table.outcomes import Granted, Refused
 from holdfast.table.records import Closure, Hold
@@ -39,7 +40,7 @@ def may_take_over_in_doubt_key(closure: Closure, terms: Terms) -> bool:
     )
 
 
-def check_closed_key_refusal(state: State, closure: Closure, terms: Terms) -> Refused | None:
+def check_closed_key_refusal(state: Moment, closure: Closure, terms: Terms) -> Refused | None:
     """Return the refusal of a request for a closed key, or None if the request may wait for the key."""
     if closure.by == "delay" or may_take_over_in_doubt_key(closure, terms):
         return None
@@ -72,7 +73,13 @@ def check_room_for_attempt_result(state: State, attempt: Attempt) -> Refused | N
 
 def add_attempt_fields(state: State, hold: Hold, granted: Granted) -> Granted:
     """Add to the grant of an attempt the generation of its key and the doubt that it has inherited."""
-    doubt, generation = hold.doubt, find_generation(state, hold.keys[0])
+    return describe_inheritance(state, hold.doubt, find_generation(state, hold.keys[0]), granted)
+
+
+def describe_inheritance(
+    state: Moment, doubt: Closure | None, generation: int | None, granted: Granted
+) -> Granted:
+    """Add an inherited doubt and a generation, either of which may be None, to a grant."""
     if doubt is None:
         return granted if generation is None else replace(granted, generation=generation)
     granted = replace(granted, recovering=doubt.token, generation=generation)

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from holdfast import wire
 from holdfast.table.levels import DOUBT_DETAILS_LEVEL
+from holdfast.table.moment import Moment
 from holdfast.table.outcomes import ClosedBy, ClosedView, DoubtView
 from holdfast.table.records import Closure, DoubtDetails
 from holdfast.table.state import State
 
 
-def classify_closed_key(state: State, closure: Closure) -> ClosedBy:
+def classify_closed_key(state: Moment, closure: Closure) -> ClosedBy:
     """Return why a key is closed. A pending key that is overdue counts as in doubt."""
     if closure.result is not None:
         is_error = closure.result.startswith(wire.ERROR_RESULT_PREFIX)
@@ -18,14 +19,14 @@ def classify_closed_key(state: State, closure: Closure) -> ClosedBy:
     return "pending" if (check_at_ms or 0) > state.cluster_time_ms else closure.by
 
 
-def build_refusal_view(state: State, closure: Closure) -> ClosedView:
+def build_refusal_view(state: Moment, closure: Closure) -> ClosedView:
     """Return the view of a closed key for a refusal, which is stored and so has no details. An overdue key is pending in it."""
     by = "pending" if closure.is_pending else classify_closed_key(state, closure)
     remaining_ms = _time_until(state, closure.deadline_ms)
     return ClosedView(closure.key, by, closure.token, closure.ended, remaining_ms, closure.result)
 
 
-def build_closed_key_view(state: State, closure: Closure) -> ClosedView:
+def build_closed_key_view(state: Moment, closure: Closure) -> ClosedView:
     """Return a read-only view of a closed key, with its details and the time left until it reopens."""
     head = (closure.key, classify_closed_key(state, closure), closure.token, closure.ended)
     remaining_ms = _time_until(state, closure.deadline_ms)
@@ -36,7 +37,7 @@ def build_closed_key_view(state: State, closure: Closure) -> ClosedView:
     return ClosedView(*head, remaining_ms, None, *holder, doubt)
 
 
-def build_doubt_view(state: State, key: str, details: DoubtDetails) -> DoubtView:
+def build_doubt_view(state: Moment, key: str, details: DoubtDetails) -> DoubtView:
     """Convert the stored details of a closed key to ages."""
     now_ms = state.cluster_time_ms
     return DoubtView(
@@ -52,7 +53,7 @@ def build_doubt_view(state: State, key: str, details: DoubtDetails) -> DoubtView
     )
 
 
-def _time_until(state: State, deadline_ms: int | None) -> int | None:
+def _time_until(state: Moment, deadline_ms: int | None) -> int | None:
     return None if deadline_ms is None else max(0, deadline_ms - state.cluster_time_ms)
 
 

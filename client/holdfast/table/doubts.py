@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from holdfast import wire
 from holdfast.table.levels import DOUBT_DETAILS_LEVEL
+from holdfast.table.moment import Moment
 from holdfast.table.operations import ReleaseOutcome, Terms
 from holdfast.table.outcomes import Ended
 from holdfast.table.records import Closure, DoubtDetails, Hold
@@ -38,14 +39,14 @@ def begins_doubt(hold: Hold, outcome: ReleaseOutcome | None) -> bool:
     return hold.stage != "lookup" and outcome not in ("no_effect", "unused")
 
 
-def leaves_key_as_found(state: State, hold: Hold, outcome: ReleaseOutcome | None) -> bool:
+def leaves_key_as_found(state: Moment, hold: Hold, outcome: ReleaseOutcome | None) -> bool:
     """Return whether an attempt without a result keeps the last hold and the checkpoint of its key."""
     has_looked_up = hold.stage == "lookup" or hold.doubt is not None
     return has_looked_up and state.level >= DOUBT_DETAILS_LEVEL and not begins_doubt(hold, outcome)
 
 
 def find_doubt_after_attempt(
-    state: State, hold: Hold, ended: Ended, outcome: ReleaseOutcome | None
+    state: Moment, hold: Hold, ended: Ended, outcome: ReleaseOutcome | None
 ) -> Closure | None:
     """Return the doubt in which an attempt without a result leaves its key, or None if the key is free."""
     inherited, is_new = hold.doubt, begins_doubt(hold, outcome)
@@ -65,7 +66,7 @@ def find_doubt_after_attempt(
     return doubt
 
 
-def describe_hold_end(state: State, hold: Hold) -> DoubtDetails | None:
+def describe_hold_end(state: Moment, hold: Hold) -> DoubtDetails | None:
     """Return the details of a key that `hold` is closing now, or None below format level 8."""
     if state.level < DOUBT_DETAILS_LEVEL:
         return None
@@ -82,7 +83,7 @@ def describe_hold_end(state: State, hold: Hold) -> DoubtDetails | None:
 
 
 def _add_later_attempt(
-    state: State, hold: Hold, ended: Ended, details: DoubtDetails, *, is_new: bool
+    state: Moment, hold: Hold, ended: Ended, details: DoubtDetails, *, is_new: bool
 ) -> DoubtDetails:
     attempt, now_ms = hold.terms.attempt, state.cluster_time_ms
     offered = None if attempt is None or attempt.any_digest else attempt.arguments

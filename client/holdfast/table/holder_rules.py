@@ -87,7 +87,7 @@ def mark_attempt(state: State, origin: Origin, operation: MarkAttempt, out: Outc
     """Record what the holder of an attempt reports. A `lookup` mark that arrives after the `body` mark changes nothing."""
     hold = _find_hold_owned_by_session(state, operation.session, operation.token)
     refusal = check_mark(operation) or (
-        _refuse_ended_hold(state, operation) if hold is None else _check_mark_fits(hold, operation)
+        _refuse_ended_hold(state, operation) if hold is None else check_mark_fits(hold, operation)
     )
     out.append((origin, refusal or Marked(operation.token)))
     if refusal is not None or hold is None:
@@ -102,7 +102,8 @@ def mark_attempt(state: State, origin: Origin, operation: MarkAttempt, out: Outc
         record_reopening(state, doubt, hold.owner)
 
 
-def _check_mark_fits(hold: Hold, operation: MarkAttempt) -> Refused | None:
+def check_mark_fits(hold: Hold, operation: MarkAttempt) -> Refused | None:
+    """Refuse a mark that contradicts what is known of the hold."""
     if hold.terms.attempt is None:
         return field_conflict_refusal(
             "token", "only an attempt can be marked, and this hold is none"
