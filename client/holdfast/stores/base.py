@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from holdfast.protocol.views import LockState
-    from holdfast.table.operations import Attempt
+    from holdfast.table.operations import Attempt, MarkAttempt, ReleaseOutcome
     from holdfast.table.outcomes import ClosedBy, ClosedView, Previous, Refused
 
 REQUESTS_REMEMBERED_MAX: Final = 10_000
@@ -56,8 +56,12 @@ class Refusal(Exception):
         return {"code": self.code.value, "detail": self.detail, **self.extra}
 
 
-def _convert_table_refusal(refused: Refused, **extra: Any) -> Refusal:
-    """Build a store refusal with the code and text of a lock table refusal."""
+def convert_table_refusal(refused: Refused, **extra: Any) -> Refusal:
+    """Build a store refusal with the code, text, field and closed key of a lock table refusal."""
+    if refused.field is not None:
+        extra["field"] = refused.field
+    if refused.closed is not None:
+        extra["closed"] = msgspec.to_builtins(build_closed_key_view(refused.closed))
     return Refusal(Code(refused.code), refused.detail, **extra)
 
 
@@ -119,24 +123,16 @@ def unacknowledged_limit_refusal() -> Refusal:
 
 def key_held_refusal(holders: list[HolderView], queue_length: int) -> Refusal:
     """Build the refusal for a non-waiting acquire of a key that is in use."""
-    return _convert_table_refusal(
+    return convert_table_refusal(
         refusals.key_held_refusal((), 0, 0),
         holders=msgspec.to_builtins(holders),
         queue_length=queue_length,
     )
 
 
-def closed_key_refusal(closure: ClosedView) -> Refusal:
-    """Build the refusal for a key that is done or in doubt, with the same text as a cluster."""
-    return _convert_table_refusal(
-        refusals.closed_key_refusal(closure),
-        closed=msgspec.to_builtins(build_closed_key_view(closure)),
-    )
-
-
 def payload_mismatch_refusal() -> Refusal:
     """Build the refusal for an idempotency key that is reused with different arguments."""
-    return _convert_table_refusal(refusals.payload_mismatch())
+    return convert_table_refusal(refusals.payload_mismatch())
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,6 +141,13 @@ class DoneResult:
 
     result: str
     retain_ms: int
+
+
+@dataclass(frozen=True, slots=True)
+class Resolution:
+    """An operator's change of a key, with the result that the key had before, if any."""
+
+    result_before: str | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,9 +165,11 @@ class StoreAcquireRequest:
 
     @property
     def fingerprint(self) -> str:
-        """A hash of the fields that must match in a retry, which excludes `wait_ms` and `settled`."""
-        attempt = () if self.attempt is None else (self.attempt.digest, self.attempt.recover)
-        body = json.dumps([self.keys, self.owner, self.context, *attempt], ensure_ascii=False)
+        """A hash of the fields that must match in a retry, which excludes `wait_ms`, `settled` and kept arguments."""
+        fields: list[object] = [self.keys, self.owner, self.context]
+        if (attempt := self.attempt) is not None:
+            fields += [attempt.digest, attempt.recover, attempt.lookup, attempt.any_digest]
+        body = json.dumps(fields, ensure_ascii=False)
         return hashlib.blake2b(body.encode(), digest_size=16).hexdigest()
 
 
@@ -174,11 +179,10 @@ def build_grant(
     remaining_ms: int,
     previous: tuple[Previous | None, ...],
     horizon: int,
-    recovering: int | None = None,
 ) -> Granted:
     """Build the outcome of a granted request. A store's locks are exclusive, so the token is the fence."""
     lock = request.keys, "exclusive", request.session
-    return Granted(token, token, *lock, remaining_ms, previous, horizon, recovering=recovering)
+    return Granted(token, token, *lock, remaining_ms, previous, horizon)
 
 
 def build_holder_view(token: int, session: str, owner: str | None, left_ms: int) -> HolderView:
@@ -220,8 +224,14 @@ class Store(Protocol):
         """Acquire keys, waiting up to `wait_ms`. A retry takes over the wait or gets the original outcome."""
         ...
 
-    async def release(self, session: str, token: int, outcome: str | None = None) -> None:
-        """Release a hold, idempotently, recording the outcome of its work if given."""
+    async def release(
+        self,
+        session: str,
+        token: int,
+        outcome: ReleaseOutcome | None = None,
+        error: str | None = None,
+    ) -> None:
+        """Release a hold, idempotently, recording the outcome of its work and the class of its error if given."""
         ...
 
     async def cancel_acquire(self, session: str, request_id: int) -> int | None:
@@ -249,14 +259,20 @@ class Store(Protocol):
 class OnceResultStore(Protocol):
     """The additional operations of a store that supports `once` attempts and stored results."""
 
+    async def mark_attempt(self, operation: MarkAttempt) -> None:
+        """Record what the holder of an attempt reports. Idempotent."""
+        ...
+
     async def complete_hold(
         self, session: str, token: int, done: DoneResult, keys: Sequence[str] | None
     ) -> int:
         """End a hold and close `keys` (default: the attempt's key, or else all). Return the retention left. Idempotent."""
         ...
 
-    async def resolve_closed_key(self, key: str, token: int, done: DoneResult | None) -> bool:
-        """Reopen a key or mark it done. Return whether the hold `token` had left anything to resolve."""
+    async def resolve_closed_key(
+        self, key: str, token: int, done: DoneResult | None, is_renewed: bool = False
+    ) -> Resolution | None:
+        """Reopen a key, with a new generation if `is_renewed`, or mark it done. Return None if `token` left nothing to resolve."""
         ...
 
     async def list_closed_keys(

@@ -21,8 +21,16 @@ from holdfast.protocol.requests import StatusBody
 from holdfast.protocol.views import ClosedPage, LockPage, LockState, build_closed_key_view
 from holdfast.results.granted import GrantBody
 from holdfast.stores.base import DoneResult, OnceResultStore, Refusal, Store, StoreAcquireRequest
-from holdfast.table.operations import CompleteKeys, ReleaseWithOutcome, Resolve, ResolveDone
-from holdfast.table.outcomes import Completed, Resolved
+from holdfast.table.operations import (
+    CompleteKeys,
+    MarkAttempt,
+    ReleaseWithError,
+    ReleaseWithOutcome,
+    Resolve,
+    ResolveDone,
+    ResolveWithNewGeneration,
+)
+from holdfast.table.outcomes import Completed, Marked, Resolved
 
 if TYPE_CHECKING:
     from holdfast.protocol.requests import Request
@@ -102,8 +110,12 @@ class StoreTransport:
                 return await store.acquire(self._build_store_acquire_request(operation))
             case table.Release(session, token):
                 outcome = operation.outcome if isinstance(operation, ReleaseWithOutcome) else None
-                await store.release(session, token, outcome)
+                error = operation.error if isinstance(operation, ReleaseWithError) else None
+                await store.release(session, token, outcome, error and wire.to_error_label(error))
                 return table.Released(token)
+            case MarkAttempt():
+                await self._require_result_store(STILL_HELD_MESSAGE).mark_attempt(operation)
+                return Marked(operation.token)
             case table.Cancel(session, int(request_id)):
                 return table.Cancelled(await store.cancel_acquire(session, request_id))
             case table.Cancel():
@@ -128,16 +140,21 @@ class StoreTransport:
         done = None
         if isinstance(operation, ResolveDone):
             done = DoneResult(operation.result, operation.retain_ms)
-        is_resolved = await store.resolve_closed_key(operation.key, operation.token, done)
-        if is_resolved:  # a store has no history that could keep the operator and the reason
+        is_renewed = isinstance(operation, ResolveWithNewGeneration)
+        change = await store.resolve_closed_key(operation.key, operation.token, done, is_renewed)
+        if change is not None:  # a store has no history that could keep this
+            reopened = "not done, with a new idempotency key" if is_renewed else "not done"
             log.info(
-                "%s resolved the hold with token %d as %s: %s",
+                "%s resolved the hold with token %d as %s: %s (key %r, result before %r, after %r)",
                 operation.operator,
                 operation.token,
-                "not done" if done is None else "done",
+                reopened if done is None else "done",
                 operation.reason,
+                operation.key,
+                change.result_before,
+                None if done is None else done.result,
             )
-        return Resolved(is_resolved)
+        return Resolved(change is not None)
 
     def _build_store_acquire_request(self, operation: table.Acquire) -> StoreAcquireRequest:
         terms = operation.terms

@@ -214,7 +214,9 @@ class RedisStore:
         self._granted.add(request.session, request.request_id, granted)
         return granted
 
-    async def release(self, session: str, token: int, outcome: str | None = None) -> None:
+    async def release(
+        self, session: str, token: int, outcome: str | None = None, error: str | None = None
+    ) -> None:
         """Release a hold, recording the outcome of its work if given."""
         self._granted.forget_token(session, token)
         await self._run_lua("release", session, token, outcome or "")

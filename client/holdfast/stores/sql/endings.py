@@ -1,4 +1,4 @@
-"""The SQL transactions for release, complete and resolve.
+"""The SQL transactions for release, mark, complete and resolve.
 
 Invariant: before a holder changes a record, it locks its keys and then checks its session in a new statement. Otherwise, on
 PostgreSQL:
@@ -10,41 +10,49 @@ PostgreSQL:
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from holdfast.stores.base import Refusal, not_held_refusal
-from holdfast.stores.sql import key_rows, outcomes, reads, records
+from holdfast.stores.base import Refusal, Resolution, convert_table_refusal, not_held_refusal
+from holdfast.stores.sql import attempts, generations, key_rows, outcomes, reads, records
 from holdfast.stores.sql.migration import can_use_records_table, require_records_table
 from holdfast.stores.sql.notify import notify_all_waiters, notify_first_waiters
 from holdfast.stores.sql.session_calls import read_session, require_live_session
 from holdfast.stores.sql.statements import LOCK_HOLD, NEXT_COUNTER_VALUE, RELEASE_ONE_HOLD
+from holdfast.table.doubts import read_attempt_digest
+from holdfast.table.holder_rules import check_mark_fits
 from holdfast.table.outcomes import Previous
 from holdfast.wire import Code
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from sqlalchemy import Connection, Row
+    from sqlalchemy import Connection
 
     from holdfast.stores.base import DoneResult
+    from holdfast.table.operations import MarkAttempt, ReleaseOutcome
 
 SWEPT_PER_RECORD: Final = 8
 """Expired done records that are deleted for each new one: more than one, so that a backlog shrinks under any load."""
 
 
 def release_hold(
-    connection: Connection, session: str, token: int, outcome: str | None = None
+    connection: Connection,
+    session: str,
+    token: int,
+    outcome: ReleaseOutcome | None = None,
+    error: str | None = None,
 ) -> None:
     """Release a hold. A retry succeeds without effect."""
     if outcome is None:
         end = RELEASE_ONE_HOLD[can_use_records_table(connection)]
         freed = connection.execute(end, {"a_session": session, "a_token": token}).all()
         if freed:
+            attempts.end_attempts_without_outcome(connection, freed)
             notify_first_waiters(connection, [each.key for each in freed])
             return
-    elif end_hold(connection, session, token, outcome):
+    elif end_hold(connection, session, token, outcome, error):
         return
     require_live_session(read_session(connection, session))
     ended = outcomes.read_hold_end_reason(connection, session, token)
@@ -52,13 +60,19 @@ def release_hold(
         raise not_held_refusal(ended)
 
 
-def end_hold(connection: Connection, session: str, token: int, outcome: str) -> bool:
+def end_hold(
+    connection: Connection,
+    session: str,
+    token: int,
+    outcome: ReleaseOutcome,
+    error: str | None = None,
+) -> bool:
     """End a hold with an outcome, and return whether the session held it."""
     keys = _lock_rows_of_hold(connection, session, token)
     if not keys:
         return False
     require_live_session(read_session(connection, session))
-    attempt = _find_attempt(connection, keys, token)
+    attempt = attempts.find_attempt(connection, keys, token)
     holds = dict.fromkeys(
         keys, Previous(token, "released", failed=outcome in ("failed", "unclean"))
     )
@@ -67,13 +81,26 @@ def end_hold(connection: Connection, session: str, token: int, outcome: str) -> 
         holds |= {key: each for key, each in found.items() if key_rows.has_failed_or_expired(each)}
     key_rows.free_keys(connection, holds)
     if attempt is not None:
-        if outcome == "unused":
-            records.undo_attempt(connection, attempt)
-        elif outcome == "no_effect":
-            records.delete_record(connection, attempt.key)
-        notify_all_waiters(connection, [attempt.key])
+        attempts.end_attempt(connection, attempt, outcome, error)
     notify_first_waiters(connection, keys)
     return True
+
+
+def mark_attempt(connection: Connection, operation: MarkAttempt) -> None:
+    """Record what the holder of an attempt reports."""
+    session, token = operation.session, operation.token
+    keys = _lock_rows_of_hold(connection, session, token)
+    if not keys:
+        ended = outcomes.read_hold_end_reason(connection, session, token)
+        raise _build_ended_hold_refusal(connection, session, ended)
+    _read_time_of_live_hold(connection, session)
+    attempt = attempts.find_attempt(connection, keys, token)
+    if attempt is None:
+        detail = "only an attempt can be marked, and this hold is none"
+        raise Refusal(Code.CONFLICT, detail, field="token")
+    if refused := check_mark_fits(attempt.hold, operation):
+        raise convert_table_refusal(refused)
+    attempts.write_mark(connection, attempt, operation)
 
 
 def complete_hold(
@@ -84,10 +111,8 @@ def complete_hold(
     keys = _lock_rows_of_hold(connection, session, token)
     if not keys:
         return _replay_completion(connection, session, token, done)
-    holder = read_session(connection, session)
-    if holder is None or holder.ended is not None or holder.deadline_ms <= holder.now:
-        raise not_held_refusal("expired")
-    attempt = _find_attempt(connection, keys, token)
+    now_ms = _read_time_of_live_hold(connection, session)
+    attempt = attempts.find_attempt(connection, keys, token)
     allowed = keys if attempt is None else [attempt.key]
     closed = named or allowed
     for key in closed:
@@ -103,47 +128,47 @@ def complete_hold(
         closed,
         token=token,
         session=session,
-        digest=None if attempt is None else attempt.digest,
+        digest=None if attempt is None else read_attempt_digest(attempt.hold),
         result=done.result.encode(),
-        expires_ms=holder.now + done.retain_ms,
+        expires_ms=now_ms + done.retain_ms,
     )
     outcomes.mark_completed(connection, session, token)
     notify_all_waiters(connection, closed)
     notify_first_waiters(connection, [key for key in keys if key not in closed])
-    records.delete_expired_results(connection, holder.now, SWEPT_PER_RECORD * len(closed))
+    records.delete_expired_results(connection, now_ms, SWEPT_PER_RECORD * len(closed))
     return done.retain_ms
 
 
 def resolve_closed_key(
-    connection: Connection, key: str, token: int, done: DoneResult | None
-) -> bool:
-    """Reopen a key or mark it done, and return whether the hold `token` had left anything to resolve.
+    connection: Connection, key: str, token: int, done: DoneResult | None, is_renewed: bool = False
+) -> Resolution | None:
+    """Reopen a key, with a new generation if `is_renewed`, or mark it done. Return None if `token` left nothing to resolve.
 
     The done record gets a new token, so that a second operator who still sees the doubt cannot reopen finished work.
     """
     require_records_table(connection)
-    holders, free = key_rows.read_holds_and_expire_sessions(
-        connection, key_rows.create_and_lock_rows(connection, [key])
-    )
-    record = records.read_records(connection, [key]).get(key)
-    if record is not None and done is not None and record.result == done.result.encode():
-        return bool(record.token >= token)  # a repeat
+    rows = key_rows.create_and_lock_rows(connection, [key])
+    _, free, found = attempts.read_locked_keys(connection, rows)
+    record = found[key].closure if key in found else None
+    if record is not None and done is not None and record.result == done.result:
+        return Resolution(record.result) if record.token >= token else None  # a repeat
     last = free.get(key)
     if last is not None and not (last.token == token and key_rows.has_failed_or_expired(last)):
         last = None
     has_unresolved_unclean_end = (
         last is not None and not last.resolved and (record is not None or not last.failed)
     )
-    if record is not None:
-        applies = record.token == token and all(each.token != token for each in holders)
-    else:
-        applies = has_unresolved_unclean_end if done is None else last is not None
-    if not applies:
-        return False
+    is_unfinished = has_unresolved_unclean_end if done is None else last is not None
+    if not (is_unfinished if record is None else record.token == token):
+        return None
     if last is not None and has_unresolved_unclean_end:
         key_rows.free_keys(connection, {key: replace(last, resolved=True)})
     if done is None:
         records.delete_record(connection, key)
+        if is_renewed:
+            generations.start_generation(connection, key, token)
+        else:
+            generations.extend_generations(connection, [key])
     else:
         records.replace_records(
             connection,
@@ -156,16 +181,19 @@ def resolve_closed_key(
             expires_ms=reads.read_clock_ms(connection) + done.retain_ms,
         )
     notify_all_waiters(connection, [key])
-    return True
+    return Resolution(None if record is None else record.result)
 
 
 def _lock_rows_of_hold(connection: Connection, session: str, token: int) -> list[str]:
     return list(connection.execute(LOCK_HOLD, {"a_session": session, "a_token": token}).scalars())
 
 
-def _find_attempt(connection: Connection, keys: Sequence[str], token: int) -> Row[Any] | None:
-    found = records.read_records(connection, keys).values()
-    return next((each for each in found if each.token == token), None)
+def _read_time_of_live_hold(connection: Connection, session: str) -> int:
+    """Return the database's time, or raise `Refusal` if the lease of a hold's session has run out."""
+    holder = read_session(connection, session)
+    if holder is None or holder.ended is not None or holder.deadline_ms <= holder.now:
+        raise not_held_refusal("expired")
+    return int(holder.now)
 
 
 def _replay_completion(connection: Connection, session: str, token: int, done: DoneResult) -> int:
@@ -175,11 +203,16 @@ def _replay_completion(connection: Connection, session: str, token: int, done: D
         if record.result != done.result.encode():
             detail = "the work was already completed with a different result"
             raise Refusal(Code.CONFLICT, detail, field="result")
-        return max(0, int(record.remaining_ms))
+        return max(0, int(record.expires_ms - record.now))
     ended = outcomes.read_hold_end_reason(connection, session, token)
     if ended == "completed":
         return 0
+    raise _build_ended_hold_refusal(connection, session, ended)
+
+
+def _build_ended_hold_refusal(connection: Connection, session: str, ended: str | None) -> Refusal:
+    """Build the refusal for a hold whose stored request says `ended`. One that seems released may have expired."""
     holder = read_session(connection, session)
-    if ended is not None and holder is not None:
+    if ended == "released" and holder is not None:
         ended = holder.ended or ended
-    raise not_held_refusal(ended)
+    return not_held_refusal(ended)

@@ -9,8 +9,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Literal
 
+from sqlalchemy import update
+
 from holdfast.stores.base import build_holder_view
-from holdfast.stores.sql.session_calls import expire_if_overdue
+from holdfast.stores.sql.schema import now_ms, sessions
 from holdfast.stores.sql.statements import (
     FLAG_SEPARATOR,
     LOCK_KEY,
@@ -53,7 +55,7 @@ def read_holds_and_expire_sessions(
             each for each in found.values() if each.ended is None and each.deadline_ms <= each.now
         ]
         for each in past:
-            expire_if_overdue(connection, each.id)
+            _expire_if_overdue(connection, each.id)
         if past:  # one may have been renewed just now
             found = {each.id: each for each in connection.execute(SELECT_SESSIONS, holding)}
     holders: dict[int, HolderView] = {}
@@ -67,6 +69,17 @@ def read_holds_and_expire_sessions(
             left_ms = session.deadline_ms - session.now
             holders[row.token] = build_holder_view(row.token, row.session, row.owner, left_ms)
     return list(holders.values()), free
+
+
+def _expire_if_overdue(connection: Connection, session: str) -> None:
+    """End the session if it is still past its deadline when this statement has locked its row."""
+    connection.execute(
+        update(sessions)
+        .where(
+            sessions.c.id == session, sessions.c.ended.is_(None), sessions.c.deadline_ms <= now_ms()
+        )
+        .values(ended="expired")
+    )
 
 
 def decode_last_hold(
@@ -84,8 +97,8 @@ def decode_last_hold(
     )
 
 
-def free_keys(connection: Connection, holds: Mapping[str, Previous]) -> None:
-    """Free the locked rows of the keys, and store the last hold of each."""
+def free_keys(connection: Connection, holds: Mapping[str, Previous | None]) -> None:
+    """Free the locked rows of the keys, and store the last hold of each, if it has had one."""
     connection.execute(SET_LAST_HOLD, [_encode_last_hold(key, hold) for key, hold in holds.items()])
 
 
@@ -94,7 +107,9 @@ def has_failed_or_expired(hold: Previous) -> bool:
     return hold.failed or hold.ended == "expired"
 
 
-def _encode_last_hold(key: str, hold: Previous) -> dict[str, object]:
+def _encode_last_hold(key: str, hold: Previous | None) -> dict[str, object]:
+    if hold is None:
+        return {"a_key": key, "a_token": 0, "an_end": NEVER_HELD, "details": None}
     is_completed = hold.ended == "completed"
     details = {"completed": is_completed, "failed": hold.failed, "resolved": hold.resolved}
     return {

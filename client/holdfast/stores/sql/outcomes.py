@@ -12,6 +12,7 @@ from sqlalchemy import and_, bindparam, delete, insert, select, update
 
 from holdfast.stores import base
 from holdfast.stores.base import Refusal, StoreAcquireRequest
+from holdfast.stores.sql.attempts import describe_repeated_grant
 from holdfast.stores.sql.schema import locks, requests, sessions
 from holdfast.stores.sql.session_calls import require_live_session
 from holdfast.stores.sql.statements import SELECT_REQUEST_FOR_SHARE
@@ -66,8 +67,8 @@ def replay_outcome(
     outcome = json.loads(known.outcome)
     previous = tuple(_decode_previous_hold(*each) for each in outcome["previous"])
     token, left_ms = int(known.token), int(known.deadline_ms - known.now)
-    horizon, recovering = outcome["horizon"], outcome.get("recovering")
-    return base.build_grant(request, token, left_ms, previous, horizon, recovering)
+    granted = base.build_grant(request, token, left_ms, previous, outcome["horizon"])
+    return granted if request.attempt is None else describe_repeated_grant(connection, granted)
 
 
 def encode_grant(granted: Granted) -> str:
@@ -76,8 +77,7 @@ def encode_grant(granted: Granted) -> str:
         (None, None) if each is None else (each.token, each.ended, each.resolved, each.failed)
         for each in granted.previous
     ]
-    horizon, recovering = granted.previous_horizon, granted.recovering
-    return json.dumps({"previous": previous, "horizon": horizon, "recovering": recovering})
+    return json.dumps({"previous": previous, "horizon": granted.previous_horizon})
 
 
 def _decode_previous_hold(

@@ -17,6 +17,7 @@ from holdfast.stores.base import WAITERS_SHOWN_MAX, build_holder_view, build_que
 from holdfast.stores.sql import key_rows, records
 from holdfast.stores.sql.schema import locks, now_ms, queue, sessions
 from holdfast.stores.sql.statements import session_is_alive
+from holdfast.table import closed_views
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -42,10 +43,12 @@ def read_lock_views(connection: Connection, keys: Sequence[str]) -> list[LockSta
         for each in rows
         if each.left_ms is None
     }
+    found = records.read_records(connection, keys)
+    previous |= {key: each.found for key, each in found.items() if each.restores_found}
     closed = {
-        key: build_closed_key_view(records.closed_key_from_record(each))
-        for key, each in records.read_records(connection, keys).items()
-        if not each.is_held
+        key: build_closed_key_view(closed_views.build_closed_key_view(each.moment, each.closure))
+        for key, each in found.items()
+        if each.closure is not None
     }
     waiters: dict[str, list[QueuedView]] = {key: [] for key in keys}
     waiting = connection.execute(

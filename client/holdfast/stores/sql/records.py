@@ -1,50 +1,76 @@
-"""The rows of `holdfast_records`: attempts and done records, and the acquires that they refuse.
+"""The rows of `holdfast_records`: attempts, doubts and done records, and the acquires that they refuse.
 
 Invariants:
-* An attempt is written in the transaction of its grant. Doubt is never written: it is an attempt whose hold has ended. So no crash
-  can lose it, and no sweep deletes it.
+* An attempt is written in the transaction of its grant, and is a doubt as soon as its hold has ended (`record_rows.py`). So no
+  crash can lose a doubt, and no sweep deletes one.
 * A done record stops counting when it expires, whether or not it has been swept.
-* A record is written only while its key's row in `holdfast_locks` is locked.
+* A record is replaced only while its key's row in `holdfast_locks` is locked.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from sqlalchemy import and_, bindparam, delete, or_, select, update
+from sqlalchemy import and_, bindparam, delete, func, or_, select, update
 
-from holdfast.stores.base import closed_key_refusal, payload_mismatch_refusal
-from holdfast.stores.sql.migration import can_use_records_table, require_records_table
+from holdfast.stores.base import convert_table_refusal, payload_mismatch_refusal
+from holdfast.stores.sql import record_rows
+from holdfast.stores.sql.generations import GENERATION_OF_KEY
+from holdfast.stores.sql.migration import (
+    can_use_records_table,
+    has_generations_table,
+    require_records_table,
+)
+from holdfast.stores.sql.record_rows import KeyRecord, decode_record
 from holdfast.stores.sql.schema import locks, now_ms, records, sessions
 from holdfast.stores.sql.statements import insert_into, session_is_alive
-from holdfast.table.outcomes import ClosedView
+from holdfast.table.attempts import check_closed_key_refusal
+from holdfast.table.closed_views import build_closed_key_view
+from holdfast.table.doubts import read_attempt_digest
+from holdfast.table.operations import Terms
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping, Sequence
+    from collections.abc import Collection, Iterator, Mapping, Sequence
 
-    from sqlalchemy import Connection, Insert, Row
+    from sqlalchemy import Connection, Insert, Row, Select
 
     from holdfast.stores.base import Refusal, StoreAcquireRequest
-    from holdfast.table.outcomes import ClosedBy, Ended
+    from holdfast.table.outcomes import ClosedBy, ClosedView
+
+SCANNED_ROWS_MIN: Final = 100
+"""The fewest rows that one statement of a listing reads, since its filter may drop some."""
+DATED_PER_STATEMENT: Final = 1_000
+DATED_PER_TRANSACTION: Final = 50_000
+"""The most doubts that get an age at once, which takes about a second."""
 
 _IS_ATTEMPT: Final = records.c.expires_ms.is_(None)
 _IS_HELD: Final = sessions.c.id.isnot(None)
-_CURRENT: Final = (
+_IS_PENDING: Final = func.substr(records.c.digest, 1, 1) == record_rows.PENDING_PREFIX
+_writer: Final = sessions.alias("writer")
+_ALL: Final = (
     select(
         records,
-        (records.c.expires_ms - now_ms()).label("remaining_ms"),
+        now_ms().label("now"),
         _IS_HELD.label("is_held"),
+        locks.c.key.isnot(None).label("is_last_hold"),
         locks.c.ended.label("hold_ended"),
+        _writer.c.deadline_ms.label("lease_end_ms"),
     )
+    .select_from(records)
     .outerjoin(locks, and_(locks.c.key == records.c.key, locks.c.token == records.c.token))
     .outerjoin(
         sessions,
         and_(sessions.c.id == locks.c.session, locks.c.ended.is_(None), session_is_alive()),
     )
-    .where(or_(_IS_ATTEMPT, records.c.expires_ms > now_ms()))
+    .outerjoin(_writer, and_(_IS_ATTEMPT, _writer.c.id == records.c.session))
 )
+_CURRENT: Final = _ALL.where(or_(_IS_ATTEMPT, records.c.expires_ms > now_ms()))
+# This order makes PostgreSQL use the index on both columns, which skips all done records.
+_UNSETTLED: Final = _ALL.where(_IS_ATTEMPT).order_by(records.c.expires_ms, records.c.key)
+_ENDED_KEYS: Final = _UNSETTLED.with_only_columns(records.c.key).where(~_IS_HELD)
 _SELECT_BY_KEY: Final = _CURRENT.where(records.c.key == bindparam("a_key"))
 _SELECT_BY_KEYS: Final = _CURRENT.where(records.c.key.in_(bindparam("some_keys", expanding=True)))
+_DELETE: Final = delete(records).where(records.c.key == bindparam("a_key"))
 _DELETE_EXPIRED: Final = delete(records).where(
     records.c.key.in_(
         select(records.c.key)
@@ -63,17 +89,28 @@ def _build_upsert_statement(dialect: str) -> Insert:
 
 
 _UPSERT: Final = {each: _build_upsert_statement(each) for each in ("sqlite", "postgresql")}
+_UPSERT_READING_GENERATION: Final = {
+    dialect: statement.returning(GENERATION_OF_KEY.scalar_subquery())
+    for dialect, statement in _UPSERT.items()
+}
 _BLANK: Final = dict.fromkeys(records.c.keys())
 
 
-def read_records(connection: Connection, keys: Sequence[str]) -> dict[str, Row[Any]]:
-    """Return the attempts and unexpired done records of the keys."""
+def read_records(
+    connection: Connection, keys: Sequence[str], held: Collection[int] | None = None
+) -> dict[str, KeyRecord]:
+    """Return the attempts, doubts and unexpired done records of the keys.
+
+    A transaction that has locked the keys gives the tokens that it found `held`, because a lease may have run out since.
+    """
     if not can_use_records_table(connection):
         return {}
     # IN is rendered anew for each call.
     statement = _SELECT_BY_KEY if len(keys) == 1 else _SELECT_BY_KEYS
-    found = connection.execute(statement, {"a_key": keys[0], "some_keys": keys})
-    return {each.key: each for each in found}
+    return {
+        row.key: decode_record(row, is_held=row.is_held if held is None else row.token in held)
+        for row in connection.execute(statement, {"a_key": keys[0], "some_keys": keys})
+    }
 
 
 def read_done_record_of_hold(connection: Connection, session: str, token: int) -> Row[Any] | None:
@@ -85,46 +122,60 @@ def read_done_record_of_hold(connection: Connection, session: str, token: int) -
 def list_closed_keys(
     connection: Connection, prefix: str, by: ClosedBy | None, after: str | None, limit: int
 ) -> list[ClosedView]:
-    """Return up to `limit` closed keys, sorted by key."""
+    """Return up to `limit` closed keys, sorted by key. The filter `done` includes declined keys."""
     require_records_table(connection)
     if by == "delay":
         return []
-    # Keys with a common prefix are adjacent, so a range scan reads one page and not the rest of the table.
+    if by in (None, "done"):
+        query = (_CURRENT if by is None else _CURRENT.where(~_IS_ATTEMPT)).order_by(records.c.key)
+    else:
+        query = _UNSETTLED.where(_IS_PENDING) if by == "pending" else _UNSETTLED
+    page: list[ClosedView] = []
+    for row in _scan_prefix(connection, query, prefix, after, max(limit, SCANNED_ROWS_MIN)):
+        record = decode_record(row, is_held=row.is_held)
+        if (closure := record.listed_closure) is not None:
+            view = build_closed_key_view(record.moment, closure)
+            if by in (None, "done", view.by):
+                page.append(view)
+        if len(page) == limit:
+            break
+    return page
+
+
+def _scan_prefix(
+    connection: Connection, query: Select[Any], prefix: str, after: str | None, count: int
+) -> Iterator[Row[Any]]:
+    """Yield the rows below a prefix, reading `count` at a time. They are adjacent, so the scan ends at the first other key."""
     start = records.c.key >= prefix if after is None or after < prefix else records.c.key > after
-    page = _CURRENT.where(~_IS_HELD, start).order_by(records.c.key).limit(limit)
-    if by is not None:
-        page = page.where(_IS_ATTEMPT if by == "in_doubt" else ~_IS_ATTEMPT)
-    return [
-        closed_key_from_record(each)
-        for each in connection.execute(page)
-        if each.key.startswith(prefix)
-    ]
-
-
-def closed_key_from_record(record: Row[Any]) -> ClosedView:
-    """Convert the record of an ended hold to a view of a done or in-doubt key."""
-    if record.expires_ms is not None:
-        remaining_ms, result = max(0, record.remaining_ms), record.result.decode()
-        return ClosedView(record.key, "done", record.token, "completed", remaining_ms, result)
-    ended: Ended = "released" if record.hold_ended == "released" else "expired"
-    return ClosedView(record.key, "in_doubt", record.token, ended, None)
+    while True:
+        rows = connection.execute(query.where(start).limit(count)).all()
+        yield from (row for row in rows if row.key.startswith(prefix))
+        if len(rows) < count or not rows[-1].key.startswith(prefix):
+            return
+        start = records.c.key > rows[-1].key
 
 
 def acquire_refusal_from_record(
-    request: StoreAcquireRequest, found: Mapping[str, Row[Any]], held: Collection[int]
+    request: StoreAcquireRequest, found: Mapping[str, KeyRecord], *, is_waiting: bool
 ) -> Refusal | None:
-    """Return the refusal that a done record or attempt causes for an acquire, or None. `held` lists the active tokens."""
+    """Return the refusal that the records of its keys cause for an acquire. Only a closed key refuses one that already waits."""
+    attempt = request.attempt
     for key in request.keys:
-        record = found.get(key)
-        if record is None:
+        if (record := found.get(key)) is None:
             continue
-        if request.attempt is not None and key == request.attempt.key:
-            if record.digest not in (None, request.attempt.digest):
-                return payload_mismatch_refusal()
-            if request.attempt.recover and record.expires_ms is None:
-                continue
-        if record.token not in held:
-            return closed_key_refusal(closed_key_from_record(record))
+        if record.closure is not None:
+            terms = Terms(attempt=attempt)
+            if refused := check_closed_key_refusal(record.moment, record.closure, terms):
+                return convert_table_refusal(refused)
+        elif (
+            attempt is not None
+            and key == attempt.key
+            and not is_waiting
+            and record.hold is not None
+            and record_rows.claims_digest(record.hold)
+            and not attempt.matches(read_attempt_digest(record.hold))
+        ):
+            return payload_mismatch_refusal()
     return None
 
 
@@ -134,18 +185,43 @@ def replace_records(connection: Connection, keys: Sequence[str], **columns: obje
     connection.execute(_UPSERT[connection.dialect.name], rows)
 
 
+def replace_record_and_read_generation(
+    connection: Connection, key: str, **columns: object
+) -> int | None:
+    """Replace the record of a key and return the key's generation, in one statement."""
+    if not has_generations_table(connection):
+        replace_records(connection, [key], **columns)
+        return None
+    statement = _UPSERT_READING_GENERATION[connection.dialect.name]
+    return connection.execute(statement, {**_BLANK, **columns, "key": key, "a_key": key}).scalar()
+
+
 def delete_record(connection: Connection, key: str) -> None:
     """Delete the record of a key."""
-    connection.execute(delete(records).where(records.c.key == key))
+    connection.execute(_DELETE, {"a_key": key})
 
 
-def undo_attempt(connection: Connection, attempt: Row[Any]) -> None:
-    """Delete an attempt that never started, and restore the doubt that it inherited."""
-    if attempt.recovering is None:
-        delete_record(connection, attempt.key)
-    else:
-        restored = update(records).values(token=attempt.recovering, recovering=None)
-        connection.execute(restored.where(records.c.key == attempt.key))
+def list_abandoned_attempts(connection: Connection, count: int) -> list[str]:
+    """Return the keys of up to `count` attempts whose hold has ended without a write."""
+    query = _ENDED_KEYS.where(records.c.session.isnot(None)).limit(count)
+    return list(connection.execute(query).scalars())
+
+
+def date_doubts_of_earlier_releases(connection: Connection) -> None:
+    """Let the doubts without details age from now on, without waiting for locked ones."""
+    if not can_use_records_table(connection):
+        return
+    query = _ENDED_KEYS.add_columns(records.c.token).where(records.c.result.is_(None))
+    undated = connection.execute(query.limit(DATED_PER_TRANSACTION)).all()
+    if not undated:
+        return
+    details = record_rows.encode_age(connection.execute(select(now_ms())).scalar_one())
+    for start in range(0, len(undated), DATED_PER_STATEMENT):
+        # A token names one attempt. So a key that has been taken over since the query is left alone.
+        tokens = [each.token for each in undated[start : start + DATED_PER_STATEMENT]]
+        keys = select(records.c.key).where(records.c.token.in_(tokens), records.c.result.is_(None))
+        unlocked = records.c.key.in_(keys.with_for_update(skip_locked=True))
+        connection.execute(update(records).where(unlocked).values(result=details))
 
 
 def delete_expired_results(connection: Connection, now: int, count: int) -> None:

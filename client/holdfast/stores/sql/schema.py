@@ -118,13 +118,22 @@ records = sa.Table(
     sa.Column("result", sa.LargeBinary),
     sa.Column("expires_ms", sa.BigInteger),
 )
-"""The table of `once` attempts (`expires_ms` is null) and stored results.
+"""The table of `once` attempts and doubts (`expires_ms` is null; see `record_rows.py`) and stored results.
 
-`recovering`: the token of the doubt that an attempt inherited. `session`: the one that completed the key. `result` is UTF-8 in
-a binary column, because PostgreSQL's text cannot hold NUL.
+`session`: the one that completed the key. `result` is UTF-8 in a binary column, because PostgreSQL's text cannot hold NUL.
 """
 sa.Index("holdfast_records_expiry", records.c.expires_ms, records.c.key)
 sa.Index("holdfast_records_token", records.c.token)
+
+generations = sa.Table(
+    "holdfast_generations",
+    sa.MetaData(),  # likewise
+    sa.Column("key", _KEY, primary_key=True),
+    sa.Column("generation", sa.BigInteger, nullable=False),
+    sa.Column("expires_ms", sa.BigInteger, nullable=False),
+)
+"""The table of keys that an operator has given a new provider idempotency key."""
+sa.Index("holdfast_generations_expiry", generations.c.expires_ms)
 
 tokens = sa.Sequence("holdfast_tokens", metadata=metadata, start=1)
 numbers = sa.Sequence("holdfast_numbers", metadata=metadata, start=1)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from sqlalchemy import delete, select, update
 
 from holdfast.stores.base import Refusal, session_gone_refusal
+from holdfast.stores.sql.attempts import end_attempts_without_outcome
 from holdfast.stores.sql.migration import can_use_records_table
 from holdfast.stores.sql.notify import notify_first_waiters
 from holdfast.stores.sql.schema import locks, now_ms, queue, requests, sessions
@@ -85,6 +86,7 @@ def close_session(connection: Connection, session: str) -> list[int]:
     freed = connection.execute(
         RELEASE_ALL_HOLDS[can_use_records_table(connection)], {"a_session": session}
     ).all()
+    end_attempts_without_outcome(connection, freed)
     left = connection.execute(
         delete(queue).where(queue.c.session == session).returning(queue.c.key)
     ).scalars()
@@ -101,17 +103,6 @@ def close_session(connection: Connection, session: str) -> list[int]:
     connection.execute(delete(requests).where(requests.c.session == session))
     notify_first_waiters(connection, changed)
     return sorted({int(each.token) for each in freed})
-
-
-def expire_if_overdue(connection: Connection, session: str) -> None:
-    """End the session if it is still past its deadline when this statement has locked its row."""
-    connection.execute(
-        update(sessions)
-        .where(
-            sessions.c.id == session, sessions.c.ended.is_(None), sessions.c.deadline_ms <= now_ms()
-        )
-        .values(ended="expired")
-    )
 
 
 def read_session(connection: Connection, session: str) -> Row[Any] | None:

@@ -27,6 +27,7 @@ NEVER_HELD: Final = "never"
 """The `ended` value of a placeholder row for a key that has never been held."""
 FLAG_SEPARATOR: Final = "!"
 """The separator before each flag of an ended hold in the `session` column. Session ids cannot contain it."""
+FAILED_FLAG: Final = f"{FLAG_SEPARATOR}failed"
 
 
 def session_is_alive() -> ColumnElement[bool]:
@@ -166,10 +167,10 @@ def build_release_updates(which: ColumnElement[bool]) -> dict[bool, Update]:
         update(locks)
         .where(locks.c.key.in_(keys), which, locks.c.ended.is_(None))
         .values(ended="released")
-        .returning(locks.c.key, locks.c.token)
+        .returning(locks.c.key, locks.c.token, locks.c.session)
     )
     is_attempt = select(1).where(records.c.token == locks.c.token).exists()
-    details = case((is_attempt, f"{FLAG_SEPARATOR}failed"), else_=locks.c.session)
+    details = case((is_attempt, FAILED_FLAG), else_=locks.c.session)
     return {False: end, True: end.values(session=details)}
 
 

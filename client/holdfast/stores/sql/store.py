@@ -26,8 +26,9 @@ from sqlalchemy.exc import DBAPIError, IntegrityError, InvalidRequestError, SQLA
 from sqlalchemy.exc import TimeoutError as PoolTimeoutError
 
 from holdfast.connection.transport import NoResponse, NotSent
+from holdfast.errors import Unsuitable
 from holdfast.stores import base
-from holdfast.stores.base import DoneResult, Refusal, StoreAcquireRequest
+from holdfast.stores.base import DoneResult, Refusal, Resolution, StoreAcquireRequest
 from holdfast.stores.granted_holds import GrantedHolds
 from holdfast.stores.sql import (
     endings,
@@ -54,6 +55,7 @@ if TYPE_CHECKING:
     from holdfast.protocol.views import LockState
     from holdfast.runtime.clock import Clock
     from holdfast.stores.store_address import StoreAddress, UnpooledPostgresAddress
+    from holdfast.table.operations import MarkAttempt, ReleaseOutcome
     from holdfast.table.outcomes import ClosedBy, ClosedView, Granted
 
 log = logging.getLogger("holdfast")
@@ -185,10 +187,20 @@ class SqlStore:
         self._granted.add(request.session, request.request_id, granted)
         return granted
 
-    async def release(self, session: str, token: int, outcome: str | None = None) -> None:
-        """Release a hold, recording the outcome of its work if given."""
+    async def release(
+        self,
+        session: str,
+        token: int,
+        outcome: ReleaseOutcome | None = None,
+        error: str | None = None,
+    ) -> None:
+        """Release a hold, recording the outcome of its work and the class of its error if given."""
         self._granted.forget_token(session, token)
-        await self._write_txn(endings.release_hold, session, token, outcome)
+        await self._write_txn(endings.release_hold, session, token, outcome, error)
+
+    async def mark_attempt(self, operation: MarkAttempt) -> None:
+        """Record what the holder of an attempt reports."""
+        await self._write_txn(endings.mark_attempt, operation)
 
     async def complete_hold(
         self, session: str, token: int, done: DoneResult, keys: Sequence[str] | None
@@ -201,15 +213,20 @@ class SqlStore:
         self._granted.forget_token(session, token)
         return await self._write_txn(endings.complete_hold, session, token, done, keys)
 
-    async def resolve_closed_key(self, key: str, token: int, done: DoneResult | None) -> bool:
-        """Reopen a closed key or mark it as done, and return whether there was anything to resolve."""
-        return await self._write_txn(endings.resolve_closed_key, key, token, done)
+    async def resolve_closed_key(
+        self, key: str, token: int, done: DoneResult | None, is_renewed: bool = False
+    ) -> Resolution | None:
+        """Reopen a closed key or mark it as done, or return None if there is nothing to resolve."""
+        return await self._write_txn(endings.resolve_closed_key, key, token, done, is_renewed)
 
     async def list_closed_keys(
         self, prefix: str, by: ClosedBy | None, after: str | None, limit: int
     ) -> list[ClosedView]:
-        """Return up to `limit` done or in-doubt keys, sorted by key."""
-        return await self._read_txn(records.list_closed_keys, prefix, by, after, limit)
+        """Return up to `limit` closed keys, sorted by key. A new doubt of an earlier release begins to age when it is listed."""
+        page = await self._read_txn(records.list_closed_keys, prefix, by, after, limit)
+        if any(each.doubt and not each.doubt.age_ms and not each.ended_wall_ms for each in page):
+            await self._work.run(partial(self._maintain, records.date_doubts_of_earlier_releases))
+        return page
 
     async def cancel_acquire(self, session: str, request_id: int) -> int | None:
         """Cancel an acquire, and return the token if a hold was released."""
@@ -322,6 +339,7 @@ class SqlStore:
             connection, database_id if isinstance(database_id, int) else 0, self._fence_floor
         )
         migration.create_records_table(connection)
+        records.date_doubts_of_earlier_releases(connection)
         return database_id
 
     def _run_transaction_once(
@@ -371,11 +389,17 @@ class SqlStore:
         )
 
     def _delete_obsolete_rows(self) -> None:
-        """Delete obsolete rows, logging any failure instead of raising it."""
+        """Sweep the tables if that is due. The part that waits for key rows has a transaction of its own."""
+        if self._maintain(sweeping.delete_expired_rows_if_due):
+            self._maintain(sweeping.sweep_attempts_and_generations)
+
+    def _maintain(self, work: Callable[[Connection], T]) -> T | None:
+        """Run a transaction on which no call depends, logging any failure instead of raising it."""
         try:
-            self._transact(sweeping.delete_expired_rows_if_due)
-        except (NotSent, NoResponse, Refusal, SQLAlchemyError) as error:
-            log.info("could not delete obsolete rows from the lock tables: %s", error)
+            return self._transact(work)
+        except (NotSent, NoResponse, Refusal, SQLAlchemyError, Unsuitable) as error:
+            log.info("could not sweep the lock tables: %s", error)
+            return None
 
 
 def _create_listener(

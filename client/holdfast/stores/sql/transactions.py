@@ -27,7 +27,7 @@ from sqlalchemy import and_, delete, func, insert, select, update
 
 from holdfast.stores import base
 from holdfast.stores.base import PREVIOUS_HOLDS_RETAINED, Refusal, StoreAcquireRequest
-from holdfast.stores.sql import endings, key_rows, outcomes, records
+from holdfast.stores.sql import attempts, endings, key_rows, outcomes, records
 from holdfast.stores.sql.migration import require_records_table
 from holdfast.stores.sql.notify import notify_first_waiters
 from holdfast.stores.sql.schema import locks, now_ms, queue, requests, sessions
@@ -47,6 +47,7 @@ if TYPE_CHECKING:
 
     from sqlalchemy import Connection, Row
 
+    from holdfast.stores.sql.record_rows import KeyRecord
     from holdfast.table.outcomes import Granted, Previous
 
 # -- acquire
@@ -77,17 +78,14 @@ def acquire(
     if request.settled - known.settled >= outcomes.SETTLE_BATCH_SIZE:
         outcomes.delete_settled_requests(connection, request)
     number = known.number if known.state == "waiting" else None
-    holders, free = key_rows.read_holds_and_expire_sessions(connection, rows)
-    found = records.read_records(connection, request.keys)
-    refusal = records.acquire_refusal_from_record(request, found, [each.token for each in holders])
+    holders, free, found = attempts.read_locked_keys(connection, rows)
+    refusal = records.acquire_refusal_from_record(request, found, is_waiting=number is not None)
     if refusal is not None:
         return _save_refusal(connection, request, number, refusal)
     ahead = _count_waiters_ahead(connection, request.keys, number)
     owner = request.owner if request.owner is not None else known.owner
     if not holders and not ahead:
-        return _grant_acquire(
-            connection, request, owner, number, free, found, known.deadline_ms - known.now
-        )
+        return _grant_acquire(connection, request, owner, number, free, found, known)
     queue_length = _longest_queue_length(ahead)
     if number is None and request.wait_ms == 0:
         return _save_refusal(
@@ -120,9 +118,7 @@ def queue_state_if_still_blocked(
     if left_ms is None or left_ms <= 0:
         return None
     found = records.read_records(connection, request.keys)
-    if records.acquire_refusal_from_record(
-        request, found, [each.token for each in found.values() if each.is_held]
-    ):
+    if records.acquire_refusal_from_record(request, found, is_waiting=True):
         return None
     holding = (
         select(func.min(sessions.c.deadline_ms) - now_ms())
@@ -159,20 +155,19 @@ def _grant_acquire(
     owner: str | None,
     number: int | None,
     free: Mapping[str, Previous | None],
-    found: Mapping[str, Row[Any]],
-    remaining_ms: int,
+    found: Mapping[str, KeyRecord],
+    session: Row[Any],
 ) -> Granted:
     token = _write_hold(connection, request, owner)
-    recovering = None
-    if request.attempt is not None:
-        key, digest = request.attempt.key, request.attempt.digest
-        recovering = found[key].token if key in found else None
-        records.replace_records(
-            connection, [key], token=token, digest=digest, recovering=recovering
-        )
     previous = tuple(free[key] for key in request.keys)
     horizon = max(0, token - PREVIOUS_HOLDS_RETAINED)
-    granted = base.build_grant(request, token, int(remaining_ms), previous, horizon, recovering)
+    remaining_ms = int(session.deadline_ms - session.now)
+    granted = base.build_grant(request, token, remaining_ms, previous, horizon)
+    if (attempt := request.attempt) is not None:
+        record = found.get(attempt.key)
+        granted = attempts.begin_attempt(
+            connection, request, attempt, owner, granted, record, session.now
+        )
     outcome = outcomes.encode_grant(granted)
     _store_outcome(connection, request, number, "granted", token=token, outcome=outcome)
     return granted

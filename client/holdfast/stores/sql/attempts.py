@@ -1,0 +1,148 @@
+"""The writes in the life of an attempt: its grant, its marks, and its end without a result.
+
+The lock table's rules decide (`table/doubts.py`). The caller has locked the key's row in `holdfast_locks`.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from msgspec.structs import replace
+
+from holdfast.stores.sql import generations, key_rows, records
+from holdfast.stores.sql.notify import notify_all_waiters
+from holdfast.stores.sql.record_rows import DatabaseMoment, encode_attempt, encode_doubt
+from holdfast.stores.sql.statements import FAILED_FLAG
+from holdfast.table import doubts
+from holdfast.table.attempts import describe_inheritance
+from holdfast.table.operations import Terms
+from holdfast.table.records import Hold
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Sequence
+
+    from sqlalchemy import Connection, Row
+
+    from holdfast.protocol.views import HolderView
+    from holdfast.stores.base import StoreAcquireRequest
+    from holdfast.stores.sql.record_rows import KeyRecord
+    from holdfast.table.operations import Attempt, MarkAttempt, ReleaseOutcome
+    from holdfast.table.outcomes import Granted, Previous
+    from holdfast.table.records import Closure
+
+
+class HeldAttempt(NamedTuple):
+    """An attempt whose hold lasts, the last hold of its key before it, and the moment at which it was read."""
+
+    key: str
+    hold: Hold
+    found: Previous | None
+    moment: DatabaseMoment
+
+
+def read_locked_keys(
+    connection: Connection, rows: dict[str, Row[Any]]
+) -> tuple[list[HolderView], dict[str, Previous | None], dict[str, KeyRecord]]:
+    """Return the holders of locked key rows, the last hold of each free key, and the records.
+
+    An attempt whose lease has run out gets its end recorded first.
+    """
+    holders, free = key_rows.read_holds_and_expire_sessions(connection, rows)
+    found = records.read_records(connection, list(rows), [each.token for each in holders])
+    for key, record in list(found.items()):
+        if record.is_outdated:
+            _write_doubt(connection, key, record.closure)
+            if record.restores_found:
+                key_rows.free_keys(connection, {key: record.found})
+                free[key] = record.found
+            if record.closure is None:
+                del found[key]
+    return holders, free, found
+
+
+def begin_attempt(
+    connection: Connection,
+    request: StoreAcquireRequest,
+    attempt: Attempt,
+    owner: str | None,
+    granted: Granted,
+    record: KeyRecord | None,
+    now_ms: int,
+) -> Granted:
+    """Write a granted attempt over the key's record, and return the grant with the inherited doubt and the generation."""
+    doubt, now_ms = (None, now_ms) if record is None else (record.closure, record.now_ms)
+    terms = Terms(attempt=attempt)
+    hold = Hold(granted.token, request.session, request.keys, owner, terms, request.context, now_ms)
+    hold.doubt, hold.stage = doubt, "lookup" if attempt.lookup else None
+    columns = encode_attempt(hold, granted.previous[0])
+    generation = records.replace_record_and_read_generation(connection, attempt.key, **columns)
+    return describe_inheritance(DatabaseMoment(now_ms), doubt, generation, granted)
+
+
+def describe_repeated_grant(connection: Connection, granted: Granted) -> Granted:
+    """Add the inherited doubt and the generation to the repeated grant of an attempt."""
+    key = granted.keys[0]
+    attempt = find_attempt(connection, [key], granted.token)
+    if attempt is None:
+        return granted
+    generation = generations.read_generation(connection, key)
+    return describe_inheritance(attempt.moment, attempt.hold.doubt, generation, granted)
+
+
+def find_attempt(connection: Connection, keys: Sequence[str], token: int) -> HeldAttempt | None:
+    """Return the hold `token` of the keys, which lasts, if it is an attempt."""
+    return next(iter(_read_held_attempts(connection, keys, [token])), None)
+
+
+def _read_held_attempts(
+    connection: Connection, keys: Sequence[str], tokens: Collection[int]
+) -> list[HeldAttempt]:
+    return [
+        HeldAttempt(key, each.hold, each.found, each.moment)
+        for key, each in records.read_records(connection, keys, tokens).items()
+        if each.hold is not None
+    ]
+
+
+def write_mark(connection: Connection, attempt: HeldAttempt, operation: MarkAttempt) -> None:
+    """Write a mark that fits the attempt. A `lookup` mark that arrives after the `body` mark changes nothing."""
+    key, hold, found, moment = attempt
+    if operation.mark == "pending":
+        hold.check_at_ms = moment.cluster_time_ms + operation.check_after_ms
+    elif operation.mark != "not_done":
+        hold.stage = "body" if hold.stage == "body" else operation.mark
+    elif (doubt := hold.doubt) is not None:
+        hold.doubt = None
+        if found and found.token == doubt.token and key_rows.has_failed_or_expired(found):
+            found = replace(found, resolved=True)
+        generations.extend_generations(connection, [key])
+    records.replace_records(connection, [key], **encode_attempt(hold, found))
+
+
+def end_attempt(
+    connection: Connection, attempt: HeldAttempt, outcome: ReleaseOutcome | None, error: str | None
+) -> None:
+    """Write what a released attempt leaves of its key, whose row has just been freed."""
+    key, hold, found, moment = attempt
+    hold.error = error
+    doubt = doubts.find_doubt_after_attempt(moment, hold, "released", outcome)
+    _write_doubt(connection, key, doubt)
+    is_unused = outcome == "unused" and found and key_rows.has_failed_or_expired(found)
+    if is_unused or doubts.leaves_key_as_found(moment, hold, outcome):
+        key_rows.free_keys(connection, {key: found})
+    notify_all_waiters(connection, [key])
+
+
+def end_attempts_without_outcome(connection: Connection, freed: Sequence[Row[Any]]) -> None:
+    """End the attempts among the rows that a statement of `build_release_updates` has returned."""
+    failed = {each.key: each.token for each in freed if each.session == FAILED_FLAG}
+    if failed:
+        for attempt in _read_held_attempts(connection, list(failed), set(failed.values())):
+            end_attempt(connection, attempt, None, None)
+
+
+def _write_doubt(connection: Connection, key: str, doubt: Closure | None) -> None:
+    if doubt is None:
+        records.delete_record(connection, key)
+    else:
+        records.replace_records(connection, [key], **encode_doubt(doubt))

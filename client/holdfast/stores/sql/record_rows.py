@@ -1,0 +1,187 @@
+"""The conversion between a row of `holdfast_records` and the lock table's `Hold` and `Closure`, to which its rules apply.
+
+The row of an attempt or a doubt has its details in `result`, as JSON. Earlier releases ignore that column until the key is done,
+and overwrite it whenever they write the row. So the details need no DDL, never describe the attempt of an earlier release, and
+are erased by whoever settles the key.
+
+| state of the key | `token` | `recovering` | `session` | details |
+| --- | --- | --- | --- | --- |
+| an attempt was granted | its own | that of the inherited doubt | its own | `running`, and the inherited `doubt` |
+| its end was recorded | that of the doubt | null | null | `doubt` |
+
+Invariant: a granted attempt whose hold has ended reads exactly as if its end had been recorded. So a crash needs no write.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final, Literal, cast
+
+import msgspec
+
+from holdfast.table import doubts
+from holdfast.table.levels import DOUBT_DETAILS_LEVEL
+from holdfast.table.operations import Attempt, Terms
+from holdfast.table.outcomes import Ended, Previous
+from holdfast.table.records import Closure, DoubtDetails, Hold
+
+if TYPE_CHECKING:
+    from sqlalchemy import Row
+
+PENDING_PREFIX: Final = "\x01"
+"""Precedes the digest of a pending key. No request can have such a digest, so earlier releases are refused the key."""
+
+
+class DatabaseMoment(msgspec.Struct, frozen=True):
+    """A time of the database's clock, as the lock table's rules take it (`table.moment.Moment`)."""
+
+    cluster_time_ms: int
+    recoveries: tuple[str, ...] = ()
+    level: int = DOUBT_DETAILS_LEVEL
+
+    @property
+    def wall_ms(self) -> int:
+        """The same time, because the database has one clock."""
+        return self.cluster_time_ms
+
+
+class KeyRecord(msgspec.Struct):
+    """The state of a key that has a row.
+
+    Attributes:
+        key: The key.
+        now_ms: The time at which the row was read.
+        closure: The done record or the doubt, unless an attempt is running.
+        hold: The running attempt, with the doubt that it has inherited.
+        found: The last hold of the key before its attempt.
+        is_outdated: Whether the row lacks the end of its attempt.
+        restores_found: Whether that end makes `found` the last hold again.
+    """
+
+    key: str
+    now_ms: int
+    closure: Closure | None = None
+    hold: Hold | None = None
+    found: Previous | None = None
+    is_outdated: bool = False
+    restores_found: bool = False
+
+    @property
+    def moment(self) -> DatabaseMoment:
+        """The moment at which the row was read."""
+        return DatabaseMoment(self.now_ms, () if self.hold is None else (self.key,))
+
+    @property
+    def listed_closure(self) -> Closure | None:
+        """What a list of closed keys shows. A doubt stays listed while an attempt recovers it."""
+        return self.closure if self.hold is None else self.hold.doubt
+
+
+class _RunningAttempt(msgspec.Struct, omit_defaults=True):
+    digest: str
+    granted_ms: int
+    owner: str | None = None
+    context: str | None = None
+    arguments: str | None = None
+    any_digest: bool = False
+    stage: Literal["lookup", "body"] | None = None
+    check_at_ms: int | None = None
+    found: Previous | None = None
+
+
+class _Details(msgspec.Struct, omit_defaults=True):
+    """The JSON in `result`. Without `ended`, the key's row in `holdfast_locks` tells how the doubt began."""
+
+    doubt: DoubtDetails | None = None
+    ended: Ended | None = None
+    running: _RunningAttempt | None = None
+
+
+_encode: Final = msgspec.json.Encoder().encode
+_decode: Final = msgspec.json.Decoder(_Details).decode
+
+
+def decode_record(row: Row[Any], *, is_held: bool) -> KeyRecord:
+    """Decode a row. `is_held` tells whether the hold with its token lasts."""
+    key, now_ms = row.key, row.now
+    digest = row.digest and row.digest.removeprefix(PENDING_PREFIX)
+    if row.expires_ms is not None:
+        result = row.result.decode()
+        done = Closure(key, "done", row.token, "completed", row.expires_ms, result, digest)
+        return KeyRecord(key, now_ms, done)
+    stored = _Details() if row.result is None else _decode(row.result)
+    hold_ended: Ended = "released" if row.hold_ended == "released" else "expired"
+    is_granted = is_held or stored.running is not None
+    doubt, token = None, row.recovering if is_granted else row.token
+    if token is not None:
+        doubt = Closure(key, "in_doubt", token, stored.ended or hold_ended, None, None, digest)
+        doubt.details = stored.doubt or DoubtDetails(now_ms)
+    if not is_granted:
+        return KeyRecord(key, now_ms, doubt, is_outdated=row.result is None)
+    running = stored.running or _RunningAttempt(digest, now_ms)
+    attempt = Attempt(key, running.digest, True, running.arguments, False, running.any_digest)
+    head = (row.token, row.session, (key,), running.owner, Terms(attempt=attempt), running.context)
+    hold = Hold(*head, running.granted_ms, None, doubt, running.stage, running.check_at_ms)
+    if is_held:
+        return KeyRecord(key, now_ms, None, hold, running.found)
+    end = DatabaseMoment(min(now_ms, row.lease_end_ms or running.granted_ms))
+    return KeyRecord(
+        key,
+        now_ms,
+        doubts.find_doubt_after_attempt(end, hold, hold_ended, None),
+        found=running.found,
+        is_outdated=True,
+        restores_found=row.is_last_hold and doubts.leaves_key_as_found(end, hold, None),
+    )
+
+
+def encode_attempt(hold: Hold, found: Previous | None) -> dict[str, object]:
+    """Return the columns of a running attempt. A lookup of an unused key claims no digest."""
+    attempt, doubt = cast("Attempt", hold.terms.attempt), hold.doubt
+    running = _RunningAttempt(
+        attempt.digest,
+        hold.granted_ms,
+        hold.owner,
+        hold.context,
+        attempt.arguments,
+        attempt.any_digest,
+        hold.stage,
+        hold.check_at_ms,
+        found,
+    )
+    is_pending = hold.check_at_ms is not None or (doubt is not None and doubt.is_pending)
+    digest = doubts.read_attempt_digest(hold) if is_pending or claims_digest(hold) else None
+    details = (
+        _Details(running=running)
+        if doubt is None
+        else _Details(doubt.details, doubt.ended, running)
+    )
+    return {
+        "token": hold.token,
+        "digest": _encode_digest(digest, is_pending=is_pending),
+        "recovering": None if doubt is None else doubt.token,
+        "session": hold.session,
+        "result": _encode(details),
+    }
+
+
+def encode_doubt(doubt: Closure) -> dict[str, object]:
+    """Return the columns of a key that is in doubt or pending."""
+    return {
+        "token": doubt.token,
+        "digest": _encode_digest(doubt.digest, is_pending=doubt.is_pending),
+        "result": _encode(_Details(doubt.details, doubt.ended)),
+    }
+
+
+def encode_age(since_ms: int) -> bytes:
+    """Return the details of a doubt that an earlier release has left, whose age counts from `since_ms`."""
+    return _encode(_Details(DoubtDetails(since_ms)))
+
+
+def claims_digest(hold: Hold) -> bool:
+    """Return whether a running attempt refuses requests with other digests."""
+    return hold.stage != "lookup" or hold.doubt is not None
+
+
+def _encode_digest(digest: str | None, *, is_pending: bool) -> str | None:
+    return f"{PENDING_PREFIX}{digest}" if is_pending else digest
