@@ -44,7 +44,9 @@ def start_generation(connection: Connection, key: str, generation: int) -> None:
     require_generations_table(connection)
     values = {"generation": generation, "expires_ms": now_ms() + RETAIN_MS}
     statement = insert_into(connection.dialect.name, generations).values(key=key, **values)
-    connection.execute(statement.on_conflict_do_update([generations.c.key], set_=values))
+    connection.execute(
+        statement.on_conflict_do_update(index_elements=[generations.c.key], set_=values)
+    )
 
 
 def extend_generations(connection: Connection, keys: Collection[str]) -> None:
