@@ -347,17 +347,19 @@ If the disk fills while the body runs, the key is left in doubt. |
 | retention | Measured by the database's wall clock. Each `complete` deletes a few expired records. A key in doubt never expires. |
 | ages | The age of a doubt and the time at which a pending key is due are measured by that clock too. \
 After a crash, the age counts from the end of the lease. |
-| `resolve` | There is no history. The client logs the operator, the reason, the key, and its results before and after at level INFO. |
+| `resolve` | There is no history. The client logs the operator, the reason, the key, \
+and its results before and after at level INFO. |
 | migration | The first client adds `holdfast_records` and `holdfast_generations`, and alters no other table. \
 On PostgreSQL they get the schema and the grants of `holdfast_locks`. |
 | a role without DDL rights | Plain locks work. Without `holdfast_records`, `once` raises `Unsuitable`. \
 Without `holdfast_generations`, only `resolve(new_idempotency_key=True)` does. \
 Connect once with a role that may create tables, for example with `holdfast ls`. No restart is needed. |
-| doubts of earlier releases | They have no owner, error or arguments. Their age counts from when a current client first finds them. |
-| workers of earlier releases | Their `once` keeps working, but raises `PayloadMismatch` for a pending key, and ignores a new idempotency key. \
-An attempt of theirs erases the details and kept arguments of its key. |
-| clients without access to the records | Releases without `once` on SQL, and roles without rights to the table, share the locks and \
-cannot damage a record. They are granted keys that are done or in doubt. |
+| doubts of earlier releases | They have no owner, error or arguments. \
+Their age counts from when a current client first finds them. |
+| workers of earlier releases | Their `once` keeps working, but raises `PayloadMismatch` for a pending key, \
+and ignores a new idempotency key. An attempt of theirs erases the details and kept arguments of its key. |
+| clients without access to the records | Releases without `once` on SQL, and roles without rights to the table, \
+share the locks and cannot damage a record. They are granted keys that are done or in doubt. |
 """
 
 

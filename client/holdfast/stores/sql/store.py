@@ -132,7 +132,9 @@ class SqlStore:
         """Open a session, clean up old rows if due, and return the milliseconds left of the lease."""
         work = partial(self._transact, session_calls.open_session, session, ttl_ms, owner)
         left_ms = await self._renewals.run(work)
-        await self._renewals.run(self._delete_obsolete_rows)
+        if await self._renewals.run(partial(self._maintain, sweeping.delete_expired_rows_if_due)):
+            # This part waits for key rows, which must not delay a renewal.
+            await self._work.run(partial(self._maintain, sweeping.sweep_attempts_and_generations))
         return left_ms
 
     async def renew_session(self, session: str) -> int:
