@@ -2,8 +2,8 @@
 
     python tools/sql_fixtures.py NAME [--out tests/fixtures/sql]
 
-Run it with the release whose tables are to be kept, once, and never change what it made. (`first` was made by commit b3ce5fc and
-`second` by 4c5322a, each with its `client/` in PYTHONPATH.)
+Run it with the release whose tables are to be kept, once, and never change what it made. (`first` was made by commit b3ce5fc,
+`second` by 4c5322a and `third` by cc0b7a0, each with its `client/` in PYTHONPATH.)
 
 It makes the store of locks and the payment ledger, each as a SQLite file (`*.db.gz`) and as the text
 that pg_dump writes (`*.sql`). The locks are held by a session that lasts for ever, so that a test can ask for them in any year.
@@ -12,6 +12,7 @@ that pg_dump writes (`*.sql`). The locks are held by a session that lasts for ev
 from __future__ import annotations
 
 import argparse
+import contextlib
 import gzip
 import subprocess
 import sys
@@ -19,11 +20,13 @@ import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from sqlalchemy import create_engine, event
+from sqlalchemy import create_engine, event, update
 from sqlalchemy.engine import make_url
 
-from holdfast.stores.base import DoneResult, Granted, StoreAcquireRequest
+import holdfast
+from holdfast.stores.base import DoneResult, Refusal, StoreAcquireRequest
 from holdfast.stores.sql import endings, migration, schema, session_calls, transactions
+from holdfast.stores.waiting import QueuedAcquireState
 from holdfast.table.operations import Attempt
 from holdfast_jepsen.servers.postgres import PostgresServer
 from holdfast_ledger import Ledger
@@ -36,10 +39,11 @@ FOR_EVER_MS: Final = 10**14
 """Three thousand years."""
 HOLDER: Final = "a-session-that-is-kept"
 OTHER: Final = "another-session-of-then"
+CRASHED: Final = "a-session-that-crashed"
 
 
 def fill_store(url: str) -> None:
-    """Holds that last, holds that were released, a request that waits, one that was refused, a done record and a doubt."""
+    """Holds that last, holds that were released, a request that waits, one that was refused, done records and doubts."""
     engine = create_engine(url)
     if engine.dialect.name == "sqlite":
         _as_the_client_does(engine)
@@ -63,7 +67,30 @@ def fill_store(url: str) -> None:
             connection, HOLDER, 13, "doubt", attempt=Attempt("doubt", "digest", False)
         )
         endings.release_hold(connection, HOLDER, failed, "failed")
+        session_calls.open_session(connection, CRASHED, FOR_EVER_MS, "crashed")
+        _acquire(connection, CRASHED, 1, "crashed", attempt=Attempt("crashed", "digest", False))
+        crashed = schema.sessions.c.id == CRASHED
+        connection.execute(update(schema.sessions).where(crashed).values(deadline_ms=1))
+    _call_once(url)
+    with engine.begin() as connection:
+        is_done = schema.records.c.expires_ms.isnot(None)
+        connection.execute(update(schema.records).where(is_done).values(expires_ms=FOR_EVER_MS))
     engine.dispose()
+
+
+def _call_once(url: str) -> None:
+    """Leave one payment done and one in doubt, with the digests of the decorator."""
+    with holdfast.connect_sync(url) as client:
+
+        @client.once("payments/{payment}")
+        def collect(payment: str, amount: int) -> int:
+            if payment == "unknown":
+                raise TimeoutError
+            return amount
+
+        collect("paid", 1999)
+        with contextlib.suppress(TimeoutError):
+            collect("unknown", 1999)
 
 
 def _acquire(
@@ -72,7 +99,7 @@ def _acquire(
     granted = transactions.acquire(
         connection, StoreAcquireRequest(session, number, keys, 0, -1, None, None, attempt), True
     )
-    if not isinstance(granted, Granted):
+    if isinstance(granted, QueuedAcquireState | Refusal):
         raise SystemExit(f"{keys} was not granted: {granted}")
     return granted.token
 

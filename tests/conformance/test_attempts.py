@@ -22,8 +22,52 @@ if TYPE_CHECKING:
 STORES = ("memory", "sqlite", "postgres", "cluster")
 FIRST = {"digest": "d", "recover": False}
 RECOVER = {"digest": "d", "recover": True}
+LOOKUP = {**RECOVER, "lookup": True}
+KEPT = '{"card":"4242 größe"}'
+HOUR_MS = 3_600_000
 
 pytestmark = pytest.mark.timeout(90)
+
+
+async def begin(
+    raw: Raw, key: str, attempt: dict[str, Any], ttl: float = 60.0, **more: Any
+) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Start an attempt in a new session, and return the fields that name its hold, and its grant."""
+    session = await raw.session(ttl)
+    grant = await raw.acquire(session, key, request_id=1, attempt=attempt, **more)
+    assert grant.status == 200, grant.body
+    return {"session": session, "token": grant.body["token"]}, grant.body
+
+
+async def send(raw: Raw, call: str, hold: dict[str, Any], **body: Any) -> None:
+    answer = await raw.call(f"/locks/{call}", **hold, **body)
+    assert answer.status == 200, answer.body
+
+
+async def fail(raw: Raw, key: str, attempt: dict[str, Any] = FIRST, **more: Any) -> int:
+    """Leave a key in doubt, and return the token of the attempt."""
+    hold, _ = await begin(raw, key, attempt, **more)
+    await send(raw, "release", hold, outcome="failed", error="TimeoutError")
+    return int(hold["token"])
+
+
+async def refusal_of(raw: Raw, key: str, attempt: dict[str, Any] | None) -> Any:
+    answer = await raw.acquire(await raw.session(), key, attempt=attempt)
+    assert answer.status >= 400, answer.body
+    return answer.body
+
+
+async def read_closed(raw: Raw, key: str) -> Any:
+    return (await raw.call("/locks/read", key=key)).body["closed"]
+
+
+async def list_closed(raw: Raw, prefix: str, by: str | None = None) -> Any:
+    return (await raw.call("/closed/read", prefix=prefix, by=by)).body["closed"]
+
+
+async def resolve(raw: Raw, key: str, token: int, **more: Any) -> bool:
+    body = {"key": key, "token": token, "reason": "r", "operator": "o", **more}
+    return bool((await raw.call("/locks/resolve", **body)).body["resolved"])
 
 
 async def test_repeated_acquire_and_complete_requests_of_a_once_call_are_idempotent(
@@ -71,7 +115,9 @@ async def test_holder_whose_lease_expired_cannot_complete_or_reopen_its_in_doubt
     assert successor.body["recovering"] == hold["token"]
     await try_to_end()
     await raw.cancel(other, 9)
-    assert (await raw.call("/locks/read", key=key)).body["closed"] == waited["closed"]
+    closed = await read_closed(raw, key)
+    assert {name: closed[name] for name in waited["closed"]} == waited["closed"]
+    assert closed["doubt"]["later_attempts"] == 0
 
 
 async def test_multi_key_waiter_gets_the_stored_result_without_waiting_for_its_other_key(
@@ -103,6 +149,180 @@ async def test_completed_keys_are_listed_by_prefix_with_pagination(
     assert last.next is None
     assert not (await hf.closures(key, by="in_doubt")).closed
     assert not (await hf.closures(key, by="delay")).closed
+
+
+async def test_doubt_keeps_its_first_attempt_and_counts_the_later_ones(raw: Raw, key: str) -> None:
+    """Only an attempt that may have run the body gives it a new token."""
+    token = await fail(raw, key, {**FIRST, "arguments": KEPT}, owner="first", context="task")
+    first = await read_closed(raw, key)
+    assert (first["owner"], first["context"], first["token"]) == ("first", "task", token)
+    assert first["ended_wall_ms"] > 0
+    for count, attempt in enumerate((LOOKUP, RECOVER), 1):
+        hold, grant = await begin(raw, key, attempt, owner="later")
+        assert (grant["recovering"], grant.get("doubt_later_attempts", 0)) == (token, count - 1)
+        await send(raw, "release", hold, outcome="failed", error="OSError")
+        (closed,) = await list_closed(raw, key, "in_doubt")
+        assert closed["token"] == (token if attempt is LOOKUP else hold["token"])
+        assert (closed["owner"], closed["ended_wall_ms"]) == ("first", first["ended_wall_ms"])
+        doubt = closed["doubt"]
+        assert (doubt["error"], doubt["arguments"]) == ("TimeoutError", KEPT)
+        assert (doubt["later_attempts"], doubt["later_error"]) == (count, "OSError")
+        assert doubt["later_wall_ms"] >= first["ended_wall_ms"]
+    assert "doubt" not in (await refusal_of(raw, key, FIRST))["closed"]
+
+
+async def test_no_effect_leaves_an_inherited_doubt_and_frees_any_other_key(
+    raw: Raw, key: str
+) -> None:
+    hold, _ = await begin(raw, key, FIRST)
+    await send(raw, "release", hold, outcome="no_effect")
+    token = await fail(raw, key)
+    hold, _ = await begin(raw, key, RECOVER)
+    await send(raw, "release", hold, outcome="no_effect", error="RateLimited")
+    closed = await read_closed(raw, key)
+    assert (closed["token"], closed["doubt"]["later_error"]) == (token, "RateLimited")
+
+
+@pytest.mark.parametrize("end", ["release", "close"])
+async def test_lookup_of_an_unused_key_leaves_nothing_and_claims_no_digest(
+    raw: Raw, key: str, end: str
+) -> None:
+    hold, _ = await begin(raw, key, {**LOOKUP, "arguments": KEPT})
+    assert (await refusal_of(raw, key, {"digest": "other"}))["code"] == "held"
+    if end == "release":
+        await send(raw, "release", hold)
+    else:
+        await raw.call("/sessions/close", session=hold["session"])
+    assert not await list_closed(raw, key)
+    _, grant = await begin(raw, key, {"digest": "other"})
+    assert (grant["previous"], grant.get("recovering")) == (None, None)
+
+
+async def test_expired_lease_begins_a_doubt_only_if_the_body_may_have_run(
+    raw: Raw, key: str, is_free: Callable[[str], Awaitable[None]]
+) -> None:
+    """Four workers are killed: in a lookup of an unused key, in `recover`, in the body after it, and after `Pending`."""
+    unused, recover, body, pending = keys = [f"{key}/{number}" for number in range(4)]
+    tokens = {each: await fail(raw, each) for each in (recover, body)}
+    marks = {unused: [], recover: ["lookup"], body: ["lookup", "body", "lookup"], pending: []}
+    holds = {}
+    for each in keys:
+        holds[each], _ = await begin(raw, each, LOOKUP if each == unused else RECOVER, ttl=2.0)
+        for mark in marks[each]:
+            await send(raw, "mark", holds[each], mark=mark)
+    await send(raw, "mark", holds[pending], mark="pending", check_after_ms=HOUR_MS)
+    await is_free(pending)
+    assert [
+        (each["key"], each["by"], each["token"], each["ended"], each["doubt"]["later_error"])
+        for each in await list_closed(raw, key)
+    ] == [
+        (recover, "in_doubt", tokens[recover], "released", "expired"),
+        (body, "in_doubt", holds[body]["token"], "expired", "expired"),
+        (pending, "pending", holds[pending]["token"], "expired", None),
+    ]
+    late = (await raw.call("/locks/mark", **holds[recover], mark="body")).body
+    assert (late["code"], late["ended"]) == ("not_held", "expired")
+    assert await resolve(raw, recover, tokens[recover])
+    assert (await begin(raw, unused, {"digest": "other"}))[1]["previous"] is None
+
+
+async def test_any_digest_takes_over_a_doubt_and_leaves_its_digest(raw: Raw, key: str) -> None:
+    token, other = await fail(raw, key), {**RECOVER, "digest": "other"}
+    assert (await refusal_of(raw, key, other))["code"] == "payload_mismatch"
+    hold, grant = await begin(raw, key, {**other, "any_digest": True})
+    assert grant["recovering"] == token
+    await send(raw, "complete", hold, result="r", retain_ms=HOUR_MS)
+    assert (await refusal_of(raw, key, FIRST))["code"] == "already_done"
+    assert (await refusal_of(raw, key, other))["code"] == "payload_mismatch"
+
+
+@pytest.mark.parametrize(("check_after_ms", "listed"), [(HOUR_MS, "pending"), (0, "in_doubt")])
+async def test_pending_key_admits_only_a_lookup_and_is_listed_in_doubt_when_overdue(
+    raw: Raw, key: str, check_after_ms: int, listed: str
+) -> None:
+    hold, _ = await begin(raw, key, FIRST)
+    await send(raw, "mark", hold, mark="pending", check_after_ms=check_after_ms)
+    await send(raw, "release", hold, outcome="failed", error="Pending")
+    for by in ("pending", "in_doubt", "done"):
+        assert [each["by"] for each in await list_closed(raw, key, by)] == [by] * (by == listed)
+    for attempt in (None, FIRST, RECOVER):
+        refusal = await refusal_of(raw, key, attempt)
+        assert (refusal["code"], refusal["closed"]["by"]) == ("in_doubt", "pending")
+    hold, grant = await begin(raw, key, LOOKUP)
+    assert check_after_ms / 2 <= grant["doubt_check_after_ms"] <= check_after_ms
+    for mark in ("body", "not_done"):
+        assert (await raw.call("/locks/mark", **hold, mark=mark)).body["field"] == "mark"
+    await send(raw, "complete", hold, result="r", retain_ms=HOUR_MS)
+    assert (await refusal_of(raw, key, FIRST))["code"] == "already_done"
+
+
+async def test_declined_key_has_its_own_refusal_and_is_listed_among_the_done(
+    raw: Raw, key: str
+) -> None:
+    hold, _ = await begin(raw, key, {**FIRST, "arguments": KEPT})
+    await send(raw, "complete", hold, result=wire.build_error_result("Card"), retain_ms=HOUR_MS)
+    assert (await refusal_of(raw, key, RECOVER))["code"] == "declined"
+    (closed,) = await list_closed(raw, key, "done")
+    assert (closed["by"], closed.get("doubt")) == ("declined", None)
+
+
+async def test_doubt_stays_listed_and_unresolvable_until_its_lookup_marks_it_not_done(
+    raw: Raw, key: str
+) -> None:
+    token = await fail(raw, key)
+    hold, _ = await begin(raw, key, LOOKUP)
+    (closed,) = await list_closed(raw, key, "in_doubt")
+    assert (closed["token"], closed["doubt"]["recovering"]) == (token, True)
+    assert not await resolve(raw, key, token)
+    assert not await resolve(raw, key, token, result="r")
+    for _ in range(2):
+        await send(raw, "mark", hold, mark="not_done")
+    assert not await list_closed(raw, key)
+    await send(raw, "release", hold, outcome="no_effect")
+    previous = (await begin(raw, key, FIRST))[1]["previous"]
+    assert (previous["token"], previous["resolved"]) == (token, True)
+
+
+async def test_mark_is_refused_for_a_plain_hold_and_not_done_for_a_running_body(
+    raw: Raw, key: str
+) -> None:
+    hold, _ = await begin(raw, key, FIRST)
+    assert (await raw.call("/locks/mark", **hold, mark="not_done")).body["field"] == "mark"
+    plain = (await raw.acquire(hold["session"], f"{key}/plain", request_id=2)).body["token"]
+    answer = await raw.call("/locks/mark", **hold | {"token": plain}, mark="body")
+    assert answer.body["field"] == "token"
+
+
+async def test_generation_outlasts_later_attempts_and_reaches_a_repeated_grant(
+    raw: Raw, key: str
+) -> None:
+    """The repeat has every field of the grant, and conflicts if it differs in a new one."""
+    generation = await fail(raw, key)
+    assert await resolve(raw, key, generation, new_idempotency_key=True)
+    assert await resolve(raw, key, await fail(raw, key))
+    token = await fail(raw, key)
+    hold, grant = await begin(raw, key, LOOKUP)
+    assert (grant["generation"], grant["recovering"]) == (generation, token)
+    again = (await raw.acquire(hold["session"], key, request_id=1, attempt=LOOKUP)).body
+    assert again.keys() == grant.keys()
+    assert {name for name in grant if grant[name] != again[name]} <= {
+        "remaining_ms",
+        "doubt_age_ms",
+    }
+    for attempt in (RECOVER, {**LOOKUP, "any_digest": True}):
+        changed = await raw.acquire(hold["session"], key, request_id=1, attempt=attempt)
+        assert changed.body["code"] == "conflict"
+
+
+async def test_waiter_with_another_digest_is_granted_after_a_lookup_without_effect(
+    raw: Raw, key: str, queue_is: QueueIs
+) -> None:
+    hold, _ = await begin(raw, key, LOOKUP)
+    waiting = asyncio.create_task(begin(raw, key, {"digest": "other"}, wait_ms=15_000))
+    await queue_is(key, 1)
+    await send(raw, "mark", hold, mark="body")
+    await send(raw, "release", hold, outcome="no_effect")
+    assert (await waiting)[0]["token"] > hold["token"]
 
 
 def comparable(value: Any, tokens: list[int]) -> Any:

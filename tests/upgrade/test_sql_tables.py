@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import gzip
 import secrets
 from pathlib import Path
@@ -15,11 +16,16 @@ from sqlalchemy import NullPool, create_engine, make_url
 import holdfast
 from holdfast.fencing import Stale
 from holdfast_ledger import Duplicate, Ledger, Payment
+from kit.waiting import until
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
 TABLES: Final = Path(__file__).parents[1] / "fixtures" / "sql"
+ON_POSTGRES: Final = pytest.mark.parametrize(
+    "kept", [pytest.param("postgresql", marks=pytest.mark.needs("postgres_server"))], indirect=True
+)
+WITH_RECORDS: Final = pytest.mark.parametrize("release", ["third"], indirect=True)
 
 
 @pytest.fixture(params=sorted(each.name for each in TABLES.iterdir()))
@@ -51,6 +57,39 @@ def execute(url: str, statement: str) -> list[tuple[Any, ...]]:
     with create_engine(url, poolclass=NullPool).begin() as connection:
         result = connection.exec_driver_sql(statement)
         return [tuple(each) for each in result] if result.returns_rows else []
+
+
+@contextlib.contextmanager
+def role_without_ddl(url: str) -> Iterator[str]:
+    """Create a role that may use the existing tables, and yield its address."""
+    role = f"Worker-{secrets.token_hex(4)}"
+    execute(
+        url,
+        f"""CREATE ROLE "{role}" LOGIN PASSWORD 'test'; CREATE SCHEMA AUTHORIZATION "{role}";
+        REVOKE CREATE ON SCHEMA public FROM PUBLIC; GRANT USAGE ON SCHEMA public TO "{role}";
+        GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO "{role}";
+        GRANT USAGE, SELECT ON ALL SEQUENCES IN SCHEMA public TO "{role}";""",
+    )
+    restricted = make_url(url).set(username=role, password="test")  # noqa: S106 - of this test's role
+    try:
+        yield restricted.render_as_string(hide_password=False)
+    finally:
+        execute(url, f'DROP OWNED BY "{role}"; DROP ROLE "{role}"')
+
+
+def define_collect(client: holdfast.AsyncClient, found: object) -> Any:
+    """Return the function of the fixtures' payments. Its body times out, and `recover` returns or raises `found`."""
+
+    async def recover(payment: str, amount: int) -> Any:
+        if isinstance(found, Exception):
+            raise found
+        return found
+
+    @client.once("payments/{payment}", recover=recover, keep=True)
+    async def collect(payment: str, amount: int) -> int:
+        raise TimeoutError
+
+    return collect
 
 
 async def charge() -> int:
@@ -118,24 +157,15 @@ async def test_run_once_results_survive_when_an_older_client_overwrites_or_delet
                 await failing()
 
 
-@pytest.mark.parametrize(
-    "kept", [pytest.param("postgresql", marks=pytest.mark.needs("postgres_server"))], indirect=True
-)
+@ON_POSTGRES
+@pytest.mark.parametrize("release", ["first", "second"], indirect=True)
 async def test_role_without_ddl_rights_can_still_lock_before_the_schema_is_migrated(
     kept: Callable[[str], str],
 ) -> None:
     """It gets `once` without a restart when the owner has connected, and never keeps records in a schema of its own."""
-    url, role = kept("store"), f"Worker-{secrets.token_hex(4)}"
-    execute(
-        url,
-        f"""CREATE ROLE "{role}" LOGIN PASSWORD 'test'; CREATE SCHEMA AUTHORIZATION "{role}";
-        REVOKE CREATE ON SCHEMA public FROM PUBLIC; GRANT USAGE ON SCHEMA public TO "{role}";
-        GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO "{role}";
-        GRANT USAGE, SELECT ON ALL SEQUENCES IN SCHEMA public TO "{role}";""",
-    )
-    restricted = make_url(url).set(username=role, password="test")  # noqa: S106 - of this test's role
-    try:
-        async with holdfast.connect(restricted.render_as_string(hide_password=False)) as worker:
+    url = kept("store")
+    with role_without_ddl(url) as restricted:
+        async with holdfast.connect(restricted) as worker:
             async with worker.lock("often") as failed:
                 failed.mark_failed()
             async with worker.lock("often") as grant:
@@ -147,8 +177,94 @@ async def test_role_without_ddl_rights_can_still_lock_before_the_schema_is_migra
                 receipt = await owner.once("paid")(charge)()
             assert await worker.once("paid")(charge)() == receipt
             assert await worker.once("next")(charge)() > receipt
-    finally:
-        execute(url, f'DROP OWNED BY "{role}"; DROP ROLE "{role}"')
+
+
+@ON_POSTGRES
+@WITH_RECORDS
+async def test_role_without_ddl_rights_lacks_only_new_idempotency_keys_before_the_migration(
+    kept: Callable[[str], str],
+) -> None:
+    """It is refused `once` if it loses the right to read them, because it could send an outdated one."""
+    url = kept("store")
+    renew: dict[str, Any] = {"reason": "r", "operator": "o", "new_idempotency_key": True}
+    with role_without_ddl(url) as restricted:
+        async with holdfast.connect(restricted) as worker:
+            assert await worker.acquire_lock("often")
+            assert await worker.once("paid")(charge)() == await worker.once("paid")(charge)()
+            settled = await worker.reconcile(define_collect(worker, 5), older_than=0)
+            assert [each.outcome for each in settled.keys] == ["no_arguments"]
+            assert await worker.settle(define_collect(worker, 5), "unknown", 1999) == 5
+            (doubt,) = (await worker.closures("doubt")).closed
+            with pytest.raises(holdfast.Unsuitable, match="holdfast_generations"):
+                await worker.resolve("doubt", token=doubt.token, **renew)
+            async with holdfast.connect(url) as owner:
+                assert (await owner.closures("doubt")).closed == (doubt,)
+            assert await worker.resolve("doubt", token=doubt.token, **renew)
+        execute(url, f'REVOKE ALL ON holdfast_generations FROM "{make_url(restricted).username}"')
+        async with holdfast.connect(restricted) as worker:
+            with pytest.raises(holdfast.Unsuitable, match=r"GRANT .* ON holdfast_generations"):
+                await worker.once("doubt")(charge)()
+
+
+@WITH_RECORDS
+async def test_results_and_doubts_of_an_earlier_release_are_kept_and_age_from_the_first_connection(
+    kept: Callable[[str], str],
+) -> None:
+    url = kept("store")
+    columns = "SELECT key, token, digest, recovering, session, expires_ms FROM holdfast_records"
+    before = sorted(execute(url, columns))
+    async with holdfast.connect(url) as client:
+        await client.read_lock("often")
+        assert sorted(execute(url, columns)) == before
+        assert not execute(url, "SELECT key FROM holdfast_records WHERE result IS NULL")
+        closed = (await client.closures(by="in_doubt")).closed
+        assert [(each.key, each.ended, each.doubt is not None) for each in closed] == [
+            ("crashed", "expired", True),
+            ("doubt", "released", True),
+            ("payments/unknown", "released", True),
+        ]
+        collect = define_collect(client, 5)
+        assert (await collect("paid", 1999), await collect("unknown", 1999)) == (1999, 5)
+
+
+@WITH_RECORDS
+async def test_attempt_of_an_earlier_release_inherits_no_details_and_gets_an_age_when_listed(
+    kept: Callable[[str], str],
+) -> None:
+    """The statement sets the columns as that release does."""
+    url = kept("store")
+    async with holdfast.connect(url) as client:
+        with pytest.raises(TimeoutError):
+            await define_collect(client, 5)("new", 1999)
+        execute(
+            url,
+            "UPDATE holdfast_records SET recovering = token, token = token + 1000, session = NULL,"
+            " result = NULL, expires_ms = NULL WHERE key = 'payments/new'",
+        )
+
+        async def has_aged() -> bool:
+            (closed,) = (await client.closures("payments/new")).closed
+            assert closed.doubt is not None
+            assert (closed.ended_at, closed.error, closed.doubt.arguments) == (None, None, None)
+            return closed.doubt.age > 0
+
+        await until(has_aged)
+
+
+@WITH_RECORDS
+async def test_pending_key_has_a_digest_that_no_worker_of_an_earlier_release_matches(
+    kept: Callable[[str], str],
+) -> None:
+    """Such a worker would run the body if `recover` found nothing. The done record has the original digest again."""
+    url = kept("store")
+    digest = "SELECT digest FROM holdfast_records WHERE key = 'payments/unknown'"
+    original = execute(url, digest)
+    async with holdfast.connect(url) as client:
+        with pytest.raises(holdfast.Pending):
+            await define_collect(client, holdfast.Pending(check_after=60))("unknown", 1999)
+        assert not execute(url, digest)[0][0].isprintable()
+        assert await define_collect(client, 5)("unknown", 1999) == 5
+    assert execute(url, digest) == original
 
 
 def test_ledger_from_an_older_release_keeps_its_data_and_rejects_duplicates_and_stale_tokens(

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import logging
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -13,6 +15,7 @@ import holdfast
 from holdfast.stores.base import DoneResult, Refusal, StoreAcquireRequest
 from holdfast.stores.sql import (
     endings,
+    generations,
     migration,
     records,
     schema,
@@ -53,10 +56,10 @@ def engine(url: str) -> Iterator[Engine]:
     made.dispose()
 
 
-def attempt(connection: Connection, number: int) -> int:
+def attempt(connection: Connection, number: int, **options: Any) -> int:
     key = f"k{number}"
     ask = StoreAcquireRequest(
-        SESSION, number, (key,), 0, -1, None, None, Attempt(key, "digest", False)
+        SESSION, number, (key,), 0, -1, None, None, Attempt(key, "digest", False, **options)
     )
     granted = transactions.acquire(connection, ask, True)
     assert isinstance(granted, Granted)
@@ -144,6 +147,111 @@ def test_cleanup_deletes_expired_results_in_bounded_batches_and_keeps_unresolved
             ("k2", "in_doubt", "released"),
             ("k3", "done", "completed"),
         ]
+
+
+def dump_tables(engine: Engine) -> str:
+    with engine.connect() as connection:
+        tables = (*schema.metadata.sorted_tables, schema.records, schema.generations)
+        return str([connection.execute(select(each)).all() for each in tables])
+
+
+@pytest.mark.parametrize("end", ["recover", "resolve", "reopen"])
+async def test_kept_arguments_are_in_no_table_after_the_key_is_settled(
+    url: str, engine: Engine, end: str
+) -> None:
+    async with holdfast.connect(url) as hf:
+
+        @hf.once("k", keep=True, recover=lambda card: "receipt")
+        async def collect(card: str) -> str:
+            raise TimeoutError
+
+        with contextlib.suppress(TimeoutError):
+            await collect("card-4242")
+        assert "card-4242" in dump_tables(engine)
+        (closed,) = (await hf.closures()).closed
+        if end == "recover":
+            await collect("card-4242")
+        else:
+            result = '"receipt"' if end == "resolve" else None
+            await hf.resolve("k", token=closed.token, reason="r", operator="o", result=result)
+        assert "card-4242" not in dump_tables(engine)
+
+
+async def test_resolve_logs_the_results_before_and_after(
+    url: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with holdfast.connect(url) as hf:
+        async with hf.lock("k") as grant:
+            await grant.complete("wrong", retain=600)
+        with caplog.at_level(logging.INFO, "holdfast"):
+            await hf.resolve("k", token=grant.token, reason="typo", operator="ann", result="right")
+    assert "as done: typo (key 'k', result before 'wrong', after 'right')" in caplog.text
+
+
+async def test_kept_arguments_and_generations_add_no_statement_to_a_normal_call(url: str) -> None:
+    statements: list[str] = []
+    async with holdfast.connect(url, ttl=3600.0) as hf:
+
+        @hf.once("k/{payment}", keep=True)
+        async def collect(payment: str) -> None: ...
+
+        @event.listens_for(engine_of(hf), "before_cursor_execute")
+        def count(_connection: object, _cursor: object, statement: str, *_: object) -> None:
+            if "holdfast_" in statement:  # not BEGIN, nor what a new connection runs once
+                statements.append(statement)
+
+        await collect("opens-the-session")
+        statements.clear()
+        await collect("p")
+        assert len(statements) == 15
+
+
+def test_sweep_deletes_abandoned_lookups_and_the_expired_generations_of_free_keys(
+    engine: Engine,
+) -> None:
+    with engine.begin() as connection:
+        attempt(connection, 1, lookup=True, arguments="card-4242")
+        attempt(connection, 2)
+        for key in ("k1", "k2"):
+            generations.start_generation(connection, key, 7)
+        connection.execute(update(schema.generations).values(expires_ms=1))
+        generations.start_generation(connection, "recent", 7)
+        connection.execute(update(schema.sessions).values(deadline_ms=1))
+        sweeping.sweep_attempts_and_generations(connection)
+        assert connection.execute(select(schema.records.c.key)).all() == [("k2",)]
+        kept = select(schema.generations.c.key).where(schema.generations.c.expires_ms > 1)
+        assert set(connection.execute(kept).scalars()) == {"k2", "recent"}
+        assert generations.read_generation(connection, "k1") is None
+    assert "card-4242" not in dump_tables(engine)
+
+
+def test_filtered_listing_reads_on_until_its_page_is_full(
+    engine: Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Running attempts are not listed, and must not make a page look like the last."""
+    monkeypatch.setattr(records, "SCANNED_ROWS_MIN", 1)
+    with engine.begin() as connection:
+        for number in range(1, 10):
+            token = attempt(connection, number)
+            if number % 3 == 0:
+                endings.release_hold(connection, SESSION, token, "failed")
+        closed = records.list_closed_keys(connection, "k", "in_doubt", None, 2)
+        assert [each.key for each in closed] == ["k3", "k6"]
+
+
+@pytest.mark.parametrize("by", ["in_doubt", "pending"])
+def test_listing_of_unsettled_keys_skips_done_records_by_an_index(engine: Engine, by: Any) -> None:
+    queries: list[tuple[str, Any]] = []
+    with engine.begin() as connection:
+        done = [f"k{number}" for number in range(2_000)]
+        records.replace_records(connection, done, token=1, result=b"", expires_ms=2**60)
+        connection.exec_driver_sql("ANALYZE holdfast_records")
+        event.listen(connection, "before_cursor_execute", lambda *args: queries.append(args[2:4]))
+        assert not records.list_closed_keys(connection, "k", by, None, 10)
+        explain = "EXPLAIN QUERY PLAN" if engine.name == "sqlite" else "EXPLAIN"
+        query, parameters = queries[-1]
+        plan = connection.exec_driver_sql(f"{explain} {query}", parameters).all()
+    assert "holdfast_records_expiry" in str(plan)
 
 
 async def test_old_lock_rows_are_deleted_even_when_no_new_session_is_opened(

@@ -1,0 +1,220 @@
+"""Random attempts on a SQL store and on the lock table, under one virtual clock: every response is equal, ages included."""
+
+from __future__ import annotations
+
+import random
+from typing import TYPE_CHECKING, Any
+
+import pytest
+from sqlalchemy import NullPool, create_engine, event
+
+import holdfast
+from holdfast import wire
+from holdfast.runtime.clock import BootClock
+from holdfast.stores.memory.node import MemoryNode
+from holdfast.stores.memory.transport import MemoryTransport
+from holdfast.stores.sql import sweeping
+from holdfast.testing.clock import VirtualClock, VirtualTime
+from holdfast_jepsen.raw_calls import raw_call
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from pathlib import Path
+
+START_MS = 1_800_000_000_000
+TTL_MS = 20_000
+KEYS = ("k/a", "k/b", "k/c")
+TOKEN_FIELDS = ("token", "fence", "recovering", "generation")
+UNEQUAL_FIELDS = ("detail", "previous_horizon", "holders", "released", "type", "title", "status")
+"""Wording, and what a SQL store does not keep of a holder."""
+
+
+class Side:
+    """One store, with its tokens numbered in the order of their appearance."""
+
+    def __init__(self, transport: Any) -> None:
+        self.transport = transport
+        self.tokens: list[int] = []
+
+    async def call(self, path: str, body: dict[str, Any]) -> tuple[int, Any]:
+        if "token" in body:
+            body = body | {"token": self.tokens[body["token"]]}
+        answer = await raw_call(self.transport, "store", path, body, 20.0)
+        # A SQL store shows the previous hold only while a key is free.
+        hidden = {"previous": None} if answer.body.get("holders") else {}
+        return answer.status, self.number_tokens(answer.body | hidden)
+
+    def number_tokens(self, value: Any, name: str = "") -> Any:
+        if isinstance(value, dict):
+            kept = sorted(each for each in value if each not in UNEQUAL_FIELDS)
+            return {each: self.number_tokens(value[each], each) for each in kept}
+        if isinstance(value, list | tuple):
+            return [self.number_tokens(each) for each in value]
+        if name not in TOKEN_FIELDS or type(value) is not int:
+            return value
+        if value not in self.tokens:
+            self.tokens.append(value)
+        return self.tokens.index(value)
+
+
+class Walk:
+    """A seeded sequence of requests, each of which goes to both stores."""
+
+    def __init__(self, seed: int, table: Side, sql: Side, advance: Callable[[int], None]) -> None:
+        self.draw = random.Random(seed)  # noqa: S311 - a repeatable test
+        self.sides, self.advance = (table, sql), advance
+        self.session = ""
+        self.grants: list[tuple[int, dict[str, Any]]] = []
+        self.history: list[str] = []
+        self.states: set[str] = set()
+
+    async def call(self, path: str, **body: Any) -> Any:
+        expected, found = [await each.call(path, body) for each in self.sides]
+        if not path.endswith(("/read", "/renew")):
+            self.history.append(f"{path} {body} -> {expected}")
+        assert found == expected, "\n".join([*self.history[-10:], f"{path} {body}"])
+        return expected[1]
+
+    async def step(self, number: int) -> None:
+        draw = self.draw
+        if not self.session:
+            self.session, self.grants = f"a-session-number-{number}", []
+            await self.call("/sessions", session=self.session, ttl_ms=TTL_MS, owner=f"w{number}")
+        steps = (self.acquire, self.mark, self.release, self.complete, self.resolve, self.end)
+        (step,) = draw.choices(steps, (10, 8, 8, 1, 3, 3)) if self.grants else (self.acquire,)
+        await step(number)
+        if draw.random() < 0.3:
+            self.advance(draw.choice((1, 2, 5)))
+        if self.session:
+            await self.call("/sessions/renew", session=self.session)
+        await self.call("/locks/read", key=draw.choice(KEYS))
+        by = draw.choice((None, "in_doubt", "pending", "done"))
+        listed = await self.call("/closed/read", prefix="k/", by=by)
+        self.states |= {each["by"] for each in listed["closed"]}
+        if not self.grants:
+            await self.resolve(number)
+
+    def draw_hold(self) -> dict[str, Any]:
+        return {"session": self.session, "token": self.draw.choice(self.grants[-2:])[0]}
+
+    async def acquire(self, number: int) -> None:
+        draw = self.draw
+        attempt = {
+            "digest": draw.choice("ddddde"),
+            "recover": draw.random() < 0.8,
+            "arguments": draw.choice((None, f'{{"n":{number}}}')),
+            "lookup": draw.random() < 0.4,
+            "any_digest": draw.random() < 0.2,
+        }
+        keys = [draw.choice(KEYS), *draw.choice(([], [], ["customer"]))]
+        body = {"session": self.session, "keys": keys, "request_id": number, "attempt": attempt}
+        body["context"] = f"task {number}"
+        if self.grants and draw.random() < 0.15:
+            await self.call("/locks/acquire", **self.grants[-1][1])
+        elif "token" in (grant := await self.call("/locks/acquire", **body)):
+            self.grants.append((grant["token"], body))
+
+    async def mark(self, _: int) -> None:
+        mark = self.draw.choice(("lookup", "lookup", "body", "not_done", "pending", "pending"))
+        delay_ms = self.draw.choice((0, 3_000, 60_000, 600_000)) if mark == "pending" else None
+        await self.call("/locks/mark", **self.draw_hold(), mark=mark, check_after_ms=delay_ms)
+
+    async def release(self, number: int) -> None:
+        outcome = self.draw.choice((None, "failed", "unclean", "no_effect", "unused", "cancel"))
+        if outcome == "cancel":
+            request_id = self.grants[-1][1]["request_id"]
+            await self.call("/locks/cancel", session=self.session, request_id=request_id)
+        else:
+            error = outcome and self.draw.choice((None, f"Error{number}"))
+            await self.call("/locks/release", **self.draw_hold(), outcome=outcome, error=error)
+
+    async def complete(self, _: int) -> None:
+        result = self.draw.choice(("r", wire.build_error_result("Declined")))
+        await self.call("/locks/complete", **self.draw_hold(), result=result, retain_ms=30_000)
+
+    async def resolve(self, _: int) -> None:
+        key = self.draw.choice(KEYS)
+        for closed in (await self.call("/closed/read", prefix=key))["closed"]:
+            done = {"result": "by hand", "retain_ms": 30_000}
+            how = self.draw.choice(({}, {"new_idempotency_key": True}, done))
+            body = {"key": key, "token": closed["token"], "reason": "r", "operator": "o"}
+            await self.call("/locks/resolve", **body, **how)
+
+    async def end(self, _: int) -> None:
+        if self.draw.random() < 0.3:
+            await self.call("/sessions/close", session=self.session)
+        else:
+            self.history.append("the lease runs out")
+            self.advance(TTL_MS // 1000 + self.draw.choice((0, 7)))
+        self.session, self.grants = "", []
+
+
+def install_clock(url: str, engine: Any, read_ms: Callable[[], int]) -> Callable[[], None]:
+    """Replace the database's clock, and return the function to call after the time has changed."""
+    if url.startswith("sqlite"):
+
+        @event.listens_for(engine, "connect")
+        def replace_julianday(connection: Any, _: object) -> None:
+            connection.create_function(
+                "julianday", 1, lambda _: (read_ms() + 0.5) / 86_400_000 + 2_440_587.5
+            )
+
+        return lambda: None
+
+    @event.listens_for(engine, "begin")
+    def prefer_public_functions(connection: Any) -> None:
+        connection.exec_driver_sql("SET LOCAL search_path = public, pg_catalog")
+
+    def update() -> None:
+        with create_engine(url, poolclass=NullPool).begin() as connection:
+            connection.exec_driver_sql(
+                "CREATE OR REPLACE FUNCTION public.clock_timestamp() RETURNS timestamptz"
+                f" LANGUAGE sql AS 'SELECT to_timestamp({read_ms() // 1000})'"
+            )
+
+    update()
+    return update
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("store", "seed"),
+    [
+        *(("sqlite", seed) for seed in range(3)),
+        pytest.param("postgres", 3, marks=pytest.mark.needs("postgres_server")),
+    ],
+)
+async def test_random_attempts_marks_and_crashes_give_the_responses_of_the_lock_table(
+    store: str,
+    seed: int,
+    request: pytest.FixtureRequest,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """With an odd seed every new session sweeps, which must change no response."""
+    monkeypatch.setattr(sweeping, "SWEEP_EVERY_MS", 1_000 if seed % 2 else START_MS)
+    url = f"sqlite:///{tmp_path / 'locks.db'}"
+    url = url if store == "sqlite" else request.getfixturevalue("postgres_url")
+    time = VirtualTime()
+    origin = time.now()
+
+    def read_ms() -> int:
+        return START_MS + round((time.now() - origin) * 1000)
+
+    node = MemoryNode(VirtualClock(time), wall_ms=read_ms)
+    async with holdfast.connect(url) as client:
+        transport: Any = client._transport
+        update_clock = install_clock(url, transport._store._engine, read_ms)
+
+        def advance(seconds: int) -> None:
+            for _ in range(
+                seconds
+            ):  # the table dates an expiry by the wall time at which it notices it
+                time.move_to(time.now() + 1)
+                node.query_table(lambda _: None)
+            update_clock()
+
+        walk = Walk(seed, Side(MemoryTransport(node, BootClock())), Side(transport), advance)
+        for number in range(1, 250):
+            await walk.step(number)
+    assert walk.states >= {"in_doubt", "pending", "done"}
