@@ -1,25 +1,42 @@
-"""The messages of the service. Decoding validates them, so the provider never gets an order that the ledger cannot book."""
+"""The messages of the service. Decoding validates them, so Stripe never gets an order that the ledger cannot book."""
 
 from typing import Annotated
 
 import msgspec
 
 Id = Annotated[str, msgspec.Meta(pattern=r"\A[A-Za-z0-9_-]{1,64}\Z")]
-Cents = Annotated[int, msgspec.Meta(ge=1, le=10**9)]
+Cents = Annotated[int, msgspec.Meta(ge=1, le=99_999_999)]
 
 
-class Collect(msgspec.Struct, tag_field="action", tag="collect", forbid_unknown_fields=True):
-    """An order to charge a customer, in euro cents."""
+class Order(msgspec.Struct, tag_field="action", tag=str.lower, forbid_unknown_fields=True):
+    """The fields of every order. `customer` is Stripe's id, and `amount` is in euro cents."""
 
     payment: Id
     customer: Id
     amount: Cents
 
+    def to_json(self) -> str:
+        """Return the order as a message."""
+        return msgspec.json.encode(self).decode()
 
-class Refund(msgspec.Struct, tag_field="action", tag="refund", forbid_unknown_fields=True):
-    """An order to pay back part of a payment. The sender chooses `refund_id`."""
 
-    payment: Id
+class Charge(Order):
+    """Charge a saved payment method. With `manual`, only authorize the amount."""
+
+    method: Id
+    manual: bool = False
+
+
+class Capture(Order):
+    """Capture all or part of an authorized amount, and release the rest."""
+
+    capture_id: Id
+
+
+class Refund(Order):
+    """Pay back all or part of a payment."""
+
     refund_id: Id
-    customer: Id
-    amount: Cents
+
+
+decode_order = msgspec.json.Decoder(Charge | Capture | Refund).decode
