@@ -9,39 +9,63 @@ if TYPE_CHECKING:
 
 
 class CardDeclined(Exception):
-    """The provider refused a charge, and no money moved."""
+    """The provider refused a charge or a refund, and no money moved."""
 
 
 class Provider:
-    """Records every charge and refund. `failure_point` is called before and after money moves."""
+    """Records every charge and refund. `failure_point` is called before and after money moves.
+
+    It refuses the next request for each payment in `refusing`. A debit has `debit_status` until `decide_debits`.
+    """
 
     def __init__(self, failure_point: Callable[[str], None] = lambda _: None) -> None:
         self.transfers: list[dict[str, Any]] = []
+        self.refusing: set[str] = set()
+        self.debit_status = "processing"
         self._failure_point = failure_point
 
     def verify_card(self, payment: str) -> None:
         self._failure_point(f"while verifying the card of {payment}")
 
     def charge(self, payment: str, amount: int, **_options: object) -> dict[str, Any]:
-        return self._transfer(payment=payment, refund_id=None, amount=amount)
+        return self._transfer(payment=payment, part=None, amount=amount)
+
+    authorize = charge
+
+    def capture(self, payment: str, part: str, amount: int, **_options: object) -> dict[str, Any]:
+        return self._transfer(payment=payment, part=part, amount=amount)
+
+    def debit(self, payment: str, amount: int, **_options: object) -> dict[str, Any]:
+        return self._transfer(payment=payment, part=None, amount=amount, status=self.debit_status)
+
+    def decide_debits(self, status: str) -> None:
+        for each in self.transfers:
+            if each["status"] == "processing":
+                each["status"] = status
 
     def refund(
         self, payment: str, refund_id: str, amount: int, **_options: object
     ) -> dict[str, Any]:
-        return self._transfer(payment=payment, refund_id=refund_id, amount=amount)
+        return self._transfer(payment=payment, part=refund_id, amount=amount)
 
-    def find(self, payment: str, refund_id: str | None = None) -> dict[str, Any] | None:
-        wanted = (payment, refund_id)
+    def find(self, payment: str, part: str | None = None) -> dict[str, Any] | None:
+        wanted = (payment, part)
         return next(
-            (each for each in self.transfers if (each["payment"], each["refund_id"]) == wanted),
+            (dict(each) for each in self.transfers if (each["payment"], each["part"]) == wanted),
             None,
         )
 
-    def _transfer(self, **fields: object) -> dict[str, Any]:
+    def _transfer(
+        self, payment: str, status: str = "succeeded", **fields: object
+    ) -> dict[str, Any]:
         self._failure_point("before the provider moved money")
-        self.transfers.append({"id": f"psp-{len(self.transfers) + 1}", **fields})
+        if payment in self.refusing and status != "processing":
+            self.refusing.remove(payment)
+            raise CardDeclined(payment)
+        name = f"psp-{len(self.transfers) + 1}"
+        self.transfers.append({"id": name, "payment": payment, "status": status, **fields})
         self._failure_point("after the provider moved money")
-        return self.transfers[-1]
+        return dict(self.transfers[-1])
 
 
 class AsyncProvider:

@@ -1,7 +1,8 @@
 """Every payment handler in the Markdown files survives a failure after each of its statements.
 
 The first delivery fails at one point, the second at any point of the recovery or not at all, and two more run undisturbed. The
-provider ignores idempotency keys, and its books decide. New handlers are found and run automatically (`page_handlers.py`).
+provider ignores idempotency keys, and its books decide. A handler that catches a refusal also meets one, and a debit
+also succeeds or fails later. New handlers are found and run automatically (`page_handlers.py`).
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from page_provider import AsyncProvider, CardDeclined, Provider
 
 import holdfast
 from holdfast.contrib.celery import client_of
-from holdfast_ledger import Ledger
+from holdfast_ledger import Ledger, RefundRefused
 
 ROOT = Path(__file__).parents[2]
 PAGES = {
@@ -32,13 +33,13 @@ PAGES = {
 }
 WITH_HANDLERS = {"README.md"} | {
     f"docs/guide/{name}.md"
-    for name in ("frameworks", "ledger", "once", "testing_workers", "tutorial")
+    for name in ("frameworks", "ledger", "once", "payments", "testing_workers", "tutorial")
 }
 """Finding no handler in one of these pages means that the extraction is broken."""
 
 FAILURES = ("exception", "shutdown", "kill")
 AMOUNT = 1999
-INTERRUPTED, IN_DOUBT = object(), object()
+INTERRUPTED, IN_DOUBT, PENDING, DECLINED = object(), object(), object(), object()
 
 
 class Killed(BaseException):
@@ -54,6 +55,7 @@ class Trial:
         self.fail_at: int | None = None
         self.injected: BaseException | None = None
         self.payments = 0
+        self.is_refusing = False
         self.provider = Provider(self.failure_point)
         self.ledger = stack.enter_context(Ledger("sqlite://"))
         self.runner = stack.enter_context(asyncio.Runner())
@@ -108,13 +110,25 @@ class Trial:
         for token, key in held.items():
             self.operator.force_release(key, token=token, reason="killed", operator="test")
 
-    def deliver(self, message: dict[str, Any], fail_at: int | None) -> object:
+    def deliver_until_decided(self, message: dict[str, Any], fail_at: int | None) -> object:
+        """Deliver a message; if it is pending, again after the bank's decision. The points of both deliveries count."""
         self.passed, self.fail_at, self.injected = [], fail_at, None
+        result = self.deliver(message)
+        if result is PENDING:
+            self.provider.decide_debits("failed" if self.is_refusing else "succeeded")
+            return self.deliver(message)
+        return result
+
+    def deliver(self, message: dict[str, Any]) -> object:
         try:
             result = call(self.function, message)
             return self.runner.run(result) if self.handler.is_async else result
         except holdfast.InDoubt:
             return IN_DOUBT
+        except holdfast.Pending:
+            return PENDING
+        except (CardDeclined, RefundRefused):
+            return DECLINED
         except (TimeoutError, asyncio.CancelledError, SystemExit, Killed):
             if self.injected is None:
                 raise
@@ -128,25 +142,34 @@ class Trial:
         is_refund = self.handler.mentions("provider.refund")
         if is_refund:
             self.ledger.capture("setup", **(order | {"amount": 3 * AMOUNT}), fence=1)
-        message = order | {"refund_id": "r-1"}
+        message = order | {"refund_id": "r-1", "shipment": "s-1"}
         story = f"{self.handler}, {self.failure}"
+        if self.is_refusing:
+            self.provider.refusing.add(payment)
+            story += ", refused once"
         for fail_at in failures:
-            self.deliver(message, fail_at)
+            self.deliver_until_decided(message, fail_at)
             story += f", {self.passed[fail_at]}"
-        result = self.deliver(message, None)
+        result = self.deliver_until_decided(message, None)
         points = tuple(self.passed)
-        duplicate = self.deliver(message, None)
+        duplicate = self.deliver_until_decided(message, None)
 
-        paid = [each["amount"] for each in self.provider.transfers if each["payment"] == payment]
-        assert len(paid) <= 1, f"paid twice: {story}"
+        sent = [each for each in self.provider.transfers if each["payment"] == payment]
+        paid = [each["amount"] for each in sent if each["status"] == "succeeded"]
+        assert len(sent) <= 1, f"paid twice: {story}"
         assert duplicate == result, f"a duplicate got another result: {story}"
         if result is IN_DOUBT and failures and not self.handler.mentions("provider.find"):
             return points  # a handler without recovery leaves the decision to an operator
         assert result is not IN_DOUBT, f"not recovered: {story}"
-        assert paid == [AMOUNT], f"never paid: {story}"
+        if self.is_refusing and result is DECLINED:
+            assert not paid, f"declined but paid: {story}"
+        else:  # a refusal that a failure has hidden is not repeated
+            assert result not in (PENDING, DECLINED), f"no result: {story}"
+            assert paid == [AMOUNT], f"never paid: {story}"
         if self.handler.mentions("ledger."):
-            booked = self.ledger.refunds(payment) if is_refund else [self.ledger.payment(payment)]
-            assert [each.amount for each in booked if each] == paid, f"not booked: {story}"
+            bookings = (self.ledger.refunds if is_refund else self.ledger.captures)(payment)
+            booked = [each.amount for each in bookings if not each.reversed]
+            assert booked == paid, f"not booked as paid: {story}"
         return points
 
 
@@ -159,11 +182,18 @@ def call(function: Any, values: dict[str, Any]) -> Any:
 def check(handler: Handler, failure: str) -> None:
     with ExitStack() as stack:
         trial = Trial(handler, failure, stack)
-        # Many first failures lead to the same path through the recovery. Each distinct path is interrupted at every point.
-        recoveries = {trial.run(first): first for first in range(len(trial.run()))}
-        for path, first in recoveries.items():
-            for second in range(len(path)):
-                trial.run(first, second)
+        scenarios = [(False, "succeeded")]
+        if handler.mentions("except CardDeclined"):
+            scenarios += [(True, "succeeded")]
+        if handler.mentions("provider.debit"):
+            scenarios += [(False, "processing"), (True, "processing")]
+        for is_refusing, debit_status in scenarios:
+            trial.is_refusing, trial.provider.debit_status = is_refusing, debit_status
+            # Many first failures lead to the same path through the recovery. Each distinct path is interrupted at every point.
+            recoveries = {trial.run(first): first for first in range(len(trial.run()))}
+            for path, first in recoveries.items():
+                for second in range(len(path)):
+                    trial.run(first, second)
         assert not trial.unreached, f"{handler} has statements that this test does not reach"
 
 
@@ -224,6 +254,21 @@ def test_checker_detects_a_bug_planted_in_a_payment_example_from_the_docs(
     """Each of these edits passes when nothing fails."""
     handler = find_handlers("edited", PAGES["docs/guide/ledger.md"].replace(right, wrong))[0]
     with pytest.raises(AssertionError, match=finding):
+        check(handler, "exception")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("right", "wrong"),
+    [
+        ("amount).reversed:", "amount) is None:"),
+        ("ledger.reverse_refund(grant, payment=payment, refund_id=refund_id)", "pass"),
+    ],
+)
+def test_checker_detects_a_refund_example_that_mishandles_a_refusal(right: str, wrong: str) -> None:
+    """One pays a reversed refund after a crash, and the other leaves a refused refund booked."""
+    handler = find_handlers("edited", PAGES["docs/guide/ledger.md"].replace(right, wrong))[1]
+    with pytest.raises(AssertionError, match=r"not booked as paid: .*refused once"):
         check(handler, "exception")
 
 
