@@ -69,8 +69,8 @@ def account(monkeypatch):
 
 @pytest.fixture
 def shop(account, monkeypatch):
-    """The service in this process."""
-    monkeypatch.setenv("SHOP_LOCKS", f"memory://{uuid.uuid4().hex}")
+    """The service in this process, on memory:// unless the test has chosen a store."""
+    monkeypatch.setenv("SHOP_LOCKS", os.environ.get("SHOP_LOCKS", f"memory://{uuid.uuid4().hex}"))
     handlers, worker, webhook, compare, mock = map(
         importlib.import_module, ("handlers", "worker", "webhook", "compare", "mock_stripe")
     )
@@ -166,25 +166,28 @@ def test_readme_commands_print_documented_output(monkeypatch):
     assert statuses == [0, 75, 1, 0, 0, 0]
 
 
-def test_charge_of_a_killed_worker_is_booked_by_the_next_delivery(account, monkeypatch):
+def test_charge_of_a_killed_worker_is_booked_by_the_next_delivery(account, monkeypatch, request):
+    monkeypatch.setenv("SHOP_LOCKS", "sqlite:///locks.db")
     monkeypatch.setenv("SHOP_TTL", "2")
     account.faults.append("timeout-after")
     with start("python worker.py") as worker:
         print(charge(), file=worker.stdin, flush=True)
         block_until(lambda: account.intents)
     monkeypatch.delenv("SHOP_TTL")
-    assert run_worker(charge(), refund(100)) == ["done", "done"]
+    assert request.getfixturevalue("shop").deliver(charge(), refund(100)) == ["done", "done"]
     assert transfers(account) == [100, -100]
 
 
-def test_concurrent_workers_with_timeouts_move_money_once(account, postgres_url, monkeypatch):
+def test_concurrent_workers_with_timeouts_move_money_once(
+    account, postgres_url, monkeypatch, request
+):
     """Three workers on PostgreSQL get every order twice. Of three refunds of 40 on a payment of 100, exactly two are paid."""
     monkeypatch.setenv("SHOP_LOCKS", postgres_url)
     monkeypatch.setenv("SHOP_LEDGER", postgres_url)
     payments = [f"p-{number}" for number in range(4)]
 
-    def work(refund_ids):
-        return run_worker(
+    def work(refund_ids, deliver=run_worker):
+        return deliver(
             *(
                 refund(40, each, payment=payment) if each else charge(payment=payment)
                 for payment in payments
@@ -197,11 +200,12 @@ def test_concurrent_workers_with_timeouts_move_money_once(account, postgres_url,
     with ThreadPoolExecutor(3) as pool:
         assert sum(each.count("retry") for each in pool.map(work, ("abc", "bca", "cab"))) >= 13
     account.faults.clear()
-    assert Counter(work("abc")) == {"done": 24, "declined": 8}
+    shop = request.getfixturevalue("shop")
+    assert Counter(work("abc", shop.deliver)) == {"done": 24, "declined": 8}
     assert transfers(account) == [100] * 4 + [-40] * 8
     refunded = Counter(each["payment_intent"] for each in account.refunds.values())
     assert refunded == dict.fromkeys(account.intents, 2)
-    assert run("python compare.py")[0] == 0
+    assert shop.books_agree()
 
 
 # -- the worker
