@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from holdfast.table import Acquire, Detached, Origin, Queued, Refused
 from holdfast_jepsen.model.reference import attempts
 from holdfast_jepsen.model.reference.records import ModelRequest, ModelSession, refused
@@ -35,7 +37,10 @@ def acquire(table: Table, origin: Origin, op: Acquire) -> None:
     if session is not None and op.settled is not None:
         acknowledge_requests(table, session, op.settled)
         known = None if is_request_acknowledged(session, op.request_id) else known
-    body = (op.keys, op.ttl_ms, op.owner, op.context, op.terms)
+    terms = op.terms
+    if terms.attempt is not None:  # a retry is recognized without its kept arguments
+        terms = replace(terms, attempt=replace(terms.attempt, arguments=None))
+    body = (op.keys, op.ttl_ms, op.owner, op.context, terms)
     if known is not None:
         apply_retry(table, origin, op, known, body)
     elif session and (session.implicit or is_request_acknowledged(session, op.request_id)):
@@ -148,7 +153,7 @@ def check_may_wait(table: Table, op: Acquire) -> Refused | None:
         closure = table.closure(key)
         if closure is not None and (refusal := table.check_closed_key_refusal(closure, op.terms)):
             return refusal
-        running = [attempts.digest_for(key, r.terms) for r in table.holding(key)]
+        running = [attempts.digest_claimed(key, r) for r in table.holding(key)]
         if refusal := attempts.check_digests(attempts.digest_for(key, op.terms), *running):
             return refusal
         users = [*table.holding(key), *table.queue(key)]

@@ -8,26 +8,46 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from holdfast_jepsen.model.reference import doubts
 from holdfast_jepsen.model.reference.records import refused
 
 if TYPE_CHECKING:
     from holdfast.table import Refused, Terms
-    from holdfast_jepsen.model.reference.records import ModelClosure
+    from holdfast_jepsen.model.reference.records import ModelClosure, ModelRequest
 
 
 def digest_for(key: str, terms: Terms) -> str | None:
-    """Return the digest of the call's arguments if an acquire with the options `terms` guards a `once` call on `key`, else None."""
-    return terms.attempt.digest if terms.attempt and terms.attempt.key == key else None
+    """Return the digest that an acquire with the options `terms` requires of `key`, or None if it accepts any."""
+    attempt = terms.attempt
+    return attempt.digest if attempt and attempt.key == key and not attempt.any_digest else None
+
+
+def digest_of_hold(hold: ModelRequest) -> str | None:
+    """Return the digest that a hold leaves on its first key. A key that was in doubt keeps its own."""
+    if hold.terms.attempt is None:
+        return None
+    return (hold.doubt or hold.terms.attempt).digest
+
+
+def digest_claimed(key: str, hold: ModelRequest) -> str | None:
+    """Return the digest that a running hold requires of other attempts at `key`. A lookup of an unused key requires none."""
+    is_undecided = doubts.is_only_looking(hold) and hold.doubt is None
+    return digest_of_hold(hold) if key == hold.keys[0] and not is_undecided else None
 
 
 def can_recover(closure: ModelClosure, terms: Terms) -> bool:
     """Return whether an acquire with the options `terms` may take over a key that an interrupted `once` call has left blocked.
 
-    The acquire must ask for recovery, and carry the same digest of the call's arguments as the interrupted call.
+    The acquire must ask for recovery, and carry the same digest of the call's arguments as the interrupted call. Pending work
+    admits only a lookup.
     """
-    if terms.attempt is None or not terms.attempt.recover or closure.digest is None:
+    attempt = terms.attempt
+    if attempt is None or not attempt.recover or attempt.key != closure.key:
         return False
-    return closure.by == "in_doubt" and closure.digest == digest_for(closure.key, terms)
+    if closure.by != "in_doubt" or closure.digest is None:
+        return False
+    is_same_call = digest_for(closure.key, terms) in (None, closure.digest)
+    return is_same_call and (attempt.lookup or not closure.is_pending)
 
 
 def check_digests(*digests: str | None) -> Refused | None:

@@ -7,6 +7,7 @@ from typing import Any
 
 from holdfast.table import (
     Acquire,
+    Attempt,
     Barrier,
     Cancel,
     Cancelled,
@@ -42,8 +43,15 @@ from holdfast.table import (
     Withdraw,
     Withdrawn,
 )
-from holdfast.table.operations import RedisTransaction, SetLimits
-from holdfast_jepsen.model.reference import attempts, limits, redis_keys, resolve
+from holdfast.table.operations import (
+    MarkAttempt,
+    RedisTransaction,
+    ReleaseWithError,
+    ResolveWithNewGeneration,
+    SetLimits,
+)
+from holdfast.table.outcomes import Marked
+from holdfast_jepsen.model.reference import attempts, doubts, limits, redis_keys, resolve
 from holdfast_jepsen.model.reference.acquire import (
     acquire,
     find_exceeded_session_quota,
@@ -53,6 +61,7 @@ from holdfast_jepsen.model.reference.acquire import (
 )
 from holdfast_jepsen.model.reference.records import (
     ModelClosure,
+    ModelHoldEnd,
     ModelRequest,
     ModelSession,
     refused,
@@ -66,13 +75,16 @@ ATTEMPTS_LEVEL = 5
 
 def required_format_level(op: Operation) -> int:
     """Return the lowest format level (the cluster-wide version of the log format) that supports the operation."""
+    attempt = op.terms.attempt if isinstance(op, Acquire) else None
+    if attempt and attempt != Attempt(attempt.key, attempt.digest, attempt.recover):
+        return doubts.LEVEL
+    if isinstance(op, MarkAttempt | ReleaseWithError | ResolveWithNewGeneration):
+        return doubts.LEVEL
     if isinstance(op, SetLimits):
         return STORE_LEVEL
     if isinstance(op, RedisTransaction):
         return redis_keys.LEVEL
-    if isinstance(op, ReleaseWithOutcome | CompleteKeys | ResolveDone):
-        return ATTEMPTS_LEVEL
-    if isinstance(op, Acquire) and op.terms.attempt:
+    if attempt or isinstance(op, ReleaseWithOutcome | CompleteKeys | ResolveDone):
         return ATTEMPTS_LEVEL
     return LEASES_LEVEL if isinstance(op, ForceReleaseWithin | SetLease | ReplaceHold) else 1
 
@@ -88,6 +100,8 @@ class ReferenceModel(Table):
     """The base number of expired done records that a log entry deletes. Each operation in the entry adds one."""
     deletions_per_ms: int = 2
     """The further expired done records that a log entry deletes for each millisecond by which it advances cluster time."""
+    generations_per_entry: int = 16
+    """The number of expired generations that a log entry examines."""
     unverifiable: frozenset[Origin] = frozenset()
     """Redis transactions in the next entry that the real table refused because their key listing predates its event log."""
 
@@ -103,6 +117,11 @@ class ReferenceModel(Table):
         if self.level < STORE_LEVEL <= entry.level:
             for key in [key for key in self.last_ends if self.has_unresolved_unclean_end(key)]:
                 self.remember_crash(key, self.last_ends[key])
+        if self.level < doubts.LEVEL <= entry.level:
+            for closure in [*self.closures, *self.doubts_in_recovery()]:
+                if closure.by != "done":
+                    self.count(f"level rose {'over' if closure in self.closures else 'in'} a doubt")
+                    closure.ends = (ModelHoldEnd(before),)
         self.level = max(self.level, entry.level)
         live, newer = self.deduplicate(entry)
         first = [
@@ -122,6 +141,7 @@ class ReferenceModel(Table):
         allowed += self.deletions_per_ms * (self.now - before)
         for closure in sorted(self.lapsed, key=lambda c: (c.deadline, c.key))[: max(0, allowed)]:
             self.delete_done_record(closure)
+        self.expire_generations()
         for addressed in live:
             if addressed not in first:
                 self.apply_operation(*addressed)
@@ -177,6 +197,17 @@ class ReferenceModel(Table):
                         self.delete_done_record(record)
                 self.grant_waiters()
 
+    def expire_generations(self) -> None:
+        """Drop the expired generations of free keys, and keep those of held or closed keys for another period."""
+        due = [each for each in self.generations if each.deadline <= self.now]
+        for each in due[: self.generations_per_entry]:
+            if self.holding(each.key) or self.closure(each.key):
+                self.count("generation extended")
+                self.keep_generation(each.key, each.token)
+            else:
+                self.count("generation expired")
+                self.generations.remove(each)
+
     def withdraw(self, request: ModelRequest) -> None:
         """Remove a waiting acquire from its queues, along with its session if that was created for this acquire alone."""
         request.status, request.forgotten = "withdrawn", True
@@ -223,6 +254,10 @@ class ReferenceModel(Table):
                 self.emit(origin, redis_keys.apply_transaction(self, operation))
             case Acquire():
                 acquire(self, origin, operation)
+            case MarkAttempt():
+                self.emit(origin, self.mark(operation))
+            case ReleaseWithError(name, token, outcome, error):
+                self.emit(origin, self.release(name, token, outcome, error))
             case ReleaseWithOutcome(name, token, outcome):
                 self.emit(origin, self.release(name, token, outcome))
             case Release(name, token):
@@ -310,10 +345,13 @@ class ReferenceModel(Table):
                 return request.ended
         return None
 
-    def release(self, name: str, token: int, outcome: str | None = None) -> Outcome:
+    def release(
+        self, name: str, token: int, outcome: str | None = None, error: str | None = None
+    ) -> Outcome:
         """Release a hold. Releasing it again succeeds; a hold that ended in another way is refused with `not_held`."""
         request = self.find_hold(name, token)
         if request is not None:
+            request.error = None if error is None else doubts.clean_error_class(error)
             self.end(request, "released", outcome=outcome)
             self.remove_if_implicit(request, "released")
             return Released(token)
@@ -340,13 +378,14 @@ class ReferenceModel(Table):
             self.emit(origin, refusal)
         else:
             self.count("completed all keys" if keys == request.work_keys else "completed some keys")
+            request.error = doubts.read_error_class(op.result)
             self.end(request, "completed", done=keys)
             self.remove_if_implicit(request, "completed")
             self.emit(origin, Completed(op.token, op.retain_ms))
             until = self.now + op.retain_ms
             for key in keys:
                 done = ModelClosure(key, "done", op.token, "completed", until, op.result)
-                done.digest = attempts.digest_for(key, request.terms)
+                done.digest = attempts.digest_of_hold(request)
                 self.close(done)
 
     def replay_completion(self, op: Complete) -> Outcome:
@@ -360,6 +399,23 @@ class ReferenceModel(Table):
                     return refused("conflict")
                 return Completed(op.token, (closure.deadline or 0) - self.now)
         return Completed(op.token, 0)
+
+    def mark(self, op: MarkAttempt) -> Outcome:
+        """Note what the holder of an attempt reports. `not_done` ends the doubt that it has inherited."""
+        hold = self.find_hold(op.session, op.token)
+        if hold is None:
+            return refused("not_held", self.find_ending(op.session, op.token))
+        if not doubts.may_mark(hold, op.mark):
+            self.count(f"mark {op.mark} refused")
+            return refused("conflict")
+        self.count(f"mark {op.mark} after {hold.marks[-1] if hold.marks else 'none'}")
+        hold.marks.append(op.mark)
+        if op.mark == "pending":
+            hold.check_at = self.now + op.check_after_ms
+        elif op.mark == "not_done" and hold.doubt is not None:
+            resolve.reopen_as_not_done(self, hold.doubt, hold.owner)
+            hold.doubt = None
+        return Marked(op.token)
 
     def checkpoint(self, op: Checkpoint) -> Outcome:
         """Store an exclusive holder's progress note (checkpoint) on its keys.

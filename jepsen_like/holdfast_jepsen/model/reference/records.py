@@ -59,6 +59,12 @@ class ModelRequest:
     forgotten: bool = False
     doubt: ModelClosure | None = None
     """The in-doubt closure that this recovery attempt took over when it was granted."""
+    marks: list[str] = field(default_factory=list)
+    """The marks that this attempt has accepted, in order."""
+    check_at: int | None = None
+    """The time for a lookup that the last `pending` mark asked for."""
+    error: str | None = None
+    """The class of the error with which the hold was released or completed."""
     redis: ModelRedisKey | None = None
     """Set if this is a key of the Redis port, which has no session."""
 
@@ -69,6 +75,20 @@ class ModelRequest:
         For the acquire of a `once` call this is only the first key, and the others are just locked. Otherwise it is all keys.
         """
         return self.keys[:1] if self.terms.attempt else self.keys
+
+
+class ModelHoldEnd(NamedTuple):
+    """The end of one hold, as a key that is closed afterwards remembers it. `lost` is `expired` or `forced`."""
+
+    at: int
+    has_acted: bool = True
+    wall: int | None = None
+    owner: str | None = None
+    context: str | None = None
+    error: str | None = None
+    lost: str | None = None
+    arguments: str | None = None
+    check_at: int | None = None
 
 
 @dataclass(eq=False)
@@ -86,6 +106,26 @@ class ModelClosure:
     deadline: int | None
     result: str | None = None
     digest: str | None = None
+    ends: tuple[ModelHoldEnd, ...] = ()
+    """From format level 8 on: the hold that closed a key that is not done, and then every later attempt."""
+
+    @property
+    def check_at(self) -> int | None:
+        """The time at which pending work is due for a lookup, or None if no attempt has reported it as pending."""
+        return [None, *(each.check_at for each in self.ends if each.check_at is not None)][-1]
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether the provider has accepted the work, however long ago."""
+        return self.check_at is not None
+
+
+class ModelGeneration(NamedTuple):
+    """The record that an operator gave `key` a new provider idempotency key by resolving `token`."""
+
+    key: str
+    token: int
+    deadline: int
 
 
 class WaitEdge(NamedTuple):

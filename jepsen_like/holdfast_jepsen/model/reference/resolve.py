@@ -2,34 +2,57 @@
 
 from __future__ import annotations
 
+import json
 from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from holdfast.table import EventRecord, Resolved
+from holdfast.table import EventRecord, Resolve, Resolved
+from holdfast.table.operations import ResolveWithNewGeneration
+from holdfast_jepsen.model.reference import doubts
 from holdfast_jepsen.model.reference.records import ModelClosure, refused
 from holdfast_jepsen.model.reference.table import STORE_LEVEL
 
 if TYPE_CHECKING:
-    from holdfast.table import Outcome, Resolve, ResolveDone
+    from holdfast.table import Outcome, ResolveDone
     from holdfast_jepsen.model.reference.table import Table
 
 
 def reopen(table: Table, op: Resolve) -> Outcome:
     """Apply an operator's request to reopen a key that the ended hold `op.token` left blocked or marked as ended uncleanly."""
-    if any(r.doubt is not None and r.doubt.key == op.key for r in table.held()):
+    is_renewed = isinstance(op, ResolveWithNewGeneration)
+    is_full = len(table.generations) >= table.limits.in_doubt_max
+    if is_renewed and is_full and table.generation(op.key) is None:
+        table.count("no room for a generation")
+        return refused("limit_reached", limit="in_doubt_max")
+    if any(doubt.key == op.key for doubt in table.doubts_in_recovery()):
         return Resolved(False)
     was_unclean = _mark_resolved(table, op)
     closure = table.closure(op.key)
+    generation = op.token if is_renewed else table.generation(op.key)
+    context = "new_idempotency_key" if is_renewed else None
     if closure is None or closure.token != op.token:
         if was_unclean:
-            _log(table, op, None)
+            _log(table, op, closure and closure.ended, context)
+            if closure is None and not table.holding(op.key):
+                table.keep_generation(op.key, generation)
         return Resolved(was_unclean)
     table.closures.remove(closure)
     if closure.by == "in_doubt" and closure.ended == "released":
         table.keep_checkpoint(op.key, evictable=True)
-    _log(table, op, closure.ended)
+    table.keep_generation(op.key, generation)
+    _log(table, op, closure.ended, context, (closure.result, None))
     return Resolved(True)
+
+
+def reopen_as_not_done(table: Table, doubt: ModelClosure, owner: str | None) -> None:
+    """End a doubt whose lookup has found no effect. The history shows the owner of the lookup as the operator."""
+    op = Resolve(doubt.key, doubt.token, "recover found no effect", owner or "reconcile")
+    _mark_resolved(table, op)
+    table.keep_checkpoint(op.key, evictable=doubt.ended == "released")
+    table.keep_generation(op.key, table.generation(op.key))
+    table.count("reopened by a lookup")
+    _log(table, op, doubt.ended)
 
 
 def mark_done(table: Table, op: ResolveDone) -> Outcome:
@@ -55,7 +78,7 @@ def mark_done(table: Table, op: ResolveDone) -> Outcome:
         done.digest = closure.digest
     _mark_resolved(table, op)
     table.drop_checkpoint(op.key)
-    _log(table, op, end.ended, context="done")
+    _log(table, op, end.ended, "done", (closure.result if closure else None, op.result))
     table.close(done)
     table.count("marked done" if closure is None else f"marked done after {closure.by}")
     return Resolved(True)
@@ -68,7 +91,15 @@ def _mark_resolved(table: Table, op: Resolve) -> bool:
     return True
 
 
-def _log(table: Table, op: Resolve, ended: Any, context: str | None = None) -> None:
+def _log(
+    table: Table,
+    op: Resolve,
+    ended: Any,
+    context: str | None = None,
+    results: tuple[str | None, str | None] = (None, None),
+) -> None:
+    """Log a `resolved` event. From format level 8 on, its `mode` has the stored results before and after."""
+    has_results = table.level >= doubts.LEVEL and results != (None, None)
     revision = len(table.event_log) + 1
     table.event_log.append(
         EventRecord(
@@ -79,6 +110,7 @@ def _log(table: Table, op: Resolve, ended: Any, context: str | None = None) -> N
             op.token,
             (op.key,),
             context=context,
+            mode=json.dumps(results, ensure_ascii=False) if has_results else None,
             ended=ended,
             operator=op.operator,
             reason=op.reason,

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
+
+import msgspec
 
 from holdfast import wire
 from holdfast.table import (
@@ -19,9 +21,11 @@ from holdfast.table import (
     StoredCheckpoint,
     Terms,
 )
-from holdfast_jepsen.model.reference import attempts
+from holdfast_jepsen.model.reference import attempts, doubts
 from holdfast_jepsen.model.reference.records import (
     ModelClosure,
+    ModelGeneration,
+    ModelHoldEnd,
     ModelRequest,
     ModelSession,
     WaitEdge,
@@ -57,6 +61,13 @@ class Table:
     closures: list[ModelClosure] = field(default_factory=list)
     lapsed: list[ModelClosure] = field(default_factory=list)
     """Expired done records that are not yet deleted. They no longer close their keys, but still count towards the limits."""
+    generations: list[ModelGeneration] = field(default_factory=list)
+    """The keys that have a new provider idempotency key, in the order of their deadlines."""
+    generation_ms: int = wire.RETAIN_MS_MAX
+    """How long a generation is kept."""
+    kept_bytes_min: int = 1 << 20
+    kept_bytes_per_key: int = 256
+    """Kept arguments may take this much for each key of `in_doubt_max`, and at least `kept_bytes_min`."""
     notes: dict[str, StoredCheckpoint] = field(default_factory=dict)
     evictable: list[str] = field(default_factory=list)
     """Keys whose checkpoint a failed hold left, oldest first."""
@@ -127,6 +138,20 @@ class Table:
         """Return the record that closes `key` to new acquires, or None if the key is open."""
         return next((c for c in self.closures if c.key == key), None)
 
+    def doubts_in_recovery(self) -> list[ModelClosure]:
+        """Return the doubts that running attempts have taken over."""
+        return [r.doubt for r in self.held() if r.doubt is not None]
+
+    def generation(self, key: str) -> int | None:
+        """Return the token whose resolution gave `key` a new provider idempotency key, or None."""
+        return next((each.token for each in self.generations if each.key == key), None)
+
+    def keep_generation(self, key: str, token: int | None) -> None:
+        """Keep `token` as the generation of `key` for the full period from now, unless it is None."""
+        if token is not None:
+            self.generations = [each for each in self.generations if each.key != key]
+            self.generations.append(ModelGeneration(key, token, self.now + self.generation_ms))
+
     def remaining(self, name: str) -> int:
         """Return the milliseconds left on the named session's lease."""
         session = self.session(name)
@@ -142,9 +167,10 @@ class Table:
     def has_deadlines(self) -> bool:
         """Return whether the passage of time can change the table, because it has something to expire or delete.
 
-        That is any session, Redis key, key that is blocked until a deadline, or expired result that is not yet deleted.
+        That is any session, Redis key, key that is blocked until a deadline, or expired result that is not yet deleted. The age
+        of a doubt also needs the time.
         """
-        timed = any(closure.deadline is not None for closure in self.closures)
+        timed = any(closure.deadline is not None or closure.ends for closure in self.closures)
         return bool(self.sessions or self.lapsed) or timed or any(r.redis for r in self.held())
 
     def holder(self, r: ModelRequest) -> Holder:
@@ -162,15 +188,34 @@ class Table:
 
     def build_closed_key_view(self, closure: ModelClosure) -> ClosedView:
         """Build the `ClosedView` that the API reports for a key that is closed to new acquires."""
+        is_overdue = closure.check_at is not None and closure.check_at <= self.now
+        head = self.summarize_closed_key(closure)
+        if not closure.ends:
+            return head
+        first, is_recovering = closure.ends[0], closure in self.doubts_in_recovery()
+        return msgspec.structs.replace(
+            head,
+            by="in_doubt" if is_overdue else head.by,
+            owner=first.owner,
+            context=first.context,
+            ended_wall_ms=first.wall,
+            doubt=doubts.build_doubt_view(closure, self.now, recovering=is_recovering),
+        )
+
+    def summarize_closed_key(self, closure: ModelClosure) -> ClosedView:
+        """Build the `ClosedView` of a refusal. It has no details, and pending work stays pending in it when it is overdue."""
         left = None if closure.deadline is None else closure.deadline - self.now
-        by: Any = closure.by
+        by: Any = "pending" if closure.is_pending else closure.by
+        if self.level >= doubts.LEVEL and doubts.read_error_class(closure.result or ""):
+            by = "declined"
         ended: Any = closure.ended
         return ClosedView(closure.key, by, closure.token, ended, left, closure.result)
 
     def build_closed_key_refusal(self, closure: ModelClosure) -> Refused:
         """Build the refusal for an acquire of a key that is closed to new acquires. The error code says why it is closed."""
-        code = {"delay": "closed", "in_doubt": "in_doubt", "done": "already_done"}[closure.by]
-        return refused(code, closed=self.build_closed_key_view(closure))
+        view = self.summarize_closed_key(closure)
+        codes = {"delay": "closed", "pending": "in_doubt", "done": "already_done"}
+        return refused(codes.get(view.by, view.by), closed=view)
 
     def check_closed_key_refusal(self, closure: ModelClosure, terms: Terms) -> Refused | None:
         """Return the refusal that an acquire gets because its key is closed to new acquires, or None if it may wait instead."""
@@ -230,6 +275,12 @@ class Table:
         if self.level >= STORE_LEVEL and may_close and is_full and not is_recovery:
             return refused("limit_reached", limit="in_doubt_max")
         if request.terms.attempt:
+            kept = "".join(doubts.find_kept_arguments(each) or "" for each in self.closures)
+            room = max(self.kept_bytes_min, self.kept_bytes_per_key * self.limits.in_doubt_max)
+            adds_arguments = request.terms.attempt.arguments is not None and not is_recovery
+            if adds_arguments and len(kept.encode()) >= room:
+                self.count("no room for arguments")
+                return refused("limit_reached", limit="in_doubt_max")
             return self.check_done_limits(request.work_keys, wire.RESULT_BYTES_MAX)
         for key in request.keys:
             if request.terms.require_clean and self.has_unresolved_unclean_end(key):
@@ -299,6 +350,9 @@ class Table:
             fence = None
         elif r.terms.mode == "shared":
             fence = r.fences[0] if len(r.keys) == 1 else r.fences
+        doubt = None
+        if r.doubt is not None and r.doubt.ends:
+            doubt = doubts.build_doubt_view(r.doubt, self.now, recovering=True)
         return Granted(
             r.token,
             fence,
@@ -311,6 +365,10 @@ class Table:
             r.notes,
             r.terms.limit,
             None if r.doubt is None else r.doubt.token,
+            self.generation(r.keys[0]) if r.terms.attempt else None,
+            None if doubt is None else doubt.age_ms,
+            0 if doubt is None else doubt.later_attempts,
+            None if doubt is None else doubt.check_after_ms,
         )
 
     def log_event(self, kind: Any, r: ModelRequest, **more: Any) -> None:
@@ -343,7 +401,13 @@ class Table:
         failed = outcome in FAILURES
         if failed:
             said = {"reason": "failed"}
-        if request.terms.mode == "exclusive" and outcome != "unused":
+        is_bystander = False  # an attempt that cannot have changed the state of the work
+        if request.terms.attempt and self.level >= doubts.LEVEL:
+            if how != "forced" and (reason := doubts.explain_end(request, outcome, failed=failed)):
+                said = {"reason": reason}
+            has_looked = doubts.is_only_looking(request) or request.doubt is not None
+            is_bystander = has_looked and not done and not doubts.may_have_acted(request, outcome)
+        if request.terms.mode == "exclusive" and outcome != "unused" and not is_bystander:
             for key in request.work_keys:
                 if failed or how in UNCLEAN:
                     self.keep_checkpoint(key, evictable=failed)
@@ -351,7 +415,7 @@ class Table:
                     self.drop_checkpoint(key)
         self.log_event("ended", request, held_ms=self.now - request.granted_at, ended=how, **said)
         ends = {}
-        for key in request.keys:
+        for key in request.keys[1:] if is_bystander else request.keys:
             ended = "released" if how == "completed" and key not in done else how
             if outcome == "unused" and self.is_unfinished(key):
                 self.count("unfinished end kept")
@@ -439,19 +503,54 @@ class Table:
         terms, how = request.terms, request.ended
         if terms.attempt:
             self.count(f"{'recovery' if request.doubt else 'attempt'} {outcome or how}")
-        if outcome == "unused" and request.doubt is not None:
+        if terms.attempt and self.level >= doubts.LEVEL:
+            self.close_after_attempt(request, outcome)
+        elif outcome == "unused" and request.doubt is not None:
             self.close(request.doubt)
-        if terms.attempt and (how in UNCLEAN or outcome in FAILURES):
+        elif terms.attempt and (how in UNCLEAN or outcome in FAILURES):
             key, digest = terms.attempt.key, terms.attempt.digest
             self.close(ModelClosure(key, "in_doubt", request.token, str(how), None, None, digest))
         if (how not in UNCLEAN and outcome != "unclean") or terms.on_unclean == "grant":
             return
+        ends = (self.describe_end(request),) if self.level >= doubts.LEVEL else ()
         for key in request.keys:
             if terms.on_unclean == "delay":
                 until = self.now + terms.delay_ms
-                self.close(ModelClosure(key, "delay", request.token, str(how), until))
+                self.close(ModelClosure(key, "delay", request.token, str(how), until, ends=ends))
             else:
-                self.close(ModelClosure(key, "in_doubt", request.token, str(how), None))
+                self.close(ModelClosure(key, "in_doubt", request.token, str(how), None, ends=ends))
+
+    def close_after_attempt(self, hold: ModelRequest, outcome: str | None) -> None:
+        """From format level 8 on, leave the key of an ended attempt in doubt if this or an earlier attempt may have had an effect."""
+        if hold.ended == "completed":
+            return
+        doubt, has_acted = hold.doubt, doubts.may_have_acted(hold, outcome)
+        kind = "lookup" if doubts.is_only_looking(hold) else "body"
+        kind = "pending" if "pending" in hold.marks else kind
+        self.count(f"{kind} {'in doubt' if doubt else 'of a free key'} {outcome or hold.ended}")
+        ends = (*(doubt.ends if doubt else ()), self.describe_end(hold, has_acted=has_acted))
+        if has_acted:
+            key, how, digest = hold.keys[0], str(hold.ended), attempts.digest_of_hold(hold)
+            self.close(ModelClosure(key, "in_doubt", hold.token, how, None, None, digest, ends))
+        elif doubt is not None:
+            has_news = outcome != "unused" or "pending" in hold.marks
+            self.close(replace(doubt, ends=ends) if has_news else doubt)
+
+    def describe_end(self, hold: ModelRequest, *, has_acted: bool = True) -> ModelHoldEnd:
+        """Describe a hold that has just ended. A later attempt that accepts any digest cannot replace the kept arguments."""
+        attempt = hold.terms.attempt
+        is_trusted = attempt is not None and not (attempt.any_digest and hold.doubt)
+        return ModelHoldEnd(
+            at=self.now,
+            has_acted=has_acted,
+            wall=self.wall,
+            owner=hold.owner,
+            context=hold.context,
+            error=hold.error,
+            lost=hold.ended if hold.ended in UNCLEAN else None,
+            arguments=attempt.arguments if attempt and is_trusted else None,
+            check_at=hold.check_at,
+        )
 
     def close(self, closure: ModelClosure) -> None:
         """Close a key to new acquires, and refuse the queued requests that are not allowed to wait for it to reopen."""

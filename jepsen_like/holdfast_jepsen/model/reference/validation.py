@@ -18,6 +18,7 @@ from holdfast.table import (
     ResolveDone,
     Terms,
 )
+from holdfast.table.operations import MarkAttempt
 
 if TYPE_CHECKING:
     from holdfast.table import Limits
@@ -57,6 +58,9 @@ def is_wellformed(op: Operation, limits: Limits) -> bool:
                 and is_text(op.operator, 1, wire.OPERATOR_BYTES_MAX)
                 and (not isinstance(op, ResolveDone) or is_result_valid(op))
             )
+        case MarkAttempt():
+            is_in_range = 0 < op.check_after_ms <= wire.CHECK_AFTER_MS_MAX
+            return op.check_after_ms == 0 or (op.mark == "pending" and is_in_range)
         case Cancel():
             return is_request_id(op.request_id)
     return True
@@ -76,6 +80,7 @@ def is_attempt_valid(terms: Terms, first_key: str) -> bool:
     return terms.attempt is None or (
         terms.attempt.key == first_key
         and is_text(terms.attempt.digest, 1, wire.DIGEST_BYTES_MAX)
+        and is_value(terms.attempt.arguments or "", wire.ARGUMENTS_BYTES_MAX)
         and (terms.mode, terms.on_unclean, terms.require_clean) == ("exclusive", "grant", False)
     )
 

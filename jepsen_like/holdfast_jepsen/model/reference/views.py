@@ -113,6 +113,14 @@ def lock(model: ReferenceModel, key: str) -> LockView:
     return LockView(key, holders, waiters, view, model.notes.get(key), model.last_ends.get(key))
 
 
+def closed_keys(model: ReferenceModel, by: str | None = None) -> list[ClosedView]:
+    """Return the listing of closed keys, which includes the doubts under recovery. The filter `done` includes declined keys."""
+    closures = sorted([*model.closures, *model.doubts_in_recovery()], key=lambda each: each.key)
+    wanted = ("done", "declined") if by == "done" else (by,)
+    listed = map(model.build_closed_key_view, closures)
+    return [each for each in listed if by is None or each.by in wanted]
+
+
 def explanation(model: ReferenceModel, key: str) -> Explanation:
     """Return what the real lock table's `explain` query must report for `key`: its status and the holds that block each waiter."""
     in_the_way = tuple(blockers(model, waiter) for waiter in model.queue(key))

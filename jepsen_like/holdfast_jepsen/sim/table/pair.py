@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import dataclasses
 from collections import Counter
+from typing import get_args
 
 import msgspec
 
 from holdfast.table import (
+    ClosedBy,
     Completed,
     Entry,
     Granted,
@@ -18,15 +20,18 @@ from holdfast.table import (
     Origin,
     Outcome,
     Refused,
+    attempts,
     check_invariants,
     decode_entry,
     done_records,
     encode_entry,
+    generations,
 )
 from holdfast_jepsen.checker.reference_model import find_unverifiable_listings
 from holdfast_jepsen.doubles.memory_record_store import MemoryRecordStore
 from holdfast_jepsen.model.reference.machine import ReferenceModel
 from holdfast_jepsen.model.reference.views import (
+    closed_keys,
     compute_statistics,
     explanation,
     group_outcomes,
@@ -95,6 +100,10 @@ class Pair:
             limits,
             deletions_per_entry=done_records.EXPIRIES_PER_ENTRY,
             deletions_per_ms=done_records.EXPIRIES_PER_MS,
+            generations_per_entry=generations.EXPIRIES_PER_ENTRY,
+            generation_ms=generations.RETAIN_MS,
+            kept_bytes_min=attempts.KEPT_BYTES_MIN,
+            kept_bytes_per_key=attempts.KEPT_BYTES_PER_KEY,
         )
         self.built: MemoryRecordStore | None = None
         """A store that is built and not yet attached."""
@@ -201,11 +210,9 @@ class Pair:
         expect("the table has deadlines", machine.has_deadlines, model.has_deadlines())
         for key in KEYS:
             expect("a lock", machine.lock(key), lock(model, key))
-        closed = [
-            model.build_closed_key_view(each)
-            for each in sorted(model.closures, key=lambda c: c.key)
-        ]
-        expect("the closed keys", machine.closures("", None, None, 10), (closed, None))
+        expect("the closed keys", machine.closures("", None, None, 10), (closed_keys(model), None))
+        kept = [(key, *each) for key, each in machine.state.generations.items()]
+        expect("the generations", kept, model.generations)
         log, events = machine.event_log, model.event_log
         expect("the last revision", log.last_revision, len(events))
         after = self.read_up_to
@@ -221,6 +228,9 @@ class Pair:
         """
         machine, model = self.machine, self.model
         expect("the snapshots are equal", machine.snapshot() == self.twin.snapshot(), True)
+        for by in get_args(ClosedBy):
+            listed = machine.closures("", by, None, 10)
+            expect(f"the keys closed by {by}", listed, (closed_keys(model, by), None))
         done = sorted(each.key for each in model.closures if each.by == "done")
         for after in ("", *KEYS):
             rest = [key for key in done if key > after]

@@ -1,0 +1,105 @@
+"""The reference model's rules for doubts from format level 8 on.
+
+A closed key keeps the list of all holds that have ended on it since it was closed, and every detail is derived from that list.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING, Final
+
+from holdfast import wire
+from holdfast.table.outcomes import DoubtView
+
+if TYPE_CHECKING:
+    from holdfast_jepsen.model.reference.records import ModelClosure, ModelRequest
+
+LEVEL: Final = 8
+
+
+def is_only_looking(hold: ModelRequest) -> bool:
+    """Return whether an attempt has declared itself a lookup, in its acquire or in a mark, and never announced its body."""
+    attempt = hold.terms.attempt
+    is_declared = attempt is not None and (attempt.lookup or "lookup" in hold.marks)
+    return is_declared and "body" not in hold.marks
+
+
+def may_have_acted(hold: ModelRequest, outcome: str | None) -> bool:
+    """Return whether an attempt that ends without a result has to answer for an effect itself.
+
+    That is so if its body may have had one, or if it is the first to report that the provider has accepted the work.
+    """
+    if "pending" in hold.marks and hold.doubt is None:
+        return True
+    return not is_only_looking(hold) and outcome not in ("no_effect", "unused")
+
+
+def may_mark(hold: ModelRequest, mark: str) -> bool:
+    """Return whether a hold accepts a mark. Pending work is never run again or declared not done."""
+    if hold.terms.attempt is None:
+        return False
+    is_pending = "pending" in hold.marks or (hold.doubt is not None and hold.doubt.is_pending)
+    if mark == "not_done":
+        return is_only_looking(hold) and not is_pending
+    return mark != "body" or not is_pending
+
+
+def explain_end(hold: ModelRequest, outcome: str | None, *, failed: bool) -> str | None:
+    """Return the `reason` of the event that ends an attempt, unless an operator has ended it."""
+    if hold.ended == "completed":
+        return None if hold.error is None else f"declined: {hold.error}"
+    reasons = (
+        ("pending", "pending" in hold.marks),
+        ("failed", failed),
+        ("lookup", is_only_looking(hold)),
+        (f"no_effect: {hold.error}" if hold.error else "no_effect", outcome == "no_effect"),
+    )
+    return next((reason for reason, applies in reasons if applies), None)
+
+
+def read_error_class(result: str) -> str | None:
+    """Return the class of the error that a result stores, or None if it is an ordinary result."""
+    before, prefix, rest = result.partition(wire.ERROR_RESULT_PREFIX)
+    if before or not prefix:
+        return None
+    for end in [number + 1 for number, each in enumerate(rest) if each == '"']:
+        try:
+            name = json.loads(rest[:end])
+        except ValueError:
+            continue
+        return clean_error_class(name if rest.startswith('"') else "")
+    return clean_error_class("")
+
+
+def clean_error_class(name: str) -> str:
+    """Return the name of an error's class as the table stores it: printable, short and not empty."""
+    controls = {*range(0x20), *range(0x7F, 0xA0), *range(0xD800, 0xE000)}
+    name = "".join(each for each in name if ord(each) not in controls)
+    while len(name.encode()) > wire.ERROR_BYTES_MAX:
+        name = name[:-1]
+    return name or "Exception"
+
+
+def find_kept_arguments(closure: ModelClosure) -> str | None:
+    """Return the arguments that a closed key keeps: the newest that a later attempt has brought, or those of the first."""
+    if not closure.ends:
+        return None
+    first, *later = closure.ends
+    return [first.arguments, *(each.arguments for each in later if each.arguments)][-1]
+
+
+def build_doubt_view(closure: ModelClosure, now: int, *, recovering: bool) -> DoubtView:
+    """Build the details that the API reports for a key that is delayed, in doubt or pending."""
+    first, *later = closure.ends
+    last = later[-1] if later else None
+    return DoubtView(
+        age_ms=min(now - each.at for each in closure.ends if each.has_acted),
+        error=first.error,
+        arguments=find_kept_arguments(closure),
+        check_after_ms=None if closure.check_at is None else max(0, closure.check_at - now),
+        later_attempts=len(later),
+        later_age_ms=None if last is None else now - last.at,
+        later_wall_ms=None if last is None else last.wall,
+        later_error=None if last is None else last.error or last.lost,
+        recovering=recovering,
+    )
