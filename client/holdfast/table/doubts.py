@@ -56,7 +56,8 @@ def find_doubt_after_attempt(
     elif inherited is None or (outcome == "no_effect" and state.level < DOUBT_DETAILS_LEVEL):
         return None
     elif outcome == "unused" and hold.check_at_ms is None:
-        return inherited
+        # A copy, because the ended hold keeps the original, and a snapshot does not preserve sharing.
+        return replace(inherited)
     else:
         doubt = replace(inherited)
     if inherited is None or inherited.details is None:
