@@ -62,7 +62,7 @@ def closed_key_filter(by: ClosedBy | None) -> KeyFilter:
     def list_unsettled(state: State) -> list[str]:
         return [*state.closures, *state.recoveries]
 
-    if by not in (None, "done"):
+    if by not in (None, "done", "declined"):
         return KeyFilter(list_unsettled, has)
     return KeyFilter(lambda state: list_unsettled(state) + state.records.changed_keys(), has, True)
 
