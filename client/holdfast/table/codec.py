@@ -86,6 +86,7 @@ def encode_operation(operation: Operation) -> EncodedOperation:
 
 
 _ACQUIRE_TAG: Final = Acquire.__struct_config__.tag
+_LEVEL_1_TERMS_FIELDS: Final = 5
 _LEVEL_5_ATTEMPT_FIELDS: Final = 3
 
 
@@ -123,10 +124,12 @@ def _operation_from_primitives(raw: Any) -> Operation:
 
 def encode_lock_options(terms: Terms) -> list[Any]:
     """Return the fields of `terms`, omitting trailing defaults that earlier format levels cannot decode."""
-    *fields, attempt = astuple(terms)
-    if attempt is not None:
-        values = astuple(attempt)
-        fields.append(list(values if attempt.is_extended else values[:_LEVEL_5_ATTEMPT_FIELDS]))
+    fields, defaults = list(astuple(terms)), terms.__struct_defaults__
+    while len(fields) > _LEVEL_1_TERMS_FIELDS and fields[-1] == defaults[len(fields) - 1]:
+        fields.pop()
+    if (attempt := terms.attempt) is not None:
+        count = None if attempt.is_extended else _LEVEL_5_ATTEMPT_FIELDS
+        fields[_LEVEL_1_TERMS_FIELDS] = list(astuple(attempt)[:count])
     return fields
 
 
