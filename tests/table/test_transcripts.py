@@ -5,6 +5,7 @@
     time MS [every=MS]          entries that carry nothing but time
     burst COUNT +A +B ...       so many entries with nothing but these elapsed times, in turn
     show KEY                    who holds it, who waits, what closes it, what was noted
+    closed [BY]                 the list of closed keys, with the details of each doubt
     event log [after=REVISION]      what happened
     quota prefix=P|owner=O ...  before anything else: what this tenant may use (sessions=, holds=, waiters=)
 
@@ -23,7 +24,9 @@ from pathlib import Path
 from typing import Any, cast
 
 import pytest
+from msgspec.structs import asdict
 
+from holdfast import wire
 from holdfast.table import (
     Acquire,
     Attempt,
@@ -58,6 +61,8 @@ from holdfast.table import (
     decode_entry,
     encode_entry,
 )
+from holdfast.table.operations import MarkAttempt, ReleaseWithError, ResolveWithNewGeneration
+from holdfast.table.outcomes import DoubtView
 
 STORIES = sorted((Path(__file__).parent.parent / "transcripts").glob("*.txt"))
 
@@ -101,7 +106,11 @@ def read_operation(words: list[str]) -> Operation:
             )
         case "complete":
             retain_ms = int(named["retain"])
-            return Complete(plain[0], int(named["token"]), named["result"], retain_ms)
+            result = named.get("result") or wire.build_error_result(named["error"])
+            return Complete(plain[0], int(named["token"]), result, retain_ms)
+        case "mark":
+            mark, after_ms = cast("Any", plain[1]), int(named.get("after", "0"))
+            return MarkAttempt(plain[0], int(named["token"]), mark, after_ms)
         case "checkpoint":
             number = int(named["number"]) if "number" in named else None
             return Checkpoint(plain[0], int(named["token"]), named["value"], number)
@@ -112,7 +121,11 @@ def read_operation(words: list[str]) -> Operation:
             done = named["result"], int(named["retain"])
             return ResolveDone(plain[0], int(named["token"]), named["why"], named["by"], *done)
         case "resolve":
-            return Resolve(plain[0], int(named["token"]), named["why"], named["by"])
+            kind = ResolveWithNewGeneration if "new-key" in plain else Resolve
+            return kind(plain[0], int(named["token"]), named["why"], named["by"])
+        case "release" if "error" in named:
+            outcome = cast("Any", named["outcome"])
+            return ReleaseWithError(plain[0], int(named["token"]), outcome, named["error"])
         case "release" if "outcome" in named:
             return ReleaseWithOutcome(plain[0], int(named["token"]), cast("Any", named["outcome"]))
         case "release":
@@ -129,16 +142,17 @@ def read_operation(words: list[str]) -> Operation:
 
 
 def read_terms(named: dict[str, str], plain: list[str]) -> Terms:
-    """`shared`, `limit=N`, `unclean=grant|refuse|delay:MS`, `clean`, `attempt=DIGEST`, `recover`."""
+    """`shared`, `limit=N`, `unclean=grant|refuse|delay:MS`, `clean`, `attempt=DIGEST` and its options."""
     key = plain[1].split(",")[0]
     policy, _, delay_ms = named.get("unclean", "grant").partition(":")
+    options = ("recover" in plain, named.get("keep"), "lookup" in plain, "any-digest" in plain)
     return Terms(
         mode=cast("Any", named.get("mode", "exclusive")),
         limit=int(named["limit"]) if "limit" in named else None,
         on_unclean=cast("Any", policy),
         delay_ms=int(delay_ms or "0"),
         require_clean="clean" in plain,
-        attempt=Attempt(key, named["attempt"], "recover" in plain) if "attempt" in named else None,
+        attempt=Attempt(key, named["attempt"], *options) if "attempt" in named else None,
     )
 
 
@@ -178,12 +192,27 @@ def write_outcome(outcome: Outcome) -> str:
         hidden.add("fence")
     hidden |= {
         name
-        for name in ("checkpoints", "limit", "forced", "recovering")
+        for name in ("checkpoints", "limit", "forced", "recovering", "doubt_later_attempts")
         if not getattr(outcome, name, None)
+    }
+    hidden |= {
+        name
+        for name in ("generation", "doubt_age_ms", "doubt_check_after_ms")
+        if getattr(outcome, name, None) is None
     }
     fields = [name for name in outcome.__struct_fields__ if name not in hidden]
     values = [f"{name}={write_value(getattr(outcome, name))}" for name in fields]
     return " ".join([type(outcome).__name__.lower(), *values])
+
+
+def write_listed_key(view: ClosedView) -> str:
+    words = [write_value(view), *[f"owner={view.owner}"] * (view.owner is not None)]
+    if view.doubt is not None:
+        details = asdict(view.doubt)
+        del details["later_wall_ms"]
+        blank = asdict(DoubtView(age_ms=-1))
+        words += [f"{name}={value}" for name, value in details.items() if value != blank[name]]
+    return " ".join(words)
 
 
 def write_record(record: EventRecord) -> str:
@@ -259,6 +288,9 @@ class Player:
                 return []
             case "show":
                 return [self.show(rest[0])]
+            case "closed":
+                page, _ = self.machine.closures("", cast("Any", rest[0]) if rest else None, None, 9)
+                return [write_listed_key(each) for each in page] or ["none"]
             case "trail":
                 after = int(rest[0].removeprefix("after=")) if rest else 0
                 return [write_record(each) for each in self.machine.event_log.read(after, 1_000)]
