@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import pytest
+from msgspec.structs import replace
 
 from holdfast.table import (
     Acquire,
+    Attempt,
     Checkpoint,
     Complete,
     Entry,
@@ -20,11 +22,14 @@ from holdfast.table import (
     Origin,
     Quota,
     Refused,
+    Release,
     StoredCheckpoint,
     Terms,
     check_invariants,
 )
-from holdfast.table.records import Closure, Hold, SharedHoldGroup
+from holdfast.table.levels import DOUBT_DETAILS_LEVEL
+from holdfast.table.operations import MarkAttempt
+from holdfast.table.records import Closure, DoubtDetails, Hold, SharedHoldGroup
 from holdfast.table.state import State
 from holdfast.table.swept_heap import LazyDeletionHeap
 
@@ -204,6 +209,10 @@ def uncounted_keys(state: State) -> None:
     state.event_log.open_keys += 1
 
 
+def early_details(state: State) -> None:
+    state.closures["doubt"].details = DoubtDetails(0)
+
+
 BROKEN: list[tuple[Callable[[State], None], str]] = [
     (moved, "does not own all its keys"),
     (two_on_a_key, "does not own all its keys"),
@@ -229,6 +238,8 @@ BROKEN: list[tuple[Callable[[State], None], str]] = [
     (another_limit_in_the_queue, "requests for a key disagree on its limit"),
     (wrong_order, "a wait queue is not in log order"),
     (forgotten_task, "has wrong hold counts per task"),
+    (early_details, "details do not match kind and format level"),
+    (miscounted("kept_bytes"), "wrong size of kept arguments"),
     (miscounted("keys_waited"), "a queue contains a removed waiter"),
     (miscounted("waiters_of_several"), "wrong count of multi-key waiters"),
     (miscounted("closed"), "wrong count of closed keys"),
@@ -250,6 +261,73 @@ def test_invariant_check_names_each_kind_of_corruption(
 ) -> None:
     """The violation names what is not as it must be."""
     machine = sound()
+    spoil(machine.state)
+    with pytest.raises(InvariantViolation, match=sentence):
+        check_invariants(machine)
+
+
+KEEPING = Terms(attempt=Attempt("doubt", "d1", arguments="[1]"))
+
+
+def build_table_with_doubts() -> Machine:
+    """Hold 1 has left `doubt`, lookup 3 recovers the pending key that hold 2 has left, and hold 4 is no attempt."""
+    machine = Machine()
+    operations: tuple[Operation, ...] = (
+        OpenSession("a", 60_000),
+        Acquire(("doubt",), "a", request_id=1, terms=KEEPING),
+        Release("a", 1),
+        Acquire(("debit",), "a", terms=Terms(attempt=Attempt("debit", "d1"))),
+        MarkAttempt("a", 2, "pending", 500),
+        Release("a", 2),
+        Acquire(("debit",), "a", terms=Terms(attempt=Attempt("debit", "d1", True, lookup=True))),
+        Acquire(("plain",), "a"),
+    )
+    addressed = tuple((Origin("n1", 1, n), op) for n, op in enumerate(operations, 1))
+    machine.apply(Entry(1, 0, addressed, level=DOUBT_DETAILS_LEVEL))
+    check_invariants(machine)
+    return machine
+
+
+def set_fields(find, **values):
+    def spoil(state):
+        for name, value in values.items():
+            setattr(find(state), name, value)
+
+    return spoil
+
+
+def the_doubt(state):
+    return state.closures["doubt"]
+
+
+def the_request(state):
+    return state.sessions["a"].requests.by_id[1]
+
+
+def doubt_of_an_ended_hold(state):
+    the_request(state).hold.doubt = replace(the_doubt(state))
+
+
+BROKEN_DOUBTS = [
+    (set_fields(the_doubt, details=None), "details do not match kind"),
+    (set_fields(lambda state: state.recoveries["debit"], details=None), "details do not match"),
+    (set_fields(the_doubt, details=DoubtDetails(1)), "the times of a doubt are out of order"),
+    (set_fields(the_doubt, digest=None), "no attempt closed has the details of one"),
+    (set_fields(lambda state: state.holds[4], stage="lookup"), "is marked but cannot be"),
+    (set_fields(lambda state: state.holds[4], error="Timeout"), "has an error but has not ended"),
+    (set_fields(lambda state: state.holds[3], stage="body"), "although its work is pending"),
+    (lambda state: state.recoveries.clear(), "the index of inherited doubts is wrong"),
+    (lambda state: state.generations.update(k=(99, 5)), "a generation is a future token"),
+    (lambda state: state.generations.update(k=(1, 5), l=(1, 4)), "out of deadline order"),
+    (set_fields(lambda state: the_request(state).hold, terms=KEEPING), "has kept arguments"),
+    (set_fields(the_request, fingerprint=((), None, None, None, KEEPING)), "has kept arguments"),
+    (doubt_of_an_ended_hold, "has kept arguments"),
+]
+
+
+@pytest.mark.parametrize(("spoil", "sentence"), BROKEN_DOUBTS, ids=[s for _, s in BROKEN_DOUBTS])
+def test_invariant_check_names_each_corruption_of_a_doubt(spoil, sentence):
+    machine = build_table_with_doubts()
     spoil(machine.state)
     with pytest.raises(InvariantViolation, match=sentence):
         check_invariants(machine)

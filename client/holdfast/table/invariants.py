@@ -11,9 +11,17 @@ from typing import TYPE_CHECKING, Any
 from holdfast.table import attempts, quotas, record_store
 from holdfast.table.deadlines import CLOSURE, REDIS_KEY, SESSION, WAIT
 from holdfast.table.event_log import compute_block_hash
+from holdfast.table.levels import DOUBT_DETAILS_LEVEL
 from holdfast.table.limits import INCARNATION_TOKENS_MAX
 from holdfast.table.record_store import RecordSummary
-from holdfast.table.records import Closure, Hold, RedisKey, Session, SharedHoldGroup
+from holdfast.table.records import (
+    Closure,
+    Hold,
+    RedisKey,
+    Session,
+    SharedHoldGroup,
+    StoredAcquireOutcome,
+)
 from holdfast.table.redis_keys import RedisKeyspace
 from holdfast.table.state import State, UsageCounts
 from holdfast.table.table import can_share_or_recover_key
@@ -36,6 +44,7 @@ def check_invariants(machine: Machine, *, reads_store: bool = True) -> None:
     _check_key_occupants(state)
     _check_redis_keys(state)
     _check_closed_keys(state)
+    _check_doubts(state)
     _check_waiters(state)
     _check_no_grantable_waiter(state)
     for session in state.sessions.values():
@@ -157,6 +166,44 @@ def _check_closed_keys(state: State) -> None:
         _assert_invariant(note.token <= state.last_token, "a checkpoint has a token not yet issued")
     evictable = [key for key in state.checkpoints if key in state.evictable]
     _assert_invariant(evictable == list(state.evictable), "evictable checkpoints are out of order")
+
+
+def _check_doubts(state: State) -> None:
+    """Check what format level 8 adds: the details of closed keys, the marks of attempts, and generations."""
+    has_details = state.level >= DOUBT_DETAILS_LEVEL
+    for closure in (*state.closures.values(), *state.recoveries.values()):
+        details = closure.details
+        _assert_invariant(
+            (details is not None) == (has_details and closure.result is None),
+            "closed key: details do not match kind and format level",
+        )
+        if details is None:
+            continue
+        last_ms = details.body_ended_ms if details.later_ms is None else details.later_ms
+        _assert_invariant(
+            details.body_ended_ms <= last_ms <= state.cluster_time_ms,
+            "the times of a doubt are out of order",
+        )
+        has_attempts = details.later_attempts or closure.is_pending or closure.kept_bytes
+        _assert_invariant(
+            closure.digest is not None or not has_attempts,
+            "a key that no attempt closed has the details of one",
+        )
+    for token, hold in state.holds.items():
+        is_marked = hold.stage is not None or hold.check_at_ms is not None
+        _assert_invariant(
+            not is_marked or (has_details and hold.terms.attempt is not None),
+            f"hold {token} is marked but cannot be",
+        )
+        _assert_invariant(hold.error is None, f"hold {token} has an error but has not ended")
+        if hold.doubt is not None and hold.doubt.is_pending:
+            _assert_invariant(hold.stage == "lookup", "a body may run although its work is pending")
+    before_ms = 0
+    for generation, deadline_ms in state.generations.values():
+        is_issued = has_details and generation <= state.last_token
+        _assert_invariant(is_issued, "a generation is a future token or predates its format level")
+        _assert_invariant(before_ms <= deadline_ms, "generations are out of deadline order")
+        before_ms = deadline_ms
 
 
 def _check_stored_records(state: State) -> None:
@@ -290,6 +337,17 @@ def _check_request_cache(state: State, session: Session) -> None:
         if request.hold is not None and request.hold.ended is None:
             live = state.holds.get(request.hold.token) is request.hold
             _assert_invariant(live, "a granted request refers to an unknown hold")
+        _assert_invariant(not _keeps_arguments(request), "a stored request has kept arguments")
+
+
+def _keeps_arguments(request: StoredAcquireOutcome) -> bool:
+    """Return whether a stored request has kept arguments outside its waiter or running hold."""
+    terms = [] if request.fingerprint is None else [request.fingerprint[-1]]
+    if (hold := request.hold) is not None and hold.ended is not None:
+        if hold.doubt is not None and hold.doubt.kept_bytes:
+            return True
+        terms.append(hold.terms)
+    return any(each.attempt is not None and each.attempt.arguments is not None for each in terms)
 
 
 def _check_deadlines(state: State) -> None:
