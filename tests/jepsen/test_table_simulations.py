@@ -28,13 +28,14 @@ def test_simulation_of_raising_old_default_limits_finds_no_violation_in_unmodifi
     assert limit_lift.check_runs(1) == []
 
 
-@pytest.mark.parametrize("mutant", TABLE_MUTANTS, ids=lambda each: each.scenario)
+@pytest.mark.parametrize("mutant", TABLE_MUTANTS, ids=lambda each: each.name)
 def test_each_lock_table_simulation_reports_a_mismatch_for_the_mutant_it_targets(
     mutant, monkeypatch
 ):
     monkeypatch.setattr(mutant.owner, mutant.attribute, mutant.value)
     (violation,) = SCENARIOS[mutant.scenario].also_check(0)
-    assert "Mismatch" in violation
+    is_unobservable = mutant.name == "arguments-survive"  # no outcome or view shows them
+    assert ("has kept arguments" if is_unobservable else "Mismatch") in violation
 
 
 def test_simulation_detects_a_mutant_that_never_raises_the_old_default_limits(monkeypatch):

@@ -11,6 +11,7 @@ from __future__ import annotations
 import random
 from collections import Counter
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Final
 
 import pytest
@@ -19,8 +20,22 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 from reference.strategies import sends
 
-from holdfast.table import Limits, Operation, done_records, scanning, stored_records
-from holdfast.table.levels import ATTEMPTS_LEVEL, HIGHEST_LEVEL, STORED_RECORDS_LEVEL
+from holdfast.table import (
+    Limits,
+    Operation,
+    attempts,
+    done_records,
+    generations,
+    scanning,
+    stored_records,
+)
+from holdfast.table.levels import (
+    ATTEMPTS_LEVEL,
+    DOUBT_DETAILS_LEVEL,
+    HIGHEST_LEVEL,
+    STORED_RECORDS_LEVEL,
+)
+from holdfast_jepsen.sim.table import life_cycle
 from holdfast_jepsen.sim.table.operations import (
     FEW_BYTES,
     FEW_RECORDS,
@@ -28,6 +43,7 @@ from holdfast_jepsen.sim.table.operations import (
     WIDE,
     Aimed,
     attempt_walk_operation,
+    doubt_walk_operation,
     store_walk_operation,
     walk_operation,
 )
@@ -43,7 +59,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
 
     @initialize(
         limits=st.sampled_from((WIDE, TIGHT, FEW_RECORDS, FEW_BYTES)),
-        level=st.sampled_from((HIGHEST_LEVEL, HIGHEST_LEVEL, HIGHEST_LEVEL, 1)),
+        level=st.sampled_from((HIGHEST_LEVEL, HIGHEST_LEVEL, STORED_RECORDS_LEVEL, 1)),
     )
     def begin(self, limits: Limits, level: int) -> None:
         self.pair = Pair(limits, level)
@@ -59,6 +75,17 @@ class MachineAgainstModel(RuleBasedStateMachine):
     @rule()
     def restore(self) -> None:
         self.pair.restore()
+
+    @rule(seed=st.integers(0, 1_000), count=st.integers(1, 6))
+    def continue_life_cycle(self, seed: int, count: int) -> None:
+        rng = random.Random(seed)  # noqa: S311 -- reproducible
+        for _ in range(count):
+            step = life_cycle.draw_next_step(rng, self.pair.model, "a")
+            self.pair.step([("n1", "next", step)], rng.choice((0, 0, 40)), 1)
+
+    @rule()
+    def raise_level(self) -> None:
+        self.pair.level = min(HIGHEST_LEVEL, self.pair.level + 1)
 
     @rule(action=st.sampled_from(STORE_ACTIONS))
     def use_store(self, action: Callable[[Pair], None]) -> None:
@@ -186,6 +213,55 @@ def test_random_operations_with_disk_store_and_limit_changes_match_the_reference
         limits = (WIDE, WIDE, TIGHT, FEW_RECORDS, FEW_BYTES)[seed % 5]
         met += walk(seed, limits, store_walk_operation, STORED_RECORDS_LEVEL, 1 + seed % 7 * 6)
     assert cases_of(MET_AT_LEVEL_7) - set(met) == set()
+
+
+MET_AT_LEVEL_8: Final = """
+body in doubt no_effect | body in doubt failed | body in doubt expired | body in doubt forced | body in doubt unused
+lookup in doubt no_effect | lookup in doubt failed | lookup in doubt expired | lookup in doubt forced | lookup in doubt unused
+lookup of a free key failed | lookup of a free key expired | lookup of a free key forced | lookup of a free key unused
+pending in doubt failed | pending in doubt expired | pending in doubt unused | pending in doubt no_effect
+pending of a free key failed | pending of a free key expired | pending of a free key forced | pending of a free key unused
+mark body after lookup | mark lookup after body | mark body after not_done | mark not_done after not_done
+mark pending after pending | mark body refused | mark not_done refused | mark pending refused | reopened by a lookup
+granted after later attempts | granted while pending | granted when overdue | granted with a generation
+refused as pending | later refused as pending | refused declined | later refused declined | later refused payload_mismatch
+generation expired | generation extended | no room for a generation | no room for arguments
+level rose in a doubt | level rose over a doubt | store attached late | restored beside a store
+"""
+
+
+@pytest.mark.slow
+def test_random_operations_at_format_level_8_match_the_reference_model(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The walks rise from level 7 with doubts and recoveries in place, and reach every rule of level 8, also at small limits."""
+    met: Counter[str] = Counter()
+    monkeypatch.setattr(attempts, "KEPT_BYTES_PER_KEY", 0)
+    for seed in range(40):
+        monkeypatch.setattr(attempts, "KEPT_BYTES_MIN", (6, 1 << 20)[seed % 2])
+        monkeypatch.setattr(generations, "RETAIN_MS", (300, 300, 60_000)[seed % 3])
+        monkeypatch.setattr(generations, "EXPIRIES_PER_ENTRY", (1, 16)[seed % 2])
+        limits = (WIDE, WIDE, WIDE, FEW_RECORDS, replace(WIDE, in_doubt_max=2))[seed % 5]
+        met += walk_through_doubts(seed, limits)
+    assert cases_of(MET_AT_LEVEL_8) - set(met) == set()
+
+
+def walk_through_doubts(seed: int, limits: Limits) -> Counter[str]:
+    """Apply entries of one operation, most of which fit the state of their key, and return the cases that they met."""
+    rng = random.Random(seed)  # noqa: S311 -- a reproducible walk
+    pair = Pair(limits, STORED_RECORDS_LEVEL)
+    for number in range(250):
+        if rng.random() < 0.15:
+            rng.choice((*STORE_ACTIONS, Pair.restore))(pair)
+        if number == seed % 4 * 12:
+            pair.level = DOUBT_DETAILS_LEVEL
+        fitting = life_cycle.draw_next_step(rng, pair.model, rng.choice("aab"))
+        step = fitting if rng.random() < 0.8 else doubt_walk_operation(rng)
+        pair.step([("n1", "next", step)], rng.choice((*(0,) * 6, 1, 20, 200)), 1)
+        pair.agree()
+        pair.model.drop_finished_requests()
+    pair.agree_on_reads()
+    return pair.met + Counter(pair.model.totals)
 
 
 def cases_of(text: str) -> set[str]:

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from holdfast.table import (
     Acquire,
+    Attempt,
     Barrier,
     Cancel,
     Checkpoint,
@@ -41,6 +42,7 @@ from holdfast.table.codec import (
     replace_undecodable_operation,
 )
 from holdfast.table.levels import HIGHEST_LEVEL
+from holdfast.table.operations import MarkAttempt, ReleaseWithError, ResolveWithNewGeneration
 
 texts = st.text(st.characters(), max_size=8)
 integers = st.integers(-(2**53), 2**53)
@@ -53,6 +55,10 @@ terms = st.builds(
     st.sampled_from(("grant", "delay", "refuse")),
     integers,
     st.booleans(),
+    st.none()
+    | st.builds(
+        Attempt, texts, texts, st.booleans(), st.none() | texts, st.booleans(), st.booleans()
+    ),
 )
 operations = st.one_of(
     st.builds(OpenSession, texts, integers, st.none() | texts),
@@ -75,6 +81,9 @@ operations = st.one_of(
     st.builds(Checkpoint, texts, integers, texts),
     st.builds(ForceRelease, texts, st.none() | integers, texts, texts),
     st.builds(Resolve, texts, integers, texts, texts),
+    st.builds(ResolveWithNewGeneration, texts, integers, texts, texts),
+    st.builds(ReleaseWithError, texts, integers, st.sampled_from(("failed", "no_effect")), texts),
+    st.builds(MarkAttempt, texts, integers, st.sampled_from(("lookup", "pending")), integers),
     st.builds(Cancel, texts, names),
     st.builds(Withdraw, texts, integers, integers),
     st.just(Barrier()),
@@ -208,6 +217,9 @@ def test_truncated_or_corrupt_entry_is_decoded_and_applied_without_raising(
         [13, "k", None, "why", "olga"],
         [13, "k", 2**63, "why", "olga"],
         [6, "s", None],
+        [25, "s", 1, "failed", None],
+        [26, "s", 1, "done"],
+        [26, "s", 1, "pending", 1.5],
         [8, "a barrier takes nothing"],
         [99],
         [],
@@ -260,6 +272,14 @@ def test_default_lock_options_are_omitted_from_encoding() -> None:
     assert bytes(encode_operation(spelled_out)) == msgpack.packb(plain)
     raw = [*plain, ["exclusive", None, "grant", 0, False]]
     assert decode_operation(msgpack.packb(raw)) == Acquire(("k",), "s")
+
+
+def test_attempt_without_the_fields_of_format_level_8_is_encoded_as_at_level_5() -> None:
+    acquire = Acquire(("k",), "s", terms=Terms(attempt=Attempt("k", "d1", recover=True)))
+    terms = ["exclusive", None, "grant", 0, False, ["k", "d1", True]]
+    assert bytes(encode_operation(acquire)) == msgpack.packb(
+        [4, ["k"], "s", None, 0, None, None, None, None, terms]
+    )
 
 
 def test_a_new_lock_option_is_encoded_only_when_it_is_set() -> None:

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from holdfast import wire
 from holdfast.table import (
     Acquire,
+    Attempt,
+    Cancel,
     Checkpoint,
     Complete,
     Completed,
@@ -27,6 +30,8 @@ from holdfast.table import (
     Terms,
     check_invariants,
 )
+from holdfast.table.levels import DOUBT_DETAILS_LEVEL, STORED_RECORDS_LEVEL
+from holdfast_jepsen.doubles.memory_record_store import MemoryRecordStore
 
 
 def answers(machine: Machine, *operations: Operation) -> Iterator[Outcome]:
@@ -108,3 +113,28 @@ def test_grant_carries_no_progress_notes_when_only_other_keys_have_them() -> Non
     granted = ask(machine, Acquire(("other",), "a", terms=Terms("shared")))
     assert isinstance(granted, Granted)
     assert granted.checkpoints == ()
+
+
+def test_restored_replica_agrees_after_the_level_rises_over_a_cancelled_recovery() -> None:
+    """The session still stores the cancelled hold with its doubt. Only the doubt on the key gets details, on every replica."""
+    machine, terms = Machine(), Terms(attempt=Attempt("k", "d1", recover=True))
+    machine.apply(Entry(1, 0, level=STORED_RECORDS_LEVEL))
+    ask(machine, OpenSession("a", 9_000), Acquire(("k",), "a", terms=terms), Release("a", 1))
+    ask(machine, Acquire(("k",), "a", request_id=1, terms=terms), Cancel("a", 1))
+    restored = Machine.restore(machine.snapshot())
+    for each in (machine, restored):
+        each.apply(Entry(1, 0, level=DOUBT_DETAILS_LEVEL))
+        assert each.closure("k").doubt is not None
+    assert machine.snapshot() == restored.snapshot()
+
+
+def test_listing_of_declined_keys_includes_those_in_the_store() -> None:
+    machine = Machine()
+    machine.apply(Entry(1, 0, level=DOUBT_DETAILS_LEVEL))
+    declined = Complete("a", 1, wire.build_error_result("CardDeclined"), 5_000)
+    ask(machine, OpenSession("a", 9_000), Acquire(("k",), "a"), declined)
+    ask(machine, Acquire(("paid",), "a"), Complete("a", 2, "result", 5_000))
+    machine.state.records.expects_store = True
+    machine.attach_store(MemoryRecordStore.build(machine.state.records))
+    page, _ = machine.closures("", "declined", None, 10)
+    assert [(each.key, each.by) for each in page] == [("k", "declined")]

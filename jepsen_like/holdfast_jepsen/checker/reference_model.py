@@ -119,6 +119,7 @@ class ReferenceModelChecker:
             ("the revision of the limits", table.limits_revision, model.limits_revision),
             ("the usage", table.usage(), table.usage() | views.usage(model)),
             ("the event log", *self._read_new_events(table)),
+            ("the generations", _list_generations(table), model.generations),
             *self._sample_key_views(table, number),
         ):
             if shown != expected:
@@ -139,6 +140,13 @@ class ReferenceModelChecker:
         yield f"lock {key}", table.lock(key), views.lock(model, key)
         if number % EXPLAIN_INTERVAL_ENTRIES == 0:
             yield f"what is explained of {key}", table.explain(key), views.explanation(model, key)
+            if any(each.key == key for each in [*model.closures, *model.doubts_in_recovery()]):
+                listed = next(each for each in views.closed_keys(model) if each.key == key)
+                yield f"the listing of {key}", table.closure(key), listed
+
+
+def _list_generations(table: Machine) -> list[tuple[str, int, int]]:
+    return [(key, *each) for key, each in table.state.generations.items()]
 
 
 def _select_counts(counts: LockTableStatistics, names: Iterable[str]) -> dict[str, int]:

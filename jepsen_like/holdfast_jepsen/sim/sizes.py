@@ -16,9 +16,11 @@ from typing import TYPE_CHECKING, Any, Final
 from holdfast.protocol import history_search
 from holdfast.sessions import session
 from holdfast.table import (
+    attempts,
     deadlines,
     done_records,
     event_log,
+    generations,
     history,
     scanning,
     steps,
@@ -84,6 +86,10 @@ SIZES: Final[tuple[tuple[tuple[ModuleType, ...], str, tuple[int, ...]], ...]] = 
     ((history_writer,), "SEGMENT_BLOCKS_MAX", (1, 9, SHIPPED)),
     ((history_writer,), "BLOCKS_PER_WRITE", (2, SHIPPED)),
     ((history_search,), "PROBES_PER_STEP", (2, SHIPPED)),
+    # Clients rely on these three, so only the walks of `sim.table` shrink them.
+    ((generations,), "RETAIN_MS", (SHIPPED,)),
+    ((attempts,), "KEPT_BYTES_MIN", (SHIPPED,)),
+    ((attempts,), "KEPT_BYTES_PER_KEY", (SHIPPED,)),
 )
 """For each threshold: the modules that read it, its name, and the values to draw from (minimal, small and shipped)."""
 LIMIT_CHOICES: Final[dict[str, tuple[int, ...]]] = {

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import operator
+
 from hypothesis import strategies as st
 
 from holdfast.table import (
@@ -19,12 +21,15 @@ from holdfast.table import (
     RenewSession,
     Resolve,
 )
+from holdfast.table.operations import MarkAttempt, ResolveWithNewGeneration
 from holdfast_jepsen.sim.table.operations import (
     ACTS,
     CONTEXTS,
     IMPLICIT,
     KEYS,
     LEVEL_5_ACTS,
+    LEVEL_8_ACTS,
+    MARKS,
     NONSENSE,
     RETAINED,
     SESSIONS,
@@ -32,6 +37,7 @@ from holdfast_jepsen.sim.table.operations import (
     VALUES,
     Aimed,
     as_attempt,
+    as_extended_attempt,
 )
 
 _names = st.sampled_from(SESSIONS)
@@ -42,7 +48,9 @@ _waits = st.sampled_from((0, 0, 60, 250, 900))
 _settled = st.one_of(st.none(), st.none(), st.none(), st.integers(0, 3))
 _owners = st.sampled_from((None, None, "o1"))
 _contexts = st.sampled_from(CONTEXTS)
-_terms = st.sampled_from(TERMS * 4 + NONSENSE)
+_ALL_TERMS = TERMS * 4 + NONSENSE
+# Drawn by index, because Hypothesis rejects a strategy whose description is very long.
+_terms = st.sampled_from(range(len(_ALL_TERMS))).map(lambda index: _ALL_TERMS[index])
 _tokens = st.integers(0, 12)
 _values = st.sampled_from(VALUES)
 
@@ -84,6 +92,10 @@ _invented: st.SearchStrategy[Operation | Aimed] = st.one_of(
         st.just("olga"),
     ),
     st.builds(Resolve, st.sampled_from(KEYS), _tokens, st.just("seen"), st.just("olga")),
+    st.builds(ResolveWithNewGeneration, st.sampled_from(KEYS), _tokens, _values, st.just("olga")),
+    st.sampled_from(MARKS).flatmap(
+        lambda mark: st.builds(MarkAttempt, _anybody, _tokens, *map(st.just, mark))
+    ),
     st.builds(Cancel, _anybody, st.sampled_from((0, 1, 4, "x"))),
     st.builds(CloseSession, _anybody),
     st.just(Barrier()),
@@ -101,9 +113,13 @@ _acquires = st.builds(
     _contexts,
     st.sampled_from(TERMS),
 )
-_attempts = st.builds(as_attempt, _acquires, st.integers(0, 50))
+_attempts = st.builds(
+    operator.call, st.sampled_from((as_attempt, as_extended_attempt)), _acquires, st.integers(0, 50)
+)
 _aimed = st.builds(
-    Aimed, st.sampled_from(ACTS + LEVEL_5_ACTS + ("set limits",) * 8), st.integers(0, 50)
+    Aimed,
+    st.sampled_from(ACTS + LEVEL_5_ACTS + LEVEL_8_ACTS + ("set limits",) * 8),
+    st.integers(0, 50),
 )
 _steps = st.sampled_from(("next",) * 20 + ("seen", "gap", "boot"))
 sends = st.lists(

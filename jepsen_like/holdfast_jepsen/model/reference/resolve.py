@@ -34,7 +34,7 @@ def reopen(table: Table, op: Resolve) -> Outcome:
     if closure is None or closure.token != op.token:
         if was_unclean:
             _log(table, op, closure and closure.ended, context)
-            if closure is None and not table.holding(op.key):
+            if not table.holding(op.key) and (closure is None or closure.by == "done"):
                 table.keep_generation(op.key, generation)
         return Resolved(was_unclean)
     table.closures.remove(closure)
@@ -77,6 +77,8 @@ def mark_done(table: Table, op: ResolveDone) -> Outcome:
         table.closures.remove(closure)
         done.digest = closure.digest
     _mark_resolved(table, op)
+    if op.key in table.crashed:  # an older unclean end, which a done key keeps as an ordinary one
+        table.remember_ends({op.key: table.last_ends[op.key]})
     table.drop_checkpoint(op.key)
     _log(table, op, end.ended, "done", (closure.result if closure else None, op.result))
     table.close(done)

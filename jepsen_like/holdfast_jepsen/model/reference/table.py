@@ -521,7 +521,7 @@ class Table:
                 self.close(ModelClosure(key, "in_doubt", request.token, str(how), None, ends=ends))
 
     def close_after_attempt(self, hold: ModelRequest, outcome: str | None) -> None:
-        """From format level 8 on, leave the key of an ended attempt in doubt if this or an earlier attempt may have had an effect."""
+        """From format level 8 on, leave an attempt's key in doubt if this or an earlier attempt may have had an effect."""
         if hold.ended == "completed":
             return
         doubt, has_acted = hold.doubt, doubts.may_have_acted(hold, outcome)

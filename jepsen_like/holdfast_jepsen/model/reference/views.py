@@ -17,6 +17,7 @@ from holdfast.table import (
     Refused,
     WaiterView,
 )
+from holdfast_jepsen.model.reference.doubts import find_kept_arguments
 from holdfast_jepsen.model.reference.redis_keys import measure_sizes
 
 if TYPE_CHECKING:
@@ -119,6 +120,13 @@ def closed_keys(model: ReferenceModel, by: str | None = None) -> list[ClosedView
     wanted = ("done", "declined") if by == "done" else (by,)
     listed = map(model.build_closed_key_view, closures)
     return [each for each in listed if by is None or each.by in wanted]
+
+
+def keeps_arguments(model: ReferenceModel) -> bool:
+    """Return whether a waiter, a running attempt or a doubt has kept arguments. Nothing else may store them."""
+    attempts = [r.terms.attempt for r in [*model.waiting(), *model.held()] if r.terms.attempt]
+    closures = [*model.closures, *model.doubts_in_recovery()]
+    return any(each.arguments for each in attempts) or any(map(find_kept_arguments, closures))
 
 
 def explanation(model: ReferenceModel, key: str) -> Explanation:

@@ -1,23 +1,62 @@
 """Deliberate bugs (mutants) in the lock table: in recovering `once` calls, changing limits at run time, and serving Redis commands.
 
-There is one mutant for each simulator scenario in `sim.reach.table`.
+There is at least one mutant for each simulator scenario in `sim.reach.table`.
 """
 
 from __future__ import annotations
 
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from holdfast import wire
-from holdfast.table import attempts, redis_rules, rules
+from holdfast.table import attempts, doubts, holder_rules, redis_rules, rules, snapshot
 from holdfast_coordinator.redis.view import KeyspaceView
 from holdfast_jepsen.mutation.scoreboard.once_mutants import AttributeMutant
 
+_add_later_attempt = doubts._add_later_attempt
+_begins_doubt = doubts.begins_doubt
+_find_doubt = doubts.find_doubt_after_attempt
+_may_take_over = attempts.may_take_over_in_doubt_key
+_check_mark_fits = holder_rules._check_mark_fits
 _apply_write = redis_rules._apply_write
 _remaining_ms = KeyspaceView.remaining_ms
 
 
 def _ask_for_new_record(state: Any, attempt: Any) -> Any:
     return attempts.check_result_capacity(state, 1, wire.RESULT_BYTES_MAX)
+
+
+def _erase_doubt_without_effect(state: Any, hold: Any, ended: Any, outcome: Any) -> Any:
+    return None if outcome == "no_effect" else _find_doubt(state, hold, ended, outcome)
+
+
+def _count_lookup_as_body(hold: Any, outcome: Any) -> bool:
+    return _begins_doubt(replace(hold, stage=None) if hold.doubt else hold, outcome)
+
+
+def _count_body_as_lookup(hold: Any, outcome: Any) -> bool:
+    return _begins_doubt(hold, outcome) and not (hold.doubt and hold.stage == "body")
+
+
+def _keep_age_after_body(state: Any, hold: Any, ended: Any, details: Any, *, is_new: bool) -> Any:
+    is_new = is_new and hold.stage != "body"
+    return _add_later_attempt(state, hold, ended, details, is_new=is_new)
+
+
+def _replace_first_attempt(state: Any, hold: Any, ended: Any, details: Any, *, is_new: bool) -> Any:
+    added = _add_later_attempt(state, hold, ended, details, is_new=is_new)
+    return replace(added, owner=hold.owner, error=hold.error, ended_wall_ms=state.wall_ms)
+
+
+def _take_over_pending_key(closure: Any, terms: Any) -> bool:
+    return _may_take_over(replace(closure, details=None), terms)
+
+
+def _undo_body_mark(hold: Any, operation: Any) -> Any:
+    if operation.mark == "lookup":
+        hold.stage = None
+    return _check_mark_fits(hold, operation)
 
 
 def _write_under_same_version(state: Any, write: Any, owner: str) -> None:
@@ -35,6 +74,24 @@ def _read_ttl_from_any_replica(view: KeyspaceView, lock: Any) -> int | None:
 TABLE_MUTANTS: Final = (
     AttributeMutant("recovery-needs-room", "a recovery is refused at done_max, although its key has a record",
            attempts, "check_room_for_attempt_result", _ask_for_new_record, "attempts"),
+    AttributeMutant("no-effect-erases-doubt", "an attempt without effect erases the doubt of an earlier one",
+           doubts, "find_doubt_after_attempt", _erase_doubt_without_effect, "attempts"),
+    AttributeMutant("lookup-changes-token", "a failed lookup gives the doubt its own token",
+           doubts, "begins_doubt", _count_lookup_as_body, "attempts"),
+    AttributeMutant("body-keeps-token", "a body that follows a lookup leaves the token of the doubt valid",
+           doubts, "begins_doubt", _count_body_as_lookup, "attempts"),
+    AttributeMutant("body-keeps-age", "a body that follows a lookup leaves the doubt as old as it was",
+           doubts, "_add_later_attempt", _keep_age_after_body, "attempts"),
+    AttributeMutant("first-attempt-replaced", "a later attempt overwrites the owner, time and error of a doubt",
+           doubts, "_add_later_attempt", _replace_first_attempt, "attempts"),
+    AttributeMutant("recovery-takes-pending", "an attempt that is no lookup takes over a pending key",
+           attempts, "may_take_over_in_doubt_key", _take_over_pending_key, "attempts"),
+    AttributeMutant("late-lookup-mark", "a delayed lookup mark undoes the body mark",
+           holder_rules, "_check_mark_fits", _undo_body_mark, "attempts"),
+    AttributeMutant("arguments-survive", "kept arguments stay in the session after their attempt has ended",
+           doubts, "erase_kept_arguments", lambda *_: None, "attempts"),
+    AttributeMutant("generation-not-saved", "a snapshot omits the new idempotency keys",
+           snapshot, "_encode_generations", lambda _: [], "attempts"),
     AttributeMutant("retry-under-new-bounds", "a retry is refused because the bounds on its fields have changed",
            rules, "relax_for_retry", lambda limits: limits, "live-limits"),
     AttributeMutant("version-kept", "a write that continues a Redis lock keeps its version",

@@ -10,7 +10,16 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from holdfast.table import attempts, done_records, limit_rules, redis_rules, rules
+from holdfast.table import (
+    attempts,
+    done_records,
+    doubts,
+    generations,
+    holder_rules,
+    limit_rules,
+    redis_rules,
+    rules,
+)
 from holdfast.table.outcomes import Refused
 from holdfast.table.redis_reads import read_version
 from holdfast_coordinator.node import limits_keeper
@@ -41,6 +50,11 @@ def _is_stale_read_of_same_lock(is_current: bool, state: State, read: Any) -> bo
     return not is_current and 0 < read.version[0] == read_version(state, read.key)[0]
 
 
+def _has_expired_generation(state: State, *, is_free: bool) -> bool:
+    key, (_, deadline_ms) = next(iter(state.generations.items()))
+    return deadline_ms <= state.cluster_time_ms and (key not in state.occupants) == is_free
+
+
 PROBES: Final[tuple[Probe, ...]] = (
     Probe("a recovery ends without a result", rules, "close_keys_after_hold",
           before=lambda state, hold, *_: hold.doubt is not None),
@@ -48,6 +62,21 @@ PROBES: Final[tuple[Probe, ...]] = (
           after=lambda refusal, *_: refusal is not None),
     Probe("an attempt takes the last done record", attempts, "check_room_for_attempt_result",
           after=lambda refusal, state, _: not refusal and state.done_records_in_use + 1 == state.limits.done_max),
+    Probe("a doubt outlives an attempt without effect", doubts, "find_doubt_after_attempt",
+          after=lambda doubt, _, hold, __, outcome: outcome == "no_effect" and hold.doubt and doubt),
+    Probe("a lookup of a doubt loses its lease", doubts, "find_doubt_after_attempt",
+          before=lambda _, hold, ended, __: hold.doubt and hold.stage == "lookup" and ended == "expired"),
+    Probe("a lookup mark arrives after the body mark", holder_rules, "_check_mark_fits",
+          before=lambda hold, operation: hold.stage == "body" and operation.mark == "lookup"),
+    Probe("a lookup ends a doubt", holder_rules, "record_reopening"),
+    Probe("a plain recovery meets a pending key", attempts, "check_closed_key_refusal",
+          before=lambda _, closure, terms: closure.is_pending and terms.attempt and not terms.attempt.lookup),
+    Probe("the format level rises during a recovery", doubts, "add_details_to_closed_keys",
+          before=lambda state: state.recoveries),
+    Probe("the generation of a free key expires", generations, "forget_expired_generations",
+          before=partial(_has_expired_generation, is_free=True)),
+    Probe("the generation of a key in use is extended", generations, "forget_expired_generations",
+          before=partial(_has_expired_generation, is_free=False)),
     Probe("a request meets an expired done record", done_records, "forget_if_expired",
           before=lambda state, key: state.records.find_done(key) and not state.find_closure(key)),
     Probe("something expires exactly at its deadline", rules, "expire_due_record",

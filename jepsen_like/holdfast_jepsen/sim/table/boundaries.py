@@ -67,6 +67,8 @@ def draw_elapsed_ms(rng: random.Random, model: ReferenceModel) -> int:
         *(each.deadline for each in model.sessions),
         *(each.wait_until for each in model.waiting()),
         *(each.deadline for each in model.closures),
+        *(each.check_at for each in model.closures if (each.check_at or 0) > model.now),
+        *(each.deadline for each in model.generations),
         *(each.redis.deadline for each in model.held() if each.redis),
     ]
     first = min((each for each in deadlines if each is not None), default=None)

@@ -7,7 +7,7 @@ current state, so a short test covers long sequences that purely random operatio
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from holdfast import wire
 from holdfast.table import (
@@ -25,7 +25,19 @@ from holdfast.table import (
     ResolveDone,
     Terms,
 )
-from holdfast_jepsen.sim.table.operations import KEYS, OUTCOMES, TERMS, VALUES
+from holdfast.table.levels import DOUBT_DETAILS_LEVEL
+from holdfast.table.operations import MarkAttempt, ReleaseWithError, ResolveWithNewGeneration
+from holdfast_jepsen.sim.table.operations import (
+    CONTEXTS,
+    DECLINES,
+    ERRORS,
+    KEYS,
+    MARKS,
+    OUTCOMES,
+    TERMS,
+    VALUES,
+    extend_attempt,
+)
 
 if TYPE_CHECKING:
     import random
@@ -35,8 +47,16 @@ if TYPE_CHECKING:
     from holdfast_jepsen.model.reference.records import ModelRequest
 
 
+RECOVERY_SHARE: Final = 0.6
+"""The share of the steps on a key in doubt that begin or continue its recovery."""
+
+
 def draw_next_step(rng: random.Random, model: ReferenceModel, key: str) -> Operation:
     """Draw an operation that fits the state of `key` (free, held, done or blocked), or a late retry of an earlier operation."""
+    if rng.random() < RECOVERY_SHARE and (step := _draw_recovery_step(rng, model, key)):
+        return step
+    if _may_use_level_8(rng, model) and (step := _draw_doubt_step(rng, model, key)):
+        return step
     holds, closure, chance = model.holding(key), model.closure(key), rng.random()
     ended = [each for each in model.endings if key in each.keys][-3:]
     is_done = closure is not None and closure.by == "done"
@@ -51,16 +71,68 @@ def draw_next_step(rng: random.Random, model: ReferenceModel, key: str) -> Opera
     return _draw_acquire(rng, model, key)
 
 
+def _draw_recovery_step(rng: random.Random, model: ReferenceModel, key: str) -> Operation | None:
+    """Draw the next request of a client that recovers `key`, or None if no attempt has left the key in doubt."""
+    closure, has_marks = model.closure(key), model.level >= DOUBT_DETAILS_LEVEL
+    if closure is not None and closure.by == "in_doubt" and closure.digest is not None:
+        attempt = Attempt(key, closure.digest, recover=True)
+        terms = Terms(attempt=extend_attempt(attempt, rng) if has_marks else attempt)
+        return _draw_acquire_with(rng, model, (key,), terms)
+    hold = next((each for each in model.holding(key) if each.doubt is not None), None)
+    if hold is None:
+        return None
+    if has_marks and not hold.marks:
+        return MarkAttempt(hold.session, hold.token, "lookup")
+    if has_marks and hold.marks[-1] == "lookup" and rng.random() < 0.7:
+        mark: wire.AttemptMark = rng.choice(("body", "body", "not_done", "pending"))
+        return MarkAttempt(hold.session, hold.token, mark, 200 if mark == "pending" else 0)
+    return ReleaseWithOutcome(hold.session, hold.token, rng.choice(OUTCOMES))
+
+
+def _may_use_level_8(rng: random.Random, model: ReferenceModel) -> bool:
+    """Decide whether to use what format level 8 has added. Below that level, where it is refused, this is rare."""
+    return rng.random() < (0.6 if model.level >= DOUBT_DETAILS_LEVEL else 0.02)
+
+
+def _draw_doubt_step(rng: random.Random, model: ReferenceModel, key: str) -> Operation | None:
+    """Draw a mark, an end with an error or a new idempotency key, if the state of `key` invites one."""
+    holds, closure, chance = model.holding(key), model.closure(key), rng.random()
+    decline = rng.choice(DECLINES)
+    if closure and chance < 0.1:
+        return ResolveWithNewGeneration(key, closure.token, "it bounced", "olga")
+    if closure and chance < 0.13:
+        return ResolveDone(key, closure.token, "declined", "olga", decline, wire.RETAIN_MS_MIN)
+    if not holds:
+        return None
+    session, token = holds[0].session, holds[0].token
+    if chance < (0.65 if holds[0].terms.attempt else 0.05):
+        return MarkAttempt(session, token, *rng.choice(MARKS))
+    if chance < 0.7:
+        return Complete(session, token, decline, wire.RETAIN_MS_MIN)
+    if chance < 0.85:
+        return ReleaseWithError(session, token, rng.choice(OUTCOMES), rng.choice(ERRORS))
+    return _draw_acquire(rng, model, key)
+
+
 def _draw_acquire(rng: random.Random, model: ReferenceModel, key: str) -> Operation:
     keys = tuple(dict.fromkeys((key, rng.choice((key, key, key, *KEYS)))))
     if rng.random() < 0.7:
-        terms = Terms(attempt=Attempt(key, rng.choice(("d1",) * 6 + ("d2",)), rng.random() < 0.85))
+        attempt = Attempt(key, rng.choice(("d1",) * 6 + ("d2",)), rng.random() < 0.85)
+        is_extended = _may_use_level_8(rng, model)
+        terms = Terms(attempt=extend_attempt(attempt, rng) if is_extended else attempt)
     else:
         terms = rng.choice((*TERMS, *TERMS[-8:]))
+    return _draw_acquire_with(rng, model, keys, terms)
+
+
+def _draw_acquire_with(
+    rng: random.Random, model: ReferenceModel, keys: tuple[str, ...], terms: Terms
+) -> Operation:
     name, wait_ms = f"{rng.getrandbits(32):x}", rng.choice((0, 250, 900))
     sessions = [each.name for each in model.sessions if not each.implicit]
     if rng.random() < 0.5:
-        return Acquire(keys, name, rng.choice((300, 900)), wait_ms, 1, terms=terms)
+        owner, context = rng.choice((None, "o2")), rng.choice(CONTEXTS)
+        return Acquire(keys, name, rng.choice((300, 900)), wait_ms, 1, None, owner, context, terms)
     if not sessions:
         return OpenSession(name, 900, "o1")
     return Acquire(keys, rng.choice(sessions), None, wait_ms, name, terms=terms)
@@ -92,7 +164,10 @@ def _draw_retry(rng: random.Random, hold: ModelRequest, key: str) -> Operation:
         return _draw_resolution(rng, key, hold.doubt.token)
     if hold.body is not None and (hold.ended is None or rng.random() < 0.2):
         keys, ttl_ms, owner, context, terms = hold.body
+        terms = rng.choice((terms, hold.terms))  # with or without its kept arguments
         return Acquire(keys, hold.session, ttl_ms, 250, hold.name, None, owner, context, terms)
+    if hold.marks and rng.random() < 0.3:
+        return MarkAttempt(hold.session, hold.token, *rng.choice(MARKS))
     if hold.ended == "completed":
         return Complete(hold.session, hold.token, rng.choice(VALUES), wire.RETAIN_MS_MIN)
     if hold.ended == "forced" and rng.random() < 0.5:

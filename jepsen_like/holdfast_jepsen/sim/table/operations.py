@@ -34,7 +34,13 @@ from holdfast.table import (
     Terms,
     Withdraw,
 )
-from holdfast.table.operations import QuotaValues, SetLimits
+from holdfast.table.operations import (
+    MarkAttempt,
+    QuotaValues,
+    ReleaseWithError,
+    ResolveWithNewGeneration,
+    SetLimits,
+)
 from holdfast_jepsen.model.reference.machine import ReferenceModel
 from holdfast_jepsen.model.reference.records import ModelRequest
 
@@ -184,6 +190,38 @@ DIGESTS: Final = (*("d1",) * 13, *("d2",) * 3, "")
 VALUES: Final = ("", "x", "psp", "é€ok")
 RETAINED: Final = (1_000, 1_400)
 
+LEVEL_8_ACTS: Final = (
+    *("mark",) * 10,
+    *("release with error",) * 4,
+    *("look up closed",) * 6,
+    *("look up held",) * 2,
+    *("renew closed",) * 2,
+    "renew ended",
+    "decline",
+)
+ARGUMENTS: Final = (
+    *(None, None, None, "<kept>", "<kept é€>") * 4,
+    "",
+    "<kept>".ljust(wire.ARGUMENTS_BYTES_MAX),
+    "<kept>".ljust(wire.ARGUMENTS_BYTES_MAX + 1),
+)
+"""Kept arguments. `<kept` occurs in no other text, so a search of a snapshot finds them."""
+MARKS: Final[tuple[tuple[wire.AttemptMark, int], ...]] = (
+    *(("lookup", 0), ("lookup", 0), ("body", 0), ("body", 0), ("not_done", 0)) * 4,
+    *(("pending", 0), ("pending", 20), ("pending", 200), ("pending", 700)),
+    *(("pending", wire.CHECK_AFTER_MS_MAX), ("pending", wire.CHECK_AFTER_MS_MAX + 1)),
+    *(("pending", -1), ("body", 1)),
+)
+ERRORS: Final = (*("Timeout", "psp.RateLimit") * 3, "", "a\n\x85é", "€" * wire.ERROR_BYTES_MAX)
+DECLINES: Final = (
+    *(wire.build_error_result("CardDeclined"),) * 3,
+    wire.build_error_result('a"\n\ud800é'),
+    wire.ERROR_RESULT_PREFIX + '"cut short',
+    wire.ERROR_RESULT_PREFIX + '["no name"]]}',
+    " " + wire.build_error_result("OnlyQuoted"),
+)
+"""Results that store an error, some of them malformed, and one that only contains such a result."""
+
 
 def as_attempt(acquire: Acquire, pick: int) -> Acquire:
     """Return `acquire` as the `once` API would send it, with a digest of the call's arguments and a recovery flag.
@@ -193,6 +231,20 @@ def as_attempt(acquire: Acquire, pick: int) -> Acquire:
     key = acquire.keys[-1 if pick % 19 == 18 else 0]
     attempt = Attempt(key, DIGESTS[pick % len(DIGESTS)], recover=pick % 7 < 5)
     terms = acquire.terms if pick % 23 == 22 else DEFAULT_TERMS
+    return replace(acquire, terms=replace(terms, attempt=attempt))
+
+
+def extend_attempt(attempt: Attempt, rng: random.Random) -> Attempt:
+    """Return `attempt` with random values in the fields that format level 8 has added."""
+    lookup, any_digest = rng.random() < 0.45, rng.random() < 0.15
+    return replace(attempt, arguments=rng.choice(ARGUMENTS), lookup=lookup, any_digest=any_digest)
+
+
+def as_extended_attempt(acquire: Acquire, pick: int) -> Acquire:
+    """Return `acquire` like `as_attempt`, with the fields of format level 8."""
+    terms = as_attempt(acquire, pick).terms
+    assert terms.attempt is not None
+    attempt = extend_attempt(terms.attempt, random.Random(pick))
     return replace(acquire, terms=replace(terms, attempt=attempt))
 
 
@@ -233,12 +285,16 @@ def aim(model: ReferenceModel, aimed: Aimed) -> Operation:
         name = SESSIONS[pick % len(SESSIONS)]
         living = model.session(name) is not None
         return RenewSession(name) if living else OpenSession(name, 900, OWNERS.get(name))
-    if act in ("resolve", "ask closed", "attempt closed", "mark closed done"):
+    if act == "resolve" or "closed" in act:
         if not model.closures:
             return Barrier()
         closure = model.closures[pick % len(model.closures)]
         if act == "attempt closed":
             return _attempt_at(closure.key, pick)
+        if act == "look up closed":
+            return as_extended_attempt(_attempt_at(closure.key, pick), pick)
+        if act == "renew closed":
+            return ResolveWithNewGeneration(closure.key, closure.token, "it bounced", "olga")
         if act == "mark closed done":
             return _mark_done(closure.key, closure.token, pick)
         if act == "ask closed":
@@ -256,13 +312,17 @@ def _wanted(model: ReferenceModel, act: str) -> list[ModelRequest]:
             return model.held()
         case "release with outcome" | "complete keys" | "attempt held" | "replace":
             return model.held()
+        case "release with error" | "look up held" | "decline":
+            return model.held()
+        case "mark":
+            return [r for r in model.held() if r.terms.attempt] * 8 + model.endings[-1:]
         case "cancel granted" | "repeat granted":
             return [r for r in model.held() if r.name is not None]
         case "fail with checkpoint":
             return [r for r in model.held() if r.keys[0] in model.notes]
         case "resolve recovered":
             return [r for r in model.held() if r.doubt is not None]
-        case "mark ended done":
+        case "mark ended done" | "renew ended":
             return model.endings[-3:]
         case "repeat":
             return [r for r in model.requests if r.name is not None and r.body is not None][-30:]
@@ -299,6 +359,7 @@ def _aimed_at(request: ModelRequest, act: str, pick: int) -> Operation:
             return Acquire(wanted, session, None, 900, None, None, None, request.context, terms)
         case "repeat" | "repeat waiting" | "repeat granted":
             keys, ttl, owner, context, terms = request.body
+            terms = request.terms if pick % 2 else terms  # with or without its kept arguments
             wait = (0, 250, 900)[pick % 3]
             return Acquire(keys, session, ttl, wait, request.name, None, owner, context, terms)
         case "complete" | "complete again":
@@ -323,6 +384,16 @@ def _aimed_at(request: ModelRequest, act: str, pick: int) -> Operation:
             return CompleteKeys(session, token, VALUES[pick % 4], RETAINED[pick % 2], keys)
         case "attempt held":
             return _attempt_at(key, pick)
+        case "look up held":
+            return as_extended_attempt(_attempt_at(key, pick), pick)
+        case "mark":
+            return MarkAttempt(session, token, *MARKS[pick % len(MARKS)])
+        case "release with error":
+            return ReleaseWithError(session, token, OUTCOMES[pick % 5], ERRORS[pick % len(ERRORS)])
+        case "decline":
+            return Complete(session, token, DECLINES[pick % len(DECLINES)], RETAINED[pick % 2])
+        case "renew ended":
+            return ResolveWithNewGeneration(key, token, "it bounced", "olga")
         case "replace":
             return ReplaceHold(session, token, f"next{pick}", 300)
         case "mark ended done":
@@ -382,3 +453,13 @@ def store_walk_operation(rng: random.Random) -> Operation | Aimed:
         act = rng.choice(("set limits", "set limits", "complete", "complete", "complete again"))
         return Aimed(act, rng.randrange(10_000))
     return attempt_walk_operation(rng)
+
+
+def doubt_walk_operation(rng: random.Random) -> Operation | Aimed:
+    """Draw a random operation like `attempt_walk_operation`, but often one that format level 8 has added or extended."""
+    if rng.random() < 0.35:
+        return Aimed(rng.choice(LEVEL_8_ACTS), rng.randrange(1000))
+    operation = attempt_walk_operation(rng)
+    if isinstance(operation, Acquire) and rng.random() < 0.5:
+        return as_extended_attempt(operation, rng.randrange(1000))
+    return operation

@@ -35,6 +35,7 @@ from holdfast_jepsen.model.reference.views import (
     compute_statistics,
     explanation,
     group_outcomes,
+    keeps_arguments,
     lock,
     usage,
 )
@@ -61,6 +62,8 @@ def kinds_of(outcome: Outcome) -> list[str]:
         kinds = [f"refused {outcome.code}"]
         kinds += [f"limit {outcome.limit}"] * (outcome.limit is not None)
         kinds += [f"ended {outcome.ended}"] * (outcome.ended is not None)
+        if outcome.closed is not None and outcome.closed.by == "pending":
+            kinds.insert(0, "refused as pending")
     elif isinstance(outcome, Granted):
         kinds.append(f"granted {outcome.mode}{' of a few' * (outcome.limit is not None)}")
         kinds += ["granted with notes"] * bool(outcome.checkpoints)
@@ -72,6 +75,10 @@ def kinds_of(outcome: Outcome) -> list[str]:
         kinds += ["granted after a resolution" for each in known if each.resolved]
         kinds += ["granted after a failure" for each in known if each.failed]
         kinds += ["granted to recover"] * (outcome.recovering is not None)
+        kinds += ["granted with a generation"] * (outcome.generation is not None)
+        kinds += ["granted after later attempts"] * (outcome.doubt_later_attempts > 0)
+        kinds += ["granted while pending"] * bool(outcome.doubt_check_after_ms)
+        kinds += ["granted when overdue"] * (outcome.doubt_check_after_ms == 0)
         kinds += ["granted past the horizon"] * (outcome.previous_horizon > 0)
     elif isinstance(outcome, Completed) and outcome.remaining_ms == 0:
         kinds.append("completed, and forgotten")
@@ -227,7 +234,10 @@ class Pair:
         This is too slow to do after every log entry.
         """
         machine, model = self.machine, self.model
-        expect("the snapshots are equal", machine.snapshot() == self.twin.snapshot(), True)
+        snapshot = machine.snapshot()
+        expect("the snapshots are equal", snapshot == self.twin.snapshot(), True)
+        if not keeps_arguments(model):
+            expect("the snapshot has kept arguments", b"<kept" in snapshot, False)
         for by in get_args(ClosedBy):
             listed = machine.closures("", by, None, 10)
             expect(f"the keys closed by {by}", listed, (closed_keys(model, by), None))

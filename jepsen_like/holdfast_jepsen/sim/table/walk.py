@@ -11,7 +11,12 @@ import traceback
 from collections import deque
 from typing import TYPE_CHECKING, Final, Literal
 
-from holdfast.table.levels import ATTEMPTS_LEVEL, HIGHEST_LEVEL, REDIS_KEYS_LEVEL
+from holdfast.table.levels import (
+    ATTEMPTS_LEVEL,
+    HIGHEST_LEVEL,
+    REDIS_KEYS_LEVEL,
+    STORED_RECORDS_LEVEL,
+)
 from holdfast.table.limits import ELAPSED_MS_MAX
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.sim import sizes
@@ -31,8 +36,9 @@ WALKS: Final = 50
 ENTRIES_PER_WALK: Final = 100
 COMPARE_SHARE: Final = 0.2
 """The share of the entries after which the whole state is compared. Outcomes are compared after every entry."""
-UPGRADE_SHARE: Final = 0.4
+UPGRADE_SHARE: Final = 0.5
 """The share of the walks that begin below the highest format level."""
+INITIAL_LEVELS: Final = (1, *(ATTEMPTS_LEVEL,) * 3, *(STORED_RECORDS_LEVEL,) * 2)
 WEIGHTS: Final[dict[Focus, dict[str, int]]] = {
     "attempts": {"life": 20, "general": 2, "favourite": 1, "edge": 1, "limits": 2, "redis": 1},
     "limits": {"life": 6, "general": 8, "favourite": 2, "edge": 3, "limits": 3, "redis": 1},
@@ -51,6 +57,11 @@ INITIAL_LIMITS: Final = (
     operations.FEW_RECORDS,
     operations.FEW_BYTES,
 )
+GENERATORS: Final = (
+    operations.walk_operation,
+    operations.attempt_walk_operation,
+    operations.doubt_walk_operation,
+)
 ORIGIN_STEPS: Final = (*("next",) * 40, "seen", "gap", "boot")
 
 
@@ -66,6 +77,9 @@ def check_walks(focus: Focus, seed: int, walks: int = WALKS) -> list[str]:
             "EXPIRIES_PER_MS": rng.choice((0, 0, sizes.SHIPPED)),
             # A negative allowance leaves expired records in place, as a large backlog would.
             "EXPIRIES_PER_ENTRY": rng.choice((sizes.SHIPPED, 0, -3, -6)),
+            "RETAIN_MS": rng.choice((sizes.SHIPPED, 100, 1_200)),
+            "KEPT_BYTES_MIN": rng.choice((sizes.SHIPPED, 6, 7)),
+            "KEPT_BYTES_PER_KEY": rng.choice((sizes.SHIPPED, 0, 3)),
         }
         with sizes.patch_thresholds(sizes.draw(rng, thresholds)):
             if violation := catch_violation(_Walk(focus, random.Random(rng.bits())).run):
@@ -93,27 +107,33 @@ class _Walk:
         self._tempo = rng.choice((0.1, 0.3, 1.0))
         """The share of the entries that may advance the time."""
         self._limit_prefix = rng.choice(LIMIT_PREFIXES[focus])
-        self._favourites = rng.sample(sorted({*operations.ACTS, *operations.ATTEMPT_ACTS}), 5)
+        acts = {*operations.ACTS, *operations.ATTEMPT_ACTS, *operations.LEVEL_8_ACTS}
+        self._favourites = rng.sample(sorted(acts), 5)
         self._reads: deque[tuple[RedisRead, ...]] = deque(maxlen=4)
         """Recent reads of Redis keys, which a transaction sends late, as a replica that is behind would."""
 
     def run(self) -> None:
         rng, term = self._rng, 1
         is_upgrade = rng.random() < UPGRADE_SHARE
-        level = rng.choice((1, *(ATTEMPTS_LEVEL,) * 3)) if is_upgrade else HIGHEST_LEVEL
+        level = rng.choice(INITIAL_LEVELS) if is_upgrade else HIGHEST_LEVEL
         pair = Pair(rng.choice(INITIAL_LIMITS), level)
         pair.may_drop_new_events = True
         for _ in range(ENTRIES_PER_WALK):
             has_result = any(each.by == "done" for each in pair.model.closures)
-            if pair.level < HIGHEST_LEVEL and rng.random() < (0.3 if has_result else 0.04):
+            has_recovered = any(each.doubt for each in pair.model.requests[-5:])
+            rise_chance = 0.3 if has_result or has_recovered else 0.04
+            if pair.level < HIGHEST_LEVEL and rng.random() < rise_chance:
                 pair.level = rng.randint(pair.level + 1, HIGHEST_LEVEL)
+                if rng.random() < 0.7:  # a rolling upgrade has just restarted the node
+                    pair.restore()
             sends = [
                 (rng.choice(("n1", "n2")), rng.choice(ORIGIN_STEPS), self._draw_operation(pair))
                 for _ in range(rng.choice((0, 1, 1, 1, 2, 2, 4, 6)))
             ]
             term += rng.random() < 0.03
+            is_rising = pair.level > pair.model.level
             pair.step(sends, self._draw_elapsed_ms(pair, has_result=has_result), term)
-            if rng.random() < COMPARE_SHARE:
+            if is_rising or rng.random() < COMPARE_SHARE:
                 pair.agree()
                 pair.model.drop_finished_requests()
             if rng.random() < 0.15:
@@ -149,4 +169,4 @@ class _Walk:
                 return boundaries.draw_redis_transaction(rng, model, reads)
         if len(model.sessions) < 2 and rng.random() < 0.5:
             return Aimed("keep", rng.randrange(1000))
-        return rng.choice((operations.walk_operation, operations.attempt_walk_operation))(rng)
+        return rng.choice(GENERATORS)(rng)

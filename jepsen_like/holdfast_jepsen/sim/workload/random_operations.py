@@ -21,21 +21,24 @@ from holdfast.table.operations import (
     CompleteKeys,
     ForceRelease,
     ForceReleaseWithin,
+    MarkAttempt,
     OpenSession,
     RedisRead,
     RedisTransaction,
     RedisWrite,
     Release,
+    ReleaseWithError,
     ReleaseWithOutcome,
     RenewSession,
     ReplaceHold,
     Resolve,
     ResolveDone,
+    ResolveWithNewGeneration,
     SetLease,
     Terms,
 )
 from holdfast.table.outcomes import Granted, Refused, SessionOpened
-from holdfast.wire import Code
+from holdfast.wire import AttemptMark, Code, build_error_result
 from holdfast_jepsen.units import MILLISECOND
 
 if TYPE_CHECKING:
@@ -67,16 +70,24 @@ TERMS: Final = (
     Terms("exclusive", None, "grant", 0, True),
     Terms("shared", None, "grant", 0, True),
 )
-VALUES: Final = ("", "x", "psp", "\N{SNOWMAN}")
+VALUES: Final = ("", "x", "psp", "\N{SNOWMAN}", build_error_result("CardDeclined"))
 ATTEMPT_SHARE: Final = 0.3
 """The share of the acquires that are attempts of a run-once operation."""
 DIGESTS: Final = ("d1", "d1", "d1", "d2")
 OUTCOMES: Final = ("failed", "unclean", "no_effect", "unused")
+EXTENDED_SHARE: Final = 0.6
+"""The share of the attempts that draw the fields of format level 8."""
+ARGUMENTS: Final = (None, "[1]", '["\N{SNOWMAN}"]')
+MARKS: Final[tuple[AttemptMark, ...]] = ("lookup", "lookup", "body", "body", "pending", "not_done")
+ERRORS: Final = ("Timeout", "psp.RateLimit", "")
 REDIS_TRANSACTION_SHARE: Final = 0.1
 """The share of the requests that are Redis transactions on this workload's keys."""
 HOLD_OPERATIONS: Final = (
     *("release",) * 4,
-    *("release with outcome",) * 4,
+    *("release with outcome",) * 3,
+    *("release with error",) * 2,
+    *("mark",) * 4,
+    "new generation",
     "complete keys",
     *("resolve done",) * 2,
     *("complete",) * 2,
@@ -194,7 +205,8 @@ class RandomOperationsWorkload:
         number = rng.choice((None, rng.below(40), rng.choice("xyz")))
         keys = tuple(rng.sample(KEYS, rng.choice((1, 1, 1, 2, 3))))
         if rng.chance(ATTEMPT_SHARE):
-            terms = Terms(attempt=Attempt(keys[0], rng.choice(DIGESTS), rng.chance(0.7)))
+            attempt = self._attempt(keys[0])
+            terms = Terms(attempt=attempt)
         else:
             terms = self._scale_delay(rng.choice(TERMS))
         asked = Acquire(
@@ -211,6 +223,13 @@ class RandomOperationsWorkload:
         if number is not None:
             self._retryable_acquires.append(asked)
         return asked
+
+    def _attempt(self, key: str) -> Attempt:
+        rng = self._rng
+        head = (key, rng.choice(DIGESTS), rng.chance(0.7))
+        if not rng.chance(EXTENDED_SHARE):
+            return Attempt(*head)
+        return Attempt(*head, rng.choice(ARGUMENTS), rng.chance(0.5), rng.chance(0.2))
 
     def _scale_delay(self, terms: Terms) -> Terms:
         if not terms.delay_ms:
@@ -254,6 +273,14 @@ class RandomOperationsWorkload:
                 return CompleteKeys(session, token, value, retain_ms, (key,))
             case "release with outcome":
                 return ReleaseWithOutcome(session, token, rng.choice(OUTCOMES))
+            case "release with error":
+                return ReleaseWithError(session, token, rng.choice(OUTCOMES), rng.choice(ERRORS))
+            case "mark":
+                mark = rng.choice(MARKS)
+                delays_ms = (0, 300, 5_000, -1) if mark == "pending" else (0,)
+                return MarkAttempt(session, token, mark, rng.choice(delays_ms) * self._pace)
+            case "new generation":
+                return ResolveWithNewGeneration(key, hold.recovering or token, "it bounced", "olga")
             case "resolve done":
                 return ResolveDone(key, token, "found it", "olga", value, retain_ms)
             case "checkpoint":
