@@ -93,16 +93,17 @@ class KeyTemplates:
                 break
         return prefix
 
-    def may_have_rendered(self, key: str) -> bool:
-        """Return whether some arguments give `key` with the first template."""
-        return self._split_key(key) is not None
+    @property
+    def plain_names(self) -> set[str]:
+        """The names of the arguments that stand in a key as a whole."""
+        return {path for each in self._templates for _, path in each if path and "." not in path}
 
     def parse_key(self, key: str) -> dict[str, str] | None:
         """Return the text of each placeholder in a key of the first template, or None if that is not certain.
 
         A value with a slash may belong to a longer template, and one that contains the text beside it can be split in two ways.
         """
-        if (values := self._split_key(key)) is None:
+        if (values := self.split_key(key)) is None:
             return None
         template = self._templates[0]
         paths = [path for _, path in template if path is not None]
@@ -111,7 +112,7 @@ class KeyTemplates:
             return None
         return dict(zip(paths, values, strict=True))
 
-    def _split_key(self, key: str) -> list[str] | None:
+    def split_key(self, key: str) -> list[str] | None:
         """Return the shortest non-empty values that give `key` with the first template, in linear time, or None."""
         texts = [""]
         for text, path in self._templates[0]:

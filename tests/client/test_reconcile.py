@@ -262,8 +262,9 @@ def test_pass_leaves_the_keys_of_longer_templates_to_their_own_functions(hf):
     collect = hf.once("p/{payment}", recover=find_nothing, keep=True)(time_out)
     refund = hf.once("p/{payment}/refund", recover=find_paid, keep=True)(time_out)
     leave_in_doubt(refund, "1", 5)
+    leave_in_doubt(hf.once("p/{payment}/void")(time_out), "1", 5)
     leave_in_doubt(collect, "with/slash", 5)
-    assert hf.reconcile(collect, reopen_after=0, **NOW).reopened == ["p/with/slash"]
+    assert outcomes(hf.reconcile(collect, reopen_after=0, **NOW)) == ["reopened"]
     assert hf.reconcile(collect, refund, **NOW).settled == ["p/1/refund"]
 
 
@@ -280,27 +281,72 @@ def test_arguments_in_the_key_are_used_only_if_the_digest_confirms_them(hf):
 
 @pytest.mark.parametrize("uses_card", [False, True])
 def test_argument_that_was_not_kept_is_never_guessed(hf, uses_card):
-    def find(payment: str, card: str, currency: str) -> str | holdfast.NotDone:
-        if uses_card and (card == "4242" or currency == "USD"):
-            return "paid"
-        return holdfast.NOT_DONE
+    def find(payment: str, card: str) -> str | holdfast.NotDone:
+        return "paid" if uses_card and card == "4242" else holdfast.NOT_DONE
 
     @hf.once("p/{payment}", recover=find, keep="payment")
-    def collect(payment: str, card: str, currency: str = "EUR") -> str:
+    def collect(payment: str, card: str) -> str:
         raise TimeoutError
 
-    leave_in_doubt(collect, "1", "4242", "USD")
+    leave_in_doubt(collect, "1", "4242")
     (key,) = hf.reconcile(collect, reopen_after=0, rerun=True, **NOW).keys
     assert key.outcome == "no_arguments"
     assert ("'card' is needed" in key.detail) == uses_card
     assert bool(hf.reconcile(collect, reopen_after=0, **NOW).reopened) != uses_card
 
 
+@pytest.mark.parametrize("keep", [True, "amount"])
+@pytest.mark.parametrize("rerun", [False, True])
+def test_default_is_not_taken_for_an_optional_argument_that_was_not_kept(hf, keep, rerun):
+    """This holds also after a deploy that keeps it, and where `recover` only compares it with None."""
+    accounts = []
+
+    def find(payment: str, amount: int, account: str | None) -> str | holdfast.NotDone:
+        accounts.append(account is None)
+        return holdfast.NOT_DONE
+
+    def collect(payment: str, amount: int, account: str | None = None) -> str:
+        raise TimeoutError
+
+    leave_in_doubt(hf.once("p/{payment}", keep="amount")(collect), "1", 5, "acct_9")
+    deployed = hf.once("p/{payment}", recover=find, keep=keep)(collect)
+    assert outcomes(hf.reconcile(deployed, reopen_after=0, rerun=rerun, **NOW)) == ["no_arguments"]
+    assert accounts == [False]
+
+
+@pytest.mark.parametrize("keep", [False, "amount"])
+def test_key_of_an_overlapping_template_goes_to_its_own_function(hf, keep):
+    def declare(template, found):
+        @hf.once(template, recover=lambda payment, amount: found, keep=keep)
+        def function(payment: str, amount: int = 0) -> str:
+            raise TimeoutError
+
+        return function
+
+    collect, refund = declare("p/{payment}", "charge"), declare("p/{payment}-refund", "refund")
+    leave_in_doubt(refund, "7")
+    assert outcomes(hf.reconcile(collect, **NOW)) == ["no_arguments"]
+    assert outcomes(hf.reconcile(collect, refund, refund, **NOW)) == ["settled"]
+    assert refund("7") == "refund"
+
+
+def test_key_that_fits_two_instances_is_left_open(hf):
+    class Gateway:
+        @hf.once("p/{payment}", recover=lambda self, payment: holdfast.NOT_DONE, keep=True)
+        def collect(self, payment: str) -> str:
+            raise TimeoutError
+
+    first, second = Gateway(), Gateway()
+    leave_in_doubt(second.collect, "1")
+    (key,) = hf.reconcile(first.collect, second.collect, reopen_after=0, **NOW).keys
+    assert (key.outcome, "several functions" in key.detail) == ("no_arguments", True)
+
+
 def test_kept_arguments_survive_a_deploy_that_renames_and_adds_parameters(hf):
     leave_in_doubt(hf.once("p/{payment}", keep=True)(time_out), "1", 5)
 
     def find(payment: str, cents: int, currency: str, note: str = "") -> str:
-        return f"{cents}{note}"
+        return str(cents)
 
     def collect(payment: str, cents: int, currency: str, note: str = "!") -> str:
         raise AssertionError("the body ran")
@@ -310,7 +356,7 @@ def test_kept_arguments_survive_a_deploy_that_renames_and_adds_parameters(hf):
     assert (key.outcome, "renamed=" in key.detail) == ("no_arguments", True)
     deployed = hf.once("p/{payment}", renamed={"amount": "cents"}, **options)(collect)
     assert hf.reconcile(deployed, **NOW).settled == ["p/1"]
-    assert hf.read_lock("p/1").closed.result == '"5!"'
+    assert hf.read_lock("p/1").closed.result == '"5"'
 
 
 def test_bound_method_under_another_decorator_is_settled_and_reconciled(hf):
@@ -355,7 +401,7 @@ def test_bound_method_under_another_decorator_is_settled_and_reconciled(hf):
 )
 def test_key_is_parsed_only_where_it_has_one_reading(template, key, may_match, values):
     templates = KeyTemplates(time_out, template)
-    assert (templates.may_have_rendered(key), templates.parse_key(key)) == (may_match, values)
+    assert (templates.split_key(key) is not None, templates.parse_key(key)) == (may_match, values)
     assert key.startswith(templates.prefix)
 
 
@@ -399,6 +445,8 @@ def test_unusable_function_is_refused_before_any_request(cluster, hf):
         {"final": Exception},
         {"final": OSError},
         {"final": holdfast.Pending},
+        {"final": holdfast.HoldfastError},
+        {"final": ConnectionError},
         {"final": Declined, "no_effect": Declined},
     ],
 )

@@ -229,13 +229,23 @@ async def test_arguments_are_kept_only_on_request_and_until_the_key_is_settled(
     kept = [each.doubt.arguments for each in (await site.hf.closures(key)).closed]
     assert [each and json.loads(each) for each in kept] == [
         {"payment": "all", "amount": "19.90"},
-        {"amount": "19.90"},
+        {"payment": "named", "amount": "19.90"},
         None,
     ]
     provider.found = PAID
     assert outcomes(await handler().reconcile(**NOW)) == ["settled", "settled", "no_arguments"]
     assert provider.searches == [("all", AMOUNT), ("named", AMOUNT)]
     assert "19.90" not in str((await site.hf.closures(key)).raw)
+
+
+async def test_failed_settle_does_not_replace_the_kept_arguments(
+    site: Site, handler, provider: Provider, key: str
+) -> None:
+    collect = handler(payload="payment")
+    await fail(collect("p", AMOUNT))
+    provider.found = ConnectionError()
+    await fail(collect.settle("p", Decimal(0)), ConnectionError)
+    assert "19.90" in (await site.closure(f"{key}/p")).doubt.arguments
 
 
 async def test_oversized_arguments_are_refused_before_the_attempt(
@@ -245,7 +255,7 @@ async def test_oversized_arguments_are_refused_before_the_attempt(
         raise TimeoutError
 
     handler = site.once(style, collect, keep="note")
-    room = wire.ARGUMENTS_BYTES_MAX - len('{"note":""}')
+    room = wire.ARGUMENTS_BYTES_MAX - len(json.dumps({"payment": key, "note": ""}).replace(" ", ""))
     await fail(handler(key, "é" * (room // 2 + 1)), ValueError)
     assert (await site.hf.read_lock(key)).closed is None
     await fail(handler(key, "x" * room))

@@ -178,12 +178,12 @@ async def _compare(client: holdfast.AsyncClient, history: KeyHistory, decision: 
         return Item(decision, Status.ALREADY_APPLIED)
     if closed is None and lock.holders and not resolutions:
         return Item(decision, Status.BUSY, "a call holds the key")
-    # A store without a history cannot tell who reopened a key, or under which idempotency key.
-    may_be_open = decision.action == REOPEN or (
-        decision.result is None and not history.is_available
-    )
-    if may_be_open and not resolutions and _is_reopened(lock, decision.token):
+    if decision.action == REOPEN_NEW_KEY and lock.generation == decision.token:
         return Item(decision, Status.ALREADY_APPLIED)
+    if decision.result is None and not resolutions and _is_reopened(lock, decision.token):
+        if decision.action == REOPEN:
+            return Item(decision, Status.ALREADY_APPLIED)
+        return Item(decision, Status.SKIPPED, "it has been reopened under its old idempotency key")
     return Item(
         decision, Status.SKIPPED, _describe_change(lock, resolutions, has_events=bool(events))
     )

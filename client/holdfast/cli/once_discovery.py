@@ -171,7 +171,7 @@ def _warn_if_calls_cannot_be_rebuilt(found: FoundFunction) -> None:
     pieces = string.Formatter().parse(found.once.key_template)
     sample_key = "".join(text + ("" if path is None else "1") for text, path, _, _ in pieces)
     try:
-        restore_calls(found.once, found.bound_to, sample_key, None)
+        restore_calls([(found.once, found.bound_to)], sample_key, None)
     except ArgumentsUnavailable:
         print_notice(
             f"{found.name} keeps no arguments, and its key does not give them all, so its keys will stay in doubt; "

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, TypedDict, Unpack
 
 from holdfast import tracing
 from holdfast.async_grant import retention_to_ms
-from holdfast.errors import Pending, Unsuitable
+from holdfast.errors import LockLost, Pending, UnknownOutcome, Unreachable, Unsuitable
 from holdfast.flows import Call
 from holdfast.key_templates import KeyTemplates, canonical_key_text
 from holdfast.once.flow import OnceCall
@@ -41,6 +41,8 @@ RETAIN_SECONDS: Final = 30 * DAY
 
 WAIT_SECONDS: Final = 30.0
 """Default wait for a concurrent call: long enough for a provider call, or for the lease of a crashed worker to expire."""
+
+_UNDECIDED_ERRORS: Final = (TimeoutError, ConnectionError, UnknownOutcome, Unreachable, LockLost)
 
 ONCE_ATTRIBUTE: Final = "__holdfast_once__"
 """The attribute of a decorated function or task that has its `OnceFunction`. `functools.wraps` passes it on."""
@@ -186,17 +188,21 @@ class OnceFunction:
 
         They are tried only after a mismatch, so that the usual call needs nothing that an older cluster lacks.
         """
-        if self.accepts_any_digest:
+        if self.accepts_any_digest and not options.is_rebuilt:
             yield replace(options, any_digest=True)
         for digest in self._digest.legacy_digests(arguments):
             yield replace(options, digest=digest)
         if self._digest.has_required_part and not options.is_rebuilt:
-            # No call of this function has that digest, so the key was started under `payload=()`.
+            # No call of this function has that digest. The key was started when no argument counted, as under `payload=()`.
             yield replace(options, digest=EMPTY_DIGEST)
 
     def may_identify(self, name: str) -> bool:
         """Return whether a parameter may tell one request from another."""
-        return self.accepts_any_digest or name in self._digest.compared_names
+        return self.accepts_any_digest or self.is_compared(name)
+
+    def is_compared(self, name: str) -> bool:
+        """Return whether a parameter counts in the digest."""
+        return name in self._digest.compared_names
 
     def classify_error(self, error: Exception) -> tuple[ErrorKind | None, Exception]:
         """Return the option that lists the nearest class of an error, if any, and the error to record."""
@@ -280,7 +286,7 @@ def _assign_error_kinds(
     for each in final:
         if each in no_effect:
             raise TypeError(f"{each.__name__} is in both final and no_effect; choose one")
-        if issubclass(TimeoutError, each) or issubclass(each, Pending):
+        if issubclass(each, Pending) or any(issubclass(it, each) for it in _UNDECIDED_ERRORS):
             raise TypeError(
                 f"final cannot list {each.__name__}, which includes unknown outcomes; list the provider's refusals"
             )

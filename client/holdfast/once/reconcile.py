@@ -121,7 +121,7 @@ class KeyLookup:
                 break
             except PayloadMismatch:
                 if restored is self._calls[-1]:
-                    detail = "the arguments in the key are not those of the attempt; deliver the message again"
+                    detail = "the attempt had arguments that were not kept; deliver the message again, or resolve the key"
                     return self._report("no_arguments", detail)
         hold, listed = call.hold, self._closed
         response = hold.response
@@ -151,8 +151,8 @@ class KeyLookup:
         if left > 0:
             wait = f"for another {math.ceil(left)} s" if math.isfinite(left) else "at any time"
             return self._report("not_done", f"not found, but a late request may arrive {wait}")
-        if options.rerun:
-            detail = "not found, but the body needs arguments that were not kept; deliver the message again"
+        if options.rerun or not restored.is_conclusive:
+            detail = "not found, but some arguments were not kept; deliver the message again, or resolve the key"
             return self._report("no_arguments", detail)
         yield Mark("not_done")
         return self._report("reopened")
@@ -194,7 +194,8 @@ class ReconcilePass:
         if not functions:
             raise TypeError("reconcile needs at least one `once` function")
         self.options: ReconcileOptions = ReconcileOptions(**keywords)
-        self._functions = [find_once_function(each, is_async=is_async) for each in functions]
+        found = [find_once_function(each, is_async=is_async) for each in functions]
+        self._functions = list({(it[0], *map(id, it[1])): it for it in found}.values())
         self._mutex = threading.Lock()
         self._listed: deque[Closure] = deque()
         self._total = 0
@@ -214,7 +215,7 @@ class ReconcilePass:
         by_key = {
             each.key: each
             for each in listed
-            if any(template.may_have_rendered(each.key) for template in templates)
+            if any(template.split_key(each.key) is not None for template in templates)
         }
         self._listed.extend(by_key[key] for key in sorted(by_key))
         self._total = len(by_key)
@@ -228,23 +229,18 @@ class ReconcilePass:
         """Return the lookup of a key, or record why it gets none in this pass."""
         if closed.doubt is None:
             raise Unsuitable(UPGRADE_MESSAGE)
-        key, report = closed.key, None
-        for function, leading in self._functions:
-            try:
-                calls = restore_calls(function, leading, key, closed.doubt.arguments)
-            except ArgumentsUnavailable as error:
-                report = report or ReconciledKey(key, "no_arguments", str(error))
-                continue
-            if calls:
-                report = self._find_reason_to_wait(key, closed.doubt)
-                if report is None:
-                    return KeyLookup(closed, calls, self.options)
-                break
-        if report is not None:
-            self._add_report(report)
-        else:
+        try:
+            calls = restore_calls(self._functions, closed.key, closed.doubt.arguments)
+        except ArgumentsUnavailable as error:
+            self._add_report(ReconciledKey(closed.key, "no_arguments", str(error)))
+            return None
+        if not calls:
             with self._mutex:
                 self._total -= 1
+        elif (report := self._find_reason_to_wait(closed.key, closed.doubt)) is not None:
+            self._add_report(report)
+        else:
+            return KeyLookup(closed, calls, self.options)
         return None
 
     def _find_reason_to_wait(self, key: str, doubt: Doubt) -> ReconciledKey | None:

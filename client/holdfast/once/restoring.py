@@ -1,7 +1,7 @@
 """The call of a `once` function that a key in doubt stands for, rebuilt from its kept arguments and from the key itself.
 
-Invariant: `recover` never gets a guessed value. An argument that is neither kept nor confirmed by the digest is a placeholder that
-raises when it is used, because a lookup with a wrong value would report a charge as missing.
+Invariant: an argument that identifies the request is never guessed, because a lookup with a wrong value would report a charge as
+missing. It is kept, or confirmed by the digest, or else a placeholder that raises when it is used.
 """
 
 from __future__ import annotations
@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 from holdfast.runtime.functions import signature_of
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from holdfast.once.flow import OnceCall
     from holdfast.once.function import OnceFunction
 
@@ -21,10 +23,17 @@ class ArgumentsUnavailable(Exception):
 
 
 class RestoredCall(NamedTuple):
-    """A rebuilt call. Only one that `is_complete` may run the body."""
+    """A rebuilt call.
+
+    Attributes:
+        call: The call.
+        is_complete: Whether it has no placeholder, so that it may run the body.
+        is_conclusive: Whether `NOT_DONE` can be believed. A placeholder does not notice being compared with `is None`.
+    """
 
     call: OnceCall
-    is_complete: bool
+    is_complete: bool = True
+    is_conclusive: bool = True
 
 
 class _NotKept:
@@ -47,79 +56,98 @@ class _NotKept:
 
 
 def restore_calls(
-    function: OnceFunction, leading: tuple[Any, ...], key: str, kept: str | None
+    functions: Sequence[tuple[OnceFunction, tuple[Any, ...]]], key: str, kept: str | None
 ) -> list[RestoredCall]:
-    """Return the calls to try for a key, each if the digest refuses the one before. None if the key is another function's.
+    """Return the calls to try for a key, each if the digest refuses the one before. The list is empty for another function's key.
 
-    `leading` has the instance of a bound method.
+    Each function comes with the instance that it is bound to, if any.
 
     Raises:
-        ArgumentsUnavailable: The key may be this function's, but its arguments are missing or no longer fit.
+        ArgumentsUnavailable: The arguments are missing or no longer fit, or the key fits several functions.
     """
-    if not function.templates.may_have_rendered(key):
+    candidates, failures = [], []
+    for function, leading in functions:
+        try:
+            calls = _restore_calls_of_function(function, leading, key, kept)
+        except ArgumentsUnavailable as error:
+            failures.append(error)
+        else:
+            candidates += [calls] if calls else []
+    if failures and not candidates:
+        raise failures[0]
+    if len(candidates) <= 1:
+        return candidates[0] if candidates else []
+    exact = [calls[0] for calls in candidates if not calls[0].call.options.any_digest]
+    if len({each.call.options.digest for each in exact}) < len(candidates):
+        raise ArgumentsUnavailable(
+            "the key fits several functions or instances; give each its own key template, and resolve this key"
+        )
+    return exact
+
+
+def _restore_calls_of_function(
+    function: OnceFunction, leading: tuple[Any, ...], key: str, kept: str | None
+) -> list[RestoredCall]:
+    values = function.templates.split_key(key)
+    if values is None:
         return []
     try:
         calls = _build_calls(function, leading, key, kept)
-    except (TypeError, ValueError, AttributeError) as error:
-        raise ArgumentsUnavailable(str(error)) from error
-    if calls[0].call.keys[0] == key:
-        return calls
-    if function.templates.parse_key(key) is None:
+        if calls[0].call.keys[0] == key:
+            return calls
+        reason = f"the kept arguments give {function.name} another key; restore its template, or resolve the key"
+    except (ArgumentsUnavailable, TypeError, ValueError, AttributeError) as error:
+        reason = str(error)
+    if any("/" in each for each in values):  # it belongs to a longer template
         return []
-    raise ArgumentsUnavailable(
-        f"the kept arguments give {function.name} another key; restore its template, or resolve the key"
-    )
+    raise ArgumentsUnavailable(reason)
 
 
 def _build_calls(
     function: OnceFunction, leading: tuple[Any, ...], key: str, kept: str | None
 ) -> list[RestoredCall]:
+    """Return the call that the digest can confirm, and then the one that relies on the kept arguments alone, where they exist."""
     parameters = signature_of(function.body).parameters
-    keeper, text = function.keeper, kept or "{}"
-    stored = keeper.decode(text)
-    known = _read_arguments_in_key(function, key) | dict(zip(parameters, leading, strict=False))
-    absent = [each for name, each in parameters.items() if name not in (*known, *stored)]
-    required = [each.name for each in absent if _is_required(each)]
-    if required and kept is None:
+    keeper, bound = function.keeper, dict(zip(parameters, leading, strict=False))
+    known = bound | (_read_arguments_in_key(function, key) if kept is None else keeper.decode(kept))
+    absent = [each for name, each in parameters.items() if name not in known]
+    required = [each for each in absent if _is_required(each)]
+    # The original call may have passed these, and only the digest can tell.
+    optional = [it for it in absent if it not in required and function.may_identify(it.name)]
+    calls = []
+    if not (required or function.accepts_any_digest):
+        args, kwargs = keeper.build_call(kept or "{}", known)
+        calls.append(RestoredCall(function.prepare_lookup(args, kwargs, any_digest=False)))
+    if kept is not None and not any(map(_is_variadic, optional)):
+        placeholders = {each.name: _NotKept(each.name) for each in (*required, *optional)}
+        args, kwargs = keeper.build_call(kept, bound | placeholders)
+        is_conclusive = not optional and not any(map(_allows_none, required))
+        call = function.prepare_lookup(args, kwargs, any_digest=True)
+        calls.append(RestoredCall(call, not placeholders, is_conclusive))
+    if not calls:
+        missing = f"the argument {absent[0].name!r}" if absent else "an argument"
         raise ArgumentsUnavailable(
-            f"the argument {required[0]!r} of {function.name} was not kept; set keep=True for later attempts, "
+            f"{missing} of {function.name} was not kept; set keep=True for later attempts, "
             "and deliver this message again or resolve the key"
         )
-    # The original call may have passed these. Where it has kept one, its absence means the default.
-    uncertain = [
-        each.name
-        for each in absent
-        if (kept is None or each.name not in keeper.names) and function.may_identify(each.name)
-    ]
-    calls = []
-    if not required and not (uncertain and function.accepts_any_digest):
-        exact = function.prepare_lookup(*keeper.build_call(text, known), any_digest=False)
-        calls.append(RestoredCall(exact, is_complete=True))
-    if kept is not None or not calls:
-        named = [name for name in (*required, *uncertain) if not _is_variadic(parameters[name])]
-        if not set(uncertain).issubset(named) and not calls:
-            raise ArgumentsUnavailable(
-                f"the further arguments of {function.name} were not kept; add them to keep="
-            )
-        placeholders = {name: _NotKept(name) for name in named}
-        args, kwargs = keeper.build_call(text, known | placeholders)
-        if set(uncertain).issubset(named):
-            unchecked = function.prepare_lookup(args, kwargs, any_digest=True)
-            calls.append(RestoredCall(unchecked, is_complete=not placeholders))
     return calls
 
 
 def _read_arguments_in_key(function: OnceFunction, key: str) -> dict[str, Any]:
-    """Return the arguments that stand in a key and are annotated as `str` or `int`."""
+    """Return the arguments that stand in a key, count in the digest, and are annotated as `str` or `int`."""
     parameters = signature_of(function.body).parameters
     found: dict[str, Any] = {}
     for name, text in (function.templates.parse_key(key) or {}).items():
-        annotation = parameters[name].annotation if name in parameters else None
+        annotation = parameters[name].annotation if function.is_compared(name) else None
         if annotation in (str, "str"):
             found[name] = text
         elif annotation in (int, "int") and text.removeprefix("-").isdecimal():
             found[name] = int(text)
     return found
+
+
+def _allows_none(parameter: inspect.Parameter) -> bool:
+    return any(word in str(parameter.annotation) for word in ("None", "Optional"))
 
 
 def _is_variadic(parameter: inspect.Parameter) -> bool:

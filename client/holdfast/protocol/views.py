@@ -116,6 +116,7 @@ class LockState(msgspec.Struct, frozen=True):
     consistency: str | msgspec.UnsetType = msgspec.UNSET
     age_ms: int | msgspec.UnsetType | None = msgspec.UNSET
     holder_count: int | msgspec.UnsetType = msgspec.UNSET
+    generation: int | msgspec.UnsetType = msgspec.UNSET
 
 
 class LockPage(msgspec.Struct, frozen=True):
@@ -386,6 +387,7 @@ def build_lock_state_view(
         checkpoint_view(lock.checkpoint),
         build_previous_hold_view(lock.previous),
         holder_count=holder_count_if_truncated(len(lock.holders) + lock.more_holders, shown_max),
+        generation=_omit_none(lock.generation),
     )
 
 

@@ -102,6 +102,7 @@ class LockInfo:
         closed: Why the key cannot be acquired although it is not held, or None.
         checkpoint: The progress that a holder has stored, or None.
         previous: The last hold that ended, if retained.
+        generation: The token that an operator last resolved with `new_idempotency_key`, or None.
     """
 
     key: str
@@ -112,6 +113,7 @@ class LockInfo:
     closed: Closure | None = None
     checkpoint: Checkpoint | None = None
     previous: Previous | None = None
+    generation: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -241,6 +243,7 @@ def parse_lock_info(raw: Mapping[str, Any]) -> LockInfo:
         closed=parse_closed_key(raw.get("closed")),
         checkpoint=parse_checkpoint(raw.get("checkpoint")),
         previous=parse_previous_hold(raw.get("previous")),
+        generation=raw.get("generation"),
     )
 
 

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from holdfast import wire
 from holdfast.table.closed_views import build_doubt_view, build_refusal_view
-from holdfast.table.doubts import read_attempt_digest
+from holdfast.table.doubts import claims_digest, read_attempt_digest
 from holdfast.table.generations import find_generation
 from holdfast.table.moment import Moment
 from holdfast.table.operations import Attempt, Terms
@@ -51,14 +51,13 @@ def check_closed_key_refusal(state: Moment, closure: Closure, terms: Terms) -> R
 
 
 def check_holder_digest_matches(state: State, attempt: Attempt) -> Refused | None:
-    """Refuse an attempt whose key is held by an attempt with a different digest. A lookup of an unused key claims none."""
+    """Refuse an attempt whose key is held by an attempt with a different digest."""
     hold = state.occupants.get(attempt.key)
     if type(hold) is not Hold or hold.keys[0] != attempt.key:
         return None
-    is_undecided = hold.stage == "lookup" and hold.doubt is None
-    return (
-        None if is_undecided or attempt.matches(read_attempt_digest(hold)) else payload_mismatch()
-    )
+    if not claims_digest(hold) or attempt.matches(read_attempt_digest(hold)):
+        return None
+    return payload_mismatch()
 
 
 def check_room_for_attempt_result(state: State, attempt: Attempt) -> Refused | None:

@@ -32,6 +32,11 @@ def read_attempt_digest(hold: Hold) -> str | None:
     return None if hold.terms.attempt is None else hold.terms.attempt.digest
 
 
+def claims_digest(hold: Hold) -> bool:
+    """Return whether a running attempt refuses requests with other digests. A lookup of an unused key does not."""
+    return hold.stage != "lookup" or hold.doubt is not None
+
+
 def begins_doubt(hold: Hold, outcome: ReleaseOutcome | None) -> bool:
     """Return whether an attempt that ends without a result leaves its key in doubt under its own token."""
     if hold.doubt is None and hold.check_at_ms is not None:
@@ -88,6 +93,8 @@ def _add_later_attempt(
 ) -> DoubtDetails:
     attempt, now_ms = hold.terms.attempt, state.cluster_time_ms
     offered = None if attempt is None or attempt.any_digest else attempt.arguments
+    if not is_new:  # a webhook may know less than the call that ran the body
+        offered = None if details.arguments else offered
     return replace(
         details,
         body_ended_ms=now_ms if is_new else details.body_ended_ms,

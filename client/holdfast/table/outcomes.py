@@ -142,6 +142,7 @@ class LockView(ImmutableRecord, frozen=True, gc=False):
     previous: Previous | None = None
     more_holders: int = 0
     more_waiters: int = 0
+    generation: int | None = None
 
 
 class Blocker(ImmutableRecord, frozen=True, gc=False):

@@ -10,6 +10,7 @@ from typing import Final
 
 from holdfast.table.closed_views import build_closed_key_view
 from holdfast.table.deadlocks import blocking_holds
+from holdfast.table.generations import find_generation
 from holdfast.table.outcomes import Blocker, Explanation, LockView, WaiterView
 from holdfast.table.records import Queue, Waiter
 from holdfast.table.state import State
@@ -38,6 +39,7 @@ def lock_view(state: State, key: str, shown_max: int | None) -> LockView:
         state.history.last_hold(key),
         more,
         len(queue) - len(waiters),
+        find_generation(state, key),
     )
 
 

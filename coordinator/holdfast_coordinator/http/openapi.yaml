@@ -1963,6 +1963,7 @@ components:
         key: {$ref: "#/components/schemas/Key"}
         holders: {type: array, items: {$ref: "#/components/schemas/Holder"}, description: "At most 100, oldest first."}
         holder_count: {$ref: "#/components/schemas/Count", description: "The total number of holders, if `holders` is truncated."}
+        generation: {$ref: "#/components/schemas/Token", description: The token that was last resolved with `new_idempotency_key`.}
         waiters:
           description: The head of the queue, at most 100, in the order in which they will be granted.
           type: array

@@ -190,6 +190,15 @@ def test_list_that_breaks_off_does_not_look_complete(shop, monkeypatch, form):
 
 
 @on_every_store
+def test_key_that_was_reopened_meanwhile_is_not_reported_as_having_a_new_idempotency_key(shop):
+    shop.attempt("a")
+    shop.decide(a="reopen")
+    assert shop.apply_for_statuses() == (0, ["applied"])
+    shop.file.write_bytes(shop.file.read_bytes().replace(b"reopen", b"reopen-new-key"))
+    assert shop.apply_for_statuses() == (1, ["skipped"])
+
+
+@on_every_store
 def test_list_is_applied_only_when_confirmed_and_only_once(shop):
     shop.attempt(*"abcde")
     first_keys = list(shop.idempotency_keys)

@@ -64,8 +64,10 @@ class ArgumentKeeper:
         check_renamed(renamed, self._parameters)
         self._renamed = dict(renamed)
         self._templates = tuple(templates)
-        self.names: tuple[str, ...] = _choose_names(keep, self._parameters)
-        """The names of the kept parameters, in the order of the signature."""
+        chosen = set(_choose_names(keep, self._parameters))
+        chosen.update(*(each.plain_names for each in templates))
+        self.names: tuple[str, ...] = tuple([each for each in self._parameters if each in chosen])
+        """The kept parameters, in the order of the signature. Those that stand in a key are always among them."""
         self._codecs: dict[str, _ParameterCodec] = {}
 
     def encode(self, arguments: Mapping[str, Any]) -> str:

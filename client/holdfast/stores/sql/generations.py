@@ -39,6 +39,14 @@ def read_generation(connection: Connection, key: str) -> int | None:
     return connection.execute(GENERATION_OF_KEY, {"a_key": key}).scalar()
 
 
+def read_generations(connection: Connection, keys: Collection[str]) -> dict[str, int]:
+    """Return the generations of those keys that have one."""
+    if not has_generations_table(connection):
+        return {}
+    query = select(generations.c.key, generations.c.generation).where(generations.c.key.in_(keys))
+    return {each.key: each.generation for each in connection.execute(query)}
+
+
 def start_generation(connection: Connection, key: str, generation: int) -> None:
     """Give a key a new generation."""
     require_generations_table(connection)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING
 
+from msgspec import UNSET
 from sqlalchemy import and_, func, select, union
 
 from holdfast.protocol.views import (
@@ -15,6 +16,7 @@ from holdfast.protocol.views import (
 )
 from holdfast.stores.base import WAITERS_SHOWN_MAX, build_holder_view, build_queued_view
 from holdfast.stores.sql import key_rows, records
+from holdfast.stores.sql.generations import read_generations
 from holdfast.stores.sql.schema import locks, now_ms, queue, sessions
 from holdfast.stores.sql.statements import session_is_alive
 from holdfast.table import closed_views
@@ -66,6 +68,7 @@ def read_lock_views(connection: Connection, keys: Sequence[str]) -> list[LockSta
     for each in waiting:
         view = build_queued_view(each.session, each.owner, json.loads(each.names), each.left_ms)
         waiters[each.key].append(view)
+    generation_by_key = read_generations(connection, keys)
     return [
         LockState(
             key,
@@ -75,6 +78,7 @@ def read_lock_views(connection: Connection, keys: Sequence[str]) -> list[LockSta
             closed.get(key),
             checkpoint=None,
             previous=build_previous_hold_view(previous.get(key)),
+            generation=generation_by_key.get(key, UNSET),
         )
         for key in keys
     ]

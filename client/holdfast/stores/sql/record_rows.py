@@ -149,7 +149,7 @@ def encode_attempt(hold: Hold, found: Previous | None) -> dict[str, object]:
         found,
     )
     is_pending = hold.check_at_ms is not None or (doubt is not None and doubt.is_pending)
-    digest = doubts.read_attempt_digest(hold) if is_pending or claims_digest(hold) else None
+    digest = doubts.read_attempt_digest(hold) if is_pending or doubts.claims_digest(hold) else None
     details = (
         _Details(running=running)
         if doubt is None
@@ -176,11 +176,6 @@ def encode_doubt(doubt: Closure) -> dict[str, object]:
 def encode_age(since_ms: int) -> bytes:
     """Return the details of a doubt that an earlier release has left, whose age counts from `since_ms`."""
     return _encode(_Details(DoubtDetails(since_ms)))
-
-
-def claims_digest(hold: Hold) -> bool:
-    """Return whether a running attempt refuses requests with other digests."""
-    return hold.stage != "lookup" or hold.doubt is not None
 
 
 def _encode_digest(digest: str | None, *, is_pending: bool) -> str | None:

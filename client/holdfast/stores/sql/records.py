@@ -26,7 +26,7 @@ from holdfast.stores.sql.schema import locks, now_ms, records, sessions
 from holdfast.stores.sql.statements import insert_into, session_is_alive
 from holdfast.table.attempts import check_closed_key_refusal
 from holdfast.table.closed_views import build_closed_key_view
-from holdfast.table.doubts import read_attempt_digest
+from holdfast.table.doubts import claims_digest, read_attempt_digest
 from holdfast.table.operations import Terms
 
 if TYPE_CHECKING:
@@ -172,7 +172,7 @@ def acquire_refusal_from_record(
             and key == attempt.key
             and not is_waiting
             and record.hold is not None
-            and record_rows.claims_digest(record.hold)
+            and claims_digest(record.hold)
             and not attempt.matches(read_attempt_digest(record.hold))
         ):
             return payload_mismatch_refusal()

@@ -81,11 +81,12 @@ def clean_error_class(name: str) -> str:
 
 
 def find_kept_arguments(closure: ModelClosure) -> str | None:
-    """Return the arguments that a closed key keeps: the newest that a later attempt has brought, or those of the first."""
-    if not closure.ends:
-        return None
-    first, *later = closure.ends
-    return [first.arguments, *(each.arguments for each in later if each.arguments)][-1]
+    """Return the arguments that a closed key keeps: those of the last body that may have acted, or else the first ones."""
+    offers = [each for each in closure.ends if each.arguments]
+    acted = [each.arguments for each in offers if each.has_acted]
+    if acted or offers:
+        return acted[-1] if acted else offers[0].arguments
+    return closure.ends[0].arguments if closure.ends else None
 
 
 def build_doubt_view(closure: ModelClosure, now: int, *, recovering: bool) -> DoubtView:

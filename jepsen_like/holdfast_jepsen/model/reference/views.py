@@ -111,7 +111,8 @@ def lock(model: ReferenceModel, key: str) -> LockView:
         for r in model.queue(key)
     )
     holders = tuple(model.holder(r) for r in model.holding(key))
-    return LockView(key, holders, waiters, view, model.notes.get(key), model.last_ends.get(key))
+    note, previous = model.notes.get(key), model.last_ends.get(key)
+    return LockView(key, holders, waiters, view, note, previous, generation=model.generation(key))
 
 
 def closed_keys(model: ReferenceModel, by: str | None = None) -> list[ClosedView]:
