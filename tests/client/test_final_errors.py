@@ -273,6 +273,12 @@ def test_error_that_an_operator_gives_by_name_is_raised_as_the_listed_class():
     assert (type(error), str(error)) == (Declined, "Declined")
 
 
+def test_error_of_an_sdk_that_an_operator_gives_by_name_has_its_attributes():
+    error = FinalErrorCodec((stripe.CardError,)).decode(build_error_result("CardError"))
+    assert (type(error), error.code, error.user_message) == (stripe.CardError, None, "CardError")
+    assert "CardError" in repr(error)
+
+
 def test_class_that_is_no_longer_listed_is_not_built():
     text = FinalErrorCodec((Declined,)).encode(Declined("no"))
     with pytest.raises(ValueError, match="Declined, which is not among the classes of final="):

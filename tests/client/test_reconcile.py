@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import functools
 import itertools
+from dataclasses import dataclass
 from datetime import timedelta
 
 import pytest
@@ -292,7 +293,7 @@ def test_argument_that_was_not_kept_is_never_guessed(hf, uses_card):
     (key,) = hf.reconcile(collect, reopen_after=0, rerun=True, **NOW).keys
     assert key.outcome == "no_arguments"
     assert ("'card' is needed" in key.detail) == uses_card
-    assert bool(hf.reconcile(collect, reopen_after=0, **NOW).reopened) != uses_card
+    assert outcomes(hf.reconcile(collect, reopen_after=0, **NOW)) == ["no_arguments"]
 
 
 @pytest.mark.parametrize("keep", [True, "amount"])
@@ -340,6 +341,35 @@ def test_key_that_fits_two_instances_is_left_open(hf):
     leave_in_doubt(second.collect, "1")
     (key,) = hf.reconcile(first.collect, second.collect, reopen_after=0, **NOW).keys
     assert (key.outcome, "several functions" in key.detail) == ("no_arguments", True)
+
+
+def test_instance_does_not_look_up_the_key_of_another_that_differs_in_the_payload(hf):
+    @dataclass
+    class Gateway:
+        account: str
+
+        def find(self, payment: str) -> str:
+            return self.account
+
+        @hf.once("p/{payment}", recover=find, keep=True, payload="self.account")
+        def collect(self, payment: str) -> str:
+            raise TimeoutError
+
+    eu, us = Gateway("eu"), Gateway("us")
+    leave_in_doubt(eu.collect, "1")
+    assert outcomes(hf.reconcile(us.collect, **NOW)) == ["no_arguments"]
+    assert outcomes(hf.reconcile(us.collect, eu.collect, **NOW)) == ["settled"]
+    assert eu.collect("1") == "eu"
+
+
+def test_kept_argument_of_a_removed_parameter_is_dropped_only_without_a_payload(hf):
+    def collect(payment: str) -> str:
+        return "ran again"
+
+    leave_in_doubt(hf.once("p/{payment}", keep=True)(time_out), "1", 5)
+    for payload, outcome in ((None, "no_arguments"), ((), "settled")):
+        deployed = hf.once("p/{payment}", recover=lambda payment: "paid", payload=payload)(collect)
+        assert outcomes(hf.reconcile(deployed, **NOW)) == [outcome]
 
 
 def test_kept_arguments_survive_a_deploy_that_renames_and_adds_parameters(hf):

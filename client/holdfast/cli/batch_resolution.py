@@ -23,6 +23,10 @@ from holdfast.cli.output import Progress
 RETRY_DELAYS_SECONDS: Final = (0.2, 0.5, 1.0, 2.0)
 """The pauses after rounds in which no row came to an end: long enough for a lookup at a provider, or an election."""
 
+_CLOSE_ANYWAY: Final = (
+    "if its work was done, use `holdfast resolve KEY` with this token and a result"
+)
+
 EVENTS_SEARCHED_MAX: Final = 100
 """The newest events of a changed key that are searched for an earlier run of the same decision."""
 
@@ -234,7 +238,7 @@ def _describe_change(
     if closed is not None:
         return f"it has changed, and is now {describe_state(closed)} with token t{closed.token}; export it again"
     if resolutions:
-        return f"it has changed: {resolutions[0].operator} resolved it otherwise, and it is open; see `holdfast history`"
+        return f"it has changed: {resolutions[0].operator} resolved it otherwise, and it is open; {_CLOSE_ANYWAY}"
     if has_events or lock.previous is not None:
-        return "it has changed, and is no longer closed; see `holdfast explain`"
+        return f"it has changed, and is no longer closed; {_CLOSE_ANYWAY}"
     return "the store does not know this key; check --endpoints, and whether the spreadsheet or its code page has altered the cell"

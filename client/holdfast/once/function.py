@@ -120,6 +120,7 @@ class OnceFunction:
             keep if self.is_keeping else True,  # earlier attempts may have kept theirs
             self._scope,
             renamed=renamed,
+            ignores_removed=self.accepts_any_digest,
             templates=[each for each in (self.templates, self._lock_keys) if each is not None],
         )
         self.retain_ms: int = retention_to_ms(options.pop("retain", RETAIN_SECONDS))

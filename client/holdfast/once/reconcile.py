@@ -121,7 +121,7 @@ class KeyLookup:
                 break
             except PayloadMismatch:
                 if restored is self._calls[-1]:
-                    detail = "the attempt had arguments that were not kept; deliver the message again, or resolve the key"
+                    detail = "the attempt had other arguments; declare renamed= or payload=() after a deploy, or resolve the key"
                     return self._report("no_arguments", detail)
         hold, listed = call.hold, self._closed
         response = hold.response
@@ -151,7 +151,7 @@ class KeyLookup:
         if left > 0:
             wait = f"for another {math.ceil(left)} s" if math.isfinite(left) else "at any time"
             return self._report("not_done", f"not found, but a late request may arrive {wait}")
-        if options.rerun or not restored.is_conclusive:
+        if not restored.is_complete:
             detail = "not found, but some arguments were not kept; deliver the message again, or resolve the key"
             return self._report("no_arguments", detail)
         yield Mark("not_done")

@@ -23,17 +23,13 @@ class ArgumentsUnavailable(Exception):
 
 
 class RestoredCall(NamedTuple):
-    """A rebuilt call.
+    """A rebuilt call. One that has a placeholder may find a result, but its `NOT_DONE` proves nothing.
 
-    Attributes:
-        call: The call.
-        is_complete: Whether it has no placeholder, so that it may run the body.
-        is_conclusive: Whether `NOT_DONE` can be believed. A placeholder does not notice being compared with `is None`.
+    A placeholder does not notice `is None` or `isinstance`, by which `recover` may have taken the wrong branch.
     """
 
     call: OnceCall
-    is_complete: bool = True
-    is_conclusive: bool = True
+    is_complete: bool
 
 
 class _NotKept:
@@ -114,16 +110,19 @@ def _build_calls(
     required = [each for each in absent if _is_required(each)]
     # The original call may have passed these, and only the digest can tell.
     optional = [it for it in absent if it not in required and function.may_identify(it.name)]
+    placeholders = {each.name: _NotKept(each.name) for each in (*required, *optional)}
     calls = []
     if not (required or function.accepts_any_digest):
         args, kwargs = keeper.build_call(kept or "{}", known)
-        calls.append(RestoredCall(function.prepare_lookup(args, kwargs, any_digest=False)))
-    if kept is not None and not any(map(_is_variadic, optional)):
-        placeholders = {each.name: _NotKept(each.name) for each in (*required, *optional)}
+        calls.append(RestoredCall(function.prepare_lookup(args, kwargs, any_digest=False), True))
+    # If nothing is missing, or the instance counts, another digest means other work.
+    may_differ = (placeholders or function.accepts_any_digest) and not any(
+        map(function.is_compared, bound)
+    )
+    if kept is not None and may_differ and not any(map(_is_variadic, optional)):
         args, kwargs = keeper.build_call(kept, bound | placeholders)
-        is_conclusive = not optional and not any(map(_allows_none, required))
         call = function.prepare_lookup(args, kwargs, any_digest=True)
-        calls.append(RestoredCall(call, not placeholders, is_conclusive))
+        calls.append(RestoredCall(call, not placeholders))
     if not calls:
         missing = f"the argument {absent[0].name!r}" if absent else "an argument"
         raise ArgumentsUnavailable(
@@ -144,10 +143,6 @@ def _read_arguments_in_key(function: OnceFunction, key: str) -> dict[str, Any]:
         elif annotation in (int, "int") and text.removeprefix("-").isdecimal():
             found[name] = int(text)
     return found
-
-
-def _allows_none(parameter: inspect.Parameter) -> bool:
-    return any(word in str(parameter.annotation) for word in ("None", "Optional"))
 
 
 def _is_variadic(parameter: inspect.Parameter) -> bool:

@@ -50,11 +50,13 @@ class ArgumentKeeper:
         *,
         renamed: Mapping[str, str] = NOT_RENAMED,
         templates: Sequence[KeyTemplates] = (),
+        ignores_removed: bool = False,
     ) -> None:
         """Choose the arguments in `keep`; True means all but `self` and `cls`. Raise `ValueError` for an unknown name.
 
         `renamed` maps earlier names of parameters to their current names, for decoding. `encode` refuses arguments that
-        would give one of `templates` another key once they are restored.
+        would give one of `templates` another key once they are restored. With `ignores_removed`, decoding drops a name that is no
+        longer a parameter.
         """
         self._function = function
         self._scope = scope
@@ -64,6 +66,7 @@ class ArgumentKeeper:
         check_renamed(renamed, self._parameters)
         self._renamed = dict(renamed)
         self._templates = tuple(templates)
+        self._ignores_removed = ignores_removed
         chosen = set(_choose_names(keep, self._parameters))
         chosen.update(*(each.plain_names for each in templates))
         self.names: tuple[str, ...] = tuple([each for each in self._parameters if each in chosen])
@@ -129,8 +132,10 @@ class ArgumentKeeper:
         for stored_name, member in members.items():
             name = self._renamed.get(stored_name, stored_name)
             if name not in self._parameters:
+                if self._ignores_removed:
+                    continue
                 raise ValueError(
-                    f"{self._name} no longer has the kept argument {name!r}; restore that parameter, "
+                    f"{self._name} no longer has the kept argument {name!r}; restore that parameter, set payload=(), "
                     f"declare renamed={{{name!r}: 'its_new_name'}}, {_BY_HAND}"
                 )
             self._refuse_second_value(name, arguments)

@@ -2,7 +2,7 @@
 
 The text is `{"$holdfast":["$error",name,content]}`. Invariants: a tagged result has two items and this has three, so no version of
 the result codec reads it as success, and no result has this form. Stored text can only select among the listed classes and their
-loaded subclasses: nothing is imported by name, and no constructor of an exception runs.
+loaded subclasses: nothing is imported by name. A constructor runs only for an error that was given by its name alone.
 """
 
 from __future__ import annotations
@@ -76,6 +76,8 @@ class FinalErrorCodec:
                 "the result is not a stored error that this version can read; correct it with `holdfast resolve`"
             ) from None
         for kind in self._find_classes(names):
+            if "classes" not in given and (error := _construct(kind, content["args"])) is not None:
+                return error
             if (error := _build(kind, content)) is not None:
                 return _with_message(error, content)
         raise ValueError(
@@ -240,6 +242,18 @@ def _shrink(content: dict[str, Any], bytes_max: int) -> None:
             del attributes[max(attributes, key=_size_of)]
         else:
             args.pop()
+
+
+def _construct(kind: type[Exception], args: list[Any]) -> Exception | None:
+    """Return an error that was given without attributes, with None for all further required parameters, or None if that fails."""
+    try:
+        parameters = signature_of(kind.__init__).parameters.values()
+        required = [each for each in parameters if each.default is each.empty][1:]
+        positional = [each for each in required if each.kind <= each.POSITIONAL_OR_KEYWORD]
+        named = {each.name: None for each in required if each.kind is each.KEYWORD_ONLY}
+        return kind(*args, *[None] * (len(positional) - len(args)), **named)
+    except Exception:  # noqa: BLE001 - from the user's constructor; the caller does without it
+        return None
 
 
 def _build(kind: type[Exception], content: dict[str, Any]) -> Exception | None:
