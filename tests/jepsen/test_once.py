@@ -11,15 +11,16 @@ import pytest
 from live_runs import live
 
 from holdfast_jepsen.checker import payments
-from holdfast_jepsen.checker.payments import IN_DOUBT, MISMATCH, UNCOVERED, Evidence
+from holdfast_jepsen.checker.payments import IN_DOUBT, MISMATCH, NOT_DONE, UNCOVERED, Evidence
 from holdfast_jepsen.command import main
-from holdfast_jepsen.history.payments import COLLECT, DECLINED, Movement, Order
+from holdfast_jepsen.history.payments import COLLECT, DECLINED, PENDING, Movement, Order
 from holdfast_jepsen.mutation.scoreboard.mutants import BY_NAME
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.sim.options import RunOptions
 from holdfast_jepsen.sim.run import run
-from holdfast_jepsen.workload.once import CONTROL, ONCE
-from holdfast_jepsen.workload.once.provider import Behaviour, Provider
+from holdfast_jepsen.workload.once import CONTROL, ONCE, WITH_OPERATOR
+from holdfast_jepsen.workload.once.orders import Message, OrderQueue
+from holdfast_jepsen.workload.once.provider import RATE_LIMITED, TIMEOUT, Behaviour, Provider
 from holdfast_jepsen.workload.once.worker import FAULTS
 
 if TYPE_CHECKING:
@@ -33,6 +34,14 @@ FIRST, SECOND = Movement("psp-1", 900, 1), Movement("psp-2", 900, 2)
 DONE = Evidence(ORDER, [FIRST], {"key"}, 900, "done", ["psp-1", "psp-1"], [MISMATCH])
 DOUBT = Evidence(ORDER, [FIRST], {"key"}, None, "in_doubt", [IN_DOUBT])
 REFUSED = Evidence(ORDER, [], {"key"}, None, None, [DECLINED])
+RECONCILED = replace(ORDER, recoverable=True, is_reconciled=True)
+PAID = replace(DONE, order=RECONCILED, outcomes=[NOT_DONE, PENDING, "psp-1"])
+BOUNCED = Evidence(RECONCILED, [], {"key"}, None, DECLINED, [PENDING, DECLINED], is_declined=True)
+UNPAID = Evidence(RECONCILED, [], set(), None, None, [NOT_DONE])
+LIFETIME = 100
+RELIABLE = Behaviour(
+    (0,), 0.0, 0.0, 0.0, LIFETIME, queued=0.0, rate_limit=0.0, outage=0.0, pending=0.0
+)
 
 
 def test_payment_checker_accepts_consistent_paid_declined_and_unknown_outcome_orders() -> None:
@@ -41,6 +50,20 @@ def test_payment_checker_accepts_consistent_paid_declined_and_unknown_outcome_or
     audit = payments.check(orders)
     assert audit.violations == []
     assert (audit.counts["collects in doubt"], audit.counts[UNCOVERED]) == (3, 0)
+
+
+def test_payment_checker_accepts_paid_declined_and_unpaid_reconciled_orders() -> None:
+    audit = payments.check([PAID, BOUNCED, UNPAID])
+    assert audit.violations == []
+    assert +audit.counts == Counter(
+        ["collects done", "collects declined", "collects unpaid", "payload mismatches"]
+    )
+
+
+def test_payment_checker_accepts_a_doubt_that_outlives_a_declined_retry() -> None:
+    """`no_effect` says nothing about the earlier attempt."""
+    order = replace(DOUBT, order=replace(ORDER, recoverable=True), outcomes=[DECLINED])
+    assert payments.check([order]).violations == []
 
 
 @pytest.mark.parametrize(
@@ -63,6 +86,18 @@ def test_payment_checker_accepts_consistent_paid_declined_and_unknown_outcome_or
         (DOUBT, {"order": replace(ORDER, recoverable=True)}, "although its handler has recover"),
         (REFUSED, {"outcomes": []}, "neither done, declined nor listed"),
         (REFUSED, {"movements": [FIRST], "booked": 900}, "neither done, declined nor listed"),
+        (UNPAID, {"closed": "in_doubt"}, "stayed in doubt although the provider answers"),
+        (UNPAID, {"closed": PENDING}, "stayed pending although the provider answers"),
+        (UNPAID, {"movements": [FIRST], "booked": 900}, "moved the money, but it is not listed"),
+        (UNPAID, {"is_declined": True}, "has declined it, but its key is free"),
+        (UNPAID, {"outcomes": [DECLINED]}, "a duplicate does not get it"),
+        (UNPAID, {"outcomes": [IN_DOUBT]}, "refused as in doubt"),
+        (BOUNCED, {"is_declined": False}, "has not declined it, but its key is declined"),
+        (BOUNCED, {"booked": 900}, "the provider moved no money"),
+        (PAID, {"outcomes": [DECLINED, "psp-1"]}, "a duplicate does not get it"),
+        (PAID, {"booked": 899}, "the order is for 900"),
+        (PAID, {"movements": [FIRST, SECOND]}, TWICE),
+        (PAID, {"forbidden_runs": ["under a webhook call"]}, "the body ran under a webhook"),
     ],
 )
 def test_payment_checker_reports_orders_whose_records_are_inconsistent(
@@ -104,15 +139,58 @@ def test_checker_allows_a_double_charge_only_if_the_late_charge_followed_an_empt
     assert (audit.counts[UNCOVERED], len(audit.violations)) == (uncovered, violations)
 
 
-@pytest.mark.slow
-def test_provider_and_ledger_agree_under_worker_provider_and_node_faults() -> None:
-    """Seeds run until every kind of fault and every final state has occurred."""
-    run_options = RunOptions(workload=ONCE, kinds=("kill-leader", "halves", "slow-client"))
-    expected = {
-        *(f"worker-{kind}" for kind in FAULTS), *run_options.kinds,
-        "collects done", "refunds done", "collects declined", "collects in doubt", "payload mismatches",
-        "timeouts after processing", "keys forgotten", "searches with a result", "searches without a result",
-    }  # fmt: skip
+def test_provider_executes_a_queued_request_after_it_has_rate_limited_a_later_one() -> None:
+    provider = Provider(replace(RELIABLE, queued=1.0, rate_limit_while_queued=1.0), Rng(0))
+    assert provider.execute(RECONCILED, "key", 1, now=0) == TIMEOUT
+    assert provider.search(RECONCILED, 2) == ""
+    assert provider.execute(RECONCILED, "key", 2, now=1) == RATE_LIMITED
+    provider.advance(LIFETIME - 1)
+    assert provider.movements[ORDER.key] == [Movement("psp-1", 900, 1, late=False)]
+
+
+def test_provider_remembers_a_key_for_as_long_as_it_accepts_the_requests_of_an_attempt() -> None:
+    provider = Provider(RELIABLE, Rng(0))
+    assert provider.execute(RECONCILED, "key", 2, now=1, began_at=1) == "psp-1"
+    assert provider.execute(RECONCILED, "key", 1, now=LIFETIME - 1, began_at=0) == "psp-1"
+    assert provider.execute(RECONCILED, "key", 1, now=LIFETIME, began_at=0) == TIMEOUT
+    assert provider.execute(RECONCILED, "key", 3, now=LIFETIME + 1, began_at=LIFETIME) == "psp-2"
+
+
+@pytest.mark.parametrize(("bounce", "status"), [(0.0, "psp-1"), (1.0, DECLINED)])
+def test_provider_decides_a_pending_payment_later_and_sends_a_webhook_each_time(
+    bounce: float, status: str
+) -> None:
+    webhooks: list[Order] = []
+    behaviour = replace(RELIABLE, pending=1.0, bounce=bounce, unlisted=1.0)
+    provider = Provider(behaviour, Rng(0), webhooks.append)
+    assert provider.execute(RECONCILED, "key", 1, now=0) == PENDING
+    assert (provider.search(RECONCILED, 2), provider.movements) == (PENDING, {})
+    provider.may_be_unlisted.add(ORDER.key)
+    assert provider.search(RECONCILED, 3) == ""
+    provider.advance(math.inf)
+    assert (provider.search(RECONCILED, 4), webhooks) == (status, [RECONCILED] * 2)
+
+
+def test_provider_answers_nothing_during_an_outage_until_it_is_healed() -> None:
+    provider = Provider(replace(RELIABLE, outage=1.0), Rng(0))
+    assert provider.execute(RECONCILED, "key", 1, now=0) == TIMEOUT
+    assert provider.search(RECONCILED, 2) == TIMEOUT
+    provider.heal()
+    assert provider.search(RECONCILED, 3) == ""
+
+
+@pytest.mark.parametrize("is_reconciled", [False, True])
+def test_queue_loses_unacknowledged_messages_only_of_reconciled_orders(is_reconciled: bool) -> None:
+    queue = OrderQueue(("k0",), Rng(0), redelivery_ns=10)
+    queue.is_reconciled = is_reconciled
+    first = {queue.take(0) for _ in range(40)}
+    again = {queue.take(10) for _ in range(80)}
+    lost = {Message(each.order) for each in first} - again
+    assert bool(lost) == is_reconciled
+
+
+def run_until_seen(run_options: RunOptions, expected: set[str]) -> Counter[str]:
+    """Require valid seeds until all `expected` faults and counts have occurred, and return the counts."""
     seen: Counter[str] = Counter()
     for seed in range(SEEDS_MAX):
         outcome = run(seed, run_options=run_options, fault_seconds=8.0)
@@ -121,6 +199,43 @@ def test_provider_and_ledger_agree_under_worker_provider_and_node_faults() -> No
         if expected <= seen.keys():
             break
     assert expected - seen.keys() == set()
+    return seen
+
+
+@pytest.mark.slow
+def test_reconcilers_finish_every_payment_under_worker_provider_and_node_faults() -> None:
+    """Seeds run until every kind of fault and every final state has occurred."""
+    run_options = RunOptions(workload=ONCE, kinds=("kill-leader", "halves", "slow-client"))
+    expected = {
+        *(f"worker-{kind}" for kind in FAULTS), *run_options.kinds,
+        "collects done", "refunds done", "collects declined", "collects unpaid", "payload mismatches",
+        "pending payments that succeeded", "pending payments that bounced", "rate limits behind a queued request",
+        "outages", "checkouts", "webhooks sent", "webhooks lost", "messages that never return",
+    }  # fmt: skip
+    seen = run_until_seen(run_options, expected)
+    assert seen.keys().isdisjoint({"collects in doubt", "refunds in doubt", UNCOVERED})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [1, 2])
+def test_payments_stay_valid_during_an_upgrade_from_an_older_format_level(seed: int) -> None:
+    outcome = run(
+        seed, run_options=RunOptions(workload=ONCE, kinds=("upgrade",)), fault_seconds=6.0
+    )
+    assert outcome.verdict == "valid", outcome.reasons
+    assert outcome.fired["upgrade"]
+
+
+@pytest.mark.slow
+def test_provider_and_ledger_agree_under_worker_provider_and_node_faults() -> None:
+    """Seeds run until every kind of fault and every final state has occurred."""
+    run_options = RunOptions(workload=WITH_OPERATOR, kinds=("kill-leader", "halves", "slow-client"))
+    expected = {
+        *(f"worker-{kind}" for kind in FAULTS), *run_options.kinds,
+        "collects done", "refunds done", "collects declined", "collects in doubt", "payload mismatches",
+        "timeouts after processing", "keys forgotten", "searches with a result", "searches without a result",
+    }  # fmt: skip
+    run_until_seen(run_options, expected)
 
 
 @pytest.mark.slow
@@ -151,6 +266,12 @@ def test_checker_finds_a_double_charge_when_a_plain_lock_replaces_the_run_once_a
         ("recover-skipped", TWICE),
         ("digest-ignored", "another amount was not refused"),
         ("key-per-attempt", "different idempotency keys"),
+        ("no-reconciler", "stayed in doubt although the provider answers again"),
+        ("no-effect-drops-doubt", "neither in the ledger nor listed as in doubt"),
+        ("reopens-early", "neither in the ledger nor listed as in doubt"),
+        ("settle-runs-body", "the body ran under a webhook call"),
+        ("pending-ignored", "the body ran after the outcome pending"),
+        ("decline-not-stored", "a duplicate does not get it"),
     ],
 )
 def test_payment_checker_detects_mutant(mutant: str, violation: str) -> None:

@@ -1,14 +1,22 @@
 """A checker that each payment made through `once`, the client's run-once decorator, moves money at most once.
 
-It compares the records of the mock payment provider, the ledger, the cluster and the callers. After a final delivery of all orders
-without worker faults, every order must be in one of three states:
+It compares the records of the mock payment provider, the ledger, the cluster and the callers. Once the provider answers again and
+`reconcile` has run, no reconciled order is in doubt or pending, provider and ledger agree to the cent, and the order is:
+
+* done: the provider moved its amount once, the ledger has it, and every caller with a final outcome got that transfer's reference;
+* declined: the provider has declined it, the cluster has stored that, and every caller with a final outcome got the decline;
+* unpaid: its key is free, because its messages were lost before the provider accepted a request.
+
+Its body never runs under `settle`, under `reconcile` without `rerun`, or after a caller was told that it is pending or finished.
+
+Any other order is delivered a last time without worker faults, and must then be in one of three states:
 
 * done: the provider moved its amount once, the ledger has it, and every caller got the provider's reference for that transfer;
 * declined: neither the provider nor the ledger has it;
-* in doubt: the cluster lists its outcome as unknown, its handler has no `recover` callback to look the outcome up, and the provider
-  moved its amount at most once.
+* in doubt: the cluster lists its outcome as unknown, and the provider moved its amount at most once. Either its handler has no
+  `recover` callback, or the last attempt was declined, which says nothing about the earlier one.
 
-One case is counted separately, as "uncovered", instead of as a violation, because no lock can prevent it:
+For these orders, one case is counted as "uncovered" instead of as a violation, because no lock can prevent it:
 
     time 0  the holder of token 7 stalls, or its request to the provider is delayed
     time 1  the holder of token 8 runs `recover`, finds no transfer, and makes the payment
@@ -24,7 +32,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-from holdfast_jepsen.history.payments import COLLECT, DECLINED
+from holdfast_jepsen.history.payments import COLLECT, DECLINED, PENDING
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -33,6 +41,7 @@ if TYPE_CHECKING:
 
 IN_DOUBT: Final = "in doubt"
 MISMATCH: Final = "payload mismatch"
+NOT_DONE: Final = "not done"
 UNCOVERED: Final = "uncovered late movements"
 
 
@@ -46,13 +55,17 @@ class Evidence:
     booked: int | None
     """The amount in the ledger."""
     closed: str | None
-    """How the cluster lists the key: `done` or `in_doubt`."""
+    """How the cluster lists the key: `done`, `declined`, `pending` or `in_doubt`."""
     outcomes: Sequence[str]
-    """The outcome of each acknowledged delivery: a provider reference, `DECLINED`, `IN_DOUBT` or `MISMATCH`."""
+    """For each acknowledged delivery: a provider reference, `DECLINED`, `PENDING`, `NOT_DONE`, `IN_DOUBT` or `MISMATCH`."""
     altered_outcomes: Sequence[str] = ()
     """The outcomes of the deliveries whose amount was deliberately changed."""
     unchecked_repeats: Sequence[int] = ()
     """The tokens under which the body ran although nobody had searched for an earlier attempt in doubt."""
+    is_declined: bool = False
+    """Whether the provider has declined a reconciled order, at once or after it was pending."""
+    forbidden_runs: Sequence[str] = ()
+    """The circumstances of each run of the body that `once` must have prevented."""
 
 
 @dataclass(slots=True)
@@ -67,10 +80,13 @@ def check(orders: Iterable[Evidence]) -> Audit:
     """Check that provider, ledger, cluster and callers agree on every payment order, and count the final states."""
     audit = Audit()
     for each in orders:
-        found = (*_check_books(each), *_check_final_state(each), *_check_results(each))
+        is_reconciled = each.order.is_reconciled
+        check_state = _check_reconciled_state if is_reconciled else _check_final_state
+        found = (*_check_books(each), *check_state(each), *_check_results(each))
         audit.violations += [f"{each.order.key}: {sentence}" for sentence in found]
         kind = "collects" if each.order.action == COLLECT else "refunds"
-        audit.counts[f"{kind} {(each.closed or DECLINED).replace('_', ' ')}"] += 1
+        state = each.closed or ("unpaid" if is_reconciled else DECLINED)
+        audit.counts[f"{kind} {state.replace('_', ' ')}"] += 1
         audit.counts["payload mismatches"] += each.altered_outcomes.count(MISMATCH)
         surplus = max(0, len(each.movements) - (each.closed is not None))
         audit.counts[UNCOVERED] += min(surplus, sum(moved.late for moved in each.movements))
@@ -79,7 +95,7 @@ def check(orders: Iterable[Evidence]) -> Audit:
 
 def references(outcomes: Iterable[str]) -> set[str]:
     """Return the payment provider's transfer ids among the outcomes that callers got, leaving out declines and errors."""
-    return set(outcomes) - {DECLINED, IN_DOUBT, MISMATCH}
+    return set(outcomes) - {DECLINED, PENDING, NOT_DONE, IN_DOUBT, MISMATCH}
 
 
 def format_counts(counts: Counter[str]) -> str:
@@ -102,17 +118,34 @@ def _check_books(each: Evidence) -> Iterator[str]:
         yield f"its requests carried {len(each.idempotency_keys)} different idempotency keys"
     if each.unchecked_repeats:
         yield f"the body ran under tokens {list(each.unchecked_repeats)} while an earlier attempt was in doubt"
-
-
-def _check_final_state(each: Evidence) -> Iterator[str]:
+    for circumstance in each.forbidden_runs:
+        yield f"the body ran {circumstance}"
     if each.closed == "done" and each.booked is None:
         yield "it is listed as done, but is not in the ledger"
     if each.closed != "done" and references(each.outcomes):
         yield "a caller got a result, but it is not listed as done"
+
+
+def _check_reconciled_state(each: Evidence) -> Iterator[str]:
+    if each.closed in ("in_doubt", PENDING):
+        yield f"it stayed {each.closed.replace('_', ' ')} although the provider answers again"
+    elif each.movements and each.closed != "done":
+        yield "the provider moved the money, but it is not listed as done"
+    elif each.is_declined != (each.closed == DECLINED):
+        verb = "has" if each.is_declined else "has not"
+        yield f"the provider {verb} declined it, but its key is {each.closed or 'free'}"
+    if DECLINED in each.outcomes and (each.closed != DECLINED or references(each.outcomes)):
+        yield "a caller got a decline, but a duplicate does not get it"
+    if IN_DOUBT in each.outcomes:
+        yield "a call was refused as in doubt although its handler has recover"
+
+
+def _check_final_state(each: Evidence) -> Iterator[str]:
     has_effect = any(not moved.late for moved in each.movements)
     if each.closed is None and (has_effect or DECLINED not in each.outcomes):
         yield "it is neither done, declined nor listed as in doubt"
-    if each.order.recoverable and (IN_DOUBT in each.outcomes or each.closed == "in_doubt"):
+    is_unexplained = each.closed == "in_doubt" and DECLINED not in each.outcomes[-1:]
+    if each.order.recoverable and (IN_DOUBT in each.outcomes or is_unexplained):
         yield "it stayed in doubt although its handler has recover"
 
 

@@ -4,6 +4,7 @@
   the cluster may have evicted its records. This also applies after a restore, although the backup lacks the later holds.
 * If a grant is released without being used, the next grant reports the failed, expired or force-released hold before it. Only the
   reference model knows which grants were unused, so this checker accepts either hold.
+* An attempt that only looks up its work leaves the last hold of its first key as it was, so either hold is accepted there too.
 * The response to a retried acquire reports the same previous hold as the first response.
 """
 
@@ -35,10 +36,10 @@ class PreviousHoldChecker:
         """Forget each key's last hold. Call this after the checker has missed some grants."""
         self._last.clear()
 
-    def check_grant(self, grant: Granted) -> str | None:
+    def check_grant(self, grant: Granted, *, is_lookup: bool = False) -> str | None:
         """Return a violation message if a grant misreports the preceding hold of one of its keys, otherwise None.
 
-        Grants must be passed in log order.
+        Grants must be passed in log order. `is_lookup` says that the grant may be that of an attempt which begins as a lookup.
         """
         reported = grant.previous, grant.previous_horizon, grant.mode, grant.limit
         before = self._first_responses.setdefault(grant.token, reported)
@@ -51,6 +52,8 @@ class PreviousHoldChecker:
             is_named = previous is not None and previous.token in (last, found)
             if previous is not None and (previous.failed or previous.ended in UNCLEAN):
                 self._unfinished[key, grant.token] = previous.token
+            elif key == grant.keys[0] and (is_lookup or grant.recovering is not None):
+                self._unfinished[key, grant.token] = 0 if previous is None else previous.token
             if grant.previous_horizon < found and last < grant.token and not is_named:
                 violation = (
                     f"token {grant.token} of {key} does not say that token {last} was before it"

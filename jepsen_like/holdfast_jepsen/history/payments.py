@@ -8,6 +8,7 @@ from typing import Final, Literal
 PREFIX: Final = "payments/"
 COLLECT: Final = "collect"
 DECLINED: Final = "declined"
+PENDING: Final = "pending"
 Answer = Literal["ok", "stale", "duplicate"]
 
 
@@ -31,7 +32,8 @@ class Order:
     """A request to collect or refund a payment.
 
     `customer` is the customer's lock key. If `recoverable` is set, the order goes to the handler with a `recover` callback, which
-    asks the payment provider whether an interrupted attempt took effect.
+    asks the payment provider whether an interrupted attempt took effect. If `is_reconciled` is set too, that handler uses the
+    options of format level 8, and webhooks and reconcilers must finish the order without an operator.
     """
 
     payment: str
@@ -39,6 +41,7 @@ class Order:
     customer: str
     amount: int
     recoverable: bool
+    is_reconciled: bool = False
 
     @property
     def key(self) -> str:

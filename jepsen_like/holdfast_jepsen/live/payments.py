@@ -46,14 +46,14 @@ class LivePayments:
         self._directory = directory
 
     async def finish(self, client: Client, urls: list[str]) -> None:
-        """Process every payment order once more through `client`, then store an audit of the provider's charges in `audit`."""
-        orders = self.backend.stop_orders()
+        """Reconcile and process the orders once more through `client`, then store an audit of the provider's charges in `audit`."""
+        messages = self.backend.stop_orders()
         try:
-            async with asyncio.timeout(FINISH_SECONDS + FINISH_SECONDS_PER_ORDER * len(orders)):
-                await Worker(client, LiveProcess(self.address, self._directory)).finish(orders)
+            async with asyncio.timeout(FINISH_SECONDS + FINISH_SECONDS_PER_ORDER * len(messages)):
+                await Worker(client, LiveProcess(self.address, self._directory)).finish(messages)
                 self.audit = self.backend.audit(await _closed_keys(urls))
         except TimeoutError:
-            stuck = orders[0].key if orders else "the list of closed keys"
+            stuck = messages[0].order.key if messages else "the list of closed keys"
             self.audit.violations.append(f"{stuck}: no definite outcome after the heal")
 
     def worker_faults(self) -> Counter[str]:

@@ -9,7 +9,6 @@ In a run on simulated sockets (`sim.net.http_stack`) the pace is 1, and each lib
 from __future__ import annotations
 
 import asyncio
-import json
 import math
 from typing import TYPE_CHECKING, Any
 
@@ -27,7 +26,7 @@ from holdfast_jepsen.sim.net.addresses import PROXY, host_of, url_of
 from holdfast_jepsen.sim.net.gateway import CONNECTION_REFUSED
 from holdfast_jepsen.sim.net.http_stack import ClientProcess
 from holdfast_jepsen.sim.node import redis_adapter
-from holdfast_jepsen.sim.node.http_adapter import CALL_ID
+from holdfast_jepsen.sim.node.http_adapter import CALL_ID, encode_plain_request
 from holdfast_jepsen.sim.world import Actor
 from holdfast_jepsen.units import SECOND
 from holdfast_jepsen.workload.client import Client
@@ -101,7 +100,11 @@ class SimTransport:
         if entry is not None:
             entry.call = CALL_ID
         sent_at = self._clock.now()
-        packed = json.dumps(body).encode() if entry is None else msgspec.msgpack.encode([entry])
+        packed = (
+            encode_plain_request(type(request), body)
+            if entry is None
+            else msgspec.msgpack.encode([entry])
+        )
         raw = await self.send_bytes(endpoint, packed, seconds, is_frame=entry is not None)
         if entry is None:
             status, fields = msgspec.json.decode(raw)

@@ -90,6 +90,8 @@ REDIS_PORT_SHARE = 0.12
 """The share of the remaining seeds that run the Redis workload."""
 ONCE_SHARE = 0.1
 """Share of the remaining seeds that run payments through `once`."""
+WITH_OPERATOR_SHARE = 0.3
+"""The share of those that have an operator instead of reconcilers."""
 STORM_SESSIONS = 15
 """The extra sessions per process in a renewal storm: about seventy in total, each renewed every second or two."""
 
@@ -108,7 +110,7 @@ def draw(rng: Rng, ledgers: Rng) -> WorkloadParameters:
     elif ledgers.chance(REDIS_PORT_SHARE):
         name = REDIS_PORT
     elif ledgers.chance(ONCE_SHARE):
-        name = once.ONCE
+        name = once.WITH_OPERATOR if ledgers.chance(WITH_OPERATOR_SHARE) else once.ONCE
     return make(name, rng)
 
 

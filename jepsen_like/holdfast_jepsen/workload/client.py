@@ -122,6 +122,11 @@ class Client:
         return self._recorder.completed_count
 
     @property
+    def is_dead(self) -> bool:
+        """Return whether the process has been killed."""
+        return self._recorder.is_dead
+
+    @property
     def true_time(self) -> int:
         """Return the harness's reference time in nanoseconds. It is only for the history, and must not affect the client."""
         return self._now()
@@ -269,14 +274,15 @@ class Client:
         self._recorder.observer = observer
 
     @contextlib.contextmanager
-    def lock_context(self) -> Iterator[str]:
+    def lock_context(self, *, is_one_call: bool = True) -> Iterator[str]:
         """Yield a unique label to pass as the `context` of one lock call, and mark the call as finished when the block exits.
 
-        A lock with that label that stays held after the block counts as leaked.
+        A lock with that label that stays held after the block counts as leaked. Without `is_one_call`, the block makes any
+        number of calls and handles their errors, so its own outcome is not compared with their requests.
         """
         note = self._new_context()
         try:
-            with self._checking_outcome(note):
+            with self._checking_outcome(note) if is_one_call else contextlib.nullcontext():
                 yield note
         finally:
             self._finished_contexts.add(note)

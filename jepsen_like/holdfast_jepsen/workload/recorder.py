@@ -34,10 +34,11 @@ if TYPE_CHECKING:
 
 OPEN, RENEW, CLOSE = bodies.OpenSessionBody, RenewBody, CloseSessionBody
 ACQUIRE, CANCEL = bodies.AcquireBody, bodies.CancelBody
-RELEASE, COMPLETE = bodies.ReleaseBody, bodies.CompleteBody
+RELEASE, COMPLETE, MARK = bodies.ReleaseBody, bodies.CompleteBody, bodies.MarkBody
 
 NANOSECONDS_PER_MS = 1_000_000
-REMEMBERED_REJECTIONS = frozenset({Code.HELD, Code.ALREADY_DONE, Code.WAIT_TIMEOUT})
+DONE_CODES = frozenset({Code.ALREADY_DONE, Code.DECLINED})
+REMEMBERED_REJECTIONS = DONE_CODES | {Code.HELD, Code.WAIT_TIMEOUT}
 """The rejections of an acquire that the cluster remembers by request id, and that therefore cover all of its attempts.
 
 After any other rejection, an earlier attempt may have been granted a hold that has since ended and been forgotten.
@@ -190,7 +191,8 @@ class Recorder:
         name = body.get("request_id", body.get("token"))
         if call is ACQUIRE and name is None:
             name = object()  # Without a request id, each attempt is a separate operation.
-        identity = call, session, name
+        # Below format level 8, a release that names an error is refused, and then sent without it.
+        identity = call, session, name, body.get("error")
         record = self._records.get(identity)
         if record is None:
             record = self._records[identity] = _Record(self._create_operation(call, body))
@@ -308,7 +310,7 @@ class Recorder:
                 operation.holders = tuple(
                     describe_holder(each, self._ref) for each in body.get("holders") or ()
                 )
-        elif code == Code.ALREADY_DONE and body.get("closed"):
+        elif code in DONE_CODES and body.get("closed"):
             # The response describes only one key, so it is ambiguous for several.
             operation.result = "done" if len(operation.keys) == 1 else "refused"
             operation.done = body["closed"]["token"]

@@ -37,7 +37,6 @@ from holdfast_jepsen.mutation.scoreboard.outage_mutants import OUTAGE_MUTANTS
 from holdfast_jepsen.mutation.scoreboard.steered_mutants import SCENARIO_MUTANTS, STEERED_MUTANTS
 from holdfast_jepsen.sim.client import SimClient, SimTransport
 from holdfast_jepsen.sim.options import RunOptions
-from holdfast_jepsen.workload.once import ONCE
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -382,7 +381,8 @@ MUTANTS: tuple[Mutant, ...] = (
     *[Mutant(each.name, "Raft", each.description, _patch(each.owner, each.attribute, each.value, kinds=(each.kind,)))
       for each in STEERED_MUTANTS],
     *[Mutant(each.name, "once", each.description,
-             _patch(each.owner, each.attribute, each.value, workload=ONCE, model_checked_share=0.0, scenario=each.scenario))
+             _patch(each.owner, each.attribute, each.value, workload=each.workload, scenario=each.scenario,
+                    model_checked_share=0.0))
       for each in ONCE_MUTANTS],
     *[Mutant(each.name, "limits", each.description, _patch(each.owner, each.attribute, each.value, kinds=store_mutants.KINDS))
       for each in store_mutants.SIMULATED],

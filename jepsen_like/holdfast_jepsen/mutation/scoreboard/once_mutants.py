@@ -5,13 +5,18 @@ The audit of the simulated payment provider's charges must detect each, without 
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 from holdfast.flows import Call
 from holdfast.grant import Grant
 from holdfast.once import NOT_DONE, OnceFunction
+from holdfast.once.flow import OnceCall
+from holdfast.once.reconcile import KeyLookup, ReconcilePass
 from holdfast.once.serialization.digest import ArgumentHasher
-from holdfast.table import rules
+from holdfast.sessions.session import Session
+from holdfast.table import doubts
+from holdfast_jepsen.workload.once import ONCE, WITH_OPERATOR
 
 
 class AttributeMutant(NamedTuple):
@@ -24,38 +29,74 @@ class AttributeMutant(NamedTuple):
     value: Any
     scenario: str = ""
     """The scenario of `sim.reach` that exposes the mutant, if it needs one."""
+    workload: str = ONCE
 
 
-_close_after = rules.close_keys_after_hold
+_find_doubt = doubts.find_doubt_after_attempt
+_create_lookup = KeyLookup.__init__
+_classify_error = OnceFunction.classify_error
+_mark = Session.mark
 
 
 def _forget_doubt_after(ending: str) -> Any:
-    """Return a buggy `close_keys_after_hold` that treats a `once` attempt ending with `ending` as having had no effect.
+    """Return a buggy `find_doubt_after_attempt` that leaves the key free if a `once` attempt ends with `ending`.
 
-    The key is then left free, although the attempt's side effect may have happened and should be checked before a retry.
+    That attempt or an earlier one may have had its side effect, which should be checked before a retry.
     """
 
-    def close_after(
-        state: Any, hold: Any, ended: Any, changed: Any, out: Any, outcome: Any = None
-    ) -> Any:
-        if hold.terms.attempt is not None and ending in (ended, outcome):
-            outcome = "no_effect"
-        return _close_after(state, hold, ended, changed, out, outcome)
+    def find_doubt(state: Any, hold: Any, ended: Any, outcome: Any) -> Any:
+        return None if ending in (ended, outcome) else _find_doubt(state, hold, ended, outcome)
 
-    return close_after
+    return find_doubt
+
+
+def _forget_doubt_after_refused_body(state: Any, hold: Any, ended: Any, outcome: Any) -> Any:
+    is_refused = outcome == "no_effect" and hold.stage == "body"
+    return None if is_refused else _find_doubt(state, hold, ended, outcome)
+
+
+def _look_up_with(**changes: Any) -> Any:
+    """Return a constructor of `KeyLookup` that overrides options of `reconcile`."""
+    return lambda lookup, closed, calls, options: _create_lookup(
+        lookup, closed, calls, replace(options, **changes)
+    )
+
+
+def _treat_final_as_no_effect(function: OnceFunction, error: Exception) -> Any:
+    kind, recorded = _classify_error(function, error)
+    return kind and "no_effect", recorded
+
+
+async def _mark_unless_pending(session: Session, hold: Any, mark: Any, after_ms: Any) -> None:
+    if mark != "pending":
+        await _mark(session, hold, mark, after_ms)
 
 
 ONCE_MUTANTS: Final = (
     AttributeMutant("failure-drops-doubt", "an attempt that raises leaves its key free",
-           rules, "close_keys_after_hold", _forget_doubt_after("failed")),
+           doubts, "find_doubt_after_attempt", _forget_doubt_after("failed"), workload=WITH_OPERATOR),
     AttributeMutant("expiry-drops-doubt", "an attempt whose lease expires leaves its key free",
-           rules, "close_keys_after_hold", _forget_doubt_after("expired")),
+           doubts, "find_doubt_after_attempt", _forget_doubt_after("expired")),
     AttributeMutant("cancel-drops-doubt", "a cancelled recovery deletes the doubt that it took over",
-           rules, "close_keys_after_hold", _forget_doubt_after("unused"), "hedged-payments"),
+           doubts, "find_doubt_after_attempt", _forget_doubt_after("unused"), "hedged-payments"),
     AttributeMutant("recover-skipped", "the body runs again without a call of recover",
-           OnceFunction, "build_recover_call", lambda *_: Call(lambda: NOT_DONE, (), {})),
+           OnceFunction, "build_recover_call", lambda *_: Call(lambda: NOT_DONE, (), {}), workload=WITH_OPERATOR),
     AttributeMutant("digest-ignored", "all arguments have the same digest",
            ArgumentHasher, "__call__", lambda *_: "constant"),
     AttributeMutant("key-per-attempt", "each attempt has its own idempotency key",
            Grant, "idempotency_key", property(lambda grant: str(grant.token))),
+    AttributeMutant("no-reconciler", "reconcile finds no keys, so only messages and webhooks end a doubt",
+           ReconcilePass, "add_keys", lambda *_: None),
+    AttributeMutant("no-effect-drops-doubt", "a body without effect deletes the doubt of an earlier attempt",
+           doubts, "find_doubt_after_attempt", _forget_doubt_after_refused_body),
+    AttributeMutant("reopens-early", "reconcile acts on NOT_DONE before reopen_after",
+           KeyLookup, "__init__", _look_up_with(reopen_after=0.0)),
+    AttributeMutant("reruns-unasked", "reconcile runs the body without rerun",
+           KeyLookup, "__init__", _look_up_with(rerun=True)),
+    AttributeMutant("settle-runs-body", "settle is an ordinary call",
+           OnceCall, "settle", OnceCall.attempt),
+    AttributeMutant("pending-ignored", "Pending leaves an ordinary doubt",
+           Session, "mark", _mark_unless_pending),
+    AttributeMutant("decline-not-stored", "a final error counts as one without effect",
+           OnceFunction, "classify_error", _treat_final_as_no_effect),
 )  # fmt: skip

@@ -497,12 +497,12 @@ class RaftInvariants:
         if since is not None and isinstance(outcome, Granted):
             self.waited_since[outcome.token] = since
 
-    def on_grant(self, grant: Granted) -> None:
+    def on_grant(self, grant: Granted, *, is_lookup: bool = False) -> None:
         """Check a lock grant when a node first applies it.
 
         Its fencing token must be higher than all earlier ones, and its report of the keys' previous holders must be correct.
         """
-        if (wrong := self.previous_holds.check_grant(grant)) is not None:
+        if (wrong := self.previous_holds.check_grant(grant, is_lookup=is_lookup)) is not None:
             self.report_violation(wrong)
         self._record_token(grant.token, grant.session, grant.keys)
 

@@ -6,19 +6,26 @@ The product's own code does all encoding and validation. A request is a frame of
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, cast
+import json
+from typing import TYPE_CHECKING, Any, Final, cast
 
 import msgspec
 
+from holdfast import wire
 from holdfast.protocol import bodies, views
 from holdfast.protocol import operations as requests
+from holdfast.protocol.calls import CALLS_BY_TYPE
 from holdfast.protocol.problems import Problem
-from holdfast.table.outcomes import Granted
+from holdfast.protocol.routes import PATHS
+from holdfast.table.outcomes import Granted, Marked
 from holdfast_coordinator.access import UNRESTRICTED_IDENTITY
 from holdfast_coordinator.http.routes.handler_context import HandlerContext
 from holdfast_coordinator.http.stream import frames as stream_frames
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from holdfast.protocol.requests import Request
     from holdfast.table import Limits, Machine
     from holdfast.table.operations import Operation
     from holdfast.table.outcomes import Outcome
@@ -28,6 +35,17 @@ if TYPE_CHECKING:
 CALL_ID = 1
 """The call id in every stream frame, because a simulated frame carries only one call."""
 HTTP_OK = 200
+MARK_PATH: Final = PATHS[bodies.MarkBody].encode()
+CLOSED_KEYS_PATH: Final = PATHS[bodies.ListClosedKeysBody].encode()
+"""The prefixes of the plain requests that are no acquire."""
+
+_decode_mark: Final = bodies.Decoder(bodies.MarkBody).decode
+
+
+def encode_plain_request(kind: type[Request], fields: Mapping[str, Any]) -> bytes:
+    """Encode a request that no stream frame can express: its JSON body, after its path unless it is an acquire."""
+    path = "" if kind is bodies.AcquireBody else PATHS[kind]
+    return (path + json.dumps(fields)).encode()
 
 
 class HttpAdapter:
@@ -46,12 +64,27 @@ class HttpAdapter:
         """
         return await self._context.wait_for_linearizable_read()
 
+    async def list_closed_keys(self, request: bytes) -> bytes:
+        """Serve a request that starts with `CLOSED_KEYS_PATH`, and return the JSON array `[status, body]`."""
+        try:
+            body = bodies.decode_closed(request.removeprefix(CLOSED_KEYS_PATH), msgpack=False)
+            read = requests.parse_closed_keys_request(body, wire.LIST_LIMIT_MAX)
+            machine = await self.read_barrier()
+        except Problem as problem:
+            return encode_problem(problem, is_frame=False)
+        closed, following = machine.closures(read.prefix, read.by, read.after, read.limit)
+        page = views.ClosedPage([views.build_closed_key_view(each) for each in closed], following)
+        return msgspec.json.encode([HTTP_OK, page])
+
     def decode_request(self, request: bytes, *, is_frame: bool) -> Operation:
-        """Decode a WebSocket frame, or else the JSON body of an HTTP acquire request, into an operation for the state machine.
+        """Decode a WebSocket frame, or else a plain HTTP acquire or mark, into an operation for the state machine.
 
         Raises:
             Problem: The request is invalid.
         """
+        if request.startswith(MARK_PATH):
+            mark = _decode_mark(request.removeprefix(MARK_PATH), msgpack=False)
+            return requests.parse_mark_request(mark)
         if not is_frame:
             body = bodies.decode_acquire(request, msgpack=False)
             return requests.parse_acquire_request(body, _no_new_session, self._limits)
@@ -66,6 +99,8 @@ class HttpAdapter:
             entry = stream_frames.build_success_response(CALL_ID, outcome)
             if entry is not None:
                 return stream_frames.encode_frame([entry])
+        elif isinstance(outcome, Marked):
+            return msgspec.json.encode([HTTP_OK, CALLS_BY_TYPE[bodies.MarkBody].answer(outcome)])
         elif isinstance(outcome, Granted):
             return msgspec.json.encode([HTTP_OK, views.grant_view(outcome)])
         return encode_problem(

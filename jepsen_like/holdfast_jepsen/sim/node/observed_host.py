@@ -110,8 +110,13 @@ class ObservedHost:
             self._invariants.on_wait(origin, outcome, self._server.world.now)
             if isinstance(outcome, Granted):
                 self._report_redis_grants(redis_grants, outcome.token)
-                self._invariants.on_grant(outcome)
+                self._invariants.on_grant(outcome, is_lookup=self._may_be_lookup(outcome.token))
         self._report_redis_grants(redis_grants, math.inf)
+
+    def _may_be_lookup(self, token: int) -> bool:
+        """Return whether the current entry has granted `token` to a lookup, or has already ended that hold."""
+        hold = self._node.machine.state.holds.get(token)
+        return hold is None or (hold.terms.attempt is not None and hold.terms.attempt.lookup)
 
     def _new_redis_grants(
         self, outcomes: Sequence[tuple[Origin, Outcome]], after: int

@@ -26,7 +26,7 @@ from holdfast_jepsen.doubles.memory_disk import DiskOperation, MemoryDisk
 from holdfast_jepsen.doubles.memory_paths import TreeDisk
 from holdfast_jepsen.sim.net.addresses import url_of
 from holdfast_jepsen.sim.node import disk_faults, redis_adapter
-from holdfast_jepsen.sim.node.http_adapter import HttpAdapter, encode_problem
+from holdfast_jepsen.sim.node.http_adapter import CLOSED_KEYS_PATH, HttpAdapter, encode_problem
 from holdfast_jepsen.sim.node.observed_host import ObservedHost, ObservedStoreHost
 from holdfast_jepsen.sim.node.subprocesses import SnapshotSubprocesses
 from holdfast_jepsen.sim.node.witness import Witness
@@ -624,7 +624,7 @@ class Server:
 
         Args:
             call: The request's id, for `on_client_disconnected`.
-            request: A WebSocket frame, the JSON body of an HTTP acquire request, or Redis commands.
+            request: A WebSocket frame, a plain HTTP request, or Redis commands.
             answer: Called with the encoded response, or with None if the connection breaks.
             is_frame: Whether `request` is a WebSocket frame.
         """
@@ -632,10 +632,14 @@ class Server:
         if not (node and actor and front) or (self.engine and self.engine.failure):
             answer(None)
             return
-        if request.startswith(redis_adapter.REQUEST_PREFIX):
-            redis_task = actor.create_task(redis_adapter.serve_requests(node, request))
-            self.calls[call] = redis_task, answer, None
-            redis_task.add_done_callback(lambda done: self._send_response(call, bytes, done))
+        if request.startswith((redis_adapter.REQUEST_PREFIX, CLOSED_KEYS_PATH)):
+            serving = actor.create_task(
+                front.list_closed_keys(request)
+                if request.startswith(CLOSED_KEYS_PATH)
+                else redis_adapter.serve_requests(node, request)
+            )
+            self.calls[call] = serving, answer, None
+            serving.add_done_callback(lambda done: self._send_response(call, bytes, done))
             return
         try:
             operation = front.decode_request(request, is_frame=is_frame)
@@ -671,7 +675,7 @@ class Server:
         if call in self.calls and not self.calls[call][0].done():
             task, _, operation = self.calls.pop(call)
             if operation is None:
-                return  # A Redis command runs even if its client has disconnected.
+                return  # A Redis command or a listing runs even if its client has disconnected.
             if isinstance(operation, Acquire) and operation.request_id is None:
                 self.on_abandoned_acquire(self, operation.session)
             task.cancel()

@@ -1,7 +1,7 @@
 """Coverage counters for rare situations in the client library, and the simulator presets that provoke them.
 
 They cover hedged requests, requests that the blocking client's threads send without the event loop, grants that are released before
-they reach their caller, and recovery in the `once` API.
+they reach their caller, and recovery in the `once` API, by duplicates, `settle` and `reconcile`.
 """
 
 from __future__ import annotations
@@ -17,6 +17,9 @@ from holdfast.connection.requester import Requester
 from holdfast.connection.stream_transport import StreamTransport
 from holdfast.connection.transport import UnansweredAttempt
 from holdfast.once import OnceFunction
+from holdfast.once.flow import OnceCall
+from holdfast.once.reconcile import KeyLookup
+from holdfast.once.serialization.errors import FinalErrorCodec
 from holdfast.protocol import bodies
 from holdfast.sessions import cleanup
 from holdfast.sessions.lease_keeper import LeaseKeeper
@@ -31,6 +34,7 @@ from holdfast_jepsen.sim.workload.operator import Operator
 from holdfast_jepsen.threads.workload import check_seeds
 from holdfast_jepsen.units import MILLISECOND, SECOND
 from holdfast_jepsen.workload.once import ONCE
+from holdfast_jepsen.workload.once.handlers import Declined
 
 if TYPE_CHECKING:
     from holdfast_jepsen.rng import Rng
@@ -102,6 +106,21 @@ def _is_unused_recovery(
     return "unused" in (ended, outcome) and hold.doubt is not None
 
 
+def _is_no_effect_under_doubt(
+    _state: Any, hold: Any, _ended: Any, _changed: Any, _out: Any, outcome: Any = None
+) -> bool:
+    return outcome == "no_effect" and hold.stage == "body" and hold.doubt is not None
+
+
+def _was_pending(call: OnceCall) -> bool:
+    return call.hold.response.doubt_check_after_ms is not None
+
+
+def _probe_lookup(situation: str, *outcomes: str) -> Probe:
+    """Return a probe for the lookups of `reconcile` that end with one of `outcomes`."""
+    return Probe(situation, KeyLookup, "_report", lambda _, outcome, *__: outcome in outcomes)
+
+
 # fmt: off
 PROBES: Final[tuple[Probe, ...]] = (
     Probe("a request is hedged a second time", Hedger, "try_hedge",
@@ -126,6 +145,20 @@ PROBES: Final[tuple[Probe, ...]] = (
           after=lambda request, hold: type(request) is bodies.ReleaseBody and request.outcome == "unused"),
     Probe("once calls recover", OnceFunction, "build_recover_call"),
     Probe("a recovery of once ends unused", rules, "close_keys_after_hold", before=_is_unused_recovery),
+    Probe("a body of once has no effect after an attempt in doubt", rules, "close_keys_after_hold",
+          before=_is_no_effect_under_doubt),
+    Probe("a duplicate of once gets a stored error", FinalErrorCodec, "decode"),
+    Probe("a pending key gets its result", OnceCall, "store_result", before=lambda call, _: _was_pending(call)),
+    Probe("a pending key gets a final error", OnceCall, "_record_error",
+          before=lambda call, error: isinstance(error, Declined) and _was_pending(call)),
+    Probe("recover does not find pending work", OnceCall, "raise_if_pending", before=_was_pending),
+    Probe("settle finds work that no attempt has begun", OnceCall, "store_result",
+          before=lambda call, _: call.options.lookup and call.hold.response.recovering is None),
+    _probe_lookup("reconcile settles a key", "settled", "declined"),
+    _probe_lookup("reconcile waits for a late request", "not_done"),
+    _probe_lookup("reconcile meets another call at a key", "busy", "changed"),
+    Probe("reconcile reopens a key or runs its body again", KeyLookup, "_report",
+          before=lambda _, outcome, detail="": outcome == "reopened" or (outcome == "settled" and detail)),
     Probe("the event loop continues an acquire of a direct stream", driver, "_decode_acquire",
           after=lambda first, *_: isinstance(first, UnansweredAttempt)),
     Probe("the event loop continues a release or completion of a direct stream", driver, "_decode",

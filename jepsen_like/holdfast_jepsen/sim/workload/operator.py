@@ -91,6 +91,7 @@ class Operator:
         """Sometimes resolve a payment order with an unknown outcome, whose blocked key `closure` describes, by asking the provider.
 
         The order is marked as done if the payment provider has made the payment, and is reopened for another try otherwise.
+        Reconciled orders are left alone.
         """
         self._reviewed.add(closure.token)
         payments = self._cluster.payments
@@ -98,12 +99,13 @@ class Operator:
         order = payments.backend.queue.orders.get(closure.key)  # None in a restored cluster
         if (
             order is None
+            or order.is_reconciled
             or not payments.accepts_resolutions
             or not self._rng.chance(RECONCILED_SHARE)
         ):
             return
         about = closure.key, closure.token, "asked the provider", NAME
-        if reference := payments.backend.reconcile(order, closure.token):
+        if reference := payments.backend.look_up_as_operator(order, closure.token):
             result = msgspec.json.encode(orders.Receipt(reference)).decode()
             self._schedule_request(server, ResolveDone(*about, result, RETAIN_MS_MAX), None)
         else:

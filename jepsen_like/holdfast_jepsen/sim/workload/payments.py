@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from holdfast_jepsen.checker.payments import Audit
 from holdfast_jepsen.units import MILLISECOND, SECOND
+from holdfast_jepsen.workload.once import ONCE
 from holdfast_jepsen.workload.once.backend import Backend
 from holdfast_jepsen.workload.once.worker import Worker
 
@@ -22,7 +23,7 @@ FAULT_RATE: Final = 0.04
 TERMINATION_GRACE: Final = 2 * SECOND
 """The time between a worker's SIGTERM and its SIGKILL."""
 DELIVERY_TIMEOUT: Final = 12 * SECOND
-"""The timeout of one final delivery. It is longer than any lease of a dead worker."""
+"""The timeout of one final delivery or pass of `reconcile`. It is longer than any lease of a dead worker."""
 POLL_INTERVAL: Final = 100 * MILLISECOND
 
 
@@ -57,20 +58,17 @@ class SimPayments:
             raise
 
     def finish(self, client: SimClient) -> None:
-        """Have a worker on `client` process every order once more, and then audit the payments against the cluster's records."""
+        """Have a worker on `client` reconcile and process the orders once more, and then audit the payments."""
         cluster, world = self._cluster, self._cluster.world
-        orders = self.backend.stop_orders()
+        messages = self.backend.stop_orders()
         worker = Worker(client, SimProcess(cluster, client, self.backend, self._replace_client))
-        client.start(lambda _: worker.finish(orders))
-        remaining, progressed_at = len(orders), world.now
-        while world.now < progressed_at + DELIVERY_TIMEOUT * world.pace:
+        client.start(lambda _: worker.finish(messages))
+        while world.now < worker.progressed_at + DELIVERY_TIMEOUT * world.pace:
             world.run(world.now + POLL_INTERVAL * world.pace)
-            if len(orders) < remaining:
-                remaining, progressed_at = len(orders), world.now
-            elif not orders and (closed := self._closed_keys()) is not None:
+            if not messages and (closed := self._closed_keys()) is not None:
                 self.audit = self.backend.audit(closed)
                 return
-        stuck = orders[0].key if orders else "the list of closed keys"
+        stuck = messages[0].order.key if messages else "the list of closed keys"
         self.audit.violations.append(f"{stuck}: no definite outcome after the heal")
 
     def _closed_keys(self) -> dict[str, str] | None:
@@ -128,6 +126,9 @@ class SimProcess:
         self._client.actor.pause(int(seconds * SECOND))
 
     def _handle(self, request: Request) -> str:
+        cluster = self._cluster
+        is_upgraded = not any(server.runs_old_version for server in cluster.servers)
+        self._backend.queue.is_reconciled = is_upgraded and cluster.mix.name == ONCE
         response = self._backend.handle(request)
         self._world.note(f"{self._client.name} {request}: {response}")
         return response

@@ -1,13 +1,16 @@
 """A workload for `once`, the API that runs a handler at most once per key: workers collect and refund payments under faults.
 
-`backend` combines the message queue (`orders`), a simulated payment `provider` and the ledger. A `worker` passes messages to the
-`handlers` and injects faults between their steps. `checker.payments` compares the provider's records of the money that moved with
-the ledger and the cluster.
+`backend` combines the message queue (`orders`), a simulated payment `provider` and the ledger. A `worker` passes messages and
+webhooks to the `handlers`, runs `reconcile`, and injects faults between their steps. `checker.payments` compares the provider's
+records of the money that moved with the ledger and the cluster.
 """
 
 from typing import Final
 
 ONCE: Final = "once"
+"""The name of the workload in which webhooks and reconcilers finish every payment. They need format level 8."""
+WITH_OPERATOR: Final = "once-with-operator"
+"""The name of the workload that uses only the options of format level 5, and leaves doubt to redelivery and an operator."""
 CONTROL: Final = "lock-and-complete"
 """The name of the control workload, whose handler uses only `lock` and `complete`. Its runs must be invalid."""
-NAMES: Final = (ONCE, CONTROL)
+NAMES: Final = (ONCE, WITH_OPERATOR, CONTROL)

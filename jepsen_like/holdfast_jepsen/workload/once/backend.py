@@ -8,16 +8,17 @@ from __future__ import annotations
 import math
 from collections import Counter
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
 
 import msgspec
 
 from holdfast.fencing import Stale
 from holdfast_jepsen.checker import payments as checker
-from holdfast_jepsen.history.payments import COLLECT, Order
+from holdfast_jepsen.history.payments import COLLECT, DECLINED, PENDING, Order
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.units import MILLISECOND
-from holdfast_jepsen.workload.once.orders import OrderQueue
+from holdfast_jepsen.workload.once import ONCE
+from holdfast_jepsen.workload.once.orders import Message, OrderQueue
 from holdfast_jepsen.workload.once.provider import Behaviour, Provider
 
 if TYPE_CHECKING:
@@ -27,6 +28,12 @@ if TYPE_CHECKING:
 
 CURRENCY: Final = "EUR"
 BOOKED: Final = "booked"
+REQUEST_LIFETIME_LEASES: Final = 2
+"""The time for which the provider accepts the requests of an attempt, in the shortest leases of the workload."""
+CHECKOUT_CHANCE: Final = 0.04
+"""The probability, at each delivery, that a customer pays on the provider's page. Only a webhook reports such a payment."""
+
+Caller: TypeAlias = Literal["message", "webhook", "reconcile", "reconcile with rerun"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,21 +41,28 @@ class Request:
     """A payment worker's request to the order queue, the payment provider or the ledger.
 
     `text` depends on `action`: the idempotency key for `execute`, the lock key that `token` fences for `book`, and the handler's
-    outcome for `acknowledge`.
+    outcome for `acknowledge`. `began_at` is when the attempt of an `execute` first ran `recover` or the body.
     """
 
     action: Literal["take", "execute", "search", "book", "acknowledge"]
     order: Order | None = None
     token: int = 0
     text: str = ""
+    caller: Caller = "message"
+    began_at: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class Delivery:
-    """An order delivered to a worker, with the probability that the worker injects a fault at each step of handling it."""
+    """A message delivered to a worker, with the probability that the worker injects a fault at each step of handling it."""
 
-    order: Order
+    message: Message
     fault_rate: float
+
+
+def compute_request_lifetime_ns(mix: WorkloadParameters) -> int:
+    """Return the time after the start of an attempt from which the provider drops its requests."""
+    return REQUEST_LIFETIME_LEASES * mix.ttl_ms[0] * MILLISECOND
 
 
 class Backend:
@@ -59,7 +73,11 @@ class Backend:
 
         lease_ns = mix.ttl_ms[0] * MILLISECOND
         self.queue = OrderQueue(mix.keys, Rng(seed, "orders"), redelivery_ns=2 * lease_ns)
-        self.provider = Provider(Behaviour((0, lease_ns, math.inf)), Rng(seed, "provider"))
+        self.queue.is_reconciled = mix.name == ONCE
+        behaviour = Behaviour(
+            (0, lease_ns, math.inf), request_lifetime_ns=compute_request_lifetime_ns(mix)
+        )
+        self.provider = Provider(behaviour, Rng(seed, "provider"), self.queue.publish_webhook)
         self.fault_rate = 0.0
         self.worker_faults: Counter[tuple[str, str]] = Counter()
         """The number of injected worker faults, by kind and step."""
@@ -68,26 +86,35 @@ class Backend:
         self._outcomes: dict[str, list[str]] = {}
         self._altered_outcomes: dict[str, list[str]] = {}
         self._is_open = True
+        self._checkout_rng = Rng(seed, "checkouts")
+        self._checkouts: list[Order] = []
+        self._answers: dict[str, tuple[int, str]] = {}
+        """By reconciled order: when a caller first reported it as done, declined or pending, and that outcome."""
+        self._forbidden_runs: dict[str, list[str]] = {}
 
     def handle(self, request: Request) -> str:
         """Process one request atomically and return the response."""
+        now = self._now()
+        self.provider.advance(now)
         if request.action == "take":
-            delivery = Delivery(self.queue.take(self._now()), self.fault_rate)
-            return msgspec.json.encode(delivery).decode()
+            return msgspec.json.encode(Delivery(self._take(now), self.fault_rate)).decode()
         order = request.order
         assert order is not None
         match request.action:
             case "execute":
-                return self.provider.execute(order, request.text, request.token, self._now())
+                self._check_body_may_run(order, request)
+                return self.provider.execute(
+                    order, request.text, request.token, now, request.began_at
+                )
             case "search":
-                return self.provider.search(order, request.token)
+                return self.provider.search(order, request.token, now)
             case "book":
                 return self._book(order, request.text, request.token)
             case "acknowledge":
-                self._acknowledge(order, request.text)
+                self._acknowledge(Message(order, request.caller == "webhook"), request.text)
                 return ""
 
-    def reconcile(self, order: Order, token: int) -> str:
+    def look_up_as_operator(self, order: Order, token: int) -> str:
         """Find out, as an operator would, whether the payment provider executed an order, and if so book it in the ledger.
 
         `token` is the fencing token of the attempt whose outcome is unknown.
@@ -100,18 +127,25 @@ class Backend:
             self._book(order, order.customer, self._ledger.floor(order.customer) or token)
         return reference
 
-    def stop_orders(self) -> list[Order]:
-        """Stop publishing the refunds and altered copies that follow finished orders, and return all orders created so far."""
+    def stop_orders(self) -> list[Message]:
+        """Stop publishing orders, heal the provider, and return the final messages.
+
+        These are a webhook for each checkout that no worker has acknowledged, and then every order created so far.
+        """
         self._is_open = False
-        return list(self.queue.orders.values())
+        self.provider.heal()
+        unreported = [each for each in self._checkouts if each.key not in self._outcomes]
+        webhooks = [Message(each, is_webhook=True) for each in unreported]
+        return [*webhooks, *map(Message, self.queue.orders.values())]
 
     def audit(self, closed: Mapping[str, str]) -> checker.Audit:
         """Check the payment provider's records against the ledger, the workers' outcomes and the cluster's state of each order.
 
-        `closed` maps each order key that the cluster refuses to grant again to the reason: `done`, or `in_doubt` (outcome unknown).
+        `closed` maps each order key that the cluster refuses to grant again to the reason, such as `done` or `in_doubt`.
         """
         from holdfast_ledger import Unbalanced
 
+        self.provider.advance(math.inf)
         audit = checker.check(
             checker.Evidence(
                 order,
@@ -122,10 +156,12 @@ class Backend:
                 outcomes=self._outcomes.get(key, ()),
                 altered_outcomes=self._altered_outcomes.get(key, ()),
                 unchecked_repeats=self.provider.unchecked_repeats.get(key, ()),
+                is_declined=self.provider.statuses.get(key) == DECLINED,
+                forbidden_runs=self._forbidden_runs.get(key, ()),
             )
             for key, order in self.queue.orders.items()
         )
-        audit.counts.update(self.provider.counts)
+        audit.counts.update(self.provider.counts + self.queue.counts)
         try:
             self._ledger.check_balanced()
         except Unbalanced as error:
@@ -135,6 +171,19 @@ class Backend:
     def close(self) -> None:
         """Close the ledger."""
         self._ledger.close()
+
+    def _take(self, now: int) -> Message:
+        if self.queue.is_reconciled and self._checkout_rng.chance(CHECKOUT_CHANCE):
+            self._checkouts.append(order := self.queue.create_collect())
+            self.provider.accept_checkout(order, now)
+        return self.queue.take(now)
+
+    def _check_body_may_run(self, order: Order, request: Request) -> None:
+        answered_at, outcome = self._answers.get(order.key, (math.inf, ""))
+        if request.caller in ("webhook", "reconcile"):
+            self._forbidden_runs.setdefault(order.key, []).append(f"under a {request.caller} call")
+        elif request.began_at > answered_at:
+            self._forbidden_runs.setdefault(order.key, []).append(f"after the outcome {outcome}")
 
     def _book(self, order: Order, key: str, fence: int) -> str:
         from holdfast_ledger import Duplicate, NotCaptured, RefundRefused
@@ -164,8 +213,9 @@ class Backend:
             row = self._ledger.payment(order.payment, "refund", refund_id=order.action)
         return None if row is None else row.amount
 
-    def _acknowledge(self, order: Order, outcome: str) -> None:
-        self.queue.acknowledge(order)
+    def _acknowledge(self, message: Message, outcome: str) -> None:
+        self.queue.acknowledge(message)
+        order = message.order
         if order != self.queue.orders[order.key]:
             self._altered_outcomes.setdefault(order.key, []).append(outcome)
             return
@@ -173,3 +223,7 @@ class Backend:
         if self._is_open and checker.references([outcome]) and not checker.references(outcomes):
             self.queue.follow_up(order)
         outcomes.append(outcome)
+        if order.is_reconciled and outcome != checker.NOT_DONE:
+            self._answers.setdefault(order.key, (self._now(), outcome))
+        if outcome == PENDING:
+            self.provider.may_be_unlisted.add(order.key)

@@ -3,19 +3,24 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 import holdfast
 from holdfast.fencing.idempotency import idempotency_uuid
-from holdfast_jepsen.history.payments import DECLINED, PREFIX, Order
+from holdfast_jepsen.history.payments import DECLINED, PENDING, PREFIX, Order
 from holdfast_jepsen.workload.once.backend import BOOKED, Request
 from holdfast_jepsen.workload.once.orders import Receipt
-from holdfast_jepsen.workload.once.provider import TIMEOUT
+from holdfast_jepsen.workload.once.provider import RATE_LIMITED, TIMEOUT
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
+    from holdfast_jepsen.workload.once.backend import Caller
+
+    OnceHandler = Callable[[Order], Awaitable[Receipt]]
+
+KEY_TEMPLATE: Final = PREFIX + "{order.payment}/{order.action}"
 RETAIN_SECONDS: Final = 24 * 3600
 """The retention of done records: longer than any run, and within the allowed maximum at any pace."""
 
@@ -24,15 +29,20 @@ class Declined(Exception):
     """The provider refused the order, and no money moved."""
 
 
+class RateLimited(Exception):
+    """The provider did not accept this request. An earlier one may still be in its queue."""
+
+
 class HandlerError(Exception):
     """A timeout, a refused ledger write or an injected error. Money may have moved."""
 
 
 @dataclass(frozen=True, slots=True)
 class Handlers:
-    """The two alternative payment handlers for one delivered order: one uses `once`, and the other a plain lock.
+    """The payment handlers for one delivered message, or for one pass of `reconcile`.
 
-    `step` is called between a handler's steps and may inject a fault. `latency` is the payment provider's response time in seconds.
+    `step` is called between a handler's steps and may inject a fault. `latency` is the payment provider's response time in seconds,
+    and `check_after` the time after which a pending payment is looked up. `now` returns the harness's time.
     """
 
     library: holdfast.AsyncClient
@@ -41,16 +51,23 @@ class Handlers:
     context: str
     wait: float
     latency: float
+    check_after: float
+    caller: Caller
+    now: Callable[[], int]
+    _began_at: dict[int, int] = field(default_factory=dict)
+    """By token: when the attempt first ran `recover` or the body."""
 
-    async def with_once(self, order: Order) -> Receipt:
-        """Execute and book the order in a handler that the client library's `once` decorator protects from running twice."""
+    def build_once_function(self, *, is_reconciled: bool, recoverable: bool = True) -> OnceHandler:
+        """Return a `once` function that executes and books an order. Only for reconciled orders does it need format level 8."""
 
         @self.library.once(
-            PREFIX + "{order.payment}/{order.action}",
+            KEY_TEMPLATE,
             retain=RETAIN_SECONDS,
             lock="{order.customer}",
-            recover=self._recover if order.recoverable else None,
-            no_effect=(Declined,),
+            recover=self._recover if recoverable else None,
+            no_effect=RateLimited if is_reconciled else Declined,
+            final=Declined if is_reconciled else (),
+            keep=is_reconciled,
             wait=self.wait,
             context=self.context,
         )
@@ -60,12 +77,12 @@ class Handlers:
             await self._book(order, order.customer, grant.fence)
             return Receipt(reference)
 
-        return await handle(order)
+        return handle
 
     async def with_lock_and_complete(self, order: Order) -> Receipt:
         """Execute and book the order under a plain lock, and then mark the lock's key as done.
 
-        This is the negative control for `with_once`: despite a fencing token and a stable idempotency key, it can pay twice.
+        This is the negative control for `once`: despite a fencing token and a stable idempotency key, it can pay twice.
         """
         try:
             async with self.library.lock(order.key, wait=self.wait, context=self.context) as grant:
@@ -79,24 +96,35 @@ class Handlers:
 
     async def _recover(self, order: Order) -> Receipt | holdfast.NotDone:
         grant = holdfast.current_grant()
+        self._began_at[grant.token] = self.now()
         await self.step("before search")
         reference = await self.send(Request("search", order, grant.token))
         await self.step("after search")
         if not reference:
             return holdfast.NOT_DONE
+        self._raise_unless_paid(order, reference)
         await self._book(order, order.customer, grant.fence)
         return Receipt(reference)
 
     async def _execute(self, order: Order, idempotency_key: str, token: int) -> str:
+        began_at = self._began_at.setdefault(token, self.now())
         await self.step("before provider")
-        response = await self.send(Request("execute", order, token, idempotency_key))
+        request = Request("execute", order, token, idempotency_key, self.caller, began_at)
+        response = await self.send(request)
         await asyncio.sleep(self.latency)
         await self.step("after provider")
+        self._raise_unless_paid(order, response)
+        return response
+
+    def _raise_unless_paid(self, order: Order, response: str) -> None:
+        if response == PENDING:
+            raise holdfast.Pending(check_after=self.check_after)
+        if response == RATE_LIMITED:
+            raise RateLimited(order.key)
         if response == DECLINED:
             raise Declined(order.key)
         if response == TIMEOUT:
             raise HandlerError(f"the provider timed out on {order.key}")
-        return response
 
     async def _book(self, order: Order, key: str, fence: int | None) -> None:
         assert fence is not None  # only the permits of a semaphore have no fence

@@ -1,7 +1,8 @@
-"""A message queue that generates payment orders and delivers each of them at least twice."""
+"""A message queue that generates payment orders, delivers each of them at least twice, and carries the provider's webhooks."""
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
@@ -18,6 +19,12 @@ RECOVERABLE_SHARE: Final = 0.7
 """The share of orders whose handler has a `recover` function."""
 ALTERED_SHARE: Final = 0.3
 """Share of the finished orders that are sent again with another amount."""
+UNRETURNED_SHARE: Final = 0.5
+"""The share of the reconciled orders whose two messages never return, however their deliveries end."""
+EARLY_WEBHOOK_SHARE: Final = 0.15
+"""The share of the reconciled orders for which a webhook comes before the provider has a payment."""
+WEBHOOK_COPIES: Final = (0, 0, 0, 1, 2)
+"""The choices of how often a webhook is sent: it may be lost or repeated."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,48 +38,83 @@ class Receipt:
         return False
 
 
-@dataclass(slots=True, eq=False)
-class _Message:
+@dataclass(frozen=True, slots=True)
+class Message:
+    """An order to execute or, if `is_webhook` is set, the provider's notice that it has news of the order."""
+
     order: Order
+    is_webhook: bool = False
+
+
+@dataclass(slots=True, eq=False)
+class _Entry:
+    message: Message
+    is_redelivered: bool = True
     visible_at: int = 0
 
 
 class OrderQueue:
-    """Creates orders on demand, and redelivers a message until it is acknowledged."""
+    """Creates orders on demand, and redelivers a message until it is acknowledged, unless it is one that never returns."""
 
     def __init__(self, customers: tuple[str, ...], rng: Rng, *, redelivery_ns: int) -> None:
         self.orders: dict[str, Order] = {}
         """Every order by key, with its original amount."""
+        self.is_reconciled = False
+        """Whether new orders are reconciled ones."""
+        self.counts: Counter[str] = Counter()
         self._customers = customers
         self._rng = rng
         self._redelivery_ns = redelivery_ns
-        self._messages: list[_Message] = []
+        self._entries: list[_Entry] = []
 
-    def take(self, now: int) -> Order:
-        """Return the order of a random visible message, and hide that message until it is due for redelivery."""
-        while len(visible := [m for m in self._messages if m.visible_at <= now]) < DELIVERY_WINDOW:
-            customer, amount = self._rng.choice(self._customers), self._rng.between(300, 9_000)
-            self._publish(f"p{len(self.orders) + 1}", COLLECT, customer, amount)
-        message = self._rng.choice(visible[:DELIVERY_WINDOW])
-        message.visible_at = now + self._redelivery_ns
-        return message.order
+    def take(self, now: int) -> Message:
+        """Return a random visible message, and hide it until it is due for redelivery."""
+        while len(visible := [e for e in self._entries if e.visible_at <= now]) < DELIVERY_WINDOW:
+            self._publish(self.create_collect())
+        entry = self._rng.choice(visible[:DELIVERY_WINDOW])
+        entry.visible_at = now + self._redelivery_ns
+        if not entry.is_redelivered:
+            self.counts["messages that never return"] += 1
+            self._entries.remove(entry)
+        return entry.message
 
-    def acknowledge(self, order: Order) -> None:
-        """Remove one delivered message of the order."""
-        for message in self._messages:
-            if message.order == order and message.visible_at:
-                self._messages.remove(message)
+    def acknowledge(self, message: Message) -> None:
+        """Remove one delivered copy of the message."""
+        for entry in self._entries:
+            if entry.message == message and entry.visible_at:
+                self._entries.remove(entry)
                 return
+
+    def create_collect(self) -> Order:
+        """Create the order for a new payment, without publishing it."""
+        customer, amount = self._rng.choice(self._customers), self._rng.between(300, 9_000)
+        return self._create_order(f"p{len(self.orders) + 1}", COLLECT, customer, amount)
 
     def follow_up(self, order: Order) -> None:
         """Publish a finished order's follow-up messages: refunds if it was a charge, and sometimes a copy with another amount."""
         if order.action == COLLECT:
             for action in REFUNDS:
-                self._publish(order.payment, action, order.customer, order.amount // 3)
+                refund = self._create_order(
+                    order.payment, action, order.customer, order.amount // 3
+                )
+                self._publish(refund)
         if self._rng.chance(ALTERED_SHARE):
-            self._messages.append(_Message(replace(order, amount=order.amount + 1)))
+            self._entries.append(_Entry(Message(replace(order, amount=order.amount + 1))))
 
-    def _publish(self, payment: str, action: str, customer: str, amount: int) -> None:
-        order = Order(payment, action, customer, amount, self._rng.chance(RECOVERABLE_SHARE))
+    def publish_webhook(self, order: Order) -> None:
+        """Lose a webhook, or publish one or two copies of it ahead of all messages, so that it races with the call."""
+        copies = self._rng.choice(WEBHOOK_COPIES)
+        self.counts["webhooks sent" if copies else "webhooks lost"] += copies or 1
+        self._entries[:0] = [_Entry(Message(order, is_webhook=True)) for _ in range(copies)]
+
+    def _create_order(self, payment: str, action: str, customer: str, amount: int) -> Order:
+        recoverable = self.is_reconciled or self._rng.chance(RECOVERABLE_SHARE)
+        order = Order(payment, action, customer, amount, recoverable, self.is_reconciled)
         self.orders[order.key] = order
-        self._messages += [_Message(order), _Message(order)]
+        return order
+
+    def _publish(self, order: Order) -> None:
+        if order.is_reconciled and self._rng.chance(EARLY_WEBHOOK_SHARE):
+            self._entries.append(_Entry(Message(order, is_webhook=True)))
+        is_redelivered = not (order.is_reconciled and self._rng.chance(UNRETURNED_SHARE))
+        self._entries += [_Entry(Message(order), is_redelivered) for _ in range(2)]

@@ -1,96 +1,243 @@
 """A simulated payment provider with its own records, which declines, times out, and forgets idempotency keys.
 
-Fencing tokens are recorded for the checker only: like a real provider, this one accepts a request from any worker, however late.
+For a reconciled order it also queues requests, limits their rate, has outages, decides payments later, and sends webhooks. It drops
+such a request once its attempt is older than `request_lifetime_ns`, and remembers its key for at least that long. These are the
+assumptions behind `reopen_after`, and under them no second charge is excused.
+
+Fencing tokens are recorded for the checker only: like a real provider, this one accepts a request from any worker.
 """
 
 from __future__ import annotations
 
+import heapq
+import itertools
 import math
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
-from holdfast_jepsen.history.payments import DECLINED, Movement
+from holdfast_jepsen.history.payments import DECLINED, PENDING, Movement
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from holdfast_jepsen.history.payments import Order
     from holdfast_jepsen.rng import Rng
 
 TIMEOUT: Final = "timeout"
+RATE_LIMITED: Final = "rate limited"
+PENDING_LIFETIMES_MAX: Final = 2
+"""The longest time for which a payment is pending, in request lifetimes."""
 
 
 @dataclass(frozen=True, slots=True)
 class Behaviour:
-    """The payment provider's fault settings: how often it declines or times out, and how long it remembers idempotency keys.
+    """The payment provider's fault settings. A `float` is a probability, for each request unless stated otherwise.
 
-    Each key's lifetime is drawn from `key_lifetimes_ns`.
+    Each key's lifetime is drawn from `key_lifetimes_ns`. The fields from `request_lifetime_ns` on apply only to reconciled orders.
     """
 
     key_lifetimes_ns: tuple[float, ...] = (math.inf,)
     decline: float = 0.1
     timeout_before: float = 0.05
     timeout_after: float = 0.15
+    request_lifetime_ns: int = 1
+    queued: float = 0.25
+    """The request times out, and is executed later within its lifetime."""
+    rate_limit: float = 0.05
+    rate_limit_while_queued: float = 0.8
+    outage: float = 0.01
+    """Requests and searches time out from now on, for up to one request lifetime."""
+    pending: float = 0.3
+    bounce: float = 0.4
+    """For each pending payment: it ends as declined."""
+    unlisted: float = 0.7
+    """A search misses a pending payment that is in `Provider.may_be_unlisted`."""
 
 
 class Provider:
-    """A simulated payment provider, which executes charges and refunds and records the money that moved."""
+    """A simulated payment provider, which executes charges and refunds and records the money that moved.
 
-    def __init__(self, behaviour: Behaviour, rng: Rng) -> None:
+    It calls `send_webhook` whenever the status of a reconciled order changes.
+    """
+
+    def __init__(
+        self,
+        behaviour: Behaviour,
+        rng: Rng,
+        send_webhook: Callable[[Order], None] = lambda order: None,
+    ) -> None:
         self.movements: dict[str, list[Movement]] = {}
+        self.statuses: dict[str, str] = {}
+        """By reconciled order: `PENDING`, `DECLINED` or the reference of its transfer."""
+        self.may_be_unlisted: set[str] = set()
+        """The orders that Holdfast has stored as pending. Before that, a search that missed one would cause a second charge."""
         self.idempotency_keys: dict[str, set[str]] = {}
         """The keys that the requests of each order carried."""
         self.unchecked_repeats: dict[str, list[int]] = {}
-        """By order: the tokens that repeated a request which was not declined, although nobody had searched for it since."""
+        """By order: the tokens that repeated a request which was not refused, although nobody had searched for it since."""
         self.counts: Counter[str] = Counter()
         self._behaviour = behaviour
         self._rng = rng
+        self._send_webhook = send_webhook
         self._responses: dict[str, tuple[str, float]] = {}
         """By idempotency key: the first response, and when it is forgotten."""
         self._searched_by: dict[str, int] = {}
         """By order: the highest token whose search found nothing."""
-        self._undeclined: dict[str, set[int]] = {}
-        """By order: the tokens of the requests that were not declined."""
+        self._unrefused: dict[str, set[int]] = {}
+        """By order: the tokens of the requests that were neither declined nor rate limited."""
+        self._queued: Counter[str] = Counter()
+        self._outage_ends_at = 0
+        self._timers: list[tuple[int, int, Callable[[int], object]]] = []
+        self._timer_numbers = itertools.count()
 
-    def execute(self, order: Order, idempotency_key: str, token: int, now: int) -> str:
-        """Charge or refund the order's amount, and return the provider's reference for the transfer, `DECLINED` or `TIMEOUT`."""
+    def advance(self, now: float) -> None:
+        """Execute the queued requests and decide the pending payments that are due at `now`."""
+        while self._timers and self._timers[0][0] <= now:
+            due_at, _, action = heapq.heappop(self._timers)
+            action(due_at)
+
+    def heal(self) -> None:
+        """Answer every further request at once. Queued requests and pending payments keep their times."""
+        self._outage_ends_at = 0
+        self._behaviour = replace(
+            self._behaviour,
+            timeout_before=0.0,
+            timeout_after=0.0,
+            queued=0.0,
+            rate_limit=0.0,
+            outage=0.0,
+            pending=0.0,
+        )
+
+    def execute(
+        self, order: Order, idempotency_key: str, token: int, now: int, began_at: int = 0
+    ) -> str:
+        """Charge or refund the order's amount, for an attempt that began at `began_at`.
+
+        Returns:
+            The provider's reference for the transfer, `DECLINED`, `PENDING`, `RATE_LIMITED` or `TIMEOUT`.
+        """
         self.idempotency_keys.setdefault(order.key, set()).add(idempotency_key)
-        undeclined = self._undeclined.setdefault(order.key, set())
-        if any(self._searched_by.get(order.key, 0) <= each < token for each in undeclined):
+        unrefused = self._unrefused.setdefault(order.key, set())
+        if any(self._searched_by.get(order.key, 0) <= each < token for each in unrefused):
             self.unchecked_repeats.setdefault(order.key, []).append(token)
-        response = self._process(order, idempotency_key, token, now)
-        if response != DECLINED:
-            undeclined.add(token)
+        response = ""
+        if order.is_reconciled:
+            response = self._refuse_or_queue(order, idempotency_key, token, now, began_at)
+        response = response or self._respond(order, idempotency_key, token, now)
+        if response not in (DECLINED, RATE_LIMITED):
+            unrefused.add(token)
         return response
 
-    def _process(self, order: Order, idempotency_key: str, token: int, now: int) -> str:
+    def accept_checkout(self, order: Order, now: int) -> None:
+        """Take a payment that the customer has made on the provider's own page, without any request of a worker."""
+        self.counts["checkouts"] += 1
+        self._decide(order, 0, now)
+
+    def search(self, order: Order, token: int, now: int = 0) -> str:
+        """Return the reference of the order's first transfer, or an empty string if nothing is found.
+
+        For a reconciled order, the result may also be `DECLINED`, `PENDING` or `TIMEOUT`.
+        """
+        if not order.is_reconciled:
+            movements = self.movements.get(order.key)
+            found = movements[0].reference if movements else ""
+        elif self._is_down(now):
+            return TIMEOUT
+        else:
+            found = self.statuses.get(order.key, "")
+            may_miss = found == PENDING and order.key in self.may_be_unlisted
+            if may_miss and self._rng.chance(self._behaviour.unlisted):
+                self.counts["searches that missed a pending payment"] += 1
+                return ""
+        self.counts["searches with a result" if found else "searches without a result"] += 1
+        if not found:
+            self._searched_by[order.key] = max(token, self._searched_by.get(order.key, 0))
+        return found
+
+    def _refuse_or_queue(
+        self, order: Order, idempotency_key: str, token: int, now: int, began_at: int
+    ) -> str:
+        """Return the response to a request that is not executed now, or an empty string."""
         behaviour, rng = self._behaviour, self._rng
-        if rng.chance(behaviour.timeout_before):
+        expires_at = began_at + behaviour.request_lifetime_ns
+        if self._is_down(now) or now >= expires_at:
+            return TIMEOUT
+        is_behind = self._queued[order.key] > 0
+        if rng.chance(behaviour.rate_limit_while_queued if is_behind else behaviour.rate_limit):
+            self.counts["rate limits behind a queued request" if is_behind else "rate limits"] += 1
+            return RATE_LIMITED
+        if not rng.chance(behaviour.queued):
+            return ""
+
+        def dequeue(due_at: int) -> None:
+            self._queued[order.key] -= 1
+            self._process(order, idempotency_key, token, due_at)
+
+        self.counts["queued requests"] += 1
+        self._queued[order.key] += 1
+        self._schedule(rng.between((now + expires_at) // 2, expires_at - 1), dequeue)
+        return TIMEOUT
+
+    def _is_down(self, now: int) -> bool:
+        if now >= self._outage_ends_at and self._rng.chance(self._behaviour.outage):
+            self.counts["outages"] += 1
+            self._outage_ends_at = now + self._rng.between(1, self._behaviour.request_lifetime_ns)
+        return now < self._outage_ends_at
+
+    def _respond(self, order: Order, idempotency_key: str, token: int, now: int) -> str:
+        if self._rng.chance(self._behaviour.timeout_before):
             self.counts["timeouts before processing"] += 1
             return TIMEOUT
-        response, forgotten_at = self._responses.get(idempotency_key, ("", 0))
-        if response:
-            self.counts["keys replayed" if now < forgotten_at else "keys forgotten"] += 1
-        if now >= forgotten_at:
-            response = DECLINED if rng.chance(behaviour.decline) else self._move(order, token)
-            lifetime = rng.choice(behaviour.key_lifetimes_ns)
-            self._responses[idempotency_key] = response, now + lifetime
-        if rng.chance(behaviour.timeout_after):
+        response = self._process(order, idempotency_key, token, now)
+        if self._rng.chance(self._behaviour.timeout_after):
             self.counts["timeouts after processing"] += 1
             return TIMEOUT
         return response
 
-    def search(self, order: Order, token: int) -> str:
-        """Return the reference of the first money transfer made for the order, or an empty string if there was none."""
-        movements = self.movements.get(order.key)
-        self.counts["searches with a result" if movements else "searches without a result"] += 1
-        if movements:
-            return movements[0].reference
-        self._searched_by[order.key] = max(token, self._searched_by.get(order.key, 0))
-        return ""
+    def _process(self, order: Order, idempotency_key: str, token: int, now: int) -> str:
+        response, forgotten_at = self._responses.get(idempotency_key, ("", 0))
+        if response:
+            self.counts["keys replayed" if now < forgotten_at else "keys forgotten"] += 1
+        if now >= forgotten_at:
+            response = self._decide(order, token, now)
+            lifetime = self._rng.choice(self._behaviour.key_lifetimes_ns)
+            if order.is_reconciled:
+                lifetime = max(lifetime, self._behaviour.request_lifetime_ns)
+            self._responses[idempotency_key] = response, now + lifetime
+        return response
+
+    def _decide(self, order: Order, token: int, now: int) -> str:
+        behaviour, rng = self._behaviour, self._rng
+        if rng.chance(behaviour.decline):
+            return self._set_status(order, DECLINED)
+        if not (order.is_reconciled and rng.chance(behaviour.pending)):
+            return self._move(order, token)
+        delay = rng.between(1, PENDING_LIFETIMES_MAX * behaviour.request_lifetime_ns)
+        self._schedule(now + delay, lambda _: self._end_pending(order, token))
+        return self._set_status(order, PENDING)
+
+    def _end_pending(self, order: Order, token: int) -> None:
+        if self._rng.chance(self._behaviour.bounce):
+            self.counts["pending payments that bounced"] += 1
+            self._set_status(order, DECLINED)
+        else:
+            self.counts["pending payments that succeeded"] += 1
+            self._move(order, token)
 
     def _move(self, order: Order, token: int) -> str:
         self.counts["movements"] += 1
-        late = token < self._searched_by.get(order.key, 0)
+        late = not order.is_reconciled and token < self._searched_by.get(order.key, 0)
         movement = Movement(f"psp-{self.counts['movements']}", order.amount, token, late)
         self.movements.setdefault(order.key, []).append(movement)
-        return movement.reference
+        return self._set_status(order, movement.reference)
+
+    def _set_status(self, order: Order, status: str) -> str:
+        if order.is_reconciled:
+            self.statuses[order.key] = status
+            self._send_webhook(order)
+        return status
+
+    def _schedule(self, due_at: int, action: Callable[[int], object]) -> None:
+        heapq.heappush(self._timers, (due_at, next(self._timer_numbers), action))

@@ -1,4 +1,4 @@
-"""A worker process: takes messages, runs a handler, acknowledges definite outcomes, and injects faults into itself.
+"""A worker process: handles messages and webhooks, acknowledges definite outcomes, reconciles, and injects faults into itself.
 
 Faults hit the steps of the handler, and the requests and responses of the client library.
 """
@@ -11,16 +11,21 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 import msgspec
 
 import holdfast
-from holdfast_jepsen.checker.payments import IN_DOUBT, MISMATCH
-from holdfast_jepsen.history.payments import DECLINED
+from holdfast_jepsen.checker.payments import IN_DOUBT, MISMATCH, NOT_DONE
+from holdfast_jepsen.history.payments import DECLINED, PENDING, PREFIX
+from holdfast_jepsen.units import SECOND
 from holdfast_jepsen.workload import recorder
-from holdfast_jepsen.workload.once import ONCE
-from holdfast_jepsen.workload.once.backend import Delivery, Request
-from holdfast_jepsen.workload.once.handlers import Declined, HandlerError, Handlers
+from holdfast_jepsen.workload.once import CONTROL, ONCE
+from holdfast_jepsen.workload.once.backend import Delivery, Request, compute_request_lifetime_ns
+from holdfast_jepsen.workload.once.handlers import Declined, HandlerError, Handlers, RateLimited
 
 if TYPE_CHECKING:
-    from holdfast_jepsen.history.payments import Order
+    from collections.abc import Coroutine
+
+    from holdfast.results.reconciliation import ReconciledKey
     from holdfast_jepsen.workload.client import Client
+    from holdfast_jepsen.workload.once.backend import Caller
+    from holdfast_jepsen.workload.once.orders import Message
 
 INTERRUPTIONS: Final = ("cancel", "sigterm", "kill", "stall")
 FAULTS: Final = ("raise", *INTERRUPTIONS)
@@ -28,21 +33,33 @@ FAULTS: Final = ("raise", *INTERRUPTIONS)
 LIBRARY_CALLS: Final = {
     recorder.ACQUIRE: "acquire",
     recorder.COMPLETE: "complete",
+    recorder.MARK: "mark",
     recorder.RELEASE: "release",
 }
 RETRYABLE_ERRORS: Final = (
     HandlerError,
+    RateLimited,
     holdfast.NotAcquired,
     holdfast.LockLost,
     holdfast.SessionLost,
     holdfast.Unreachable,
     holdfast.UnknownOutcome,
     holdfast.Refused,
+    holdfast.Unsuitable,  # until the cluster has reached the format level
 )
 """Errors after which the queue redelivers the message. Any other error fails the run."""
 STALL_LEASES: Final = 2
 FINAL_TTL_MS: Final = 5_000
 """The TTL of the final deliveries, long enough that they keep their lease on a busy machine."""
+RECONCILER_SHARE: Final = 0.7
+"""The share of the workers that also run `reconcile`. Half of them set `rerun`."""
+PASS_PAUSE_LIFETIMES: Final = (0.1, 1.0)
+OLDER_THAN_LIFETIMES: Final = 0.1
+CHECK_AFTER_LIFETIMES: Final = 0.5
+REOPEN_AFTER_LIFETIMES: Final = 1.05
+"""These four are multiples of the provider's request lifetime. This one exceeds it by more than the drift of the clocks."""
+PATIENCE_LIFETIMES: Final = 12
+"""The time without a finished key after which the final reconciler gives up. A request may be queued, and then pending."""
 
 
 class Process(Protocol):
@@ -76,31 +93,54 @@ class Worker:
         self._ttl_ms = client.rng.between(*client.mix.ttl_ms)
         self._fault_rate = 0.0
         self._is_ending = False
-        self._deliveries: list[asyncio.Task[bool]] = []
+        self._calls: list[asyncio.Task[Any]] = []
+        """The running deliveries and passes of `reconcile`."""
+        self._lifetime = compute_request_lifetime_ns(client.mix) / SECOND
+        self._reruns = client.rng.chance(0.5)
+        self.progressed_at = client.true_time
+        """When `finish` last completed a delivery, or a pass of `reconcile`."""
         client.observe_requests(self._library_step)
 
     async def run(self) -> None:
-        """Consume messages with one or two tasks until the process ends."""
+        """Consume messages with one or two tasks, and perhaps reconcile, until the process ends."""
+        mix, rng = self._client.mix, self._client.rng
         library = self._client.connect(self._ttl_ms)
-        tasks = 2 if self._client.rng.chance(self._client.mix.pairs) else 1
+        loops = [self._consume(library) for _ in range(2 if rng.chance(mix.pairs) else 1)]
+        if mix.name == ONCE and rng.chance(RECONCILER_SHARE):
+            loops.append(self._reconcile_periodically(library))
         try:
-            await asyncio.gather(*(self._consume(library) for _ in range(tasks)))
+            await asyncio.gather(*loops)
         except asyncio.CancelledError:
             await library.aclose()
             raise
 
-    async def finish(self, orders: list[Order]) -> None:
-        """Handle each of `orders` without injecting faults, retrying until its outcome is definite, and remove it from the list."""
+    async def finish(self, messages: list[Message]) -> None:
+        """Handle each of `messages` without injecting faults, until its outcome is definite, and remove it from the list.
+
+        The webhooks come first, and `reconcile` follows. A reconciled order is delivered only if it is done or declined by then, so
+        that no message finishes what `reconcile` has left open.
+        """
         mix = self._client.mix
         library = self._client.connect(FINAL_TTL_MS * mix.pace)
         try:
-            while orders:
-                if await self._deliver(library, orders[0], latency=0.0):
-                    del orders[0]
-                else:
-                    await asyncio.sleep(mix.think_ms[0] / 1000)
+            while messages and messages[0].is_webhook:
+                await self._deliver_first(library, messages)
+            if mix.name == ONCE:
+                # An acquire of a dead worker may have been in flight. Its key is listed only once that hold has ended.
+                await self._client.acquire_every_key(list(mix.keys), FINAL_TTL_MS * mix.pace)
+                await self._reconcile_until_finished(library)
+                done = await self._list_done_keys(library)
+                messages[:] = [
+                    each
+                    for each in messages
+                    if each.order.key in done or not each.order.is_reconciled
+                ]
+            while messages:
+                await self._deliver_first(library, messages)
         finally:
             await library.aclose()
+
+    # -- messages
 
     async def _consume(self, library: holdfast.AsyncClient) -> None:
         mix, rng = self._client.mix, self._client.rng
@@ -109,41 +149,131 @@ class Worker:
             delivery = msgspec.json.decode(await self._process.send(Request("take")), type=Delivery)
             self._fault_rate = delivery.fault_rate
             latency = rng.between(*mix.work_ms) / 1000
-            task = asyncio.ensure_future(self._deliver(library, delivery.order, latency))
-            self._deliveries.append(task)
-            try:
-                await task
-            except asyncio.CancelledError:
-                if _current_task().cancelling():
-                    raise  # the process is ending; otherwise only the delivery was cancelled
-            finally:
-                self._deliveries.remove(task)
+            await self._run_cancellable(self._deliver(library, delivery.message, latency))
 
-    async def _deliver(self, library: holdfast.AsyncClient, order: Order, latency: float) -> bool:
-        """Handle one message, and return whether it was acknowledged."""
-        client, send = self._client, self._process.send
-        wait = client.rng.choice(client.mix.waits_ms) / 1000 / client.mix.pace
+    async def _run_cancellable(self, call: Coroutine[Any, Any, object]) -> None:
+        task = asyncio.ensure_future(call)
+        self._calls.append(task)
         try:
-            with client.lock_context() as context:
-                handlers = Handlers(library, send, self._handler_step, context, wait, latency)
-                outcome = await self._run_handler(handlers, order)
+            await task
+        except asyncio.CancelledError:
+            if _current_task().cancelling():
+                raise  # the process is ending; otherwise only the call was cancelled
+        finally:
+            self._calls.remove(task)
+
+    async def _deliver_first(self, library: holdfast.AsyncClient, messages: list[Message]) -> None:
+        while not await self._deliver(library, messages[0], latency=0.0):  # noqa: ASYNC110 - a retry
+            await asyncio.sleep(self._client.mix.think_ms[0] / 1000)
+        del messages[0]
+        self.progressed_at = self._client.true_time
+
+    async def _deliver(
+        self, library: holdfast.AsyncClient, message: Message, latency: float
+    ) -> bool:
+        """Handle one message, and return whether it was acknowledged."""
+        caller: Caller = "webhook" if message.is_webhook else "message"
+        try:
+            with self._client.lock_context() as context:
+                handlers = self._build_handlers(library, caller, context, latency)
+                outcome = await self._run_handler(handlers, message)
             await self._handler_step("before acknowledgement")
         except RETRYABLE_ERRORS:
             return False
-        await send(Request("acknowledge", order, text=outcome))
+        await self._process.send(Request("acknowledge", message.order, 0, outcome, caller))
         return True
 
-    async def _run_handler(self, handlers: Handlers, order: Order) -> str:
-        uses_once = self._client.mix.name == ONCE
-        handle = handlers.with_once if uses_once else handlers.with_lock_and_complete
+    def _build_handlers(
+        self, library: holdfast.AsyncClient, caller: Caller, context: str, latency: float
+    ) -> Handlers:
+        client = self._client
+        return Handlers(
+            library,
+            self._process.send,
+            self._handler_step,
+            context,
+            wait=client.rng.choice(client.mix.waits_ms) / 1000 / client.mix.pace,
+            latency=latency,
+            check_after=CHECK_AFTER_LIFETIMES * self._lifetime,
+            caller=caller,
+            now=lambda: client.true_time,
+        )
+
+    async def _run_handler(self, handlers: Handlers, message: Message) -> str:
+        order = message.order
         try:
-            return (await handle(order)).reference
-        except Declined:
-            return DECLINED
+            if self._client.mix.name == CONTROL:
+                return (await handlers.with_lock_and_complete(order)).reference
+            handle = handlers.build_once_function(
+                is_reconciled=order.is_reconciled, recoverable=order.recoverable
+            )
+            if not message.is_webhook:
+                return (await handle(order)).reference
+            found = await handlers.library.settle(handle, order)
+        except Declined as error:
+            return DECLINED if error.args == (order.key,) else repr(error)
+        except holdfast.Pending:
+            return PENDING
         except holdfast.InDoubt:
             return IN_DOUBT
         except holdfast.PayloadMismatch:
             return MISMATCH
+        return NOT_DONE if isinstance(found, holdfast.NotDone) else found.reference
+
+    # -- reconcile
+
+    async def _reconcile_periodically(self, library: holdfast.AsyncClient) -> None:
+        while True:
+            await asyncio.sleep(self._client.rng.uniform(*PASS_PAUSE_LIFETIMES) * self._lifetime)
+            await self._run_cancellable(self._reconcile(library))
+
+    async def _reconcile_until_finished(self, library: holdfast.AsyncClient) -> None:
+        """Repeat passes until no key with kept arguments is open. The checker reports the keys that remain after the patience."""
+        client = self._client
+        finished_at = client.true_time
+        while client.true_time < finished_at + PATIENCE_LIFETIMES * self._lifetime * SECOND:
+            if (result := await self._reconcile(library)) is not None:
+                self.progressed_at = client.true_time
+                if all(each.outcome == "no_arguments" for each in result.keys):
+                    return
+                if result.settled or result.reopened:
+                    finished_at = client.true_time
+            await asyncio.sleep(PASS_PAUSE_LIFETIMES[0] * self._lifetime)
+
+    async def _reconcile(self, library: holdfast.AsyncClient) -> holdfast.Reconciliation | None:
+        """Run one pass, and return its result, or None if the cluster did not serve it."""
+        caller: Caller = "reconcile with rerun" if self._reruns else "reconcile"
+        with self._client.lock_context(is_one_call=False) as context:
+            handlers = self._build_handlers(library, caller, context, latency=0.0)
+            try:
+                # The times are compared with the ages that the cluster reports, so they are not divided by the pace.
+                return await library.reconcile(
+                    handlers.build_once_function(is_reconciled=True),
+                    older_than=OLDER_THAN_LIFETIMES * self._lifetime,
+                    reopen_after=REOPEN_AFTER_LIFETIMES * self._lifetime,
+                    rerun=self._reruns,
+                    concurrency=self._client.rng.choice((1, 1, 3)),
+                    on_progress=self._check_failure,
+                )
+            except RETRYABLE_ERRORS:
+                return None
+
+    def _check_failure(self, report: ReconciledKey, *_: int) -> None:
+        """Fail the run if `reconcile` has caught an error that would have failed it in a delivery."""
+        # The simulator closes the coroutines of a dead process, which makes their cleanup fail.
+        if report.outcome == "failed" and not self._client.is_dead:
+            expected = [Declined, *RETRYABLE_ERRORS, *holdfast.Refused.__subclasses__()]
+            names = tuple(f"{each.__name__}:" for each in expected)
+            assert report.detail.startswith(names), f"reconcile reported {report}"
+
+    async def _list_done_keys(self, library: holdfast.AsyncClient) -> set[str]:
+        while True:
+            try:
+                return {each.key async for each in library.all_closures(PREFIX, by="done")}
+            except RETRYABLE_ERRORS:
+                await asyncio.sleep(self._client.mix.think_ms[0] / 1000)
+
+    # -- faults
 
     async def _handler_step(self, step: str) -> None:
         rng = self._client.rng
@@ -153,8 +283,8 @@ class Worker:
 
     def _library_step(self, call: type, phase: str) -> None:
         rng = self._client.rng
-        if call in LIBRARY_CALLS and self._deliveries and rng.chance(self._fault_rate):
-            step, task = f"{LIBRARY_CALLS[call]} {phase}", rng.choice(self._deliveries)
+        if call in LIBRARY_CALLS and self._calls and rng.chance(self._fault_rate):
+            step, task = f"{LIBRARY_CALLS[call]} {phase}", rng.choice(self._calls)
             self._inject(rng.choice(INTERRUPTIONS), step, task)
 
     def _inject(self, kind: str, step: str, task: asyncio.Task[Any]) -> None:
