@@ -210,7 +210,8 @@ def test_reconcilers_finish_every_payment_under_worker_provider_and_node_faults(
         *(f"worker-{kind}" for kind in FAULTS), *run_options.kinds,
         "collects done", "refunds done", "collects declined", "collects unpaid", "payload mismatches",
         "pending payments that succeeded", "pending payments that bounced", "rate limits behind a queued request",
-        "outages", "checkouts", "webhooks sent", "webhooks lost", "messages that never return",
+        "searches that missed a pending payment", "outages", "checkouts",
+        "webhooks sent", "webhooks lost", "messages that never return",
     }  # fmt: skip
     seen = run_until_seen(run_options, expected)
     assert seen.keys().isdisjoint({"collects in doubt", "refunds in doubt", UNCOVERED})

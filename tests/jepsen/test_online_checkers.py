@@ -52,6 +52,14 @@ def test_checker_reports_a_grant_that_fails_to_name_the_known_previous_holder() 
     assert pasts.check_grant(grant(9, 2)) == "token 9 of k does not say that token 5 was before it"
 
 
+def test_checker_accepts_the_hold_before_a_lookup_as_the_previous_holder() -> None:
+    pasts = PreviousHoldChecker()
+    assert pasts.check_grant(grant(1)) is None
+    assert pasts.check_grant(grant(2, 1), is_lookup=True) is None
+    assert pasts.check_grant(grant(3, 1)) is None
+    assert pasts.check_grant(grant(4, 1)) == "token 4 of k does not say that token 3 was before it"
+
+
 def test_checker_accepts_any_of_several_shared_holders_as_the_previous_holder() -> None:
     """So the one that ended last may be any of them."""
     pasts = PreviousHoldChecker()

@@ -7,6 +7,7 @@ The product's own code does all encoding and validation. A request is a frame of
 from __future__ import annotations
 
 import json
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final, cast
 
 import msgspec
@@ -52,7 +53,8 @@ class HttpAdapter:
     """Decodes client requests and encodes responses for one node process, with the product's HTTP code."""
 
     def __init__(self, node: Node, limits: Limits) -> None:
-        unused = cast("Any", None)  # The calls made here use neither metrics nor server limits.
+        # The calls made here use neither metrics nor server limits. The context only stores the clock of the metrics.
+        unused: Any = SimpleNamespace(now=None)
         self._context = HandlerContext(node, unused, limits, unused, _no_new_session)
         self._limits = limits
 

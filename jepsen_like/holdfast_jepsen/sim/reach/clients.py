@@ -151,7 +151,7 @@ PROBES: Final[tuple[Probe, ...]] = (
     Probe("a pending key gets its result", OnceCall, "store_result", before=lambda call, _: _was_pending(call)),
     Probe("a pending key gets a final error", OnceCall, "_record_error",
           before=lambda call, error: isinstance(error, Declined) and _was_pending(call)),
-    Probe("recover does not find pending work", OnceCall, "raise_if_pending", before=_was_pending),
+    Probe("recover looks up pending work", OnceCall, "run_recover", before=_was_pending),
     Probe("settle finds work that no attempt has begun", OnceCall, "store_result",
           before=lambda call, _: call.options.lookup and call.hold.response.recovering is None),
     _probe_lookup("reconcile settles a key", "settled", "declined"),
