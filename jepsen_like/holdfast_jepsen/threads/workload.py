@@ -77,6 +77,9 @@ FAULTS: Final = (*["close"] * 4, *["outage"] * 3, "expiry", "session end", "forc
 SIGNALS: Final = ("interrupt", "handler locks", "")
 CALLS: Final = ("block", "reentered block", "own session", "acquire_lock", "locked", *["once"] * 3)
 
+UNTRACED_MODULES: Final = ("direct_stream", "key_templates", "keys", "options", "wire")
+"""Modules without shared state. The lock table calls some of them under its mutex, where a switch or a signal would deadlock."""
+
 _PACKAGE: Final = Path(holdfast.__file__).parent
 
 
@@ -134,7 +137,7 @@ def _is_traced(filename: str) -> bool:
     """Return whether the scheduler may switch threads inside this source file: true for client modules with shared state."""
     path = Path(filename)
     is_shared = path.parent in (_PACKAGE, _PACKAGE / "sessions", _PACKAGE / "blocking")
-    return is_shared and path.stem not in ("direct_stream", "key_templates", "keys", "options")
+    return is_shared and path.stem not in UNTRACED_MODULES
 
 
 class _Run:
