@@ -18,7 +18,7 @@ _add_later_attempt = doubts._add_later_attempt
 _begins_doubt = doubts.begins_doubt
 _find_doubt = doubts.find_doubt_after_attempt
 _may_take_over = attempts.may_take_over_in_doubt_key
-_check_mark_fits = holder_rules._check_mark_fits
+_check_mark_fits = holder_rules.check_mark_fits
 _apply_write = redis_rules._apply_write
 _remaining_ms = KeyspaceView.remaining_ms
 
@@ -87,7 +87,7 @@ TABLE_MUTANTS: Final = (
     AttributeMutant("recovery-takes-pending", "an attempt that is no lookup takes over a pending key",
            attempts, "may_take_over_in_doubt_key", _take_over_pending_key, "attempts"),
     AttributeMutant("late-lookup-mark", "a delayed lookup mark undoes the body mark",
-           holder_rules, "_check_mark_fits", _undo_body_mark, "attempts"),
+           holder_rules, "check_mark_fits", _undo_body_mark, "attempts"),
     AttributeMutant("arguments-survive", "kept arguments stay in the session after their attempt has ended",
            doubts, "erase_kept_arguments", lambda *_: None, "attempts"),
     AttributeMutant("generation-not-saved", "a snapshot omits the new idempotency keys",

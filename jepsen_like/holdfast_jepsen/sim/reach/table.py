@@ -66,7 +66,7 @@ PROBES: Final[tuple[Probe, ...]] = (
           after=lambda doubt, _, hold, __, outcome: outcome == "no_effect" and hold.doubt and doubt),
     Probe("a lookup of a doubt loses its lease", doubts, "find_doubt_after_attempt",
           before=lambda _, hold, ended, __: hold.doubt and hold.stage == "lookup" and ended == "expired"),
-    Probe("a lookup mark arrives after the body mark", holder_rules, "_check_mark_fits",
+    Probe("a lookup mark arrives after the body mark", holder_rules, "check_mark_fits",
           before=lambda hold, operation: hold.stage == "body" and operation.mark == "lookup"),
     Probe("a lookup ends a doubt", holder_rules, "record_reopening"),
     Probe("a plain recovery meets a pending key", attempts, "check_closed_key_refusal",
