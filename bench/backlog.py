@@ -18,7 +18,6 @@ from pathlib import Path
 from time import perf_counter
 from typing import Any, Final
 
-from measuring import say
 from payment_workers import start_workers
 
 import holdfast
@@ -68,8 +67,8 @@ async def measure(address: str, keys: int, concurrency: int) -> None:
         left = await asyncio.to_thread(hf.closures, prefix, by="in_doubt")
     if len(result.settled) != keys or left.closed:
         raise SystemExit(f"the pass has left keys in doubt: {result}")
-    say(f"settled {keys:,} keys in {seconds:.1f} s")
-    say(
+    print(f"settled {keys:,} keys in {seconds:.1f} s")
+    print(
         f"other calls a second: {statistics.median(quiet):,.0f} before the pass, "
         f"{statistics.median(busy):,.0f} during it, and {min(busy):,.0f} in its worst second"
     )
