@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from sqlalchemy import Connection
 
 FIXTURES = Path(__file__).parents[1] / "fixtures"
-RELEASES = {"first": "sql/first", "second": "sql/second", "third": "ledger/third"}
+RELEASES = ("first", "second", "third")
 ORDER: dict[str, Any] = {"customer": "größe", "currency": "EUR", "fence": 20}
 BOTH_SCHEMAS = pytest.mark.parametrize("old", ["second", "third"], indirect=True)
 
@@ -37,7 +37,7 @@ BOTH_SCHEMAS = pytest.mark.parametrize("old", ["second", "third"], indirect=True
 @pytest.fixture
 def old(request: pytest.FixtureRequest, target: str) -> Iterator[Engine]:
     """Restore a ledger at `target`: p-1 and p-2 captured with 1999 each, and 999 of p-1 refunded."""
-    release = FIXTURES / RELEASES[getattr(request, "param", "second")]
+    release = FIXTURES / "sql" / getattr(request, "param", "second")
     engine = create_engine(target)
     if engine.dialect.name == "sqlite":
         Path(str(make_url(target).database)).write_bytes(
