@@ -18,7 +18,7 @@ from holdfast.protocol import operations as requests
 from holdfast.protocol.calls import CALLS_BY_TYPE
 from holdfast.protocol.problems import Problem
 from holdfast.protocol.routes import PATHS
-from holdfast.table.outcomes import Granted, Marked
+from holdfast.table.outcomes import Granted, Marked, Passed
 from holdfast_coordinator.access import UNRESTRICTED_IDENTITY
 from holdfast_coordinator.http.routes.handler_context import HandlerContext
 from holdfast_coordinator.http.stream import frames as stream_frames
@@ -39,6 +39,8 @@ HTTP_OK = 200
 MARK_PATH: Final = PATHS[bodies.MarkBody].encode()
 CLOSED_KEYS_PATH: Final = PATHS[bodies.ListClosedKeysBody].encode()
 """The prefixes of the plain requests that are no acquire."""
+
+_SUCCESS_TYPES: Final = frozenset({Passed, *(call.success for call in CALLS_BY_TYPE.values())})
 
 _decode_mark: Final = bodies.Decoder(bodies.MarkBody).decode
 
@@ -105,6 +107,8 @@ class HttpAdapter:
             return msgspec.json.encode([HTTP_OK, CALLS_BY_TYPE[bodies.MarkBody].answer(outcome)])
         elif isinstance(outcome, Granted):
             return msgspec.json.encode([HTTP_OK, views.grant_view(outcome)])
+        if type(outcome) in _SUCCESS_TYPES:
+            raise AssertionError(f"a request got the outcome of another kind of request: {outcome}")
         return encode_problem(
             self._context.convert_to_problem(UNRESTRICTED_IDENTITY, outcome),
             is_frame=is_frame,
