@@ -361,7 +361,7 @@ async def test_settle_waits_for_a_running_body_and_returns_its_result(
     assert provider.searches == []
 
 
-async def test_call_behind_a_fruitless_settle_runs_the_body_without_recover(
+async def test_call_that_waited_for_a_settle_that_found_nothing_runs_the_body_without_recover(
     site: Site, handler, provider: Provider, key: str
 ) -> None:
     provider.responses, stall = [PAID], Stall()

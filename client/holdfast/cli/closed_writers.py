@@ -37,7 +37,7 @@ class ListWriter(Protocol):
         """Print the keys of one page."""
 
     def finish(self, total: int, following: str | None) -> None:
-        """End the list of `total` keys. `following` is the cursor if `--limit` has cut it."""
+        """Finish the output after `total` keys. `following` is the `--after` value that continues a list cut short by `--limit`."""
 
     def break_off(self) -> None:
         """Mark the list as incomplete."""

@@ -133,7 +133,7 @@ def _find_in_module(module: ModuleType) -> list[FoundFunction]:
             each = _inspect_value(name, value)
         except RuntimeError:  # a proxy outside of its context, such as Flask's `request`
             continue
-        except Exception as error:  # noqa: BLE001 - as in `_find_named`
+        except Exception as error:  # noqa: BLE001 - a lazy task checks its options now
             print_notice(f"{name} is skipped: {type(error).__name__}: {error}")
             continue
         if each is not None:

@@ -9,15 +9,13 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final
 
 from holdfast.cli.formatting import format_time
-from holdfast.cli.output import print_json, print_line, print_notice
-from holdfast.runtime.boot_clock import boot_seconds
+from holdfast.cli.output import Progress, print_json, print_line, print_notice
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from holdfast.results.reconciliation import ReconciledKey
 
-PROGRESS_SECONDS: Final = 2.0
 FRAMES_SHOWN_MAX: Final = 6
 """The innermost frames of a traceback that are printed; the outer ones are the library's."""
 OPEN_KEYS_SHOWN_MAX: Final = 20
@@ -38,17 +36,16 @@ class PassReporter:
     def __init__(self, *, as_json: bool) -> None:
         self._as_json = as_json
         self._reported: dict[str, str] | None = None
-        self._progress_at = 0.0
+        self._progress = Progress()
 
     def begin_pass(self) -> None:
         """Start the time after which a pass shows its progress."""
-        self._progress_at = boot_seconds() + PROGRESS_SECONDS
+        self._progress = Progress()
 
     def print_progress(self, count: int, total: int) -> None:
         """Print the progress of a long pass, if it is time to."""
-        if boot_seconds() >= self._progress_at and count < total:
-            print_notice(f"{count:,} of {total:,} keys")
-            self.begin_pass()
+        if count < total:
+            self._progress.report(f"{count:,} of {total:,} keys")
 
     def print_pass(self, keys: Sequence[ReconciledKey], *, is_complete: bool) -> None:
         """Print the result of a pass, unless it has no news."""

@@ -16,7 +16,7 @@ import pytest
 from click.testing import CliRunner
 
 import holdfast
-from holdfast.cli import pass_report
+from holdfast.cli import output, pass_report
 from holdfast.cli.app import command
 
 SHOP = """
@@ -211,7 +211,7 @@ def test_store_error_that_is_not_retried_ends_the_command(
 
 
 def test_long_pass_shows_progress_and_bounds_its_list(project, monkeypatch):
-    monkeypatch.setattr(pass_report, "PROGRESS_SECONDS", 0)
+    monkeypatch.setattr(output, "PROGRESS_SECONDS", 0)
     monkeypatch.setattr(pass_report, "OPEN_KEYS_SHOWN_MAX", 1)
     project.write(SHOP)
     result = project.run("--once", "--older-than", "60")

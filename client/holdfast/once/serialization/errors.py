@@ -29,7 +29,7 @@ ITEMS_MAX: Final = 100
 """The number of attributes, and of `args`, that are stored."""
 
 BASES_MAX: Final = 6
-"""The number of an error's nearest classes that are named, besides the listed one."""
+"""The most class names stored from an error's hierarchy, most specific first. The class that `final` lists is always stored too."""
 
 NAME_BYTES_MAX: Final = 200
 """The size of the name of a class or an attribute, and the size below which a text is dropped instead of shortened."""

@@ -47,7 +47,7 @@ class Behaviour:
     rate_limit: float = 0.05
     rate_limit_while_queued: float = 0.8
     outage: float = 0.01
-    """Requests and searches time out from now on, for up to one request lifetime."""
+    """The probability that an outage begins, in which requests and searches time out for up to one request lifetime."""
     pending: float = 0.3
     bounce: float = 0.4
     """For each pending payment: it ends as declined."""
