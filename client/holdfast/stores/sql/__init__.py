@@ -4,6 +4,7 @@
 * `transactions.py` (acquire, cancel), `endings.py` (release, mark, complete, resolve) and `session_calls.py` implement each call
   as one short transaction, on the rows of `key_rows.py`, `records.py`, `generations.py` and `outcomes.py`.
 * `attempts.py` applies the lock table's rules for doubts to the records that `record_rows.py` decodes.
-* `store.py` runs the transactions and classifies their errors. `listener.py` and `notify.py` wake waiters on PostgreSQL.
+* `store.py` runs the transactions on threads, through `database.py`, which classifies their errors.
+* `listener.py` and `notify.py` wake waiters on PostgreSQL.
 * `engines.py` (connections) and `files.py` (the file of a SQLite database) also serve the ledger, so nothing is imported here.
 """

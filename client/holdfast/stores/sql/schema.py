@@ -14,15 +14,12 @@ from sqlalchemy.sql.functions import FunctionElement
 
 from holdfast import wire
 from holdfast.stores.base import Refusal
-from holdfast.stores.fence_recovery import fence_from_clock
 from holdfast.wire import Code
 
 if TYPE_CHECKING:
     from sqlalchemy import Connection
 
 VERSION: Final = 1
-FENCES_LOST_MAX: Final = 100_000
-"""The number of tokens skipped after a failover or restart, to cover grants that a standby may lack."""
 CREATION_LOCK: Final = 0x686F6C64
 """The id (ASCII "hold") of the PostgreSQL advisory transaction lock that serializes table creation."""
 
@@ -156,21 +153,15 @@ def _now_sqlite(element: object, compiler: object, **options: Any) -> str:
     return "CAST((julianday('now') - 2440587.5) * 86400000 AS INTEGER)"
 
 
-def prepare_database(connection: Connection, server: int = 0, fence_floor: int = 0) -> None:
-    """Create missing tables, and advance the token counter above `fence_floor` and any tokens lost in a failover.
-
-    `server` identifies the PostgreSQL instance. Tables of another schema version raise `Refusal`.
-    """
+def prepare_database(connection: Connection) -> bool:
+    """Create missing tables, and return whether the store is new. Tables of another schema version raise `Refusal`."""
     if connection.dialect.name == "postgresql":
         connection.execute(sa.text("SELECT pg_advisory_xact_lock(:lock)"), {"lock": CREATION_LOCK})
     metadata.create_all(connection)
-    found = connection.execute(sa.select(store.c.version, store.c.token)).first()
+    found = connection.execute(sa.select(store.c.version)).first()
     if found is None:
-        row = {"id": 1, "version": VERSION, "token": server, "number": 0, "swept_ms": 0}
+        row = {"id": 1, "version": VERSION, "token": 0, "number": 0, "swept_ms": 0}
         connection.execute(sa.insert(store).values(row))
-        fence_floor = max(
-            fence_floor, fence_from_clock(connection.execute(sa.select(now_ms())).scalar_one())
-        )
     elif found.version != VERSION:
         raise Refusal(
             Code.CONFLICT,
@@ -178,34 +169,4 @@ def prepare_database(connection: Connection, server: int = 0, fence_floor: int =
             "a matching Holdfast release",
             field="version",
         )
-    if connection.dialect.name == "postgresql":
-        if found is not None and found.token != server:
-            _skip_lost_tokens(connection, was_known=found.token != 0, server=server)
-        _advance_token_sequence(connection, fence_floor)
-    elif fence_floor:
-        below = store.c.token < fence_floor
-        connection.execute(sa.update(store).where(below).values(token=fence_floor))
-
-
-def _skip_lost_tokens(connection: Connection, *, was_known: bool, server: int) -> None:
-    """Skip the tokens that a restarted or promoted server may have lost.
-
-    Unlike `setval`, repeated `nextval` needs no extra privilege and cannot race with other clients.
-    """
-    if was_known:
-        counted = f"SELECT max(nextval('{tokens.name}')) FROM generate_series(1, {FENCES_LOST_MAX})"  # noqa: S608
-        connection.execute(sa.text(counted))
-    connection.execute(sa.update(store).values(token=server))
-
-
-def _advance_token_sequence(connection: Connection, fence_floor: int) -> None:
-    """Advance the token sequence to `fence_floor`.
-
-    The table lock blocks grants between reading and setting the sequence, which could otherwise move it backwards.
-    """
-    last = sa.text(f"SELECT last_value FROM {tokens.name}")  # noqa: S608 - a constant
-    if int(connection.execute(last).scalar_one()) >= fence_floor:
-        return
-    connection.execute(sa.text(f"LOCK TABLE {locks.name} IN SHARE ROW EXCLUSIVE MODE"))
-    if int(connection.execute(last).scalar_one()) < fence_floor:
-        connection.execute(sa.text(f"SELECT setval('{tokens.name}', {int(fence_floor)})"))
+    return found is None

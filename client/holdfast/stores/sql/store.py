@@ -1,12 +1,7 @@
-"""The SQL lock store: runs transactions on worker threads and classifies their errors.
+"""The SQL lock store: runs the transaction of each call on a worker thread.
 
 Invariants:
 * Every call is one short transaction on a thread of a small pool. A waiter has neither a connection nor a transaction.
-* No connection: `NotSent`. A transaction that fails before its COMMIT is rolled back and took no effect. It is repeated (a
-  conflict with another), refused as `overloaded` (locked, a deadlock), or `NotSent`. If the COMMIT fails, the outcome is unknown:
-  `NoResponse`, except if the database reports a rollback.
-* The tables are checked whenever the store is at a new place: another file under the same path, a restarted server, or a server
-  after a failover. A new file has lost data, and the others may have (`schema.prepare_database`).
 * If a hold is missing while its session lives, the next renewal ends the session (`granted_holds.py`).
 * No session-level advisory locks: a pooler in front of the database would give them to other clients.
 * Renewals have a thread of their own, so that acquires never delay them.
@@ -19,11 +14,9 @@ import contextlib
 import logging
 import threading
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar, TypeVarTuple
+from typing import TYPE_CHECKING, Final, TypeVar, TypeVarTuple
 
-from sqlalchemy.engine import make_url
-from sqlalchemy.exc import DBAPIError, IntegrityError, InvalidRequestError, SQLAlchemyError
-from sqlalchemy.exc import TimeoutError as PoolTimeoutError
+from sqlalchemy.exc import SQLAlchemyError
 
 from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.errors import Unsuitable
@@ -32,17 +25,13 @@ from holdfast.stores.base import DoneResult, Refusal, Resolution, StoreAcquireRe
 from holdfast.stores.granted_holds import GrantedHolds
 from holdfast.stores.sql import (
     endings,
-    engines,
-    migration,
-    poolers,
     reads,
     records,
-    schema,
     session_calls,
     sweeping,
     transactions,
 )
-from holdfast.stores.sql.engines import READ_ONLY_OPTION
+from holdfast.stores.sql.database import Database, DiskFull
 from holdfast.stores.threads import StoreThreadPool
 from holdfast.stores.waiting import QueuedAcquireState, WaiterWakeups, wait_for_grant
 from holdfast.wire import MS_PER_SECOND, Code
@@ -50,11 +39,11 @@ from holdfast.wire import MS_PER_SECOND, Code
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from sqlalchemy import URL, Connection, Engine
+    from sqlalchemy import Connection
 
     from holdfast.protocol.views import LockState
     from holdfast.runtime.clock import Clock
-    from holdfast.stores.store_address import StoreAddress, UnpooledPostgresAddress
+    from holdfast.stores.store_address import StoreAddress
     from holdfast.table.operations import MarkAttempt, ReleaseOutcome
     from holdfast.table.outcomes import ClosedBy, ClosedView, Granted
 
@@ -65,35 +54,8 @@ Arguments = TypeVarTuple("Arguments")
 
 THREADS: Final = {"postgresql": 8, "sqlite": 2}
 """Worker threads per client, by dialect, in addition to the renewal thread. SQLite allows only one writer at a time."""
-CONNECT_SECONDS: Final = 2
-LOCK_SECONDS: Final = 3
-"""How long a transaction waits for a database lock. Transactions are short, so a timeout indicates a fault."""
-STATEMENT_SECONDS: Final = 5
-IDLE_TIMEOUT_SECONDS: Final = 5
-"""The timeout for unacknowledged TCP data and for idle transactions."""
-SETTINGS: Final = {
-    "lock_timeout": f"{LOCK_SECONDS}s",
-    "statement_timeout": f"{STATEMENT_SECONDS}s",
-    "idle_in_transaction_session_timeout": f"{IDLE_TIMEOUT_SECONDS}s",
-}
 CLOSE_SECONDS: Final = 2.0
 """How long closing the store waits for running transactions. Hung threads are left to die with the process."""
-TRANSACTION_ATTEMPTS_MAX: Final = 3
-"""The maximum number of attempts per transaction. An insert conflict normally needs a single retry."""
-TRANSIENT_SQLSTATES: Final = frozenset({"40001", "40P01", "55P03", "57014"})
-"""The retryable PostgreSQL SQLSTATEs: serialization failure, deadlock, lock not available and statement canceled."""
-
-
-class _SchemaNotChecked(Exception):
-    """The connection leads to a server or file whose schema has not been checked yet."""
-
-    def __init__(self, database_id: object) -> None:
-        super().__init__()
-        self.database_id = database_id
-
-
-class _DiskFull(Refusal):
-    """A transaction was refused because the database's disk is full."""
 
 
 class SqlStore:
@@ -101,32 +63,22 @@ class SqlStore:
 
     def __init__(self, address: StoreAddress, clock: Clock, draw: Callable[[], float]) -> None:
         """Create the store without connecting to the database."""
-        url = make_url(address.url)
-        self.name: str = url.get_backend_name()
+        self._database = Database(address, lambda dialect: THREADS[dialect] + 1)
+        self._engine = self._database.engine
+        self._transact = self._database.transact
+        self.name: str = self._engine.dialect.name
         self._shown = address.shown
         self._clock = clock
         self._draw = draw
-        arguments = engines.default_libpq_parameters(
-            url, connect_seconds=CONNECT_SECONDS, silence_ms=IDLE_TIMEOUT_SECONDS * 1000
-        )
-        is_postgres = self.name == "postgresql"
-        self._engine = (
-            self._open_postgres(url, arguments) if is_postgres else self._open_sqlite(url)
-        )
         self._work = StoreThreadPool("store", THREADS[self.name], self._on_pool_closed)
         self._renewals = StoreThreadPool("renew", 1, self._on_pool_closed)
         self._pools_left = 2
         self._pools = threading.Lock()
         self._notify_closed: Callable[[], object] = lambda: None
-        self._fence_floor = address.fence_floor
-        self._database_id: object = None
-        self._preparing = threading.Lock()
         self._granted = GrantedHolds()
         self._swept_at = clock.now()
         self._wakes = WaiterWakeups()
-        self._listener = _create_listener(
-            self._engine, arguments, address.direct, self._wakes, clock
-        )
+        self._listener = self._database.create_listener(self._wakes, clock)
 
     async def open_session(self, session: str, ttl_ms: int, owner: str | None) -> int:
         """Open a session, clean up old rows if due, and return the milliseconds left of the lease."""
@@ -175,7 +127,7 @@ class SqlStore:
                     return waits
             try:
                 outcome = await self._write_txn(transactions.acquire, request, first)
-            except _DiskFull as full:
+            except DiskFull as full:
                 if request.attempt is None:
                     raise
                 raise Refusal(Code.LIMIT_REACHED, full.detail, limit="disk") from full
@@ -284,111 +236,7 @@ class SqlStore:
     async def _read_txn(self, work: Callable[[Connection, *Arguments], T], *args: *Arguments) -> T:
         return await self._work.run(partial(self._transact, work, *args, read_only=True))
 
-    # -- connections
-
-    def _open_postgres(self, url: URL, arguments: dict[str, Any]) -> Engine:
-        options: dict[str, Any] = {}
-        if url.get_driver_name() == "psycopg":
-            options["use_native_hstore"] = False  # saves a catalog query per connection
-        engine = engines.open_postgres(url, arguments, **self._pool_options(), **options)
-        poolers.apply_connection_settings(engine, SETTINGS)
-        self._identify_database: Callable[[Connection], object] = poolers.get_server_start_time
-        return engine
-
-    def _open_sqlite(self, url: URL) -> Engine:
-        self._identify_database = engines.get_file_identity
-        return engines.open_sqlite(
-            url,
-            lock_ms=LOCK_SECONDS * 1000,
-            refuse=lambda why: Refusal(Code.CONFLICT, why, field="endpoints"),
-            on_replaced=lambda: log.warning(
-                "%s was removed or replaced; locks that were held in it may be lost", self._shown
-            ),
-            **self._pool_options(),
-        )
-
-    def _pool_options(self) -> dict[str, Any]:
-        return {"pool_size": THREADS[self.name] + 1, "pool_timeout": CONNECT_SECONDS}
-
     # -- on a thread
-
-    def _transact(
-        self,
-        work: Callable[[Connection, *Arguments], T],
-        *args: *Arguments,
-        read_only: bool = False,
-    ) -> T:
-        """Run `work` in a transaction, retrying after an insert conflict or after preparing the schema."""
-        for _ in range(TRANSACTION_ATTEMPTS_MAX):
-            try:
-                return self._run_transaction_once(lambda c: work(c, *args), read_only=read_only)
-            except _SchemaNotChecked as unchecked:
-                with self._preparing:
-                    if self._database_id != unchecked.database_id:
-                        self._database_id = self._run_transaction_once(
-                            self._prepare_database, prepares=True
-                        )
-            except IntegrityError as error:
-                log.debug("retrying the transaction after a conflict: %s", error.orig)
-        raise base.overloaded_refusal(
-            f"the transaction conflicted with others {TRANSACTION_ATTEMPTS_MAX} times; retry"
-        )
-
-    def _prepare_database(self, connection: Connection) -> object:
-        """Prepare the schema and token counter of a newly seen server or file, and return its identity."""
-        database_id = self._identify_database(connection)
-        schema.prepare_database(
-            connection, database_id if isinstance(database_id, int) else 0, self._fence_floor
-        )
-        migration.create_records_table(connection)
-        records.date_doubts_of_earlier_releases(connection)
-        return database_id
-
-    def _run_transaction_once(
-        self, work: Callable[[Connection], T], *, read_only: bool = False, prepares: bool = False
-    ) -> T:
-        try:
-            connection = self._engine.connect().execution_options(**{READ_ONLY_OPTION: read_only})
-        except (DBAPIError, PoolTimeoutError, InvalidRequestError, OSError) as error:
-            reason = engines.diagnose_open_failure(self._engine.url)
-            raise NotSent(
-                f"{self._shown} cannot be reached: {reason or _describe_driver_error(error)}",
-                is_lasting=reason is not None or engines.is_configuration_error(error),
-            ) from error
-        with connection:
-            try:
-                transaction = connection.begin()
-                if not prepares and self._identify_database(connection) != self._database_id:
-                    raise _SchemaNotChecked(self._identify_database(connection))
-                outcome = work(connection)
-            except IntegrityError:
-                raise  # leaving the block rolls back
-            except DBAPIError as error:
-                raise self._classify_error(error) from error
-            try:
-                transaction.commit()
-            except SQLAlchemyError as error:
-                if isinstance(error, DBAPIError) and engines.is_commit_rolled_back(error):
-                    raise self._classify_error(error) from error
-                raise NoResponse(
-                    f"{self._shown}, in the middle of COMMIT: {_describe_driver_error(error)}"
-                ) from error
-            return outcome
-
-    def _classify_error(self, error: DBAPIError) -> Exception:
-        """Convert the error of a rolled-back transaction to a `Refusal` or `NotSent`."""
-        if engines.is_disk_full(error):
-            full = f"the disk of {self._shown} is full: {_describe_driver_error(error)}"
-            return _DiskFull(
-                Code.OVERLOADED, full, retry_after_ms=base.RETRY_AFTER_MS, lasting=True
-            )
-        if _is_transient(error):
-            return base.overloaded_refusal(_describe_driver_error(error))
-        reason = engines.diagnose_open_failure(self._engine.url)
-        return NotSent(
-            f"{self._shown}: {reason or _describe_driver_error(error)}",
-            is_lasting=reason is not None,
-        )
 
     def _delete_obsolete_rows(self) -> None:
         """Sweep the tables if that is due. The part that waits for key rows has a transaction of its own."""
@@ -402,34 +250,3 @@ class SqlStore:
         except (NotSent, NoResponse, Refusal, SQLAlchemyError, Unsuitable) as error:
             log.info("could not sweep the lock tables: %s", error)
             return None
-
-
-def _create_listener(
-    engine: Engine,
-    given: dict[str, Any],
-    direct: UnpooledPostgresAddress | None,
-    wakes: WaiterWakeups,
-    clock: Clock,
-) -> Any:
-    """Create a notification listener with the engine's settings, at `direct` if given, or None without psycopg."""
-    if engine.driver != "psycopg":
-        return None
-    from holdfast.stores.sql.listener import NotificationListener
-
-    arguments = {**engine.dialect.create_connect_args(engine.url)[1], **given}
-    if direct is not None:
-        arguments["host"] = direct.host
-        arguments["port"] = direct.port or arguments.get("port")
-        arguments["dbname"] = direct.database or arguments.get("dbname")
-    return NotificationListener(arguments, wakes, clock)
-
-
-def _is_transient(error: DBAPIError) -> bool:
-    state = getattr(error.orig, "sqlstate", None)
-    return state in TRANSIENT_SQLSTATES or "database is locked" in str(error.orig)
-
-
-def _describe_driver_error(error: Exception) -> str:
-    """Return the driver's error message on one line, without SQLAlchemy's additions."""
-    original = getattr(error, "orig", None) or error
-    return " ".join(str(original).split()) or type(original).__name__
