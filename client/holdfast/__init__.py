@@ -71,6 +71,7 @@ if TYPE_CHECKING:
     from holdfast.election import Election, Leader, Leadership
     from holdfast.lock import Lock
     from holdfast.once import DAY, NOT_DONE, NotDone
+    from holdfast.portable import PortableRecord
     from holdfast.results.closed import Blocked, Checkpoint, ClosedPage, Closure, Doubt, Forced
     from holdfast.results.explanation import Blocker, Explanation
     from holdfast.results.locks import (
@@ -85,6 +86,7 @@ if TYPE_CHECKING:
     from holdfast.results.reconciliation import ReconciledKey, Reconciliation
     from holdfast.results.records import HistoryPage, LateWrite, Record, Restarted
     from holdfast.results.reports import NodeReport
+    from holdfast.results.transfer import ImportResult, RecordPage, VerificationPeriod
     from holdfast.watch import Watch
 
 __all__ = [
@@ -117,6 +119,7 @@ __all__ = [
     "HistoryPage",
     "Holder",
     "HoldfastError",
+    "ImportResult",
     "InDoubt",
     "KeyClosed",
     "LateWrite",
@@ -137,10 +140,12 @@ __all__ = [
     "NotEnoughTime",
     "PayloadMismatch",
     "Pending",
+    "PortableRecord",
     "Previous",
     "ReconciledKey",
     "Reconciliation",
     "Record",
+    "RecordPage",
     "Refused",
     "Restarted",
     "ResultNotReadable",
@@ -150,6 +155,7 @@ __all__ = [
     "UnknownOutcome",
     "Unreachable",
     "Unsuitable",
+    "VerificationPeriod",
     "Waiter",
     "Watch",
     "__version__",
@@ -177,6 +183,7 @@ _LAZY_NAMES = {
     "election": ("Election", "Leader", "Leadership"),
     "lock": ("Lock",),
     "once": ("DAY", "NOT_DONE", "NotDone"),
+    "portable": ("PortableRecord",),
     "results.closed": ("Blocked", "Checkpoint", "ClosedPage", "Closure", "Doubt", "Forced"),
     "results.explanation": ("Blocker", "Explanation"),
     "results.locks": (
@@ -191,6 +198,7 @@ _LAZY_NAMES = {
     "results.reconciliation": ("ReconciledKey", "Reconciliation"),
     "results.records": ("HistoryPage", "LateWrite", "Record", "Restarted"),
     "results.reports": ("NodeReport",),
+    "results.transfer": ("ImportResult", "RecordPage", "VerificationPeriod"),
     "watch": ("Watch",),
 }
 """The public names that are imported at first use, by submodule."""

@@ -349,6 +349,8 @@ class AsyncClient(ClusterCalls):
                 `lock`: templates of further keys to hold meanwhile. They are never completed or left in doubt.
                 `recover`: called with the same arguments after a failed attempt. It returns the result, or `holdfast.NOT_DONE`
                 to run the body again.
+                `verify`: True declares that `recover` is a real lookup. It then also runs before a first attempt while the store
+                may lack records, as after a restore; with `"always"`, at all times.
                 `final`: exception classes that are results, such as a decline. Duplicates raise them again.
                 `no_effect`: exception classes that prove that this run of the body changed nothing, so the next call may run it.
                 `keep`: True, or names of arguments, to store while the key is in doubt, for `reconcile`; at most 4 KiB.

@@ -28,27 +28,30 @@ from holdfast.errors import (
 from holdfast.export import download_event_log
 from holdfast.keys import check_key
 from holdfast.protocol import bodies
-from holdfast.protocol.requests import NodeReportBody, Request, StatusBody
+from holdfast.protocol.requests import ListPeriodsBody, NodeReportBody, Request, StatusBody
 from holdfast.results.closed import Forced, parse_closed_page
 from holdfast.results.explanation import parse_explanation
 from holdfast.results.locks import parse_cluster_info, parse_lock_info, parse_lock_page
 from holdfast.results.records import parse_history_page, to_unix_ms
 from holdfast.results.reports import parse_node_report
+from holdfast.results.transfer import ImportResult, parse_periods, parse_record_page
 from holdfast.runtime.forks import count_forks
 from holdfast.watch import EventSource, Watch
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable
+    from collections.abc import AsyncIterator, Callable, Iterable
     from datetime import datetime
 
     from holdfast.connection.requester import Requester
     from holdfast.connection.transport import Response
     from holdfast.core import ClientCore
+    from holdfast.portable import PortableRecord
     from holdfast.results.closed import ClosedBy, ClosedPage, Closure
     from holdfast.results.explanation import Explanation
     from holdfast.results.locks import ClusterInfo, LockInfo, LockPage
     from holdfast.results.records import HistoryPage, Record
     from holdfast.results.reports import NodeReport
+    from holdfast.results.transfer import RecordPage, VerificationPeriod
     from holdfast.settings import Ports, Settings
 
 T = TypeVar("T")
@@ -470,6 +473,113 @@ class ClusterCalls:
         )
         return bool((await self._request_or_raise(request))["resolved"])
 
+    # -- records that may be missing
+
+    async def verification_periods(self) -> list[VerificationPeriod]:
+        """List the periods in which a `once` function with `verify=True` runs `recover` before a first attempt.
+
+        Returns:
+            The periods, sorted by prefix. The list is empty unless the store may lack records.
+
+        Raises:
+            Refused: The request is not allowed.
+            Unreachable: No node responded in time.
+            Unsuitable: The store is Redis.
+        """
+        return parse_periods(await self._send_read_request(ListPeriodsBody()))
+
+    async def start_verification(
+        self, prefix: str = "", *, reason: str, operator: str, duration: float | None = None
+    ) -> None:
+        """Start a verification period, after a loss of records that the store cannot detect. No running period is shortened.
+
+        Args:
+            prefix: The prefix of the keys whose records may be missing.
+            reason: The reason to show with the period.
+            operator: The operator's name to show with the period.
+            duration: Its length in seconds; the default is the longest retention, 30 days.
+
+        Raises:
+            Refused: The request is invalid or not allowed.
+            UnknownOutcome: The period may have begun. Call again.
+            Unreachable: No node accepted the request in time.
+            Unsuitable: The store is Redis.
+        """
+        check_key(prefix)
+        duration_ms = None if duration is None else _duration_to_ms("duration", duration)
+        request = bodies.SetVerificationBody("start", reason, operator, prefix, duration_ms)
+        await self._request_or_raise(request)
+
+    async def end_verification(
+        self, prefix: str = "", *, reason: str, operator: str, after: float = 0
+    ) -> None:
+        """End or shorten the verification period of some or all keys. No period is lengthened.
+
+        Args:
+            prefix: The prefix of the keys for which no duplicate from before the loss will arrive any more.
+            reason: The reason to log.
+            operator: The operator's name to log.
+            after: Seconds until the period ends at the latest.
+
+        Raises:
+            Refused: The request is invalid or not allowed.
+            UnknownOutcome: The period may have ended. Call again.
+            Unreachable: No node accepted the request in time.
+            Unsuitable: The store is Redis.
+        """
+        check_key(prefix)
+        after_ms = _duration_to_ms("after", after)
+        await self._request_or_raise(
+            bodies.SetVerificationBody("end", reason, operator, prefix, after_ms)
+        )
+
+    async def read_records(
+        self, prefix: str = "", *, limit: int = 1000, after: str | None = None
+    ) -> RecordPage:
+        """Read one page of the results and doubts, in the form that `import_records` takes. A running attempt is a doubt.
+
+        Args:
+            prefix: The prefix of the keys to read.
+            limit: The maximum size of the page, up to 5,000.
+            after: The `next` value of the previous page.
+
+        Returns:
+            One page of records, and the fence floor.
+
+        Raises:
+            Refused: The request is invalid or not allowed.
+            Unreachable: No node responded in time.
+            Unsuitable: The store is Redis.
+        """
+        check_key(prefix)
+        request = bodies.ReadRecordsBody(prefix, limit, after)
+        return parse_record_page(await self._send_read_request(request))
+
+    async def import_records(
+        self, records: Iterable[PortableRecord], *, floor: int, operator: str, prefix: str = ""
+    ) -> ImportResult:
+        """Add one batch of records from another store, and start a verification period. A different record is never replaced.
+
+        Args:
+            records: At most 500 records, and 60 KiB as JSON.
+            floor: The `floor` of their page. Later fences are above it.
+            operator: The operator's name to record in the history.
+            prefix: The prefix that was read, for which the period starts.
+
+        Returns:
+            The outcome of each record.
+
+        Raises:
+            Refused: A record is invalid, a limit is reached, or the request is not allowed. Nothing of this batch was imported.
+            UnknownOutcome: The batch may have been imported. Call again.
+            Unreachable: No node accepted the request in time.
+            Unsuitable: The store is Redis.
+        """
+        check_key(prefix)
+        request = bodies.ImportRecordsBody(list(records), floor, operator, prefix)
+        body = await self._request_or_raise(request)
+        return ImportResult(list(body["outcomes"]), int(body["floor"]))
+
     # -- requests
 
     async def _send_read_request(self, request: Request) -> Any:
@@ -502,3 +612,10 @@ class ClusterCalls:
         if self._is_closed:
             raise ClientClosed("the client was closed")
         self._requester.bind_loop()
+
+
+def _duration_to_ms(name: str, seconds: float) -> int:
+    seconds_max = wire.VERIFICATION_MS_MAX // 1000
+    if not 0 <= seconds <= seconds_max:
+        raise ValueError(f"{name} must be 0 to {seconds_max} seconds, not {seconds!r}")
+    return round(seconds * wire.MS_PER_SECOND)

@@ -161,6 +161,7 @@ class AttemptOptions(LockOptions):
     arguments: str | None = None
     lookup: bool = False
     any_digest: bool = False
+    verify: bool = False
     is_rebuilt: bool = False
     """Whether `reconcile` has rebuilt the arguments, so that only their own digest confirms them."""
 
@@ -171,7 +172,12 @@ class AttemptOptions(LockOptions):
         """Return the acquire request's fields, including the attempt."""
         body = LockOptions.body(self)
         body["attempt"] = bodies.OnceAttemptBody(
-            self.digest, self.recover, self.arguments, self.lookup or None, self.any_digest or None
+            self.digest,
+            self.recover,
+            self.arguments,
+            self.lookup or None,
+            self.any_digest or None,
+            self.verify or None,
         )
         return body
 

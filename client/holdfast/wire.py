@@ -34,6 +34,9 @@ DIGEST_BYTES_MAX: Final = 128
 ERROR_BYTES_MAX: Final = 200
 """The size of the name of an error's class."""
 CHECK_AFTER_MS_MAX: Final = 366 * 24 * 3600 * 1000
+VERIFICATION_MS_MAX: Final = 366 * 24 * 3600 * 1000
+IMPORTED_FLOOR_MAX: Final = 2**52
+"""The highest fence floor that an import may set, which leaves half of all tokens."""
 REASON_BYTES_MAX: Final = 512
 OPERATOR_BYTES_MAX: Final = 256
 LIMIT_MAX: Final = 1_000_000
@@ -62,6 +65,10 @@ REASON_DECLINED: Final = "declined"
 """The `reason` of the event that stores an error as the result. A colon and the error's class follow."""
 REASON_NOT_DONE: Final = "recover found no effect"
 """The `reason` of the `resolved` event of a key that `reconcile` has reopened."""
+REASON_IMPORTED: Final = "imported"
+"""The `reason` of the `resolved` event of a key whose record came from another store."""
+CONTEXT_IMPORTED: Final = "imported"
+"""The `context` of that event if the record has no result."""
 CONTEXT_NEW_IDEMPOTENCY_KEY: Final = "new_idempotency_key"
 """The `context` of the `resolved` event that reopens a key under a new provider idempotency key."""
 CONTEXT_DONE: Final = "done"
@@ -72,6 +79,9 @@ ReleaseOutcome = Literal["failed", "unclean", "no_effect", "unused"]
 
 AttemptMark = Literal["lookup", "body", "pending", "not_done"]
 """What the holder of an attempt reports about it while it runs."""
+
+VerificationCause = Literal["restore", "failover", "missing_tables", "import", "operator"]
+"""Why a store may lack records."""
 
 ERROR_RESULT_PREFIX: Final = '{"$holdfast":["$error",'
 """The start of a result that is an error. The name of the error's class follows, as a JSON string."""

@@ -197,7 +197,7 @@ def write_outcome(outcome: Outcome) -> str:
     }
     hidden |= {
         name
-        for name in ("generation", "doubt_age_ms", "doubt_check_after_ms")
+        for name in ("generation", "doubt_age_ms", "doubt_check_after_ms", "verification")
         if getattr(outcome, name, None) is None
     }
     fields = [name for name in outcome.__struct_fields__ if name not in hidden]

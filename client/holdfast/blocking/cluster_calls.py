@@ -11,16 +11,18 @@ from holdfast.cluster_calls import ClusterCalls
 from holdfast.runtime.docstrings import share_docstring
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterable, Iterator
     from datetime import datetime
 
     from holdfast.blocking.loop_thread import LoopThread
     from holdfast.errors import HoldfastError
+    from holdfast.portable import PortableRecord
     from holdfast.results.closed import ClosedBy, ClosedPage, Closure, Forced
     from holdfast.results.explanation import Explanation
     from holdfast.results.locks import ClusterInfo, LockInfo, LockPage
     from holdfast.results.records import HistoryPage, Record
     from holdfast.results.reports import NodeReport
+    from holdfast.results.transfer import ImportResult, RecordPage, VerificationPeriod
 
 
 class BlockingClusterCalls(ABC):
@@ -179,3 +181,51 @@ class BlockingClusterCalls(ABC):
             new_idempotency_key=new_idempotency_key,
         )
         return thread.run_coroutine(work)
+
+    @share_docstring(ClusterCalls.verification_periods)
+    def verification_periods(self) -> list[VerificationPeriod]:
+        """List the periods in which a `once` function with `verify=True` runs `recover` before a first attempt."""
+        thread = self._ensure_loop_thread()
+        return thread.run_coroutine(thread.client.verification_periods())
+
+    @share_docstring(ClusterCalls.start_verification)
+    def start_verification(
+        self, prefix: str = "", *, reason: str, operator: str, duration: float | None = None
+    ) -> None:
+        """Start a verification period, after a loss of records that the store cannot detect. No running period is shortened."""
+        thread = self._ensure_loop_thread()
+        thread.run_coroutine(
+            thread.client.start_verification(
+                prefix, reason=reason, operator=operator, duration=duration
+            )
+        )
+
+    @share_docstring(ClusterCalls.end_verification)
+    def end_verification(
+        self, prefix: str = "", *, reason: str, operator: str, after: float = 0
+    ) -> None:
+        """End or shorten the verification period of some or all keys. No period is lengthened."""
+        thread = self._ensure_loop_thread()
+        thread.run_coroutine(
+            thread.client.end_verification(prefix, reason=reason, operator=operator, after=after)
+        )
+
+    @share_docstring(ClusterCalls.read_records)
+    def read_records(
+        self, prefix: str = "", *, limit: int = 1000, after: str | None = None
+    ) -> RecordPage:
+        """Read one page of the results and doubts, in the form that `import_records` takes. A running attempt is a doubt."""
+        thread = self._ensure_loop_thread()
+        return thread.run_coroutine(thread.client.read_records(prefix, limit=limit, after=after))
+
+    @share_docstring(ClusterCalls.import_records)
+    def import_records(
+        self, records: Iterable[PortableRecord], *, floor: int, operator: str, prefix: str = ""
+    ) -> ImportResult:
+        """Add one batch of records from another store, and start a verification period. A different record is never replaced."""
+        thread = self._ensure_loop_thread()
+        return thread.run_coroutine(
+            thread.client.import_records(
+                list(records), floor=floor, operator=operator, prefix=prefix
+            )
+        )

@@ -72,6 +72,9 @@ class OnceDefinition(Protocol):
     def classify_error(self, error: Exception) -> tuple[ErrorKind | None, Exception]:
         """Return the option that lists an error, if any, and the error to record."""
 
+    def warn_of_unverified_attempt(self, key: str, period: int) -> None:
+        """Log, once for each verification period, that the body runs for a key whose record may be missing."""
+
     def build_recover_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Call:
         """Return the call of `recover` for the arguments of the body."""
 
@@ -146,8 +149,9 @@ class OnceCall:
         return self._read_stored_result(done)
 
     def _recover_or_run_body(self, report: Callable[[Outcome], object]) -> Flow:
-        response, is_lookup = self.hold.response, self.options.lookup
-        if response.recovering is not None:
+        response, options = self.hold.response, self.options
+        is_lookup = options.lookup or (options.verify and response.verification is not None)
+        if is_lookup or response.recovering is not None:
             if response.doubt_age_ms is not None and not is_lookup:
                 # A worker that dies in `recover` then leaves the doubt, and its token, as they were.
                 yield Mark("lookup")
@@ -157,6 +161,8 @@ class OnceCall:
                 report("recovered")
                 return (yield from self.store_result(result))
             self._raise_if_pending()
+        elif response.verification is not None:
+            self._function.warn_of_unverified_attempt(self.keys[0], response.verification)
         if is_lookup:
             yield Mark("body")
         report("executed")
@@ -184,9 +190,9 @@ class OnceCall:
                     raise
                 self.options = other
             except Refused as refusal:
-                is_extended = options.lookup or options.any_digest or options.arguments is not None
-                if is_extended and _needs_newer_cluster(refusal):
-                    need = "keep=, settle, reconcile and a change to payload=() need format level 8"
+                is_extended = options.lookup or options.any_digest or options.verify
+                if (is_extended or options.arguments) and _needs_newer_cluster(refusal):
+                    need = "keep=, verify=, settle, reconcile and a change to payload=() need format level 8"
                     raise Unsuitable(f"{need}, {_UPGRADE}") from refusal
                 if isinstance(refusal, BadRequest) and _needs_newer_cluster(refusal):
                     raise Unsuitable(f"once needs format level 5, {_UPGRADE}") from refusal

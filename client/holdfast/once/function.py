@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import functools
 import inspect
+import logging
+from collections import deque
 from contextlib import nullcontext
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final, TypedDict, Unpack
+from typing import TYPE_CHECKING, Any, Final, Literal, TypedDict, Unpack
 
 from holdfast import tracing
 from holdfast.async_grant import retention_to_ms
@@ -33,6 +35,8 @@ if TYPE_CHECKING:
     from holdfast.options import CallbackWrapper
     from holdfast.settings import Settings
 
+log = logging.getLogger("holdfast")
+
 DAY: Final = 86_400
 """One day in seconds, for `retain`."""
 
@@ -43,6 +47,8 @@ WAIT_SECONDS: Final = 30.0
 """Default wait for a concurrent call: long enough for a provider call, or for the lease of a crashed worker to expire."""
 
 _UNDECIDED_ERRORS: Final = (TimeoutError, ConnectionError, UnknownOutcome, Unreachable, LockLost)
+
+_WARNED_PERIODS_MAX: Final = 128
 
 ONCE_ATTRIBUTE: Final = "__holdfast_once__"
 """The attribute of a decorated function or task that has its `OnceFunction`. `functools.wraps` passes it on."""
@@ -57,6 +63,7 @@ class OnceKeywords(TypedDict, total=False):
     retain: float
     lock: str | Sequence[str] | None
     recover: Callable[..., object] | None
+    verify: bool | Literal["always"]
     no_effect: type[BaseException] | Sequence[type[BaseException]]
     final: type[Exception] | Sequence[type[Exception]]
     keep: bool | str | Sequence[str]
@@ -130,6 +137,8 @@ class OnceFunction:
         )
         self.final_codec: FinalErrorCodec = FinalErrorCodec(final)
         self._recover: Callable[..., Any] | None = options.pop("recover", None)
+        self._verify = _check_verify(options.pop("verify", False), has_recover=self.has_recover)
+        self._warned_periods: deque[int] = deque(maxlen=_WARNED_PERIODS_MAX)
         values = option_values(lock_options(options, wrap_callback))
         values.append(self._recover is not None)
         self._options_for: Callable[..., AttemptOptions] = functools.partial(
@@ -151,8 +160,9 @@ class OnceFunction:
         """
         arguments = self.bind_arguments(args, kwargs)
         keys, digest = self._render_keys(arguments), self._digest(arguments)
+        kept = self.keeper.encode(arguments) if self.is_keeping else None
         options = self._options_for(
-            digest, self.keeper.encode(arguments) if self.is_keeping else None
+            digest, kept, lookup=self._verify == "always", verify=self._verify is True
         )
         _ = self.codec
         call = OnceCall(self, keys, options, Call(self.body, args, kwargs), arguments)
@@ -211,6 +221,18 @@ class OnceFunction:
         order = {each: at for at, each in enumerate(type(error).__mro__)}
         nearest = min(listed, key=lambda each: order.get(each, len(order)), default=None)
         return None if nearest is None else self._error_kinds[nearest], error
+
+    def warn_of_unverified_attempt(self, key: str, period: int) -> None:
+        """Log, once for each verification period, that the body runs for a key whose record may be missing."""
+        if period not in self._warned_periods:
+            self._warned_periods.append(period)
+            log.warning(
+                "%s runs for %r without a lookup, although the store may have lost records and is in a verification period, "
+                "so finished work may happen again; pass verify=True with a recover that looks the work up, "
+                "or see `holdfast verification`",
+                self.name,
+                key,
+            )
 
     @property
     def has_recover(self) -> bool:
@@ -271,6 +293,14 @@ def find_once_function(given: Any, *, is_async: bool) -> tuple[OnceFunction, tup
             f"{function.name} is {kind}an `async def`; use a client from holdfast.{remedy}"
         )
     return function, (inner.__self__,) if inspect.ismethod(inner) else ()
+
+
+def _check_verify(given: object, *, has_recover: bool) -> object:
+    if not isinstance(given, bool) and given != "always":
+        raise ValueError(f'verify must be True, False or "always", not {given!r}')
+    if given and not has_recover:
+        raise TypeError("verify needs a recover that looks the work up; pass recover= to once")
+    return given
 
 
 def _parse_exception_classes(option: str, given: Any) -> tuple[type[Exception], ...]:

@@ -13,6 +13,7 @@ from typing import Final, Generic, Literal, NoReturn, TypeVar
 
 import msgspec
 
+from holdfast.portable import PortableRecord
 from holdfast.reading.text_encoding import encoding_from_bom, looks_like_utf16
 from holdfast.wire import AttemptMark, ReleaseOutcome
 
@@ -47,6 +48,7 @@ class OnceAttemptBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, o
     arguments: str | None = None
     lookup: bool | None = None
     any_digest: bool | None = None
+    verify: bool | None = None
 
 
 class AcquireBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
@@ -125,6 +127,33 @@ class ResolveClosedKeyBody(msgspec.Struct, forbid_unknown_fields=True, frozen=Tr
     result: str | None = None
     retain_ms: int | None = None
     new_idempotency_key: bool = False
+
+
+class SetVerificationBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """The request body for starting a verification period, or for ending one now or after `duration_ms`."""
+
+    action: Literal["start", "end"]
+    reason: str
+    operator: str
+    prefix: str | None = None
+    duration_ms: int | None = None
+
+
+class ImportRecordsBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """The request body for importing records of another store."""
+
+    records: list[PortableRecord]
+    floor: int
+    operator: str
+    prefix: str | None = None
+
+
+class ReadRecordsBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """The request body for reading one page of an export."""
+
+    prefix: str | None = None
+    limit: int | None = None
+    after: str | None = None
 
 
 class CancelBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):

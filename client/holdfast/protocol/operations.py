@@ -152,8 +152,9 @@ def _parse_attempt(key: str, body: bodies.OnceAttemptBody) -> Attempt:
     fields.validate_label("attempt.digest", body.digest, wire.DIGEST_BYTES_MAX)
     if body.arguments is not None:
         fields.validate_payload_size("attempt.arguments", body.arguments, wire.ARGUMENTS_BYTES_MAX)
-    recover, lookup = bool(body.recover or body.lookup), bool(body.lookup)
-    return Attempt(key, body.digest, recover, body.arguments, lookup, bool(body.any_digest))
+    recover = bool(body.recover or body.lookup or body.verify)
+    flags = bool(body.lookup), bool(body.any_digest), bool(body.verify)
+    return Attempt(key, body.digest, recover, body.arguments, *flags)
 
 
 def _parse_keys(body: bodies.AcquireBody, count_max: int) -> tuple[str, ...]:

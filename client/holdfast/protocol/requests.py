@@ -29,6 +29,10 @@ class NodeReportBody(msgspec.Struct, frozen=True):
     """A request for the diagnostic report of one node."""
 
 
+class ListPeriodsBody(msgspec.Struct, frozen=True):
+    """A request for the verification periods."""
+
+
 Request: TypeAlias = msgspec.Struct
 """An instance of one of the request types in this module or in `bodies.py`."""
 

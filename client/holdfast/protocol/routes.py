@@ -24,6 +24,10 @@ PATHS: Final[dict[type[requests.Request], str]] = {
     bodies.ExplainBody: f"{API_PREFIX}/locks/explain",
     bodies.ListClosedKeysBody: f"{API_PREFIX}/closed/read",
     bodies.HistoryBody: f"{API_PREFIX}/history/read",
+    bodies.SetVerificationBody: f"{API_PREFIX}/verification",
+    requests.ListPeriodsBody: f"{API_PREFIX}/verification",
+    bodies.ReadRecordsBody: f"{API_PREFIX}/records/read",
+    bodies.ImportRecordsBody: f"{API_PREFIX}/records/import",
     requests.StatusBody: f"{API_PREFIX}/cluster",
     requests.NodeReportBody: f"{API_PREFIX}/cluster/node",
 }

@@ -261,12 +261,13 @@ class RecoveringGrantEntry(GrantWithCheckpointsEntry):
 
 
 class GrantEntry(RecoveringGrantEntry):
-    """A grant of an attempt that may have the generation of its key, and the details of the doubt that it takes over."""
+    """A grant of an attempt that may have the generation of its key, and the details of a doubt or a verification period."""
 
     generation: int | None = None
     doubt_age_ms: int | None = None
     doubt_later_attempts: int = 0
     doubt_check_after_ms: int | None = None
+    verification: int | None = None
 
 
 class ReleasedEntry(Entry, tag=stream_wire.RELEASE):

@@ -184,6 +184,7 @@ class GrantView(msgspec.Struct, frozen=True):
     doubt_age_ms: int | msgspec.UnsetType = msgspec.UNSET
     doubt_later_attempts: int | msgspec.UnsetType = msgspec.UNSET
     doubt_check_after_ms: int | msgspec.UnsetType = msgspec.UNSET
+    verification: int | msgspec.UnsetType = msgspec.UNSET
 
 
 class ReleasedView(msgspec.Struct, frozen=True):
@@ -414,7 +415,7 @@ def grant_view(granted: outcomes.Granted) -> GrantView:
         _one_value_or_by_key(keys, [checkpoint_view(each) for each in checkpoints]),
         msgspec.UNSET if granted.limit is None else granted.limit,
     )
-    if granted.recovering is None and granted.generation is None:
+    if not (granted.recovering or granted.generation or granted.verification):
         return view
     has_details = granted.doubt_age_ms is not None
     return msgspec.structs.replace(
@@ -424,6 +425,7 @@ def grant_view(granted: outcomes.Granted) -> GrantView:
         doubt_age_ms=_omit_none(granted.doubt_age_ms),
         doubt_later_attempts=granted.doubt_later_attempts if has_details else msgspec.UNSET,
         doubt_check_after_ms=_omit_none(granted.doubt_check_after_ms),
+        verification=_omit_none(granted.verification),
     )
 
 

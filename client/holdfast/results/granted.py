@@ -43,6 +43,7 @@ class GrantResponse(NamedTuple):
     doubt_age_ms: int | None = None
     doubt_later_attempts: int = 0
     doubt_check_after_ms: int | None = None
+    verification: int | None = None
 
 
 _new_tuple: Final = tuple.__new__  # skips the Python-level constructor
@@ -79,6 +80,7 @@ def build_grant_response(
         sent_at, grant.remaining_ms / MS_PER_SECOND, grant.token, fences, keys, mode,
         previous, grant.previous_horizon, checkpoints, limit, grant.recovering, grant.generation,
         grant.doubt_age_ms, grant.doubt_later_attempts, grant.doubt_check_after_ms,
+        grant.verification,
     )  # fmt: skip
     return _new_tuple(GrantResponse, parts)
 
@@ -146,4 +148,5 @@ def parse_grant_body(sent_at: float, body: Mapping[str, Any]) -> GrantResponse:
         body.get("doubt_age_ms"),
         body.get("doubt_later_attempts") or 0,
         body.get("doubt_check_after_ms"),
+        body.get("verification"),
     )

@@ -24,9 +24,16 @@ from holdfast.wire import Code
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from holdfast.protocol.transfer import PeriodsView, RecordPageView, RecordsQuery
     from holdfast.protocol.views import LockState
-    from holdfast.table.operations import Attempt, MarkAttempt, ReleaseOutcome
-    from holdfast.table.outcomes import ClosedBy, ClosedView, Previous, Refused
+    from holdfast.table.operations import (
+        Attempt,
+        ImportRecords,
+        MarkAttempt,
+        ReleaseOutcome,
+        SetVerification,
+    )
+    from holdfast.table.outcomes import ClosedBy, ClosedView, Imported, Previous, Refused
 
 REQUESTS_REMEMBERED_MAX: Final = 10_000
 """The maximum number of unacknowledged outcomes per session. A client opens a new session long before reaching it."""
@@ -169,6 +176,7 @@ class StoreAcquireRequest:
         fields: list[object] = [self.keys, self.owner, self.context]
         if (attempt := self.attempt) is not None:
             fields += [attempt.digest, attempt.recover, attempt.lookup, attempt.any_digest]
+            fields += [True] * attempt.verify
         body = json.dumps(fields, ensure_ascii=False)
         return hashlib.blake2b(body.encode(), digest_size=16).hexdigest()
 
@@ -279,6 +287,27 @@ class OnceResultStore(Protocol):
         self, prefix: str, by: ClosedBy | None, after: str | None, limit: int
     ) -> list[ClosedView]:
         """Return up to `limit` closed keys, sorted by key."""
+        ...
+
+
+@runtime_checkable
+class RecordTransferStore(Protocol):
+    """The operations for verification periods, exports and imports."""
+
+    async def list_periods(self) -> PeriodsView:
+        """Return the verification periods."""
+        ...
+
+    async def set_verification(self, operation: SetVerification) -> None:
+        """Start or shorten a verification period. Idempotent."""
+        ...
+
+    async def read_records(self, query: RecordsQuery) -> RecordPageView:
+        """Return one page of an export."""
+        ...
+
+    async def import_records(self, operation: ImportRecords) -> Imported:
+        """Import one batch of records. A repeat finds them unchanged."""
         ...
 
 

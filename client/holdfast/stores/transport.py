@@ -14,23 +14,32 @@ import msgspec
 from holdfast import table, wire
 from holdfast.connection.transport import NoResponse, Response
 from holdfast.errors import ClientClosed, Unsuitable
-from holdfast.protocol import bodies, operations
+from holdfast.protocol import bodies, operations, transfer
 from holdfast.protocol.calls import CALLS_BY_TYPE, WriteCallDefinition, check_field_types
 from holdfast.protocol.problems import Problem, bad_request
-from holdfast.protocol.requests import StatusBody
+from holdfast.protocol.requests import ListPeriodsBody, StatusBody
 from holdfast.protocol.views import ClosedPage, LockPage, LockState, build_closed_key_view
 from holdfast.results.granted import GrantBody
-from holdfast.stores.base import DoneResult, OnceResultStore, Refusal, Store, StoreAcquireRequest
+from holdfast.stores.base import (
+    DoneResult,
+    OnceResultStore,
+    RecordTransferStore,
+    Refusal,
+    Store,
+    StoreAcquireRequest,
+)
 from holdfast.table.operations import (
     CompleteKeys,
+    ImportRecords,
     MarkAttempt,
     ReleaseWithError,
     ReleaseWithOutcome,
     Resolve,
     ResolveDone,
     ResolveWithNewGeneration,
+    SetVerification,
 )
-from holdfast.table.outcomes import Completed, Marked, Resolved
+from holdfast.table.outcomes import Completed, Marked, Resolved, VerificationChanged
 
 if TYPE_CHECKING:
     from holdfast.protocol.requests import Request
@@ -92,6 +101,11 @@ class StoreTransport:
                 return await self._read_locks(request)
             case bodies.ListClosedKeysBody():
                 return await self._list_closed_keys(request)
+            case bodies.ReadRecordsBody():
+                query = transfer.parse_records_request(request)
+                return await self._require_transfer_store().read_records(query)
+            case ListPeriodsBody():
+                return await self._require_transfer_store().list_periods()
             case StatusBody():
                 return single_node_status(self._store.name, await self._store.read_clock_ms())
         self._raise_unsupported(UNSUPPORTED_CALL_MESSAGE)
@@ -124,6 +138,11 @@ class StoreTransport:
                 return await self._complete_hold_with_result(operation)
             case Resolve():
                 return await self._resolve_closed_key(operation)
+            case SetVerification():
+                await self._require_transfer_store().set_verification(operation)
+                return VerificationChanged()
+            case ImportRecords():
+                return await self._require_transfer_store().import_records(operation)
             case table.Checkpoint():
                 self._raise_unsupported(f"keeps no checkpoints: {STILL_HELD_MESSAGE}")
         self._raise_unsupported(UNSUPPORTED_CALL_MESSAGE)
@@ -201,6 +220,12 @@ class StoreTransport:
                 f"{self._store.name} keeps no results: {consequence}. {RECORD_STORES_HINT}."
             )
         return self._records
+
+    def _require_transfer_store(self) -> RecordTransferStore:
+        store = self._require_result_store("it has no records to move or to verify")
+        if not isinstance(store, RecordTransferStore):
+            self._raise_unsupported("has no verification periods")
+        return store
 
     def _raise_unsupported(self, limitation: str) -> NoReturn:
         raise Unsuitable(f"{self._store.name} {limitation}. {FULL_STORES_HINT}.")

@@ -63,24 +63,32 @@ def check_holder_digest_matches(state: State, attempt: Attempt) -> Refused | Non
 def check_room_for_attempt_result(state: State, attempt: Attempt) -> Refused | None:
     """Refuse a grantable attempt whose arguments or result might not fit. A key in doubt already has its record."""
     is_new = attempt.key not in state.closures
-    if is_new and attempt.arguments is not None:
-        bytes_max = max(KEPT_BYTES_MIN, KEPT_BYTES_PER_KEY * state.limits.in_doubt_max)
-        if state.tally.kept_bytes >= bytes_max:
-            return limit_reached("in_doubt_max", bytes_max, "bytes of kept arguments")
-    return check_result_capacity(state, int(is_new), wire.RESULT_BYTES_MAX)
+    is_keeping = is_new and attempt.arguments is not None
+    refusal = check_room_for_kept_arguments(state) if is_keeping else None
+    return refusal or check_result_capacity(state, int(is_new), wire.RESULT_BYTES_MAX)
+
+
+def check_room_for_kept_arguments(state: State) -> Refused | None:
+    """Refuse to keep further arguments once their limit is reached."""
+    bytes_max = max(KEPT_BYTES_MIN, KEPT_BYTES_PER_KEY * state.limits.in_doubt_max)
+    if state.tally.kept_bytes >= bytes_max:
+        return limit_reached("in_doubt_max", bytes_max, "bytes of kept arguments")
+    return None
 
 
 def add_attempt_fields(state: State, hold: Hold, granted: Granted) -> Granted:
     """Add to the grant of an attempt the generation of its key and the doubt that it has inherited."""
-    return describe_inheritance(state, hold.doubt, find_generation(state, hold.keys[0]), granted)
+    return describe_inheritance(state, hold, find_generation(state, hold.keys[0]), granted)
 
 
 def describe_inheritance(
-    state: Moment, doubt: Closure | None, generation: int | None, granted: Granted
+    state: Moment, hold: Hold, generation: int | None, granted: Granted
 ) -> Granted:
-    """Add an inherited doubt and a generation, either of which may be None, to a grant."""
-    if doubt is None:
-        return granted if generation is None else replace(granted, generation=generation)
+    """Add to the grant of an attempt its doubt or its verification period, and a generation, where there are any."""
+    if (doubt := hold.doubt) is None:
+        if generation is None and hold.verification is None:
+            return granted
+        return replace(granted, generation=generation, verification=hold.verification)
     granted = replace(granted, recovering=doubt.token, generation=generation)
     if doubt.details is None:
         return granted

@@ -128,7 +128,7 @@ def encode_lock_options(terms: Terms) -> list[Any]:
     while len(fields) > _LEVEL_1_TERMS_FIELDS and fields[-1] == defaults[len(fields) - 1]:
         fields.pop()
     if (attempt := terms.attempt) is not None:
-        count = None if attempt.is_extended else _LEVEL_5_ATTEMPT_FIELDS
+        count = None if attempt.verify else -1 if attempt.is_extended else _LEVEL_5_ATTEMPT_FIELDS
         fields[_LEVEL_1_TERMS_FIELDS] = list(astuple(attempt)[:count])
     return fields
 

@@ -104,7 +104,14 @@ def _add_later_attempt(
         later_ms=now_ms,
         later_wall_ms=state.wall_ms,
         later_error=hold.error if ended == "released" else ended,
+        is_imported=details.is_imported and not is_new,
     )
+
+
+def restart_age(details: DoubtDetails, since_ms: int) -> DoubtDetails:
+    """Return the details of a doubt whose body may have run until `since_ms` without a record of that."""
+    later_ms = None if details.later_ms is None else max(details.later_ms, since_ms)
+    return replace(details, body_ended_ms=since_ms, later_ms=later_ms)
 
 
 def describe_attempt_end(hold: Hold, outcome: ReleaseOutcome | None, *, failed: bool) -> str | None:

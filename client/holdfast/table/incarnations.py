@@ -7,18 +7,23 @@ The cluster kept granting tokens after the backup was taken, so a restore does t
   unclean ends, and closed keys, are kept.
 * Waiters are removed and origins are reset, because the nodes restart at boot 1.
 * Kept sessions and Redis keys get a full new lease. Holds that are not kept end as expired.
+* A verification period begins, and doubts age anew, because their bodies may have run again. A backup below format level 8
+  gets both when the cluster reaches that level.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from holdfast.table.doubts import restart_age
+from holdfast.table.levels import DOUBT_DETAILS_LEVEL
 from holdfast.table.limits import INCARNATION_BITS
 from holdfast.table.records import SharedHoldGroup
 from holdfast.table.redis_rules import end_key
 from holdfast.table.rules import end_session, withdraw_all_waiters
 from holdfast.table.state import OutcomeList, State
 from holdfast.table.steps import run_all_steps
+from holdfast.table.transfer_rules import start_period_after_restore
 
 if TYPE_CHECKING:
     from holdfast.table.machine import Machine
@@ -61,7 +66,16 @@ def begin_incarnation(machine: Machine, incarnation: int, *, keep_holds: bool) -
             run_all_steps(end_session(state, session, "expired", out))
         for record in list(state.redis):
             end_key(state, record, "expired")
+    if state.level >= DOUBT_DETAILS_LEVEL:
+        start_period_after_restore(state)
+        _restart_ages_of_doubts(state)
     state.deadlines.sweep()
+
+
+def _restart_ages_of_doubts(state: State) -> None:
+    for doubt in (*state.closures.values(), *state.recoveries.values()):
+        if doubt.details is not None:
+            doubt.details = restart_age(doubt.details, state.cluster_time_ms)
 
 
 def _newest_event_wall_ms(state: State) -> int:

@@ -14,7 +14,8 @@ also in their snapshots; and a version that does not know a level never reads da
     6      Redis keys are records without a session (`redis_migration.py`); Redis transactions, scripts and databases
     7      done records and unclean ends are in a store (`stored_records.py`); the limits are state and change in the log
     8      a doubt has details and outlives later attempts (`doubts.py`); kept arguments, lookups, pending and declined keys,
-           new idempotency keys (`generations.py`); the history has the results that an operator changes
+           new idempotency keys (`generations.py`); the history has the results that an operator changes; verification periods
+           (`verification.py`) and imports (`transfer.py`)
 
 An entry of a higher level raises the state to it, before anything else in the entry. The leader's node decides when to write such
 an entry (`peer_levels.py`); docs/operations/upgrading.md gives the release of each level.
@@ -75,6 +76,8 @@ OPERATION_LEVELS: Final[Mapping[type[Operation], int]] = {
     operations.ReleaseWithError: DOUBT_DETAILS_LEVEL,
     operations.MarkAttempt: DOUBT_DETAILS_LEVEL,
     operations.ResolveWithNewGeneration: DOUBT_DETAILS_LEVEL,
+    operations.SetVerification: DOUBT_DETAILS_LEVEL,
+    operations.ImportRecords: DOUBT_DETAILS_LEVEL,
 }
 """The minimum format level of each operation type that was added after level 1."""
 

@@ -47,6 +47,7 @@ from holdfast.table import (
     redis_rules,
     rules,
     snapshot,
+    transfer_rules,
     views,
 )
 from holdfast.table.closed_views import build_closed_key_view
@@ -55,7 +56,7 @@ from holdfast.table.limits import ELAPSED_MS_MAX, Limits
 from holdfast.table.operations import Entry, Malformed, Operation, Origin, RenewSession
 from holdfast.table.outcomes import ClosedBy, ClosedView, Explanation, LockView, Outcome
 from holdfast.table.record_store import DONE, UNCLEAN_END, RecordStore
-from holdfast.table.scanning import IN_USE, KeyPageScan, closed_key_filter
+from holdfast.table.scanning import IN_USE, KeyFilter, KeyPageScan, closed_key_filter
 from holdfast.table.state import OutcomeList, State
 from holdfast.table.steps import Steps, empty_steps_for_work_done, run_all_steps
 from holdfast.table.table import visible_holds_on
@@ -77,6 +78,8 @@ HANDLERS: Final[dict[type, Callable[[State, Origin, Any, OutcomeList], Steps | N
     operations.Resolve: operator_rules.resolve,
     operations.ResolveDone: operator_rules.resolve_done,
     operations.ResolveWithNewGeneration: operator_rules.resolve,
+    operations.SetVerification: transfer_rules.set_verification,
+    operations.ImportRecords: transfer_rules.import_records,
     operations.SetLease: lease_rules.set_lease,
     operations.ReplaceHold: lease_rules.replace_hold,
     operations.RedisTransaction: redis_rules.apply_transaction,
@@ -153,6 +156,7 @@ class Machine:
                 yield from done_records.migrate_to_stored_records(state)
             if state.level < levels.DOUBT_DETAILS_LEVEL <= entry.level:
                 yield from doubts.add_details_to_closed_keys(state)
+                transfer_rules.start_period_after_restore(state)
             state.level = entry.level
         before_ms = state.cluster_time_ms
         self._advance_time(entry)
@@ -241,12 +245,12 @@ class Machine:
 
     @property
     def has_deadlines(self) -> bool:
-        """Whether a session, waiter, closed key or Redis key exists, so that cluster time must keep advancing."""
+        """Whether a session, waiter, closed key, Redis key or verification period needs cluster time to keep advancing."""
         state, closed = self.state, self.state.tally.closed
         has_ages = closed["in_doubt"] and state.level >= levels.DOUBT_DETAILS_LEVEL
         return bool(
             state.sessions or closed["delay"] or has_ages or state.done_count or state.redis.count
-        )
+        ) or any(each.deadline_ms > state.cluster_time_ms for each in state.periods.values())
 
     @property
     def next_deadline_ms(self) -> int | None:
@@ -289,20 +293,24 @@ class Machine:
 
         This scans all keys without pausing. A node must step through a `KeyPageScan` instead.
         """
-        scan = self._run_scan(KeyPageScan(IN_USE, (prefix,), after, limit))
-        return [self.lock(key) for key in scan.keys], scan.following
+        keys, following = self.list_keys(IN_USE, prefix, after, limit)
+        return [self.lock(key) for key in keys], following
 
     def closures(
         self, prefix: str, by: ClosedBy | None, after: str | None, limit: int
     ) -> tuple[list[ClosedView], str | None]:
         """Return a page of closed keys, optionally only those closed `by` one cause, and the next cursor or None."""
-        scan = self._run_scan(KeyPageScan(closed_key_filter(by), (prefix,), after, limit))
-        return [self.closure(key) for key in scan.keys], scan.following
+        keys, following = self.list_keys(closed_key_filter(by), prefix, after, limit)
+        return [self.closure(key) for key in keys], following
 
-    def _run_scan(self, scan: KeyPageScan) -> KeyPageScan:
+    def list_keys(
+        self, kind: KeyFilter, prefix: str, after: str | None, limit: int
+    ) -> tuple[list[str], str | None]:
+        """Return a page of the keys of one kind, without pausing, and the next cursor or None."""
+        scan = KeyPageScan(kind, (prefix,), after, limit)
         while not scan.step(self.state):
             pass
-        return scan
+        return scan.keys, scan.following
 
     def closure(self, key: str) -> ClosedView:
         """Return the view of a key that a list of closed keys has."""

@@ -12,6 +12,7 @@ from typing import Annotated, Final, Literal, NamedTuple
 
 from msgspec import Meta, Struct
 
+from holdfast.portable import PortableRecord
 from holdfast.table.values import ImmutableRecord
 from holdfast.wire import AttemptMark
 from holdfast.wire import ReleaseOutcome as ReleaseOutcome
@@ -55,6 +56,7 @@ class Attempt(_ArrayEncodedStruct, frozen=True):
         arguments: Text to keep while the key is in doubt.
         lookup: The holder only runs `recover`, until it marks the start of the body. Only a lookup takes over a pending key.
         any_digest: Whatever digest the key already has counts as equal, and stays.
+        verify: During a verification period, the first attempt at a key begins as a lookup.
     """
 
     key: str
@@ -63,11 +65,12 @@ class Attempt(_ArrayEncodedStruct, frozen=True):
     arguments: str | None = None
     lookup: bool = False
     any_digest: bool = False
+    verify: bool = False
 
     @property
     def is_extended(self) -> bool:
         """Whether the attempt sets a field that format level 8 has added."""
-        return self.arguments is not None or self.lookup or self.any_digest
+        return self.arguments is not None or self.lookup or self.any_digest or self.verify
 
     def matches(self, digest: str | None) -> bool:
         """Return whether a key's digest, if it has one, admits this attempt."""
@@ -248,6 +251,25 @@ class ResolveWithNewGeneration(Resolve, tag=27, frozen=True):
     """An operator's request to reopen a key, and to give its later attempts a new provider idempotency key."""
 
 
+class SetVerification(_ArrayEncodedStruct, tag=28, frozen=True):
+    """An operator's request that the keys below `prefix` be verified for at least (`start`) or at most (`end`) `duration_ms`."""
+
+    action: Literal["start", "end"]
+    prefix: str
+    duration_ms: Integer
+    reason: str
+    operator: str
+
+
+class ImportRecords(_ArrayEncodedStruct, tag=29, frozen=True):
+    """An operator's request to add records of another store, whose keys are below `prefix` and whose tokens reached `floor`."""
+
+    records: tuple[PortableRecord, ...]
+    floor: Integer
+    prefix: str
+    operator: str
+
+
 class SetLease(_ArrayEncodedStruct, tag=15, frozen=True):
     """An operation that resets the lease of an implicit session to `ttl_ms` from now.
 
@@ -394,6 +416,8 @@ Operation = (
     | Resolve
     | ResolveDone
     | ResolveWithNewGeneration
+    | SetVerification
+    | ImportRecords
     | SetLease
     | ReplaceHold
     | RedisTransaction

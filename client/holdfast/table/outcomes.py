@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import Final, Literal
 
+from holdfast.portable import ImportOutcome
 from holdfast.table.values import ImmutableRecord
 
 Ended = Literal["released", "completed", "expired", "forced"]
@@ -194,7 +195,8 @@ class Granted(ImmutableRecord, frozen=True, gc=False):
     for a semaphore. `previous` and `checkpoints` are parallel to `keys`; `checkpoints` is empty if no key has one. Previous
     holds up to the token `previous_horizon` may have been evicted. `recovering` is the token of the in-doubt attempt taken
     over; from format level 8 on, the `doubt_` fields describe it as `DoubtView` does. `generation` is set if an operator has given
-    the key of an attempt a new idempotency key.
+    the key of an attempt a new idempotency key. `verification` is the number of the verification period in which an attempt has
+    found its key without a record.
     """
 
     token: int
@@ -212,6 +214,7 @@ class Granted(ImmutableRecord, frozen=True, gc=False):
     doubt_age_ms: int | None = None
     doubt_later_attempts: int = 0
     doubt_check_after_ms: int | None = None
+    verification: int | None = None
 
 
 class Queued(ImmutableRecord, frozen=True, gc=False):
@@ -256,6 +259,17 @@ class Resolved(ImmutableRecord, frozen=True, gc=False):
     """The outcome of resolving a key. `resolved` is False if the given token had not closed the key."""
 
     resolved: bool
+
+
+class VerificationChanged(ImmutableRecord, frozen=True, gc=False):
+    """The outcome of starting or ending a verification period."""
+
+
+class Imported(ImmutableRecord, frozen=True, gc=False):
+    """The outcome of an import: that of each record, and a token below all future grants."""
+
+    outcomes: tuple[ImportOutcome, ...]
+    floor: int
 
 
 class Cancelled(ImmutableRecord, frozen=True, gc=False):
@@ -321,6 +335,8 @@ Outcome = (
     | Marked
     | ForceReleased
     | Resolved
+    | VerificationChanged
+    | Imported
     | Cancelled
     | Withdrawn
     | Passed

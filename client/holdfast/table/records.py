@@ -25,6 +25,7 @@ from holdfast.table.outcomes import (
     StoredClosedBy,
 )
 from holdfast.table.values import ImmutableRecord
+from holdfast.wire import VerificationCause
 
 Fingerprint = tuple[tuple[str, ...], int | None, str | None, str | None, Terms]
 RequestId = int | str
@@ -36,7 +37,7 @@ class Hold(Struct, eq=False, gc=False):
 
     `ended` is None while the hold is active; afterwards only its stored request refers to it. `doubt` is the in-doubt closure
     that a recovering attempt has taken over. `stage` and `check_at_ms` follow the marks of an attempt; without a stage, the body
-    may have begun. `error` is set only while the hold ends.
+    may have begun. `error` is set only while the hold ends. `verification` is as in `Granted`.
     """
 
     token: int
@@ -51,6 +52,7 @@ class Hold(Struct, eq=False, gc=False):
     stage: Literal["lookup", "body"] | None = None
     check_at_ms: int | None = None
     error: str | None = None
+    verification: int | None = None
 
 
 @final
@@ -66,7 +68,10 @@ class SharedHoldGroup(Struct, eq=False):
 
 
 class DoubtDetails(ImmutableRecord, frozen=True, gc=False):
-    """The stored form of `DoubtView`, in cluster time. A key that was closed below format level 8 has no `ended_wall_ms`."""
+    """The stored form of `DoubtView`, in cluster time. A key that was closed below format level 8 has no `ended_wall_ms`.
+
+    `is_imported`: the doubt came from another store, and no body has run for its key in this one.
+    """
 
     body_ended_ms: int
     owner: str | None = None
@@ -79,6 +84,18 @@ class DoubtDetails(ImmutableRecord, frozen=True, gc=False):
     later_ms: int | None = None
     later_wall_ms: int | None = None
     later_error: str | None = None
+    is_imported: bool = False
+
+
+class VerificationPeriod(ImmutableRecord, frozen=True, gc=False):
+    """A time in which records may be missing. `number` tells it from earlier ones; it is the token that was next at its start."""
+
+    number: int
+    started_ms: int
+    deadline_ms: int
+    cause: VerificationCause
+    reason: str | None = None
+    operator: str | None = None
 
 
 @final

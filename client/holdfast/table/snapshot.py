@@ -114,6 +114,7 @@ def encode_state(state: State, stored: StoredPart = "all") -> bytes:
             *(_encode_redis_sections(state) if state.level >= REDIS_KEYS_LEVEL else ()),
             *(_encode_record_sections(state.records, stored) if has_store else ()),
             *((_encode_generations(state),) if state.level >= DOUBT_DETAILS_LEVEL else ()),
+            *((_encode_periods(state),) if state.periods else ()),
         ]
     )
 
@@ -194,7 +195,9 @@ def _decode_sections_in_steps(
     counted.forced_holds, counted.deadlocks = totals[5:]
     readers = _READERS + (_REDIS_READERS if state.level >= REDIS_KEYS_LEVEL else ())
     readers += _RECORD_READERS if has_store else ()
-    readers += (_restore_generation,) if level >= DOUBT_DETAILS_LEVEL else ()
+    if level >= DOUBT_DETAILS_LEVEL:
+        readers += (_restore_generation,)
+        readers += (_restore_period,) if sections.count > 3 + has_store + len(readers) else ()
     if sections.count != 3 + has_store + len(readers):
         raise ValueError(f"unexpected number of snapshot sections: {sections.count}")
     for read in readers:
@@ -413,6 +416,14 @@ def _restore_generation(state: State, key: str, generation: int, deadline_ms: in
     state.generations[key] = (generation, deadline_ms)
 
 
+def _encode_periods(state: State) -> list[Any]:
+    return [[prefix, *astuple(period)] for prefix, period in state.periods.items()]
+
+
+def _restore_period(state: State, prefix: str, *fields: Any) -> None:
+    state.periods = {**state.periods, prefix: records.VerificationPeriod(*fields)}
+
+
 def _encode_hold_end_record(history: HoldAndSessionEndHistory, token: int) -> list[Any]:
     more = history.forced.get(token) or history.completed.get(token, ())
     return [token, *history.endings[token], *more]
@@ -431,6 +442,7 @@ def _encode_session(session: records.Session) -> list[Any]:
 
 def _encode_hold(hold: records.Hold) -> list[Any]:
     later: list[Any] = [hold.doubt and _encode_closed_key(hold.doubt), hold.stage, hold.check_at_ms]
+    later.append(hold.verification)
     while later and later[-1] is None:
         later.pop()
     return [
@@ -461,20 +473,21 @@ def _decode_hold(
     doubt: list[Any] | None = None,
     stage: Literal["lookup", "body"] | None = None,
     check_at_ms: int | None = None,
+    verification: int | None = None,
 ) -> records.Hold:
     hold = records.Hold(
         token, session, tuple(keys), owner, decode_lock_options(terms), context, granted_ms
     )
     hold.doubt = None if doubt is None else _decode_closed_key(*doubt)
-    hold.stage, hold.check_at_ms = stage, check_at_ms
+    hold.stage, hold.check_at_ms, hold.verification = stage, check_at_ms, verification
     return hold
 
 
 def _encode_closed_key(closure: records.Closure) -> list[Any]:
     fields: list[Any] = [closure.key, closure.by, closure.token, closure.ended]
     fields += (closure.deadline_ms, closure.result)
-    if closure.details is not None:
-        return [*fields, closure.digest, astuple(closure.details)]
+    if (details := closure.details) is not None:
+        return [*fields, closure.digest, astuple(details)[: None if details.is_imported else -1]]
     return fields if closure.digest is None else [*fields, closure.digest]
 
 

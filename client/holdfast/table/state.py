@@ -6,7 +6,7 @@ Equal logs make equal states, so no set is ever iterated: replicas must agree on
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import MutableMapping
+from collections.abc import Mapping, MutableMapping
 from dataclasses import dataclass, field
 
 from holdfast import wire
@@ -20,7 +20,15 @@ from holdfast.table.operations import Origin
 from holdfast.table.origins import OriginDeduplicator
 from holdfast.table.outcomes import Outcome, StoredCheckpoint, StoredClosedBy
 from holdfast.table.record_store import DONE
-from holdfast.table.records import Closure, Hold, Occupant, Queue, Session, Waiter
+from holdfast.table.records import (
+    Closure,
+    Hold,
+    Occupant,
+    Queue,
+    Session,
+    VerificationPeriod,
+    Waiter,
+)
 from holdfast.table.redis_keys import RedisKeyspace
 from holdfast.table.stored_records import StoredRecords
 
@@ -87,6 +95,7 @@ class State:
         "next_waiter",
         "occupants",
         "origins",
+        "periods",
         "queues",
         "records",
         "recoveries",
@@ -115,6 +124,7 @@ class State:
         self.closures: dict[str, Closure] = {}
         self.recoveries: dict[str, Closure] = {}  # the doubts that running attempts have inherited
         self.generations: OrderedDict[str, tuple[int, int]] = OrderedDict()  # with their deadlines
+        self.periods: Mapping[str, VerificationPeriod] = {}  # see `verification.py`
         self.records = StoredRecords()
         # The remaining done keys of each completed hold, by token; empty from format level 7 on.
         self.done: dict[int, tuple[Closure, ...]] = {}

@@ -17,7 +17,7 @@ from heapq import heappop, heappush
 from typing import Any
 
 from holdfast import wire
-from holdfast.table import attempts, quotas
+from holdfast.table import attempts, quotas, verification
 from holdfast.table.checkpoints import keep_checkpoint_for_next_holder
 from holdfast.table.closed_views import in_doubt_view_of_unclean_key
 from holdfast.table.doubts import describe_attempt_end
@@ -173,7 +173,8 @@ def grant(
     keys, terms, context = request.keys, request.terms, request.context
     hold = Hold(token, session.id, keys, owner, terms, context, now_ms)
     if (attempt := terms.attempt) is not None:
-        hold.doubt, hold.stage = state.closures.get(keys[0]), "lookup" if attempt.lookup else None
+        hold.doubt = state.closures.get(keys[0])
+        verification.set_first_stage(hold, state.periods, now_ms)
         if hold.doubt is not None:
             reopen_key(state, hold.doubt)
     index_hold(state, session, hold)

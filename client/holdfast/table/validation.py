@@ -10,6 +10,7 @@ import re
 from typing import Final
 
 from holdfast import wire
+from holdfast.portable import RECORDS_PER_IMPORT_MAX, PortableDoubt, PortableRecord
 from holdfast.table import operations, redis_keys
 from holdfast.table.limits import KEY_CHARS_WITHIN_BYTE_LIMIT, KEYS_PER_ACQUIRE_CEILING, Limits
 from holdfast.table.operations import DEFAULT_TERMS, Acquire, Terms
@@ -148,15 +149,98 @@ def check_operator_request(
     """Return a refusal unless an operator's request has a valid key, reason and operator name."""
     if refusal := check_key(operation.key):
         return refusal
+    return _check_attribution(operation.reason, operation.operator)
+
+
+def _check_attribution(reason: str, operator: str) -> Refused | None:
     for field, text, maximum in (
-        ("reason", operation.reason, wire.REASON_BYTES_MAX),
-        ("operator", operation.operator, wire.OPERATOR_BYTES_MAX),
+        ("reason", reason, wire.REASON_BYTES_MAX),
+        ("operator", operator, wire.OPERATOR_BYTES_MAX),
     ):
         if not text:
             return bad_request(field, f"{field} must not be empty; it is recorded in the history")
         if refusal := _check_text(field, text, maximum):
             return refusal
     return None
+
+
+def check_verification_request(operation: operations.SetVerification) -> Refused | None:
+    """Return a refusal for the first invalid field of a request to start or end a verification period, or None."""
+    return (
+        _check_text("prefix", operation.prefix, wire.KEY_BYTES_MAX)
+        or _check_range("duration_ms", operation.duration_ms, 0, wire.VERIFICATION_MS_MAX)
+        or _check_attribution(operation.reason, operation.operator)
+    )
+
+
+def check_import(operation: operations.ImportRecords) -> Refused | None:
+    """Return a refusal for the first invalid field or record of an import, or None."""
+    records = operation.records
+    if refusal := (
+        _check_text("prefix", operation.prefix, wire.KEY_BYTES_MAX)
+        or _check_range("floor", operation.floor, 0, wire.IMPORTED_FLOOR_MAX)
+        or _check_attribution(wire.REASON_IMPORTED, operation.operator)
+    ):
+        return refusal
+    if len(records) > RECORDS_PER_IMPORT_MAX:
+        return bad_request("records", f"an import takes {RECORDS_PER_IMPORT_MAX} records at most")
+    if len({each.key for each in records}) != len(records):
+        return bad_request("records", "a key is listed twice")
+    for number, record in enumerate(records):
+        if refusal := check_portable_record(record, operation.prefix):
+            return bad_request(f"records[{number}]", refusal.detail)
+    return None
+
+
+def check_portable_record(record: PortableRecord, prefix: str) -> Refused | None:
+    """Return a refusal if no store could have exported this record below `prefix`, or None."""
+    if refusal := check_key(record.key) or _check_text(
+        "digest", record.digest, wire.DIGEST_BYTES_MAX
+    ):
+        return refusal
+    if not record.key.startswith(prefix):
+        return bad_request("key", "the key is not below the prefix")
+    if record.digest == "":
+        return bad_request("digest", "the digest is empty")
+    if record.generation is not None and (
+        refusal := _check_range("generation", record.generation, 1, wire.IMPORTED_FLOOR_MAX)
+    ):
+        return refusal
+    if record.result is not None and record.doubt is None:
+        return _check_range(
+            "retain_ms", record.retain_ms or 0, 1, wire.RETAIN_MS_MAX
+        ) or _check_result_or_checkpoint_text("result", record.result, wire.RESULT_BYTES_MAX)
+    if record.result is None and record.retain_ms is None:
+        if record.doubt is not None:
+            return _check_portable_doubt(record.doubt, has_digest=record.digest is not None)
+        if record.generation is not None and record.digest is None:
+            return None
+    return bad_request("result", "a record has a result, or a doubt, or only a generation")
+
+
+def _check_portable_doubt(doubt: PortableDoubt, *, has_digest: bool) -> Refused | None:
+    is_attempt = doubt.arguments or doubt.later_attempts or doubt.check_after_ms is not None
+    if is_attempt and not has_digest:
+        return bad_request("digest", "the doubt of an attempt needs a digest")
+    for field in ("age_ms", "ended_wall_ms", "later_attempts", "later_age_ms", "later_wall_ms"):
+        if refusal := _check_range(field, getattr(doubt, field) or 0, 0, wire.INTEGER_MAX):
+            return refusal
+    return (
+        _check_range("check_after_ms", doubt.check_after_ms or 0, 0, wire.CHECK_AFTER_MS_MAX)
+        or _check_text("owner", doubt.owner, wire.OWNER_BYTES_MAX)
+        or _check_text("context", doubt.context, wire.CONTEXT_BYTES_MAX)
+        or _check_text("error", doubt.error, wire.ERROR_BYTES_MAX)
+        or _check_text("later_error", doubt.later_error, wire.ERROR_BYTES_MAX)
+        or _check_result_or_checkpoint_text(
+            "arguments", doubt.arguments or "", wire.ARGUMENTS_BYTES_MAX
+        )
+    )
+
+
+def _check_range(field: str, value: int, low: int, high: int) -> Refused | None:
+    if low <= value <= high:
+        return None
+    return bad_request(field, f"{field} must be {low} to {high}, not {value}")
 
 
 def check_redis_transaction(operation: operations.RedisTransaction) -> Refused | None:

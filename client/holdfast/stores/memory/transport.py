@@ -17,7 +17,7 @@ from holdfast import wire
 from holdfast.connection.error_responses import error_from_response
 from holdfast.connection.transport import NoResponse, Response
 from holdfast.errors import ClientClosed
-from holdfast.protocol import bodies, operations, views
+from holdfast.protocol import bodies, operations, transfer, views
 from holdfast.protocol.calls import (
     CALLS_BY_TYPE,
     WriteCallDefinition,
@@ -34,7 +34,7 @@ from holdfast.protocol.history_views import (
     explanation_view,
 )
 from holdfast.protocol.problems import Problem
-from holdfast.protocol.requests import StatusBody
+from holdfast.protocol.requests import ListPeriodsBody, StatusBody
 from holdfast.protocol.watching import validate_start_revision
 from holdfast.stores.base import WAITERS_SHOWN_MAX, session_ref
 from holdfast.stores.memory.feed import ExportStream, MemoryFeed
@@ -46,6 +46,7 @@ from holdfast.stores.transport import (
     single_node_status,
     success_response,
 )
+from holdfast.table.transfer_rules import WITH_RECORD, read_portable_record
 from holdfast.wire import Code
 
 if TYPE_CHECKING:
@@ -191,6 +192,14 @@ def _query_table(request: Request, machine: Machine) -> msgspec.Struct | dict[st
             return views.ClosedPage(
                 [views.build_closed_key_view(each) for each in closed], following
             )
+        case bodies.ReadRecordsBody():
+            keys, following = machine.list_keys(
+                WITH_RECORD, *transfer.parse_records_request(request)
+            )
+            found = [read_portable_record(machine.state, key) for key in keys]
+            return transfer.RecordPageView(list(filter(None, found)), following, machine.last_token)
+        case ListPeriodsBody():
+            return transfer.build_periods_view(machine.state.periods, machine.cluster_time_ms)
         case StatusBody():
             return single_node_status(NODE_NAME, machine.cluster_time_ms)
     raise Problem(Code.NOT_FOUND, "this call needs the nodes of a cluster; memory:// has none")

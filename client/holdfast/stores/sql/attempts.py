@@ -76,7 +76,7 @@ def begin_attempt(
     hold.doubt, hold.stage = doubt, "lookup" if attempt.lookup else None
     columns = encode_attempt(hold, granted.previous[0])
     generation = records.replace_record_and_read_generation(connection, attempt.key, **columns)
-    return describe_inheritance(DatabaseMoment(now_ms), doubt, generation, granted)
+    return describe_inheritance(DatabaseMoment(now_ms), hold, generation, granted)
 
 
 def describe_repeated_grant(connection: Connection, granted: Granted) -> Granted:
@@ -86,7 +86,7 @@ def describe_repeated_grant(connection: Connection, granted: Granted) -> Granted
     if attempt is None:
         return granted
     generation = generations.read_generation(connection, key)
-    return describe_inheritance(attempt.moment, attempt.hold.doubt, generation, granted)
+    return describe_inheritance(attempt.moment, attempt.hold, generation, granted)
 
 
 def find_attempt(connection: Connection, keys: Sequence[str], token: int) -> HeldAttempt | None:

@@ -81,6 +81,16 @@ ROUTE_ACCESS_RULES: Final[dict[str, AccessRule]] = {
     "POST /v1/sessions/read": _LIST_KEYS_RULE,
     "GET /v1/closed": _LIST_KEYS_RULE,
     "POST /v1/closed/read": _LIST_KEYS_RULE,
+    "GET /v1/verification": _LIST_KEYS_RULE,
+    "POST /v1/verification": _FORCE_RELEASE_RULE,
+    # Like a backup, an export has the digests of all keys.
+    "POST /v1/records/read": AccessRule(
+        AccessScope.ALL, Right.ADMIN, audited=True, additional_right=Right.READ
+    ),
+    # An import sets results, as `resolve` does, and raises the fences of all keys.
+    "POST /v1/records/import": AccessRule(
+        AccessScope.ALL, Right.ADMIN, audited=True, additional_right=Right.FORCE
+    ),
     "GET /v1/history": _READ_KEY_RULE,
     "POST /v1/history/read": _READ_KEY_RULE,
     # An export's hash chain covers every record, so it cannot be filtered by key.

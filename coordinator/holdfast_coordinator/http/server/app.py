@@ -32,6 +32,7 @@ from holdfast_coordinator.http.routes.holds import SessionAndHoldHandlers
 from holdfast_coordinator.http.routes.locks import LockHandlers
 from holdfast_coordinator.http.routes.members import MembershipHandlers
 from holdfast_coordinator.http.routes.overview import OverviewHandlers
+from holdfast_coordinator.http.routes.records import RecordHandlers
 from holdfast_coordinator.http.server import connections, problem_responses
 from holdfast_coordinator.http.server.chunked_response import StreamTimeouts
 from holdfast_coordinator.http.server.fast_path import (
@@ -144,6 +145,7 @@ def create_app(
     metrics.open_streams.set_function(lambda: len(streams))
     for each in (
         SessionAndHoldHandlers(context),
+        RecordHandlers(context),
         LockHandlers(context, rate_limiter),
         streams,
         HistoryHandlers(context, timeouts.slow_reader_seconds),

@@ -239,20 +239,21 @@ def build_success_response(call: int, outcome: Outcome | Unknown) -> Entry | Non
     grant = ShortGrantEntry(
         call, outcome.token, outcome.remaining_ms, outcome.fence, outcome.previous_horizon, previous
     )
-    if not (outcome.checkpoints or outcome.recovering or outcome.generation):
+    has_details = outcome.generation or outcome.verification or outcome.doubt_age_ms is not None
+    if not (outcome.checkpoints or outcome.recovering or has_details):
         return grant
     checkpoints = tuple(
         None if each is None else entries.CheckpointItem(each.token, each.value)
         for each in outcome.checkpoints or (None,) * len(previous)
     )
     fields: tuple[Any, ...] = (*msgspec.structs.astuple(grant), checkpoints)
-    if not (outcome.recovering or outcome.generation):
+    if not (outcome.recovering or has_details):
         return entries.GrantWithCheckpointsEntry(*fields)
     fields += (outcome.recovering,)
-    if outcome.generation is None and outcome.doubt_age_ms is None:
+    if not has_details:
         return entries.RecoveringGrantEntry(*fields)
     fields += (outcome.generation, outcome.doubt_age_ms)
-    fields += (outcome.doubt_later_attempts, outcome.doubt_check_after_ms)
+    fields += (outcome.doubt_later_attempts, outcome.doubt_check_after_ms, outcome.verification)
     return entries.GrantEntry(*fields)
 
 

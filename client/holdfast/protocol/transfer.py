@@ -1,0 +1,119 @@
+"""Validation and responses of the calls for verification periods, exports and imports. Nodes and stores share them."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import msgspec
+
+from holdfast import wire
+from holdfast.portable import ImportOutcome, PortableRecord
+from holdfast.protocol import fields
+from holdfast.protocol.problems import bad_request
+from holdfast.table.operations import ImportRecords, SetVerification
+from holdfast.table.validation import check_import
+from holdfast.table.verification import Periods, drop_needless_periods
+
+if TYPE_CHECKING:
+    from holdfast.protocol import bodies
+
+RECORDS_PER_PAGE_MAX: Final = 5_000
+
+
+class RecordsQuery(NamedTuple):
+    """A validated request for a page of an export."""
+
+    prefix: str
+    after: str | None
+    limit: int
+
+
+class RecordPageView(msgspec.Struct, frozen=True):
+    """One page of an export. `floor` is at least the highest token issued so far."""
+
+    records: list[PortableRecord]
+    next: str | None
+    floor: int
+
+
+class ImportedView(msgspec.Struct, frozen=True):
+    """The response to an import, with an outcome for each record. Later tokens are above `floor`."""
+
+    outcomes: list[ImportOutcome]
+    floor: int
+
+
+class VerificationChangedView(msgspec.Struct, frozen=True):
+    """The response to starting or ending a verification period."""
+
+    changed: bool
+
+
+class PeriodView(msgspec.Struct, frozen=True):
+    """A verification period. With a `remaining_ms` of 0, it exempts its keys from the period of a shorter prefix."""
+
+    prefix: str
+    number: int
+    age_ms: int
+    remaining_ms: int
+    cause: wire.VerificationCause
+    reason: str | None
+    operator: str | None
+
+
+class PeriodsView(msgspec.Struct, frozen=True):
+    """The verification periods, sorted by prefix."""
+
+    periods: list[PeriodView]
+
+
+def parse_verification_request(body: bodies.SetVerificationBody) -> SetVerification:
+    """Build a validated `SetVerification` from a request body."""
+    is_start = body.action == "start"
+    duration_ms = body.duration_ms
+    if duration_ms is None:
+        duration_ms = wire.RETAIN_MS_MAX if is_start else 0
+    fields.validate_range("duration_ms", duration_ms, int(is_start), wire.VERIFICATION_MS_MAX)
+    return SetVerification(
+        body.action,
+        fields.validate_prefix(body.prefix),
+        duration_ms,
+        fields.validate_required_label("reason", body.reason, wire.REASON_BYTES_MAX),
+        fields.validate_required_label("operator", body.operator, wire.OPERATOR_BYTES_MAX),
+    )
+
+
+def parse_import_request(body: bodies.ImportRecordsBody) -> ImportRecords:
+    """Build a validated `ImportRecords` from a request body."""
+    operator = fields.validate_required_label("operator", body.operator, wire.OPERATOR_BYTES_MAX)
+    fields.validate_range("floor", body.floor, 0, wire.IMPORTED_FLOOR_MAX)
+    prefix = fields.validate_prefix(body.prefix)
+    operation = ImportRecords(tuple(body.records), body.floor, prefix, operator)
+    if (refusal := check_import(operation)) is not None:
+        raise bad_request(refusal.field or "records", refusal.detail)
+    return operation
+
+
+def parse_records_request(body: bodies.ReadRecordsBody) -> RecordsQuery:
+    """Validate a request for a page of an export."""
+    after = None if body.after is None else fields.validate_key("after", body.after)
+    limit = fields.validate_page_size(body.limit, RECORDS_PER_PAGE_MAX)
+    return RecordsQuery(fields.validate_prefix(body.prefix), after, limit)
+
+
+def build_periods_view(periods: Periods, now_ms: int) -> PeriodsView:
+    """Convert the periods that still matter to their response."""
+    return PeriodsView(
+        [
+            PeriodView(
+                prefix,
+                each.number,
+                max(0, now_ms - each.started_ms),
+                max(0, each.deadline_ms - now_ms),
+                each.cause,
+                each.reason,
+                each.operator,
+            )
+            for prefix, each in drop_needless_periods(periods, now_ms).items()
+        ]
+    )

@@ -1,0 +1,85 @@
+"""The results of the calls for verification periods, exports and imports."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from holdfast.portable import ImportOutcome, PortableRecord
+from holdfast.wire import MS_PER_SECOND, VerificationCause
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+
+@dataclass(frozen=True, slots=True)
+class VerificationPeriod:
+    """A time in which records may be missing, so that a `once` function with `verify=True` looks before its first attempt.
+
+    Attributes:
+        prefix: The prefix of the keys. For a key below several, the longest decides.
+        age: Seconds since the period began.
+        remaining: Seconds until it ends. With 0, the keys are exempt from the period of a shorter prefix.
+        cause: `restore`, `failover`, `missing_tables`, `import` or `operator`.
+        reason: The operator's reason, or what the store has noticed.
+        operator: Who started the period or the import.
+    """
+
+    prefix: str
+    age: float
+    remaining: float
+    cause: VerificationCause
+    reason: str | None = None
+    operator: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class RecordPage:
+    """One page of the records of a store.
+
+    Attributes:
+        records: The records, sorted by key. There may be none although a page follows.
+        next: The `after` value for the next page, or None at the end.
+        floor: A number that no fencing token issued so far exceeds.
+    """
+
+    records: list[PortableRecord]
+    next: str | None
+    floor: int
+
+
+@dataclass(frozen=True, slots=True)
+class ImportResult:
+    """What an import did with one batch of records.
+
+    Attributes:
+        outcomes: For each record: `added`, `updated` (an earlier import had brought its doubt), `unchanged`, `already_done` (the
+            key has a result, and the record has none), or one of `holdfast.portable.IMPORT_CONFLICTS`.
+        floor: A number below all future fencing tokens of the store.
+    """
+
+    outcomes: list[ImportOutcome]
+    floor: int
+
+
+def parse_periods(body: Mapping[str, Any]) -> list[VerificationPeriod]:
+    """Parse the response that lists the verification periods."""
+    return [
+        VerificationPeriod(
+            each["prefix"],
+            each["age_ms"] / MS_PER_SECOND,
+            each["remaining_ms"] / MS_PER_SECOND,
+            each["cause"],
+            each["reason"],
+            each["operator"],
+        )
+        for each in body["periods"]
+    ]
+
+
+def parse_record_page(body: Mapping[str, Any]) -> RecordPage:
+    """Parse one page of an export."""
+    records = msgspec.convert(body["records"], list[PortableRecord])
+    return RecordPage(records, body["next"], int(body["floor"]))
