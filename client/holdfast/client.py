@@ -35,6 +35,7 @@ from holdfast.once import (
     check_store_and_key,
     find_once_function,
 )
+from holdfast.once.collisions import warn_of_shared_template
 from holdfast.once.passes import list_open_keys, run_in_tasks
 from holdfast.once.reconcile import ReconcileKeywords, ReconcilePass
 from holdfast.options import (
@@ -57,10 +58,12 @@ from holdfast.settings import TIMEOUT_SECONDS, TTL_SECONDS, Ports, Settings, set
 if TYPE_CHECKING:
     import ssl
     from collections.abc import Awaitable, Callable, Coroutine, Sequence
+    from contextlib import AbstractContextManager
 
     from holdfast.async_grant import AsyncGrant, SharedGrant
     from holdfast.connection.transport import Transport
     from holdfast.fencing import Stale
+    from holdfast.flows import Flow
     from holdfast.grant import Grant
     from holdfast.once import NotDone
     from holdfast.results.reconciliation import Reconciliation
@@ -356,6 +359,8 @@ class AsyncClient(ClusterCalls):
                 `keep`: True, or names of arguments, to store while the key is in doubt, for `reconcile`; at most 4 KiB.
                 `payload`: the arguments that must match between duplicates; the default is all but `self` and `cls`.
                 `renamed`: the earlier names of parameters, each mapped to its present name.
+                `transaction`: a SQLAlchemy session, a function that returns it, or the name of its argument. The key is then in
+                doubt until that session commits. Inside Django's `atomic()` this is automatic, and False turns it off.
                 `wait`: seconds to wait for a concurrent call; the default is 30, and None is unlimited.
 
         Returns:
@@ -371,10 +376,12 @@ class AsyncClient(ClusterCalls):
         def decorate(function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[Any, Any, R]]:
             _require_coroutine_function(function)
             once = OnceFunction(function, key, None, **keywords)
+            warn_of_shared_template(self, function, once.templates)
 
             @wraps(function)
             async def run(*args: P.args, **kwargs: P.kwargs) -> R:
-                with once.begin_call(args, kwargs) as flow:
+                await once.transaction.warn_of_blocking_caller()
+                with once.begin_call(args, kwargs, self) as flow:
                     result: R = await run_flow(flow, self)
                     return result
 
@@ -405,7 +412,8 @@ class AsyncClient(ClusterCalls):
             Unsuitable: The store is Redis, or a cluster below format level 8.
         """
         once, leading = find_once_function(function, is_async=True)
-        with once.begin_call((*leading, *args), kwargs, is_settling=True) as flow:
+        await once.transaction.warn_of_blocking_caller()
+        with once.begin_call((*leading, *args), kwargs, self, is_settling=True) as flow:
             result: R | NotDone = await run_flow(flow, self)
             return result
 
@@ -438,10 +446,19 @@ class AsyncClient(ClusterCalls):
             UnknownOutcome: The same, and the last key may have been settled.
             Unsuitable: The store is Redis, or a cluster below format level 8.
         """
-        work = ReconcilePass(functions, keywords, is_async=True)
+        work = ReconcilePass(functions, keywords, self, is_async=True)
         work.add_keys(await list_open_keys(self, work.prefixes))
         await run_in_tasks(work, lambda flow: run_flow(flow, self), self._ports.clock)
         return work.finish()
+
+    async def _run_after_commit(self, flow: Flow, guard: AbstractContextManager[None]) -> None:
+        """Run the flow that stores a committed result. A client that was closed inside the transaction is replaced for it."""
+        with guard:
+            if not self._is_closed:
+                await run_flow(flow, self)
+                return
+            async with AsyncClient(self._settings, self._given_ports) as client:
+                await run_flow(flow, client)
 
     def acquire_lock(
         self, key: str, wait: float | None = 0.0, *, max_hold: float | None = None

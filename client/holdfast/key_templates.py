@@ -83,6 +83,19 @@ class KeyTemplates:
             keys.append(key)
         return keys
 
+    def render_values(self, arguments: dict[str, Any]) -> list[str]:
+        """Return the text of each placeholder of the first template."""
+        return [self._render_placeholder(path, arguments) for _, path in self._templates[0] if path]
+
+    @property
+    def literal_texts(self) -> tuple[str, ...]:
+        """The texts before, between and after the placeholders of the first template."""
+        texts = [""]
+        for text, path in self._templates[0]:
+            texts[-1] += text
+            texts += [] if path is None else [""]
+        return tuple(texts)
+
     @property
     def prefix(self) -> str:
         """The text with which every key of the first template starts."""
@@ -114,10 +127,7 @@ class KeyTemplates:
 
     def split_key(self, key: str) -> list[str] | None:
         """Return the shortest non-empty values that give `key` with the first template, in linear time, or None."""
-        texts = [""]
-        for text, path in self._templates[0]:
-            texts[-1] += text
-            texts += [] if path is None else [""]
+        texts = self.literal_texts
         if len(texts) == 1:
             return [] if key == texts[0] else None
         if not (key.startswith(texts[0]) and key.endswith(texts[-1])):

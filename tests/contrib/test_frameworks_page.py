@@ -13,6 +13,8 @@ from celery import Celery, _state
 from django.core.management import call_command
 from django.test import override_settings
 from fastapi.testclient import TestClient
+from sqlalchemy import create_engine, text
+from sqlalchemy.orm import Session
 
 import holdfast
 from holdfast.contrib.celery import client_of
@@ -38,13 +40,15 @@ def programs(locks: Locks) -> Iterator[dict[str, dict[str, Any]]]:
     before = set(_state._on_app_finalizers)
     found: dict[str, dict[str, Any]] = {}
     for section in PAGE.read_text().split("\n## ")[1:]:
-        for text in re.findall(r"^```python\n(.*?)^```$", section, flags=re.MULTILINE | re.DOTALL):
+        for source in re.findall(
+            r"^```python\n(.*?)^```$", section, flags=re.MULTILINE | re.DOTALL
+        ):
             namespace: dict[str, Any] = {
                 "__name__": "page",
                 "ADDRESS": locks.address,
                 "CardDeclined": CardDeclined,
             }
-            exec(compile(text, PAGE.name, "exec"), namespace)  # noqa: S102 - our own page
+            exec(compile(source, PAGE.name, "exec"), namespace)  # noqa: S102 - our own page
             if isinstance(app := namespace.get("app"), Celery):
                 app.conf.broker_url = "memory://"
             found[section.partition(":")[0]] = namespace
@@ -106,6 +110,29 @@ def test_every_documented_snippet_is_tested_and_links_resolve(
     programs: dict[str, dict[str, Any]],
 ) -> None:
     """A new snippet needs a test here; a file that moved is noticed."""
-    assert set(programs) == {"Celery", "Celery locks", "FastAPI and Starlette", "Django"}
+    assert set(programs) == {
+        "Celery",
+        "Celery locks",
+        "FastAPI and Starlette",
+        "Transactions",
+        "Django",
+    }
     for link in re.findall(r"\]\(([^)#]+)", PAGE.read_text()):
         assert (PAGE.parent / link).exists(), link
+
+
+def test_documented_session_example_books_the_charge_after_a_rollback(
+    programs: dict[str, dict[str, Any]],
+) -> None:
+    page, engine = programs["Transactions"], create_engine("sqlite://")
+    provider = page["provider"] = Mock()
+    provider.find.return_value = provider.charge.return_value = {"id": "ch-1"}
+    with page["hf"], Session(engine) as session:
+        session.execute(text("CREATE TABLE paid (id text PRIMARY KEY)"))
+        session.commit()
+        for end in (session.rollback, session.commit):
+            assert page["collect"](session, "o-1") == {"id": "ch-1"}
+            end()
+        assert session.scalars(text("SELECT id FROM paid")).all() == ["o-1"]
+    engine.dispose()
+    provider.charge.assert_called_once()

@@ -36,6 +36,7 @@ from holdfast.once import (
     check_store_and_key,
     find_once_function,
 )
+from holdfast.once.collisions import warn_of_shared_template
 from holdfast.once.passes import list_open_keys, run_in_threads
 from holdfast.once.reconcile import ReconcileKeywords, ReconcilePass
 from holdfast.options import (
@@ -60,11 +61,13 @@ from holdfast.settings import TIMEOUT_SECONDS, TTL_SECONDS, Ports, Settings, set
 if TYPE_CHECKING:
     import ssl
     from collections.abc import Callable, Sequence
+    from contextlib import AbstractContextManager
 
     from holdfast.async_grant import SharedGrant
     from holdfast.blocking.grant import BlockingGrant
     from holdfast.connection.http import Encoding
     from holdfast.fencing import Stale
+    from holdfast.flows import Flow
     from holdfast.grant import Grant
     from holdfast.once import NotDone
     from holdfast.results.reconciliation import Reconciliation
@@ -238,10 +241,11 @@ class Client(BlockingClusterCalls):
                     f"{function_name(function)} is an `async def`; use a client from holdfast.connect"
                 )
             once = OnceFunction(function, key, ThreadedCallback, **keywords)
+            warn_of_shared_template(self, function, once.templates)
 
             @functools.wraps(function)
             def run(*args: P.args, **kwargs: P.kwargs) -> R:
-                with once.begin_call(args, kwargs) as flow:
+                with once.begin_call(args, kwargs, self) as flow:
                     result: R = run_flow(flow, self)
                     return result
 
@@ -255,7 +259,7 @@ class Client(BlockingClusterCalls):
     def settle(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R | NotDone:
         """Run `recover` of a `once` function under its locks, and store what it finds. The body never runs."""
         once, leading = find_once_function(function, is_async=False)
-        with once.begin_call((*leading, *args), kwargs, is_settling=True) as flow:
+        with once.begin_call((*leading, *args), kwargs, self, is_settling=True) as flow:
             result: R | NotDone = run_flow(flow, self)
             return result
 
@@ -264,7 +268,7 @@ class Client(BlockingClusterCalls):
         self, *functions: Callable[..., object], **keywords: Unpack[ReconcileKeywords]
     ) -> Reconciliation:
         """Run `recover` for each key of these `once` functions that is in doubt, or pending and due, and store what it finds."""
-        work = ReconcilePass(functions, keywords, is_async=False)
+        work = ReconcilePass(functions, keywords, self, is_async=False)
         thread = self._ensure_loop_thread()
         work.add_keys(thread.run_coroutine(list_open_keys(thread.client, work.prefixes)))
         run_in_threads(work, lambda flow: run_flow(flow, self))
@@ -326,6 +330,15 @@ class Client(BlockingClusterCalls):
             log.debug("a stale write was not reported to the cluster: the client was closed")
             return
         thread.call_soon(thread.core.late_writes.report, stale)
+
+    def _run_after_commit(self, flow: Flow, guard: AbstractContextManager[None]) -> None:
+        """Run the flow that stores a committed result. A client that was closed inside the transaction is replaced for it."""
+        with guard:
+            if not self._is_closed:
+                run_flow(flow, self)
+                return
+            with Client(self._settings, self._ports) as client:
+                run_flow(flow, client)
 
     def _loop_thread_if_running(self) -> LoopThread | None:
         """Return the event loop thread if it is running in this process, or None."""

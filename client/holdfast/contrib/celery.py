@@ -42,6 +42,7 @@ from holdfast.exits import is_work_failure
 from holdfast.grant import current_grant, running_grant
 from holdfast.key_templates import KeyTemplates
 from holdfast.once import RETAIN_SECONDS, OnceFunction, check_store_and_key
+from holdfast.once.collisions import share_templates, warn_of_shared_template
 from holdfast.options import LockOptions, SkippableOptions
 from holdfast.runtime.context import call_with_value
 from holdfast.runtime.functions import is_coroutine_or_generator
@@ -133,6 +134,7 @@ def client_of(app: Celery) -> holdfast.Client:
         options = {"owner": process_owner(), **(app.conf.get("holdfast_options") or {})}
         # No mutex, which a fork could inherit locked: a client that loses the race has opened nothing.
         client = _clients.setdefault(app, holdfast.connect_sync(address, **options))
+        share_templates(app, client)
     return client
 
 
@@ -396,6 +398,10 @@ class OnceTask(_GuardedTask):
     """Seconds for which duplicates get the stored result."""
     once_recover: Callable[..., Any] | None = None
     """Returns the result of an attempt in doubt, or `NOT_DONE`. It has the parameters of the task, including a bound `self`."""
+    once_verify: bool | Literal["always"] = False
+    """True if `once_recover` is a real lookup, so that it also runs while the store may lack records; `"always"`: at all times."""
+    once_transaction: object = True
+    """The result waits for the commit of Django and of this scoped SQLAlchemy session, or its getter. False: for neither."""
     once_no_effect: type[Exception] | Sequence[type[Exception]] = ()
     """Exceptions after which the body certainly had no effect, also as `self.retry(exc=...)`."""
     once_final: type[Exception] | Sequence[type[Exception]] = ()
@@ -421,7 +427,8 @@ class OnceTask(_GuardedTask):
             ValueError: A template or another option is invalid.
         """
         super().on_bound(app)
-        _ = cls.__new__(cls)._once_function  # noqa: SLF001 - Celery passes no instance, and `run` must be bound
+        function = cls.__new__(cls)._once_function  # noqa: SLF001 - Celery passes no instance, and `run` must be bound
+        warn_of_shared_template(app, function.body, function.templates)
 
     def retry(
         self, args: Any = None, kwargs: Any = None, exc: Any = None, *more: Any, **options: Any
@@ -471,6 +478,8 @@ class OnceTask(_GuardedTask):
             retain=self.once_retain,
             lock=self.lock,
             recover=None if recover is None else self._models.adapt_recover(recover),
+            verify=self.once_verify,
+            transaction=type(self).once_transaction,
             no_effect=self.once_no_effect,
             final=self.once_final,
             keep=self.once_keep,
@@ -507,7 +516,7 @@ class OnceTask(_GuardedTask):
         self, client: holdfast.Client, attempt: TaskAttempt, args: _Args, kwargs: _Kwargs
     ) -> Any:
         try:
-            with self._once_function.begin_call(args, kwargs) as flow:
+            with self._once_function.begin_call(args, kwargs, client) as flow:
                 result = run_flow(flow, client)
             return self._models.dump_result(result, args, kwargs)
         except Exception as error:

@@ -2,7 +2,8 @@
 
 `function.py` checks a function and its options, `flow.py` decides each step of a call, and `serialization/` has the argument
 digests, kept arguments and stored results. `reconcile.py` decides a pass over the keys in doubt, `restoring.py` rebuilds their
-calls, and `passes.py` runs it.
+calls, and `passes.py` runs it. `transactions.py` lets a result wait for the application's commit, and `collisions.py` warns of
+different work under one key.
 """
 
 from holdfast.once.flow import NOT_DONE, NotDone

@@ -7,8 +7,11 @@ effect. So no failure here can cause a second run.
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import enum
+import functools
+import logging
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, TypeAlias
 
@@ -26,6 +29,7 @@ from holdfast.errors import (
 )
 from holdfast.flows import Acquire, Call, Complete, Mark
 from holdfast.once.serialization.results import CONVERSION_ERRORS
+from holdfast.once.transactions import UncommittedResult, find_uncommitted
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -33,8 +37,11 @@ if TYPE_CHECKING:
     from holdfast.flows import Flow
     from holdfast.once.serialization.errors import FinalErrorCodec
     from holdfast.once.serialization.results import ResultCodec
+    from holdfast.once.transactions import CommitClient, Transaction, TransactionOption
     from holdfast.options import AttemptOptions
     from holdfast.sessions.hold import Hold
+
+log: Final = logging.getLogger("holdfast")
 
 Outcome: TypeAlias = Literal["executed", "recovered", "already_done", "not_done"]
 """The source of a call's result: the body, `recover` or the store. `settle` may also find none."""
@@ -46,6 +53,9 @@ PENDING_NOT_FOUND_MESSAGE: Final = (
     "if it has failed, let recover raise one of the final errors, or resolve the key"
 )
 _UPGRADE: Final = "and a node runs an older version; upgrade all nodes"
+
+COMMIT_WAIT_SECONDS: Final = 5.0
+"""The wait for a key after a commit. Only a call with `recover` can hold it then, and that stores the result too."""
 
 
 class NotDone(enum.Enum):
@@ -64,6 +74,7 @@ class OnceDefinition(Protocol):
     name: str
     retain_ms: int
     final_codec: FinalErrorCodec
+    transaction: TransactionOption
 
     @property
     def codec(self) -> ResultCodec:
@@ -90,11 +101,15 @@ class OnceCall:
     __slots__ = (
         "_arguments",
         "_body",
+        "_digest",
         "_function",
+        "_has_run_body",
+        "client",
         "hold",
         "is_declined",
         "keys",
         "options",
+        "session",
         "user_error",
     )
 
@@ -112,6 +127,12 @@ class OnceCall:
         self._function = function
         self._body = body
         self._arguments = arguments
+        self._digest = options.digest  # `take_key` may change the options to an earlier one
+        self._has_run_body = False
+        self.client: CommitClient | None = None
+        """The client that stores the result after the application's transactions. Without one, nothing waits for them."""
+        self.session: Any = None
+        """The SQLAlchemy session that the option `transaction` gives."""
         self.keys: tuple[str, ...] = keys
         self.options: AttemptOptions = options
         self.user_error: Exception | None = None
@@ -121,6 +142,9 @@ class OnceCall:
 
     def attempt(self, report: Callable[[Outcome], object]) -> Flow:
         """Return the stored result, or get one from `recover` or the body and store it."""
+        if (text := self._find_uncommitted_result()) is not None:
+            report("already_done")
+            return self._function.codec.decode(text)
         try:
             yield from self.take_key()
         except AlreadyDone as error:
@@ -132,6 +156,9 @@ class OnceCall:
 
     def settle(self, report: Callable[[Outcome], object]) -> Flow:
         """Return the stored result, or what `recover` finds. The body never runs, and `NOT_DONE` changes nothing."""
+        if (text := self._find_uncommitted_result()) is not None:
+            report("already_done")
+            return self._function.codec.decode(text)
         self.options = replace(self.options, lookup=True)
         try:
             yield from self.take_key()
@@ -231,7 +258,7 @@ class OnceCall:
 
     def run_body(self) -> Flow:
         """Run the body, and store and return its result."""
-        hold = self.hold
+        hold, self._has_run_body = self.hold, True
         try:
             result = yield self._body
         except Exception as error:
@@ -244,7 +271,7 @@ class OnceCall:
         return (yield from self.store_result(result))
 
     def store_result(self, result: object) -> Flow:
-        """Store a result, which ends the attempt, and return it."""
+        """Store a result, which ends the attempt, and return it. Inside a transaction, it is stored after the commit."""
         function = self._function
         self.hold.raise_if_lost()
         try:
@@ -254,8 +281,56 @@ class OnceCall:
                 f"the result of {function.name} cannot be stored, so {self.keys[0]!r} is not settled: {error}; "
                 "return a small value of plain data or of an annotated dataclass"
             ) from error
-        yield Complete(text, function.retain_ms)
+        client, option = self.client, function.transaction
+        if client and (awaited := option.list_awaited(self.session, self._arguments, client)):
+            yield from self._leave_in_doubt_until_commit(text, awaited, client)
+        else:
+            yield Complete(text, function.retain_ms)
         return result
+
+    def _leave_in_doubt_until_commit(
+        self, text: str, awaited: list[Transaction], client: CommitClient
+    ) -> Flow:
+        """Let the attempt end in doubt, and have the commit store its result. No lock is held while the transaction lasts."""
+        hold = self.hold
+        if hold.response.recovering is None and not self._has_run_body:
+            yield Mark("body")  # a lookup of an unused key would leave no doubt
+        options = replace(
+            self.options, recover=True, verify=False, arguments=None, wait=COMMIT_WAIT_SECONDS
+        )
+        later = OnceCall(self._function, self.keys[:1], options, self._body, self._arguments)
+        flow = later.store_committed_result(text, (hold.token, hold.response.recovering))
+        guard = _log_failure_after_commit(self._function.name, self.keys[0])
+        store = functools.partial(client._run_after_commit, flow, guard)  # noqa: SLF001 - see `CommitClient`
+        UncommittedResult(text, self._digest, store).wait_for(awaited, self._name_in(client))
+
+    def store_committed_result(self, text: str, own_tokens: tuple[int | None, ...]) -> Flow:
+        """Take over the doubt that an attempt has left until its commit, and store the result.
+
+        A key that was reopened meanwhile gets the result too, because the work has happened.
+        """
+        try:
+            yield from self.take_key()
+        except AlreadyDone:  # by a duplicate or `reconcile`
+            return
+        if self.hold.response.recovering not in (None, *own_tokens):
+            self.hold.outcome = "unused"
+            raise InDoubt("a later attempt may have run the body again", keys=self.keys)
+        yield Complete(text, self._function.retain_ms)
+
+    def _find_uncommitted_result(self) -> str | None:
+        """Return the result of the same call earlier in the caller's open transaction, if no rollback has undone it."""
+        if self.client is None:
+            return None
+        found = find_uncommitted(
+            self._function.transaction, self.session, self._name_in(self.client)
+        )
+        return found.text if found is not None and found.digest == self._digest else None
+
+    def _name_in(self, client: CommitClient) -> tuple[object, ...]:
+        """Return what identifies the call's key among all stores."""
+        settings = client._settings  # noqa: SLF001 - see `CommitClient`
+        return settings.endpoints, settings.store and settings.store.url, self.keys[0]
 
     def _record_error(self, raised: Exception) -> Flow:
         """Store a final error, or mark the key as pending, and return the kind of the error."""
@@ -302,6 +377,21 @@ class OnceCall:
             )
             raise ResultNotReadable(message, closed=closed) from error
         raise stored
+
+
+@contextlib.contextmanager
+def _log_failure_after_commit(name: str, key: str) -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:  # noqa: BLE001 - the caller has committed, and must not fail
+        log.warning(
+            "the transaction of %s has committed, but %r may still be in doubt (%s: %s); "
+            "the next call or reconcile recovers it, or else use `holdfast resolve`",
+            name,
+            key,
+            type(error).__name__,
+            error,
+        )
 
 
 def _needs_newer_cluster(refusal: Refused) -> bool:

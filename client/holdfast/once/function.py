@@ -15,12 +15,14 @@ from holdfast.async_grant import retention_to_ms
 from holdfast.errors import LockLost, Pending, UnknownOutcome, Unreachable, Unsuitable
 from holdfast.flows import Call
 from holdfast.key_templates import KeyTemplates, canonical_key_text
+from holdfast.once.collisions import AmbiguousKeys
 from holdfast.once.flow import OnceCall
 from holdfast.once.serialization.annotations import classes_in_defining_scopes, return_type
 from holdfast.once.serialization.arguments import ArgumentKeeper
-from holdfast.once.serialization.digest import EMPTY_DIGEST, ArgumentHasher
+from holdfast.once.serialization.digest import EMPTY_DIGEST, ArgumentHasher, data_parameter_names
 from holdfast.once.serialization.errors import FinalErrorCodec
 from holdfast.once.serialization.results import ResultCodec
+from holdfast.once.transactions import TransactionOption
 from holdfast.options import AttemptOptions, lock_options, option_values
 from holdfast.runtime.functions import function_name, is_coroutine_or_generator, signature_of
 from holdfast.stores.capabilities import SupportedOperations
@@ -32,6 +34,7 @@ if TYPE_CHECKING:
     from holdfast.flows import Flow
     from holdfast.grant import Grant
     from holdfast.once.flow import ErrorKind
+    from holdfast.once.transactions import CommitClient
     from holdfast.options import CallbackWrapper
     from holdfast.settings import Settings
 
@@ -69,6 +72,7 @@ class OnceKeywords(TypedDict, total=False):
     keep: bool | str | Sequence[str]
     payload: str | Sequence[str] | None
     renamed: Mapping[str, str]
+    transaction: object
     wait: float | None
     ttl: float | None
     max_hold: float | None
@@ -118,18 +122,30 @@ class OnceFunction:
         self._lock_keys = KeyTemplates(function, further) if further else None
         self._scope = classes_in_defining_scopes(function)
         payload, renamed = options.pop("payload", None), options.pop("renamed", {})
-        self._digest = ArgumentHasher(function, payload, renamed)
+        self._ambiguous_keys = AmbiguousKeys(self.name, self.templates)
+        self.transaction: TransactionOption = TransactionOption(
+            function, options.pop("transaction", True)
+        )
+        session_name = self.transaction.parameter
+        parameters = signature_of(function).parameters
+        data_names = [each for each in data_parameter_names(parameters) if each != session_name]
+        self._digest = ArgumentHasher(function, data_names if payload is None else payload, renamed)
         self.accepts_any_digest: bool = payload is not None and self._digest.compares_nothing
         keep = options.pop("keep", False)
         self.is_keeping: bool = keep is not False and keep is not None
         self.keeper: ArgumentKeeper = ArgumentKeeper(
             function,
-            keep if self.is_keeping else True,  # earlier attempts may have kept theirs
+            # Without `keep`, earlier attempts may have kept theirs.
+            keep if self.is_keeping and keep is not True else data_names,
             self._scope,
             renamed=renamed,
             ignores_removed=self.accepts_any_digest,
             templates=[each for each in (self.templates, self._lock_keys) if each is not None],
         )
+        if session_name in (*self._digest.compared_names, *self.keeper.names):
+            raise ValueError(
+                f"{session_name!r} is the transaction of {self.name}; remove it from payload, keep and the key"
+            )
         self.retain_ms: int = retention_to_ms(options.pop("retain", RETAIN_SECONDS))
         final = _parse_exception_classes("final", options.pop("final", ()))
         self._error_kinds = _assign_error_kinds(
@@ -152,7 +168,12 @@ class OnceFunction:
             _validate_recover_callback(function, self._recover)
 
     def begin_call(
-        self, args: tuple[Any, ...], kwargs: dict[str, Any], *, is_settling: bool = False
+        self,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        client: CommitClient | None = None,
+        *,
+        is_settling: bool = False,
     ) -> AbstractContextManager[Flow]:
         """Return the flow of one call or of `settle`, as a block in which to run it. A traced call has its span there.
 
@@ -166,6 +187,9 @@ class OnceFunction:
         )
         _ = self.codec
         call = OnceCall(self, keys, options, Call(self.body, args, kwargs), arguments)
+        call.client, call.session = client, self.transaction.find_session(arguments)
+        if self._ambiguous_keys.is_watching:
+            self._ambiguous_keys.warn_of_collision(keys[0], arguments)
         begin = call.settle if is_settling else call.attempt
         if (recorder := tracing.recorder) is None:
             return nullcontext(begin(_ignore_outcome))
@@ -180,7 +204,10 @@ class OnceFunction:
         options = self._options_for("any" if any_digest else self._digest(arguments))
         options = replace(options, lookup=True, any_digest=any_digest, is_rebuilt=True)
         _ = self.codec
-        return OnceCall(self, keys, options, Call(self.body, args, kwargs), arguments)
+        call = OnceCall(self, keys, options, Call(self.body, args, kwargs), arguments)
+        if self.transaction.parameter is None:  # a rebuilt call has no session among its arguments
+            call.session = self.transaction.find_session(arguments)
+        return call
 
     def bind_arguments(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
         """Return the arguments of a call by name, as keys, digest and `keep` see them."""
@@ -209,7 +236,8 @@ class OnceFunction:
 
     def may_identify(self, name: str) -> bool:
         """Return whether a parameter may tell one request from another."""
-        return self.accepts_any_digest or self.is_compared(name)
+        is_data = name != self.transaction.parameter
+        return is_data and (self.accepts_any_digest or self.is_compared(name))
 
     def is_compared(self, name: str) -> bool:
         """Return whether a parameter counts in the digest."""

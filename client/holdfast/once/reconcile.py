@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from holdfast.flows import Flow
     from holdfast.once.flow import OnceCall
     from holdfast.once.restoring import RestoredCall
+    from holdfast.once.transactions import CommitClient
     from holdfast.results.closed import Closure, Doubt
     from holdfast.results.reconciliation import KeyOutcome
 
@@ -183,7 +184,12 @@ class ReconcilePass:
     """The state of one pass. Its workers, threads or tasks, call `take_key`, `plan_lookup` and `record` until no key is left."""
 
     def __init__(
-        self, functions: Sequence[object], keywords: ReconcileKeywords, *, is_async: bool
+        self,
+        functions: Sequence[object],
+        keywords: ReconcileKeywords,
+        client: CommitClient | None = None,
+        *,
+        is_async: bool,
     ) -> None:
         """Check the functions and options. Raise `TypeError` or `ValueError` if they are unusable."""
         names = [each.name for each in fields(ReconcileOptions)]
@@ -196,6 +202,7 @@ class ReconcilePass:
         self.options: ReconcileOptions = ReconcileOptions(**keywords)
         found = [find_once_function(each, is_async=is_async) for each in functions]
         self._functions = list({(it[0], *map(id, it[1])): it for it in found}.values())
+        self._client = client
         self._mutex = threading.Lock()
         self._listed: deque[Closure] = deque()
         self._total = 0
@@ -240,6 +247,8 @@ class ReconcilePass:
         elif (report := self._find_reason_to_wait(closed.key, closed.doubt)) is not None:
             self._add_report(report)
         else:
+            for each in calls:
+                each.call.client = self._client
             return KeyLookup(closed, calls, self.options)
         return None
 

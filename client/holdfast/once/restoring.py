@@ -7,7 +7,7 @@ missing. It is kept, or confirmed by the digest, or else a placeholder that rais
 from __future__ import annotations
 
 import inspect
-from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
 
 from holdfast.runtime.functions import signature_of
 
@@ -16,6 +16,8 @@ if TYPE_CHECKING:
 
     from holdfast.once.flow import OnceCall
     from holdfast.once.function import OnceFunction
+
+_SESSION_REMEDY: Final = "give the session a default, or pass a scoped session as transaction="
 
 
 class ArgumentsUnavailable(Exception):
@@ -35,12 +37,13 @@ class RestoredCall(NamedTuple):
 class _NotKept:
     """The placeholder for an argument that was not kept."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, *, is_session: bool) -> None:
         self._name = name
+        self._remedy = _SESSION_REMEDY if is_session else "add it to keep="
 
     def _refuse(self, *_: object) -> NoReturn:
         raise ArgumentsUnavailable(
-            f"the argument {self._name!r} is needed, but was not kept; add it to keep=, and deliver the message again"
+            f"the argument {self._name!r} is needed, but was not kept; {self._remedy}, and deliver the message again"
         )
 
     __getattr__ = __getitem__ = __bool__ = __iter__ = __len__ = __contains__ = _refuse
@@ -110,7 +113,11 @@ def _build_calls(
     required = [each for each in absent if _is_required(each)]
     # The original call may have passed these, and only the digest can tell.
     optional = [it for it in absent if it not in required and function.may_identify(it.name)]
-    placeholders = {each.name: _NotKept(each.name) for each in (*required, *optional)}
+    session = function.transaction.parameter
+    placeholders = {
+        each.name: _NotKept(each.name, is_session=each.name == session)
+        for each in (*required, *optional)
+    }
     calls = []
     if not (required or function.accepts_any_digest):
         args, kwargs = keeper.build_call(kept or "{}", known)
@@ -125,8 +132,10 @@ def _build_calls(
         calls.append(RestoredCall(call, not placeholders))
     if not calls:
         missing = f"the argument {absent[0].name!r}" if absent else "an argument"
+        is_session = [each.name for each in absent] == [session]
+        remedy = _SESSION_REMEDY if is_session else "set keep=True for later attempts"
         raise ArgumentsUnavailable(
-            f"{missing} of {function.name} was not kept; set keep=True for later attempts, "
+            f"{missing} of {function.name} was not kept; {remedy}, "
             "and deliver this message again or resolve the key"
         )
     return calls

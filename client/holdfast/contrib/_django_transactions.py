@@ -1,0 +1,81 @@
+"""The open transactions of Django, for `once`. It is imported only after the program has imported `django.db`, and runs no SQL."""
+
+from __future__ import annotations
+
+import sys
+from typing import TYPE_CHECKING, Any
+
+from asgiref.sync import AsyncToSync, sync_to_async
+from django.conf import settings
+from django.db import connections, transaction
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+
+class DjangoTransaction:
+    """The open transaction of one database alias in the calling thread."""
+
+    def __init__(self, connection: Any) -> None:
+        self.owner = connection
+
+    @property
+    def obstacle(self) -> str | None:
+        """The reason why the commit cannot be observed, if there is one."""
+        if self.owner.in_atomic_block and self.owner.commit_on_exit:
+            return None
+        return (
+            f"autocommit is off on the database {self.owner.alias!r}; turn it on, and use atomic()"
+        )
+
+    @property
+    def sqlite_file(self) -> str | None:
+        """The name of the database, if it is SQLite."""
+        return str(self.owner.settings_dict["NAME"]) if self.owner.vendor == "sqlite" else None
+
+    def call_on_commit(self, callback: Callable[[], Any]) -> None:
+        """Call `callback` after the commit, unless the transaction or a savepoint that is open now rolls back."""
+        transaction.on_commit(callback, self.owner.alias)
+
+    def will_call(self, callback: Callable[[], Any]) -> bool:
+        """Return whether no rollback has discarded `callback`."""
+        return any(callback in each for each in reversed(self.owner.run_on_commit))
+
+
+def find_transactions() -> list[DjangoTransaction]:
+    """Return the calling thread's open transactions."""
+    if not settings.configured:
+        return []
+    opened = connections.all(initialized_only=True)
+    return [DjangoTransaction(each) for each in opened if _is_in_transaction(each)]
+
+
+async def is_awaited_in_transaction() -> bool:
+    """Return whether the calling task runs under `async_to_sync` in a thread that has an open transaction."""
+    if not (settings.configured and getattr(AsyncToSync.executors, "current", None)):
+        return False
+    try:
+        return bool(await sync_to_async(find_transactions)())
+    except (
+        RuntimeError
+    ):  # the task has outlived `async_to_sync`, so that thread no longer runs its queries
+        return False
+
+
+def _is_in_transaction(connection: Any) -> bool:
+    if not connection.in_atomic_block:
+        return connection.connection is not None and not connection.autocommit
+    return not ("django.test" in sys.modules and _is_in_test_case(connection))
+
+
+def _is_in_test_case(connection: Any) -> bool:
+    """Return whether the outermost block is that of a `TestCase`, which never commits. No other admits a durable block."""
+    blocks = connection.atomic_blocks
+    try:
+        connection.atomic_blocks = blocks[:1]
+        with transaction.atomic(connection.alias, savepoint=False, durable=True):
+            return True
+    except RuntimeError:
+        return False
+    finally:
+        connection.atomic_blocks = blocks

@@ -1,0 +1,112 @@
+"""Warnings of different work under one key, where one call would get the result of the other. Keys are never changed."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import logging
+import weakref
+from collections import OrderedDict
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from holdfast.runtime.functions import function_name, innermost_function
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from holdfast.key_templates import KeyTemplates
+
+log: Final = logging.getLogger("holdfast")
+
+K = TypeVar("K")
+V = TypeVar("V")
+
+TEMPLATES_MAX: Final = 4096
+"""The functions that are remembered for each client. A program may decorate one for each request."""
+
+KEYS_MAX: Final = 10_000
+"""The ambiguous keys that are remembered for each function, in about 2 MiB."""
+
+
+class _Templates:
+    """The functions of one client, and the first of them for each template."""
+
+    def __init__(self) -> None:
+        self.first: OrderedDict[tuple[str, ...], tuple[object, str]] = OrderedDict()
+        self.warned: OrderedDict[object, object] = OrderedDict()
+
+
+_templates: Final[weakref.WeakKeyDictionary[object, _Templates]] = weakref.WeakKeyDictionary()
+
+
+def share_templates(owner: object, client: object) -> None:
+    """Count the functions of a new client as those of `owner`, such as the Celery app for which it was made."""
+    _templates[client] = _templates.setdefault(owner, _Templates())
+
+
+def warn_of_shared_template(
+    owner: object, function: Callable[..., object], templates: KeyTemplates
+) -> None:
+    """Record a function of a client or app, and warn if another has the same template, apart from the names of placeholders."""
+    known = _templates.setdefault(owner, _Templates())
+    inner = innermost_function(function)
+    name, code = function_name(inner), getattr(inner, "__code__", None)
+    # The place of the definition, which a second decoration or a reload keeps.
+    place = (name, code and code.co_filename, code and "<lambda>" in name and code.co_firstlineno)
+    texts = templates.literal_texts
+    first_place, first_name = _remember(known.first, texts, (place, name), TEMPLATES_MAX)
+    if first_place != place and place not in known.warned:
+        _remember(known.warned, place, None, TEMPLATES_MAX)
+        log.warning(
+            "%s and %s have the same key template %r, so a call of one returns the stored result of the other; "
+            "if they do different work, give each a template of its own",
+            first_name,
+            name,
+            "{...}".join(texts),
+        )
+
+
+class AmbiguousKeys:
+    """The recent keys of one function that other values could render too, each with the lengths of its values."""
+
+    def __init__(self, name: str, templates: KeyTemplates) -> None:
+        self._name = name
+        self._templates = templates
+        between = templates.literal_texts[1:-1]
+        self._separators = frozenset("".join(between))
+        self._has_adjacent = "" in between
+        self._lengths: OrderedDict[int, tuple[int, ...]] = OrderedDict()
+        self.is_watching: bool = bool(between)
+        """Whether the template has several placeholders, and no warning was logged yet."""
+
+    def warn_of_collision(self, key: str, arguments: dict[str, Any]) -> None:
+        """Record the key of a call, and warn if an earlier call rendered it from other values."""
+        values = self._templates.render_values(arguments)
+        if not self._has_adjacent and self._separators.isdisjoint("".join(values)):
+            return
+        lengths = tuple(map(len, values))
+        if (earlier := _remember(self._lengths, hash(key), lengths, KEYS_MAX)) != lengths:
+            self.is_watching = False
+            self._lengths.clear()
+            log.warning(
+                "%s renders the same key %r from %r and from %r, so one call counts as a duplicate of the other; "
+                "separate the placeholders by a character that no value contains",
+                self._name,
+                key,
+                self._split(key, earlier),
+                tuple(values),
+            )
+
+    def _split(self, key: str, lengths: tuple[int, ...]) -> tuple[str, ...]:
+        steps = map(sum, zip(map(len, self._templates.literal_texts), lengths, strict=False))
+        ends = itertools.accumulate(steps)
+        return tuple(key[end - length : end] for end, length in zip(ends, lengths, strict=True))
+
+
+def _remember(entries: OrderedDict[K, V], name: K, value: V, count_max: int) -> V:
+    """Return the first value given for a name, and forget the oldest name beyond `count_max`."""
+    first = entries.setdefault(name, value)
+    if len(entries) > count_max:
+        with contextlib.suppress(KeyError):  # another thread has emptied it
+            entries.popitem(last=False)
+    return first

@@ -1,0 +1,224 @@
+"""The application's own transactions, for whose commit a result of `once` waits.
+
+Invariant: a result reaches the store only after every transaction that was open when it became ready has committed. Until then its
+key is in doubt and not held, so a rollback or a crash needs no action. Django and SQLAlchemy are touched only if the program has
+imported them.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import logging
+import os
+import sys
+import weakref
+from typing import TYPE_CHECKING, Any, Final, Protocol
+
+from holdfast.runtime.functions import function_name, signature_of
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Hashable, Mapping, Sequence
+    from contextlib import AbstractContextManager
+
+    from holdfast.flows import Flow
+    from holdfast.settings import Settings
+
+log: Final = logging.getLogger("holdfast")
+
+_TRANSACTION_CLASSES: Final = (
+    ("sqlalchemy.engine", "Connection"),
+    ("sqlalchemy.orm", "Session"),
+    ("sqlalchemy.ext.asyncio", "AsyncConnection"),
+    ("sqlalchemy.ext.asyncio", "AsyncSession"),
+)
+_ASYNC_IN_DJANGO: Final = "it is an `async def` inside Django's atomic(); use a blocking function and holdfast.connect_sync"
+_PLAIN_TYPES: Final = frozenset((str, int, bool, float, type(None), dict, list, tuple))
+
+
+class Transaction(Protocol):
+    """An open transaction of the application."""
+
+    @property
+    def owner(self) -> object:
+        """The connection or session."""
+
+    @property
+    def obstacle(self) -> str | None:
+        """The reason why the commit cannot be observed, with a remedy, if there is one."""
+
+    @property
+    def sqlite_file(self) -> str | None:
+        """The name of the database, if it is SQLite."""
+
+    def call_on_commit(self, callback: Callable[[], Any]) -> None:
+        """Call `callback` after the commit, unless the transaction or a savepoint that is open now rolls back."""
+
+    def will_call(self, callback: Callable[[], Any]) -> bool:
+        """Return whether no rollback has discarded `callback`."""
+
+
+class CommitClient(Protocol):
+    """The members of a client that a waiting result needs."""
+
+    _settings: Settings
+
+    def _run_after_commit(self, flow: Flow, guard: AbstractContextManager[None]) -> Any: ...
+
+
+class TransactionOption:
+    """The checked `transaction` option of one function."""
+
+    def __init__(self, function: Callable[..., object], given: object) -> None:
+        """Raise `TypeError` or `ValueError` if the option is unusable."""
+        self._name = function_name(function)
+        self._given = True if given is None else given
+        self._is_async = inspect.iscoroutinefunction(function)
+        self._warned: set[str] = set()
+        self.parameter: str | None = given if isinstance(given, str) else None
+        """The parameter that takes the session. It is neither compared nor kept."""
+        if self.parameter is not None:
+            if given not in (parameters := signature_of(function).parameters):
+                raise ValueError(
+                    f"transaction names {given!r}, which is not an argument; choose from: {', '.join(parameters)}"
+                )
+        elif not (isinstance(self._given, bool) or callable(given)):
+            self._resolve(given)
+
+    def find_session(self, arguments: Mapping[str, Any]) -> Any:
+        """Return the SQLAlchemy session of a call, if it has one. Raise `TypeError` if the option gives something else."""
+        if self._given is True or self._given is False:
+            return None
+        given = self._given if self.parameter is None else arguments[self.parameter]
+        return None if given is None else self._resolve(given)
+
+    def _resolve(self, given: object) -> Any:
+        if "sqlalchemy.orm" in sys.modules:
+            from holdfast.contrib._sqlalchemy_transactions import resolve_session
+
+            if (session := resolve_session(given, is_async=self._is_async)) is not None:
+                return session
+        wanted = "AsyncSession" if self._is_async else "Session"
+        raise TypeError(
+            f"the transaction of {self._name} is a {type(given).__name__}, which gives no current SQLAlchemy {wanted}; "
+            f"pass the {wanted}, a scoped session, a function that returns it, the name of an argument, or False"
+        )
+
+    def list_open(self, session: Any) -> list[Transaction]:
+        """Return the open transactions of Django in the calling thread, and that of `session`."""
+        found: list[Transaction] = []
+        if "django.db" in sys.modules and self._given is not False:
+            from holdfast.contrib._django_transactions import find_transactions
+
+            found += find_transactions()
+        if session is not None and session.in_transaction():
+            from holdfast.contrib._sqlalchemy_transactions import SessionCommit
+
+            found.append(SessionCommit.of(session))
+        return found
+
+    def list_awaited(
+        self, session: Any, arguments: Mapping[str, Any], client: CommitClient
+    ) -> list[Transaction]:
+        """Return the transactions for which a result must wait, and warn of those for which it cannot."""
+        if self._given is True:
+            for name, value in arguments.items():
+                if type(value) not in _PLAIN_TYPES and _is_in_transaction(value):
+                    self._warn_of_early_result(
+                        f"its argument {name!r} is in a transaction; pass a Session, and name its argument in transaction="
+                    )
+        awaited = []
+        for each in self.list_open(session):
+            is_unawaitable = self._is_async and each.owner is not session
+            if (obstacle := _ASYNC_IN_DJANGO if is_unawaitable else each.obstacle) is not None:
+                self._warn_of_early_result(obstacle)
+                continue
+            awaited.append(each)
+            if _is_store_file(each.sqlite_file, client._settings):  # noqa: SLF001 - see `CommitClient`
+                self._warn(
+                    "runs in a transaction on the SQLite file of its own lock store, which has one writer at a time, "
+                    "so its requests may time out; give the store a file of its own"
+                )
+        return awaited
+
+    async def warn_of_blocking_caller(self) -> None:
+        """Warn if an `async def` runs under `async_to_sync` in a Django transaction, which belongs to another thread."""
+        if "django.db" in sys.modules and self._given is not False:
+            from holdfast.contrib._django_transactions import is_awaited_in_transaction
+
+            if await is_awaited_in_transaction():
+                self._warn_of_early_result(_ASYNC_IN_DJANGO)
+
+    def _warn_of_early_result(self, reason: str) -> None:
+        self._warn(
+            "stores its result before the caller's transaction commits, so a rollback would leave the key done "
+            f"without its rows: {reason}, or accept this with transaction=False"
+        )
+
+    def _warn(self, message: str) -> None:
+        if message not in self._warned:
+            self._warned.add(message)
+            log.warning("%s %s", self._name, message)
+
+
+def _is_in_transaction(value: Any) -> bool:
+    scoped = getattr(sys.modules.get("sqlalchemy.orm"), "scoped_session", None)
+    if scoped is not None and issubclass(type(value), scoped):
+        return bool(value.registry.has() and value().in_transaction())
+    for module, name in _TRANSACTION_CLASSES:
+        # Not `isinstance`, which would evaluate a lazy object.
+        if issubclass(type(value), getattr(sys.modules.get(module), name, ())):
+            return bool(value.in_transaction())
+    return False
+
+
+def _is_store_file(name: str | None, settings: Settings) -> bool:
+    if not name or settings.store is None or not settings.store.url.startswith("sqlite"):
+        return False
+    own = settings.store.url.partition(":///")[2].partition("?")[0]
+    return os.path.realpath(own) == os.path.realpath(name)
+
+
+class UncommittedResult:
+    """An encoded result that waits for transactions. Only their callbacks refer to it, so a rollback frees it."""
+
+    def __init__(self, text: str, digest: str, store: Callable[[], Any]) -> None:
+        self.text: Final = text
+        self.digest: Final = digest
+        self._store = store
+        self._awaited: dict[Transaction, weakref.ref[Callable[[], Any]]] = {}
+
+    def wait_for(self, transactions: Sequence[Transaction], name: Hashable) -> None:
+        """Call `store` after all transactions have committed. Until then `find_uncommitted` has the result under `name`."""
+        callbacks = {each: functools.partial(self._note_commit, each) for each in transactions}
+        self._awaited = {each: weakref.ref(callback) for each, callback in callbacks.items()}
+        for each, callback in callbacks.items():
+            each.call_on_commit(callback)
+            _uncommitted[id(each.owner), name] = self
+
+    def is_waiting(self) -> bool:
+        """Return whether a commit is outstanding, and nothing has rolled back."""
+        return bool(self._awaited) and all(
+            (callback := reference()) is not None and each.will_call(callback)
+            for each, reference in self._awaited.items()
+        )
+
+    def _note_commit(self, transaction: Transaction) -> Any:
+        is_awaited = self._awaited.pop(transaction, None) is not None
+        return self._store() if is_awaited and not self._awaited else None
+
+
+_uncommitted: Final[weakref.WeakValueDictionary[Hashable, UncommittedResult]] = (
+    weakref.WeakValueDictionary()
+)
+
+
+def find_uncommitted(
+    option: TransactionOption, session: Any, name: Hashable
+) -> UncommittedResult | None:
+    """Return the result that an earlier call has left under `name` in one of the caller's open transactions."""
+    for each in option.list_open(session) if _uncommitted else ():
+        found = _uncommitted.get((id(each.owner), name))
+        if found is not None and found.is_waiting():
+            return found
+    return None
