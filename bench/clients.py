@@ -11,6 +11,7 @@ from __future__ import annotations
 import os
 import ssl
 from collections.abc import Awaitable, Callable
+from functools import partial
 from time import perf_counter
 from typing import Any, Final
 
@@ -42,16 +43,45 @@ def connect_holdfast(address: dict[str, Any]) -> Cycle:
     return cycle
 
 
-def connect_holdfast_once(address: dict[str, Any]) -> Cycle:
+def connect_holdfast_once(address: dict[str, Any] | str, *, is_full: bool = False) -> Cycle:
+    """Use `once` on a cluster or at a SQL address. With `is_full`, it also keeps its arguments and verifies, as in the README."""
     import holdfast
 
-    client = holdfast.connect_sync(address["endpoints"], **_holdfast_options(address))
+    if isinstance(address, str):
+        client = holdfast.connect_sync(address, ttl=TTL_SECONDS)
+    else:
+        client = holdfast.connect_sync(address["endpoints"], **_holdfast_options(address))
+    options: Any = {"keep": True, "verify": True, "recover": lambda *_: holdfast.NOT_DONE}
 
-    @client.once(KEY, retain=RETAIN_SECONDS)
+    @client.once(KEY, retain=RETAIN_SECONDS, **(options if is_full else {}))
     def charge(payment: str, amount: int) -> dict[str, Any]:
         return {"id": payment, "amount": amount, "status": "succeeded", "at": perf_counter()}
 
     return lambda payment: charge(payment, 1999)["at"]
+
+
+def connect_dbos(url: str) -> Cycle:
+    """Use a workflow with one step, whose id is the payment. It stores its arguments too."""
+    from dbos import DBOS, SetWorkflowID
+
+    quiet: Any = {"log_level": "ERROR", "run_admin_server": False, "executor_id": str(os.getpid())}
+    DBOS(config={"name": "bench", "system_database_url": url, **quiet})
+
+    @DBOS.step()
+    def charge(payment: str, amount: int) -> dict[str, Any]:
+        return {"id": payment, "amount": amount, "status": "succeeded", "at": perf_counter()}
+
+    @DBOS.workflow()
+    def collect(payment: str, amount: int) -> dict[str, Any]:
+        return charge(payment, amount)
+
+    DBOS.launch()
+
+    def cycle(payment: str) -> float:
+        with SetWorkflowID(payment):
+            return collect(payment, 1999)["at"]
+
+    return cycle
 
 
 async def connect_holdfast_async(address: dict[str, Any]) -> AsyncCycle:
@@ -149,6 +179,8 @@ def _require(succeeded: object) -> None:
 CLIENTS: Final[dict[str, tuple[str, Callable[[Any], Any]]]] = {
     "holdfast": ("holdfast.blocking.client", connect_holdfast),
     "holdfast-once": ("holdfast.blocking.client", connect_holdfast_once),
+    "holdfast-keep": ("holdfast.blocking.client", partial(connect_holdfast_once, is_full=True)),
+    "dbos": ("dbos", connect_dbos),
     "holdfast-async": ("holdfast", connect_holdfast_async),
     "redis-port": ("redis", connect_redis_port),
     "redis": ("redis", connect_redis),

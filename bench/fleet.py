@@ -8,6 +8,7 @@ Parts:
     shapes      Holdfast beside etcd and one fsyncing Redis
     production  prefix rights, a quota and TLS, relative to the default settings
     once        `once` with a million records on disk, relative to a plain lock cycle
+    payments    `once` on a cluster and on PostgreSQL, beside a DBOS workflow
     latency     percentiles at a fixed arrival rate, also with a slower network and slower disks
     fast-paths  each fast path, relative to the same code without it
 """
@@ -17,6 +18,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
+import importlib.metadata
 import importlib.util
 import shutil
 import subprocess
@@ -29,7 +31,7 @@ from typing import Any, Final
 import report
 import wrk
 from measuring import FOLDER, answer, parser
-from peers import PACKAGES, Server, etcd, holdfast_cluster, redis_server
+from peers import PACKAGES, Server, etcd, holdfast_cluster, postgres_server, redis_server
 from rounds import Contender, Shape, compare, start_workers
 
 SHAPES: Final = {
@@ -39,6 +41,7 @@ SHAPES: Final = {
     "single": Shape("1 process", 1, 1),
 }
 TASKS_64: Final = Shape("64 tasks", 1, 64, is_async=True)
+PROCESSES_16: Final = Shape("16 processes", 16, 1)
 ARRIVALS_PER_SECOND: Final = 400
 """The rate of the latency part: under half of what the slowest contender can do."""
 RECORDS, QUICK_RECORDS = 1_000_000, 20_000
@@ -52,6 +55,8 @@ FAST_PATHS: Final = {
             "lambda data, ws=import_module('websockets.frames'): ws.Frame(ws.BINARY, data).serialize(mask=True)"
         ),
     },
+    "sql-pipeline": {"holdfast.stores.sql.pipeline.enable_pipelines": "lambda _: None"},
+    "sql-direct": {"holdfast.stores.threads.StoreThreadPool.is_ready": "False"},
     "http": {"holdfast_coordinator.http.server.connections.can_use_fast_path": "lambda: False"},
 }
 """For each fast path, the names to replace to switch it off, and the source of each replacement."""
@@ -164,6 +169,21 @@ async def measure_once(run: Run) -> None:
     await run.compare(shape.title, contenders, 9, 4)
 
 
+async def measure_payments(run: Run) -> None:
+    servers = {
+        "cluster": await run.start_holdfast(),
+        "postgres": await run.start(postgres_server.Server()),
+    }
+    run.result["versions"]["DBOS"] = importlib.metadata.version("dbos")
+    contenders = {
+        f"{name}-{kind}": connect(f"holdfast-{kind}", server, PROCESSES_16)
+        for name, server in servers.items()
+        for kind in ("once", "keep")
+    }
+    contenders["dbos"] = connect("dbos", servers["postgres"], PROCESSES_16)
+    await run.compare(PROCESSES_16.title, contenders, 9, 2)
+
+
 async def measure_latency(run: Run) -> None:
     require_program("strace")
     run.result["rate"] = ARRIVALS_PER_SECOND
@@ -196,15 +216,18 @@ def switch_off(fast_path: str, directory: Path) -> dict[str, str]:
 async def measure_fast_paths(run: Run) -> None:
     require_program("wrk")
     fast = await run.start_holdfast()
-    for name, shape in (
-        ("client", "tasks"),
-        ("direct-stream", "processes"),
-        ("short-frames", "processes"),
+    postgres = await run.start(postgres_server.Server())
+    for name, client, server, shape in (
+        ("client", "holdfast", fast, SHAPES["tasks"]),
+        ("direct-stream", "holdfast", fast, SHAPES["processes"]),
+        ("short-frames", "holdfast", fast, SHAPES["processes"]),
+        ("sql-pipeline", "holdfast-once", postgres, PROCESSES_16),
+        ("sql-direct", "holdfast-once", postgres, PROCESSES_16),
     ):
         off = switch_off(name, run.directory)
         contenders = {
-            "on": connect("holdfast", fast, SHAPES[shape]),
-            "off": connect("holdfast", fast, SHAPES[shape], environment=off),
+            "on": connect(client, server, shape),
+            "off": connect(client, server, shape, environment=off),
         }
         await run.compare(name, contenders, 9, 1)
     general = await run.start_holdfast(environment=switch_off("http", run.directory))
@@ -229,6 +252,7 @@ PARTS: Final = {
     "shapes": measure_shapes,
     "production": measure_production,
     "once": measure_once,
+    "payments": measure_payments,
     "latency": measure_latency,
     "fast-paths": measure_fast_paths,
 }

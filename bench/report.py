@@ -26,10 +26,18 @@ PAGE_COLUMNS: Final = 140
 SYSTEMS: Final = {"holdfast": "Holdfast", "etcd": "etcd", "redis": "one fsyncing Redis"}
 CONDITIONS: Final = {"local": "this machine", "delayed": "1 ms between nodes, 2 ms per sync"}
 SETTINGS: Final = {"restricted": "prefix rights and a quota", "tls": "the same with TLS"}
+PAYMENTS: Final = {
+    "cluster-once": "`once` on three nodes",
+    "cluster-keep": "the same with `keep=True` and `verify=True`",
+    "postgres-once": "`once` on PostgreSQL",
+    "postgres-keep": "the same with `keep=True` and `verify=True`",
+}
 FAST_PATH_LOADS: Final = {
     "client": "256 tasks",
     "direct-stream": "32 processes",
     "short-frames": "32 processes",
+    "sql-pipeline": "`once` on PostgreSQL, 16 processes",
+    "sql-direct": "`once` on PostgreSQL, 16 processes",
     "http": "wrk, 64 connections",
 }
 
@@ -113,6 +121,17 @@ def render_once(part: Part) -> str:
     return render_pairs(part, ["workers", "lock cycle", "`once`"], "cycle", "once", label)
 
 
+def render_payments(part: Part) -> str:
+    ((shape, row),) = part["comparisons"].items()
+    rows = [
+        [title, format_rate_and_cpu(row[name]), format_ratio(row[name], row["dbos"])]
+        for name, title in PAYMENTS.items()
+    ]
+    peer = "a DBOS {DBOS} workflow with one step, on the same PostgreSQL {PostgreSQL}"
+    rows.append([peer.format_map(part["versions"]), format_rate_and_cpu(row["dbos"]), ""])
+    return format_table([shape, "first calls a second", "to DBOS"], rows)
+
+
 def render_baseline(part: Part) -> str:
     return render_pairs(part, ["workers", "baseline", "this tree"], "baseline", "this tree")
 
@@ -142,6 +161,7 @@ RENDERERS: Final[dict[str, Callable[[Part], str]]] = {
     "shapes": render_shapes,
     "production": render_production,
     "once": render_once,
+    "payments": render_payments,
     "latency": render_latency,
     "failover": itemgetter("markdown"),
     "fast-paths": render_fast_paths,
@@ -196,6 +216,8 @@ def list_targets(results: dict[str, Part]) -> Iterator[tuple[str, float, str, fl
         ("shapes", "256 tasks", "holdfast", "redis", 1.3),
         ("production", "64 tasks", "restricted", "default", 0.95),
         ("once", "32 processes", "once", "cycle", 0.8),
+        ("payments", "16 processes", "postgres-once", "dbos", 2.0),
+        ("payments", "16 processes", "cluster-keep", "dbos", 5.0),
     ):
         if row := results.get(part, {}).get("comparisons", {}).get(shape):
             yield (
