@@ -182,6 +182,7 @@ def install_clock(url: str, engine: Any, read_ms: Callable[[], int]) -> Callable
     [
         *(("sqlite", seed) for seed in range(3)),
         pytest.param("postgres", 3, marks=pytest.mark.needs("postgres_server")),
+        pytest.param("psycopg2", 4, marks=pytest.mark.needs("postgres_server")),  # has no pipeline
     ],
 )
 async def test_random_attempts_marks_and_crashes_give_the_responses_of_the_lock_table(
@@ -195,6 +196,7 @@ async def test_random_attempts_marks_and_crashes_give_the_responses_of_the_lock_
     monkeypatch.setattr(sweeping, "SWEEP_EVERY_MS", 1_000 if seed % 2 else START_MS)
     url = f"sqlite:///{tmp_path / 'locks.db'}"
     url = url if store == "sqlite" else request.getfixturevalue("postgres_url")
+    url = url.replace("+psycopg:", "+psycopg2:") if store == "psycopg2" else url
     time = VirtualTime()
     origin = time.now()
 

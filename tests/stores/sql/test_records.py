@@ -188,24 +188,6 @@ async def test_resolve_logs_the_results_before_and_after(
     assert "as done: typo (key 'k', result before 'wrong', after 'right')" in caplog.text
 
 
-async def test_kept_arguments_and_generations_add_no_statement_to_a_normal_call(url: str) -> None:
-    statements: list[str] = []
-    async with holdfast.connect(url, ttl=3600.0) as hf:
-
-        @hf.once("k/{payment}", keep=True)
-        async def collect(payment: str) -> None: ...
-
-        @event.listens_for(engine_of(hf), "before_cursor_execute")
-        def count(_connection: object, _cursor: object, statement: str, *_: object) -> None:
-            if "holdfast_" in statement:  # not BEGIN, nor what a new connection runs once
-                statements.append(statement)
-
-        await collect("opens-the-session")
-        statements.clear()
-        await collect("p")
-        assert len(statements) == 15
-
-
 def test_sweep_deletes_abandoned_lookups_and_the_expired_generations_of_free_keys(
     engine: Engine,
 ) -> None:

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from holdfast.stores.sql import generations, key_rows, records
 from holdfast.stores.sql.notify import notify_all_waiters
+from holdfast.stores.sql.pipeline import Rows
 from holdfast.stores.sql.record_rows import DatabaseMoment, encode_attempt, encode_doubt
 from holdfast.stores.sql.statements import FAILED_FLAG
 from holdfast.table import doubts
@@ -41,14 +42,16 @@ class HeldAttempt(NamedTuple):
 
 
 def read_locked_keys(
-    connection: Connection, rows: dict[str, Row[Any]]
+    connection: Connection, rows: dict[str, Row[Any]], record_rows: Rows | None = None
 ) -> tuple[list[HolderView], dict[str, Previous | None], dict[str, KeyRecord]]:
     """Return the holders of locked key rows, the last hold of each free key, and the records.
 
-    An attempt whose lease has run out gets its end recorded first.
+    An attempt whose lease has run out gets its end recorded first. `record_rows` were read after the keys were locked.
     """
     holders, free = key_rows.read_holds_and_expire_sessions(connection, rows)
-    found = records.read_records(connection, list(rows), [each.token for each in holders])
+    if record_rows is None or not all(each.ended for each in rows.values()):
+        record_rows = records.send_records_query(connection, list(rows))  # after any end of a lease
+    found = records.decode_records(record_rows, [each.token for each in holders])
     for key, record in list(found.items()):
         if record.is_outdated:
             _write_doubt(connection, key, record.closure)
@@ -68,38 +71,37 @@ def begin_attempt(
     granted: Granted,
     record: KeyRecord | None,
     now_ms: int,
+    generation: int | None,
 ) -> Granted:
-    """Write a granted attempt over the key's record, and return the grant with the inherited doubt and the generation."""
+    """Write a granted attempt over the key's record, and return the grant with the inherited doubt and `generation`."""
     doubt, now_ms = (None, now_ms) if record is None else (record.closure, record.now_ms)
     terms = Terms(attempt=attempt)
     hold = Hold(granted.token, request.session, request.keys, owner, terms, request.context, now_ms)
     hold.doubt, hold.stage = doubt, "lookup" if attempt.lookup else None
-    columns = encode_attempt(hold, granted.previous[0])
-    generation = records.replace_record_and_read_generation(connection, attempt.key, **columns)
+    records.replace_records(connection, [attempt.key], **encode_attempt(hold, granted.previous[0]))
     return describe_inheritance(DatabaseMoment(now_ms), hold, generation, granted)
 
 
 def describe_repeated_grant(connection: Connection, granted: Granted) -> Granted:
     """Add the inherited doubt and the generation to the repeated grant of an attempt."""
     key = granted.keys[0]
-    attempt = find_attempt(connection, [key], granted.token)
+    attempt = find_attempt(records.send_attempt_query(connection, granted.token), [key])
     if attempt is None:
         return granted
     generation = generations.read_generation(connection, key)
     return describe_inheritance(attempt.moment, attempt.hold, generation, granted)
 
 
-def find_attempt(connection: Connection, keys: Sequence[str], token: int) -> HeldAttempt | None:
-    """Return the hold `token` of the keys, which lasts, if it is an attempt."""
-    return next(iter(_read_held_attempts(connection, keys, [token])), None)
+def find_attempt(rows: Rows, keys: Sequence[str]) -> HeldAttempt | None:
+    """Return a hold of the keys, which lasts, if it is an attempt. `rows` are those of `records.send_attempt_query`."""
+    own = [each for each in rows if each.key in keys]
+    return next(iter(_decode_held_attempts(own, [each.token for each in own])), None)
 
 
-def _read_held_attempts(
-    connection: Connection, keys: Sequence[str], tokens: Collection[int]
-) -> list[HeldAttempt]:
+def _decode_held_attempts(rows: Rows, tokens: Collection[int]) -> list[HeldAttempt]:
     return [
         HeldAttempt(key, each.hold, each.found, each.moment)
-        for key, each in records.read_records(connection, keys, tokens).items()
+        for key, each in records.decode_records(rows, tokens).items()
         if each.hold is not None
     ]
 
@@ -137,7 +139,8 @@ def end_attempts_without_outcome(connection: Connection, freed: Sequence[Row[Any
     """End the attempts among the rows that a statement of `build_release_updates` has returned."""
     failed = {each.key: each.token for each in freed if each.session == FAILED_FLAG}
     if failed:
-        for attempt in _read_held_attempts(connection, list(failed), set(failed.values())):
+        rows = records.send_records_query(connection, list(failed))
+        for attempt in _decode_held_attempts(rows, set(failed.values())):
             end_attempt(connection, attempt, None, None)
 
 

@@ -24,6 +24,7 @@ from holdfast.stores.base import Refusal
 from holdfast.stores.sql import (
     engines,
     migration,
+    pipeline,
     poolers,
     records,
     schema,
@@ -117,6 +118,7 @@ class Database:
             options["use_native_hstore"] = False  # saves a catalog query per connection
         engine = engines.open_postgres(url, arguments, **self._pool_options(), **options)
         poolers.apply_connection_settings(engine, SETTINGS)
+        pipeline.enable_pipelines(engine)
         self._identify_database: Callable[[Connection], object] = poolers.get_server_start_time
         return engine
 
@@ -185,11 +187,14 @@ class Database:
                 if not prepares and self._identify_database(connection) != self._database_id:
                     raise _SchemaNotChecked(self._identify_database(connection))
                 outcome = work(connection)
+                commit_error = pipeline.send_commit(connection)
             except IntegrityError:
                 raise  # leaving the block rolls back
             except DBAPIError as error:
                 raise self._classify_error(error) from error
             try:
+                if commit_error is not None:
+                    raise commit_error
                 transaction.commit()
             except SQLAlchemyError as error:
                 if isinstance(error, DBAPIError) and engines.is_commit_rolled_back(error):

@@ -10,7 +10,7 @@ PostgreSQL:
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from msgspec.structs import replace
 
@@ -18,7 +18,8 @@ from holdfast.stores.base import Refusal, Resolution, convert_table_refusal, not
 from holdfast.stores.sql import attempts, generations, key_rows, outcomes, reads, records
 from holdfast.stores.sql.migration import can_use_records_table, require_records_table
 from holdfast.stores.sql.notify import notify_all_waiters, notify_first_waiters
-from holdfast.stores.sql.session_calls import read_session, require_live_session
+from holdfast.stores.sql.pipeline import first_row, send
+from holdfast.stores.sql.session_calls import read_session, require_live_session, send_session_query
 from holdfast.stores.sql.statements import LOCK_HOLD, NEXT_COUNTER_VALUE, RELEASE_ONE_HOLD
 from holdfast.table.doubts import read_attempt_digest
 from holdfast.table.holder_rules import check_mark_fits
@@ -28,13 +29,18 @@ from holdfast.wire import Code
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from sqlalchemy import Connection
+    from sqlalchemy import Connection, Row
 
     from holdfast.stores.base import DoneResult
     from holdfast.table.operations import MarkAttempt, ReleaseOutcome
 
-SWEPT_PER_RECORD: Final = 8
-"""Expired done records that are deleted for each new one: more than one, so that a backlog shrinks under any load."""
+
+class _LockedHold(NamedTuple):
+    """The keys of a hold, or none if it has ended, with its session and its attempt as they are once those keys are locked."""
+
+    keys: list[str]
+    session: Row[Any] | None
+    attempt: attempts.HeldAttempt | None
 
 
 def release_hold(
@@ -47,7 +53,7 @@ def release_hold(
     """Release a hold. A retry succeeds without effect."""
     if outcome is None:
         end = RELEASE_ONE_HOLD[can_use_records_table(connection)]
-        freed = connection.execute(end, {"a_session": session, "a_token": token}).all()
+        freed = list(send(connection, end, {"a_session": session, "a_token": token}))
         if freed:
             attempts.end_attempts_without_outcome(connection, freed)
             notify_first_waiters(connection, [each.key for each in freed])
@@ -68,11 +74,10 @@ def end_hold(
     error: str | None = None,
 ) -> bool:
     """End a hold with an outcome, and return whether the session held it."""
-    keys = _lock_rows_of_hold(connection, session, token)
+    keys, holder, attempt = _lock_hold(connection, session, token)
     if not keys:
         return False
-    require_live_session(read_session(connection, session))
-    attempt = attempts.find_attempt(connection, keys, token)
+    require_live_session(holder)
     holds = dict.fromkeys(
         keys, Previous(token, "released", failed=outcome in ("failed", "unclean"))
     )
@@ -89,12 +94,11 @@ def end_hold(
 def mark_attempt(connection: Connection, operation: MarkAttempt) -> None:
     """Record what the holder of an attempt reports."""
     session, token = operation.session, operation.token
-    keys = _lock_rows_of_hold(connection, session, token)
+    keys, holder, attempt = _lock_hold(connection, session, token)
     if not keys:
         ended = outcomes.read_hold_end_reason(connection, session, token)
         raise _build_ended_hold_refusal(connection, session, ended)
-    _read_time_of_live_hold(connection, session)
-    attempt = attempts.find_attempt(connection, keys, token)
+    _read_time_of_live_hold(holder)
     if attempt is None:
         detail = "only an attempt can be marked, and this hold is none"
         raise Refusal(Code.CONFLICT, detail, field="token")
@@ -108,11 +112,10 @@ def complete_hold(
 ) -> int:
     """End a hold, close its named keys as done, and return the milliseconds of retention left."""
     require_records_table(connection)
-    keys = _lock_rows_of_hold(connection, session, token)
+    keys, holder, attempt = _lock_hold(connection, session, token)
     if not keys:
         return _replay_completion(connection, session, token, done)
-    now_ms = _read_time_of_live_hold(connection, session)
-    attempt = attempts.find_attempt(connection, keys, token)
+    now_ms = _read_time_of_live_hold(holder)
     allowed = keys if attempt is None else [attempt.key]
     closed = named or allowed
     for key in closed:
@@ -135,7 +138,6 @@ def complete_hold(
     outcomes.mark_completed(connection, session, token)
     notify_all_waiters(connection, closed)
     notify_first_waiters(connection, [key for key in keys if key not in closed])
-    records.delete_expired_results(connection, now_ms, SWEPT_PER_RECORD * len(closed))
     return done.retain_ms
 
 
@@ -184,13 +186,16 @@ def resolve_closed_key(
     return Resolution(None if record is None else record.result)
 
 
-def _lock_rows_of_hold(connection: Connection, session: str, token: int) -> list[str]:
-    return list(connection.execute(LOCK_HOLD, {"a_session": session, "a_token": token}).scalars())
+def _lock_hold(connection: Connection, session: str, token: int) -> _LockedHold:
+    locked = send(connection, LOCK_HOLD, {"a_session": session, "a_token": token})
+    holder = send_session_query(connection, session)
+    written = records.send_attempt_query(connection, token)
+    keys = [each.key for each in locked]
+    return _LockedHold(keys, first_row(holder), attempts.find_attempt(written, keys))
 
 
-def _read_time_of_live_hold(connection: Connection, session: str) -> int:
+def _read_time_of_live_hold(holder: Row[Any] | None) -> int:
     """Return the database's time, or raise `Refusal` if the lease of a hold's session has run out."""
-    holder = read_session(connection, session)
     if holder is None or holder.ended is not None or holder.deadline_ms <= holder.now:
         raise not_held_refusal("expired")
     return int(holder.now)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 from sqlalchemy import bindparam, delete, select, update
 
 from holdfast.stores.sql.migration import has_generations_table, require_generations_table
+from holdfast.stores.sql.pipeline import Rows, first_value, send
 from holdfast.stores.sql.schema import generations, now_ms
 from holdfast.stores.sql.statements import insert_into
 from holdfast.table.generations import RETAIN_MS
@@ -20,10 +21,9 @@ if TYPE_CHECKING:
 
     from sqlalchemy import Connection
 
-GENERATION_OF_KEY: Final = select(generations.c.generation).where(
+_GENERATION_OF_KEY: Final = select(generations.c.generation).where(
     generations.c.key == bindparam("a_key")
 )
-"""The query for the generation of key `a_key`."""
 
 _EXTEND: Final = (
     update(generations)
@@ -34,9 +34,13 @@ _EXTEND: Final = (
 
 def read_generation(connection: Connection, key: str) -> int | None:
     """Return the generation of a key, or None if it has its first idempotency key."""
-    if not has_generations_table(connection):
-        return None
-    return connection.execute(GENERATION_OF_KEY, {"a_key": key}).scalar()
+    return first_value(send_generation_query(connection, key))
+
+
+def send_generation_query(connection: Connection, key: str) -> Rows:
+    """Send the query of `read_generation`."""
+    has_table = has_generations_table(connection)
+    return send(connection, _GENERATION_OF_KEY, {"a_key": key}) if has_table else ()
 
 
 def read_generations(connection: Connection, keys: Collection[str]) -> dict[str, int]:

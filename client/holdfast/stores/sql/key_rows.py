@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Any, Literal
 from sqlalchemy import update
 
 from holdfast.stores.base import build_holder_view
+from holdfast.stores.sql.pipeline import Rows, send
 from holdfast.stores.sql.schema import now_ms, sessions
 from holdfast.stores.sql.statements import (
     FLAG_SEPARATOR,
-    LOCK_KEY,
     NEVER_HELD,
     SELECT_SESSIONS,
     SET_LAST_HOLD,
@@ -34,13 +34,13 @@ if TYPE_CHECKING:
 
 def create_and_lock_rows(connection: Connection, keys: Sequence[str]) -> dict[str, Row[Any]]:
     """Create the missing rows of the keys, and lock all of them until the transaction ends."""
-    dialect = connection.dialect.name
-    if len(keys) == 1:
-        found = connection.execute(LOCK_KEY[dialect], {"a_key": keys[0]})
-    else:
-        rows = [{"key": key, "token": 0, "ended": NEVER_HELD} for key in sorted(keys)]
-        found = connection.execute(build_lock_upsert(dialect, rows))
-    return {each.key: each for each in found}
+    return {each.key: each for each in send_row_locks(connection, keys)}
+
+
+def send_row_locks(connection: Connection, keys: Sequence[str]) -> Rows:
+    """Send the statement of `create_and_lock_rows`."""
+    values = {f"key_{at}": key for at, key in enumerate(sorted(keys))}
+    return send(connection, build_lock_upsert(connection.dialect.name, len(keys)), values)
 
 
 def read_holds_and_expire_sessions(
@@ -50,14 +50,14 @@ def read_holds_and_expire_sessions(
     holding = {"some_sessions": list({each.session for each in rows.values() if not each.ended})}
     found = {}
     if holding["some_sessions"]:
-        found = {each.id: each for each in connection.execute(SELECT_SESSIONS, holding)}
+        found = {each.id: each for each in send(connection, SELECT_SESSIONS, holding)}
         past = [
             each for each in found.values() if each.ended is None and each.deadline_ms <= each.now
         ]
         for each in past:
             _expire_if_overdue(connection, each.id)
         if past:  # one may have been renewed just now
-            found = {each.id: each for each in connection.execute(SELECT_SESSIONS, holding)}
+            found = {each.id: each for each in send(connection, SELECT_SESSIONS, holding)}
     holders: dict[int, HolderView] = {}
     free: dict[str, Previous | None] = {}
     for key, row in rows.items():
@@ -99,7 +99,8 @@ def decode_last_hold(
 
 def free_keys(connection: Connection, holds: Mapping[str, Previous | None]) -> None:
     """Free the locked rows of the keys, and store the last hold of each, if it has had one."""
-    connection.execute(SET_LAST_HOLD, [_encode_last_hold(key, hold) for key, hold in holds.items()])
+    for key, hold in holds.items():
+        send(connection, SET_LAST_HOLD, _encode_last_hold(key, hold))
 
 
 def has_failed_or_expired(hold: Previous) -> bool:

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from sqlalchemy import bindparam, func, select
 
+from holdfast.stores.sql.pipeline import send
 from holdfast.stores.sql.schema import now_ms, queue, sessions
 from holdfast.stores.sql.statements import session_is_alive
 
@@ -36,10 +37,10 @@ _NOTIFY_ALL: Final = select(func.pg_notify(CHANNEL, func.concat(_WAITERS.subquer
 def notify_first_waiters(connection: Connection, keys: Iterable[str]) -> None:
     """Notify the first waiter of each key when this transaction commits. On SQLite waiters poll instead."""
     if connection.dialect.name == "postgresql" and (names := list(keys)):
-        connection.execute(_NOTIFY_HEADS, {"some_keys": names})
+        send(connection, _NOTIFY_HEADS, {"some_keys": names})
 
 
 def notify_all_waiters(connection: Connection, keys: Iterable[str]) -> None:
     """Notify every waiter of the keys, because a changed record may refuse any of them."""
     if connection.dialect.name == "postgresql":
-        connection.execute(_NOTIFY_ALL, {"some_keys": list(keys)})
+        send(connection, _NOTIFY_ALL, {"some_keys": list(keys)})

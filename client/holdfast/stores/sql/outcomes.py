@@ -13,9 +13,10 @@ from sqlalchemy import and_, bindparam, delete, insert, select, update
 from holdfast.stores import base
 from holdfast.stores.base import Refusal, StoreAcquireRequest
 from holdfast.stores.sql.attempts import describe_repeated_grant
+from holdfast.stores.sql.pipeline import Rows, first_row, send
 from holdfast.stores.sql.schema import locks, requests, sessions
 from holdfast.stores.sql.session_calls import require_live_session
-from holdfast.stores.sql.statements import SELECT_REQUEST_FOR_SHARE
+from holdfast.stores.sql.statements import SELECT_REQUEST_FOR_SHARE, bind_all_columns
 from holdfast.table.outcomes import Previous
 from holdfast.wire import Code
 
@@ -29,7 +30,8 @@ SETTLE_BATCH_SIZE: Final = 16
 SETTLED_KEPT: Final = 100
 """The number of acknowledged outcomes retained to answer retried releases."""
 
-_INSERT: Final = insert(requests)
+_INSERT: Final = insert(requests).values(bind_all_columns(requests))
+_BLANK: Final = dict.fromkeys(requests.c.keys())
 _MATCHES_HOLD: Final = and_(
     requests.c.session == bindparam("a_session"), requests.c.token == bindparam("a_token")
 )
@@ -37,12 +39,28 @@ _READ_GRANT: Final = select(requests.c.state, requests.c.names, requests.c.outco
     _MATCHES_HOLD
 )
 _MARK_COMPLETED: Final = update(requests).where(_MATCHES_HOLD).values(state="done")
+_SETTLE: Final = (
+    update(sessions)
+    .where(sessions.c.id == bindparam("a_session"), sessions.c.settled < bindparam("a_request"))
+    .values(settled=bindparam("a_request"))
+)
+_DELETE_SETTLED: Final = delete(requests).where(
+    requests.c.session == bindparam("a_session"),
+    requests.c.request_id <= bindparam("last_deleted"),
+    requests.c.request_id != bindparam("a_request"),
+)
 
 
 def read_live_request(connection: Connection, session: str, request_id: int) -> Row[Any]:
     """Return a session's row joined with its stored request, if any. Raise `Refusal` if the session is not alive."""
-    names = {"a_session": session, "a_request": request_id}
-    return require_live_session(connection.execute(SELECT_REQUEST_FOR_SHARE, names).first())
+    return require_live_session(first_row(send_request_query(connection, session, request_id)))
+
+
+def send_request_query(connection: Connection, session: str, request_id: int) -> Rows:
+    """Send the query of `read_live_request`."""
+    return send(
+        connection, SELECT_REQUEST_FOR_SHARE, {"a_session": session, "a_request": request_id}
+    )
 
 
 def replay_outcome(
@@ -97,7 +115,7 @@ def read_replaced_holds(connection: Connection, session: str, token: int) -> dic
 
 def mark_completed(connection: Connection, session: str, token: int) -> None:
     """Note that a hold was completed, for repeats that arrive after its done record is gone."""
-    connection.execute(_MARK_COMPLETED, {"a_session": session, "a_token": token})
+    send(connection, _MARK_COMPLETED, {"a_session": session, "a_token": token})
 
 
 def read_hold_end_reason(connection: Connection, session: str, token: int) -> str | None:
@@ -110,18 +128,10 @@ def read_hold_end_reason(connection: Connection, session: str, token: int) -> st
 
 def delete_settled_requests(connection: Connection, request: StoreAcquireRequest) -> None:
     """Record the request id up to which the client has acknowledged, and delete all but the newest of those outcomes."""
-    connection.execute(
-        update(sessions)
-        .where(sessions.c.id == request.session, sessions.c.settled < request.settled)
-        .values(settled=request.settled)
-    )
-    connection.execute(
-        delete(requests).where(
-            requests.c.session == request.session,
-            requests.c.request_id <= request.settled - SETTLED_KEPT,
-            requests.c.request_id != request.request_id,
-        )
-    )
+    session, settled = request.session, request.settled
+    send(connection, _SETTLE, {"a_session": session, "a_request": settled})
+    kept = {"a_request": request.request_id, "last_deleted": settled - SETTLED_KEPT}
+    send(connection, _DELETE_SETTLED, {"a_session": session, **kept})
 
 
 def insert_request(
@@ -137,7 +147,7 @@ def insert_request(
         "names": json.dumps(request.keys, ensure_ascii=False),
         "state": state,
     }
-    connection.execute(_INSERT, row | values)
+    send(connection, _INSERT, _BLANK | row | values)
 
 
 def update_request(connection: Connection, request: StoreAcquireRequest, **values: Any) -> None:

@@ -15,15 +15,14 @@ from sqlalchemy import and_, bindparam, delete, func, or_, select, update
 
 from holdfast.stores.base import convert_table_refusal, payload_mismatch_refusal
 from holdfast.stores.sql import record_rows
-from holdfast.stores.sql.generations import GENERATION_OF_KEY
 from holdfast.stores.sql.migration import (
     can_use_records_table,
-    has_generations_table,
     require_records_table,
 )
+from holdfast.stores.sql.pipeline import Rows, send
 from holdfast.stores.sql.record_rows import KeyRecord, decode_record
 from holdfast.stores.sql.schema import locks, now_ms, records, sessions
-from holdfast.stores.sql.statements import insert_into, session_is_alive
+from holdfast.stores.sql.statements import bind_all_columns, insert_into, session_is_alive
 from holdfast.table.attempts import check_closed_key_refusal
 from holdfast.table.closed_views import build_closed_key_view
 from holdfast.table.doubts import claims_digest, read_attempt_digest
@@ -68,7 +67,7 @@ _CURRENT: Final = _ALL.where(or_(_IS_ATTEMPT, records.c.expires_ms > now_ms()))
 # This order makes PostgreSQL use the index on both columns, which skips all done records.
 _UNSETTLED: Final = _ALL.where(_IS_ATTEMPT).order_by(records.c.expires_ms, records.c.key)
 _ENDED_KEYS: Final = _UNSETTLED.with_only_columns(records.c.key).where(~_IS_HELD)
-_SELECT_BY_KEY: Final = _CURRENT.where(records.c.key == bindparam("a_key"))
+_SELECT_BY_TOKEN: Final = _CURRENT.where(records.c.token == bindparam("a_token"))
 _SELECT_BY_KEYS: Final = _CURRENT.where(records.c.key.in_(bindparam("some_keys", expanding=True)))
 _DELETE: Final = delete(records).where(records.c.key == bindparam("a_key"))
 _DELETE_EXPIRED: Final = delete(records).where(
@@ -83,33 +82,42 @@ _DELETE_EXPIRED: Final = delete(records).where(
 
 
 def _build_upsert_statement(dialect: str) -> Insert:
-    statement = insert_into(dialect, records)
+    statement = insert_into(dialect, records).values(bind_all_columns(records))
     values = {each.name: each for each in statement.excluded if each.name != "key"}
     return statement.on_conflict_do_update(index_elements=[records.c.key], set_=values)
 
 
 _UPSERT: Final = {each: _build_upsert_statement(each) for each in ("sqlite", "postgresql")}
-_UPSERT_READING_GENERATION: Final = {
-    dialect: statement.returning(GENERATION_OF_KEY.scalar_subquery())
-    for dialect, statement in _UPSERT.items()
-}
 _BLANK: Final = dict.fromkeys(records.c.keys())
 
 
 def read_records(
     connection: Connection, keys: Sequence[str], held: Collection[int] | None = None
 ) -> dict[str, KeyRecord]:
-    """Return the attempts, doubts and unexpired done records of the keys.
+    """Return the attempts, doubts and unexpired done records of the keys. `held` is as for `decode_records`."""
+    return decode_records(send_records_query(connection, keys), held)
+
+
+def send_records_query(connection: Connection, keys: Sequence[str]) -> Rows:
+    """Send the query for the records of the keys."""
+    is_usable = can_use_records_table(connection)
+    return send(connection, _SELECT_BY_KEYS, {"some_keys": keys}) if is_usable else ()
+
+
+def send_attempt_query(connection: Connection, token: int) -> Rows:
+    """Send the query for the records that have a token."""
+    is_usable = can_use_records_table(connection)
+    return send(connection, _SELECT_BY_TOKEN, {"a_token": token}) if is_usable else ()
+
+
+def decode_records(rows: Rows, held: Collection[int] | None) -> dict[str, KeyRecord]:
+    """Decode records by key.
 
     A transaction that has locked the keys gives the tokens that it found `held`, because a lease may have run out since.
     """
-    if not can_use_records_table(connection):
-        return {}
-    # IN is rendered anew for each call.
-    statement = _SELECT_BY_KEY if len(keys) == 1 else _SELECT_BY_KEYS
     return {
         row.key: decode_record(row, is_held=row.is_held if held is None else row.token in held)
-        for row in connection.execute(statement, {"a_key": keys[0], "some_keys": keys})
+        for row in rows
     }
 
 
@@ -181,24 +189,13 @@ def acquire_refusal_from_record(
 
 def replace_records(connection: Connection, keys: Sequence[str], **columns: object) -> None:
     """Replace the records of the keys. Columns that are not given become null."""
-    rows = [{**_BLANK, **columns, "key": key} for key in keys]
-    connection.execute(_UPSERT[connection.dialect.name], rows)
-
-
-def replace_record_and_read_generation(
-    connection: Connection, key: str, **columns: object
-) -> int | None:
-    """Replace the record of a key and return the key's generation, in one statement."""
-    if not has_generations_table(connection):
-        replace_records(connection, [key], **columns)
-        return None
-    statement = _UPSERT_READING_GENERATION[connection.dialect.name]
-    return connection.execute(statement, {**_BLANK, **columns, "key": key, "a_key": key}).scalar()
+    for key in keys:
+        send(connection, _UPSERT[connection.dialect.name], {**_BLANK, **columns, "key": key})
 
 
 def delete_record(connection: Connection, key: str) -> None:
     """Delete the record of a key."""
-    connection.execute(_DELETE, {"a_key": key})
+    send(connection, _DELETE, {"a_key": key})
 
 
 def list_abandoned_attempts(connection: Connection, count: int) -> list[str]:

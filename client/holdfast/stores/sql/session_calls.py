@@ -14,6 +14,7 @@ from holdfast.stores.base import Refusal, session_gone_refusal
 from holdfast.stores.sql.attempts import end_attempts_without_outcome
 from holdfast.stores.sql.migration import can_use_records_table
 from holdfast.stores.sql.notify import notify_first_waiters
+from holdfast.stores.sql.pipeline import Rows, first_row, send
 from holdfast.stores.sql.schema import locks, now_ms, queue, requests, sessions
 from holdfast.stores.sql.statements import (
     RELEASE_ALL_HOLDS,
@@ -107,7 +108,12 @@ def close_session(connection: Connection, session: str) -> list[int]:
 
 def read_session(connection: Connection, session: str) -> Row[Any] | None:
     """Return the row of a session with the database's current time, or None."""
-    return connection.execute(SELECT_SESSIONS, {"some_sessions": [session]}).first()
+    return first_row(send_session_query(connection, session))
+
+
+def send_session_query(connection: Connection, session: str) -> Rows:
+    """Send the query of `read_session`."""
+    return send(connection, SELECT_SESSIONS, {"some_sessions": [session]})
 
 
 def require_live_session(session: Row[Any] | None) -> Row[Any]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from typing import TYPE_CHECKING, Any, Final
 
 from sqlalchemy import and_, bindparam, case, func, select, update
@@ -19,9 +20,10 @@ from holdfast.stores.sql.schema import (
     store,
     tokens,
 )
+from holdfast.wire import KEYS_PER_ACQUIRE_MAX
 
 if TYPE_CHECKING:
-    from sqlalchemy import ColumnElement, Select, Table, Update
+    from sqlalchemy import ColumnElement, Executable, Select, Table, Update
 
 NEVER_HELD: Final = "never"
 """The `ended` value of a placeholder row for a key that has never been held."""
@@ -104,37 +106,33 @@ COUNT_WAITERS: Final[Select[Any]] = (
 COUNT_WAITERS_AHEAD: Final = COUNT_WAITERS.where(queue.c.number < bindparam("a_number"))
 """The query that counts, for each of `some_keys`, the live waiters ahead of waiter `a_number`."""
 
-_HELD_KEY: Final = {"key": bindparam("a_key"), "token": 0, "ended": NEVER_HELD}
 
-
-def build_lock_upsert(dialect: str, rows: Any) -> Any:
-    """Build the upsert that creates missing key rows and locks all of them until the transaction ends."""
+@functools.lru_cache(2 * KEYS_PER_ACQUIRE_MAX)
+def build_lock_upsert(dialect: str, count: int) -> Executable:
+    """Build the upsert that creates or locks, until the transaction ends, the rows of the keys `key_0`, `key_1` and so on."""
+    rows = [{"key": bindparam(f"key_{at}"), "token": 0, "ended": NEVER_HELD} for at in range(count)]
     statement = insert_into(dialect, locks).values(rows)
     return statement.on_conflict_do_update(
         index_elements=[locks.c.key], set_={"key": statement.excluded.key}
     ).returning(locks.c.key, locks.c.token, locks.c.session, locks.c.owner, locks.c.ended)
 
 
-LOCK_KEY: Final = {each: build_lock_upsert(each, _HELD_KEY) for each in ("sqlite", "postgresql")}
-"""The statement, by dialect, that creates or locks the row of key `a_key`."""
+def bind_all_columns(table: Table) -> dict[str, Any]:
+    """Return the values of an insert that takes each column from the parameter of its name."""
+    return {each.name: bindparam(each.name, type_=each.type) for each in table.c}
 
 
-def _build_grant_update(token: Any) -> Update:
-    return (
-        update(locks)
-        .where(locks.c.key.in_(bindparam("some_keys", expanding=True)))
-        .values(
-            token=token, session=bindparam("a_session"), owner=bindparam("an_owner"), ended=None
-        )
-        .returning(locks.c.token)
+GRANT_KEYS: Final = (
+    update(locks)
+    .where(locks.c.key.in_(bindparam("some_keys", expanding=True)))
+    .values(
+        token=bindparam("a_token"),
+        session=bindparam("a_session"),
+        owner=bindparam("an_owner"),
+        ended=None,
     )
-
-
-GRANT_KEYS: Final = _build_grant_update(bindparam("a_token"))
+)
 """The update that grants the locked rows `some_keys` to `a_session` and `an_owner` with token `a_token`."""
-
-GRANT_ONE_KEY: Final = _build_grant_update(tokens.next_value())
-"""The update that grants a single locked key row, drawing its token from the PostgreSQL sequence."""
 
 _clock: Final = now_ms() * FENCES_PER_MS
 _next_token: Final = case(

@@ -27,15 +27,16 @@ from sqlalchemy import and_, delete, func, insert, select, update
 
 from holdfast.stores import base
 from holdfast.stores.base import PREVIOUS_HOLDS_RETAINED, Refusal, StoreAcquireRequest
-from holdfast.stores.sql import attempts, endings, key_rows, outcomes, records
+from holdfast.stores.sql import attempts, endings, generations, key_rows, outcomes, records
 from holdfast.stores.sql.migration import require_records_table
 from holdfast.stores.sql.notify import notify_first_waiters
+from holdfast.stores.sql.pipeline import Rows, first_row, first_value, send
 from holdfast.stores.sql.schema import locks, now_ms, queue, requests, sessions
+from holdfast.stores.sql.session_calls import require_live_session
 from holdfast.stores.sql.statements import (
     COUNT_WAITERS,
     COUNT_WAITERS_AHEAD,
     GRANT_KEYS,
-    GRANT_ONE_KEY,
     NEXT_COUNTER_VALUE,
     SELECT_REQUEST,
     session_is_alive,
@@ -53,6 +54,24 @@ if TYPE_CHECKING:
 # -- acquire
 
 
+class _KeyReads:
+    """The statements that lock the keys of an acquire, and then read all that may decide it. They share one round trip."""
+
+    def __init__(self, connection: Connection, request: StoreAcquireRequest) -> None:
+        keys, dialect = request.keys, connection.dialect.name
+        self.locked = key_rows.send_row_locks(connection, keys)
+        self.records = records.send_records_query(connection, keys)
+        self.waiters = send(connection, COUNT_WAITERS, {"some_keys": keys})
+        self.generations: Rows = ()
+        if request.attempt is not None:
+            self.generations = generations.send_generation_query(connection, request.attempt.key)
+        # A sequence may skip the tokens of requests that are not granted. On SQLite, drawing one is a write.
+        is_sequence = dialect == "postgresql"
+        self.tokens = (
+            send(connection, NEXT_COUNTER_VALUE[dialect, "token"], {}) if is_sequence else ()
+        )
+
+
 def acquire(
     connection: Connection, request: StoreAcquireRequest, first: bool
 ) -> Granted | QueuedAcquireState | Refusal:
@@ -62,14 +81,15 @@ def acquire(
     """
     if request.attempt is not None:
         require_records_table(connection)
-    known = outcomes.read_live_request(connection, request.session, request.request_id)
+    stored = outcomes.send_request_query(connection, request.session, request.request_id)
+    reads = _KeyReads(connection, request)
+    known = require_live_session(first_row(stored))
     if known.state is not None:
         replayed = outcomes.replay_outcome(connection, request, known)
         if replayed is not None:
             return replayed
     elif request.request_id <= known.settled:
         raise base.request_id_conflict_refusal(base.REQUEST_ID_SETTLED_MESSAGE)
-    rows = key_rows.create_and_lock_rows(connection, request.keys)
     if known.state == "waiting":  # a poll or cancel may have decided it before the rows were locked
         known = outcomes.read_live_request(connection, request.session, request.request_id)
         replayed = outcomes.replay_outcome(connection, request, known)
@@ -78,14 +98,18 @@ def acquire(
     if request.settled - known.settled >= outcomes.SETTLE_BATCH_SIZE:
         outcomes.delete_settled_requests(connection, request)
     number = known.number if known.state == "waiting" else None
-    holders, free, found = attempts.read_locked_keys(connection, rows)
+    holders, free, found = attempts.read_locked_keys(
+        connection, {each.key: each for each in reads.locked}, reads.records
+    )
     refusal = records.acquire_refusal_from_record(request, found, is_waiting=number is not None)
     if refusal is not None:
         return _save_refusal(connection, request, number, refusal)
-    ahead = _count_waiters_ahead(connection, request.keys, number)
+    ahead = list(
+        reads.waiters if number is None else _count_waiters_ahead(connection, request.keys, number)
+    )
     owner = request.owner if request.owner is not None else known.owner
     if not holders and not ahead:
-        return _grant_acquire(connection, request, owner, number, free, found, known)
+        return _grant_acquire(connection, request, owner, number, free, found, known, reads)
     queue_length = _longest_queue_length(ahead)
     if number is None and request.wait_ms == 0:
         return _save_refusal(
@@ -108,9 +132,8 @@ def queue_state_if_still_blocked(
     This takes no locks, so polling waiters do not block other transactions. The next notification or poll catches later
     changes.
     """
-    known = connection.execute(
-        SELECT_REQUEST, {"a_session": request.session, "a_request": request.request_id}
-    ).first()
+    names = {"a_session": request.session, "a_request": request.request_id}
+    known = first_row(send(connection, SELECT_REQUEST, names))
     if known is None or known.state != "waiting" or known.deadline_ms <= known.now:
         return None
     mine = select(func.min(queue.c.deadline_ms) - now_ms()).where(queue.c.number == known.number)
@@ -136,12 +159,10 @@ def queue_state_if_still_blocked(
 
 
 def _count_waiters_ahead(
-    connection: Connection, keys: Sequence[str], number: int | None
-) -> Sequence[Row[Any]]:
-    """Return, per key, the count of live waiters ahead of `number` (None: all) and the time until the first expires."""
-    if number is None:
-        return connection.execute(COUNT_WAITERS, {"some_keys": keys}).all()
-    return connection.execute(COUNT_WAITERS_AHEAD, {"some_keys": keys, "a_number": number}).all()
+    connection: Connection, keys: Sequence[str], number: int
+) -> list[Row[Any]]:
+    """Return, per key, the count of live waiters ahead of `number` and the time until the first expires."""
+    return list(send(connection, COUNT_WAITERS_AHEAD, {"some_keys": keys, "a_number": number}))
 
 
 def _longest_queue_length(ahead: Iterable[Row[Any]]) -> int:
@@ -157,16 +178,19 @@ def _grant_acquire(
     free: Mapping[str, Previous | None],
     found: Mapping[str, KeyRecord],
     session: Row[Any],
+    reads: _KeyReads,
 ) -> Granted:
-    token = _write_hold(connection, request, owner)
+    token = first_value(reads.tokens) or _next_counter_value(connection, "token")
+    holder = {"a_session": request.session, "an_owner": owner, "a_token": token}
+    send(connection, GRANT_KEYS, {"some_keys": request.keys, **holder})
     previous = tuple(free[key] for key in request.keys)
     horizon = max(0, token - PREVIOUS_HOLDS_RETAINED)
     remaining_ms = int(session.deadline_ms - session.now)
     granted = base.build_grant(request, token, remaining_ms, previous, horizon)
     if (attempt := request.attempt) is not None:
-        record = found.get(attempt.key)
+        record, generation = found.get(attempt.key), first_value(reads.generations)
         granted = attempts.begin_attempt(
-            connection, request, attempt, owner, granted, record, session.now
+            connection, request, attempt, owner, granted, record, session.now, generation
         )
     outcome = outcomes.encode_grant(granted)
     _store_outcome(connection, request, number, "granted", token=token, outcome=outcome)
@@ -192,18 +216,6 @@ def _store_outcome(
     else:
         connection.execute(delete(queue).where(queue.c.number == number))
         outcomes.update_request(connection, request, state=state, **row)
-
-
-def _write_hold(connection: Connection, request: StoreAcquireRequest, owner: str | None) -> int:
-    """Write a new hold to the locked key rows and return its token."""
-    names = {"some_keys": request.keys, "a_session": request.session, "an_owner": owner}
-    if len(request.keys) == 1 and connection.dialect.name == "postgresql":
-        taken = connection.execute(GRANT_ONE_KEY, names)
-    else:
-        taken = connection.execute(
-            GRANT_KEYS, {**names, "a_token": _next_counter_value(connection, "token")}
-        )
-    return int(taken.scalars().all()[0])
 
 
 def _enqueue_waiter(connection: Connection, request: StoreAcquireRequest, owner: str | None) -> int:

@@ -1,0 +1,145 @@
+"""Statements that share a round trip to PostgreSQL: their order, their values, and what their failures mean."""
+
+from __future__ import annotations
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy.exc import IntegrityError, OperationalError
+
+import holdfast
+from holdfast.stores.sql import pipeline
+from holdfast.stores.sql.libpq_pipeline import LibpqPipeline
+from kit.proxy import Proxy
+
+NOTES = sa.Table(
+    "notes",
+    sa.MetaData(),
+    sa.Column("id", sa.BigInteger, primary_key=True, autoincrement=False),
+    sa.Column("text", sa.Text),
+    sa.Column("data", sa.LargeBinary),
+    sa.UniqueConstraint("text", deferrable=True, initially="DEFERRED"),
+)
+INSERT = sa.insert(NOTES).values({each.name: sa.bindparam(each.name) for each in NOTES.c})
+SELECT = sa.select(NOTES).where(NOTES.c.id.in_(sa.bindparam("ids", expanding=True))).order_by("id")
+END_BACKEND = sa.select(sa.func.pg_terminate_backend(sa.func.pg_backend_pid()))
+
+
+@pytest.fixture
+def engine(postgres_url):
+    made = sa.create_engine(postgres_url)
+    pipeline.enable_pipelines(made)
+    NOTES.create(made)
+    yield made
+    made.dispose()
+
+
+def send_note(connection, number, text=None, data=None):
+    pipeline.send(connection, INSERT, {"id": number, "text": text, "data": data})
+
+
+def read_ids(engine):
+    with engine.begin() as connection:
+        return [each.id for each in pipeline.send(connection, SELECT, {"ids": [1, 2, 3]})]
+
+
+def test_queued_writes_precede_other_statements_and_keep_awkward_values(engine):
+    notes = [
+        (1, "", b""),
+        (2, "$1 %s \\x00 'é\" {NULL}", b"\0\\x\xff" * 100_000),
+        (2**62, None, None),
+    ]
+    with engine.begin() as connection:
+        for each in notes:
+            send_note(connection, *each)
+        assert connection.execute(sa.select(NOTES).order_by("id")).all() == notes
+        assert list(pipeline.send(connection, SELECT, {"ids": (2**62, 2, 1)})) == notes
+        send_note(connection, 3)
+    assert read_ids(engine) == [1, 2, 3]
+
+
+def test_failed_write_raises_and_skips_the_commit_and_leaves_the_connection_usable(engine):
+    for _ in range(7):  # psycopg would deallocate the prepared statements at a rollback
+        with engine.connect() as connection:
+            connection.execute(sa.select(sa.literal(1)))
+            send_note(connection, 1)
+            send_note(connection, 1)
+            with pytest.raises(IntegrityError, match="notes_pkey"):
+                pipeline.send_commit(connection)
+        assert read_ids(engine) == []
+
+
+def test_error_of_the_commit_itself_is_returned(engine):
+    with engine.connect() as connection:
+        send_note(connection, 1, "same")
+        send_note(connection, 2, "same")
+        assert isinstance(pipeline.send_commit(connection), IntegrityError)
+    assert read_ids(engine) == []
+
+
+def test_queue_of_an_abandoned_transaction_never_runs(engine):
+    with engine.connect() as connection:
+        send_note(connection, 1)
+    assert read_ids(engine) == []
+
+
+def test_broken_connection_is_a_rollback_only_if_no_commit_was_sent(engine):
+    with engine.connect() as connection, pytest.raises(OperationalError, match="terminating"):
+        list(pipeline.send(connection, END_BACKEND, {}))
+    with engine.connect() as connection:
+        pipeline.send(connection, END_BACKEND, {})
+        assert pipeline.send_commit(connection).connection_invalidated
+    assert read_ids(engine) == []
+
+
+async def test_once_takes_four_round_trips_also_with_keep_verify_and_a_further_lock(
+    postgres_url, monkeypatch
+):
+    trips = []
+    async with holdfast.connect(postgres_url, ttl=3600.0) as hf:
+
+        async def find(payment):
+            return holdfast.NOT_DONE
+
+        @hf.once("k/{payment}", lock="customer", keep=True, recover=find, verify=True)
+        async def collect(payment: str) -> None: ...
+
+        await collect("opens-the-session")
+        run = LibpqPipeline.run
+
+        def count(self, connection, *, commits=False):
+            if commits or self._queue:
+                trips.append((commits, bool(self._queue)))
+            return run(self, connection, commits=commits)
+
+        await collect("p0")
+        monkeypatch.setattr(LibpqPipeline, "run", count)
+        engine = hf._transport._store._engine
+        sa.event.listen(engine, "before_cursor_execute", lambda *args: trips.append(args[2]))
+        monkeypatch.setattr(
+            hf._transport._store,
+            "_sweeper",
+            type("Idle", (), {"start_if_due": int, "close": int}),
+            raising=False,
+        )
+        await collect("p1")
+        assert trips == [(False, True), (True, True)] * 2
+
+
+async def test_once_runs_the_body_once_when_the_responses_to_its_commits_are_lost(
+    postgres_url, postgres_server
+):
+    runs = []
+    async with Proxy(postgres_server.port) as proxy:
+        address = postgres_url.replace(f":{postgres_server.port}/", f":{proxy.port}/")
+        async with holdfast.connect(address, ttl=3600.0) as hf:
+
+            @hf.once("k/{payment}")
+            async def collect(payment: str) -> str:
+                runs.append(payment)
+                proxy.lose_reply_to(b"paid".hex().encode())
+                return "paid"
+
+            assert await hf.acquire_lock("opens-the-session")
+            proxy.lose_reply_to(b"previous")
+            assert await collect("p") == await collect("p") == "paid"
+    assert (runs, proxy.lost) == (["p"], 2)
