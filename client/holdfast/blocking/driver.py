@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from holdfast import tracing
 from holdfast.acquiring import BlockingAcquire, check_replacements
-from holdfast.blocking.thread_streams import ThreadStreams
+from holdfast.blocking.thread_streams import ThreadStreams, can_call_directly
+from holdfast.connection.hedging import HEDGE_DELAY_SECONDS
 from holdfast.connection.stream_frames import (
     complete_entry,
     decode_acquire_outcome,
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
 
     from holdfast.connection.requester import FirstAttempt
     from holdfast.connection.stream_frames import Entry
+    from holdfast.connection.transport import DirectExchange
     from holdfast.core import ClientCore
     from holdfast.options import LockOptions
     from holdfast.sessions.session import Session
@@ -66,6 +68,11 @@ class BlockingDriver:
         self._clock = core.requester.clock
         self._now = core.requester.clock.now
         self._streams = ThreadStreams(core.requester, core.settings)
+        self._endpoint = core.requester.endpoints.current
+        self._direct_seconds = min(HEDGE_DELAY_SECONDS, core.settings.timeout)
+        self._store_calls: DirectExchange | None = None
+        if can_call_directly():
+            self._store_calls = getattr(core.requester.transport, "direct_calls", None)
 
     def acquire(
         self, keys: tuple[str, ...], options: LockOptions, holder: object, user: object
@@ -212,7 +219,10 @@ class BlockingDriver:
             return False
 
     def _exchange(self, entry: Entry, now: float) -> _Sent | None:
-        """Send a request on the calling thread's stream; return None, and send nothing, if the thread has none."""
+        """Send a request on the calling thread's stream or to a SQL store; if neither is possible, send nothing and return None."""
+        if self._store_calls is not None:
+            made = self._store_calls.exchange(entry, self._direct_seconds)
+            return made and (*made, self._endpoint)
         if (borrowed := self._streams.borrow(now)) is None:
             return None
         slot, stream = borrowed

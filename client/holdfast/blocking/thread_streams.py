@@ -43,6 +43,11 @@ HAS_ATOMIC_CALLS: Final = not sysconfig.get_config_var("Py_GIL_DISABLED")
 """Whether a call into C is atomic. The state that callers share with the event loop relies on that."""
 
 
+def can_call_directly() -> bool:
+    """Return whether the calling threads of this process may make their own first attempts."""
+    return HAS_ATOMIC_CALLS and not is_patched_by_gevent()
+
+
 @dataclass(slots=True, weakref_slot=True, eq=False)
 class StreamSlot:
     """One thread's stream while it is not in use, and the calls that the thread made without one."""
@@ -60,11 +65,7 @@ class ThreadStreams:
         self._settings = settings
         transport = requester.transport
         self._parents: dict[str, StreamConnection] = {}
-        if (
-            HAS_ATOMIC_CALLS
-            and isinstance(transport, StreamTransport)
-            and not is_patched_by_gevent()
-        ):
+        if can_call_directly() and isinstance(transport, StreamTransport):
             self._parents = transport.connections
         self._local = threading.local()
         self._entitled: weakref.WeakSet[StreamSlot] = weakref.WeakSet()

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 
     from holdfast.connection.endpoints import Endpoints
     from holdfast.protocol.requests import Request
+    from holdfast.protocol.stream_entries import Entry
     from holdfast.results.records import Record
 
 
@@ -86,6 +87,13 @@ class Transport(Protocol):
 
     async def aclose(self) -> None:
         """Close all connections of the transport."""
+
+
+class DirectExchange(Protocol):
+    """The `direct_calls` of a store's transport, through which a calling thread makes a first attempt without the event loop."""
+
+    def exchange(self, entry: Entry, seconds: float) -> tuple[Entry | None, float] | None:
+        """Return the response to a request, or None if it is unknown, with the time of sending. Return None if nothing was done."""
 
 
 @runtime_checkable

@@ -37,10 +37,14 @@ class WorkQueue(Protocol[T]):
         """Return the number of items."""
 
 
+def has_greenlets() -> bool:
+    """Return whether a library is loaded that may turn threads into greenlets."""
+    return "gevent.monkey" in sys.modules or "eventlet" in sys.modules
+
+
 def new_work_queue(standard: Callable[[], WorkQueue[T]]) -> WorkQueue[T]:
     """Return a `PipeQueue` where it is needed, or else a `standard` one. A greenlet must not block on a pipe."""
-    has_greenlets = "gevent.monkey" in sys.modules or "eventlet" in sys.modules
-    return PipeQueue() if sys.version_info >= (3, 13) and not has_greenlets else standard()
+    return PipeQueue() if sys.version_info >= (3, 13) and not has_greenlets() else standard()
 
 
 class PipeQueue(Generic[T]):
@@ -52,8 +56,11 @@ class PipeQueue(Generic[T]):
 
     def put(self, item: T, /) -> None:
         """Add an item."""
-        self._items.append(item)
-        os.write(self._pipe()[1], b".")
+        descriptor = self._pipe()[1]
+        try:
+            self._items.append(item)
+        finally:  # a signal handler may raise after the call
+            os.write(descriptor, b".")
 
     def get(self) -> T:
         """Wait for the oldest item, and remove it."""

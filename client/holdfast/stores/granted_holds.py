@@ -8,11 +8,11 @@ Invariants:
 * A hold is removed from this list when its release is SENT, so that a renewal that overtakes the release reports no loss.
 * If a renewal finds holds missing, it asks `filter_unreleased_tokens` once more before it treats them as lost.
 * The list is limited. A hold that drops out of it is not compared.
+* It has no mutex, because calling threads and their signal handlers use it. Each access to a dict is one atomic call.
 """
 
 from __future__ import annotations
 
-import threading
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
@@ -29,37 +29,33 @@ class GrantedHolds:
 
     def __init__(self) -> None:
         self._sessions: dict[str, dict[int, Granted]] = {}
-        self._gate = threading.Lock()
 
     def add(self, session: str, request_id: int, granted: Granted) -> None:
         """Start tracking a granted lock."""
-        with self._gate:
-            holds = self._sessions.setdefault(session, {})
-            holds[request_id] = granted
-            if len(self._sessions) > SESSIONS_MAX:
-                del self._sessions[next(iter(self._sessions))]
+        self._sessions.setdefault(session, {})[request_id] = granted
+        if len(self._sessions) > SESSIONS_MAX:
+            self.forget_session(next(iter(self._sessions.copy())))
 
     def forget_token(self, session: str, token: int) -> None:
         """Stop tracking a hold. Call this before sending its release."""
-        with self._gate:
-            holds = self._sessions.get(session, {})
-            for request_id in [each for each, held in holds.items() if held.token == token]:
-                del holds[request_id]
+        for request_id, held in self._copy_holds(session).items():
+            if held.token == token:
+                self.forget_request(session, request_id)
 
     def forget_request(self, session: str, request_id: int) -> None:
         """Stop tracking the hold of a request. Call this before sending its cancellation."""
-        with self._gate:
-            self._sessions.get(session, {}).pop(request_id, None)
+        self._sessions.get(session, {}).pop(request_id, None)
 
     def forget_session(self, session: str) -> None:
         """Stop tracking all holds of a session that is about to close or has ended."""
-        with self._gate:
-            self._sessions.pop(session, None)
+        self._sessions.pop(session, None)
 
     def keys_by_token(self, session: str) -> dict[int, tuple[str, ...]]:
         """Return the keys of each tracked hold of a session, by token."""
-        with self._gate:
-            return {each.token: each.keys for each in self._sessions.get(session, {}).values()}
+        return {each.token: each.keys for each in self._copy_holds(session).values()}
+
+    def _copy_holds(self, session: str) -> dict[int, Granted]:
+        return self._sessions.get(session, {}).copy()
 
     def filter_unreleased_tokens(self, session: str, missing: Iterable[int]) -> set[int]:
         """Return the tokens in `missing` that the client has not released in the meantime."""

@@ -9,10 +9,10 @@ from __future__ import annotations
 import asyncio
 import queue
 import threading
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 from holdfast.errors import ClientClosed
-from holdfast.runtime.work_queue import WorkQueue, new_work_queue
+from holdfast.runtime.work_queue import WorkQueue, has_greenlets, new_work_queue
 from holdfast.stores.base import overloaded_refusal
 
 if TYPE_CHECKING:
@@ -22,6 +22,9 @@ T = TypeVar("T")
 
 QUEUED_CALLS_MAX: Final = 1_000
 """The maximum number of queued store calls, which matches the connection limit of the HTTP transport."""
+
+
+_Job: TypeAlias = "tuple[Callable[[], Any], asyncio.Future[Any] | queue.SimpleQueue[Any]]"
 
 
 class StoreThreadPool:
@@ -34,8 +37,9 @@ class StoreThreadPool:
         self._at_end = at_end
         self._running = 0
         self._counting = threading.Lock()
-        self._queue: WorkQueue[tuple[Callable[[], Any], asyncio.Future[Any]] | None]
-        self._queue = new_work_queue(queue.Queue)
+        self._has_greenlets = has_greenlets()
+        standard = queue.Queue if self._has_greenlets else queue.SimpleQueue
+        self._queue: WorkQueue[_Job | None] = new_work_queue(standard)
         self._started = 0
         self._is_closed = False
 
@@ -61,6 +65,24 @@ class StoreThreadPool:
         self._queue.put((work, done))
         return done
 
+    @property
+    def is_ready(self) -> bool:
+        """Whether `run_blocking` may be called: all threads have started and are real ones, and the pool is open and has room."""
+        is_running = self._started == self._count and not self._is_closed
+        return is_running and not self._has_greenlets and self._queue.qsize() < QUEUED_CALLS_MAX
+
+    def run_blocking(self, work: Callable[[], T], seconds: float) -> T | BaseException:
+        """Run `work` for a thread without an event loop, and return its result or its error. Safe in a signal handler.
+
+        After `seconds`, the error is a `TimeoutError`, and the work may still run.
+        """
+        reply: queue.SimpleQueue[T | BaseException] = queue.SimpleQueue()
+        self._queue.put((work, reply))
+        try:
+            return reply.get(timeout=seconds)
+        except queue.Empty:
+            return TimeoutError(f"no response within {seconds:.3g} s")
+
     def close(self) -> None:
         """Let the threads exit after the queued work, without waiting for them."""
         if not self._is_closed:
@@ -79,19 +101,20 @@ class StoreThreadPool:
             self._at_end()
 
 
-def _process_queue(
-    pending: WorkQueue[tuple[Callable[[], Any], asyncio.Future[Any]] | None],
-) -> None:
+def _process_queue(pending: WorkQueue[_Job | None]) -> None:
     while (item := pending.get()) is not None:
         work, done = item
-        if done.cancelled():
+        if isinstance(done, asyncio.Future) and done.cancelled():
             continue
         try:
             result, error = work(), None
         except BaseException as caught:  # noqa: BLE001 - handed to the caller, whatever it is
             result, error = None, caught
         try:
-            done.get_loop().call_soon_threadsafe(_resolve_future, done, result, error)
+            if isinstance(done, asyncio.Future):
+                done.get_loop().call_soon_threadsafe(_resolve_future, done, result, error)
+            else:
+                done.put(result if error is None else error)
         except RuntimeError:
             continue  # the loop is closed: no caller waits
         finally:

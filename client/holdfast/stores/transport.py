@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 import msgspec
 
 from holdfast import table, wire
-from holdfast.connection.transport import NoResponse, Response
+from holdfast.connection.transport import DirectExchange, NoResponse, Response
 from holdfast.errors import ClientClosed, Unsuitable
 from holdfast.protocol import bodies, operations, transfer
 from holdfast.protocol.calls import CALLS_BY_TYPE, WriteCallDefinition, check_field_types
@@ -67,6 +67,7 @@ class StoreTransport:
     def __init__(self, store: Store, clock: Clock) -> None:
         self._store = store
         self._records = store if isinstance(store, OnceResultStore) else None
+        self.direct_calls: DirectExchange | None = getattr(store, "direct_calls", None)
         self._clock = clock
         self._is_closed = False
 
@@ -94,7 +95,7 @@ class StoreTransport:
 
     async def _dispatch_request(self, request: Request) -> ResponseBody:
         if (call := CALLS_BY_TYPE.get(type(request))) is not None:
-            operation = call.operation(request, _raise_session_required, LIMITS)
+            operation = call.operation(request, raise_session_required, LIMITS)
             return build_outcome_body(call, await self._run_operation(operation))
         match request:
             case bodies.ReadLocksBody():
@@ -176,27 +177,10 @@ class StoreTransport:
         return Resolved(change is not None)
 
     def _build_store_acquire_request(self, operation: table.Acquire) -> StoreAcquireRequest:
-        terms = operation.terms
-        if terms.attempt is not None:
+        if operation.terms.attempt is not None:
             self._require_result_store("it cannot run `once`, and no attempt was started")
-        if (
-            terms is not table.DEFAULT_TERMS
-            and msgspec.structs.replace(terms, attempt=None) != table.DEFAULT_TERMS
-        ):
-            self._raise_unsupported(
-                "has exclusive locks, but no shared locks, semaphores, on_unclean or require_clean"
-            )
-        if not isinstance(operation.request_id, int):
-            raise _invalid_request_id_error()
-        return StoreAcquireRequest(
-            session=operation.session,
-            request_id=operation.request_id,
-            keys=operation.keys,
-            wait_ms=operation.wait_ms,
-            settled=-1 if operation.settled is None else operation.settled,
-            owner=operation.owner,
-            context=operation.context,
-            attempt=terms.attempt,
+        return convert_acquire(operation) or self._raise_unsupported(
+            "has exclusive locks, but no shared locks, semaphores, on_unclean or require_clean"
         )
 
     async def _read_locks(self, body: bodies.ReadLocksBody) -> LockState | LockPage:
@@ -231,6 +215,25 @@ class StoreTransport:
         raise Unsuitable(f"{self._store.name} {limitation}. {FULL_STORES_HINT}.")
 
 
+def convert_acquire(operation: table.Acquire) -> StoreAcquireRequest | None:
+    """Convert an acquire to the request of a store, or return None if it has an option that no store supports."""
+    terms = operation.terms
+    if terms is not table.DEFAULT_TERMS and terms != table.Terms(attempt=terms.attempt):
+        return None
+    if not isinstance(operation.request_id, int):
+        raise _invalid_request_id_error()
+    return StoreAcquireRequest(
+        session=operation.session,
+        request_id=operation.request_id,
+        keys=operation.keys,
+        wait_ms=operation.wait_ms,
+        settled=-1 if operation.settled is None else operation.settled,
+        owner=operation.owner,
+        context=operation.context,
+        attempt=terms.attempt,
+    )
+
+
 def build_outcome_body(call: WriteCallDefinition, outcome: table.Outcome) -> ResponseBody:
     """Build the response body for a successful outcome. A grant reaches the session without conversion."""
     if type(outcome) is table.Granted:
@@ -250,7 +253,8 @@ def problem_response(problem: Problem, sent_at: float, endpoint: str) -> Respons
     return Response(msgspec.to_builtins(problem.body()), sent_at, endpoint, problem.code.value)
 
 
-def _raise_session_required() -> NoReturn:
+def raise_session_required() -> NoReturn:
+    """Refuse to create a session id, because a store has no implicit sessions."""
     raise bad_request("session", "is required")
 
 

@@ -32,6 +32,7 @@ from holdfast.stores.sql import (
     transactions,
 )
 from holdfast.stores.sql.database import Database, DiskFull
+from holdfast.stores.sql.direct_calls import DirectCalls
 from holdfast.stores.threads import StoreThreadPool
 from holdfast.stores.waiting import QueuedAcquireState, WaiterWakeups, wait_for_grant
 from holdfast.wire import MS_PER_SECOND, Code
@@ -76,6 +77,7 @@ class SqlStore:
         self._pools = threading.Lock()
         self._notify_closed: Callable[[], object] = lambda: None
         self._granted = GrantedHolds()
+        self.direct_calls = DirectCalls(self._transact, self._work, self._granted, clock)
         self._swept_at = clock.now()
         self._wakes = WaiterWakeups()
         self._listener = self._database.create_listener(self._wakes, clock)

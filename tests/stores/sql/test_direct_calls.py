@@ -1,0 +1,153 @@
+"""The fast path of a blocking client on a SQL store gives the results of the general path, and leaves it what it cannot do."""
+
+from __future__ import annotations
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import holdfast
+from holdfast.stores.sql import direct_calls, transactions
+from holdfast.stores.threads import StoreThreadPool
+from kit.waiting import block_until
+
+
+@pytest.fixture(
+    params=["sqlite", pytest.param("postgres", marks=pytest.mark.needs("postgres_server"))]
+)
+def url(request, tmp_path):
+    if request.param == "sqlite":
+        return f"sqlite:///{tmp_path / 'locks.db'}"
+    return request.getfixturevalue("postgres_url")
+
+
+@pytest.fixture
+def responses(monkeypatch):
+    """The names of the responses of the fast path."""
+    seen, exchange = [], direct_calls.DirectCalls.exchange
+
+    def record(self, entry, seconds):
+        made = exchange(self, entry, 60.0 if seconds > 0.1 else seconds)
+        seen.append(made and type(made[0]).__name__)
+        return made
+
+    monkeypatch.setattr(direct_calls.DirectCalls, "exchange", record)
+    return seen
+
+
+@pytest.fixture
+def hf(url, responses):
+    with holdfast.connect_sync(url, ttl=3600.0) as client:
+        for _ in range(8):  # starts the worker threads
+            with client.lock("warm"):
+                pass
+        responses.clear()
+        yield client
+
+
+def play(hf, prefix):
+    """Return the results of calls that end in each way."""
+
+    @hf.once(prefix + "/{name}", recover=lambda name, amount: "found", keep=True)
+    def collect(name: str, amount: int) -> str:
+        if name == "late":
+            raise TimeoutError
+        return "paid"
+
+    def hold_twice():
+        with hf.lock(prefix) as grant, ThreadPoolExecutor(1) as other:
+            return grant.previous and grant.previous.ended, other.submit(
+                hf.acquire_lock, prefix
+            ).result()
+
+    def complete_too_much():
+        with hf.lock(prefix + "/large") as grant:
+            grant.complete("x" * 5000, retain=60)
+
+    steps = [
+        lambda each=each: collect(*each)
+        for each in (("a", 1), ("a", 1), ("a", 2), ("late", 1), ("late", 1))
+    ]
+    results = []
+    for step in (*steps, hold_twice, hold_twice, complete_too_much):
+        try:
+            results.append(step())
+        except (holdfast.HoldfastError, TimeoutError, ValueError) as error:
+            results.append(
+                (type(error), str(error).replace(prefix, ""), getattr(error, "status", None))
+            )
+    return results
+
+
+def test_fast_path_gives_the_results_of_the_general_path(hf, responses, monkeypatch):
+    fast = play(hf, "fast-path")
+    assert {"GrantEntry", "CompletedEntry", "ReleasedEntry", "ProblemEntry"} <= set(responses)
+    responses.clear()
+    monkeypatch.setattr(StoreThreadPool, "is_ready", False)
+    assert play(hf, "slow-path") == fast
+    assert set(responses) == {None}
+
+
+def test_acquire_that_must_wait_keeps_its_place_and_is_granted_on_the_event_loop(hf, responses):
+    def wait():
+        with hf.lock("k", wait=60) as grant:
+            return grant.fence
+
+    with ThreadPoolExecutor(1) as other:
+        with hf.lock("k") as first:
+            second = other.submit(wait)
+            block_until(lambda: "NoneType" in responses)
+            assert len(hf.read_lock("k").waiters) == 1
+        assert second.result() > first.fence
+
+
+def test_transaction_that_fails_after_its_commit_is_repeated_without_a_second_effect(
+    hf, responses, monkeypatch
+):
+    run_blocking, runs = StoreThreadPool.run_blocking, []
+
+    def lose_response(self, work, seconds):
+        run_blocking(self, work, seconds)
+        return TimeoutError()
+
+    @hf.once("k/{name}")
+    def collect(name: str) -> str:
+        runs.append(name)
+        return "paid"
+
+    monkeypatch.setattr(StoreThreadPool, "run_blocking", lose_response)
+    assert collect("a") == "paid"
+    assert responses == ["NoneType", None]  # the path pauses after a failure
+    assert (collect("a"), runs) == ("paid", ["a"])
+
+
+@pytest.mark.parametrize("is_granted_first", [True, False])
+def test_interrupted_acquire_strands_no_lock_and_loses_no_other(hf, monkeypatch, is_granted_first):
+    run_blocking, cancel = StoreThreadPool.run_blocking, transactions.cancel_acquire
+    is_cancelled, late = threading.Event(), []
+
+    def interrupt(self, work, seconds):
+        late.append(lambda: run_blocking(self, work, seconds))
+        if is_granted_first:
+            late.pop()()
+        raise KeyboardInterrupt
+
+    def cancel_and_tell(*arguments):
+        try:
+            return cancel(*arguments)
+        finally:
+            is_cancelled.set()
+
+    with hf.lock("other") as other:
+        with monkeypatch.context() as patch:
+            patch.setattr(StoreThreadPool, "run_blocking", interrupt)
+            patch.setattr(transactions, "cancel_acquire", cancel_and_tell)
+            with pytest.raises(KeyboardInterrupt), hf.lock("k"):
+                pass
+            assert is_cancelled.wait(60)
+        for each in late:
+            each()
+        block_until(lambda: not hf.read_lock("k").holders)
+        granted = hf._ensure_loop_thread().client._transport._store._granted
+        assert [list(granted.keys_by_token(each)) for each in granted._sessions] == [[other.token]]
